@@ -24,12 +24,12 @@ fn group(mut subscription: impl FnMut(u128) -> Arc<BTreeSet<TopicId>>) -> GroupS
     }
 }
 
-fn topics(wanted: impl Fn(u128) -> bool) -> Arc<BTreeSet<TopicId>> {
-    Arc::new((0..TOPICS).filter(|topic| wanted(*topic)).map(|topic| TopicId(Uuid(topic))).collect())
+fn topics(is_subscribed: impl Fn(u128) -> bool) -> Arc<BTreeSet<TopicId>> {
+    Arc::new((0..TOPICS).filter(|topic| is_subscribed(*topic)).map(|topic| TopicId(Uuid(topic))).collect())
 }
 
 /// Returns the group with this assignment, plus a new member with the same subscription as the first member.
-fn joined(mut group: GroupSpec, assigned: BTreeMap<Arc<str>, Assignment>) -> GroupSpec {
+fn with_new_member(mut group: GroupSpec, assigned: BTreeMap<Arc<str>, Assignment>) -> GroupSpec {
     for (id, assigned) in assigned {
         group.members.entry(id).or_default().assigned = assigned;
     }
@@ -51,7 +51,7 @@ fn assignors(c: &mut Criterion) {
         ("uniform, different subscriptions", Assignor::Uniform, &heterogeneous),
     ] {
         c.bench_function(&format!("{name}: from scratch"), |b| b.iter(|| black_box(assignor.assign(group))));
-        let joined = joined(group.clone(), assignor.assign(group));
+        let joined = with_new_member(group.clone(), assignor.assign(group));
         c.bench_function(&format!("{name}: one member joins"), |b| {
             b.iter(|| black_box(assignor.assign(&joined)))
         });

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::image::MetadataImage;
-use klamm_coordinator::contract::{At, Coordinator, Ctx, ReplyKey};
+use klamm_coordinator::contract::{Coordinator, Ctx, RecordPosition, ReplyKey};
 use klamm_coordinator::group::record::GroupRecord;
 use klamm_coordinator::group::settings::GroupSettings;
 use klamm_coordinator::group::{Client, GroupCommand, GroupCoordinator, GroupOutcome, GroupReply};
@@ -27,7 +27,7 @@ const MEMBER_ID: &str = "consumer-5a0b2f64-6a0e-4f0e-8d6b-0d8d0f6f1c0";
 
 /// The coordinator's state machine, without its runtime.
 struct Bench {
-    machine: GroupCoordinator,
+    coordinator: GroupCoordinator,
     image: MetadataImage,
     settings: GroupSettings,
     now: MonoMs,
@@ -38,7 +38,7 @@ struct Bench {
 impl Bench {
     fn new() -> Self {
         Self {
-            machine: GroupCoordinator::default(),
+            coordinator: GroupCoordinator::default(),
             image: MetadataImage::default(),
             settings: GroupSettings::from(&ConfigLayers::default()),
             now: MonoMs(0),
@@ -48,22 +48,25 @@ impl Bench {
     }
 
     fn apply(&mut self, record: &GroupRecord) {
-        self.machine.apply(At { offset: self.next_offset, transaction: None }, record);
+        self.coordinator.apply(RecordPosition { offset: self.next_offset, transaction: None }, record);
         self.next_offset = self.next_offset.plus(1);
     }
 
-    fn turn(&mut self, job: impl FnOnce(&mut GroupCoordinator, &Ctx<'_, GroupSettings>, &mut GroupOutcome)) {
+    fn run_job(
+        &mut self,
+        job: impl FnOnce(&mut GroupCoordinator, &Ctx<'_, GroupSettings>, &mut GroupOutcome),
+    ) {
         let cx = Ctx {
             mono: self.now,
             wall: WallMs(1_000_000),
-            unset_wall: WallMs(1_000_000),
+            unadjusted_wall: WallMs(1_000_000),
             leader_epoch: LeaderEpoch(0),
             image: &self.image,
             settings: &self.settings,
             batch_bytes_max: 1_048_588,
             random: &|| 0,
         };
-        job(&mut self.machine, &cx, &mut self.out);
+        job(&mut self.coordinator, &cx, &mut self.out);
         for record in std::mem::take(&mut self.out.records) {
             self.apply(&record);
         }
@@ -71,8 +74,8 @@ impl Bench {
     }
 
     /// Runs a command that is replied to immediately, and returns the reply.
-    fn ask(&mut self, command: GroupCommand) -> GroupReply {
-        self.turn(|machine, cx, out| machine.decide(cx, ReplyKey(1), command, out));
+    fn call(&mut self, command: GroupCommand) -> GroupReply {
+        self.run_job(|coordinator, cx, out| coordinator.decide(cx, ReplyKey(1), command, out));
         let (_, reply) = self.out.replies.pop().expect("an immediate reply");
         reply
     }
@@ -113,7 +116,7 @@ fn classic_groups() -> Bench {
         };
         bench.apply(&GroupRecord::GroupMetadata(GroupMetadataKey { group: group_id(group) }, Some(value)));
     }
-    bench.turn(|machine, cx, out| machine.loaded(cx, out));
+    bench.run_job(|coordinator, cx, out| coordinator.loaded(cx, out));
     bench
 }
 
@@ -137,7 +140,7 @@ fn consumer_groups() -> (Bench, Vec<ConsumerGroupHeartbeatRequest>) {
     for _ in 0..2 {
         for request in &mut heartbeats {
             let command = consumer_heartbeat(request);
-            let GroupReply::ConsumerGroupHeartbeat(reply) = bench.ask(command) else {
+            let GroupReply::ConsumerGroupHeartbeat(reply) = bench.call(command) else {
                 panic!("unexpected reply to ConsumerGroupHeartbeat")
             };
             assert_eq!(reply.error_code, 0);
@@ -155,7 +158,7 @@ fn consumer_groups() -> (Bench, Vec<ConsumerGroupHeartbeatRequest>) {
 }
 
 fn consumer_heartbeat(request: &ConsumerGroupHeartbeatRequest) -> GroupCommand {
-    let client = Client { id: "consumer".into(), host: "/127.0.0.1".into(), sight: None };
+    let client = Client { id: "consumer".into(), host: "/127.0.0.1".into(), topic_authorizer: None };
     GroupCommand::ConsumerGroupHeartbeat { request: request.clone(), version: 1, client }
 }
 
@@ -176,7 +179,7 @@ fn heartbeats(c: &mut Criterion) {
         b.iter(|| {
             bench.now = bench.now.plus_ms(HEARTBEAT_INTERVAL_MS);
             for request in &requests {
-                let reply = bench.ask(GroupCommand::Heartbeat(request.clone()));
+                let reply = bench.call(GroupCommand::Heartbeat(request.clone()));
                 assert!(matches!(black_box(reply), GroupReply::Heartbeat(reply) if reply.error_code == 0));
             }
         });
@@ -187,7 +190,7 @@ fn heartbeats(c: &mut Criterion) {
         b.iter(|| {
             bench.now = bench.now.plus_ms(HEARTBEAT_INTERVAL_MS);
             for request in &requests {
-                let reply = bench.ask(consumer_heartbeat(request));
+                let reply = bench.call(consumer_heartbeat(request));
                 assert!(matches!(
                     black_box(reply),
                     GroupReply::ConsumerGroupHeartbeat(reply) if reply.error_code == 0

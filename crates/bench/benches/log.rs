@@ -48,7 +48,7 @@ fn append(log: &mut Log, batches: &[ValidatedBatch]) {
 fn trim(log: &mut Log) {
     let end = log.view().limits().end.offset;
     let removal = log.advance_log_start(end).expect("the high watermark is at the log end");
-    removal.mark(true).expect("rename the segment files");
+    removal.mark_deleted(true).expect("rename the segment files");
     removal.unlink().expect("delete the segment files");
 }
 

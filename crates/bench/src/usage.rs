@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 pub struct Sample {
     pid: u32,
     cpu: Duration,
-    at: Instant,
+    taken_at: Instant,
 }
 
 impl Sample {
@@ -18,7 +18,7 @@ impl Sample {
     /// # Errors
     /// Fails if the process does not exist.
     pub fn now(pid: u32) -> Result<Self> {
-        Ok(Self { pid, cpu: cpu_time(pid)?, at: Instant::now() })
+        Ok(Self { pid, cpu: cpu_time(pid)?, taken_at: Instant::now() })
     }
 
     /// Returns the CPU time and wall time since this sample was taken.
@@ -26,7 +26,7 @@ impl Sample {
     /// # Errors
     /// Fails if the process has exited.
     pub fn elapsed(&self) -> Result<(Duration, Duration)> {
-        Ok((cpu_time(self.pid)? - self.cpu, self.at.elapsed()))
+        Ok((cpu_time(self.pid)? - self.cpu, self.taken_at.elapsed()))
     }
 }
 

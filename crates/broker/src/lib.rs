@@ -22,12 +22,12 @@ mod simulation;
 mod transactions;
 
 pub use klamm_host as host;
-pub use kraft::observed::Observed;
+pub use kraft::observed::ObservedCluster;
 pub use node::boot::{Progress, QuorumRecovery, RecoveryError, StartError, new_cluster_id};
 pub use node::http;
-pub use node::in_process::{MonitorDoor, RegistryDoor, VisitorDoor};
+pub use node::in_process::{MonitorConnector, RegistryConnector, UserConnector};
 pub use node::server::{
-    BrokerServer, BrokerStatus, ControllerServer, check_security, debug_bundle_of_files, observe,
+    BrokerServer, BrokerStatus, ControllerServer, check_security, debug_bundle_from_files, observe,
     plan_quorum_recovery,
 };
 #[cfg(feature = "sim")]

@@ -38,11 +38,11 @@ pub fn quoted(text: &str) -> String {
 
 /// Returns example commands that produce and consume one record. `connect_options` holds the options for
 /// connecting to the broker.
-pub fn first_commands(to: &str) -> Vec<(&'static str, String)> {
+pub fn example_commands(connect_options: &str) -> Vec<(&'static str, String)> {
     let klamm = program();
     vec![
-        ("try", format!("echo hello | {klamm} produce greetings{to}")),
-        ("", format!("{klamm} consume greetings --from-beginning --exit{to}")),
+        ("try", format!("echo hello | {klamm} produce greetings{connect_options}")),
+        ("", format!("{klamm} consume greetings --from-beginning --exit{connect_options}")),
     ]
 }
 
@@ -50,9 +50,9 @@ impl Banner<'_> {
     /// Returns the banner text, ending with a newline.
     pub fn render(&self) -> String {
         let mut text = String::new();
-        let mut line = |name: &str, what: &str| {
+        let mut line = |name: &str, value: &str| {
             // Writing to a String cannot fail.
-            let _ = writeln!(text, "  {name:<11}{what}");
+            let _ = writeln!(text, "  {name:<11}{value}");
         };
         for (name, address) in self.listeners {
             line("kafka", &format!("{name}://{address}"));
@@ -84,9 +84,9 @@ impl Banner<'_> {
                 true => format!("localhost:{}", address.port()),
                 false => address.to_string(),
             };
-            let to =
+            let connect_options =
                 if address == "127.0.0.1:9092" { String::new() } else { format!(" -b {}", quoted(&address)) };
-            first_commands(&to).iter().for_each(|(name, text)| line(name, text));
+            example_commands(&connect_options).iter().for_each(|(name, text)| line(name, text));
         }
         format!(
             "klamm {} serves cluster {} as node {}, started in {} ms\n{text}",

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Subcommand;
-use klamm_broker::config::{self, Loaded, Sources};
+use klamm_broker::config::{self, LoadedConfig, Sources};
 
 use crate::host_name;
 
@@ -34,12 +34,12 @@ pub fn run(command: ConfigCommand) -> anyhow::Result<ExitCode> {
         ConfigCommand::OfCluster(command) => return Ok(command.run()),
         ConfigCommand::Check { file, set } => (file, set),
     };
-    let Loaded { config, warnings } = load(&sources(Some(&file), &set)?)?;
+    let LoadedConfig { config, warnings } = load(&sources(Some(&file), &set)?)?;
     let warn = |warning| eprintln!("warning: {warning}");
     warnings.into_iter().for_each(warn);
     klamm_broker::check_security(&config)?.into_iter().for_each(warn);
-    crate::console::Planned::of(&config)?;
-    crate::visitors::Visitors::of(&config)?;
+    crate::console::PreparedConsole::from_config(&config)?;
+    crate::http_auth::HttpAuth::from_config(&config)?;
     println!("{}: the configuration is valid", file.display());
     Ok(ExitCode::SUCCESS)
 }
@@ -58,12 +58,12 @@ pub fn sources(file: Option<&Path>, set: &[String]) -> anyhow::Result<Sources> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    Ok(Sources { file, environment, set: set.to_vec(), read_file: Some(read_provided) })
+    Ok(Sources { file, environment, set: set.to_vec(), read_file: Some(read_provider_file) })
 }
 
 /// Reads a file for a config provider. It reads until EOF because a pipe has no length. The size limit guards
 /// against devices such as `/dev/zero`.
-fn read_provided(path: &Path) -> std::io::Result<Vec<u8>> {
+fn read_provider_file(path: &Path) -> std::io::Result<Vec<u8>> {
     const BYTES_MAX: u64 = 8 << 20;
     let mut bytes = Vec::new();
     match std::fs::File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 {
@@ -74,6 +74,6 @@ fn read_provided(path: &Path) -> std::io::Result<Vec<u8>> {
 
 /// Loads the configuration. Looking up the host name can be slow, and it is only needed by a node that
 /// listens on all interfaces without an advertised host, so it is tried only if loading without it fails.
-pub fn load(sources: &Sources) -> anyhow::Result<Loaded> {
+pub fn load(sources: &Sources) -> anyhow::Result<LoadedConfig> {
     Ok(config::load(sources, None).or_else(|_| config::load(sources, host_name::canonical().as_deref()))?)
 }

@@ -13,12 +13,12 @@ use clap::Args;
 use klamm_broker::BrokerServer;
 use klamm_broker::config::{BrokerConfig, HostPort};
 use klamm_client::Properties;
-use klamm_console::{Console, Own, Settings};
-use klamm_gate::{Door, Port, Rules};
+use klamm_console::{Console, LocalCluster, Settings};
+use klamm_gate::{Authenticator, Port, PortSettings};
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::http_auth::in_process_bootstrap;
 use crate::http_port::HttpPort;
-use crate::visitors::through;
 
 /// The lag monitor's state file in the first log directory. It is a regular file, so Kafka ignores it.
 const STATE_FILE: &str = "klamm-lag-state";
@@ -62,49 +62,54 @@ pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        let wanted = HostPort::parse(listener.as_deref().unwrap_or("127.0.0.1:8080"))
+        let address = HostPort::parse(listener.as_deref().unwrap_or("127.0.0.1:8080"))
             .with_context(|| format!("{LISTENER}: expected HOST:PORT"))?;
-        let mut port = HttpPort::at(wanted, listener.is_none(), &rules).await?;
+        let mut port = HttpPort::bind_to(address, listener.is_none(), &rules).await?;
         let console = Console::start(settings, None, Some(port.port()), args.state)?;
         port.serve(console.router().route("/livez", get(async || "live\n"))).await?;
         // Standard output may be closed. The console keeps running regardless.
         let _ = writeln!(io::stdout(), "klamm {} is monitoring {names}", env!("CARGO_PKG_VERSION"));
-        for (name, text) in where_it_is(&console, &port.port()) {
+        for (name, text) in banner_lines(&console, &port.port()) {
             let _ = writeln!(io::stdout(), "  {name:<11}{text}");
         }
-        crate::serve::ended(&mut terminate, &mut interrupt).await;
+        crate::serve::shutdown_signal(&mut terminate, &mut interrupt).await;
         console.stop().await;
         Ok(ExitCode::SUCCESS)
     })
 }
 
 /// Returns the banner lines for the console and the lag monitor.
-pub fn where_it_is(console: &Console, port: &Port) -> [(&'static str, String); 2] {
+pub fn banner_lines(console: &Console, port: &Port) -> [(&'static str, String); 2] {
     [
-        ("console", console.closed().map_or(format!("{}/", port.url()), str::to_owned)),
-        ("lag", console.lag_closed().map_or(format!("{}/metrics/lag, /v3/kafka", port.url()), str::to_owned)),
+        ("console", console.closed_reason().map_or(format!("{}/", port.url()), str::to_owned)),
+        (
+            "lag",
+            console
+                .lag_closed_reason()
+                .map_or(format!("{}/metrics/lag, /v3/kafka", port.url()), str::to_owned),
+        ),
     ]
 }
 
 impl ConsoleArgs {
-    fn settings(&self) -> Result<(Settings, Rules, Option<String>)> {
+    fn settings(&self) -> Result<(Settings, PortSettings, Option<String>)> {
         let file = |path: &Option<PathBuf>| {
             path.as_ref().map(Properties::from_file).transpose().map(Option::unwrap_or_default)
         };
-        let mut given: BTreeMap<_, _> = file(&self.config)?
+        let mut properties_by_key: BTreeMap<_, _> = file(&self.config)?
             .iter()
             .map(|(key, value)| (key.to_owned(), value.trim().to_owned()))
             .collect();
         for text in &self.set {
             let (key, value) = text.split_once('=').context("--set expects KEY=VALUE")?;
-            given.insert(key.trim().to_owned(), value.to_owned());
+            properties_by_key.insert(key.trim().to_owned(), value.to_owned());
         }
-        let listener = given.remove(LISTENER);
-        let mut settings = given
+        let listener = properties_by_key.remove(LISTENER);
+        let mut settings = properties_by_key
             .keys()
             .try_for_each(|key| Settings::check_key(key))
-            .and_then(|()| Settings::of(&given))
-            .map_err(|why| anyhow!(why))?;
+            .and_then(|()| Settings::from_properties(&properties_by_key))
+            .map_err(|reason| anyhow!(reason))?;
         if self.bootstrap_server.is_some() || self.command_config.is_some() {
             let properties = self
                 .bootstrap_server
@@ -112,28 +117,33 @@ impl ConsoleArgs {
                 .fold(file(&self.command_config)?, |all, address| all.set("bootstrap.servers", address));
             let properties =
                 self.schema_registry.iter().fold(properties, |all, url| all.set("schema.registry.url", url));
-            settings.watch(None, properties).map_err(|why| anyhow!(why))?;
+            settings.add_cluster(None, properties).map_err(|reason| anyhow!(reason))?;
         }
         for name in &self.contexts {
             settings
-                .watch(Some(name), klamm_commands::context_properties(name)?)
-                .map_err(|why| anyhow!(why))?;
+                .add_cluster(Some(name), klamm_commands::context_properties(name)?)
+                .map_err(|reason| anyhow!(reason))?;
         }
-        Ok((settings, Rules::of(&given).map_err(|why| anyhow!(why))?, listener))
+        Ok((
+            settings,
+            PortSettings::from_properties(&properties_by_key).map_err(|reason| anyhow!(reason))?,
+            listener,
+        ))
     }
 }
 
 /// The validated settings of a broker's embedded console, prepared before the broker starts.
-pub struct Planned {
+pub struct PreparedConsole {
     settings: Settings,
     has_authorizer: bool,
     state_file: Option<PathBuf>,
 }
 
-impl Planned {
+impl PreparedConsole {
     /// Validates the console settings, so that an invalid key is reported before anything starts.
-    pub fn of(config: &BrokerConfig) -> Result<Self> {
-        let settings = Settings::of(&config.layers.given).map_err(|why| anyhow!(why))?;
+    pub fn from_config(config: &BrokerConfig) -> Result<Self> {
+        let settings =
+            Settings::from_properties(&config.layers.static_config).map_err(|reason| anyhow!(reason))?;
         Ok(Self {
             settings,
             has_authorizer: config.has_authorizer,
@@ -144,25 +154,27 @@ impl Planned {
     /// Starts the console. Must be called on the broker's runtime.
     pub fn start(
         self,
-        running: &BrokerServer,
+        server: &BrokerServer,
         port: Option<Port>,
-        door: Door,
+        authenticator: Authenticator,
         registry: Option<Router>,
     ) -> Result<Console> {
-        let of_monitor = running.monitor_door();
-        let of_broker = tokio::runtime::Handle::current();
-        let bootstrap =
-            Box::new(|| through(of_broker, move |name, port| of_monitor.clone().open(name, port)));
-        let status = running.status();
-        let facts = Box::new(move || status.facts());
-        let own = Own {
+        let monitor_connector = server.monitor_connector();
+        let broker_runtime = tokio::runtime::Handle::current();
+        let bootstrap = Box::new(|| {
+            in_process_bootstrap(broker_runtime, move |name, port| monitor_connector.clone().open(name, port))
+        });
+        let status = server.status();
+        let facts = Box::new(move || status.status_fields());
+        let local_broker = LocalCluster {
             bootstrap,
-            node_id: running.node_id().0,
-            door,
+            node_id: server.node_id().0,
+            authenticator,
             has_authorizer: self.has_authorizer,
             registry,
-            facts,
+            node_info: facts,
         };
-        Console::start(self.settings, Some(own), port, self.state_file).context("cannot start the console")
+        Console::start(self.settings, Some(local_broker), port, self.state_file)
+            .context("cannot start the console")
     }
 }

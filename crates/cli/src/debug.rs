@@ -17,13 +17,13 @@ use clap::{Args, Subcommand};
 use klamm_broker::BrokerServer;
 use klamm_client::admin::Operation;
 use klamm_client::{Bootstrap, Error, Properties};
-use klamm_gate::{Admission, Credential, Door, Peer, Port, Refusal};
+use klamm_gate::{Admission, AuthError, Authenticator, Credential, Peer, Port};
 
 use crate::{configuration, logging};
 
 const ROUTE: &str = "/debug/bundle";
 const BUNDLE_BYTES_MAX: usize = 256 << 20;
-const PATIENCE: Duration = Duration::from_secs(120);
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The subcommands of `klamm debug`.
 #[derive(Subcommand)]
@@ -71,7 +71,7 @@ pub fn run(DebugCommand::Bundle(args): DebugCommand) -> Result<ExitCode> {
              started with",
             config.metadata_log_dir.display()
         );
-        klamm_broker::debug_bundle_of_files(&config)
+        klamm_broker::debug_bundle_from_files(&config)
     } else {
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(fetch(&args))?
     };
@@ -96,17 +96,18 @@ pub fn run(DebugCommand::Bundle(args): DebugCommand) -> Result<ExitCode> {
 }
 
 async fn fetch(args: &BundleArgs) -> Result<String> {
-    let given = args.command_config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
-    let properties = Bootstrap::from(&given).common()?;
+    let file_properties =
+        args.command_config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
+    let properties = Bootstrap::from(&file_properties).common()?;
     let credential = match &args.token_file {
         Some(path) => Some(Credential::Token(configuration::read("--token-file", path)?.trim().to_owned())),
-        None => Credential::of_client(&properties),
+        None => Credential::from_client_properties(&properties),
     };
     let url = format!("{}{ROUTE}", args.url.trim_end_matches('/'));
     let request = klamm_gate::get(&url, &properties, credential.as_ref(), BUNDLE_BYTES_MAX);
     let advice = "no broker is responding; use --url for a different HTTP port, or --offline to read the files of \
          a stopped broker";
-    let (status, text) = match tokio::time::timeout(PATIENCE, request).await.context(advice)? {
+    let (status, text) = match tokio::time::timeout(DOWNLOAD_TIMEOUT, request).await.context(advice)? {
         Err(error @ Error::Network { .. }) => return Err(error).context(advice),
         outcome => outcome.context("--url")?,
     };
@@ -119,53 +120,65 @@ async fn fetch(args: &BundleArgs) -> Result<String> {
 }
 
 /// Returns the support bundle route. Requests are authenticated by `authenticator`.
-pub fn router(running: &BrokerServer, port: Port, door: Door) -> Router {
-    let broker = running.status();
+pub fn router(server: &BrokerServer, port: Port, authenticator: Authenticator) -> Router {
+    let broker = server.status();
     let one_at_a_time = Arc::new(tokio::sync::Mutex::new(()));
-    let answer = move |Extension(peer): Extension<Peer>, headers: HeaderMap| async move {
-        if let Err((status, why)) = admit(&port, &door, peer, &headers).await {
-            return (status, [(header::WWW_AUTHENTICATE, "Basic realm=\"klamm\"")], why + "\n")
+    let handler = move |Extension(peer): Extension<Peer>, headers: HeaderMap| async move {
+        if let Err((status, reason)) = authorize(&port, &authenticator, peer, &headers).await {
+            return (status, [(header::WWW_AUTHENTICATE, "Basic realm=\"klamm\"")], reason + "\n")
                 .into_response();
         }
-        let turn = one_at_a_time.lock_owned().await;
+        let guard = one_at_a_time.lock_owned().await;
         let collect = move || {
-            let _turn = turn;
-            broker.debug_bundle(&logging::kept())
+            let _guard = guard;
+            broker.debug_bundle(&logging::recent_lines())
         };
         let text = tokio::task::spawn_blocking(collect).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR);
         ([(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")], text)
             .into_response()
     };
-    Router::new().route(ROUTE, get(answer))
+    Router::new().route(ROUTE, get(handler))
 }
 
 /// Checks that the caller may download a bundle. The log contains information about all users, so this
 /// requires Alter on the cluster, the permission with which a user could grant itself all others.
-async fn admit(
+async fn authorize(
     port: &Port,
-    door: &Door,
+    authenticator: &Authenticator,
     Peer(ip): Peer,
     headers: &HeaderMap,
 ) -> Result<(), (StatusCode, String)> {
-    let closed = |why: &str| Err((StatusCode::FORBIDDEN, why.to_owned()));
-    if !port.is_own_host(headers) || !port.is_own_origin(headers) {
-        return closed("the request's host or origin is not allowed on this port; see klamm.http.hosts");
-    } else if !door.needs_login() && (!port.address.ip().is_loopback() || door.wants().certificate) {
-        return closed(
+    let forbidden = |reason: &str| Err((StatusCode::FORBIDDEN, reason.to_owned()));
+    if !port.is_allowed_host(headers) || !port.is_same_origin(headers) {
+        return forbidden("the request's host or origin is not allowed on this port; see klamm.http.hosts");
+    } else if !authenticator.requires_credential()
+        && (!port.address.ip().is_loopback() || authenticator.requirements().certificate)
+    {
+        return forbidden(
             "support bundles require authentication; set klamm.http.login.listener to a listener that \
              uses SASL",
         );
-    } else if let Admission::Closed(why) = port.admission(door) {
-        return closed(why);
+    } else if let Admission::Closed(reason) = port.admission(authenticator) {
+        return forbidden(reason);
     }
-    let refused = |refusal| match refusal {
-        Refusal::Unreachable(_) => (StatusCode::SERVICE_UNAVAILABLE, refusal.to_string()),
-        _ => (StatusCode::UNAUTHORIZED, refusal.to_string()),
+    let error_response = |error| match error {
+        AuthError::Unreachable(_) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+        _ => (StatusCode::UNAUTHORIZED, error.to_string()),
     };
-    let visitor = door.enter(Credential::of(headers).as_ref(), ip).await.map_err(refused)?;
-    let operations =
-        visitor.admin.cluster_operations().await.map_err(|error| refused(Refusal::Unreachable(error)))?;
+    let user = authenticator
+        .authenticate(Credential::from_headers(headers).as_ref(), ip)
+        .await
+        .map_err(error_response)?;
+    let operations = user
+        .admin
+        .cluster_operations()
+        .await
+        .map_err(|error| error_response(AuthError::Unreachable(error)))?;
     let is_allowed = operations.contains(&Operation::Alter);
-    tracing::info!(target: "klamm::audit", user = visitor.name, host = %ip, is_allowed, "support bundle");
-    if is_allowed { Ok(()) } else { closed("a support bundle requires the Alter permission on the cluster") }
+    tracing::info!(target: "klamm::audit", user = user.name, host = %ip, is_allowed, "support bundle");
+    if is_allowed {
+        Ok(())
+    } else {
+        forbidden("a support bundle requires the Alter permission on the cluster")
+    }
 }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::ValueEnum as _;
-use klamm_broker::config::{BrokerConfig, Given, HostPort, key_of_variable};
+use klamm_broker::config::{BrokerConfig, HostPort, RawSetting, env_var_to_key};
 use klamm_broker::host::RealHost;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
@@ -28,7 +28,7 @@ const LISTENERS: &str = "listeners";
 const HTTP_LISTENER: &str = "klamm.http.listener";
 const REGISTRY_LISTENER: &str = "klamm.registry.listener";
 /// Settings that differ between nodes. The dev cluster sets them itself.
-const CHOSEN_KEYS: [&str; 8] = [
+const PER_NODE_KEYS: [&str; 8] = [
     "advertised.listeners",
     "broker.id",
     "controller.listener.names",
@@ -43,9 +43,9 @@ const FIRST_PORT: u16 = 9092;
 const FIRST_HTTP_PORT: u16 = 8080;
 const FIRST_REGISTRY_PORT: u16 = 8081;
 /// The delay before a node is restarted. It is long enough to watch the other nodes take over.
-const RETURN_SECONDS: u64 = 10;
+const RESTART_DELAY_SECONDS: u64 = 10;
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Options that apply to every node.
 pub struct Options {
@@ -77,10 +77,10 @@ enum FirstPort {
 }
 
 /// Rejects settings that the dev cluster cannot pass on to its nodes.
-pub fn check(given: &BTreeMap<String, Given>) -> anyhow::Result<()> {
-    for (key, Given { value, origin }) in given {
+pub fn check(given: &BTreeMap<String, RawSetting>) -> anyhow::Result<()> {
+    for (key, RawSetting { value, origin }) in given {
         let advice = "remove it, or start the nodes individually as described in docs/cluster.md";
-        if CHOSEN_KEYS.contains(&key.as_str()) {
+        if PER_NODE_KEYS.contains(&key.as_str()) {
             bail!("{origin}: {key}: --dev-cluster sets this for each node; {advice}");
         }
         if ["log.dirs", "log.dir"].contains(&key.as_str()) && value.contains(',') {
@@ -111,14 +111,14 @@ fn first_port(key: &str, value: &str) -> anyhow::Result<FirstPort> {
 
 /// Runs `count` nodes until the process receives SIGTERM or SIGINT. The settings must have passed [`check`].
 pub fn run(count: usize, config: &BrokerConfig, options: Options) -> anyhow::Result<ExitCode> {
-    let wanted = |key: &str, default: u16| match config.layers.given.get(key) {
+    let configured_port = |key: &str, default: u16| match config.layers.static_config.get(key) {
         Some(value) => first_port(key, value),
         None => Ok(FirstPort::From(default)),
     };
     let first_ports = [
-        wanted(LISTENERS, FIRST_PORT)?,
-        wanted(HTTP_LISTENER, FIRST_HTTP_PORT)?,
-        wanted(REGISTRY_LISTENER, FIRST_REGISTRY_PORT)?,
+        configured_port(LISTENERS, FIRST_PORT)?,
+        configured_port(HTTP_LISTENER, FIRST_HTTP_PORT)?,
+        configured_port(REGISTRY_LISTENER, FIRST_REGISTRY_PORT)?,
     ];
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -126,7 +126,7 @@ pub fn run(count: usize, config: &BrokerConfig, options: Options) -> anyhow::Res
         let cluster_id = options
             .cluster_id
             .clone()
-            .or_else(|| known_id(&nodes[0].data))
+            .or_else(|| stored_cluster_id(&nodes[0].data))
             .unwrap_or_else(|| klamm_broker::new_cluster_id(&RealHost::new()));
         serve(&nodes, &options, &cluster_id).await
     })
@@ -137,7 +137,7 @@ pub fn run(count: usize, config: &BrokerConfig, options: Options) -> anyhow::Res
 fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Result<Vec<Node>> {
     // Each port stays bound until all are chosen, so that none is chosen twice.
     let mut bound = Vec::new();
-    let mut take = |first: FirstPort| {
+    let mut reserve = |first: FirstPort| {
         let listener = match first {
             FirstPort::Off => return Ok(None),
             FirstPort::Exactly(port) => {
@@ -154,14 +154,14 @@ fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Resul
     let mut ports: [Vec<Option<u16>>; 3] = Default::default();
     for (ports, first) in ports.iter_mut().zip(first_ports) {
         if let FirstPort::Exactly(_) = first {
-            ports.push(take(first)?);
+            ports.push(reserve(first)?);
         }
     }
     // The first node gets all of its ports before the second gets any, so that it has the conventional ones.
     for wanted_count in [1, count] {
         for (ports, first) in ports.iter_mut().zip(first_ports) {
             while ports.len() < wanted_count {
-                ports.push(take(ports.last().copied().flatten().map_or(first, FirstPort::From))?);
+                ports.push(reserve(ports.last().copied().flatten().map_or(first, FirstPort::From))?);
             }
         }
     }
@@ -173,7 +173,7 @@ fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Resul
             port: client_ports[index],
             http_port: http_ports[index],
             registry_port: registry_ports[index],
-            controller_port: take(FirstPort::From(client_ports[count - 1]))?
+            controller_port: reserve(FirstPort::From(client_ports[count - 1]))?
                 .expect("`FirstPort::From` always yields a port"),
             data: data.join(format!("node-{}", index + 1)),
         })
@@ -182,7 +182,7 @@ fn plan(count: usize, data: &Path, first_ports: [FirstPort; 3]) -> anyhow::Resul
 }
 
 /// Returns the cluster ID stored in a data directory, if there is one.
-fn known_id(data: &Path) -> Option<String> {
+fn stored_cluster_id(data: &Path) -> Option<String> {
     let text = std::fs::read_to_string(data.join("meta.properties")).ok()?;
     text.lines().find_map(|line| line.strip_prefix("cluster.id=")).map(|id| id.trim().to_owned())
 }
@@ -196,7 +196,7 @@ async fn serve(nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::R
         running.push(start(node, nodes, options, cluster_id)?);
     }
     for (node, child) in nodes.iter().zip(&mut running) {
-        wait_until_it_serves(child).await.with_context(|| format!("node {} failed to start", node.number))?;
+        wait_until_ready(child).await.with_context(|| format!("node {} failed to start", node.number))?;
     }
     let pids = running.iter().map(|child| child.id().unwrap_or(0));
     let text = banner(nodes, pids, cluster_id, started.elapsed());
@@ -204,24 +204,24 @@ async fn serve(nodes: &[Node], options: &Options, cluster_id: &str) -> anyhow::R
     let _ = std::io::stdout().write_all(text.as_bytes());
     let _ = std::io::stdout().flush();
     loop {
-        let ended = tokio::select! { biased;
+        let exited = tokio::select! { biased;
             _ = terminate.recv() => None,
             _ = interrupt.recv() => None,
-            ended = first_end(&mut running) => Some(ended),
+            exited = wait_for_any_exit(&mut running) => Some(exited),
         };
-        let Some((index, how)) = ended else { break };
+        let Some((index, exit_status)) = exited else { break };
         let number = nodes[index].number;
         println!(
-            "node {number} exited ({how}); the other nodes keep running, and it will restart in \
-             {RETURN_SECONDS} s"
+            "node {number} exited ({exit_status}); the other nodes keep running, and it will restart in \
+             {RESTART_DELAY_SECONDS} s"
         );
         tokio::select! { biased;
             _ = terminate.recv() => break,
             _ = interrupt.recv() => break,
-            () = tokio::time::sleep(Duration::from_secs(RETURN_SECONDS)) => {}
+            () = tokio::time::sleep(Duration::from_secs(RESTART_DELAY_SECONDS)) => {}
         }
         running[index] = start(&nodes[index], nodes, options, cluster_id)?;
-        wait_until_it_serves(&mut running[index]).await?;
+        wait_until_ready(&mut running[index]).await?;
         println!("node {number} restarted as process {}", running[index].id().unwrap_or(0));
     }
     // On Ctrl-C, the terminal has already signalled the nodes. A second signal is harmless.
@@ -242,7 +242,7 @@ fn start(node: &Node, nodes: &[Node], options: &Options, cluster_id: &str) -> an
     let address = |port: Option<u16>| port.map(|port| format!("{HOST}:{port}")).unwrap_or_default();
     let voter = |node: &Node| format!("{}@127.0.0.1:{}", node.number, node.controller_port);
     let voters = nodes.iter().map(voter).collect::<Vec<_>>().join(",");
-    let own = [
+    let node_properties = [
         format!("node.id={}", node.number),
         format!("controller.quorum.voters={voters}"),
         format!(
@@ -262,11 +262,14 @@ fn start(node: &Node, nodes: &[Node], options: &Options, cluster_id: &str) -> an
     let defaults = ["default.replication.factor=3", "min.insync.replicas=2"].map(str::to_owned);
     let key_of = |property: &str| property.split('=').next().unwrap_or_default().trim().to_owned();
     let in_environment: Vec<_> =
-        std::env::vars_os().filter_map(|(name, _)| key_of_variable(name.to_str()?)).collect();
+        std::env::vars_os().filter_map(|(name, _)| env_var_to_key(name.to_str()?)).collect();
     let is_among =
         |others: &[String], property: &str| others.iter().any(|other| key_of(other) == key_of(property));
     let defaults = defaults.iter().filter(|it| !is_among(&options.set, it) && !is_among(&in_environment, it));
-    for property in defaults.chain(options.set.iter().filter(|it| !is_among(&own, it))).chain(&own) {
+    for property in defaults
+        .chain(options.set.iter().filter(|it| !is_among(&node_properties, it)))
+        .chain(&node_properties)
+    {
         command.args(["--set", property]);
     }
     command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
@@ -275,7 +278,7 @@ fn start(node: &Node, nodes: &[Node], options: &Options, cluster_id: &str) -> an
 
 /// Waits for the first line of the node's banner. The rest of its output is drained in the background,
 /// because the node would block on a full pipe.
-async fn wait_until_it_serves(child: &mut Child) -> anyhow::Result<()> {
+async fn wait_until_ready(child: &mut Child) -> anyhow::Result<()> {
     let mut lines =
         BufReader::new(child.stdout.take().context("the node's standard output is not piped")?).lines();
     let first = lines.next_line().await?;
@@ -284,7 +287,7 @@ async fn wait_until_it_serves(child: &mut Child) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn first_end(running: &mut [Child]) -> (usize, String) {
+async fn wait_for_any_exit(running: &mut [Child]) -> (usize, String) {
     loop {
         for (index, child) in running.iter_mut().enumerate() {
             match child.try_wait() {
@@ -293,16 +296,16 @@ async fn first_end(running: &mut [Child]) -> (usize, String) {
                 Err(error) => return (index, error.to_string()),
             }
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(EXIT_POLL_INTERVAL).await;
     }
 }
 
-fn banner(nodes: &[Node], pids: impl Iterator<Item = u32>, cluster_id: &str, took: Duration) -> String {
+fn banner(nodes: &[Node], pids: impl Iterator<Item = u32>, cluster_id: &str, elapsed: Duration) -> String {
     let mut text = format!(
         "klamm {}: development cluster of {} nodes, ID {cluster_id}, started in {} ms\n",
         env!("CARGO_PKG_VERSION"),
         nodes.len(),
-        took.as_millis()
+        elapsed.as_millis()
     );
     // Writing to a String cannot fail.
     for (node, pid) in nodes.iter().zip(pids) {

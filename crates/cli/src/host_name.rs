@@ -13,20 +13,20 @@ const LOOKUP_MS_MAX: u64 = 1_000;
 
 /// Returns the fully qualified host name, resolved as Java does. Falls back to the unqualified name.
 pub fn canonical() -> Option<String> {
-    let bare = rustix::system::uname().nodename().to_str().ok()?.to_owned();
-    let (told, found) = mpsc::channel();
-    let name = bare.clone();
+    let short_name = rustix::system::uname().nodename().to_str().ok()?.to_owned();
+    let (sender, receiver) = mpsc::channel();
+    let name = short_name.clone();
     std::thread::spawn(move || {
         // The caller may have timed out already.
-        let _ = told.send(look_up(&name));
+        let _ = sender.send(resolve_canonical_name(&name));
     });
-    let found = found.recv_timeout(Duration::from_millis(LOOKUP_MS_MAX)).ok().flatten();
-    Some(found.unwrap_or(bare))
+    let canonical_name = receiver.recv_timeout(Duration::from_millis(LOOKUP_MS_MAX)).ok().flatten();
+    Some(canonical_name.unwrap_or(short_name))
 }
 
 /// Resolves `name` to an address, and then resolves that address back to a name.
-fn look_up(name: &str) -> Option<String> {
+fn resolve_canonical_name(name: &str) -> Option<String> {
     let address = (name, 0).to_socket_addrs().ok()?.next()?.ip();
     // The reverse lookup returns the address itself if the address has no name.
-    dns_lookup::lookup_addr(&address).ok().filter(|found| found.parse::<std::net::IpAddr>().is_err())
+    dns_lookup::lookup_addr(&address).ok().filter(|resolved| resolved.parse::<std::net::IpAddr>().is_err())
 }

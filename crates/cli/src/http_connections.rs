@@ -48,10 +48,10 @@ struct Entry {
 }
 
 /// Marks a connection as busy with a request until it is dropped.
-pub struct Busy(Arc<Connection>);
+pub struct RequestGuard(Arc<Connection>);
 
 /// A chunk of a response. It counts towards `UNSENT_BYTES_MAX` until it has been sent.
-struct Unsent {
+struct UnsentChunk {
     bytes: Bytes,
     connection: Arc<Connection>,
 }
@@ -89,9 +89,9 @@ impl Connection {
         self.eviction.notified().await;
     }
 
-    pub fn begin_request(self: &Arc<Self>) -> Busy {
+    pub fn begin_request(self: &Arc<Self>) -> RequestGuard {
         self.set_busy(true);
-        Busy(self.clone())
+        RequestGuard(self.clone())
     }
 
     fn set_busy(&self, is_busy: bool) {
@@ -104,7 +104,7 @@ impl Connection {
     }
 }
 
-impl Busy {
+impl RequestGuard {
     /// Wraps a chunk of this request's response so that it counts as unsent until it is dropped.
     pub fn count_unsent(&self, bytes: Bytes) -> Bytes {
         let connection = self.0.clone();
@@ -112,11 +112,11 @@ impl Busy {
         table.entries.entry(connection.id).and_modify(|entry| entry.unsent_bytes += bytes.len());
         table.evict_down_to(UNSENT_BYTES_MAX, connection.id, |entry| entry.unsent_bytes);
         drop(table);
-        Bytes::from_owner(Unsent { bytes, connection })
+        Bytes::from_owner(UnsentChunk { bytes, connection })
     }
 }
 
-impl Drop for Busy {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         self.0.set_busy(false);
     }
@@ -128,13 +128,13 @@ impl Drop for Connection {
     }
 }
 
-impl AsRef<[u8]> for Unsent {
+impl AsRef<[u8]> for UnsentChunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for Unsent {
+impl Drop for UnsentChunk {
     fn drop(&mut self) {
         let mut table = self.connection.connections.lock();
         table.entries.entry(self.connection.id).and_modify(|entry| entry.unsent_bytes -= self.bytes.len());

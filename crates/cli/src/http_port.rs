@@ -24,13 +24,13 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use klamm_broker::config::{BrokerConfig, HostPort};
-use klamm_gate::{Peer, Port, Rules};
+use klamm_gate::{Peer, Port, PortSettings};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
-use crate::http_connections::{Busy, Connection, Connections};
+use crate::http_connections::{Connection, Connections, RequestGuard};
 
 /// The default limits, sized for monitoring systems, probes and a few browsers. The request head can be large
 /// because the URL that continues a message search holds an offset for each partition.
@@ -43,8 +43,8 @@ const REQUEST_SECONDS_MAX: u64 = 60;
 /// After this time, a connection is shut down gracefully, and closed soon afterwards. Monitoring systems
 /// reconnect.
 const CONNECTION_SECONDS_MAX: u64 = 600;
-const FAREWELL_SECONDS_MAX: u64 = 10;
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const GRACEFUL_SHUTDOWN_SECONDS_MAX: u64 = 10;
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const BACKLOG: u32 = 1024;
 /// The pause after a failed accept. A typical cause is a lack of file descriptors, which become available
 /// again as other connections close.
@@ -64,9 +64,9 @@ pub struct HttpPort {
     /// The bound socket, until it starts listening.
     socket: Option<TcpSocket>,
     address: SocketAddr,
-    rules: Rules,
+    rules: PortSettings,
     routes: watch::Sender<Router>,
-    wanted: HostPort,
+    configured: HostPort,
     /// Whether the address is the default one, in which case any free port may be used instead.
     is_default: bool,
     /// Changes take effect only if they are made before the first call to `serve`.
@@ -78,31 +78,38 @@ impl HttpPort {
     ///
     /// # Errors
     /// Fails if the address cannot be bound. The error message says what to do.
-    pub async fn take(config: &BrokerConfig, rules: &Rules) -> anyhow::Result<Option<Self>> {
-        let Some(wanted) = config.http_listener.clone() else { return Ok(None) };
-        Self::at(wanted, config.is_http_listener_default, rules).await.map(Some)
+    pub async fn bind_configured(
+        config: &BrokerConfig,
+        rules: &PortSettings,
+    ) -> anyhow::Result<Option<Self>> {
+        let Some(configured) = config.http_listener.clone() else { return Ok(None) };
+        Self::bind_to(configured, config.is_http_listener_default, rules).await.map(Some)
     }
 
     /// Returns the port's address and access rules.
     pub fn port(&self) -> Port {
-        Port { address: self.address, rules: self.rules.clone() }
+        Port { address: self.address, settings: self.rules.clone() }
     }
 
     /// Binds the given address. If `is_default` is set and the port is in use, binds a free port instead.
-    pub async fn at(wanted: HostPort, is_default: bool, rules: &Rules) -> anyhow::Result<Self> {
-        let mut socket = bind(&wanted.host, wanted.port).await;
-        if is_default && socket.as_ref().is_err_and(is_taken) {
+    pub async fn bind_to(
+        configured: HostPort,
+        is_default: bool,
+        rules: &PortSettings,
+    ) -> anyhow::Result<Self> {
+        let mut socket = bind(&configured.host, configured.port).await;
+        if is_default && socket.as_ref().is_err_and(is_address_in_use) {
             // Port 8080 is often in use. The banner shows which port was chosen.
-            socket = bind(&wanted.host, 0).await;
+            socket = bind(&configured.host, 0).await;
         }
-        let socket = socket.with_context(|| hint(&wanted))?;
+        let socket = socket.with_context(|| bind_error_message(&configured))?;
         let address = socket.local_addr().context("cannot read the HTTP port's address")?;
         Ok(Self {
             socket: Some(socket),
             address,
             rules: rules.clone(),
             routes: watch::Sender::default(),
-            wanted,
+            configured,
             is_default,
             limits: LIMITS,
         })
@@ -115,21 +122,21 @@ impl HttpPort {
     pub async fn serve(&mut self, router: Router) -> anyhow::Result<SocketAddr> {
         drop(self.routes.send_replace(router));
         let Some(socket) = self.socket.take() else { return Ok(self.address) };
-        let (wanted, is_default) = (&self.wanted, self.is_default);
+        let (configured, is_default) = (&self.configured, self.is_default);
         let listener = match socket.listen(BACKLOG) {
-            Err(error) if is_default && is_taken(&error) => {
-                bind(&wanted.host, 0).await.and_then(|socket| socket.listen(BACKLOG))
+            Err(error) if is_default && is_address_in_use(&error) => {
+                bind(&configured.host, 0).await.and_then(|socket| socket.listen(BACKLOG))
             }
             listening => listening,
         };
-        let listener = listener.with_context(|| hint(wanted))?;
+        let listener = listener.with_context(|| bind_error_message(configured))?;
         self.address = listener.local_addr().context("cannot read the HTTP port's address")?;
         tokio::spawn(accept(listener, self.routes.subscribe(), self.rules.clone(), self.limits));
         Ok(self.address)
     }
 }
 
-async fn accept(listener: TcpListener, routes: watch::Receiver<Router>, rules: Rules, limits: Limits) {
+async fn accept(listener: TcpListener, routes: watch::Receiver<Router>, rules: PortSettings, limits: Limits) {
     let connections = Connections::new(limits.connections_max);
     loop {
         match listener.accept().await {
@@ -163,13 +170,13 @@ struct Client {
 }
 
 impl Client {
-    async fn serve(self, stream: TcpStream, rules: Rules) {
+    async fn serve(self, stream: TcpStream, rules: PortSettings) {
         let _ = stream.set_nodelay(true);
         if !rules.has_tls() {
             serve_http(stream, self).await;
         } else if let Ok(Some(tls)) = tokio::task::spawn_blocking(move || rules.tls()).await
             && let Ok(Ok(stream)) =
-                tokio::time::timeout(HANDSHAKE, TlsAcceptor::from(tls).accept(stream)).await
+                tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await
         {
             serve_http(stream, self).await;
         }
@@ -178,7 +185,7 @@ impl Client {
 
 /// Makes a large response count towards the limit on unsent bytes until it has been sent. The responses of
 /// all routes pass through this function.
-fn counted(response: Response, request: Busy) -> Response {
+fn track_unsent_bytes(response: Response, request: RequestGuard) -> Response {
     let is_small = response.body().size_hint().upper().is_some_and(|bytes| bytes <= SMALL_RESPONSE_BYTES);
     if is_small || response.extensions().get::<klamm_gate::HoldsSlot>().is_some() {
         return response;
@@ -194,7 +201,7 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client)
         let busy = client.connection.begin_request();
         request.extensions_mut().insert(client.peer);
         let response = routes.call(request);
-        async move { response.await.map(|response| counted(response, busy)) }
+        async move { response.await.map(|response| track_unsent_bytes(response, busy)) }
     });
     let mut http = http1::Builder::new();
     // Without `writev`, hyper would copy a response into a buffer that is not counted.
@@ -207,7 +214,7 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, client: Client)
     let lifetime = Duration::from_secs(CONNECTION_SECONDS_MAX);
     if tokio::time::timeout(lifetime, connection.as_mut()).await.is_err() {
         connection.as_mut().graceful_shutdown();
-        let _ = tokio::time::timeout(Duration::from_secs(FAREWELL_SECONDS_MAX), connection).await;
+        let _ = tokio::time::timeout(Duration::from_secs(GRACEFUL_SHUTDOWN_SECONDS_MAX), connection).await;
     }
 }
 
@@ -225,11 +232,11 @@ async fn bind(host: &str, port: u16) -> std::io::Result<TcpSocket> {
     Err(failure)
 }
 
-fn is_taken(error: &std::io::Error) -> bool {
+fn is_address_in_use(error: &std::io::Error) -> bool {
     error.kind() == ErrorKind::AddrInUse
 }
 
-fn hint(address: &HostPort) -> String {
+fn bind_error_message(address: &HostPort) -> String {
     format!(
         "cannot listen on http://{address}; choose another port with --set \
          klamm.http.listener=HOST:PORT, or set an empty value to disable it"

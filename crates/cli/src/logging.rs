@@ -32,13 +32,13 @@ pub enum LogFormat {
 
 /// Installs the global subscriber. Call this once, before anything is logged.
 pub fn init(format: LogFormat) -> anyhow::Result<()> {
-    let wanted = match std::env::var("KLAMM_LOG") {
+    let log_spec = match std::env::var("KLAMM_LOG") {
         Err(std::env::VarError::NotPresent) => "warn".to_owned(),
-        given => given.context("KLAMM_LOG")?,
+        value => value.context("KLAMM_LOG")?,
     };
-    let filter = EnvFilter::builder().parse(loggers::directives(&wanted)).with_context(|| {
+    let filter = EnvFilter::builder().parse(loggers::directives(&log_spec)).with_context(|| {
         format!(
-            "KLAMM_LOG: invalid value \"{wanted}\"; expected a level, or levels by module, such as \
+            "KLAMM_LOG: invalid value \"{log_spec}\"; expected a level, or levels by module, such as \
              warn,klamm_broker=debug"
         )
     })?;
@@ -47,27 +47,27 @@ pub fn init(format: LogFormat) -> anyhow::Result<()> {
     let is_colourful =
         io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
 
-    let printing = fmt::layer().with_ansi(is_colourful).with_writer(io::stderr);
-    let printing = match format {
-        LogFormat::Text => printing.with_target(false).boxed(),
-        LogFormat::Json => printing.json().boxed(),
+    let stderr_layer = fmt::layer().with_ansi(is_colourful).with_writer(io::stderr);
+    let stderr_layer = match format {
+        LogFormat::Text => stderr_layer.with_target(false).boxed(),
+        LogFormat::Json => stderr_layer.json().boxed(),
     };
     let (filter, handle) = reload::Layer::new(filter);
     // The console and the registry use the client library, whose routine connection messages would push
     // warnings out of the buffer.
-    let kept_levels =
+    let buffered_levels =
         Targets::new().with_default(LevelFilter::INFO).with_target("klamm_client", LevelFilter::WARN);
-    let keeping = fmt::layer().with_ansi(false).with_writer(Rings).with_filter(kept_levels);
-    tracing_subscriber::registry().with(printing.with_filter(filter)).with(keeping).init();
+    let buffer_layer = fmt::layer().with_ansi(false).with_writer(Rings).with_filter(buffered_levels);
+    tracing_subscriber::registry().with(stderr_layer.with_filter(filter)).with(buffer_layer).init();
     // The subscriber lives as long as the process.
-    loggers::install(wanted, move |directives| {
+    loggers::install(log_spec, move |directives| {
         drop(handle.reload(EnvFilter::builder().parse_lossy(directives)))
     });
     Ok(())
 }
 
 /// Returns the buffered log lines, sorted by time.
-pub fn kept() -> Vec<String> {
+pub fn recent_lines() -> Vec<String> {
     let mut lines: Vec<_> = RINGS
         .iter()
         .flat_map(|ring| ring.0.lock().unwrap_or_else(PoisonError::into_inner).0.clone())

@@ -7,6 +7,7 @@ mod console;
 mod debug;
 mod dev_cluster;
 mod host_name;
+mod http_auth;
 mod http_connections;
 mod http_port;
 mod logging;
@@ -17,7 +18,6 @@ mod quorum;
 mod registry;
 mod secure;
 mod serve;
-mod visitors;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -101,7 +101,9 @@ fn main() -> ExitCode {
         Command::Registry(args) => registry::run(args),
         Command::Quorum(command) => quorum::run(command),
         Command::Debug(command) => debug::run(command),
-        Command::Links { directory } => klamm_commands::kafka::links(&directory).map(|()| ExitCode::SUCCESS),
+        Command::Links { directory } => {
+            klamm_commands::kafka::create_links(&directory).map(|()| ExitCode::SUCCESS)
+        }
         Command::Client(command) => Ok(command.run()),
         Command::Completion { shell } => Ok(manual::completion(Cli::command(), shell)),
         Command::Man { directory } => manual::pages(Cli::command(), &directory),
@@ -109,7 +111,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("klamm: {}", klamm_commands::told(&error));
+            eprintln!("klamm: {}", klamm_commands::format_error(&error));
             ExitCode::FAILURE
         }
     }

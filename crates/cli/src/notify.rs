@@ -23,7 +23,7 @@ impl State {
 }
 
 /// Reports `state` to systemd if `NOTIFY_SOCKET` is set.
-pub fn tell(state: State) {
+pub fn report(state: State) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else { return };
     if let Err(error) = send(&socket, state.message()) {
         tracing::warn!(?socket, %error, "cannot notify systemd of state {state:?}");
@@ -60,9 +60,9 @@ mod tests {
         let name = format!("klamm-notify-{}", std::process::id());
         let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
         send(format!("@{name}").as_ref(), State::Ready.message()).unwrap();
-        let mut told = [0; 32];
-        let length = socket.recv(&mut told).unwrap();
-        assert_eq!(&told[..length], b"READY=1");
+        let mut received = [0; 32];
+        let length = socket.recv(&mut received).unwrap();
+        assert_eq!(&received[..length], b"READY=1");
     }
 
     #[test]

@@ -11,13 +11,13 @@ use clap::Args;
 use klamm_broker::BrokerServer;
 use klamm_broker::config::{BrokerConfig, HostPort};
 use klamm_client::Properties;
-use klamm_gate::{Admission, Door, Rules};
+use klamm_gate::{Admission, Authenticator, PortSettings};
 use klamm_registry::{Registry, Settings};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::http_auth::in_process_bootstrap;
 use crate::http_port::{HttpPort, Limits};
-use crate::visitors::through;
 
 const LISTENER: &str = "klamm.registry.listener";
 const DEFAULT_LISTENER: &str = "127.0.0.1:8081";
@@ -46,18 +46,18 @@ pub struct RegistryArgs {
 }
 
 /// The settings and port of a broker's embedded registry, prepared before the broker starts.
-pub struct Planned {
+pub struct PreparedRegistry {
     settings: Settings,
     /// The bound listener, or the reason why the registry is off.
     listener: Result<Listener, String>,
 }
 
 /// The embedded registry of a running broker.
-pub struct Started {
+pub struct StartedRegistry {
     /// `None` if the registry is off.
     pub registry: Option<Registry>,
     /// The text for the banner: the registry's URL, or the reason why it is unavailable.
-    pub line: String,
+    pub banner_line: String,
 }
 
 struct Listener {
@@ -69,37 +69,37 @@ struct Listener {
 pub fn run(args: RegistryArgs) -> Result<ExitCode> {
     crate::logging::init(crate::logging::LogFormat::Text)?;
     crate::serve::raise_open_files_limit();
-    let given = args.given()?;
-    let cluster = args.cluster()?;
-    let settings = Settings::of(&given).map_err(|why| anyhow!(why))?;
-    let rules = Rules::of(&given).map_err(|why| anyhow!(why))?;
-    let door = Door::to(&cluster)?;
+    let properties = args.registry_properties()?;
+    let cluster = args.client_properties()?;
+    let settings = Settings::from_properties(&properties).map_err(|error| anyhow!(error))?;
+    let rules = PortSettings::from_properties(&properties).map_err(|error| anyhow!(error))?;
+    let authenticator = Authenticator::from_properties(&cluster)?;
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        let listener = Listener::take(&given, &rules).await?;
-        if let Admission::Closed(why) = listener.port.port().admission(&door) {
-            bail!("cannot start the registry: its port would be {why}");
+        let listener = Listener::bind(&properties, &rules).await?;
+        if let Admission::Closed(error) = listener.port.port().admission(&authenticator) {
+            bail!("cannot start the registry: its port would be {error}");
         }
-        let registry = Registry::new(settings, cluster.into(), door.clone());
+        let registry = Registry::new(settings, cluster.into(), authenticator.clone());
         registry.load().await?;
-        let line = listener.serve(&registry, &door).await?;
+        let banner_line = listener.serve(&registry, &authenticator).await?;
         // Standard output may be closed. The registry keeps running regardless.
         let _ = writeln!(
             io::stdout(),
-            "klamm {} is serving the schema registry\n  registry   {line}",
+            "klamm {} is serving the schema registry\n  registry   {banner_line}",
             env!("CARGO_PKG_VERSION")
         );
-        crate::serve::ended(&mut terminate, &mut interrupt).await;
+        crate::serve::shutdown_signal(&mut terminate, &mut interrupt).await;
         Ok(ExitCode::SUCCESS)
     })
 }
 
 impl RegistryArgs {
-    fn given(&self) -> Result<BTreeMap<String, String>> {
+    fn registry_properties(&self) -> Result<BTreeMap<String, String>> {
         let file = self.config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
         let set = self.set.iter().map(|text| text.split_once('=').context("--set expects KEY=VALUE"));
-        let known = [&[LISTENER][..], &Settings::KEYS, &Rules::KEYS].concat();
+        let known = [&[LISTENER][..], &Settings::KEYS, &PortSettings::KEYS].concat();
         let checked = |pair: Result<(&str, &str)>| match pair? {
             (key, value) if known.contains(&key.trim()) => Ok((key.trim().to_owned(), value.to_owned())),
             (key, _) => bail!("{key} is not a registry setting; the valid keys are {}", known.join(", ")),
@@ -107,7 +107,7 @@ impl RegistryArgs {
         file.iter().map(Ok).chain(set).map(checked).collect()
     }
 
-    fn cluster(&self) -> Result<Properties> {
+    fn client_properties(&self) -> Result<Properties> {
         let context = self.context.as_deref().map(klamm_commands::context_properties).transpose()?;
         let file = self.command_config.as_ref().map(Properties::from_file).transpose()?;
         let all = context.unwrap_or_default().and(&file.unwrap_or_default());
@@ -115,85 +115,91 @@ impl RegistryArgs {
     }
 }
 
-impl Planned {
+impl PreparedRegistry {
     /// Validates the settings and binds the registry's port. Fails if a key is invalid or an explicitly
     /// configured port is unavailable, so that these errors are reported before anything starts.
-    pub async fn of(config: &BrokerConfig, rules: &Rules) -> Result<Self> {
-        let given = &config.layers.given;
-        let mut settings = Settings::of(given).map_err(|why| anyhow!(why))?;
+    pub async fn from_config(config: &BrokerConfig, rules: &PortSettings) -> Result<Self> {
+        let properties = &config.layers.static_config;
+        let mut settings = Settings::from_properties(properties).map_err(|error| anyhow!(error))?;
         settings.has_authorizer = config.has_authorizer;
-        let listener = match given.get(LISTENER) {
+        let listener = match properties.get(LISTENER) {
             Some(address) if address.trim().is_empty() => Err("off".to_owned()),
-            Some(_) => Ok(Listener::take(given, rules).await?),
+            Some(_) => Ok(Listener::bind(properties, rules).await?),
             // A configuration that was written without the registry in mind may use its default port for the
             // HTTP listener.
-            None if config.http_listener.as_ref().is_some_and(|it| it.port == 8081) => Err(taken()),
-            None => Listener::take(given, rules).await.map_err(|_| taken()),
+            None if config.http_listener.as_ref().is_some_and(|it| it.port == 8081) => {
+                Err(default_port_in_use_message())
+            }
+            None => Listener::bind(properties, rules).await.map_err(|_| default_port_in_use_message()),
         };
         Ok(Self { settings, listener })
     }
 
     /// Starts the registry. Must be called on the broker's runtime. A registry failure never stops the
     /// broker.
-    pub async fn start(self, running: &BrokerServer, visitors: Door) -> Started {
+    pub async fn start(self, server: &BrokerServer, authenticator: Authenticator) -> StartedRegistry {
         let listener = match self.listener {
             Ok(listener) => listener,
-            Err(line) => return Started { registry: None, line },
+            Err(banner_line) => return StartedRegistry { registry: None, banner_line },
         };
-        let door = running.registry_door();
+        let connector = server.registry_connector();
         let is_default = listener.is_default;
-        let cluster = through(Handle::current(), move |name, port| door.clone().open(name, port));
-        let registry = Registry::new(self.settings, cluster, visitors.clone());
-        let line = match listener.serve(&registry, &visitors).await {
-            Ok(line) => line,
-            Err(_) if is_default => return Started { registry: None, line: taken() },
-            Err(error) => return Started { registry: None, line: format!("off: {error}") },
+        let cluster =
+            in_process_bootstrap(Handle::current(), move |name, port| connector.clone().open(name, port));
+        let registry = Registry::new(self.settings, cluster, authenticator.clone());
+        let banner_line = match listener.serve(&registry, &authenticator).await {
+            Ok(banner_line) => banner_line,
+            Err(_) if is_default => {
+                return StartedRegistry { registry: None, banner_line: default_port_in_use_message() };
+            }
+            Err(error) => return StartedRegistry { registry: None, banner_line: format!("off: {error}") },
         };
         let loading = registry.clone();
         tokio::spawn(async move {
-            if let Some(why) = loading.load().await.err().filter(|why| !why.can_pass) {
-                tracing::warn!("the schema registry is unavailable: {why}");
+            if let Some(error) = loading.load().await.err().filter(|error| !error.is_transient) {
+                tracing::warn!("the schema registry is unavailable: {error}");
             }
         });
-        Started { registry: Some(registry), line }
+        StartedRegistry { registry: Some(registry), banner_line }
     }
 }
 
 impl Listener {
-    async fn take(given: &BTreeMap<String, String>, rules: &Rules) -> Result<Self> {
-        let address = given.get(LISTENER).map(|address| address.trim());
-        let wanted = HostPort::parse(address.unwrap_or(DEFAULT_LISTENER))
+    async fn bind(properties: &BTreeMap<String, String>, rules: &PortSettings) -> Result<Self> {
+        let address = properties.get(LISTENER).map(|address| address.trim());
+        let host_port = HostPort::parse(address.unwrap_or(DEFAULT_LISTENER))
             .with_context(|| format!("{LISTENER}: expected HOST:PORT"))?;
-        let mut port =
-            HttpPort::at(wanted.clone(), false, rules).await.map_err(|why| not_listening(wanted, &why))?;
+        let mut port = HttpPort::bind_to(host_port.clone(), false, rules)
+            .await
+            .map_err(|error| listen_error(host_port, &error))?;
         port.limits = LIMITS;
         Ok(Self { port, is_default: address.is_none() })
     }
 
     /// Starts serving the registry and returns the text for the banner.
-    async fn serve(mut self, registry: &Registry, door: &Door) -> Result<String> {
+    async fn serve(mut self, registry: &Registry, authenticator: &Authenticator) -> Result<String> {
         let port = self.port.port();
         self.port
             .serve(registry.router_at(port.clone()))
             .await
-            .map_err(|why| not_listening(port.address, &why))?;
-        let url = format!("{}://{}", if port.rules.has_tls() { "https" } else { "http" }, port.address);
-        Ok(match port.admission(door) {
-            Admission::Closed(why) => why.to_owned(),
+            .map_err(|error| listen_error(port.address, &error))?;
+        let url = format!("{}://{}", if port.settings.has_tls() { "https" } else { "http" }, port.address);
+        Ok(match port.admission(authenticator) {
+            Admission::Closed(error) => error.to_owned(),
             Admission::ReadOnly => format!("{url}, read-only because klamm.console.anonymous=read"),
             Admission::Full => url,
         })
     }
 }
 
-fn not_listening(address: impl std::fmt::Display, why: &anyhow::Error) -> anyhow::Error {
+fn listen_error(address: impl std::fmt::Display, error: &anyhow::Error) -> anyhow::Error {
     anyhow!(
         "the schema registry cannot listen on {address}: {}; choose another port with --set \
          {LISTENER}=HOST:PORT",
-        why.root_cause()
+        error.root_cause()
     )
 }
 
-fn taken() -> String {
+fn default_port_in_use_message() -> String {
     format!("off, because {DEFAULT_LISTENER} is in use; choose another port with --set {LISTENER}=HOST:PORT")
 }

@@ -27,19 +27,19 @@ use crate::host_name;
 
 const ADMIN: &str = "admin";
 const MECHANISM: &str = "SCRAM-SHA-512";
-const AUTHORITY: &str = "ca.pem";
-const AUTHORITY_KEY: &str = "ca-key.pem";
-const SERVER: &str = "server.pem";
-const OF_JAVA: &str = "client.properties";
-const OF_KCAT: &str = "kcat.conf";
+const CA_FILE: &str = "ca.pem";
+const CA_KEY_FILE: &str = "ca-key.pem";
+const SERVER_FILE: &str = "server.pem";
+const JAVA_CLIENT_FILE: &str = "client.properties";
+const KCAT_FILE: &str = "kcat.conf";
 /// A marker file that exists from when a password is generated until the cluster metadata contains it.
-const PENDING: &str = "password-is-new";
+const PASSWORD_PENDING_FILE: &str = "password-is-new";
 /// How long before its expiry a certificate is renewed.
 const RENEWAL_MS: i64 = 30 * 86_400_000;
 
 /// The directory of generated security files.
 #[derive(Clone)]
-pub struct Secure {
+pub struct SecureSetup {
     dir: PathBuf,
     /// The host names and addresses that the certificate must be valid for.
     names: BTreeSet<String>,
@@ -55,19 +55,19 @@ fn keep_new_data_private(config: &BrokerConfig) {
     }
 }
 
-impl Secure {
+impl SecureSetup {
     /// Adds the secure defaults for all keys that `sources` does not set. Writes no files.
     pub fn configure(dir: &Path, sources: &mut Sources) -> anyhow::Result<Self> {
         let dir = std::path::absolute(dir)?;
-        let (given, _) = sources.merge()?;
+        let (configured, _) = sources.merge()?;
         let defaults = [
             ("listeners", "SASL_SSL://127.0.0.1:9092"),
             ("sasl.enabled.mechanisms", MECHANISM),
-            ("ssl.keystore.location", &dir.join(SERVER).display().to_string()),
+            ("ssl.keystore.location", &dir.join(SERVER_FILE).display().to_string()),
             ("authorizer.class.name", "org.apache.kafka.metadata.authorizer.StandardAuthorizer"),
             ("super.users", &format!("User:{ADMIN}")),
         ];
-        let missing = defaults.iter().filter(|(key, _)| !given.contains_key(*key));
+        let missing = defaults.iter().filter(|(key, _)| !configured.contains_key(*key));
         sources.set.extend(missing.map(|(key, value)| format!("{key}={value}")));
         Ok(Self { dir, names: BTreeSet::new(), password: String::new() })
     }
@@ -84,71 +84,73 @@ impl Secure {
             config.has_authorizer,
             "--secure requires an authorizer; remove the authorizer.class.name setting"
         );
-        if let Some(open) =
+        if let Some(insecure) =
             config.listeners.iter().find(|it| config.protocols[&it.name] != SecurityProtocol::SaslSsl)
         {
             bail!(
                 "--secure requires TLS and SASL authentication, but listener {} does not use both; \
                  set listeners=SASL_SSL://{}",
-                open.name,
-                open.bind
+                insecure.name,
+                insecure.bind
             );
         }
         keep_new_data_private(config);
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
-        made.with_context(|| format!("cannot create {}", self.dir.display()))?;
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
+        created.with_context(|| format!("cannot create {}", self.dir.display()))?;
         let host = RealHost::new();
-        if self.read(AUTHORITY)?.is_none() {
-            let (key, certificate) = authority::found(host.wall())?;
-            self.write(SERVER, "")?;
-            self.write(AUTHORITY_KEY, &key)?;
-            self.write(AUTHORITY, &certificate)?;
+        if self.read(CA_FILE)?.is_none() {
+            let (key, certificate) = authority::create(host.wall())?;
+            self.write(SERVER_FILE, "")?;
+            self.write(CA_KEY_FILE, &key)?;
+            self.write(CA_FILE, &certificate)?;
         }
-        let told =
+        let advertised_hosts =
             config.listeners.iter().filter_map(|listener| Some(listener.advertised.as_ref()?.host.clone()));
         self.names = ["localhost", "127.0.0.1", "::1"]
             .map(str::to_owned)
             .into_iter()
             .chain(host_name::canonical())
-            .chain(told)
+            .chain(advertised_hosts)
             .collect();
         self.renew()?;
-        let known = parse_properties(&self.read(OF_KCAT)?.unwrap_or_default())?
+        let stored_password = parse_properties(&self.read(KCAT_FILE)?.unwrap_or_default())?
             .into_iter()
             .find(|it| it.key == "sasl.password");
-        if let Some(known) = known {
-            self.password = known.value;
+        if let Some(stored_password) = stored_password {
+            self.password = stored_password.value;
         } else {
             self.password = format!("{:032x}", host.random());
-            self.write(PENDING, "")?;
-            self.write(OF_KCAT, &format!("sasl.password={}\n", self.password))?;
+            self.write(PASSWORD_PENDING_FILE, "")?;
+            self.write(KCAT_FILE, &format!("sasl.password={}\n", self.password))?;
         }
-        let admin = scram::Hash::Sha512.user(ADMIN, &self.password, host.random());
-        config.first_users.admin = Some((admin, self.read(PENDING)?.is_some()));
+        let admin = scram::Hash::Sha512.user_change(ADMIN, &self.password, host.random());
+        config.bootstrap_users.admin = Some((admin, self.read(PASSWORD_PENDING_FILE)?.is_some()));
         Ok(())
     }
 
     /// Completes the setup once the broker is serving at `address`. Writes the client files, starts a task
     /// that renews the certificate, and returns the lines for the banner.
     pub fn finish(self, address: &HostPort) -> anyhow::Result<Vec<(&'static str, String)>> {
-        let authority = self.dir.join(AUTHORITY).display().to_string();
-        let java = self.dir.join(OF_JAVA).display().to_string();
-        let kcat = self.dir.join(OF_KCAT).display().to_string();
+        let ca_path = self.dir.join(CA_FILE).display().to_string();
+        let java_path = self.dir.join(JAVA_CLIENT_FILE).display().to_string();
+        let kcat_path = self.dir.join(KCAT_FILE).display().to_string();
         let password = &self.password;
-        let inline = self.read(AUTHORITY)?.unwrap_or_default().trim().replace('\n', " \\\n  ");
-        let both =
+        let inline_ca = self.read(CA_FILE)?.unwrap_or_default().trim().replace('\n', " \\\n  ");
+        let common =
             format!("bootstrap.servers={address}\nsecurity.protocol=SASL_SSL\nsasl.mechanism={MECHANISM}\n");
         self.write(
-            OF_KCAT,
-            &format!("{both}sasl.username={ADMIN}\nsasl.password={password}\nssl.ca.location={authority}\n"),
+            KCAT_FILE,
+            &format!("{common}sasl.username={ADMIN}\nsasl.password={password}\nssl.ca.location={ca_path}\n"),
         )?;
-        let login =
+        let jaas_config =
             format!("sasl.jaas.config={SCRAM_MODULE} required username=\"{ADMIN}\" password=\"{password}\";");
         self.write(
-            OF_JAVA,
-            &format!("{both}{login}\nssl.truststore.type=PEM\nssl.truststore.certificates={inline}\n"),
+            JAVA_CLIENT_FILE,
+            &format!(
+                "{common}{jaas_config}\nssl.truststore.type=PEM\nssl.truststore.certificates={inline_ca}\n"
+            ),
         )?;
-        let _ = fs::remove_file(self.dir.join(PENDING));
+        let _ = fs::remove_file(self.dir.join(PASSWORD_PENDING_FILE));
         tokio::spawn(async move {
             let day = Duration::from_hours(24);
             let mut daily = tokio::time::interval_at(tokio::time::Instant::now() + day, day);
@@ -160,16 +162,16 @@ impl Secure {
             }
         });
         let klamm = banner::program();
-        let to = format!(" --command-config {}", banner::quoted(&java));
+        let connect_options = format!(" --command-config {}", banner::quoted(&java_path));
         let port = address.port;
-        let mut hints = banner::first_commands(&to);
+        let mut hints = banner::example_commands(&connect_options);
         let remote_access = format!(
             "add --set listeners=SASL_SSL://0.0.0.0:{port} --set advertised.listeners=SASL_SSL://NAME:{port}"
         );
         hints.extend([
-            ("add a user", format!("{klamm} user set app{to}")),
-            ("", format!("{klamm} acl add --allow app --as producer --topic greetings{to}")),
-            ("with kcat", format!("kcat -F {} -L", banner::quoted(&kcat))),
+            ("add a user", format!("{klamm} user set app{connect_options}")),
+            ("", format!("{klamm} acl add --allow app --as producer --topic greetings{connect_options}")),
+            ("with kcat", format!("kcat -F {} -L", banner::quoted(&kcat_path))),
             ("remote use", remote_access),
         ]);
         Ok(hints)
@@ -181,15 +183,15 @@ impl Secure {
         let now = RealHost::new().wall();
         let mut later = now;
         later.0 += RENEWAL_MS;
-        let store = Store::read(self.read(SERVER)?.unwrap_or_default().as_bytes(), None, Some(""))
+        let store = Store::read(self.read(SERVER_FILE)?.unwrap_or_default().as_bytes(), None, Some(""))
             .unwrap_or_default();
-        if Identity::of(&store, later).is_ok_and(|it| it.certificate.names == self.names) {
+        if Identity::from_store(&store, later).is_ok_and(|it| it.certificate.names == self.names) {
             return Ok(());
         }
-        let key = self.read(AUTHORITY_KEY)?.with_context(|| {
-            format!("{AUTHORITY_KEY} is missing; delete {AUTHORITY} to generate a new certificate authority")
+        let key = self.read(CA_KEY_FILE)?.with_context(|| {
+            format!("{CA_KEY_FILE} is missing; delete {CA_FILE} to generate a new certificate authority")
         })?;
-        self.write(SERVER, &authority::issue(&key, "Klamm", self.names.iter().cloned().collect(), now)?)
+        self.write(SERVER_FILE, &authority::issue(&key, "Klamm", self.names.iter().cloned().collect(), now)?)
     }
 
     fn read(&self, name: &str) -> anyhow::Result<Option<String>> {
@@ -202,13 +204,13 @@ impl Secure {
 
     fn write(&self, name: &str, text: &str) -> anyhow::Result<()> {
         let path = self.dir.join(name);
-        let next = self.dir.join("next.tmp");
+        let temporary = self.dir.join("next.tmp");
         let write = || {
-            let _ = fs::remove_file(&next);
-            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&next)?;
+            let _ = fs::remove_file(&temporary);
+            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
-            fs::rename(&next, &path)?;
+            fs::rename(&temporary, &path)?;
             File::open(&self.dir)?.sync_all()
         };
         // An unchanged file is not rewritten, so that this step needs no space when the disk is full.

@@ -14,15 +14,15 @@ use klamm_broker::config::{self, BrokerConfig, HostPort, KeyFetcher, Listener, S
 use klamm_broker::host::{Host as _, RealHost};
 use klamm_broker::{BrokerServer, ControllerServer, Progress, StartError, http};
 use klamm_client::Properties;
-use klamm_client::wire::{Http, Tokio};
+use klamm_client::wire::{HttpClient, TokioRuntime};
 use klamm_security::scram;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::banner::Banner;
+use crate::http_auth::HttpAuth;
 use crate::http_port::HttpPort;
 use crate::logging::{self, LogFormat};
-use crate::secure::Secure;
-use crate::visitors::Visitors;
+use crate::secure::SecureSetup;
 use crate::{configuration, console, debug, dev_cluster, notify, registry};
 
 /// Options of `klamm serve`.
@@ -82,7 +82,11 @@ pub fn run(args: ServeArgs) -> anyhow::Result<ExitCode> {
     runtime.block_on(serve(config, secure, started))
 }
 
-async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -> anyhow::Result<ExitCode> {
+async fn serve(
+    config: BrokerConfig,
+    secure: Option<SecureSetup>,
+    started: Instant,
+) -> anyhow::Result<ExitCode> {
     // The handlers are installed first, so that signals received during startup are not lost.
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
@@ -92,9 +96,9 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
         true => None,
         false => Some(signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?),
     };
-    let console = console::Planned::of(&config)?;
-    let visitors = Visitors::of(&config)?;
-    let mut http_port = HttpPort::take(&config, &visitors.rules).await?;
+    let console = console::PreparedConsole::from_config(&config)?;
+    let http_auth = HttpAuth::from_config(&config)?;
+    let mut http_port = HttpPort::bind_configured(&config, &http_auth.rules).await?;
     let waits_for_others = config.controller_quorum.is_some();
     let progress = Progress::default();
     if let Some(port) = http_port.as_mut().filter(|_| waits_for_others) {
@@ -104,23 +108,27 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
     if !config.is_broker {
         return serve_controller(&config, http_port, &progress, [terminate, interrupt], started).await;
     }
-    let registry = registry::Planned::of(&config, &visitors.rules).await?;
+    let registry = registry::PreparedRegistry::from_config(&config, &http_auth.rules).await?;
     let log_dirs = config.log_dirs.iter().map(|dir| absolute(dir)).collect::<Vec<_>>();
-    let is_open = config.protocols[&config.listeners[0].name] == SecurityProtocol::Plaintext;
+    let is_plaintext = config.protocols[&config.listeners[0].name] == SecurityProtocol::Plaintext;
     let listeners = config.listeners.clone();
-    let running = tokio::select! { biased;
-        running = BrokerServer::start(RealHost::new(), config, &progress) => {
-            running.map_err(|error| with_free_port(error, &listeners))?
+    let server = tokio::select! { biased;
+        server = BrokerServer::start(RealHost::new(), config, &progress) => {
+            server.map_err(|error| suggest_free_port(error, &listeners))?
         }
         // Abandoning startup here is safe: it leaves the same state as a killed process.
-        () = ended(&mut terminate, &mut interrupt), if waits_for_others => {
+        () = shutdown_signal(&mut terminate, &mut interrupt), if waits_for_others => {
             anyhow::bail!("stopped before joining the cluster")
         }
     };
-    let registry = registry.start(&running, visitors.door(&running)).await;
+    let registry = registry.start(&server, http_auth.authenticator(&server)).await;
     let schemas = registry.registry.as_ref().map(klamm_registry::Registry::router);
-    let console =
-        console.start(&running, http_port.as_ref().map(HttpPort::port), visitors.door(&running), schemas)?;
+    let console = console.start(
+        &server,
+        http_port.as_ref().map(HttpPort::port),
+        http_auth.authenticator(&server),
+        schemas,
+    )?;
     let http_port = match http_port {
         None => None,
         Some(mut port) => {
@@ -128,42 +136,41 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
                 .serve(
                     console
                         .router()
-                        .merge(debug::router(&running, port.port(), visitors.door(&running)))
-                        .fallback_service(running.status().router()),
+                        .merge(debug::router(&server, port.port(), http_auth.authenticator(&server)))
+                        .fallback_service(server.status().router()),
                 )
                 .await
             {
                 Ok(_) => Some(port.port()),
                 Err(error) => {
-                    running.stop().await;
+                    server.stop().await;
                     return Err(error);
                 }
             }
         }
     };
-    let told = listeners.iter().zip(running.addresses()).find_map(|(listener, (_, bound))| {
-        listener
-            .advertised
-            .clone()
-            .map(|told| if told.port == 0 { HostPort { port: bound.port(), ..told } } else { told })
+    let advertised = listeners.iter().zip(server.addresses()).find_map(|(listener, (_, bound))| {
+        listener.advertised.clone().map(|advertised| {
+            if advertised.port == 0 { HostPort { port: bound.port(), ..advertised } } else { advertised }
+        })
     });
-    let hints = secure.zip(told).map(|(secure, told)| secure.finish(&told)).transpose()?;
+    let hints = secure.zip(advertised).map(|(secure, advertised)| secure.finish(&advertised)).transpose()?;
     let banner = Banner {
-        hints: hints.or_else(|| (!is_open).then(Vec::new)),
-        cluster_id: running.cluster_id(),
-        node_id: running.node_id().0,
-        listeners: running.addresses(),
+        hints: hints.or_else(|| (!is_plaintext).then(Vec::new)),
+        cluster_id: server.cluster_id(),
+        node_id: server.node_id().0,
+        listeners: server.addresses(),
         http: http_port.as_ref().map(klamm_gate::Port::url),
-        console: http_port.iter().flat_map(|port| console::where_it_is(&console, port)).collect(),
-        registry: &registry.line,
+        console: http_port.iter().flat_map(|port| console::banner_lines(&console, port)).collect(),
+        registry: &registry.banner_line,
         log_dirs: &log_dirs,
-        durability: running.durability(),
+        durability: server.durability(),
         start_ms: started.elapsed().as_millis(),
     };
     // Standard output may be closed. The broker keeps running regardless.
     let _ = std::io::stdout().write_all(banner.render().as_bytes());
     let _ = std::io::stdout().flush();
-    notify::tell(notify::State::Ready);
+    notify::report(notify::State::Ready);
     loop {
         tokio::select! {
             _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
@@ -173,7 +180,7 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
                 None => std::future::pending().await,
             } } => {
                 // Certificate renewal tools send SIGHUP to request a reload, not a shutdown.
-                if running.reload() {
+                if server.reload() {
                     continue;
                 }
                 tracing::info!("SIGHUP: stopping");
@@ -183,13 +190,13 @@ async fn serve(config: BrokerConfig, secure: Option<Secure>, started: Instant) -
                 tracing::warn!("SIGQUIT: thread dumps are not supported; ignoring the signal");
                 continue;
             }
-            reason = running.lost() => anyhow::bail!("{reason}; check the disk, then restart the node"),
+            reason = server.fatal_error() => anyhow::bail!("{reason}; check the disk, then restart the node"),
         }
         break;
     }
-    notify::tell(notify::State::Stopping);
+    notify::report(notify::State::Stopping);
     console.stop().await;
-    Ok(if running.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if server.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Runs a controller-only node until a signal stops it.
@@ -200,41 +207,41 @@ async fn serve_controller(
     [mut terminate, mut interrupt]: [Signal; 2],
     started: Instant,
 ) -> anyhow::Result<ExitCode> {
-    let running = tokio::select! { biased;
-        running = ControllerServer::start(config, progress) => running?,
-        () = ended(&mut terminate, &mut interrupt) => anyhow::bail!("stopped before joining the cluster"),
+    let server = tokio::select! { biased;
+        server = ControllerServer::start(config, progress) => server?,
+        () = shutdown_signal(&mut terminate, &mut interrupt) => anyhow::bail!("stopped before joining the cluster"),
     };
     let http = match http_port {
         None => "off".to_owned(),
         Some(mut port) => {
-            port.serve(running.router()).await?;
+            port.serve(server.router()).await?;
             format!("{}/metrics, /livez, /readyz, /syncedz", port.port().url())
         }
     };
-    let (name, address) = running.address();
+    let (name, address) = server.address();
     let text = format!(
         "klamm {} serves cluster {} as controller {}, started in {} ms\n  nodes      {name}://{address}\n  http       {http}\n  \
          data       {}\n",
         env!("CARGO_PKG_VERSION"),
-        running.cluster_id(),
-        running.node_id(),
+        server.cluster_id(),
+        server.node_id(),
         started.elapsed().as_millis(),
         absolute(&config.metadata_log_dir),
     );
     // Standard output may be closed. The controller keeps running regardless.
     let _ = std::io::stdout().write_all(text.as_bytes());
     let _ = std::io::stdout().flush();
-    notify::tell(notify::State::Ready);
+    notify::report(notify::State::Ready);
     tokio::select! {
-        () = ended(&mut terminate, &mut interrupt) => {}
-        reason = running.lost() => anyhow::bail!("{reason}"),
+        () = shutdown_signal(&mut terminate, &mut interrupt) => {}
+        reason = server.fatal_error() => anyhow::bail!("{reason}"),
     }
-    notify::tell(notify::State::Stopping);
-    Ok(if running.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    notify::report(notify::State::Stopping);
+    Ok(if server.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Waits for SIGTERM or SIGINT.
-pub async fn ended(terminate: &mut Signal, interrupt: &mut Signal) {
+pub async fn shutdown_signal(terminate: &mut Signal, interrupt: &mut Signal) {
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
@@ -248,21 +255,22 @@ fn is_hangup_ignored() -> bool {
     ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
 }
 
-fn load_config(args: &ServeArgs) -> anyhow::Result<(BrokerConfig, Option<Secure>)> {
+fn load_config(args: &ServeArgs) -> anyhow::Result<(BrokerConfig, Option<SecureSetup>)> {
     let mut sources = configuration::sources(args.config.as_deref(), &args.set)?;
-    let secure = args.secure.as_deref().map(|dir| Secure::configure(dir, &mut sources)).transpose()?;
-    let config::Loaded { mut config, warnings } = configuration::load(&sources)?;
+    let secure = args.secure.as_deref().map(|dir| SecureSetup::configure(dir, &mut sources)).transpose()?;
+    let config::LoadedConfig { mut config, warnings } = configuration::load(&sources)?;
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     config.key_fetcher = Some(KeyFetcher(|url, ssl, bytes_max| Box::pin(fetch_keys(url, ssl, bytes_max))));
     config.cluster_id = args.cluster_id.clone().or(config.cluster_id);
-    for given in &args.add_scram {
-        let users = given
-            .strip_prefix('@')
-            .map_or_else(|| Ok(given.clone()), |path| configuration::read("--add-scram", Path::new(path)))?;
+    for argument in &args.add_scram {
+        let users = argument.strip_prefix('@').map_or_else(
+            || Ok(argument.clone()),
+            |path| configuration::read("--add-scram", Path::new(path)),
+        )?;
         for user in users.lines().filter(|line| !line.trim().is_empty()) {
             let user = scram::parse_user(user, RealHost::new().random())
-                .map_err(|why| anyhow::anyhow!("--add-scram: {why}"))?;
-            config.first_users.of_new_cluster.push(user);
+                .map_err(|reason| anyhow::anyhow!("--add-scram: {reason}"))?;
+            config.bootstrap_users.for_new_cluster.push(user);
         }
     }
     Ok((config, secure))
@@ -274,18 +282,18 @@ async fn fetch_keys(
     bytes_max: usize,
 ) -> Result<(u16, Vec<u8>), String> {
     let ssl = ssl.into_iter().fold(Properties::new(), |all, (key, value)| all.set_verbatim(&key, value));
-    let http = tokio::task::block_in_place(|| Http::new(&url, &ssl));
-    let answer = async {
+    let http = tokio::task::block_in_place(|| HttpClient::new(&url, &ssl));
+    let response = async {
         http?
             .call(
-                &Tokio::current(),
+                &TokioRuntime::current(),
                 &[("accept", "application/json"), ("user-agent", "klamm")],
                 None,
                 bytes_max,
             )
             .await
     };
-    answer.await.map(|(status, body)| (status, body.into())).map_err(|error| error.to_string())
+    response.await.map(|(status, body)| (status, body.into())).map_err(|error| error.to_string())
 }
 
 fn cluster_id(text: &str) -> Result<String, String> {
@@ -298,26 +306,28 @@ fn cluster_id(text: &str) -> Result<String, String> {
 
 /// If startup failed because a port is in use, returns an error that suggests the same command line with a
 /// free port. This is the most common problem on a first start.
-fn with_free_port(error: StartError, listeners: &[Listener]) -> anyhow::Error {
+fn suggest_free_port(error: StartError, listeners: &[Listener]) -> anyhow::Error {
     let StartError::Listen { name, address, source, .. } = &error else { return error.into() };
     // If a listener advertises a different port, that port would have to change as well.
     let is_forwarded = |listener: &Listener| {
-        listener.advertised.as_ref().is_some_and(|told| told.port != listener.bind.port)
+        listener.advertised.as_ref().is_some_and(|advertised| advertised.port != listener.bind.port)
     };
     if source.kind() != ErrorKind::AddrInUse || listeners.iter().any(is_forwarded) {
         return error.into();
     }
-    let taken = |listener: &Listener| listener.name == *name;
+    let has_failed = |listener: &Listener| listener.name == *name;
     let used: Vec<u16> = listeners.iter().map(|listener| listener.bind.port).collect();
-    let Some(own) = listeners.iter().find(|listener| taken(listener)) else { return error.into() };
-    let host = if own.bind.is_wildcard() { "0.0.0.0" } else { &own.bind.host };
+    let Some(failed) = listeners.iter().find(|listener| has_failed(listener)) else { return error.into() };
+    let host = if failed.bind.is_wildcard() { "0.0.0.0" } else { &failed.bind.host };
     let is_free = |port: &u16| !used.contains(port) && std::net::TcpListener::bind((host, *port)).is_ok();
-    let Some(free) = (own.bind.port..u16::MAX).skip(1).take(100).find(is_free) else { return error.into() };
+    let Some(free) = (failed.bind.port..u16::MAX).skip(1).take(100).find(is_free) else {
+        return error.into();
+    };
     let all = listeners.iter().map(|listener| {
-        let port = if taken(listener) { free } else { listener.bind.port };
+        let port = if has_failed(listener) { free } else { listener.bind.port };
         format!("{}://{}", listener.name, HostPort { port, ..listener.bind.clone() })
     });
-    let arguments = other_arguments(std::env::args().collect());
+    let arguments = arguments_without_listeners(std::env::args().collect());
     anyhow::anyhow!(
         "cannot listen on {name}://{address}: the port is in use. To use a free one: {} --set listeners={}",
         arguments.join(" "),
@@ -326,7 +336,7 @@ fn with_free_port(error: StartError, listeners: &[Listener]) -> anyhow::Error {
 }
 
 /// Returns the command line, quoted for a shell, with the `listeners` setting removed and secrets masked.
-fn other_arguments(arguments: Vec<String>) -> Vec<String> {
+fn arguments_without_listeners(arguments: Vec<String>) -> Vec<String> {
     let mut others = Vec::with_capacity(arguments.len());
     let mut rest = arguments.into_iter().peekable();
     while let Some(argument) = rest.next() {
@@ -381,22 +391,23 @@ mod tests {
 
     #[test]
     fn suggested_command_keeps_all_arguments_except_listeners() {
-        let given =
+        let arguments =
             ["klamm", "serve", "--set", "listeners=A://:1", "--set", "log.dirs=/my data", "--log", "json"];
-        let kept = other_arguments(given.map(str::to_owned).to_vec()).join(" ");
-        assert_eq!(kept, "klamm serve --set 'log.dirs=/my data' --log json");
+        let suggested = arguments_without_listeners(arguments.map(str::to_owned).to_vec()).join(" ");
+        assert_eq!(suggested, "klamm serve --set 'log.dirs=/my data' --log json");
     }
 
     #[test]
     fn suggested_command_contains_no_secrets() {
-        for given in [
+        for arguments in [
             "--set sasl.oauthbearer.jwks.endpoint.url=https://ann:SECRET@host/",
             "--set klamm.cluster.far.basic.auth.user.info=ann:SECRET",
             "--set=ssl.key.password=SECRET",
             "--add-scram SCRAM-SHA-512=[name=ann,saltedpassword=SECRET]",
         ] {
-            let kept = other_arguments(given.split(' ').map(str::to_owned).collect()).join(" ");
-            assert!(!kept.contains("SECRET") && kept.contains("as before"), "{kept}");
+            let suggested =
+                arguments_without_listeners(arguments.split(' ').map(str::to_owned).collect()).join(" ");
+            assert!(!suggested.contains("SECRET") && suggested.contains("as before"), "{suggested}");
         }
     }
 }

@@ -18,7 +18,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use crate::driver::runtime::{Runtime, Tokio};
+use crate::driver::runtime::{Runtime, TokioRuntime};
 
 static RUNTIME: LazyLock<tokio::runtime::Runtime> = LazyLock::new(|| {
     tokio::runtime::Builder::new_multi_thread()
@@ -45,8 +45,8 @@ pub trait Wait: Future + Sized {
     /// For example, `consumer.poll().wait_for(limit)` polls with a timeout.
     fn wait_for(self, limit: Duration) -> Option<Self::Output> {
         RUNTIME.block_on(async {
-            let runtime: &dyn Runtime = &Tokio::current();
-            runtime.until(runtime.after(limit), self).await
+            let runtime: &dyn Runtime = &TokioRuntime::current();
+            runtime.timeout_at(runtime.deadline_after(limit), self).await
         })
     }
 }

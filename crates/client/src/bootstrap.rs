@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::config::{Properties, Role, Values};
+use crate::config::{ConfigValues, Properties, Role};
 use crate::driver::cluster::Cluster;
-use crate::driver::provide;
-use crate::driver::runtime::{BoxFuture, Runtime, TokenSource, Tokio};
+use crate::driver::resolve_config_provider;
+use crate::driver::runtime::{BoxFuture, Runtime, TokenSource, TokioRuntime};
 use crate::error::Error;
 
 /// The settings that a client needs to reach a cluster and authenticate.
@@ -73,9 +73,9 @@ impl Bootstrap {
     ///
     /// Returns [`Error::Config`] if a value is invalid, or if a key that was set in code is unknown.
     pub fn check(&self) -> Result<Vec<String>, Error> {
-        let values = |role| Values::check(&self.properties, role, &|_, _| None);
-        crate::core::producer::Settings::of(&values(Role::Producer)?)?;
-        crate::core::consumer::Settings::of(&values(Role::Consumer)?)?;
+        let values = |role| ConfigValues::check(&self.properties, role, &|_, _| None);
+        crate::core::producer::Settings::from_values(&values(Role::Producer)?)?;
+        crate::core::consumer::Settings::from_values(&values(Role::Consumer)?)?;
         Ok(values(Role::Any)?.unknown.into_keys().collect())
     }
 
@@ -88,7 +88,7 @@ impl Bootstrap {
     /// Returns [`Error::Config`] if a property is invalid or a reference cannot be resolved.
     #[cfg(feature = "wire")]
     pub fn common(&self) -> Result<Properties, Error> {
-        Ok(Values::check(&self.properties, Role::Any, &provide)?.common())
+        Ok(ConfigValues::check(&self.properties, Role::Any, &resolve_config_provider)?.common())
     }
 
     /// Runs the client on `runtime` instead of tokio, for example in a simulation.
@@ -98,7 +98,7 @@ impl Bootstrap {
         self
     }
 
-    pub(crate) fn of(cluster: &Cluster) -> Self {
+    pub(crate) fn from_cluster(cluster: &Cluster) -> Self {
         Self {
             properties: cluster.values.common(),
             tokens: cluster.tokens.clone(),
@@ -106,19 +106,19 @@ impl Bootstrap {
         }
     }
 
-    pub(crate) fn values(&self, role: Role) -> Result<Values, Error> {
-        let values = Values::check(&self.properties, role, &provide)?;
+    pub(crate) fn values(&self, role: Role) -> Result<ConfigValues, Error> {
+        let values = ConfigValues::check(&self.properties, role, &resolve_config_provider)?;
         values.unknown.values().for_each(|warning| tracing::warn!("{warning}"));
         Ok(values)
     }
 
-    pub(crate) fn into_world(self) -> (Arc<dyn Runtime>, Option<TokenSource>) {
-        (self.runtime.unwrap_or_else(|| Arc::new(Tokio::current())), self.tokens)
+    pub(crate) fn into_runtime_and_tokens(self) -> (Arc<dyn Runtime>, Option<TokenSource>) {
+        (self.runtime.unwrap_or_else(|| Arc::new(TokioRuntime::current())), self.tokens)
     }
 
-    pub(crate) fn connect(self, values: Values) -> BoxFuture<'static, Result<Arc<Cluster>, Error>> {
+    pub(crate) fn connect(self, values: ConfigValues) -> BoxFuture<'static, Result<Arc<Cluster>, Error>> {
         Box::pin(async move {
-            let (runtime, tokens) = self.into_world();
+            let (runtime, tokens) = self.into_runtime_and_tokens();
             Cluster::connect(values, runtime, tokens).await
         })
     }

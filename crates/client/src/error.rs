@@ -145,14 +145,14 @@ pub enum Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused { code, about, message } => write!(f, "{about}: {code}{}", after(": ", message)),
+            Self::Refused { code, about, message } => write!(f, "{about}: {code}{}", prefixed(": ", message)),
             Self::Network { address, reason } | Self::NotLetIn { address, reason } => {
                 write!(f, "{address}: {reason}")
             }
             Self::Malformed { address, reason } => write!(f, "{address} sent a malformed response: {reason}"),
             Self::Unsupported { api, reason } => write!(f, "the broker does not support {api}{reason}"),
             Self::TimedOut { property, after_ms, last } => {
-                write!(f, "timed out after {after_ms} ms ({property}){}", after(": ", last))
+                write!(f, "timed out after {after_ms} ms ({property}){}", prefixed(": ", last))
             }
             Self::BufferFull => f.write_str("buffer.memory is full"),
             Self::RecordTooLarge { size_bytes, property, limit_bytes } => {
@@ -199,7 +199,7 @@ impl std::error::Error for Error {
     }
 }
 
-fn after(separator: &str, text: &Option<impl fmt::Display>) -> String {
+fn prefixed(separator: &str, text: &Option<impl fmt::Display>) -> String {
     text.as_ref().map_or(String::new(), |text| format!("{separator}{text}"))
 }
 
@@ -237,10 +237,10 @@ impl Error {
     /// Returns the underlying cause of a timeout, a failed transaction or a failed client. For any other
     /// error, returns the error itself.
     #[must_use]
-    pub fn root(&self) -> &Self {
+    pub fn root_cause(&self) -> &Self {
         match self {
             Self::TimedOut { last: Some(cause), .. } | Self::TransactionLost(cause) | Self::Failed(cause) => {
-                cause.root()
+                cause.root_cause()
             }
             _ => self,
         }
@@ -249,7 +249,7 @@ impl Error {
     /// Returns the Kafka error code if the [root cause](Self::root) is an error response from a broker.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
-        match self.root() {
+        match self.root_cause() {
             Self::Refused { code, .. } => Some(*code),
             _ => None,
         }
@@ -265,7 +265,7 @@ impl Error {
     }
 
     /// Returns the error for an item that was in the request but is missing from the response.
-    pub(crate) fn left_out(about: impl fmt::Display) -> Self {
+    pub(crate) fn missing_from_response(about: impl fmt::Display) -> Self {
         Self::refused(Code::NetworkException, about, Some("missing from the response"))
     }
 

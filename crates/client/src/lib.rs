@@ -43,4 +43,4 @@ pub use crate::producer::{Producer, ProducerBuilder, ProducerSink};
 pub use crate::record::{EncodedRecord, Header, Record, RecordMetadata};
 pub use crate::records::{ConsumedRecord, Iter, OwnedRecord, Records};
 pub use crate::share::{ShareConsumer, ShareConsumerBuilder, ShareHandle};
-pub use crate::transaction::{CommitError, Transaction, TransactionalProducer, Undecided};
+pub use crate::transaction::{CommitError, PendingCommit, Transaction, TransactionalProducer};

@@ -89,11 +89,11 @@ pub(crate) fn by_topic<'a, P, T>(
             _ => topics.push((&at.topic, vec![item])),
         }
     }
-    topics.into_iter().map(|(name, items)| topic(text(name), items)).collect()
+    topics.into_iter().map(|(name, items)| topic(to_wire_str(name), items)).collect()
 }
 
 /// Like [`by_topic`], for requests that list only partition indexes.
-pub(crate) fn numbers_by_topic<'a, T>(
+pub(crate) fn indexes_by_topic<'a, T>(
     partitions: impl IntoIterator<Item = &'a TopicPartition>,
     topic: impl FnMut(WireStr, Vec<i32>) -> T,
 ) -> Vec<T> {
@@ -101,14 +101,14 @@ pub(crate) fn numbers_by_topic<'a, T>(
 }
 
 /// Returns a [`TopicPartition`] for each of the given indexes in `topic`.
-pub(crate) fn of_topic<N: IntoIterator<Item = i32>>(
+pub(crate) fn topic_partitions<N: IntoIterator<Item = i32>>(
     topic: &str,
-    numbers: N,
+    indexes: N,
 ) -> impl Iterator<Item = TopicPartition> + use<N> {
     let topic: Arc<str> = topic.into();
-    numbers.into_iter().map(move |partition| TopicPartition { topic: topic.clone(), partition })
+    indexes.into_iter().map(move |partition| TopicPartition { topic: topic.clone(), partition })
 }
 
-pub(crate) fn text(value: impl AsRef<str>) -> WireStr {
+pub(crate) fn to_wire_str(value: impl AsRef<str>) -> WireStr {
     value.as_ref().to_owned().into()
 }

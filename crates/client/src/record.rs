@@ -33,8 +33,8 @@ struct Envelope<'a> {
     partition: Option<i32>,
     timestamp_ms: Option<i64>,
     /// The headers are in either this field or `owned_headers`. The other one is empty.
-    lent_headers: &'a [Header<'a>],
-    own_headers: Vec<Header<'a>>,
+    borrowed_headers: &'a [Header<'a>],
+    owned_headers: Vec<Header<'a>>,
 }
 
 impl<'a> Record<'a> {
@@ -72,7 +72,7 @@ impl<'a, K, V> Record<'a, K, V> {
 
     /// Adds a header.
     pub fn header(mut self, name: &'a str, value: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
-        let Envelope { lent_headers, own_headers, .. } = &mut self.envelope;
+        let Envelope { borrowed_headers: lent_headers, owned_headers: own_headers, .. } = &mut self.envelope;
         own_headers.extend(std::mem::take(lent_headers));
         own_headers.push((name.as_bytes(), Some(value.as_ref())));
         self
@@ -80,8 +80,8 @@ impl<'a, K, V> Record<'a, K, V> {
 
     /// Replaces all headers. Unlike [`header`](Self::header), this does not allocate.
     pub fn headers(mut self, headers: &'a [Header<'a>]) -> Self {
-        self.envelope.lent_headers = headers;
-        self.envelope.own_headers = Vec::new();
+        self.envelope.borrowed_headers = headers;
+        self.envelope.owned_headers = Vec::new();
         self
     }
 
@@ -91,7 +91,13 @@ impl<'a, K, V> Record<'a, K, V> {
         value: Option<&'b [u8]>,
         now_ms: impl FnOnce() -> i64,
     ) -> EncodedRecord<'b> {
-        let Envelope { topic, partition, timestamp_ms, lent_headers, ref own_headers } = self.envelope;
+        let Envelope {
+            topic,
+            partition,
+            timestamp_ms,
+            borrowed_headers: lent_headers,
+            owned_headers: ref own_headers,
+        } = self.envelope;
         let headers = if own_headers.is_empty() { lent_headers } else { own_headers };
         EncodedRecord {
             topic,

@@ -83,7 +83,7 @@ impl Records {
 
     fn tracked(&self) -> Iter<'_> {
         self.0.was_iterated.store(true, Relaxed);
-        Iter { handled_count: Some(&self.0.handled_count), ..Iter::over(&self.0.list.runs) }
+        Iter { handled_count: Some(&self.0.handled_count), ..Iter::untracked(&self.0.list.runs) }
     }
 
     /// Returns whether an iteration has begun but has not reached the end.
@@ -101,7 +101,7 @@ impl Records {
     pub(crate) fn unhandled(&self, trusts_iteration: bool) -> impl Iterator<Item = ConsumedRecord<'_>> {
         let handled_count = if trusts_iteration { self.0.handled_count.load(Relaxed) } else { 0 };
         let runs = if handled_count == self.len() { &[][..] } else { &self.0.list.runs };
-        Iter::over(runs).skip(handled_count)
+        Iter::untracked(runs).skip(handled_count)
     }
 
     /// Returns whether another clone exists.
@@ -165,7 +165,7 @@ pub struct Iter<'a> {
 
 impl<'a> Iter<'a> {
     /// Creates an iterator that does not track which records are handled.
-    fn over(runs: &'a [Run]) -> Self {
+    fn untracked(runs: &'a [Run]) -> Self {
         Self {
             runs: runs.iter(),
             current: None,
@@ -176,7 +176,7 @@ impl<'a> Iter<'a> {
     }
 
     #[inline]
-    fn mark(handled_count: Option<&AtomicUsize>, count: usize) {
+    fn store_handled_count(handled_count: Option<&AtomicUsize>, count: usize) {
         if let Some(handled_count) = handled_count {
             handled_count.store(count, Relaxed);
         }
@@ -190,7 +190,7 @@ impl<'a> Iterator for Iter<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         // A later iteration overwrites the count of an earlier one, unless it only reads the first record.
         if self.yielded_count > 0 {
-            Self::mark(self.handled_count, self.yielded_count);
+            Self::store_handled_count(self.handled_count, self.yielded_count);
         }
         loop {
             if let Some((run, records)) = &mut self.current {
@@ -198,7 +198,7 @@ impl<'a> Iterator for Iter<'a> {
                 if let Some(Ok(record)) = records.next() {
                     self.yielded_count += 1;
                     if self.yielded_count == self.complete_at {
-                        Self::mark(self.handled_count, self.yielded_count);
+                        Self::store_handled_count(self.handled_count, self.yielded_count);
                     }
                     return Some(ConsumedRecord {
                         run,
@@ -351,7 +351,7 @@ impl OwnedRecord {
     /// Borrows the record, which gives access to its topic, offset, key, headers and other fields.
     #[must_use]
     pub fn get(&self) -> ConsumedRecord<'_> {
-        Iter::over(std::slice::from_ref(&self.0))
+        Iter::untracked(std::slice::from_ref(&self.0))
             .next()
             .expect("the record was validated when it was fetched")
     }

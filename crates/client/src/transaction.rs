@@ -3,9 +3,9 @@
 
 use crate::bootstrap::Bootstrap;
 use crate::consumer::{Consumer, ConsumerHandle};
-use crate::core::consumer::state::Ending;
+use crate::core::consumer::state::TransactionOutcome;
 use crate::core::producer::receipt::Delivery;
-use crate::core::producer::transaction::{Transactions, Verdict};
+use crate::core::producer::transaction::{TransactionManager, TransactionPromise};
 use crate::driver::runtime::BoxFuture;
 use crate::encoding::Encode;
 use crate::error::{Class, Error};
@@ -78,7 +78,7 @@ impl TransactionalProducer {
     /// Returns a retriable error if `max.block.ms` elapses, and a fatal error if the producer has been
     /// fenced.
     pub async fn begin(&mut self) -> Result<Transaction<'_>, Error> {
-        Transaction { producer: self, consumer: None, offsets: None, stage: Stage::Over }.open().await
+        Transaction { producer: self, consumer: None, offsets: None, stage: Stage::Inactive }.open().await
     }
 
     /// Begins a transaction that also commits the offsets of `consumer`, so that each consumed record takes
@@ -108,7 +108,7 @@ impl TransactionalProducer {
         let consumer = consumer.handle();
         async move {
             consumer.change(|core, _| core.check_transactional())?;
-            Transaction { producer: self, consumer: Some(consumer), offsets: None, stage: Stage::Over }
+            Transaction { producer: self, consumer: Some(consumer), offsets: None, stage: Stage::Inactive }
                 .open()
                 .await
         }
@@ -121,25 +121,25 @@ impl TransactionalProducer {
     }
 
     async fn ready(&self) -> Result<(), Error> {
-        self.wait(&self.change(|transactions| transactions.ready.clone())).await
+        self.wait(&self.update(|transactions| transactions.ready.clone())).await
     }
 
-    fn wait<'a>(&'a self, verdict: &'a Verdict) -> BoxFuture<'a, Result<(), Error>> {
+    fn wait<'a>(&'a self, promise: &'a TransactionPromise) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             let runtime = &self.0.shared().cluster.runtime;
             let limit_ms = self.0.shared().block_ms_max;
-            let given = runtime.until(runtime.mono().plus_ms(limit_ms), verdict.wait()).await.cloned();
-            given.unwrap_or_else(|| {
-                Err(Error::timed_out("max.block.ms", limit_ms, self.0.change(|sender| sender.last_error())))
+            let result = runtime.timeout_at(runtime.mono().plus_ms(limit_ms), promise.wait()).await.cloned();
+            result.unwrap_or_else(|| {
+                Err(Error::timed_out("max.block.ms", limit_ms, self.0.update(|sender| sender.last_error())))
             })
         })
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Transactions) -> T) -> T {
-        self.0.change(|sender| {
+    fn update<T>(&self, update: impl FnOnce(&mut TransactionManager) -> T) -> T {
+        self.0.update(|sender| {
             sender.close_all();
             sender.needs_poll = true;
-            change(&mut sender.transactions)
+            update(&mut sender.transactions)
         })
     }
 }
@@ -174,9 +174,9 @@ pub struct Transaction<'p> {
 #[derive(Debug)]
 enum Stage {
     Open,
-    Committing(Verdict),
+    Committing(TransactionPromise),
     Committed,
-    Over,
+    Inactive,
 }
 
 impl<'p> Transaction<'p> {
@@ -191,9 +191,9 @@ impl<'p> Transaction<'p> {
     /// [`Class::Abortable`].
     pub async fn enqueue<K: Encode, V: Encode>(&self, record: Record<'_, K, V>) -> Result<Delivery, Error> {
         self.producer.0.enqueue(record).await.map_err(|error| {
-            self.producer.change(|transactions| {
-                transactions.lose(error.clone());
-                transactions.obstacle().cloned().unwrap_or(error)
+            self.producer.update(|transactions| {
+                transactions.require_abort(error.clone());
+                transactions.blocking_error().cloned().unwrap_or(error)
             })
         })
     }
@@ -246,7 +246,7 @@ impl<'p> Transaction<'p> {
     ///
     /// # Cancel safety
     ///
-    /// Cancelling this future has the same effect as dropping an [`Undecided`]: the outcome is unknown, and
+    /// Cancelling this future has the same effect as dropping an [`PendingCommit`]: the outcome is unknown, and
     /// the producer cannot be used any more.
     ///
     /// # Errors
@@ -259,14 +259,14 @@ impl<'p> Transaction<'p> {
             .as_ref()
             .map(|consumer| consumer.change(|core, _| core.transaction_offsets(self.offsets.as_ref())))
             .transpose();
-        self.stage = Stage::Committing(self.producer.change(|transactions| {
+        self.stage = Stage::Committing(self.producer.update(|transactions| {
             let offsets = offsets.unwrap_or_else(|error| {
-                transactions.lose(error);
+                transactions.require_abort(error);
                 None
             });
             transactions.end(offsets)
         }));
-        self.verdict().await
+        self.wait_for_commit().await
     }
 
     /// Aborts the transaction and waits for the coordinator to confirm it.
@@ -276,49 +276,49 @@ impl<'p> Transaction<'p> {
     /// Returns a retriable error if `max.block.ms` elapses. The abort then continues in the background, and
     /// the next `begin` waits for it. Returns a fatal error if the producer has been fenced.
     pub async fn abort(mut self) -> Result<(), Error> {
-        self.give_up();
+        self.abandon();
         self.producer.ready().await
     }
 
     /// Opens the transaction. If this fails or is cancelled, `Drop` rewinds the consumer.
     async fn open(mut self) -> Result<Self, Error> {
         self.producer.ready().await?;
-        self.producer.change(Transactions::begin)?;
+        self.producer.update(TransactionManager::begin)?;
         self.stage = Stage::Open;
         Ok(self)
     }
 
-    fn give_up(&mut self) {
+    fn abandon(&mut self) {
         match self.stage {
-            Stage::Open => self.producer.change(|transactions| {
-                transactions.lose(Error::Invalid("the application aborted it".to_owned()));
+            Stage::Open => self.producer.update(|transactions| {
+                transactions.require_abort(Error::Invalid("the application aborted it".to_owned()));
                 transactions.end(None);
             }),
             // The producer must stop. If the commit continued, it could commit offsets after the consumer has
             // already fetched the committed ones.
-            Stage::Committing(_) => self.producer.change(|transactions| {
+            Stage::Committing(_) => self.producer.update(|transactions| {
                 transactions.fail(Error::Invalid(
                     "a commit was abandoned before its outcome was known; create a new producer with \
                      the same transactional.id to resolve it"
                         .to_owned(),
                 ));
             }),
-            Stage::Committed | Stage::Over => return,
+            Stage::Committed | Stage::Inactive => return,
         }
-        self.stage = Stage::Over;
+        self.stage = Stage::Inactive;
     }
 
-    async fn verdict(mut self) -> Result<(), CommitError<'p>> {
+    async fn wait_for_commit(mut self) -> Result<(), CommitError<'p>> {
         let Stage::Committing(promise) = &self.stage else {
             unreachable!("this is only called after a commit has started")
         };
         let result = match self.producer.wait(promise).await {
             Err(cause @ Error::TimedOut { .. }) => {
-                return Err(CommitError::Undecided(Undecided { transaction: self, cause }));
+                return Err(CommitError::PendingCommit(PendingCommit { transaction: self, cause }));
             }
             result => result,
         };
-        self.stage = if result.is_ok() { Stage::Committed } else { Stage::Over };
+        self.stage = if result.is_ok() { Stage::Committed } else { Stage::Inactive };
         result.map_err(|error| {
             if error.class() == Class::Abortable {
                 CommitError::Aborted(error)
@@ -331,12 +331,12 @@ impl<'p> Transaction<'p> {
 
 impl Drop for Transaction<'_> {
     fn drop(&mut self) {
-        self.give_up();
-        let has_failed = self.producer.0.change(|sender| sender.transactions.failed.is_some());
+        self.abandon();
+        let has_failed = self.producer.0.update(|sender| sender.transactions.fatal_error.is_some());
         let ending = match self.stage {
-            Stage::Committed => Ending::Committed(self.offsets.as_ref()),
-            _ if has_failed => Ending::Unknown,
-            _ => Ending::Aborted,
+            Stage::Committed => TransactionOutcome::Committed(self.offsets.as_ref()),
+            _ if has_failed => TransactionOutcome::Unknown,
+            _ => TransactionOutcome::Aborted,
         };
         self.consumer
             .iter()
@@ -353,7 +353,7 @@ pub enum CommitError<'p> {
     /// [`root`](Error::root) tells you whether a retry with the same records can succeed.
     Aborted(Error),
     /// `max.block.ms` elapsed before the outcome was known. The transaction may still be committed.
-    Undecided(Undecided<'p>),
+    PendingCommit(PendingCommit<'p>),
     /// The producer has failed, and you must create a new one. If an earlier response was lost, the
     /// transaction may have been committed.
     Fatal(Error),
@@ -363,7 +363,7 @@ impl std::fmt::Display for CommitError<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Aborted(error) | Self::Fatal(error) => error.fmt(f),
-            Self::Undecided(undecided) => {
+            Self::PendingCommit(undecided) => {
                 write!(f, "the outcome of the commit is not known yet: {}", undecided.cause)
             }
         }
@@ -373,7 +373,7 @@ impl std::fmt::Display for CommitError<'_> {
 impl std::error::Error for CommitError<'_> {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
-            Self::Aborted(cause) | Self::Fatal(cause) | Self::Undecided(Undecided { cause, .. }) => {
+            Self::Aborted(cause) | Self::Fatal(cause) | Self::PendingCommit(PendingCommit { cause, .. }) => {
                 Some(cause)
             }
         }
@@ -384,7 +384,7 @@ impl From<CommitError<'_>> for Error {
     fn from(error: CommitError<'_>) -> Self {
         match error {
             CommitError::Aborted(error) | CommitError::Fatal(error) => error,
-            CommitError::Undecided(undecided) => Self::Failed(Box::new(undecided.cause)),
+            CommitError::PendingCommit(undecided) => Self::Failed(Box::new(undecided.cause)),
         }
     }
 }
@@ -392,23 +392,23 @@ impl From<CommitError<'_>> for Error {
 /// A commit whose outcome is not known yet.
 ///
 /// Call [`retry`](Self::retry) to keep waiting. Dropping this value makes the producer unusable.
-pub struct Undecided<'p> {
+pub struct PendingCommit<'p> {
     transaction: Transaction<'p>,
     cause: Error,
 }
 
-impl<'p> Undecided<'p> {
+impl<'p> PendingCommit<'p> {
     /// Waits for the outcome for up to another `max.block.ms`.
     ///
     /// # Errors
     ///
     /// Fails in the same cases as [`Transaction::commit`].
     pub async fn retry(self) -> Result<(), CommitError<'p>> {
-        self.transaction.verdict().await
+        self.transaction.wait_for_commit().await
     }
 }
 
-impl std::fmt::Debug for Undecided<'_> {
+impl std::fmt::Debug for PendingCommit<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         std::fmt::Debug::fmt(&self.cause, f)
     }

@@ -9,11 +9,11 @@ use crate::core::metadata::Metadata;
 pub use crate::core::parallel::progress::decode as parallel_progress;
 pub use crate::driver::connection::Connection;
 use crate::driver::dialer::Dialer;
-pub use crate::driver::http::Http;
-pub use crate::driver::runtime::{BoxFuture, LastWork, Runtime, SocketBuffers, Stream, Tokio};
+pub use crate::driver::http::HttpClient;
+pub use crate::driver::runtime::{BoxFuture, Runtime, ShutdownTask, SocketBuffers, Stream, TokioRuntime};
 use crate::error::Error;
 #[cfg(feature = "schema-registry")]
-pub use crate::schema_registry::recent::Recent;
+pub use crate::schema_registry::cache::GenerationalCache;
 #[cfg(feature = "schema-registry")]
 pub use crate::schema_registry::transport::{RegistryRequest, RegistryResponse, RegistryTransport};
 
@@ -26,7 +26,7 @@ impl Connection {
     pub async fn open(to: impl Into<Bootstrap>) -> Result<Self, Error> {
         let to = to.into();
         let values = to.values(Role::Any)?;
-        let (runtime, tokens) = to.into_world();
+        let (runtime, tokens) = to.into_runtime_and_tokens();
         let address = Metadata::new(&values, 0)?.source;
         let dialer = Dialer::new(&values, runtime, tokens)?;
         Ok(dialer.dial(&address, None).await?.connection)

@@ -34,11 +34,11 @@ impl MetadataVersion {
     /// 4.4-IV2.
     pub const LATEST: Self = Self(33);
     /// 4.3-IV0, the version of newly formatted directories, so that Kafka 4.3 can open them too.
-    pub const OF_NEW_DIRECTORIES: Self = Self(30);
+    pub const BOOTSTRAP: Self = Self(30);
 
     /// Returns whether shrinking the ISR bumps the leader epoch, which it does before 3.6-IV0.
     #[must_use]
-    pub fn raises_epoch_for_shrunk_isr(self) -> bool {
+    pub fn bumps_leader_epoch_on_isr_shrink(self) -> bool {
         self.0 < 12
     }
 
@@ -92,7 +92,7 @@ impl MetadataVersion {
 
     /// Returns whether records of this version can hold information that `earlier` cannot represent.
     #[must_use]
-    pub fn has_more_than(self, earlier: Self) -> bool {
+    pub fn has_metadata_changes_since(self, earlier: Self) -> bool {
         [8, 11, 13, 14, 15, 17, 23, 30, 32, 33].iter().any(|level| earlier.0 < *level && *level <= self.0)
     }
 
@@ -147,7 +147,7 @@ pub const SUPPORTED_FEATURES: &[FeatureDefinition] = &[
 /// The initial feature levels of a new directory. They are those of Kafka 4.3, in the order in which Kafka
 /// writes them.
 pub const BOOTSTRAP_FEATURE_LEVELS: &[(&str, i16)] = &[
-    (METADATA_VERSION, MetadataVersion::OF_NEW_DIRECTORIES.0),
+    (METADATA_VERSION, MetadataVersion::BOOTSTRAP.0),
     (ELIGIBLE_LEADER_REPLICAS_VERSION, 1),
     (GROUP_VERSION, 1),
     (SHARE_VERSION, 1),

@@ -17,7 +17,7 @@ use crate::snapshot::records_of;
 
 /// The history id is stored as a config of this nonexistent broker. Kafka and every release of Klamm preserve
 /// such a config in their snapshots, but never act on it or list it.
-const HOLDER: NodeId = NodeId(i32::MAX);
+const PLACEHOLDER_BROKER: NodeId = NodeId(i32::MAX);
 const KEY: &str = "klamm.metadata.history.id";
 const ANCESTORS_KEY: &str = "klamm.metadata.history.ancestors";
 
@@ -53,29 +53,29 @@ impl HistoryId {
     /// Returns the id of the log that `image` was replayed from.
     #[must_use]
     pub fn of_image(image: &MetadataImage) -> Option<Self> {
-        image.config_value(&ConfigResource::broker(HOLDER), KEY)?.parse().ok()
+        image.config_value(&ConfigResource::broker(PLACEHOLDER_BROKER), KEY)?.parse().ok()
     }
 
     /// Returns the id that `record` sets, if it sets one.
     #[must_use]
     pub fn of_record(record: &MetadataRecord) -> Option<Self> {
         let MetadataRecord::Config(config) = record else { return None };
-        let is_id = &*config.name == KEY && config.resource_name.parse() == Ok(HOLDER.0);
+        let is_id = &*config.name == KEY && config.resource_name.parse() == Ok(PLACEHOLDER_BROKER.0);
         config.value.as_deref().filter(|_| is_id)?.parse().ok()
     }
 
     /// Returns the record that sets this id.
     #[must_use]
     pub fn record(self) -> MetadataRecord {
-        setting(KEY, self.to_string())
+        config_record(KEY, self.to_string())
     }
 }
 
-fn setting(key: &'static str, value: String) -> MetadataRecord {
-    let holder = ConfigResource::broker(HOLDER);
+fn config_record(key: &'static str, value: String) -> MetadataRecord {
+    let resource = ConfigResource::broker(PLACEHOLDER_BROKER);
     let record = ConfigRecord {
-        resource_type: holder.resource_type.code(),
-        resource_name: holder.name.to_string().into(),
+        resource_type: resource.resource_type.code(),
+        resource_name: resource.name.to_string().into(),
         name: key.into(),
         value: Some(value.into()),
     };
@@ -100,7 +100,7 @@ impl Ancestor {
             let (id, end) = entry.split_once(':')?;
             Some(Self { id: id.parse().ok()?, end: Offset(end.parse().ok()?) })
         };
-        let list = image.config_value(&ConfigResource::broker(HOLDER), ANCESTORS_KEY);
+        let list = image.config_value(&ConfigResource::broker(PLACEHOLDER_BROKER), ANCESTORS_KEY);
         list.map(|list| list.split(',').filter_map(parse).collect()).unwrap_or_default()
     }
 }
@@ -126,7 +126,7 @@ impl FromStr for HistoryId {
 
 /// The state from which a quorum continues after it is rebuilt from one copy of its log.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Recovered {
+pub struct RecoveredState {
     /// The offset at which the log continues.
     pub end_offset: Offset,
     /// The quorum's epoch.
@@ -135,7 +135,7 @@ pub struct Recovered {
     pub records: Vec<MetadataRecord>,
 }
 
-impl Recovered {
+impl RecoveredState {
     /// Builds the state that continues from `image` under the new history `id`. The copy may lack recent
     /// changes that brokers and clients have already seen, so every counter skips far past the latest known
     /// `offset` and `epoch`. This ensures that no number is used twice.
@@ -146,7 +146,7 @@ impl Recovered {
         let parent = HistoryId::of_image(image).map(|id| Ancestor { id, end: image.next_offset() });
         let ancestors = Ancestor::all_of(image).into_iter().chain(parent);
         let ancestors: Vec<String> = ancestors.map(|it| format!("{}:{}", it.id, it.end)).collect();
-        records.extend([id.record(), setting(ANCESTORS_KEY, ancestors.join(","))]);
+        records.extend([id.record(), config_record(ANCESTORS_KEY, ancestors.join(","))]);
         for record in &mut records {
             if let MetadataRecord::Partition(partition) = record {
                 partition.leader_epoch = partition.leader_epoch.saturating_add(EPOCH_MARGIN);
@@ -186,7 +186,7 @@ mod tests {
         };
         let records = [id.record(), TopicRecord { name: "t".into(), topic_id }.into(), partition.into()];
         let recovered =
-            Recovered::from_image(&image_of(Offset(50), &records), new_id, Offset(50), LeaderEpoch(2));
+            RecoveredState::from_image(&image_of(Offset(50), &records), new_id, Offset(50), LeaderEpoch(2));
         assert_eq!((recovered.end_offset, recovered.epoch), (Offset(100_000_050), LeaderEpoch(10_002)));
         let image = image_of(recovered.end_offset, &recovered.records);
         assert_eq!(HistoryId::of_image(&image), Some(new_id));

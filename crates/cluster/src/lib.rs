@@ -4,7 +4,7 @@
 //! read, and a [`snapshot`] turns an image back into records. The [`metadata_log`] module defines the formats
 //! in which records are stored on disk and replicated by the quorum.
 
-pub mod question;
+pub mod typed_request;
 
 pub mod acl;
 pub mod config;

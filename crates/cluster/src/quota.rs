@@ -24,7 +24,7 @@ pub enum Quota {
 
 impl Quota {
     /// The quotas that apply to users and client ids, in discriminant order.
-    pub const OF_CLIENTS: [Self; 4] = [Self::Produce, Self::Fetch, Self::Request, Self::Mutation];
+    pub const CLIENT_QUOTAS: [Self; 4] = [Self::Produce, Self::Fetch, Self::Request, Self::Mutation];
 
     /// Returns the config key for this quota.
     #[must_use]

@@ -273,13 +273,13 @@ fn write_varint(mut value: u32, out: &mut Vec<u8>) {
     out.push(value as u8);
 }
 
-fn read_varint(from: &mut Bytes) -> Result<u32, RecordError> {
+fn read_varint(input: &mut Bytes) -> Result<u32, RecordError> {
     let mut value = 0u32;
     for shift in (0..35).step_by(7) {
-        if from.is_empty() {
+        if input.is_empty() {
             return Err(RecordError::MalformedFrame);
         }
-        let byte = from.get_u8();
+        let byte = input.get_u8();
         if shift == 28 && byte > 0x0f {
             return Err(RecordError::MalformedFrame);
         }

@@ -15,7 +15,7 @@ use crate::record::MetadataRecord;
 pub struct Replay {
     image: MetadataImage,
     /// The image from before the open transaction, if there is one.
-    before: Option<MetadataImage>,
+    before_transaction: Option<MetadataImage>,
 }
 
 impl Replay {
@@ -35,26 +35,26 @@ impl Replay {
     /// Returns the image without any open transaction, which is the one that brokers may see.
     #[must_use]
     pub fn stable_image(&self) -> &MetadataImage {
-        self.before.as_ref().unwrap_or(&self.image)
+        self.before_transaction.as_ref().unwrap_or(&self.image)
     }
 
     /// Applies one record.
-    pub fn apply(&mut self, at: Offset, record: &MetadataRecord) {
+    pub fn apply(&mut self, offset: Offset, record: &MetadataRecord) {
         match record {
             // A correct controller never writes a nested begin record. If one appears, the first stays in
             // effect.
-            MetadataRecord::BeginTransaction(_) if self.before.is_none() => {
-                self.before = Some(self.image.clone());
+            MetadataRecord::BeginTransaction(_) if self.before_transaction.is_none() => {
+                self.before_transaction = Some(self.image.clone());
             }
-            MetadataRecord::EndTransaction(_) => self.before = None,
+            MetadataRecord::EndTransaction(_) => self.before_transaction = None,
             MetadataRecord::AbortTransaction(_) => {
-                if let Some(before) = self.before.take() {
+                if let Some(before) = self.before_transaction.take() {
                     self.image = before;
                 }
             }
             _ => {}
         }
-        self.image.apply(at, record);
+        self.image.apply(offset, record);
     }
 
     /// Advances the offset past records that are not metadata records.
@@ -65,7 +65,7 @@ impl Replay {
     /// Returns whether a transaction is open.
     #[must_use]
     pub fn is_in_transaction(&self) -> bool {
-        self.before.is_some()
+        self.before_transaction.is_some()
     }
 
     /// Returns the record that aborts a transaction left open by the previous leader, if there is one. A new

@@ -21,8 +21,8 @@ use crate::record::MetadataRecord;
 #[must_use]
 pub fn records_of(image: &MetadataImage) -> Vec<MetadataRecord> {
     let mut records = Vec::with_capacity(image.partition_count() + 64);
-    features(image, &mut records);
-    nodes(image, &mut records);
+    feature_records(image, &mut records);
+    node_records(image, &mut records);
     for topic in image.topics().values() {
         topic_records(topic, &mut records);
     }
@@ -36,7 +36,7 @@ pub fn records_of(image: &MetadataImage) -> Vec<MetadataRecord> {
             })
         }));
     }
-    principals(image, &mut records);
+    principal_records(image, &mut records);
     records
 }
 
@@ -54,7 +54,7 @@ pub fn image_of<'a>(
     image
 }
 
-fn features(image: &MetadataImage, records: &mut Vec<MetadataRecord>) {
+fn feature_records(image: &MetadataImage, records: &mut Vec<MetadataRecord>) {
     let (first, others): (Vec<_>, Vec<_>) =
         image.features().iter().partition(|(name, _)| &***name == METADATA_VERSION);
     for (name, level) in first.into_iter().chain(others) {
@@ -62,7 +62,7 @@ fn features(image: &MetadataImage, records: &mut Vec<MetadataRecord>) {
     }
 }
 
-fn nodes(image: &MetadataImage, records: &mut Vec<MetadataRecord>) {
+fn node_records(image: &MetadataImage, records: &mut Vec<MetadataRecord>) {
     for broker in image.brokers().values() {
         records.push(register_broker_record(broker).into());
     }
@@ -142,7 +142,7 @@ fn topic_records(topic: &TopicImage, records: &mut Vec<MetadataRecord>) {
 /// Returns the record that creates `partition`.
 #[must_use]
 pub fn partition_record(topic_id: Uuid, partition_id: i32, partition: &PartitionImage) -> PartitionRecord {
-    let unless_empty = |of: &[NodeId]| (!of.is_empty()).then(|| node_ids(of));
+    let unless_empty = |nodes: &[NodeId]| (!nodes.is_empty()).then(|| node_ids(nodes));
     PartitionRecord {
         partition_id,
         topic_id,
@@ -160,7 +160,7 @@ pub fn partition_record(topic_id: Uuid, partition_id: i32, partition: &Partition
     }
 }
 
-fn principals(image: &MetadataImage, records: &mut Vec<MetadataRecord>) {
+fn principal_records(image: &MetadataImage, records: &mut Vec<MetadataRecord>) {
     for (entity, values) in image.quotas() {
         for (key, value) in values {
             let entity = entity

@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_cluster::controller::{
-    AlterConfigs, Controller, ControllerCommand, ControllerReply, ControllerSettings, CreateTopics, NewTopic,
-    RegisterBroker, ReplicaPlace,
+    AlterConfigs, Controller, ControllerCommand, ControllerReply, ControllerSettings, CreateTopics,
+    DirectoryAssignment, NewTopic, RegisterBroker,
 };
 use klamm_cluster::features::{GROUP_VERSION, KLAMM_FLUSHED, METADATA_VERSION};
 use klamm_cluster::image::{ConfigResource, FeatureRange, RecoveryState};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId, PartitionIndex, Uuid};
 
-use crate::reassignment::{alter, cluster, nodes, partition};
+use crate::reassignment::{alter_isr, cluster, nodes, partition};
 use crate::world::{World, directory, new_topic, registration, settings};
 
 /// Returns the registration for a new process of a broker whose previous process did not shut down cleanly.
-pub fn process(world: &World, node: i32) -> RegisterBroker {
+pub fn new_process(world: &World, node: i32) -> RegisterBroker {
     RegisterBroker {
         node: registration(NodeId(node), 1_000 + world.log.len() as u128),
         rack: None,
@@ -28,57 +28,57 @@ pub fn process(world: &World, node: i32) -> RegisterBroker {
 }
 
 pub fn register(world: &mut World, command: RegisterBroker) -> Result<BrokerEpoch, ErrorCode> {
-    let reply = world.ask(ControllerCommand::RegisterBroker(command));
+    let reply = world.execute(ControllerCommand::RegisterBroker(command));
     let ControllerReply::RegisterBroker(result) = reply else { panic!("{reply:?}") };
     result.map_err(|error| error.code)
 }
 
 pub fn start(world: &mut World, node: i32, change: impl FnOnce(&mut RegisterBroker)) {
-    let mut command = process(world, node);
+    let mut command = new_process(world, node);
     change(&mut command);
     register(world, command).expect("the registration is valid");
-    world.ask(ControllerCommand::UnfenceBroker(world.identity(NodeId(node))));
+    world.execute(ControllerCommand::UnfenceBroker(world.identity(NodeId(node))));
 }
 
 pub fn fence(world: &mut World, all: &[i32]) {
     for node in all {
-        world.ask(ControllerCommand::FenceBroker(world.identity(NodeId(*node))));
+        world.execute(ControllerCommand::FenceBroker(world.identity(NodeId(*node))));
     }
 }
 
 pub fn configure(world: &mut World, values: &[(&str, &str)]) {
     let values = values.iter().map(|(name, value)| ((*name).to_owned(), Some((*value).to_owned())));
     let resources = vec![(ConfigResource::topic("a"), values.collect())];
-    world.ask(ControllerCommand::AlterConfigs(AlterConfigs { resources, validate_only: false }));
+    world.execute(ControllerCommand::AlterConfigs(AlterConfigs { resources, validate_only: false }));
 }
 
-pub fn place(world: &mut World, node: i32, directory: DirectoryId) {
+pub fn assign_directory(world: &mut World, node: i32, directory: DirectoryId) {
     let topic = world.image().topic_by_name("a").expect("the topic exists").id;
-    let places = vec![ReplicaPlace { topic, partition: PartitionIndex(0), directory }];
-    world.ask(ControllerCommand::AssignReplicas(world.identity(NodeId(node)), places));
+    let assignments = vec![DirectoryAssignment { topic, partition: PartitionIndex(0), directory }];
+    world.execute(ControllerCommand::AssignReplicas(world.identity(NodeId(node)), assignments));
 }
 
-pub const TWO: (&str, &str) = ("min.insync.replicas", "2");
+pub const MIN_ISR_2: (&str, &str) = ("min.insync.replicas", "2");
 
 #[test]
 fn invalid_registrations_are_rejected() {
-    let refusal = |change: fn(&mut RegisterBroker)| {
+    let error_code = |change: fn(&mut RegisterBroker)| {
         let mut world = cluster();
-        let mut command = process(&world, 1);
+        let mut command = new_process(&world, 1);
         change(&mut command);
         register(&mut world, command).expect_err("the registration is invalid")
     };
-    assert_eq!(refusal(|it| it.replaces_dead = false), ErrorCode::DuplicateBrokerRegistration);
-    assert_eq!(refusal(|it| it.directories.clear()), ErrorCode::InvalidRegistration);
-    assert_eq!(refusal(|it| it.directories.push(DirectoryId::LOST)), ErrorCode::InvalidRegistration);
-    assert_eq!(refusal(|it| it.directories.push(directory(NodeId(1)))), ErrorCode::InvalidRegistration);
-    assert_eq!(refusal(|it| it.directories.push(directory(NodeId(2)))), ErrorCode::InvalidRegistration);
+    assert_eq!(error_code(|it| it.replaces_dead = false), ErrorCode::DuplicateBrokerRegistration);
+    assert_eq!(error_code(|it| it.directories.clear()), ErrorCode::InvalidRegistration);
+    assert_eq!(error_code(|it| it.directories.push(DirectoryId::LOST)), ErrorCode::InvalidRegistration);
+    assert_eq!(error_code(|it| it.directories.push(directory(NodeId(1)))), ErrorCode::InvalidRegistration);
+    assert_eq!(error_code(|it| it.directories.push(directory(NodeId(2)))), ErrorCode::InvalidRegistration);
     assert_eq!(
-        refusal(|it| it.node.features.retain(|name, _| name != GROUP_VERSION)),
+        error_code(|it| it.node.features.retain(|name, _| name != GROUP_VERSION)),
         ErrorCode::UnsupportedVersion
     );
     assert_eq!(
-        refusal(|it| it.node.features.retain(|name, _| name != METADATA_VERSION)),
+        error_code(|it| it.node.features.retain(|name, _| name != METADATA_VERSION)),
         ErrorCode::InvalidRegistration
     );
 }
@@ -86,9 +86,9 @@ fn invalid_registrations_are_rejected() {
 #[test]
 fn a_retried_registration_keeps_its_epoch_and_state() {
     let mut world = cluster();
-    let command = process(&world, 6);
+    let command = new_process(&world, 6);
     let epoch = register(&mut world, command.clone());
-    world.ask(ControllerCommand::UnfenceBroker(world.identity(NodeId(6))));
+    world.execute(ControllerCommand::UnfenceBroker(world.identity(NodeId(6))));
     assert_eq!(register(&mut world, command), epoch);
     assert!(world.image().is_active(NodeId(6)));
 }
@@ -104,10 +104,10 @@ fn a_broker_that_restarts_before_it_is_fenced_loses_leadership_and_leaves_the_is
 fn only_a_broker_that_flushed_stays_eligible_after_a_power_failure() {
     let leader = |has_flushed: bool, durability| {
         let mut world = cluster();
-        configure(&mut world, &[TWO, ("klamm.durability", durability)]);
-        let mark = (KLAMM_FLUSHED.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
-        start(&mut world, 2, |it| it.node.features.extend(has_flushed.then_some(mark)));
-        alter(&mut world, &[1, 2, 3]).expect("the ISR change is valid");
+        configure(&mut world, &[MIN_ISR_2, ("klamm.durability", durability)]);
+        let marker = (KLAMM_FLUSHED.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
+        start(&mut world, 2, |it| it.node.features.extend(has_flushed.then_some(marker)));
+        alter_isr(&mut world, &[1, 2, 3]).expect("the ISR change is valid");
         fence(&mut world, &[1, 2, 3]);
         start(&mut world, 2, |_| {});
         partition(&world).leader.0
@@ -118,7 +118,7 @@ fn only_a_broker_that_flushed_stays_eligible_after_a_power_failure() {
 #[test]
 fn the_last_known_leader_is_elected_once_the_elr_is_empty() {
     let mut world = cluster();
-    configure(&mut world, &[TWO]);
+    configure(&mut world, &[MIN_ISR_2]);
     fence(&mut world, &[1, 2, 3]);
     assert_eq!(partition(&world).elr, nodes(&[2, 3]), "broker 1 left while the ISR was still large enough");
     start(&mut world, 1, |_| {});
@@ -136,30 +136,30 @@ fn a_replica_with_an_empty_disk_is_not_elected_over_replicas_with_records() {
     start(&mut world, 1, |_| {});
     let new = DirectoryId(Uuid(7_000));
     start(&mut world, 3, |it| it.directories = vec![new]);
-    place(&mut world, 3, new);
+    assign_directory(&mut world, 3, new);
     assert!(!partition(&world).has_leader());
 }
 
 #[test]
 fn unclean_election_is_enabled_by_the_topic_config_or_the_static_config() {
     const UNCLEAN: &str = "unclean.leader.election.enable";
-    for is_of_file in [false, true] {
+    for use_static_config in [false, true] {
         let mut world = cluster();
-        configure(&mut world, &[TWO]);
+        configure(&mut world, &[MIN_ISR_2]);
         fence(&mut world, &[1, 2, 3]);
         start(&mut world, 1, |_| {});
-        world.ask(ControllerCommand::ElectUncleanLeaders);
+        world.execute(ControllerCommand::ElectUncleanLeaders);
         assert!(!partition(&world).has_leader());
-        if is_of_file {
-            let given = BTreeMap::from([(UNCLEAN.to_owned(), "true".to_owned())]).into();
+        if use_static_config {
+            let static_config = BTreeMap::from([(UNCLEAN.to_owned(), "true".to_owned())]).into();
             world.controller = Controller::new(
-                ControllerSettings { given, ..settings() },
+                ControllerSettings { static_config, ..settings() },
                 world.controller.replay().clone(),
             );
         } else {
-            configure(&mut world, &[TWO, (UNCLEAN, "true")]);
+            configure(&mut world, &[MIN_ISR_2, (UNCLEAN, "true")]);
         }
-        world.ask(ControllerCommand::ElectUncleanLeaders);
+        world.execute(ControllerCommand::ElectUncleanLeaders);
         assert_eq!((partition(&world).leader, partition(&world).elr), (NodeId(1), Vec::new()));
     }
 }
@@ -167,7 +167,7 @@ fn unclean_election_is_enabled_by_the_topic_config_or_the_static_config() {
 #[test]
 fn a_replica_in_an_offline_directory_leaves_the_isr() {
     let mut world = cluster();
-    place(&mut world, 1, DirectoryId::LOST);
+    assign_directory(&mut world, 1, DirectoryId::LOST);
     assert_eq!((partition(&world).leader, partition(&world).isr), (NodeId(2), nodes(&[2, 3])));
 }
 
@@ -178,7 +178,7 @@ fn replicas_are_spread_across_racks_and_active_brokers() {
     (1..=6).for_each(|node| start(&mut world, node, |it| it.rack = Some(rack(node).to_string())));
     let counts = |world: &mut World, name: &str| {
         let topics = vec![NewTopic { replication_factor: 3, ..new_topic(name, 30) }];
-        world.ask(ControllerCommand::CreateTopics(CreateTopics { topics, validate_only: false }));
+        world.execute(ControllerCommand::CreateTopics(CreateTopics { topics, validate_only: false }));
         let mut counts = [0; 6];
         for partition in world.image().topic_by_name(name).expect("the topic exists").partitions.values() {
             let racks: BTreeSet<_> = partition.replicas.iter().map(|node| rack(node.0)).collect();

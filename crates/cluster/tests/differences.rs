@@ -16,37 +16,37 @@ use klamm_cluster::record::MetadataRecord;
 use klamm_protocol::ids::{NodeId, PartitionIndex, TopicId};
 use proptest::prelude::*;
 
-use crate::snapshots_of_images::{any_record, applied};
+use crate::image_snapshots::{any_record, applied};
 use crate::world::{World, new_topic};
 
 /// A copy of the parts of an image that a delta covers, in maps without structural sharing.
 #[derive(Debug, PartialEq)]
-struct Plain {
+struct FlatImage {
     topics: BTreeMap<TopicId, Arc<str>>,
     partitions: BTreeMap<(TopicId, PartitionIndex), Arc<PartitionImage>>,
     configs: BTreeMap<ConfigResource, ConfigValues>,
     brokers: BTreeMap<NodeId, Arc<BrokerRegistration>>,
 }
 
-impl Plain {
+impl FlatImage {
     fn of(image: &MetadataImage) -> Self {
-        let of_topic = |topic: &Arc<TopicImage>| {
+        let partitions_of = |topic: &Arc<TopicImage>| {
             let id = topic.id;
             topic.partitions.clone().into_iter().map(move |(index, state)| ((id, index), state))
         };
         Self {
             topics: image.topics().values().map(|topic| (topic.id, topic.name.clone())).collect(),
-            partitions: image.topics().values().flat_map(of_topic).collect(),
+            partitions: image.topics().values().flat_map(partitions_of).collect(),
             configs: image.configs().clone().into_iter().collect(),
             brokers: image.brokers().clone().into_iter().collect(),
         }
     }
 
     /// Copies from `new` only the entities that `delta` lists.
-    fn follow(&mut self, new: &MetadataImage, delta: &MetadataDelta) {
+    fn apply_delta(&mut self, new: &MetadataImage, delta: &MetadataDelta) {
         for id in delta.topics_deleted.keys() {
             self.topics.remove(id);
-            self.partitions.retain(|(of, _), _| of != id);
+            self.partitions.retain(|(topic, _), _| topic != id);
         }
         for id in &delta.topics_created {
             self.topics.insert(*id, new.topic(*id).expect("the topic was created").name.clone());
@@ -55,9 +55,9 @@ impl Plain {
             let state = new.partition(*id, *index).expect("the partition was created or changed");
             self.partitions.insert((*id, *index), state.clone());
         }
-        for of in &delta.configs_changed {
-            self.configs.remove(of);
-            self.configs.extend(new.config(of).map(|values| (of.clone(), values.clone())));
+        for resource in &delta.configs_changed {
+            self.configs.remove(resource);
+            self.configs.extend(new.config(resource).map(|values| (resource.clone(), values.clone())));
         }
         for id in &delta.brokers_changed {
             self.brokers.remove(id);
@@ -68,16 +68,16 @@ impl Plain {
 
 /// The entities that a sequence of records refers to, computed naively.
 #[derive(Default)]
-struct Named {
+struct Referenced {
     topics: BTreeSet<TopicId>,
     partitions: BTreeSet<(TopicId, PartitionIndex)>,
     configs: BTreeSet<ConfigResource>,
     brokers: BTreeSet<NodeId>,
 }
 
-impl Named {
+impl Referenced {
     /// Adds the entities that `record` refers to. `image` is the state before the record.
-    fn note(&mut self, image: &MetadataImage, record: &MetadataRecord) {
+    fn add(&mut self, image: &MetadataImage, record: &MetadataRecord) {
         let topic = match record {
             MetadataRecord::Topic(record) => Some(record.topic_id),
             MetadataRecord::RemoveTopic(record) => Some(record.topic_id),
@@ -91,12 +91,12 @@ impl Named {
         };
         self.partitions.extend(partition.map(|(id, index)| (TopicId(id), PartitionIndex(index))));
         if let MetadataRecord::ClearElr(_) = record {
-            self.partitions.extend(Plain::of(image).partitions.into_keys());
+            self.partitions.extend(FlatImage::of(image).partitions.into_keys());
         }
         let resource = match record {
             MetadataRecord::Config(record) => {
-                let of = ConfigResourceType::from_code(record.resource_type);
-                Some(ConfigResource::new(of, record.resource_name.to_string()))
+                let resource_type = ConfigResourceType::from_code(record.resource_type);
+                Some(ConfigResource::new(resource_type, record.resource_name.to_string()))
             }
             MetadataRecord::RemoveTopic(record) => {
                 image.topic(TopicId(record.topic_id)).map(|topic| ConfigResource::topic(topic.name.clone()))
@@ -124,21 +124,21 @@ proptest! {
     ) {
         let old = applied(&before);
         let mut new = old.clone();
-        let mut named = Named::default();
+        let mut referenced = Referenced::default();
         for record in &after {
-            named.note(&new, record);
+            referenced.add(&new, record);
             new.apply(new.next_offset(), record);
         }
         let delta = MetadataDelta::between(&old, &new);
-        let mut followed = Plain::of(&old);
-        followed.follow(&new, &delta);
-        prop_assert_eq!(followed, Plain::of(&new), "applying the delta to the old image produces the new one");
+        let mut updated = FlatImage::of(&old);
+        updated.apply_delta(&new, &delta);
+        prop_assert_eq!(updated, FlatImage::of(&new), "applying the delta to the old image produces the new one");
         let mut topics = delta.topics_created.iter().chain(delta.topics_deleted.keys());
-        prop_assert!(topics.all(|id| named.topics.contains(id)));
-        let is_named = |of: &(TopicId, PartitionIndex)| named.topics.contains(&of.0) || named.partitions.contains(of);
-        prop_assert!(delta.partitions_changed.iter().all(is_named));
-        prop_assert!(delta.configs_changed.is_subset(&named.configs));
-        prop_assert!(delta.brokers_changed.is_subset(&named.brokers));
+        prop_assert!(topics.all(|id| referenced.topics.contains(id)));
+        let is_referenced = |key: &(TopicId, PartitionIndex)| referenced.topics.contains(&key.0) || referenced.partitions.contains(key);
+        prop_assert!(delta.partitions_changed.iter().all(is_referenced));
+        prop_assert!(delta.configs_changed.is_subset(&referenced.configs));
+        prop_assert!(delta.brokers_changed.is_subset(&referenced.brokers));
         prop_assert!(MetadataDelta::between(&new, &new.clone()).is_empty());
     }
 }
@@ -146,9 +146,9 @@ proptest! {
 #[test]
 fn delta_of_20_000_partitions_lists_only_the_changed_topic() {
     let mut world = World::running();
-    for tenth in 0..10 {
-        let topics = (0..200).map(|index| new_topic(&format!("t-{tenth}-{index}"), 10)).collect();
-        world.ask(ControllerCommand::CreateTopics(CreateTopics { topics, validate_only: false }));
+    for batch in 0..10 {
+        let topics = (0..200).map(|index| new_topic(&format!("t-{batch}-{index}"), 10)).collect();
+        world.execute(ControllerCommand::CreateTopics(CreateTopics { topics, validate_only: false }));
     }
     let before = world.image().clone();
     assert_eq!(before.partition_count(), 20_000);

@@ -5,11 +5,11 @@ use klamm_cluster::features::{GROUP_VERSION, METADATA_VERSION, SHARE_VERSION};
 use klamm_cluster::image::FeatureRange;
 use klamm_protocol::ids::NodeId;
 
-use crate::brokers::{process, register};
+use crate::brokers::{new_process, register};
 use crate::world::World;
 
-fn done(world: &mut World, command: ControllerCommand) -> Result<(), String> {
-    let reply = world.ask(command);
+fn run_command(world: &mut World, command: ControllerCommand) -> Result<(), String> {
+    let reply = world.execute(command);
     let ControllerReply::Done(result) = reply else { panic!("{reply:?}") };
     result.map_err(|error| format!("{error:?}"))
 }
@@ -20,7 +20,7 @@ fn update(world: &mut World, levels: &[(&str, i16)], may_downgrade: bool) -> Res
         level: *level,
         may_downgrade,
     });
-    done(
+    run_command(
         world,
         ControllerCommand::UpdateFeatures(UpdateFeatures {
             updates: updates.collect(),
@@ -33,13 +33,13 @@ fn update(world: &mut World, levels: &[(&str, i16)], may_downgrade: bool) -> Res
 #[test]
 fn an_update_needs_support_from_every_node_and_is_atomic() {
     let mut world = World::running();
-    let mut older = process(&world, 2);
+    let mut older = new_process(&world, 2);
     older.node.features.insert(SHARE_VERSION.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
     register(&mut world, older).expect("the registration is valid");
     let both = [(METADATA_VERSION, 31), (SHARE_VERSION, 2)];
     assert!(update(&mut world, &both, false).unwrap_err().ends_with("Broker 2 only supports versions 0-1"));
     assert_eq!(world.image().metadata_version().0, 30);
-    world.ask(ControllerCommand::UnregisterBroker(NodeId(2)));
+    world.execute(ControllerCommand::UnregisterBroker(NodeId(2)));
     assert_eq!(update(&mut world, &both, false), Ok(()));
     assert_eq!(
         (world.replayed().metadata_version().0, world.replayed().feature_level(SHARE_VERSION)),
@@ -52,9 +52,10 @@ fn an_update_needs_support_from_every_node_and_is_atomic() {
 fn only_controllers_that_are_voters_must_support_a_level() {
     for (node, is_allowed) in [(2, false), (3, true)] {
         let mut world = World::running();
-        let mut older = process(&world, node).node;
+        let mut older = new_process(&world, node).node;
         older.features.insert(SHARE_VERSION.to_owned(), FeatureRange { level_min: 0, level_max: 1 });
-        done(&mut world, ControllerCommand::RegisterController(older)).expect("the registration is valid");
+        run_command(&mut world, ControllerCommand::RegisterController(older))
+            .expect("the registration is valid");
         assert_eq!(update(&mut world, &[(SHARE_VERSION, 2)], false).is_ok(), is_allowed);
     }
 }

@@ -44,10 +44,10 @@ fn encoded(batch: &DecodedBatch) -> Bytes {
 #[test]
 fn kafka_snapshots_round_trip_byte_for_byte() {
     for file in [BOOTSTRAP, STANDALONE] {
-        let again: Vec<u8> = decode_batches(&Bytes::from_static(file))
+        let reencoded: Vec<u8> = decode_batches(&Bytes::from_static(file))
             .flat_map(|batch| encoded(&batch.unwrap()).to_vec())
             .collect();
-        assert_eq!(again, file);
+        assert_eq!(reencoded, file);
     }
 }
 
@@ -82,19 +82,19 @@ fn kafka_standalone_snapshot_contains_its_voter() {
 #[test]
 fn kafka_log_round_trips_byte_for_byte() {
     let mut replay = Replay::default();
-    let mut again = Vec::new();
+    let mut reencoded = Vec::new();
     for batch in decode_batches(&Bytes::from_static(STATIC_LOG)) {
         let batch = batch.unwrap();
-        again.extend_from_slice(&encoded(&batch));
+        reencoded.extend_from_slice(&encoded(&batch));
         replay.advance_to(batch.end_offset);
         let BatchContent::Records(records) = &batch.content else { continue };
-        records.iter().for_each(|(at, record)| replay.apply(*at, record));
+        records.iter().for_each(|(offset, record)| replay.apply(*offset, record));
     }
-    assert_eq!(again, STATIC_LOG);
+    assert_eq!(reencoded, STATIC_LOG);
 
     let image = replay.image();
     assert!(!replay.is_in_transaction());
-    assert_eq!(image.metadata_version(), MetadataVersion::OF_NEW_DIRECTORIES);
+    assert_eq!(image.metadata_version(), MetadataVersion::BOOTSTRAP);
     let broker = image.broker(NodeId(1)).unwrap();
     assert!(broker.is_fenced && broker.in_controlled_shutdown);
     let topic = image.topic_by_name("as").unwrap();
@@ -149,11 +149,11 @@ proptest! {
     fn a_flipped_bit_is_detected_or_harmless(at in 0..BOOTSTRAP.len(), bit in 0..8u8) {
         let mut bytes = BOOTSTRAP.to_vec();
         bytes[at] ^= 1 << bit;
-        let whole = Checkpoint::decode(&Bytes::from_static(BOOTSTRAP)).unwrap();
+        let original = Checkpoint::decode(&Bytes::from_static(BOOTSTRAP)).unwrap();
         if let Ok(read) = Checkpoint::decode(&Bytes::from(bytes)) {
             // The base offset and the leader epoch are not covered by the checksum, and a snapshot ignores
             // both.
-            prop_assert_eq!(read, whole);
+            prop_assert_eq!(read, original);
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::world::{NODE, World, new_topic};
 use klamm_cluster::config::{AlterOp, ConfigChange};
 use klamm_cluster::controller::{
     AlterConfigs, BrokerIdentity, ControllerCommand, ControllerReply, CreatePartitions, CreateTopics,
-    MorePartitions, TopicRef, collision_key,
+    PartitionIncrease, TopicRef, collision_key,
 };
 use klamm_cluster::image::{ConfigResource, MetadataImage};
 use klamm_cluster::record::MetadataRecord;
@@ -61,13 +61,13 @@ impl Model {
         let mut after = self.0.clone();
         let mut results: Vec<(String, bool)> = Vec::new();
         for name in names {
-            if results.iter().any(|(answered, _)| answered == name) {
+            if results.iter().any(|(reported, _)| reported == name) {
                 continue;
             }
-            let is_given_once = names.iter().filter(|other| *other == name).count() == 1;
+            let is_unique = names.iter().filter(|other| *other == name).count() == 1;
             let is_valid = !name.is_empty() && !name.contains(' ');
             let collides = after.keys().any(|other| collision_key(other) == collision_key(name));
-            let is_created = is_given_once && is_valid && !collides && count != 0;
+            let is_created = is_unique && is_valid && !collides && count != 0;
             if is_created {
                 after.insert(name.clone(), if count == -1 { 4 } else { count });
             }
@@ -88,27 +88,27 @@ impl Model {
     }
 }
 
-fn check(image: &MetadataImage) {
+fn check_invariants(image: &MetadataImage) {
     let mut partition_count = 0;
     for (id, topic) in image.topics() {
         assert_eq!(*id, topic.id);
         assert_eq!(image.topic_ids().get(&topic.name), Some(id));
         assert!(topic.partitions.keys().copied().eq((0..topic.partitions.len() as i32).map(PartitionIndex)));
         for (index, partition) in &topic.partitions {
-            let of = format!("{}-{index}: {partition:?}", topic.name);
+            let context = format!("{}-{index}: {partition:?}", topic.name);
             let within = |nodes: &[NodeId]| nodes.iter().all(|node| partition.replicas.contains(node));
-            assert!(!partition.replicas.is_empty(), "{of}");
-            assert_eq!(partition.directories.len(), partition.replicas.len(), "{of}");
+            assert!(!partition.replicas.is_empty(), "{context}");
+            assert_eq!(partition.directories.len(), partition.replicas.len(), "{context}");
             assert!(
                 within(&partition.isr) && within(&partition.elr) && within(&partition.last_known_elr),
-                "{of}"
+                "{context}"
             );
-            assert!(!partition.elr.iter().any(|node| partition.isr.contains(node)), "{of}");
-            assert!(!partition.has_leader() || partition.isr.contains(&partition.leader), "{of}");
-            assert!(!partition.has_leader() || image.is_active(partition.leader), "{of}");
+            assert!(!partition.elr.iter().any(|node| partition.isr.contains(node)), "{context}");
+            assert!(!partition.has_leader() || partition.isr.contains(&partition.leader), "{context}");
+            assert!(!partition.has_leader() || image.is_active(partition.leader), "{context}");
             // The partition always records a replica that can become leader again.
             let known = [&partition.isr, &partition.elr, &partition.last_known_elr];
-            assert!(known.iter().any(|nodes| !nodes.is_empty()), "{of}");
+            assert!(known.iter().any(|nodes| !nodes.is_empty()), "{context}");
             partition_count += 1;
         }
     }
@@ -144,7 +144,8 @@ fn run(world: &mut World, model: &mut Model, step: &Step) {
             let any_active = world.image().brokers().keys().any(|node| world.image().is_active(*node));
             let fits = usize::try_from(*replication_factor).unwrap_or(1) <= world.image().brokers().len();
             let command = CreateTopics { topics, validate_only: *validate_only };
-            let ControllerReply::CreateTopics(results) = world.ask(ControllerCommand::CreateTopics(command))
+            let ControllerReply::CreateTopics(results) =
+                world.execute(ControllerCommand::CreateTopics(command))
             else {
                 panic!("unexpected reply")
             };
@@ -157,7 +158,7 @@ fn run(world: &mut World, model: &mut Model, step: &Step) {
         }
         Step::Delete(name) => {
             let command = ControllerCommand::DeleteTopics(vec![TopicRef::Name(name.clone())]);
-            let ControllerReply::DeleteTopics(results) = world.ask(command) else {
+            let ControllerReply::DeleteTopics(results) = world.execute(command) else {
                 panic!("unexpected reply")
             };
             assert_eq!(results[0].result.is_ok(), model.0.remove(name).is_some());
@@ -165,9 +166,9 @@ fn run(world: &mut World, model: &mut Model, step: &Step) {
         Step::Grow(name, total_count) => {
             let any_active = world.image().brokers().keys().any(|node| world.image().is_active(*node));
             let topics =
-                vec![MorePartitions { name: name.clone(), total_count: *total_count, assignments: None }];
+                vec![PartitionIncrease { name: name.clone(), total_count: *total_count, assignments: None }];
             let command = CreatePartitions { topics, validate_only: false };
-            let reply = world.ask(ControllerCommand::CreatePartitions(command));
+            let reply = world.execute(ControllerCommand::CreatePartitions(command));
             let ControllerReply::CreatePartitions(results) = reply else { panic!("unexpected reply") };
             assert_eq!(results[0].1.is_ok(), any_active && model.grow(name, *total_count));
         }
@@ -178,7 +179,7 @@ fn run(world: &mut World, model: &mut Model, step: &Step) {
         }
         Step::Fence(node) => {
             if let Some(broker) = registered(world, *node) {
-                world.ask(ControllerCommand::FenceBroker(broker));
+                world.execute(ControllerCommand::FenceBroker(broker));
             }
         }
         Step::StartClean(node) => {
@@ -198,12 +199,12 @@ fn run(world: &mut World, model: &mut Model, step: &Step) {
                     resources: vec![(ConfigResource::broker_default(), vec![change])],
                     validate_only: false,
                 };
-                world.ask(ControllerCommand::IncrementalAlterConfigs(command));
+                world.execute(ControllerCommand::IncrementalAlterConfigs(command));
             }
         }
         Step::ProducerIds => {
             if let Some(broker) = registered(world, NODE) {
-                world.ask(ControllerCommand::AllocateProducerIds(broker));
+                world.execute(ControllerCommand::AllocateProducerIds(broker));
             }
         }
     }
@@ -219,13 +220,13 @@ fn a_change_larger_than_one_batch_is_a_transaction() {
     let before = world.log.len();
     let previous = world.stop(broker);
     world.start(NODE, previous);
-    let count = |wanted: fn(&MetadataRecord) -> bool| {
-        world.log[before..].iter().filter(|(_, record)| wanted(record)).count()
+    let count = |predicate: fn(&MetadataRecord) -> bool| {
+        world.log[before..].iter().filter(|(_, record)| predicate(record)).count()
     };
     assert_eq!(count(|record| matches!(record, MetadataRecord::BeginTransaction(_))), 2);
     assert_eq!(count(|record| matches!(record, MetadataRecord::EndTransaction(_))), 2);
     assert_eq!(count(|record| matches!(record, MetadataRecord::PartitionChange(_))), 24_000);
-    check(world.image());
+    check_invariants(world.image());
     assert_eq!(&world.replayed(), world.image());
 }
 
@@ -238,12 +239,12 @@ fn a_broker_recovers_from_a_kill_between_two_lifecycle_steps() {
         world.create_topic("a", 2);
         if stop_first {
             let broker = world.identity(NODE);
-            world.ask(ControllerCommand::BeginControlledShutdown(broker));
+            world.execute(ControllerCommand::BeginControlledShutdown(broker));
         } else {
             world.register(NODE, None);
         }
         world.start(NODE, None);
-        check(world.image());
+        check_invariants(world.image());
         let topic = world.image().topic_by_name("a").unwrap();
         assert!(topic.partitions.values().all(|partition| partition.leader == NODE));
     }
@@ -260,7 +261,7 @@ proptest! {
             let before = world.image().clone();
             run(&mut world, &mut model, step);
             check_progress(&before, world.image());
-            check(world.image());
+            check_invariants(world.image());
             let counts: BTreeMap<String, i32> = world
                 .image()
                 .topics()
@@ -286,7 +287,7 @@ proptest! {
                 _ => world.stop(broker),
             };
             world.start(NODE, clean);
-            check(world.image());
+            check_invariants(world.image());
             for (id, topic) in world.image().topics() {
                 for (index, partition) in &topic.partitions {
                     prop_assert_eq!(partition.leader, NODE);

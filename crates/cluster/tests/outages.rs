@@ -5,8 +5,8 @@ use klamm_cluster::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, KLAMM_FLUSHED};
 use klamm_cluster::image::FeatureRange;
 use klamm_protocol::ids::{DirectoryId, NodeId, PartitionIndex, Uuid};
 
-use crate::brokers::{TWO, configure, fence, place, start};
-use crate::reassignment::{alter, cluster, nodes, partition};
+use crate::brokers::{MIN_ISR_2, assign_directory, configure, fence, start};
+use crate::reassignment::{alter_isr, cluster, nodes, partition};
 use crate::world::{World, directory};
 
 const SECOND_DIRECTORY: DirectoryId = DirectoryId(Uuid(7_000));
@@ -20,19 +20,23 @@ fn flushed_cluster() -> World {
     let mut world = cluster();
     for node in [3, 2, 1] {
         start(&mut world, node, flushing);
-        alter(&mut world, &[1, 2, 3]).expect("the ISR change is valid");
+        alter_isr(&mut world, &[1, 2, 3]).expect("the ISR change is valid");
     }
     world
 }
 
 fn fence_silent(world: &mut World, node: i32, silent: &[i32]) {
-    world.ask(ControllerCommand::FenceSilentBroker(world.identity(NodeId(node)), nodes(silent)));
+    world.execute(ControllerCommand::FenceSilentBroker(world.identity(NodeId(node)), nodes(silent)));
 }
 
 fn withdraw(world: &mut World, node: i32, silent: &[i32]) {
     let partitions =
         vec![(world.image().topic_by_name("a").expect("the topic exists").id, PartitionIndex(0))];
-    world.ask(ControllerCommand::WithdrawReplicas(world.identity(NodeId(node)), partitions, nodes(silent)));
+    world.execute(ControllerCommand::WithdrawReplicas(
+        world.identity(NodeId(node)),
+        partitions,
+        nodes(silent),
+    ));
 }
 
 #[test]
@@ -56,9 +60,9 @@ fn a_fenced_replica_leaves_the_isr_once_the_leader_is_known_to_be_alive() {
     let leader = partition(&world).leader.0;
     let follower = 1 + leader % 3;
     fence_silent(&mut world, follower, &[1, 2, 3]);
-    world.ask(ControllerCommand::RemoveFencedReplicas(nodes(&[leader])));
+    world.execute(ControllerCommand::RemoveFencedReplicas(nodes(&[leader])));
     assert!(partition(&world).isr.contains(&NodeId(follower)));
-    world.ask(ControllerCommand::RemoveFencedReplicas(Vec::new()));
+    world.execute(ControllerCommand::RemoveFencedReplicas(Vec::new()));
     assert!(!partition(&world).isr.contains(&NodeId(follower)));
 }
 
@@ -66,15 +70,15 @@ fn a_fenced_replica_leaves_the_isr_once_the_leader_is_known_to_be_alive() {
 fn a_replica_whose_directory_was_replaced_or_removed_is_not_elected() {
     for was_clean in [false, true] {
         let mut world = cluster();
-        configure(&mut world, &[TWO]);
+        configure(&mut world, &[MIN_ISR_2]);
         start(&mut world, 3, |process| process.directories.push(SECOND_DIRECTORY));
-        place(&mut world, 3, SECOND_DIRECTORY);
-        alter(&mut world, &[1, 2, 3]).expect("the ISR change is valid");
+        assign_directory(&mut world, 3, SECOND_DIRECTORY);
+        alter_isr(&mut world, &[1, 2, 3]).expect("the ISR change is valid");
         fence(&mut world, &[1, 2, 3]);
         let previous_epoch = was_clean.then_some(world.identity(NodeId(3)).epoch);
         start(&mut world, 3, |process| process.previous_epoch = previous_epoch);
-        place(&mut world, 3, DirectoryId::LOST);
-        place(&mut world, 3, directory(NodeId(3)));
+        assign_directory(&mut world, 3, DirectoryId::LOST);
+        assign_directory(&mut world, 3, directory(NodeId(3)));
         assert!(!partition(&world).has_leader());
         start(&mut world, 2, |_| {});
         assert_ne!(partition(&world).leader, NodeId(3));
@@ -89,7 +93,7 @@ fn without_eligible_leader_replicas_an_empty_broker_is_not_elected() {
         level: 0,
         may_downgrade: true,
     }];
-    world.ask(ControllerCommand::UpdateFeatures(UpdateFeatures {
+    world.execute(ControllerCommand::UpdateFeatures(UpdateFeatures {
         updates,
         voters: Vec::new(),
         validate_only: false,
@@ -97,14 +101,14 @@ fn without_eligible_leader_replicas_an_empty_broker_is_not_elected() {
     assert!(!world.image().has_eligible_leader_replicas());
     fence(&mut world, &[1, 2, 3]);
     start(&mut world, 3, |process| process.directories = vec![SECOND_DIRECTORY]);
-    place(&mut world, 3, SECOND_DIRECTORY);
+    assign_directory(&mut world, 3, SECOND_DIRECTORY);
     assert!(!partition(&world).has_leader());
 }
 
 #[test]
 fn full_disks_do_not_shrink_the_isr_below_its_minimum() {
     let mut world = cluster();
-    configure(&mut world, &[TWO]);
+    configure(&mut world, &[MIN_ISR_2]);
     for node in 1..=3 {
         withdraw(&mut world, node, &[]);
     }

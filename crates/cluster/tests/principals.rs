@@ -19,11 +19,11 @@ fn only_valid_acls_are_stored_and_duplicates_are_stored_once() {
         operation: 3,
         permission_type: 3,
     };
-    let sound = (2, "t", 3, "User:a");
+    let valid = (2, "t", 3, "User:a");
     let acls =
-        [(4, "t", 3, "User:a"), (2, "", 3, "User:a"), (2, "t", 1, "User:a"), (2, "t", 3, "a"), sound, sound];
+        [(4, "t", 3, "User:a"), (2, "", 3, "User:a"), (2, "t", 1, "User:a"), (2, "t", 3, "a"), valid, valid];
     let mut world = cluster();
-    let reply = world.ask(ControllerCommand::CreateAcls(acls.map(acl).into()));
+    let reply = world.execute(ControllerCommand::CreateAcls(acls.map(acl).into()));
     let ControllerReply::CreateAcls(results) = reply else { panic!("{reply:?}") };
     let codes: Vec<_> = results.into_iter().map(|it| it.err().map_or(None, |error| error.code)).collect();
     assert_eq!(codes, [InvalidRequest, InvalidRequest, InvalidRequest, InvalidRequest, None, None]);
@@ -46,7 +46,7 @@ fn only_valid_scram_credentials_are_stored() {
     let changes =
         [("a", 1, 4_096), ("a", 2, 4_096), ("b", 3, 4_096), ("c", 1, 4_095), ("d", 1, 0), ("e", 1, 4_096)];
     let mut world = cluster();
-    let reply = world.ask(ControllerCommand::AlterScram(changes.map(change).into()));
+    let reply = world.execute(ControllerCommand::AlterScram(changes.map(change).into()));
     let ControllerReply::AlterScram(results) = reply else { panic!("{reply:?}") };
     let codes: Vec<_> =
         results.into_iter().map(|(_, it)| it.err().map_or(None, |error| error.code)).collect();
@@ -71,7 +71,7 @@ fn a_requester_is_limited_to_ten_thousand_tokens() {
         };
         let id = id.to_string();
         let change = TokenChange::Create(token);
-        let reply = world.ask(ControllerCommand::ChangeToken { id, change, now: WallMs(0) });
+        let reply = world.execute(ControllerCommand::ChangeToken { id, change, now: WallMs(0) });
         matches!(reply, ControllerReply::ChangeToken(Ok(_)))
     };
     assert!((0..10_000).all(|id| create(id, "User:a")));

@@ -24,7 +24,8 @@ pub fn cluster() -> World {
     }
     let mut topic = new_topic("a", -1);
     topic.assignments = vec![(0, nodes(&[1, 2, 3]))];
-    world.ask(ControllerCommand::CreateTopics(CreateTopics { topics: vec![topic], validate_only: false }));
+    world
+        .execute(ControllerCommand::CreateTopics(CreateTopics { topics: vec![topic], validate_only: false }));
     world
 }
 
@@ -33,33 +34,33 @@ pub fn partition(world: &World) -> PartitionImage {
     PartitionImage::clone(&topic.partitions[&PARTITION])
 }
 
-fn of_reply(reply: ControllerReply) -> Result<(), ErrorCode> {
-    let ControllerReply::ForPartitions(mut results) = reply else { panic!("{reply:?}") };
+fn first_result(reply: ControllerReply) -> Result<(), ErrorCode> {
+    let ControllerReply::PartitionResults(mut results) = reply else { panic!("{reply:?}") };
     results.remove(0).1.map_err(|error| error.code)
 }
 
 fn reassign(world: &mut World, replicas: Option<&[i32]>) -> Result<(), ErrorCode> {
     let partitions = vec![(("a".to_owned(), PARTITION), replicas.map(nodes))];
-    let command = ReassignPartitions { partitions, may_change_factor: true };
-    of_reply(world.ask(ControllerCommand::ReassignPartitions(command)))
+    let command = ReassignPartitions { partitions, allow_replication_factor_change: true };
+    first_result(world.execute(ControllerCommand::ReassignPartitions(command)))
 }
 
 /// Sends an ISR change from the partition's leader.
-pub fn alter(world: &mut World, isr: &[i32]) -> Result<IsrState, ErrorCode> {
-    let known = partition(world);
+pub fn alter_isr(world: &mut World, isr: &[i32]) -> Result<IsrState, ErrorCode> {
+    let current = partition(world);
     let request = IsrRequest {
         topic: world.image().topic_by_name("a").expect("the topic exists").id,
         partition: PARTITION,
-        leader_epoch: known.leader_epoch,
-        partition_epoch: known.partition_epoch,
+        leader_epoch: current.leader_epoch,
+        partition_epoch: current.partition_epoch,
         isr: isr.iter().map(|node| (NodeId(*node), None)).collect(),
         recovery_state: RecoveryState::Recovered,
     };
-    let broker = world.identity(known.leader);
-    let reply =
-        world.ask(ControllerCommand::AlterPartitions(AlterPartitions { broker, partitions: vec![request] }));
-    let ControllerReply::AlterPartitions(Ok(mut answers)) = reply else { panic!("{reply:?}") };
-    answers.remove(0).1.map_err(|error| error.code)
+    let broker = world.identity(current.leader);
+    let reply = world
+        .execute(ControllerCommand::AlterPartitions(AlterPartitions { broker, partitions: vec![request] }));
+    let ControllerReply::AlterPartitions(Ok(mut results)) = reply else { panic!("{reply:?}") };
+    results.remove(0).1.map_err(|error| error.code)
 }
 
 #[test]
@@ -70,12 +71,12 @@ fn old_replicas_are_removed_once_the_new_ones_are_in_sync() {
     assert_eq!(moving.replicas, nodes(&[4, 5, 3, 1, 2]));
     assert_eq!((moving.adding_replicas, moving.removing_replicas), (nodes(&[4, 5]), nodes(&[1, 2])));
     assert_eq!((moving.leader, moving.isr), (NodeId(1), nodes(&[1, 2, 3])));
-    assert!(alter(&mut world, &[1, 2, 3, 4]).is_ok());
+    assert!(alter_isr(&mut world, &[1, 2, 3, 4]).is_ok());
     assert!(!partition(&world).adding_replicas.is_empty(), "replica 5 is not in sync yet");
 
     // The leader is one of the replicas being removed.
     let before = partition(&world).leader_epoch;
-    assert_eq!(alter(&mut world, &[1, 2, 3, 4, 5]), Err(ErrorCode::NewLeaderElected));
+    assert_eq!(alter_isr(&mut world, &[1, 2, 3, 4, 5]), Err(ErrorCode::NewLeaderElected));
     let moved = partition(&world);
     assert_eq!(moved.replicas, nodes(&[4, 5, 3]));
     assert_eq!((moved.leader, moved.isr), (NodeId(4), nodes(&[3, 4, 5])));
@@ -89,9 +90,9 @@ fn a_reassignment_can_be_cancelled_and_removing_replicas_completes_immediately()
     assert_eq!(reassign(&mut world, None), Err(ErrorCode::NoReassignmentInProgress));
     assert_eq!(reassign(&mut world, Some(&[1, 4])), Ok(()));
     assert_eq!(reassign(&mut world, None), Ok(()));
-    let back = partition(&world);
-    assert_eq!((back.replicas, back.isr), (nodes(&[1, 2, 3]), nodes(&[1, 2, 3])));
-    assert!(back.adding_replicas.is_empty() && back.removing_replicas.is_empty());
+    let reverted = partition(&world);
+    assert_eq!((reverted.replicas, reverted.isr), (nodes(&[1, 2, 3]), nodes(&[1, 2, 3])));
+    assert!(reverted.adding_replicas.is_empty() && reverted.removing_replicas.is_empty());
 
     let before = partition(&world).leader_epoch;
     assert_eq!(reassign(&mut world, Some(&[1, 2])), Ok(()));
@@ -110,18 +111,18 @@ fn leadership_returns_to_the_preferred_replica() {
     let mut world = cluster();
     let elect = |world: &mut World, is_unclean| {
         let partitions = Some(vec![("a".to_owned(), PARTITION)]);
-        of_reply(world.ask(ControllerCommand::ElectLeaders(ElectLeaders { is_unclean, partitions })))
+        first_result(world.execute(ControllerCommand::ElectLeaders(ElectLeaders { is_unclean, partitions })))
     };
     assert_eq!(elect(&mut world, false), Err(ErrorCode::ElectionNotNeeded));
     let first = world.identity(NodeId(1));
-    world.ask(ControllerCommand::FenceBroker(first));
+    world.execute(ControllerCommand::FenceBroker(first));
     assert_eq!(partition(&world).leader, NodeId(2));
     assert_eq!(elect(&mut world, false), Err(ErrorCode::PreferredLeaderNotAvailable));
     assert_eq!(elect(&mut world, true), Err(ErrorCode::ElectionNotNeeded));
-    world.ask(ControllerCommand::UnfenceBroker(first));
-    world.ask(ControllerCommand::BalanceLeaders);
+    world.execute(ControllerCommand::UnfenceBroker(first));
+    world.execute(ControllerCommand::BalanceLeaders);
     assert_eq!(partition(&world).leader, NodeId(2), "broker 1 is not in sync yet");
-    assert!(alter(&mut world, &[2, 3, 1]).is_ok());
-    world.ask(ControllerCommand::BalanceLeaders);
+    assert!(alter_isr(&mut world, &[2, 3, 1]).is_ok());
+    world.execute(ControllerCommand::BalanceLeaders);
     assert_eq!(partition(&world).leader, NodeId(1));
 }

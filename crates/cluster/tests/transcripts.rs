@@ -4,7 +4,7 @@ use crate::world::{NODE, World, new_topic, registration};
 use insta::assert_snapshot;
 use klamm_cluster::config::{AlterOp, ConfigChange};
 use klamm_cluster::controller::{
-    AlterConfigs, ControllerCommand, ControllerReply, CreatePartitions, CreateTopics, MorePartitions,
+    AlterConfigs, ControllerCommand, ControllerReply, CreatePartitions, CreateTopics, PartitionIncrease,
     TopicRef,
 };
 use klamm_cluster::image::ConfigResource;
@@ -14,8 +14,8 @@ use klamm_protocol::ids::{NodeId, TopicId, Uuid};
 #[test]
 fn a_fresh_node_starts() {
     let mut world = World::empty();
-    world.ask(ControllerCommand::Bootstrap(None));
-    world.ask(ControllerCommand::RegisterController(registration(NODE, 90)));
+    world.execute(ControllerCommand::Bootstrap(None));
+    world.execute(ControllerCommand::RegisterController(registration(NODE, 90)));
     world.start(NODE, None);
     assert_snapshot!(world.take_transcript());
 }
@@ -94,14 +94,14 @@ fn invalid_topics_are_rejected_individually() {
         configured("retention.ms", None),
     ] {
         let topics = vec![topic];
-        world.ask(ControllerCommand::CreateTopics(CreateTopics { topics, validate_only: true }));
+        world.execute(ControllerCommand::CreateTopics(CreateTopics { topics, validate_only: true }));
     }
     let topics = vec![new_topic("twice", 1), new_topic("once", 1), new_topic("twice", 2)];
-    world.ask(ControllerCommand::CreateTopics(CreateTopics { topics, validate_only: false }));
+    world.execute(ControllerCommand::CreateTopics(CreateTopics { topics, validate_only: false }));
     let transcript = world.take_transcript();
-    let answers: Vec<&str> =
+    let replies: Vec<&str> =
         transcript.lines().filter(|line| !line.is_empty() && !line.starts_with('>')).collect();
-    assert_snapshot!(answers.join("\n"));
+    assert_snapshot!(replies.join("\n"));
 }
 
 #[test]
@@ -117,20 +117,20 @@ fn topics_are_expanded_and_deleted() {
         ("a", 4, Some(vec![vec![NodeId(9)]])),
         ("b", 3, None),
     ] {
-        world.ask(ControllerCommand::CreatePartitions(CreatePartitions {
-            topics: vec![MorePartitions { name: name.to_owned(), total_count, assignments }],
+        world.execute(ControllerCommand::CreatePartitions(CreatePartitions {
+            topics: vec![PartitionIncrease { name: name.to_owned(), total_count, assignments }],
             validate_only: false,
         }));
     }
     let id = world.image().topic_by_name("a").unwrap().id;
-    for twice in [
+    for duplicated in [
         [TopicRef::Name("a".to_owned()), TopicRef::Name("a".to_owned())],
         [TopicRef::Id(id), TopicRef::Id(id)],
         [TopicRef::Id(id), TopicRef::Name("a".to_owned())],
     ] {
-        world.ask(ControllerCommand::DeleteTopics(twice.to_vec()));
+        world.execute(ControllerCommand::DeleteTopics(duplicated.to_vec()));
     }
-    world.ask(ControllerCommand::DeleteTopics(vec![
+    world.execute(ControllerCommand::DeleteTopics(vec![
         TopicRef::Name("a".to_owned()),
         TopicRef::Name("b".to_owned()),
         TopicRef::Id(TopicId(Uuid(5))),
@@ -144,10 +144,10 @@ fn internal_topics_keep_their_partitions() {
     for name in ["__consumer_offsets", "__transaction_state", "__share_group_state"] {
         world.create_topic(name, 2);
         for validate_only in [true, false] {
-            let topics = vec![MorePartitions { name: name.to_owned(), total_count: 3, assignments: None }];
+            let topics = vec![PartitionIncrease { name: name.to_owned(), total_count: 3, assignments: None }];
             let command = CreatePartitions { topics, validate_only };
             let ControllerReply::CreatePartitions(results) =
-                world.ask(ControllerCommand::CreatePartitions(command))
+                world.execute(ControllerCommand::CreatePartitions(command))
             else {
                 panic!("unexpected reply")
             };
@@ -190,13 +190,13 @@ fn configuration_is_altered() {
         (&all, "min.insync.replicas", Set, Some("2")),
     ] {
         let change = ConfigChange { name: name.to_owned(), op, value: value.map(str::to_owned) };
-        world.ask(ControllerCommand::IncrementalAlterConfigs(AlterConfigs {
+        world.execute(ControllerCommand::IncrementalAlterConfigs(AlterConfigs {
             resources: vec![(resource.clone(), vec![change])],
             validate_only: false,
         }));
     }
     let set = vec![("max.message.bytes".to_owned(), Some("1000".to_owned()))];
-    world.ask(ControllerCommand::AlterConfigs(AlterConfigs {
+    world.execute(ControllerCommand::AlterConfigs(AlterConfigs {
         resources: vec![(topic, set)],
         validate_only: false,
     }));
@@ -208,11 +208,11 @@ fn producer_ids_are_allocated_in_blocks_and_only_to_the_current_broker_epoch() {
     let mut world = World::running();
     let broker = world.identity(NODE);
     world.take_transcript();
-    world.ask(ControllerCommand::AllocateProducerIds(broker));
-    world.ask(ControllerCommand::AllocateProducerIds(broker));
+    world.execute(ControllerCommand::AllocateProducerIds(broker));
+    world.execute(ControllerCommand::AllocateProducerIds(broker));
     world.start(NODE, None);
     world.take_transcript();
-    world.ask(ControllerCommand::AllocateProducerIds(broker));
+    world.execute(ControllerCommand::AllocateProducerIds(broker));
     assert_snapshot!(world.take_transcript());
     assert_eq!(world.image().next_producer_id().0, 2_000);
 }
@@ -228,7 +228,7 @@ fn a_list_config_cannot_grow_beyond_the_record_string_limit() {
         let change = ConfigChange { name, op: AlterOp::Append, value: Some(value) };
         let resources = vec![(resource.clone(), vec![change])];
         let command = AlterConfigs { resources, validate_only: false };
-        match world.ask(ControllerCommand::IncrementalAlterConfigs(command)) {
+        match world.execute(ControllerCommand::IncrementalAlterConfigs(command)) {
             ControllerReply::AlterConfigs(results) => results[0].1.as_ref().map_err(|e| e.code).copied(),
             other => panic!("{other:?}"),
         }

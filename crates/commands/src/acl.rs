@@ -2,22 +2,22 @@
 
 use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
-use klamm_client::admin::{Acl, AclFilter, Each, Operation, PatternType, Permission, ResourceType};
+use klamm_client::admin::{Acl, AclFilter, AdminResults, Operation, PatternType, Permission, ResourceType};
 use klamm_protocol::ordered::CollectOrdered;
 
-use crate::exit::wrong_use;
+use crate::exit::usage_error;
 use crate::report::row;
 use crate::session::{Consent, Session};
 
 #[derive(Subcommand)]
-pub enum Verb {
+pub enum AclCommand {
     /// List ACLs. For a given resource, lists all ACLs that apply to it, including prefixed and wildcard
     /// ones.
-    List(Rules),
+    List(AclArgs),
     /// Add ACLs, for example: klamm acl add --allow alice --as consumer --topic orders --group billing
     Add {
         #[command(flatten)]
-        rules: Rules,
+        rules: AclArgs,
         /// Only show what would be added.
         #[arg(long)]
         dry_run: bool,
@@ -25,14 +25,14 @@ pub enum Verb {
     /// Remove the ACLs that match all of the given options.
     Remove {
         #[command(flatten)]
-        rules: Rules,
+        rules: AclArgs,
         #[command(flatten)]
         consent: Consent,
     },
 }
 
 #[derive(Args)]
-pub struct Rules {
+pub struct AclArgs {
     /// The principal to allow, such as alice, User:alice or User:*.
     #[arg(long, value_name = "PRINCIPAL")]
     allow: Vec<String>,
@@ -74,9 +74,9 @@ pub(crate) enum Role {
 
 impl Role {
     /// Returns the operations that `kafka-acls --producer` or `--consumer` grants on this type of resource.
-    pub(crate) fn operations(self, on: ResourceType) -> &'static [Operation] {
+    pub(crate) fn operations(self, resource_type: ResourceType) -> &'static [Operation] {
         use Operation::{Create, Describe, Read, Write};
-        match (self, on) {
+        match (self, resource_type) {
             (Self::Producer, ResourceType::Topic) => &[Write, Describe, Create],
             (Self::Producer, ResourceType::TransactionalId) => &[Write, Describe],
             (Self::Consumer, ResourceType::Topic) => &[Read, Describe],
@@ -93,11 +93,11 @@ fn or_any<T>(all: impl IntoIterator<Item = T>) -> Vec<Option<T>> {
         .unwrap_or_else(|| vec![None])
 }
 
-impl Rules {
+impl AclArgs {
     /// Returns one filter for each combination of the options. `default_pattern` is the pattern type to use
     /// without `--prefixed`.
-    fn filters(&self, plain: PatternType) -> Result<Vec<AclFilter>> {
-        let pattern = if self.prefixed { PatternType::Prefixed } else { plain };
+    fn filters(&self, default_pattern: PatternType) -> Result<Vec<AclFilter>> {
+        let pattern = if self.prefixed { PatternType::Prefixed } else { default_pattern };
         let named = [
             (ResourceType::Topic, &self.topics),
             (ResourceType::Group, &self.groups),
@@ -106,31 +106,34 @@ impl Rules {
         let resources = named
             .into_iter()
             .flat_map(|(kind, names)| names.iter().map(move |name| (kind, &**name, pattern)));
-        let who = [(Permission::Allow, &self.allow), (Permission::Deny, &self.deny)].into_iter().flat_map(
-            |(permission, names)| {
+        let principals = [(Permission::Allow, &self.allow), (Permission::Deny, &self.deny)]
+            .into_iter()
+            .flat_map(|(permission, names)| {
                 names.iter().map(move |name| {
                     (permission, if name.contains(':') { name.clone() } else { format!("User:{name}") })
                 })
-            },
-        );
-        let who = or_any(who);
-        let mut all = Vec::new();
-        for resource in
-            or_any(resources.chain(self.cluster.then_some((ResourceType::Cluster, "kafka-cluster", plain))))
-        {
-            let of_roles =
+            });
+        let principals = or_any(principals);
+        let mut filters = Vec::new();
+        for resource in or_any(resources.chain(self.cluster.then_some((
+            ResourceType::Cluster,
+            "kafka-cluster",
+            default_pattern,
+        )))) {
+            let role_operations =
                 self.roles.iter().flat_map(|role| resource.map_or(&[][..], |it| role.operations(it.0)));
-            let operations = or_any(of_roles.chain(&self.operations).copied());
+            let operations = or_any(role_operations.chain(&self.operations).copied());
             if !self.roles.is_empty() && operations == [None] {
-                return Err(wrong_use(
+                return Err(usage_error(
                     "--as producer applies to --topic and --transactional-id, and --as consumer \
                      applies to --topic and --group",
                 ));
             }
-            for (operation, who) in
-                operations.into_iter().flat_map(|operation| who.iter().map(move |who| (operation, who)))
+            for (operation, subject) in operations
+                .into_iter()
+                .flat_map(|operation| principals.iter().map(move |subject| (operation, subject)))
             {
-                let (permission, principal) = who.clone().unzip();
+                let (permission, principal) = subject.clone().unzip();
                 let (resource_type, name) = resource.map(|it| (it.0, it.1.to_owned())).unzip();
                 let pattern_type = resource.map(|it| it.2).or(self.prefixed.then_some(pattern));
                 let filter = AclFilter {
@@ -142,12 +145,12 @@ impl Rules {
                     operation,
                     permission,
                 };
-                all.extend(
+                filters.extend(
                     or_any(self.hosts.clone()).into_iter().map(|host| AclFilter { host, ..filter.clone() }),
                 );
             }
         }
-        Ok(all)
+        Ok(filters)
     }
 
     fn acls(&self) -> Result<Vec<Acl>> {
@@ -157,10 +160,10 @@ impl Rules {
             self.allow.iter().chain(&self.deny).filter_map(|principal| principal.split_once(':'))
         {
             if kind != "User" && kind.trim().eq_ignore_ascii_case("user") {
-                return Err(wrong_use(format!("{kind}:{name} would match no user; use User:{name}")));
+                return Err(usage_error(format!("{kind}:{name} would match no user; use User:{name}")));
             }
         }
-        let whole = |it: AclFilter| {
+        let to_acl = |it: AclFilter| {
             Some(Acl {
                 resource_type: it.resource_type?,
                 name: it.name?,
@@ -171,9 +174,9 @@ impl Rules {
                 permission: it.permission?,
             })
         };
-        let all: Option<_> = self.filters(PatternType::Literal)?.into_iter().map(whole).collect();
+        let all: Option<_> = self.filters(PatternType::Literal)?.into_iter().map(to_acl).collect();
         all.ok_or_else(|| {
-            wrong_use(
+            usage_error(
                 "specify a principal (--allow, --deny), an operation (--operation, --as) and a resource \
              (--topic, --group, --transactional-id, --cluster)",
             )
@@ -181,7 +184,7 @@ impl Rules {
     }
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(verb: AclCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
     let find = async |filters: Vec<AclFilter>| {
         let found =
@@ -190,22 +193,24 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
         anyhow::Ok(found.concat().into_iter().collect_ordered::<std::collections::BTreeSet<_>>())
     };
     match verb {
-        Verb::List(rules) => show("acls", &find(rules.filters(PatternType::Match)?).await?, session),
-        Verb::Add { rules, dry_run: true } => show("plan", &rules.acls()?, session),
-        Verb::Add { rules, .. } => session.report.done("added", admin.create_acls(rules.acls()?).await?),
-        Verb::Remove { rules, consent } => {
+        AclCommand::List(rules) => show("acls", &find(rules.filters(PatternType::Match)?).await?, session),
+        AclCommand::Add { rules, dry_run: true } => show("plan", &rules.acls()?, session),
+        AclCommand::Add { rules, .. } => {
+            session.report.done("added", admin.create_acls(rules.acls()?).await?)
+        }
+        AclCommand::Remove { rules, consent } => {
             let filters = rules.filters(PatternType::Literal)?;
             if filters == [AclFilter::default()] {
-                return Err(wrong_use("specify which ACLs to remove by principal, operation or resource"));
+                return Err(usage_error("specify which ACLs to remove by principal, operation or resource"));
             }
             let found = find(filters).await?;
             anyhow::ensure!(!found.is_empty(), "no ACL matches all of the given options; see klamm acl list");
             show("plan", found.iter().filter(|_| !consent.yes), session);
-            if session.may(consent, "remove these ACLs")? {
+            if session.confirm(consent, "remove these ACLs")? {
                 let deleted = admin.delete_acls(found.iter().cloned().map(AclFilter::from)).await?;
                 session.report.done(
                     "removed",
-                    Each(
+                    AdminResults(
                         found
                             .into_iter()
                             .map(|acl| (acl.clone(), deleted[&acl.into()].clone()))

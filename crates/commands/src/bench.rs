@@ -12,23 +12,23 @@ use klamm_client::{Consumer, Event, Partitions, Position, Producer, Properties, 
 use tokio::time::Instant;
 
 use crate::exit::interruption;
-use crate::load::{Latencies, Pace, Values, rate};
+use crate::load::{Latencies, Pacer, Values, rate};
 use crate::progress::Progress;
 use crate::report::row;
 use crate::session::Session;
 
 #[derive(Subcommand)]
-pub enum Verb {
+pub enum BenchCommand {
     /// Measure producer throughput and the time until each record is acknowledged.
-    Produce(Load),
+    Produce(LoadArgs),
     /// Measure consumer throughput by reading a topic from beginning to end.
-    Consume(Size),
+    Consume(BenchArgs),
     /// Measure end-to-end latency by producing and consuming at the same time [default rate: 1000]
-    Latency(Load),
+    Latency(LoadArgs),
 }
 
 #[derive(Args)]
-pub struct Size {
+pub struct BenchArgs {
     /// The topic to use. The records remain in it afterwards.
     #[arg(long, default_value = "bench")]
     topic: String,
@@ -41,9 +41,9 @@ pub struct Size {
 }
 
 #[derive(Args)]
-pub struct Load {
+pub struct LoadArgs {
     #[command(flatten)]
-    size: Size,
+    size: BenchArgs,
     /// The size of each value, in bytes.
     #[arg(long = "size", value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u64).range(..=1 << 27))]
     value_bytes: u64,
@@ -64,15 +64,15 @@ const LATENCY_RECORDS: u64 = 5_000;
 /// microseconds since the start of the run.
 const HEADER: &str = "klamm.bench";
 
-struct Tally {
-    began: Instant,
+struct Stats {
+    started: Instant,
     records: u64,
     bytes: u64,
     latencies: Latencies,
     progress: Progress,
 }
 
-impl Tally {
+impl Stats {
     fn add(&mut self, bytes: usize, since: Option<Instant>) {
         self.records += 1;
         self.bytes += bytes as u64;
@@ -81,36 +81,36 @@ impl Tally {
     }
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(verb: BenchCommand, session: &mut Session) -> Result<()> {
     let progress = session.progress("records");
     progress.set_total(match &verb {
-        Verb::Produce(load) => load.size.records.unwrap_or(PRODUCE_RECORDS),
-        Verb::Consume(size) => size.records.unwrap_or(0),
-        Verb::Latency(load) => load.size.records.unwrap_or(LATENCY_RECORDS),
+        BenchCommand::Produce(load) => load.size.records.unwrap_or(PRODUCE_RECORDS),
+        BenchCommand::Consume(size) => size.records.unwrap_or(0),
+        BenchCommand::Latency(load) => load.size.records.unwrap_or(LATENCY_RECORDS),
     });
     let latencies = Latencies::default();
-    let tally = RefCell::new(Tally { began: Instant::now(), records: 0, bytes: 0, latencies, progress });
+    let stats = RefCell::new(Stats { started: Instant::now(), records: 0, bytes: 0, latencies, progress });
     let work = async {
         match verb {
-            Verb::Produce(load) => {
-                load.produce(&load.connect(&session.properties).await?, &tally, None).await
+            BenchCommand::Produce(load) => {
+                load.produce(&load.connect(&session.properties).await?, &stats, None).await
             }
-            Verb::Consume(size) => size.consume(&session.properties, &tally).await,
-            Verb::Latency(load) => load.latency(&session.properties, &tally).await,
+            BenchCommand::Consume(size) => size.consume(&session.properties, &stats).await,
+            BenchCommand::Latency(load) => load.latency(&session.properties, &stats).await,
         }
     };
     tokio::select! {
         done = work => done?,
         () = interruption() => {}
     }
-    let Tally { began, records, bytes, latencies, .. } = tally.into_inner();
-    let seconds = began.elapsed().as_secs_f64();
+    let Stats { started, records, bytes, latencies, .. } = stats.into_inner();
+    let seconds = started.elapsed().as_secs_f64();
     let round = |number: f64| (number * 100.0).round() / 100.0;
     let mut cells =
         row![records, round(seconds), (records as f64 / seconds) as u64, round(bytes as f64 / seconds / 1e6)];
     cells.extend(
         [0.5, 0.99, 0.999, 1.0]
-            .map(|share| (latencies.count > 0).then(|| round(latencies.quantile_ms(share))).into()),
+            .map(|quantile| (latencies.count > 0).then(|| round(latencies.quantile_ms(quantile))).into()),
     );
     session.report.table(
         "bench",
@@ -120,7 +120,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-impl Load {
+impl LoadArgs {
     async fn connect(&self, properties: &Properties) -> Result<Vec<Producer>> {
         let properties = crate::session::with_flags(
             properties.clone(),
@@ -138,40 +138,40 @@ impl Load {
     async fn produce(
         &self,
         producers: &[Producer],
-        tally: &RefCell<Tally>,
+        stats: &RefCell<Stats>,
         header: Option<&str>,
     ) -> Result<()> {
         let values = Values::new(self.value_bytes as usize);
-        let mut pace = Pace::new(self.rate);
-        let mut unsettled = VecDeque::new();
-        let began = Instant::now();
-        tally.borrow_mut().began = began;
-        let settle_first = async |unsettled: &mut VecDeque<(Instant, klamm_client::Delivery)>| {
-            (&mut unsettled[0].1).await.map_err(|error| error.cause)?;
-            unsettled
+        let mut pace = Pacer::new(self.rate);
+        let mut in_flight = VecDeque::new();
+        let started = Instant::now();
+        stats.borrow_mut().started = started;
+        let await_oldest = async |in_flight: &mut VecDeque<(Instant, klamm_client::Delivery)>| {
+            (&mut in_flight[0].1).await.map_err(|error| error.cause)?;
+            in_flight
                 .pop_front()
                 .filter(|_| header.is_none())
                 .into_iter()
-                .for_each(|(since, _)| tally.borrow_mut().add(self.value_bytes as usize, Some(since)));
+                .for_each(|(since, _)| stats.borrow_mut().add(self.value_bytes as usize, Some(since)));
             anyhow::Ok(())
         };
         for (number, producer) in
             (0..self.size.records.unwrap_or(PRODUCE_RECORDS)).zip(producers.iter().cycle())
         {
             let mut turn = std::pin::pin!(pace.next());
-            let planned = loop {
+            let scheduled = loop {
                 let is_settled =
-                    unsettled.front_mut().map(|first: &mut (_, klamm_client::Delivery)| first.1.is_settled());
+                    in_flight.front_mut().map(|first: &mut (_, klamm_client::Delivery)| first.1.is_settled());
                 tokio::select! {
                     biased;
-                    planned = &mut turn, if is_settled != Some(true) => break planned.unwrap_or_else(Instant::now),
-                    settled = settle_first(&mut unsettled), if is_settled.is_some() => settled?,
+                    scheduled = &mut turn, if is_settled != Some(true) => break scheduled.unwrap_or_else(Instant::now),
+                    settled = await_oldest(&mut in_flight), if is_settled.is_some() => settled?,
                 }
             };
-            let stamp = ((planned - began).as_micros() as u64).to_be_bytes();
+            let stamp = ((scheduled - started).as_micros() as u64).to_be_bytes();
             let headers = header.map(|name| (name.as_bytes(), Some(&stamp[..])));
-            unsettled.push_back((
-                planned,
+            in_flight.push_back((
+                scheduled,
                 producer
                     .enqueue(
                         Record::to(&self.size.topic).value(values.get(number)).headers(headers.as_slice()),
@@ -179,62 +179,68 @@ impl Load {
                     .await?,
             ));
         }
-        while !unsettled.is_empty() {
-            settle_first(&mut unsettled).await?;
+        while !in_flight.is_empty() {
+            await_oldest(&mut in_flight).await?;
         }
         Ok(())
     }
 
-    async fn latency(mut self, properties: &Properties, tally: &RefCell<Tally>) -> Result<()> {
+    async fn latency(mut self, properties: &Properties, stats: &RefCell<Stats>) -> Result<()> {
         let count = *self.size.records.get_or_insert(LATENCY_RECORDS);
         let header = format!("{HEADER}.{}", std::process::id());
         self.rate.get_or_insert(1_000.0);
         let producers = self.connect(properties).await?;
         let mut consumer = self.size.consumer(properties, |_| true).await?;
-        for (at, end) in consumer.admin().offsets(consumer.assignment(), Position::End).await?.all()? {
-            consumer.seek(&at, Position::Offset(end))?;
+        for (topic_partition, end) in
+            consumer.admin().offsets(consumer.assignment(), Position::End).await?.all()?
+        {
+            consumer.seek(&topic_partition, Position::Offset(end))?;
         }
         let read = async {
-            while tally.borrow().records < count
+            while stats.borrow().records < count
                 && let Some(records) = consumer.poll().await?
             {
                 for stamp in records.iter().filter_map(|record| record.header(&header)?.try_into().ok()) {
-                    let planned =
-                        tally.borrow().began.checked_add(Duration::from_micros(u64::from_be_bytes(stamp)));
-                    tally.borrow_mut().add(self.value_bytes as usize, planned);
+                    let scheduled =
+                        stats.borrow().started.checked_add(Duration::from_micros(u64::from_be_bytes(stamp)));
+                    stats.borrow_mut().add(self.value_bytes as usize, scheduled);
                 }
             }
             Ok(())
         };
-        tokio::try_join!(self.produce(&producers, tally, Some(&header)), read).map(drop)
+        tokio::try_join!(self.produce(&producers, stats, Some(&header)), read).map(drop)
     }
 }
 
-impl Size {
+impl BenchArgs {
     /// Creates a consumer that belongs to no group, because a benchmark must not move a group's offsets.
-    async fn consumer(&self, properties: &Properties, takes: impl Fn(u64) -> bool) -> Result<Consumer> {
+    async fn consumer(&self, properties: &Properties, includes: impl Fn(u64) -> bool) -> Result<Consumer> {
         let mut consumer = Consumer::builder(properties).group("").from_beginning().connect().await?;
         let topic = consumer.admin().describe_topics([&self.topic]).await?.one()?;
-        consumer.assign(topic.topic_partitions().filter(|at| takes(at.partition as u64)))?;
+        consumer.assign(
+            topic.topic_partitions().filter(|topic_partition| includes(topic_partition.partition as u64)),
+        )?;
         Ok(consumer)
     }
 
-    async fn consume(&self, properties: &Properties, tally: &RefCell<Tally>) -> Result<()> {
-        let left = || self.records.unwrap_or(u64::MAX) - tally.borrow().records;
+    async fn consume(&self, properties: &Properties, stats: &RefCell<Stats>) -> Result<()> {
+        let remaining = || self.records.unwrap_or(u64::MAX) - stats.borrow().records;
         let client = async |index| {
             let mut consumer =
                 self.consumer(properties, |partition| partition % self.clients == index).await?;
             let mut unfinished: Partitions = consumer.assignment();
-            for (at, end) in consumer.admin().offsets(unfinished.clone(), Position::End).await?.all()? {
-                consumer.end_at(&at, end)?;
+            for (topic_partition, end) in
+                consumer.admin().offsets(unfinished.clone(), Position::End).await?.all()?
+            {
+                consumer.end_at(&topic_partition, end)?;
             }
-            while !unfinished.is_empty() && left() > 0 {
+            while !unfinished.is_empty() && remaining() > 0 {
                 match consumer.next().await? {
                     Some(Event::Records(records)) => records
                         .iter()
-                        .take(left() as usize)
-                        .for_each(|it| tally.borrow_mut().add(it.value().map_or(0, <[u8]>::len), None)),
-                    Some(Event::Ended(at)) => _ = unfinished.remove(&at),
+                        .take(remaining() as usize)
+                        .for_each(|it| stats.borrow_mut().add(it.value().map_or(0, <[u8]>::len), None)),
+                    Some(Event::Ended(topic_partition)) => _ = unfinished.remove(&topic_partition),
                     _ => {}
                 }
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
-use klamm_client::admin::{Each, Upgrade};
+use klamm_client::admin::{AdminResults, Upgrade};
 use klamm_client::{Admin, ErrorCode, Partitions};
 use klamm_protocol::ordered::CollectOrdered;
 
@@ -17,7 +17,7 @@ use crate::session::{Consent, Selection, Session, key_value, partitions_of, read
 use crate::spec::now_ms;
 
 #[derive(Subcommand)]
-pub enum Verb {
+pub enum ClusterCommand {
     /// Show the cluster ID, partition health, and each broker's leader and replica counts.
     Describe,
     /// Show or change the levels of features such as metadata.version.
@@ -111,13 +111,13 @@ pub struct Reassign {
     consent: Consent,
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(verb: ClusterCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
     match verb {
-        Verb::Describe => describe(&admin, session).await?,
-        Verb::Features { set } => features(set, &admin, session).await?,
-        Verb::LogDirs { brokers, topics } => log_dirs(&brokers, &topics, &admin, session).await?,
-        Verb::Quorum => {
+        ClusterCommand::Describe => describe(&admin, session).await?,
+        ClusterCommand::Features { set } => features(set, &admin, session).await?,
+        ClusterCommand::LogDirs { brokers, topics } => log_dirs(&brokers, &topics, &admin, session).await?,
+        ClusterCommand::Quorum => {
             let quorum = admin.describe_quorum().await?;
             session.report.table(
                 "quorum",
@@ -141,8 +141,8 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
             });
             session.report.table("nodes", "node role end lag silent_ms directory endpoints", rows);
         }
-        Verb::ApiVersions { brokers } => {
-            let all = session.report.sift(only(admin.api_versions().await?, &brokers)?);
+        ClusterCommand::ApiVersions { brokers } => {
+            let all = session.report.keep_successes(filter_brokers(admin.api_versions().await?, &brokers)?);
             let rows = all.iter().flat_map(|(id, apis)| {
                 apis.iter().filter_map(move |api| {
                     api.served.as_ref().map(|it| row![id, api.key, api.name, it.start(), it.end()])
@@ -150,10 +150,12 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
             });
             session.report.table("apis", "broker key api min max", rows);
         }
-        Verb::Elect { topics, unclean, consent } => elect(&topics, unclean, consent, &admin, session).await?,
-        Verb::Reassign(reassign) => reassign.run(&admin, session).await?,
-        Verb::Unregister { broker, consent } => {
-            if session.may(consent, &format!("unregister broker {broker}"))? {
+        ClusterCommand::Elect { topics, unclean, consent } => {
+            elect(&topics, unclean, consent, &admin, session).await?
+        }
+        ClusterCommand::Reassign(reassign) => reassign.run(&admin, session).await?,
+        ClusterCommand::Unregister { broker, consent } => {
+            if session.confirm(consent, &format!("unregister broker {broker}"))? {
                 admin.unregister_broker(broker).await?;
                 session.report.done_one("unregistered", broker);
             }
@@ -162,28 +164,34 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-fn only<T>(mut each: Each<i32, T>, brokers: &[i32]) -> Result<Each<i32, T>> {
+fn filter_brokers<T>(mut results: AdminResults<i32, T>, brokers: &[i32]) -> Result<AdminResults<i32, T>> {
     brokers.iter().try_for_each(|id| {
-        each.get(id).map(drop).with_context(|| format!("broker {id} does not exist or is not alive"))
+        results.get(id).map(drop).with_context(|| format!("broker {id} does not exist or is not alive"))
     })?;
-    each.0.retain(|id, _| brokers.is_empty() || brokers.contains(id));
-    Ok(each)
+    results.0.retain(|id, _| brokers.is_empty() || brokers.contains(id));
+    Ok(results)
 }
 
 async fn describe(admin: &Admin, session: &mut Session) -> Result<()> {
     let (cluster, topics) = tokio::try_join!(admin.describe_cluster(), admin.list_topics())?;
-    let all = || topics.values().flat_map(|topic| &topic.partitions);
-    let behind = all().filter(|it| it.isr.len() < it.replicas.len());
-    let leaderless = all().filter(|it| it.leader.is_none());
+    let partitions = || topics.values().flat_map(|topic| &topic.partitions);
+    let under_replicated = partitions().filter(|it| it.isr.len() < it.replicas.len());
+    let leaderless = partitions().filter(|it| it.leader.is_none());
     session.report.table(
         "cluster",
         "cluster topics partitions under_replicated unavailable",
-        [row![cluster.cluster_id, topics.len(), all().count(), behind.count(), leaderless.count()]],
+        [row![
+            cluster.cluster_id,
+            topics.len(),
+            partitions().count(),
+            under_replicated.count(),
+            leaderless.count()
+        ]],
     );
     let rows = cluster.brokers.iter().map(|broker| {
-        let led = all().filter(|it| it.leader == Some(broker.id));
-        let held = all().filter(|it| it.replicas.contains(&broker.id));
-        row![broker.id, broker.host, broker.port, broker.rack, led.count(), held.count()]
+        let led = partitions().filter(|it| it.leader == Some(broker.id));
+        let hosted = partitions().filter(|it| it.replicas.contains(&broker.id));
+        row![broker.id, broker.host, broker.port, broker.rack, led.count(), hosted.count()]
     });
     session.report.table("brokers", "broker host port rack leads replicas", rows);
     Ok(())
@@ -200,24 +208,24 @@ async fn features(set: Option<SetFeatures>, admin: &Admin, session: &mut Session
         return Ok(());
     };
     let current = |name: &String| all.get(name).map_or(0, |it| it.level);
-    let way = |(name, level): &(String, i16)| {
+    let to_update = |(name, level): &(String, i16)| {
         (name.clone(), (*level, if *level < current(name) { Upgrade::SafeDown } else { Upgrade::Up }))
     };
-    admin.dry_run().update_features(levels.iter().map(way).collect_ordered()).await?;
+    admin.dry_run().update_features(levels.iter().map(to_update).collect_ordered()).await?;
     session.report.table(
         "plan",
         "feature level new",
         levels.iter().map(|(name, level)| row![name, current(name), level]),
     );
-    if session.may(consent, "set these feature levels")? {
-        admin.update_features(levels.iter().map(way).collect_ordered()).await?;
+    if session.confirm(consent, "set these feature levels")? {
+        admin.update_features(levels.iter().map(to_update).collect_ordered()).await?;
         levels.iter().for_each(|(name, _)| session.report.done_one("set", name));
     }
     Ok(())
 }
 
 async fn log_dirs(brokers: &[i32], topics: &[Selection], admin: &Admin, session: &mut Session) -> Result<()> {
-    let all = session.report.sift(only(admin.describe_log_dirs().await?, brokers)?);
+    let all = session.report.keep_successes(filter_brokers(admin.describe_log_dirs().await?, brokers)?);
     let dirs = all.iter().flat_map(|(id, dirs)| dirs.iter().map(move |dir| (id, dir)));
     if topics.is_empty() {
         let rows = dirs.map(|(id, it)| {
@@ -233,11 +241,21 @@ async fn log_dirs(brokers: &[i32], topics: &[Selection], admin: &Admin, session:
         });
         session.report.table("dirs", "broker path online replicas size_bytes free_bytes total_bytes", rows);
     } else {
-        let wanted = &partitions_of(admin, topics).await?;
+        let selected = &partitions_of(admin, topics).await?;
         let rows = dirs.flat_map(|(id, dir)| {
-            dir.replicas.iter().filter(|(at, _)| wanted.contains(at)).map(move |(at, it)| {
-                row![id, dir.path, *at.topic, at.partition, it.size_bytes, it.offset_lag, it.is_future]
-            })
+            dir.replicas.iter().filter(|(topic_partition, _)| selected.contains(topic_partition)).map(
+                move |(topic_partition, it)| {
+                    row![
+                        id,
+                        dir.path,
+                        *topic_partition.topic,
+                        topic_partition.partition,
+                        it.size_bytes,
+                        it.offset_lag,
+                        it.is_future
+                    ]
+                },
+            )
         });
         session.report.table("replicas", "broker path topic partition size_bytes lag future", rows);
     }
@@ -251,33 +269,35 @@ async fn elect(
     admin: &Admin,
     session: &mut Session,
 ) -> Result<()> {
-    let wanted = partitions_of(admin, topics).await?;
+    let selected = partitions_of(admin, topics).await?;
     let all = admin
-        .describe_topics(wanted.iter().map(|at| &at.topic))
+        .describe_topics(selected.iter().map(|topic_partition| &topic_partition.topic))
         .await?
         .all()?
         .into_values()
         .flat_map(|it| it.topic_partitions().zip(it.partitions));
-    let due: BTreeMap<_, _> = all
-        .filter(|(at, it)| {
-            wanted.contains(at)
+    let candidates: BTreeMap<_, _> = all
+        .filter(|(topic_partition, it)| {
+            selected.contains(topic_partition)
                 && (it.leader.is_none() || !is_unclean && it.leader.as_ref() != it.replicas.first())
         })
         .collect_ordered();
     session.report.table(
         "plan",
         "topic partition leader replicas isr",
-        due.iter().map(|(at, it)| row![*at.topic, at.partition, it.leader, it.replicas, it.isr]),
+        candidates.iter().map(|(topic_partition, it)| {
+            row![*topic_partition.topic, topic_partition.partition, it.leader, it.replicas, it.isr]
+        }),
     );
     let consent = Consent { yes: consent.yes || !is_unclean && !consent.dry_run, ..consent };
-    if due.is_empty() {
+    if candidates.is_empty() {
         session.hint("no partition needs an election");
-    } else if session.may(consent, "elect out-of-sync replicas and lose records")? {
-        let mut each = admin.elect_leaders(due.into_keys().collect_ordered(), is_unclean).await?;
-        each.0.retain(|_, result| {
+    } else if session.confirm(consent, "elect out-of-sync replicas and lose records")? {
+        let mut results = admin.elect_leaders(candidates.into_keys().collect_ordered(), is_unclean).await?;
+        results.0.retain(|_, result| {
             !result.as_ref().is_err_and(|error| error.code() == Some(ErrorCode::ELECTION_NOT_NEEDED))
         });
-        session.report.done("elected a leader for", each);
+        session.report.done("elected a leader for", results);
     }
     Ok(())
 }
@@ -292,21 +312,34 @@ impl Reassign {
             partitions_of(admin, &self.topics).await?
         };
         let mut moving = admin.list_reassignments().await?;
-        moving.retain(|at, _| partitions.contains(at));
+        moving.retain(|topic_partition, _| partitions.contains(topic_partition));
         if self.plan.is_none() && self.brokers.is_empty() {
             session.report.table(
                 "moves",
                 "topic partition replicas adding removing",
-                moving
-                    .iter()
-                    .map(|(at, it)| row![*at.topic, at.partition, it.replicas, it.adding, it.removing]),
+                moving.iter().map(|(topic_partition, it)| {
+                    row![
+                        *topic_partition.topic,
+                        topic_partition.partition,
+                        it.replicas,
+                        it.adding,
+                        it.removing
+                    ]
+                }),
             );
             if self.cancel
-                && session.may(self.consent, "cancel these reassignments and remove the throttles")?
+                && session.confirm(self.consent, "cancel these reassignments and remove the throttles")?
             {
                 session.report.done(
                     "cancelled",
-                    admin.reassign(moving.into_keys().map(|at| (at, None)).collect_ordered()).await?,
+                    admin
+                        .reassign(
+                            moving
+                                .into_keys()
+                                .map(|topic_partition| (topic_partition, None))
+                                .collect_ordered(),
+                        )
+                        .await?,
                 );
                 unthrottle(admin, &partitions).await?;
             }
@@ -314,8 +347,8 @@ impl Reassign {
         }
         let mut current = moves::current(admin, &partitions).await?;
         // During a reassignment, the replica list also contains the replicas that are being added.
-        current.iter_mut().for_each(|(at, replicas)| {
-            replicas.retain(|id| !moving.get(at).is_some_and(|it| it.adding.contains(id)))
+        current.iter_mut().for_each(|(topic_partition, replicas)| {
+            replicas.retain(|id| !moving.get(topic_partition).is_some_and(|it| it.adding.contains(id)))
         });
         if self.plan.is_none() {
             let alive = admin
@@ -325,26 +358,31 @@ impl Reassign {
                 .into_iter()
                 .map(|it| (it.id, Ok(it.rack)))
                 .collect_ordered();
-            plan = moves::spread(current.clone(), &only(Each(alive), &self.brokers)?.all()?)?;
+            plan =
+                moves::spread(current.clone(), &filter_brokers(AdminResults(alive), &self.brokers)?.all()?)?;
         }
-        plan.retain(|at, replicas| current.get(at) != Some(replicas) || moving.contains_key(at));
-        current.retain(|at, _| plan.contains_key(at));
+        plan.retain(|topic_partition, replicas| {
+            current.get(topic_partition) != Some(replicas) || moving.contains_key(topic_partition)
+        });
+        current.retain(|topic_partition, _| plan.contains_key(topic_partition));
         session.report.table(
             "plan",
             "topic partition replicas new",
-            plan.iter().map(|(at, new)| row![*at.topic, at.partition, current.get(at), new]),
+            plan.iter().map(|(topic_partition, new)| {
+                row![*topic_partition.topic, topic_partition.partition, current.get(topic_partition), new]
+            }),
         );
         session.report.table(
             "dirs",
             "broker new_path partitions",
-            dirs.iter().map(|((id, path), all)| row![id, path, crate::report::texts(all)]),
+            dirs.iter().map(|((id, path), all)| row![id, path, crate::report::to_strings(all)]),
         );
         if self.consent.dry_run {
             moves::check(admin, &plan, &dirs).await?;
         }
         if plan.is_empty() && dirs.is_empty() {
             session.hint("all partitions are already assigned as planned");
-        } else if session.may(self.consent, "reassign these partitions")? {
+        } else if session.confirm(self.consent, "reassign these partitions")? {
             self.execute(&current, plan, dirs, admin, session).await?;
         }
         Ok(())
@@ -364,7 +402,11 @@ impl Reassign {
         session.report.done(
             "moving",
             admin
-                .reassign(plan.into_iter().map(|(at, replicas)| (at, Some(replicas))).collect_ordered())
+                .reassign(
+                    plan.into_iter()
+                        .map(|(topic_partition, replicas)| (topic_partition, Some(replicas)))
+                        .collect_ordered(),
+                )
                 .await?,
         );
         let _ = session.report.show();
@@ -390,11 +432,16 @@ async fn wait_for_moves(admin: &Admin, moved: &moves::Plan, session: &Session) -
     let progress = session.progress("partitions moved");
     progress.set_total(moved.len() as u64);
     loop {
-        let left_count = admin.list_reassignments().await?.keys().filter(|at| moved.contains_key(at)).count();
-        if left_count == 0 {
+        let remaining_count = admin
+            .list_reassignments()
+            .await?
+            .keys()
+            .filter(|topic_partition| moved.contains_key(topic_partition))
+            .count();
+        if remaining_count == 0 {
             return Ok(());
         }
-        progress.set((moved.len() - left_count) as u64);
+        progress.set((moved.len() - remaining_count) as u64);
         if tokio::time::timeout(Duration::from_millis(200), interruption()).await.is_ok() {
             return Err(Interrupted).context(
                 "the reassignment continues; once it has finished, use --cancel to remove any throttle",

@@ -44,7 +44,7 @@ pub struct Get {
 #[derive(Args)]
 pub struct Set {
     #[command(flatten)]
-    what: What,
+    what: ConfigTarget,
     /// The values to set. KEY+=ITEM adds an item to a list, and KEY-=ITEM removes one.
     #[arg(value_name = "KEY=VALUE", value_parser = setting, required = true)]
     values: Vec<(String, String)>,
@@ -55,7 +55,7 @@ pub struct Set {
 #[derive(Args)]
 pub struct Unset {
     #[command(flatten)]
-    what: What,
+    what: ConfigTarget,
     #[arg(value_name = "KEY", required = true)]
     keys: Vec<String>,
     #[command(flatten)]
@@ -63,7 +63,7 @@ pub struct Unset {
 }
 
 #[derive(Args)]
-struct What {
+struct ConfigTarget {
     /// The resource type: topic, broker, broker-logger, group or client-metrics.
     kind: ConfigKind,
     /// The resource name or ID, or `default` for the cluster-wide broker defaults.
@@ -117,7 +117,7 @@ async fn get(Get { kind, name, keys, all, .. }: Get, admin: &Admin, session: &mu
             .collect(),
     };
     let mut rows = Vec::new();
-    for (resource, entries) in session.report.sift(admin.describe_configs(resources).await?) {
+    for (resource, entries) in session.report.keep_successes(admin.describe_configs(resources).await?) {
         if let Some(key) = keys.iter().find(|key| !entries.contains_key(*key)) {
             let nearest = klamm_protocol::nearest::nearest_key(key, entries.keys().map(String::as_str));
             anyhow::bail!(
@@ -148,11 +148,11 @@ async fn get(Get { kind, name, keys, all, .. }: Get, admin: &Admin, session: &mu
 pub(crate) async fn set(
     resource: ConfigResource,
     values: &[(String, String)],
-    is_dry: bool,
+    is_dry_run: bool,
     admin: &Admin,
     session: &mut Session,
 ) -> Result<()> {
-    change(resource, changes(values), is_dry, admin, session).await
+    change(resource, changes(values), is_dry_run, admin, session).await
 }
 
 pub(crate) fn changes(values: &[(String, String)]) -> BTreeMap<String, ConfigChange> {
@@ -168,12 +168,12 @@ pub(crate) fn changes(values: &[(String, String)]) -> BTreeMap<String, ConfigCha
 async fn change(
     resource: ConfigResource,
     changes: BTreeMap<String, ConfigChange>,
-    is_dry: bool,
+    is_dry_run: bool,
     admin: &Admin,
     session: &mut Session,
 ) -> Result<()> {
     let changes = singleton((resource, changes));
-    match is_dry {
+    match is_dry_run {
         true => session.report.done("would change", admin.dry_run().alter_configs(changes).await?),
         false => session.report.done("changed", admin.alter_configs(changes).await?),
     }

@@ -16,7 +16,7 @@ const APPLICATION_KEYS: [&str; 5] =
     ["key.serializer", "value.serializer", "key.deserializer", "value.deserializer", "interceptor.classes"];
 
 #[derive(Subcommand)]
-pub enum Verb {
+pub enum ContextCommand {
     /// List all contexts, without their secrets.
     List {
         /// The output format.
@@ -40,20 +40,20 @@ pub enum Verb {
     Delete { name: String },
 }
 
-pub(crate) fn run(verb: Verb) -> Result<()> {
+pub(crate) fn run(verb: ContextCommand) -> Result<()> {
     let mut contexts = Contexts::load()?;
     let mut report = Report::default();
     match verb {
-        Verb::List { output } => {
+        ContextCommand::List { output } => {
             report.is_json = output == Output::Json;
             let rows = contexts.all.keys().map(|name| {
-                let it = contexts.properties(name)?;
+                let properties = contexts.properties(name)?;
                 let is_current = contexts.current.as_ref() == Some(name);
                 Ok(row![
                     name,
                     if output == Output::Json { json!(is_current) } else { json!(is_current.then_some("*")) },
-                    it.get("bootstrap.servers"),
-                    it.get("security.protocol").unwrap_or("PLAINTEXT")
+                    properties.get("bootstrap.servers"),
+                    properties.get("security.protocol").unwrap_or("PLAINTEXT")
                 ])
             });
             report.table(
@@ -63,12 +63,12 @@ pub(crate) fn run(verb: Verb) -> Result<()> {
             );
             return Ok(report.finish().map(drop)?);
         }
-        Verb::Use { name } => {
+        ContextCommand::Use { name } => {
             contexts.properties(&name)?;
             report.done_one("using", &name);
             contexts.current = Some(name);
         }
-        Verb::Set { name, properties, from } => {
+        ContextCommand::Set { name, properties, from } => {
             let from = from.map(Properties::from_file).transpose()?.unwrap_or_default();
             let all = properties
                 .iter()
@@ -80,7 +80,9 @@ pub(crate) fn run(verb: Verb) -> Result<()> {
             let mut unknown = Bootstrap::from(without_classes).check()?;
             unknown.extend(classes.map(str::to_owned));
             unknown.iter().for_each(|key| {
-                crate::exit::say(format_args!("klamm: ignored {key}, which this client does not support"))
+                crate::exit::print_stderr(format_args!(
+                    "klamm: ignored {key}, which this client does not support"
+                ))
             });
             let mut table = toml::Table::new();
             for (key, value) in all.iter().filter(|(key, _)| !unknown.iter().any(|it| it == key)) {
@@ -96,7 +98,7 @@ pub(crate) fn run(verb: Verb) -> Result<()> {
             report.done_one("set", &name);
             contexts.all.insert(name, table.into());
         }
-        Verb::Delete { name } => {
+        ContextCommand::Delete { name } => {
             contexts.properties(&name)?;
             contexts.all.remove(&name);
             contexts.current.take_if(|current| *current == name);

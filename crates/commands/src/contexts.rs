@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use klamm_client::Properties;
 use toml::{Table, Value};
 
-use crate::exit::wrong_use;
+use crate::exit::usage_error;
 
 #[derive(Default)]
 pub(crate) struct Contexts {
@@ -18,7 +18,7 @@ pub(crate) struct Contexts {
     pub(crate) all: Table,
 }
 
-pub(crate) fn variable(name: &str) -> Option<String> {
+pub(crate) fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
@@ -31,7 +31,7 @@ pub fn context_properties(name: &str) -> Result<Properties> {
 }
 
 fn path() -> Option<PathBuf> {
-    let folder = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"))?;
+    let folder = env_var("XDG_CONFIG_HOME").or_else(|| Some(env_var("HOME")? + "/.config"))?;
     Some(PathBuf::from(folder).join("klamm/config.toml"))
 }
 
@@ -40,7 +40,7 @@ impl Contexts {
         let Some(path) = path() else { return Ok(Self::default()) };
         let text = match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-            text => text.map_err(|error| wrong_use(format!("{}: {error}", path.display())))?,
+            text => text.map_err(|error| usage_error(format!("{}: {error}", path.display())))?,
         };
         // The parser's full message quotes the offending line, which may contain a password.
         let mut file = text.parse::<Table>().map_err(|error| {
@@ -49,7 +49,7 @@ impl Contexts {
                 .take(error.span().map_or(0, |span| span.start))
                 .filter(|byte| *byte == b'\n')
                 .count();
-            wrong_use(format!("{}:{line}: {}", path.display(), error.message()))
+            usage_error(format!("{}:{line}: {}", path.display(), error.message()))
         })?;
         let all = file.remove("context").and_then(|all| all.try_into().ok()).unwrap_or_default();
         Ok(Self { current: file.get("current").and_then(Value::as_str).map(str::to_owned), all })
@@ -57,13 +57,13 @@ impl Contexts {
 
     pub(crate) fn properties(&self, name: &str) -> Result<Properties> {
         let known = || self.all.keys().cloned().collect::<Vec<_>>().join(", ");
-        let own = self.all.get(name).ok_or_else(|| {
-            wrong_use(format!(
+        let context = self.all.get(name).ok_or_else(|| {
+            usage_error(format!(
                 "context {name} does not exist (known contexts: {}); create it with klamm context set",
                 known()
             ))
         })?;
-        Ok(flattened(Properties::new(), "", own))
+        Ok(flattened(Properties::new(), "", context))
     }
 
     pub(crate) fn save(self) -> Result<()> {
@@ -71,16 +71,16 @@ impl Contexts {
         let path = path.canonicalize().unwrap_or(path);
         let mut file = Table::from_iter([("context".to_owned(), Value::Table(self.all))]);
         file.extend(self.current.map(|name| ("current".to_owned(), name.into())));
-        let beside = path.with_extension(format!("{}.new", std::process::id()));
+        let temporary = path.with_extension(format!("{}.new", std::process::id()));
         let write = || {
             path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-            let mut new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+            let mut new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
             new.write_all(file.to_string().as_bytes())?;
             new.sync_all()?;
-            std::fs::rename(&beside, &path)
+            std::fs::rename(&temporary, &path)
         };
         write()
-            .inspect_err(|_| _ = std::fs::remove_file(&beside))
+            .inspect_err(|_| _ = std::fs::remove_file(&temporary))
             .with_context(|| format!("cannot write {}", path.display()))
     }
 }

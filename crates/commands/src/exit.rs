@@ -9,18 +9,18 @@ use klamm_client::schema_registry::RegistryError;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) const FAILED: u8 = 1;
-const WRONG_USE: u8 = 2;
-const NOT_REACHED: u8 = 3;
-pub(crate) const IN_PART: u8 = 4;
+const USAGE_ERROR: u8 = 2;
+const CONNECTION_FAILED: u8 = 3;
+pub(crate) const PARTIAL_SUCCESS: u8 = 4;
 const INTERRUPTED: u8 = 130;
 
 /// The command line is invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct WrongUse(pub(crate) String);
+pub(crate) struct UsageError(pub(crate) String);
 
-pub(crate) fn wrong_use(text: impl ToString) -> anyhow::Error {
-    WrongUse(text.to_string()).into()
+pub(crate) fn usage_error(text: impl ToString) -> anyhow::Error {
+    UsageError(text.to_string()).into()
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -28,7 +28,7 @@ pub(crate) fn wrong_use(text: impl ToString) -> anyhow::Error {
 pub(crate) struct Interrupted;
 
 /// Prints a line for the user on stderr. Unlike `eprintln!`, this does not panic if stderr is closed.
-pub(crate) fn say(text: impl std::fmt::Display) {
+pub(crate) fn print_stderr(text: impl std::fmt::Display) {
     let _ = crate::progress::suspended(|| writeln!(std::io::stderr(), "{text}"));
 }
 
@@ -40,24 +40,26 @@ pub(crate) fn finish(outcome: anyhow::Result<u8>) -> ExitCode {
         {
             return 0;
         }
-        say(format_args!("klamm: {}", told(&error)));
-        match error.downcast_ref().map(Error::root) {
-            Some(Error::Config { .. }) => WRONG_USE,
+        print_stderr(format_args!("klamm: {}", format_error(&error)));
+        match error.downcast_ref().map(Error::root_cause) {
+            Some(Error::Config { .. }) => USAGE_ERROR,
             Some(
                 Error::Network { .. }
                 | Error::NotLetIn { .. }
                 | Error::Malformed { .. }
                 | Error::TimedOut { .. },
-            ) => NOT_REACHED,
+            ) => CONNECTION_FAILED,
             _ if matches!(
                 error.downcast_ref(),
                 Some(RegistryError::Unreachable(_) | RegistryError::Refused { code: 401 | 40101, .. })
             ) =>
             {
-                NOT_REACHED
+                CONNECTION_FAILED
             }
-            _ if error.is::<WrongUse>() || matches!(error.downcast_ref(), Some(RegistryError::Config(_))) => {
-                WRONG_USE
+            _ if error.is::<UsageError>()
+                || matches!(error.downcast_ref(), Some(RegistryError::Config(_))) =>
+            {
+                USAGE_ERROR
             }
             _ if error.is::<Interrupted>() => INTERRUPTED,
             _ => FAILED,
@@ -68,7 +70,7 @@ pub(crate) fn finish(outcome: anyhow::Result<u8>) -> ExitCode {
 
 /// Formats an error with its chain of causes, leaving out any cause that the message already contains.
 #[must_use]
-pub fn told(error: &anyhow::Error) -> String {
+pub fn format_error(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string) {
         if text.is_empty() {
@@ -81,14 +83,14 @@ pub fn told(error: &anyhow::Error) -> String {
     text
 }
 
-static IS_WANTED: AtomicBool = AtomicBool::new(false);
-static HAS_COME: tokio::sync::SetOnce<()> = tokio::sync::SetOnce::const_new();
+static COMMAND_HANDLES_SIGNAL: AtomicBool = AtomicBool::new(false);
+static SIGNAL_RECEIVED: tokio::sync::SetOnce<()> = tokio::sync::SetOnce::const_new();
 
 /// Returns a future that completes on Ctrl-C or SIGTERM. After this call, the command is responsible for
 /// handling the first such signal. A second signal terminates the process.
 pub(crate) fn interruption() -> impl Future<Output = ()> {
-    IS_WANTED.store(true, Relaxed);
-    async { *HAS_COME.wait().await }
+    COMMAND_HANDLES_SIGNAL.store(true, Relaxed);
+    async { *SIGNAL_RECEIVED.wait().await }
 }
 
 /// Runs a command on this thread, which may block on a pipe. Heartbeats and signal handling run on a separate
@@ -100,7 +102,7 @@ pub(crate) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> a
             let mut signals = signal(kind)?;
             tokio::spawn(async move {
                 while signals.recv().await.is_some() {
-                    if !IS_WANTED.load(Relaxed) || HAS_COME.set(()).is_err() {
+                    if !COMMAND_HANDLES_SIGNAL.load(Relaxed) || SIGNAL_RECEIVED.set(()).is_err() {
                         std::process::exit(INTERRUPTED.into());
                     }
                 }

@@ -16,7 +16,7 @@ pub type Field<'a> = Option<Cow<'a, [u8]>>;
 /// A record as a [`Format`] reads or writes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are the standard parts of a Kafka record")]
-pub struct Fields<'a> {
+pub struct RecordFields<'a> {
     pub topic: &'a str,
     pub partition: Option<i32>,
     pub offset: i64,
@@ -30,7 +30,7 @@ pub struct Fields<'a> {
 #[derive(Clone, Debug, Default)]
 pub struct Format {
     prefix: Vec<u8>,
-    pieces: Vec<Piece>,
+    specifiers: Vec<Specifier>,
     /// The text that represents a null key or value.
     pub null: Option<Vec<u8>>,
     /// Whether JSON lines show the timestamp as text instead of milliseconds.
@@ -41,14 +41,14 @@ pub struct Format {
 
 /// A `%` specifier and the literal text that follows it.
 #[derive(Clone, Debug)]
-struct Piece {
+struct Specifier {
     letter: u8,
-    coding: Coding,
-    then: Vec<u8>,
+    encoding: Encoding,
+    suffix: Vec<u8>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Coding {
+enum Encoding {
     Plain,
     Hex,
     Base64,
@@ -60,37 +60,38 @@ enum Coding {
 }
 
 /// Each modifier, with its encoding and the specifier letters that it may follow.
-const CODINGS: [(&str, Coding, &[u8]); 5] = [
-    ("{hex}", Coding::Hex, b"tksh"),
-    ("{base64}", Coding::Base64, b"tksh"),
-    ("{json}", Coding::Json, b"tksh"),
-    ("{iso}", Coding::Iso, b"T"),
-    ("{local}", Coding::Local, b"T"),
+const ENCODINGS: [(&str, Encoding, &[u8]); 5] = [
+    ("{hex}", Encoding::Hex, b"tksh"),
+    ("{base64}", Encoding::Base64, b"tksh"),
+    ("{json}", Encoding::Json, b"tksh"),
+    ("{iso}", Encoding::Iso, b"T"),
+    ("{local}", Encoding::Local, b"T"),
 ];
 
 /// The internal specifier letter for the whole record as JSON.
-const WHOLE: u8 = b'J';
+const JSON_RECORD: u8 = b'J';
 
 impl FromStr for Format {
     type Err = String;
 
     fn from_str(mut text: &str) -> Result<Self, String> {
-        let mut this = Self::default();
+        let mut format = Self::default();
         loop {
             let (literal, rest) = text.split_at(text.find('%').unwrap_or(text.len()));
-            let then = this.pieces.last_mut().map_or(&mut this.prefix, |last| &mut last.then);
-            then.extend(unescape(literal));
+            let suffix = format.specifiers.last_mut().map_or(&mut format.prefix, |last| &mut last.suffix);
+            suffix.extend(unescape(literal));
             match *rest.as_bytes() {
-                [] => return Ok(this),
+                [] => return Ok(format),
                 [_, b'%', ..] => {
-                    then.push(b'%');
+                    suffix.push(b'%');
                     text = &rest[2..];
                 }
                 [_, letter, ..] if b"tpokshTKS".contains(&letter) => {
-                    let (name, coding) = match CODINGS.into_iter().find(|it| rest[2..].starts_with(it.0)) {
-                        Some((name, coding, letters)) if letters.contains(&letter) => (name, coding),
+                    let (name, encoding) = match ENCODINGS.into_iter().find(|it| rest[2..].starts_with(it.0))
+                    {
+                        Some((name, encoding, letters)) if letters.contains(&letter) => (name, encoding),
                         None if letter != b'T' || !starts_with_word_in_braces(&rest[2..]) => {
-                            ("", Coding::Plain)
+                            ("", Encoding::Plain)
                         }
                         _ => {
                             return Err(format!(
@@ -99,7 +100,7 @@ impl FromStr for Format {
                             ));
                         }
                     };
-                    this.pieces.push(Piece { letter, coding, then: Vec::new() });
+                    format.specifiers.push(Specifier { letter, encoding, suffix: Vec::new() });
                     text = &rest[2 + name.len()..];
                 }
                 _ => return Err(format!("{rest:.2} is unknown; allowed: %t %p %o %k %s %h %T %K %S %%")),
@@ -173,25 +174,29 @@ impl Format {
     /// `key_separator` is set, or the whole record as JSON if `is_json` is set.
     #[must_use]
     pub fn lines(key_separator: Option<&str>, is_json: bool) -> Self {
-        let piece = |letter, then| Piece { letter, coding: Coding::Plain, then: unescape(then) };
-        let key = key_separator.filter(|_| !is_json).map(|separator| piece(b'k', separator));
+        let specifier =
+            |letter, suffix| Specifier { letter, encoding: Encoding::Plain, suffix: unescape(suffix) };
+        let key = key_separator.filter(|_| !is_json).map(|separator| specifier(b'k', separator));
         Self {
-            pieces: key.into_iter().chain([piece(if is_json { WHOLE } else { b's' }, "\n")]).collect(),
+            specifiers: key
+                .into_iter()
+                .chain([specifier(if is_json { JSON_RECORD } else { b's' }, "\n")])
+                .collect(),
             is_key_optional: true,
             ..Self::default()
         }
     }
 
     /// Appends one formatted record to `out`.
-    pub fn write(&self, record: &Fields<'_>, out: &mut Vec<u8>) {
+    pub fn write(&self, record: &RecordFields<'_>, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.prefix);
-        for Piece { letter, coding, then } in &self.pieces {
+        for Specifier { letter, encoding, suffix } in &self.specifiers {
             let size = |field: &Field<'_>| field.as_ref().map_or(-1, |bytes| bytes.len() as i64);
-            match (*letter, coding) {
-                (b't', _) => self.encode(Some(record.topic.as_bytes()), *coding, out),
-                (b'k', _) => self.encode(record.key.as_deref(), *coding, out),
-                (b's', _) => self.encode(record.value.as_deref(), *coding, out),
-                (b'h', Coding::Json) => json::write_headers(record, out),
+            match (*letter, encoding) {
+                (b't', _) => self.encode(Some(record.topic.as_bytes()), *encoding, out),
+                (b'k', _) => self.encode(record.key.as_deref(), *encoding, out),
+                (b's', _) => self.encode(record.value.as_deref(), *encoding, out),
+                (b'h', Encoding::Json) => json::write_headers(record, out),
                 (b'h', _) => {
                     for (index, (name, value)) in record.headers.iter().enumerate() {
                         out.extend(
@@ -201,16 +206,16 @@ impl Format {
                                 .chain(name.iter().copied())
                                 .chain(value.is_some().then_some(b'=')),
                         );
-                        value.iter().for_each(|value| self.encode(Some(value), *coding, out));
+                        value.iter().for_each(|value| self.encode(Some(value), *encoding, out));
                     }
                 }
                 (b'p', _) => _ = write!(out, "{}", record.partition.unwrap_or(-1)),
                 (b'o', _) => _ = write!(out, "{}", record.offset),
                 (b'T', _) => {
                     let timestamp_ms = record.timestamp.unwrap_or(-1);
-                    let text = match coding {
-                        Coding::Iso => iso_time(timestamp_ms),
-                        Coding::Local => local_time(timestamp_ms),
+                    let text = match encoding {
+                        Encoding::Iso => iso_time(timestamp_ms),
+                        Encoding::Local => local_time(timestamp_ms),
                         _ => None,
                     };
                     match text {
@@ -222,17 +227,17 @@ impl Format {
                 (b'S', _) => _ = write!(out, "{}", size(&record.value)),
                 _ => json::write(record, self.is_readable, out),
             }
-            out.extend_from_slice(then);
+            out.extend_from_slice(suffix);
         }
     }
 
-    fn encode(&self, field: Option<&[u8]>, coding: Coding, out: &mut Vec<u8>) {
-        match (field, coding) {
-            (_, Coding::Json) => json::write_field(field, out),
+    fn encode(&self, field: Option<&[u8]>, encoding: Encoding, out: &mut Vec<u8>) {
+        match (field, encoding) {
+            (_, Encoding::Json) => json::write_field(field, out),
             (None, _) => out.extend(self.null.iter().flatten()),
-            (Some(bytes), Coding::Plain | Coding::Iso | Coding::Local) => out.extend_from_slice(bytes),
-            (Some(bytes), Coding::Hex) => bytes.iter().for_each(|byte| _ = write!(out, "{byte:02x}")),
-            (Some(bytes), Coding::Base64) => out.extend(BASE64.encode(bytes).bytes()),
+            (Some(bytes), Encoding::Plain | Encoding::Iso | Encoding::Local) => out.extend_from_slice(bytes),
+            (Some(bytes), Encoding::Hex) => bytes.iter().for_each(|byte| _ = write!(out, "{byte:02x}")),
+            (Some(bytes), Encoding::Base64) => out.extend(BASE64.encode(bytes).bytes()),
         }
     }
 
@@ -244,70 +249,75 @@ impl Format {
     ///
     /// # Errors
     /// Returns a description of the problem if the input does not match the format.
-    pub fn read<'a>(&self, input: &'a [u8], is_all: bool) -> Result<Option<(Fields<'a>, usize)>, String> {
-        let lacks = |text: &[u8]| format!("\"{}\" is missing", text.escape_ascii());
-        let last = self.pieces.last().ok_or("the format has no fields")?;
-        if input.is_empty() || input.len() < self.prefix.len() && !is_all {
+    pub fn read<'a>(
+        &self,
+        input: &'a [u8],
+        is_eof: bool,
+    ) -> Result<Option<(RecordFields<'a>, usize)>, String> {
+        let missing = |text: &[u8]| format!("\"{}\" is missing", text.escape_ascii());
+        let last = self.specifiers.last().ok_or("the format has no fields")?;
+        if input.is_empty() || input.len() < self.prefix.len() && !is_eof {
             return Ok(None);
         }
-        let mut rest = input.strip_prefix(&*self.prefix).ok_or_else(|| lacks(&self.prefix))?;
-        let mut record = Fields::default();
+        let mut rest = input.strip_prefix(&*self.prefix).ok_or_else(|| missing(&self.prefix))?;
+        let mut record = RecordFields::default();
         let mut sizes = [None; 2];
-        for piece in &self.pieces {
-            let is_last = std::ptr::eq(piece, last);
+        for specifier in &self.specifiers {
+            let is_last = std::ptr::eq(specifier, last);
             let size: Option<i64> = b"ks"
                 .iter()
-                .position(|it| *it == piece.letter && matches!(piece.coding, Coding::Plain))
+                .position(|it| *it == specifier.letter && matches!(specifier.encoding, Encoding::Plain))
                 .and_then(|index| sizes[index]);
             // The search for a separator must not run into the next line.
-            let line_end = find(rest, &last.then).filter(|_| size.is_none());
+            let line_end = find(rest, &last.suffix).filter(|_| size.is_none());
             let end = match size {
                 Some(size) => Some(usize::try_from(size).unwrap_or(self.null.as_ref().map_or(0, Vec::len)))
-                    .filter(|size| size + if is_all { 0 } else { piece.then.len() } <= rest.len()),
-                None if is_last => line_end.or(is_all.then_some(rest.len())),
+                    .filter(|size| size + if is_eof { 0 } else { specifier.suffix.len() } <= rest.len()),
+                None if is_last => line_end.or(is_eof.then_some(rest.len())),
                 None => find(
-                    &rest[..line_end.map_or(rest.len(), |end| rest.len().min(end + piece.then.len()))],
-                    &piece.then,
+                    &rest[..line_end.map_or(rest.len(), |end| rest.len().min(end + specifier.suffix.len()))],
+                    &specifier.suffix,
                 ),
             };
             let (field, after) = match end {
                 Some(end) => rest.split_at(end),
-                None if !is_all
-                    && line_end
-                        .is_none_or(|end| !self.is_key_optional && end + piece.then.len() > rest.len()) =>
+                None if !is_eof
+                    && line_end.is_none_or(|end| {
+                        !self.is_key_optional && end + specifier.suffix.len() > rest.len()
+                    }) =>
                 {
                     return Ok(None);
                 }
                 None if self.is_key_optional => continue,
-                None => return Err(lacks(&piece.then)),
+                None => return Err(missing(&specifier.suffix)),
             };
             rest = after
-                .strip_prefix(&*piece.then)
+                .strip_prefix(&*specifier.suffix)
                 .or((is_last && after.is_empty()).then_some(after))
-                .ok_or_else(|| lacks(&piece.then))?;
+                .ok_or_else(|| missing(&specifier.suffix))?;
             if size.is_none_or(|size| size >= 0) {
-                self.take(piece, field, &mut record, &mut sizes)?;
+                self.parse_field(specifier, field, &mut record, &mut sizes)?;
             }
         }
         Ok(Some((record, input.len() - rest.len())))
     }
 
-    fn take<'a>(
+    fn parse_field<'a>(
         &self,
-        piece: &Piece,
+        specifier: &Specifier,
         field: &'a [u8],
-        record: &mut Fields<'a>,
+        record: &mut RecordFields<'a>,
         sizes: &mut [Option<i64>; 2],
     ) -> Result<(), String> {
         fn number<T: FromStr>(field: &[u8]) -> Result<Option<T>, String> {
             let text = String::from_utf8_lossy(field);
             text.trim().parse().map(Some).map_err(|_| format!("\"{text:.40}\" is not a number"))
         }
-        match (piece.letter, piece.coding) {
-            (b'k', coding) => record.key = self.decode(field, coding)?,
-            (b's', coding) => record.value = self.decode(field, coding)?,
-            (b'h', Coding::Json) => json::read_headers(json::parse(field)?, record)?,
-            (b'h', coding) => {
+        match (specifier.letter, specifier.encoding) {
+            (b'k', encoding) => record.key = self.decode(field, encoding)?,
+            (b's', encoding) => record.value = self.decode(field, encoding)?,
+            (b'h', Encoding::Json) => json::read_headers(json::parse(field)?, record)?,
+            (b'h', encoding) => {
                 for mut parts in field
                     .split(|byte| *byte == b',')
                     .filter(|it| !it.is_empty())
@@ -315,35 +325,35 @@ impl Format {
                 {
                     record.headers.push((
                         parts.next().unwrap_or_default().into(),
-                        parts.next().map_or(Ok(None), |value| self.decode(value, coding))?,
+                        parts.next().map_or(Ok(None), |value| self.decode(value, encoding))?,
                     ));
                 }
             }
             (b'p', _) => record.partition = number(field)?,
-            (b'T', Coding::Iso | Coding::Local) => {
+            (b'T', Encoding::Iso | Encoding::Local) => {
                 record.timestamp = Some(parse_time(&String::from_utf8_lossy(field))?)
             }
             (b'T', _) => record.timestamp = number(field)?,
             (b'K', _) => sizes[0] = number(field)?,
             (b'S', _) => sizes[1] = number(field)?,
-            (WHOLE, _) => json::read(json::parse(field)?, record)?,
+            (JSON_RECORD, _) => json::read(json::parse(field)?, record)?,
             _ => {}
         }
         Ok(())
     }
 
-    fn decode<'a>(&self, field: &'a [u8], coding: Coding) -> Result<Field<'a>, String> {
-        Ok(Some(match coding {
-            Coding::Json => return json::read_field(json::parse(field)?),
+    fn decode<'a>(&self, field: &'a [u8], encoding: Encoding) -> Result<Field<'a>, String> {
+        Ok(Some(match encoding {
+            Encoding::Json => return json::read_field(json::parse(field)?),
             _ if self.null.as_deref() == Some(field) => return Ok(None),
-            Coding::Plain | Coding::Iso | Coding::Local => field.into(),
-            Coding::Hex => field
+            Encoding::Plain | Encoding::Iso | Encoding::Local => field.into(),
+            Encoding::Hex => field
                 .trim_ascii()
                 .chunks(2)
                 .map(unhex)
                 .collect::<Option<_>>()
                 .ok_or("the field is not valid hexadecimal")?,
-            Coding::Base64 => {
+            Encoding::Base64 => {
                 BASE64.decode(field.trim_ascii()).map_err(|_| "the field is not valid base64")?.into()
             }
         }))
@@ -379,7 +389,7 @@ mod tests {
         "%T %T{iso}"
             .parse::<Format>()
             .unwrap()
-            .write(&Fields { timestamp: Some(1_500), ..Fields::default() }, &mut text);
+            .write(&RecordFields { timestamp: Some(1_500), ..RecordFields::default() }, &mut text);
         assert_eq!(text, b"1500 1970-01-01T00:00:01.500Z");
         assert!(
             ["%T{hex}", "%T{date}", "%s{iso}", "%o{json}"].iter().all(|text| text.parse::<Format>().is_err())
@@ -405,13 +415,13 @@ mod tests {
             truncate_at: prop::sample::Index
         ) {
             let headers = vec![(b"h".into(), header.map(Cow::from))];
-            let record = Fields {
+            let record = RecordFields {
                 partition: Some(3),
                 timestamp: Some(9),
                 key: key.map(Cow::from),
                 value: value.map(|it| it.into_bytes().into()),
                 headers,
-                ..Fields::default()
+                ..RecordFields::default()
             };
             let formats = [r"%%%p %T %K %S %k%s|%h{hex}\r\n", r"%p\n%T{iso} %k{base64}\t%s{json}\t%h{json}\n"]
                 .map(|text| text.parse().unwrap());

@@ -11,14 +11,14 @@ use klamm_client::admin::{GroupDescription, GroupMember};
 use klamm_client::{Admin, Error, ErrorCode, Partitions, Position, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
-use crate::exit::{told, wrong_use};
-use crate::report::{row, texts};
+use crate::exit::{format_error, usage_error};
+use crate::report::{row, to_strings};
 use crate::session::{Consent, Selection, Session, partitions_of, read_text};
-use crate::spec::{self, Spec};
+use crate::spec::{self, OffsetSpec};
 use crate::{monitor, offsets_file};
 
 #[derive(Subcommand)]
-pub enum Verb {
+pub enum GroupCommand {
     /// List groups, with their lag in records and in seconds.
     List(Filter),
     /// Show the lag and the assigned member of each partition of a group.
@@ -84,7 +84,7 @@ pub struct Reset {
     group: String,
     /// The new position: beginning, end, an offset, -N (before the end) or @TIME.
     #[arg(long, value_name = "SPEC", allow_hyphen_values = true, group = "goal")]
-    to: Option<Spec>,
+    to: Option<OffsetSpec>,
     /// Move the offsets forward by N, or back if N is negative.
     #[arg(long, value_name = "N", allow_negative_numbers = true, group = "goal")]
     shift: Option<i64>,
@@ -109,34 +109,34 @@ struct Lag {
     seconds: Option<i64>,
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(verb: GroupCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
     match verb {
-        Verb::List(filter) => show(&[], &filter, None, &admin, session).await,
-        Verb::Describe { groups, filter, members } => {
+        GroupCommand::List(filter) => show(&[], &filter, None, &admin, session).await,
+        GroupCommand::Describe { groups, filter, members } => {
             show(&groups, &filter, Some(members), &admin, session).await
         }
-        Verb::Export { group, topics } => export(&group, &topics, &admin, session).await,
-        Verb::Reset(reset) => reset.run(&admin, session).await,
-        Verb::Delete { groups, topics, consent } if topics.is_empty() => {
+        GroupCommand::Export { group, topics } => export(&group, &topics, &admin, session).await,
+        GroupCommand::Reset(reset) => reset.run(&admin, session).await,
+        GroupCommand::Delete { groups, topics, consent } if topics.is_empty() => {
             session.report.table(
                 "plan",
                 "group",
                 groups.iter().filter(|_| !consent.yes).map(|group| row![group]),
             );
-            if session.may(consent, "delete these groups and their offsets")? {
+            if session.confirm(consent, "delete these groups and their offsets")? {
                 session.report.done("deleted", admin.delete_groups(groups).await?);
             }
             Ok(())
         }
-        Verb::Delete { groups, topics, consent } => {
+        GroupCommand::Delete { groups, topics, consent } => {
             let partitions = partitions_of(&admin, &topics).await?;
-            let mut shared = admin.describe_groups(&groups).await?.successes();
-            shared.retain(|_, group| is_share(group));
+            let mut share_groups = admin.describe_groups(&groups).await?.successes();
+            share_groups.retain(|_, group| is_share(group));
             if let Some(group) =
-                shared.keys().next().filter(|_| topics.iter().any(|it| !it.partitions.is_empty()))
+                share_groups.keys().next().filter(|_| topics.iter().any(|it| !it.partitions.is_empty()))
             {
-                return Err(wrong_use(format!(
+                return Err(usage_error(format!(
                     "{group} is a share group, whose offsets can only be deleted for whole topics; \
                      omit the partitions"
                 )));
@@ -144,16 +144,18 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
             session.report.table(
                 "plan",
                 "group partitions",
-                groups.iter().filter(|_| !consent.yes).map(|group| row![group, texts(&partitions)]),
+                groups.iter().filter(|_| !consent.yes).map(|group| row![group, to_strings(&partitions)]),
             );
-            let may = session.may(consent, "delete these offsets")?;
-            for group in groups.iter().filter(|_| may) {
-                let done = format!("deleted the offset of {group} in");
-                if shared.contains_key(group) {
+            let is_confirmed = session.confirm(consent, "delete these offsets")?;
+            for group in groups.iter().filter(|_| is_confirmed) {
+                let action = format!("deleted the offset of {group} in");
+                if share_groups.contains_key(group) {
                     let topics = topics.iter().map(|it| &it.topic);
-                    session.report.done(&done, admin.delete_share_group_offsets(group, topics).await?);
+                    session.report.done(&action, admin.delete_share_group_offsets(group, topics).await?);
                 } else {
-                    session.report.done(&done, admin.delete_group_offsets(group, partitions.clone()).await?);
+                    session
+                        .report
+                        .done(&action, admin.delete_group_offsets(group, partitions.clone()).await?);
                 }
             }
             Ok(())
@@ -166,10 +168,10 @@ fn is_share(group: &GroupDescription) -> bool {
 }
 
 impl Filter {
-    fn takes(&self, group_type: &str, state: &str) -> bool {
+    fn matches(&self, group_type: &str, state: &str) -> bool {
         [(&self.types, group_type), (&self.states, state)]
             .iter()
-            .all(|(all, own)| all.is_empty() || all.iter().any(|it| it.eq_ignore_ascii_case(own)))
+            .all(|(all, actual)| all.is_empty() || all.iter().any(|it| it.eq_ignore_ascii_case(actual)))
     }
 }
 
@@ -182,15 +184,18 @@ async fn show(
     admin: &Admin,
     session: &mut Session,
 ) -> Result<()> {
-    let listed =
-        if names.is_empty() { session.report.sift(admin.list_groups().await?) } else { BTreeMap::new() };
+    let listed = if names.is_empty() {
+        session.report.keep_successes(admin.list_groups().await?)
+    } else {
+        BTreeMap::new()
+    };
     let listed = listed.values().flatten().map(|it| &it.group_id);
     let mut groups = admin.describe_groups(names.iter().chain(listed)).await?;
     groups.0.retain(|_, it| match it {
-        Ok(it) => filter.takes(&it.group_type, &it.state),
+        Ok(it) => filter.matches(&it.group_type, &it.state),
         Err(error) => !names.is_empty() || error.code() != Some(ErrorCode::GROUP_ID_NOT_FOUND),
     });
-    let groups = session.report.sift(groups);
+    let groups = session.report.keep_successes(groups);
     let lags = lags(&groups, admin, session).await?;
     let rows = groups.iter().map(|(name, it)| {
         let records = lags[name].values().filter_map(|it| it.records);
@@ -200,14 +205,14 @@ async fn show(
     });
     let mut rows = Vec::from_iter(rows);
     let mut columns = "group type state members lag lag_seconds".to_owned();
-    if let Some(url) = filter.monitor.as_deref().or(session.properties.get(monitor::KEY)) {
+    if let Some(url) = filter.monitor.as_deref().or(session.properties.get(monitor::URL_KEY)) {
         let statuses = monitor::statuses(url, admin, &session.properties)
             .await
-            .map_err(|error| session.report.fail("the monitor", &Error::Invalid(told(&error))))
+            .map_err(|error| session.report.fail("the monitor", &Error::Invalid(format_error(&error))))
             .unwrap_or_default();
         for row in &mut rows {
-            let own = &statuses[row[0].as_str().unwrap_or_default()];
-            row.extend(row![own["status"], own["reason"]]);
+            let status = &statuses[row[0].as_str().unwrap_or_default()];
+            row.extend(row![status["status"], status["reason"]]);
         }
         columns += " status reason";
     }
@@ -222,30 +227,31 @@ async fn show(
                     it.client_id,
                     it.host,
                     group.assignor,
-                    texts(&it.assignment)
+                    to_strings(&it.assignment)
                 ]
             })
         });
         session.report.table("members", "group member instance client host assignor partitions", rows);
     } else if by_member.is_some() {
         let rows = lags.iter().flat_map(|(name, all)| all.iter().map(move |it| (name, it))).map(
-            |(name, (at, lag))| {
-                let members = groups[name].members.iter().filter(|member| member.assignment.contains(at));
+            |(name, (topic_partition, lag))| {
+                let members =
+                    groups[name].members.iter().filter(|member| member.assignment.contains(topic_partition));
                 // A share group may have hundreds of members on one partition, so duplicates are removed.
-                let of_all = |field: fn(&GroupMember) -> &str| {
+                let distinct = |field: fn(&GroupMember) -> &str| {
                     let all = Vec::from_iter(members.clone().map(field).collect_ordered::<BTreeSet<_>>());
                     (!all.is_empty()).then(|| all.join(","))
                 };
                 row![
                     name,
-                    *at.topic,
-                    at.partition,
+                    *topic_partition.topic,
+                    topic_partition.partition,
                     lag.committed,
                     lag.end,
                     lag.records,
                     lag.seconds,
-                    of_all(|it| &it.client_id),
-                    of_all(|it| &it.host)
+                    distinct(|it| &it.client_id),
+                    distinct(|it| &it.host)
                 ]
             },
         );
@@ -263,49 +269,56 @@ async fn lags(
     admin: &Admin,
     session: &mut Session,
 ) -> Result<BTreeMap<String, BTreeMap<TopicPartition, Lag>>> {
-    let names = |of_share| groups.iter().filter(move |(_, it)| is_share(it) == of_share).map(|it| it.0);
-    let offsets = session.report.sift(admin.group_offsets(names(false)).await?);
-    let starts = session.report.sift(admin.share_group_offsets(names(true)).await?);
-    let of_group = |(name, group): (&String, &GroupDescription)| {
-        let assigned =
-            group.members.iter().flat_map(|member| &member.assignment).map(|at| (at.clone(), Lag::default()));
-        let committed = offsets
-            .get(name)
-            .into_iter()
-            .flatten()
-            .map(|(at, it)| (at.clone(), Lag { committed: Some(it.offset), ..Lag::default() }));
-        let begun = starts.get(name).into_iter().flatten();
-        let begun = begun.map(|(at, it)| {
-            (at.clone(), Lag { committed: it.start_offset, records: it.lag, ..Lag::default() })
+    let names = |want_share| groups.iter().filter(move |(_, it)| is_share(it) == want_share).map(|it| it.0);
+    let offsets = session.report.keep_successes(admin.group_offsets(names(false)).await?);
+    let starts = session.report.keep_successes(admin.share_group_offsets(names(true)).await?);
+    let initial_lags = |(name, group): (&String, &GroupDescription)| {
+        let assigned = group
+            .members
+            .iter()
+            .flat_map(|member| &member.assignment)
+            .map(|topic_partition| (topic_partition.clone(), Lag::default()));
+        let committed = offsets.get(name).into_iter().flatten().map(|(topic_partition, it)| {
+            (topic_partition.clone(), Lag { committed: Some(it.offset), ..Lag::default() })
         });
-        (name.clone(), assigned.chain(committed).chain(begun).collect_ordered())
+        let share_starts = starts.get(name).into_iter().flatten();
+        let share_starts = share_starts.map(|(topic_partition, it)| {
+            (topic_partition.clone(), Lag { committed: it.start_offset, records: it.lag, ..Lag::default() })
+        });
+        (name.clone(), assigned.chain(committed).chain(share_starts).collect_ordered())
     };
-    let mut lags: BTreeMap<_, BTreeMap<_, _>> = groups.iter().map(of_group).collect_ordered();
+    let mut lags: BTreeMap<_, BTreeMap<_, _>> = groups.iter().map(initial_lags).collect_ordered();
     let partitions: Partitions = lags.values().flat_map(BTreeMap::keys).cloned().collect_ordered();
     let (starts, ends) = tokio::try_join!(
         admin.offsets(partitions.clone(), Position::Beginning),
         admin.offsets(partitions, Position::End)
     )?;
     let starts = starts.successes();
-    let ends = session.report.sift(ends);
+    let ends = session.report.keep_successes(ends);
     // Records that retention has already deleted do not count towards the lag in seconds.
-    let first_unread = |at: &TopicPartition, lag: &Lag| {
-        Some((at.clone(), lag.committed?.max(*starts.get(at)?)))
-            .filter(|(_, first)| Some(first) < ends.get(at) && lag.records != Some(0))
+    let first_unread = |topic_partition: &TopicPartition, lag: &Lag| {
+        Some((topic_partition.clone(), lag.committed?.max(*starts.get(topic_partition)?)))
+            .filter(|(_, first)| Some(first) < ends.get(topic_partition) && lag.records != Some(0))
     };
     let times = admin
-        .record_times(lags.values().flatten().filter_map(|(at, lag)| first_unread(at, lag)).collect())
+        .record_times(
+            lags.values()
+                .flatten()
+                .filter_map(|(topic_partition, lag)| first_unread(topic_partition, lag))
+                .collect(),
+        )
         .await?
         .successes();
-    for (at, lag) in lags.values_mut().flatten() {
-        lag.end = ends.get(at).copied();
+    for (topic_partition, lag) in lags.values_mut().flatten() {
+        lag.end = ends.get(topic_partition).copied();
         lag.records =
             lag.records.or(lag.end.zip(lag.committed).map(|(end, committed)| (end - committed).max(0)));
-        lag.seconds = match first_unread(at, lag).map_or(Some(&None), |place| times.get(&place)) {
-            Some(Some(time_ms @ 0..)) => Some((spec::now_ms() - time_ms).max(0) / 1_000),
-            Some(None) => lag.records.map(|_| 0),
-            _ => None,
-        };
+        lag.seconds =
+            match first_unread(topic_partition, lag).map_or(Some(&None), |position| times.get(&position)) {
+                Some(Some(time_ms @ 0..)) => Some((spec::now_ms() - time_ms).max(0) / 1_000),
+                Some(None) => lag.records.map(|_| 0),
+                _ => None,
+            };
     }
     Ok(lags)
 }
@@ -331,42 +344,54 @@ impl Reset {
         if current.is_empty() {
             tracing::warn!("group {group} has no offsets yet");
         }
-        let of_file = self.from_file.as_ref().map(|path| read_offsets(path, group)).transpose()?;
-        let partitions: Partitions = match &of_file {
+        let file_offsets = self.from_file.as_ref().map(|path| read_offsets(path, group)).transpose()?;
+        let partitions: Partitions = match &file_offsets {
             Some(all) => all.keys().cloned().collect_ordered(),
             None if self.topics.is_empty() => current.keys().cloned().collect_ordered(),
             None => partitions_of(admin, &self.topics).await?,
         };
         if partitions.is_empty()
-            || self.shift.is_some() && !partitions.iter().all(|at| current.contains_key(at))
+            || self.shift.is_some()
+                && !partitions.iter().all(|topic_partition| current.contains_key(topic_partition))
         {
             bail!(
                 "group {group} has no offsets for the selected partitions; use --topic with --to to set \
                  them"
             );
         }
-        let wanted = |at: &TopicPartition, _| {
-            of_file
-                .as_ref()
-                .map_or_else(|| current[at].saturating_add(self.shift.unwrap_or(0)), |all| all[at])
+        let target_offset = |topic_partition: &TopicPartition, _| {
+            file_offsets.as_ref().map_or_else(
+                || current[topic_partition].saturating_add(self.shift.unwrap_or(0)),
+                |all| all[topic_partition],
+            )
         };
         let new = match self.to {
             Some(spec) => spec.resolve(admin, &partitions).await?,
-            None => spec::within(admin, &partitions, wanted).await?,
+            None => spec::clamped_offsets(admin, &partitions, target_offset).await?,
         };
         session.report.table(
             "plan",
             "group topic partition committed new",
-            new.iter().map(|(at, offset)| row![group, *at.topic, at.partition, current.get(at), offset]),
+            new.iter().map(|(topic_partition, offset)| {
+                row![
+                    group,
+                    *topic_partition.topic,
+                    topic_partition.partition,
+                    current.get(topic_partition),
+                    offset
+                ]
+            }),
         );
-        if session.may(self.consent, "set these offsets")? {
+        if session.confirm(self.consent, "set these offsets")? {
             let done = if is_share {
                 admin.alter_share_group_offsets(group, new).await?
             } else {
                 admin
                     .alter_group_offsets(
                         group,
-                        new.into_iter().map(|(at, it)| (at, it.into())).collect_ordered(),
+                        new.into_iter()
+                            .map(|(topic_partition, it)| (topic_partition, it.into()))
+                            .collect_ordered(),
                     )
                     .await?
             };
@@ -380,19 +405,25 @@ async fn export(group: &str, topics: &[Selection], admin: &Admin, session: &mut 
     let is_share = admin.describe_groups([group]).await?.one().is_ok_and(|it| is_share(&it));
     let mut all = offsets(admin, group, is_share).await?;
     if !topics.is_empty() {
-        let wanted = partitions_of(admin, topics).await?;
-        all.retain(|at, _| wanted.contains(at));
+        let selected = partitions_of(admin, topics).await?;
+        all.retain(|topic_partition, _| selected.contains(topic_partition));
     }
     if all.is_empty() {
         bail!("group {group} has no offsets{}", if topics.is_empty() { "" } else { " in these topics" });
     }
     if session.report.is_json {
-        let rows = all.iter().map(|(at, offset)| row![*at.topic, at.partition, offset]);
+        let rows = all
+            .iter()
+            .map(|(topic_partition, offset)| row![*topic_partition.topic, topic_partition.partition, offset]);
         session.report.table("offsets", "topic partition offset", rows);
         return Ok(());
     }
-    let lines: String =
-        all.iter().map(|(at, offset)| format!("{},{},{offset}\n", at.topic, at.partition)).collect();
+    let lines: String = all
+        .iter()
+        .map(|(topic_partition, offset)| {
+            format!("{},{},{offset}\n", topic_partition.topic, topic_partition.partition)
+        })
+        .collect();
     Ok(std::io::stdout().write_all(lines.as_bytes())?)
 }
 
@@ -400,10 +431,13 @@ async fn export(group: &str, topics: &[Selection], admin: &Admin, session: &mut 
 async fn offsets(admin: &Admin, group: &str, is_share: bool) -> Result<BTreeMap<TopicPartition, i64>> {
     if is_share {
         let all = admin.share_group_offsets([group]).await?.one()?;
-        return Ok(all.into_iter().filter_map(|(at, it)| Some((at, it.start_offset?))).collect_ordered());
+        return Ok(all
+            .into_iter()
+            .filter_map(|(topic_partition, it)| Some((topic_partition, it.start_offset?)))
+            .collect_ordered());
     }
     let all = admin.group_offsets([group]).await?.one()?;
-    Ok(all.into_iter().map(|(at, it)| (at, it.offset)).collect_ordered())
+    Ok(all.into_iter().map(|(topic_partition, it)| (topic_partition, it.offset)).collect_ordered())
 }
 
 fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64>> {
@@ -417,7 +451,7 @@ fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64
         );
     }
     if file.offsets.is_empty() {
-        return Err(wrong_use(format!("{} has no offsets for group {group}", path.display())));
+        return Err(usage_error(format!("{} has no offsets for group {group}", path.display())));
     }
     Ok(file.offsets)
 }

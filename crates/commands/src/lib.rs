@@ -38,7 +38,7 @@ use clap::{Args, Subcommand};
 
 pub use crate::config::ConfigCommand;
 pub use crate::contexts::context_properties;
-pub use crate::exit::told;
+pub use crate::exit::format_error;
 use crate::session::{Options, Session};
 
 /// A command that talks to a cluster.
@@ -51,32 +51,32 @@ pub enum Command {
     #[command(after_help = consume::EXAMPLES)]
     Consume(consume::Consume),
     /// List, describe, create and delete topics, add partitions, and delete old records.
-    Topic(Noun<topic::Verb>),
+    Topic(WithOptions<topic::TopicCommand>),
     /// Show consumer lag, and export, reset or delete the offsets of groups.
-    Group(Noun<group::Verb>),
+    Group(WithOptions<group::GroupCommand>),
     /// List, print, register, check and delete the schemas in a schema registry.
     #[command(after_help = schema::EXAMPLES)]
     Schema(schema::SchemaCommand),
     /// List transactions, and find and abort hanging ones.
-    Transaction(Noun<transaction::Verb>),
+    Transaction(WithOptions<transaction::TransactionCommand>),
     /// Inspect brokers, features, the quorum and log directories, elect leaders, and reassign partitions.
-    Cluster(Noun<cluster::Verb>),
+    Cluster(WithOptions<cluster::ClusterCommand>),
     /// List, add and remove ACLs.
-    Acl(Noun<acl::Verb>),
+    Acl(WithOptions<acl::AclCommand>),
     /// Manage quotas for users, clients and IP addresses.
-    Quota(Noun<quota::Verb>),
+    Quota(WithOptions<quota::QuotaCommand>),
     /// Manage SCRAM users.
-    User(Noun<user::Verb>),
+    User(WithOptions<user::UserCommand>),
     /// Measure throughput and latency.
-    Bench(Noun<bench::Verb>),
+    Bench(WithOptions<bench::BenchCommand>),
     /// Save the addresses and credentials of several clusters.
     #[command(subcommand)]
-    Context(context::Verb),
+    Context(context::ContextCommand),
 }
 
 /// A subcommand, together with the options that all client commands accept.
 #[derive(Args)]
-pub struct Noun<V: Subcommand> {
+pub struct WithOptions<V: Subcommand> {
     #[command(subcommand)]
     verb: V,
     #[command(flatten)]

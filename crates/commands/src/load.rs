@@ -14,9 +14,9 @@ pub(crate) fn rate(text: &str) -> Result<f64, &'static str> {
 
 /// An open-loop rate limiter. Each record has a scheduled time that does not depend on how late the previous
 /// record was.
-pub(crate) struct Pace(Option<(Duration, Option<Instant>)>);
+pub(crate) struct Pacer(Option<(Duration, Option<Instant>)>);
 
-impl Pace {
+impl Pacer {
     pub(crate) fn new(per_second: Option<f64>) -> Self {
         Self(per_second.map(|rate| (Duration::from_secs_f64(1.0 / rate), None)))
     }
@@ -25,11 +25,11 @@ impl Pace {
     /// limit.
     pub(crate) async fn next(&mut self) -> Option<Instant> {
         let (interval, last) = self.0.as_mut()?;
-        let planned = *last.insert(last.map_or_else(Instant::now, |last| last + *interval));
-        if planned > Instant::now() {
-            tokio::time::sleep_until(planned).await;
+        let scheduled = *last.insert(last.map_or_else(Instant::now, |last| last + *interval));
+        if scheduled > Instant::now() {
+            tokio::time::sleep_until(scheduled).await;
         }
-        Some(planned)
+        Some(scheduled)
     }
 }
 
@@ -77,11 +77,11 @@ impl Latencies {
     }
 
     /// Returns the latency at `quantile`, in milliseconds. A quantile of 1.0 gives the maximum.
-    pub(crate) fn quantile_ms(&self, share: f64) -> f64 {
+    pub(crate) fn quantile_ms(&self, quantile: f64) -> f64 {
         let mut seen = 0;
         let found = self.counts.iter().find(|(_, count)| {
             seen += **count;
-            seen as f64 >= share * self.count as f64
+            seen as f64 >= quantile * self.count as f64
         });
         found.map_or(0.0, |(us, _)| *us as f64 / 1_000.0)
     }
@@ -98,7 +98,7 @@ mod tests {
         assert!(
             [0.5, 0.99, 1.0]
                 .into_iter()
-                .all(|share| (990.0..=1_000.0).contains(&(latencies.quantile_ms(share) / share)))
+                .all(|quantile| (990.0..=1_000.0).contains(&(latencies.quantile_ms(quantile) / quantile)))
         );
     }
 }

@@ -8,9 +8,9 @@ use klamm_gate::Credential;
 use serde_json::Value;
 
 /// The property, in a context or a client file, that holds the monitor's URL.
-pub(crate) const KEY: &str = "klamm.monitor";
-const ANSWER_BYTES_MAX: usize = 64 << 20;
-const LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const URL_KEY: &str = "klamm.monitor";
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the `status` and `reason` of each group, keyed by group. The cluster is looked up by its ID, so
 /// the monitor of a different cluster cannot be used by mistake.
@@ -24,10 +24,12 @@ pub(crate) async fn statuses(url: &str, admin: &Admin, properties: &Properties) 
     );
     let id = admin.describe_cluster().await?.cluster_id;
     let clusters = get(&base).await?;
-    let own = clusters["cluster_ids"].as_object().into_iter().flatten().find(|(_, it)| **it == id);
-    let mut groups =
-        get(&format!("{base}/{}/consumer", own.with_context(|| format!("cluster {id} is not monitored"))?.0))
-            .await?;
+    let entry = clusters["cluster_ids"].as_object().into_iter().flatten().find(|(_, it)| **it == id);
+    let mut groups = get(&format!(
+        "{base}/{}/consumer",
+        entry.with_context(|| format!("cluster {id} is not monitored"))?.0
+    ))
+    .await?;
     for missing in groups["missing"].as_array().into_iter().flatten() {
         let since = jiff::Timestamp::from_millisecond(missing["since"].as_i64().unwrap_or(0))?;
         tracing::warn!(
@@ -41,19 +43,20 @@ pub(crate) async fn statuses(url: &str, admin: &Admin, properties: &Properties) 
 
 /// Fetches a JSON document. If the monitor requires authentication, uses the cluster's credentials.
 async fn get(url: &str, properties: &Properties) -> Result<Value> {
-    let credential = Credential::of_client(properties);
-    let with =
-        async |ssl: &Properties| klamm_gate::get(url, ssl, credential.as_ref(), ANSWER_BYTES_MAX).await;
+    let credential = Credential::from_client_properties(properties);
+    let get_with =
+        async |ssl: &Properties| klamm_gate::get(url, ssl, credential.as_ref(), RESPONSE_BYTES_MAX).await;
     let request = async {
-        match with(&Properties::new()).await {
+        match get_with(&Properties::new()).await {
             // The monitor's certificate may be signed by the cluster's certificate authority.
             Err(Error::Network { .. } | Error::Config { .. }) if url.starts_with("https:") => {
-                with(properties).await
+                get_with(properties).await
             }
             outcome => outcome,
         }
     };
-    let (status, body) = tokio::time::timeout(LIMIT, request).await.context("the request timed out")??;
+    let (status, body) =
+        tokio::time::timeout(REQUEST_TIMEOUT, request).await.context("the request timed out")??;
     ensure!(status == 200, "HTTP status {status}: {:.200}", body.trim());
     serde_json::from_str(&body).context("the response is not valid JSON")
 }

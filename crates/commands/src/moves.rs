@@ -10,7 +10,7 @@ use klamm_client::{Admin, Partitions, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 use serde_json::Value;
 
-use crate::exit::wrong_use;
+use crate::exit::usage_error;
 
 /// The replicas of each partition, with the preferred leader first.
 pub(crate) type Plan = BTreeMap<TopicPartition, Vec<i32>>;
@@ -26,9 +26,9 @@ const SIDES: [&str; 2] = ["leader", "follower"];
 /// the target log directories, except those given as `any`.
 pub(crate) fn parse(text: &str) -> Result<(Plan, Dirs)> {
     let json: Value = serde_json::from_str(text)
-        .map_err(|error| wrong_use(format!("the plan is not valid JSON: {error}")))?;
+        .map_err(|error| usage_error(format!("the plan is not valid JSON: {error}")))?;
     let malformed = || {
-        wrong_use(
+        usage_error(
             r#"a plan must have the form {"partitions": [{"topic": "t", "partition": 0, "replicas": [1, 2]}]}"#,
         )
     };
@@ -46,18 +46,22 @@ pub(crate) fn parse(text: &str) -> Result<(Plan, Dirs)> {
         let fields = FIELDS.into_iter().map(|name| it[name].clone()).collect();
         let (topic, partition, replicas, paths): (String, i32, Vec<i32>, Option<Vec<String>>) =
             serde_json::from_value(fields).map_err(|error| {
-                wrong_use(format!(
+                usage_error(format!(
                     "entry {number} of the plan, {:.200}: {error}; {}",
                     it.to_string(),
                     malformed()
                 ))
             })?;
-        let at = TopicPartition::new(topic, partition);
-        for goal in replicas.iter().copied().zip(paths.unwrap_or_default()).filter(|(_, path)| path != "any")
+        let topic_partition = TopicPartition::new(topic, partition);
+        for target in
+            replicas.iter().copied().zip(paths.unwrap_or_default()).filter(|(_, path)| path != "any")
         {
-            dirs.entry(goal).or_default().insert(at.clone());
+            dirs.entry(target).or_default().insert(topic_partition.clone());
         }
-        ensure!(plan.insert(at.clone(), replicas).is_none(), "the plan lists {at} twice");
+        ensure!(
+            plan.insert(topic_partition.clone(), replicas).is_none(),
+            "the plan lists {topic_partition} twice"
+        );
     }
     Ok((plan, dirs))
 }
@@ -69,16 +73,19 @@ pub(crate) async fn check(admin: &Admin, plan: &Plan, dirs: &Dirs) -> Result<()>
     let holders =
         topics.values().flat_map(|topic| &topic.partitions).flat_map(|it| it.replicas.iter().copied());
     let known: BTreeSet<i32> = cluster.brokers.iter().map(|it| it.id).chain(holders).collect_ordered();
-    for (at, replicas) in plan {
-        let count = topics.get(&*at.topic).map_or(0, |topic| topic.partitions.len() as i32);
-        ensure!((0..count).contains(&at.partition), "{at}: UNKNOWN_TOPIC_OR_PARTITION");
+    for (topic_partition, replicas) in plan {
+        let count = topics.get(&*topic_partition.topic).map_or(0, |topic| topic.partitions.len() as i32);
+        ensure!(
+            (0..count).contains(&topic_partition.partition),
+            "{topic_partition}: UNKNOWN_TOPIC_OR_PARTITION"
+        );
         if let Some(id) = replicas.iter().find(|id| !known.contains(id)) {
-            bail!("{at}: broker {id} does not exist");
+            bail!("{topic_partition}: broker {id} does not exist");
         }
         let distinct: BTreeSet<&i32> = replicas.iter().collect_ordered();
         ensure!(
             !replicas.is_empty() && distinct.len() == replicas.len(),
-            "{at}: the replica list must not be empty or contain a broker twice"
+            "{topic_partition}: the replica list must not be empty or contain a broker twice"
         );
     }
     if !dirs.is_empty() {
@@ -95,10 +102,16 @@ pub(crate) async fn check(admin: &Admin, plan: &Plan, dirs: &Dirs) -> Result<()>
 
 /// Returns the current replicas of these partitions. Partitions that do not exist are omitted.
 pub(crate) async fn current(admin: &Admin, partitions: &Partitions) -> Result<Plan> {
-    let topics =
-        admin.describe_topics(partitions.iter().map(|at| &at.topic)).await?.successes().into_values();
+    let topics = admin
+        .describe_topics(partitions.iter().map(|topic_partition| &topic_partition.topic))
+        .await?
+        .successes()
+        .into_values();
     let all = topics.flat_map(|topic| topic.topic_partitions().zip(topic.partitions));
-    Ok(all.filter(|(at, _)| partitions.contains(at)).map(|(at, it)| (at, it.replicas)).collect_ordered())
+    Ok(all
+        .filter(|(topic_partition, _)| partitions.contains(topic_partition))
+        .map(|(topic_partition, it)| (topic_partition, it.replicas))
+        .collect_ordered())
 }
 
 /// Spreads the replicas evenly over the brokers in `racks`, with few moves. No move puts more replicas of a
@@ -115,24 +128,28 @@ pub(crate) fn spread(mut plan: Plan, racks: &BTreeMap<i32, Option<String>>) -> R
     // the balance, until there are none left.
     for round in 0.. {
         let mut has_moved = round == 0;
-        for (turn, replicas) in plan.values_mut().enumerate() {
-            for slot in (0..replicas.len()).map(|slot| (slot + turn) % replicas.len()).collect::<Vec<_>>() {
-                let own = replicas[slot];
-                let mates = |id: &i32| {
+        for (index, replicas) in plan.values_mut().enumerate() {
+            for slot in (0..replicas.len()).map(|slot| (slot + index) % replicas.len()).collect::<Vec<_>>() {
+                let current_broker = replicas[slot];
+                let same_rack_count = |id: &i32| {
                     replicas
                         .iter()
-                        .filter(|it| **it != own && racks[id].is_some() && racks.get(it) == racks.get(id))
+                        .filter(|it| {
+                            **it != current_broker && racks[id].is_some() && racks.get(it) == racks.get(id)
+                        })
                         .count()
                 };
                 let best = loads
                     .iter()
                     .filter(|(id, _)| !replicas.contains(id))
-                    .map(|(id, load)| ((mates(id), load + 1), *id))
+                    .map(|(id, load)| ((same_rack_count(id), load + 1), *id))
                     .min();
                 if let Some((_, id)) = best.filter(|(cost, _)| {
-                    loads.get(&own).is_none_or(|load| round > 0 && *cost < (mates(&own), *load))
+                    loads
+                        .get(&current_broker)
+                        .is_none_or(|load| round > 0 && *cost < (same_rack_count(&current_broker), *load))
                 }) {
-                    loads.entry(own).and_modify(|load| *load -= 1);
+                    loads.entry(current_broker).and_modify(|load| *load -= 1);
                     loads.entry(id).and_modify(|load| *load += 1);
                     replicas[slot] = id;
                     has_moved = true;
@@ -155,15 +172,23 @@ pub(crate) async fn throttle(
 ) -> Result<()> {
     let mut lists = BTreeMap::<_, Vec<_>>::new();
     let mut brokers = BTreeSet::new();
-    for (at, sources) in current {
-        let goals: Vec<_> =
-            plan.get(at).into_iter().flatten().filter(|id| !sources.contains(id)).copied().collect();
+    for (topic_partition, sources) in current {
+        let targets: Vec<_> = plan
+            .get(topic_partition)
+            .into_iter()
+            .flatten()
+            .filter(|id| !sources.contains(id))
+            .copied()
+            .collect();
         for (side, id) in SIDES
             .into_iter()
-            .zip([sources, &goals])
+            .zip([sources, &targets])
             .flat_map(|(side, ids)| ids.iter().map(move |id| (side, *id)))
         {
-            lists.entry((&at.topic, side)).or_default().push(format!("{}:{id}", at.partition));
+            lists
+                .entry((&topic_partition.topic, side))
+                .or_default()
+                .push(format!("{}:{id}", topic_partition.partition));
             brokers.insert(id);
         }
     }
@@ -185,12 +210,14 @@ pub(crate) async fn throttle(
 
 /// Removes the throttles from the topics of `partitions` and from all brokers.
 pub(crate) async fn unthrottle(admin: &Admin, partitions: &Partitions) -> Result<()> {
-    let keys =
-        |end| SIDES.map(|side| (format!("{side}.replication.throttled.{end}"), ConfigChange::Delete)).into();
+    let keys = |suffix| {
+        SIDES.map(|side| (format!("{side}.replication.throttled.{suffix}"), ConfigChange::Delete)).into()
+    };
     let brokers =
         admin.list_config_resources(ConfigKind::Broker).await?.into_iter().map(|it| (it, keys("rate")));
-    let topics =
-        partitions.iter().map(|at| (ConfigResource::new(ConfigKind::Topic, &at.topic), keys("replicas")));
+    let topics = partitions.iter().map(|topic_partition| {
+        (ConfigResource::new(ConfigKind::Topic, &topic_partition.topic), keys("replicas"))
+    });
     Ok(admin.alter_configs(brokers.chain(topics).collect_ordered()).await?.all().map(drop)?)
 }
 

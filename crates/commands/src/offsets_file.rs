@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use klamm_client::TopicPartition;
 
-use crate::exit::wrong_use;
+use crate::exit::usage_error;
 
 const DELIMITERS: [char; 3] = [',', ';', '\t'];
 
@@ -46,9 +46,9 @@ pub(crate) fn read(text: &str, group: &str) -> Result<OffsetsFile> {
         let (delimiter, mut cells) = split(line);
         let is_comment = line.starts_with('#') && cells[0] != group;
         if is_header(&cells) {
-            let columns = Columns::of_header(&cells);
+            let columns = Columns::from_header(&cells);
             header = Some(columns.ok_or_else(|| {
-                wrong_use(format!(
+                usage_error(format!(
                     "line {number} of the file has several offset columns; rename the one to use to \
                      \"offset\""
                 ))
@@ -71,18 +71,20 @@ pub(crate) fn read(text: &str, group: &str) -> Result<OffsetsFile> {
                 Columns::by_position(cells.len())
             }
         };
-        let Some((row_group, at, offset)) = columns.and_then(|columns| columns.read(&cells, delimiter))
+        let Some((row_group, topic_partition, offset)) =
+            columns.and_then(|columns| columns.read(&cells, delimiter))
         else {
-            return Err(wrong_use(format!(
+            return Err(usage_error(format!(
                 "line {number} of the file is not TOPIC,PARTITION,OFFSET with an integer partition \
                  and offset: {line:.100}"
             )));
         };
         if row_group.is_some_and(|it| it != group) {
             file.other_lines.push(number);
-        } else if file.offsets.insert(at.clone(), offset).is_some_and(|before| before != offset) {
-            return Err(wrong_use(format!(
-                "line {number} of the file gives {at} a second, different offset"
+        } else if file.offsets.insert(topic_partition.clone(), offset).is_some_and(|before| before != offset)
+        {
+            return Err(usage_error(format!(
+                "line {number} of the file gives {topic_partition} a second, different offset"
             )));
         }
     }
@@ -103,13 +105,14 @@ fn is_header(cells: &[String]) -> bool {
 
 impl Columns {
     /// Returns `None` if it is ambiguous which column holds the offset.
-    fn of_header(cells: &[String]) -> Option<Self> {
+    fn from_header(cells: &[String]) -> Option<Self> {
         let names: Vec<String> = cells
             .iter()
             .map(|cell| cell.to_lowercase().replace(|it: char| !it.is_alphabetic(), ""))
             .collect();
-        let named =
-            |wanted: &[&str]| wanted.iter().find_map(|wanted| names.iter().position(|name| name == wanted));
+        let named = |candidates: &[&str]| {
+            candidates.iter().find_map(|candidates| names.iter().position(|name| name == candidates))
+        };
         let containing =
             |word: &str| named(&[word]).or_else(|| names.iter().position(|name| name.contains(word)));
         let is_offset_unique = names.iter().filter(|name| name.contains("offset")).count() == 1;
@@ -132,10 +135,11 @@ impl Columns {
     }
 
     fn read(self, cells: &[String], delimiter: char) -> Option<(Option<&str>, TopicPartition, i64)> {
-        let partition = whole_number(cells.get(self.partition)?, delimiter)?.try_into().ok()?;
-        let at = TopicPartition::new(cells.get(self.topic).filter(|topic| !topic.is_empty())?, partition);
+        let partition = parse_integer(cells.get(self.partition)?, delimiter)?.try_into().ok()?;
+        let topic_partition =
+            TopicPartition::new(cells.get(self.topic).filter(|topic| !topic.is_empty())?, partition);
         let group = self.group.map(|index| cells.get(index).map_or("", String::as_str));
-        Some((group, at, whole_number(cells.get(self.offset)?, delimiter)?))
+        Some((group, topic_partition, parse_integer(cells.get(self.offset)?, delimiter)?))
     }
 }
 
@@ -166,14 +170,15 @@ fn split_at(line: &str, delimiter: char) -> Vec<String> {
 
 /// Parses an integer that may have thousands separators and a fraction of only zeros. A file with semicolons
 /// comes from a locale in which the comma is the decimal mark.
-fn whole_number(text: &str, delimiter: char) -> Option<i64> {
+fn parse_integer(text: &str, delimiter: char) -> Option<i64> {
     let (decimal_mark, separator) = if delimiter == ';' { (',', '.') } else { ('.', ',') };
-    let (whole, fraction) = text.split_once(decimal_mark).unwrap_or((text, ""));
+    let (integer_part, fraction) = text.split_once(decimal_mark).unwrap_or((text, ""));
     // A fraction of three zeros is ambiguous, because it could also be a group of digits.
     if fraction.bytes().any(|digit| digit != b'0') || fraction.len() == 3 {
         return None;
     }
-    let groups: Vec<&str> = whole.split([separator, ' ', '\'', '\u{2019}', '\u{a0}', '\u{202f}']).collect();
+    let groups: Vec<&str> =
+        integer_part.split([separator, ' ', '\'', '\u{2019}', '\u{a0}', '\u{202f}']).collect();
     groups[1..].iter().all(|group| group.len() == 3).then(|| groups.concat().parse().ok())?
 }
 
@@ -181,7 +186,7 @@ fn whole_number(text: &str, delimiter: char) -> Option<i64> {
 mod tests {
     use super::*;
 
-    fn described(text: &str) -> String {
+    fn parse_to_string(text: &str) -> String {
         read(text, "g").map_or_else(
             |error| error.to_string(),
             |file| format!("{:?} {:?}", file.offsets, file.other_lines),
@@ -201,23 +206,23 @@ mod tests {
             "name,part,offset\n,t,0,1200\nt,,1,6",
             "topic,partition,offset\ng,t,0,1200\ng,t,1,6",
         ] {
-            assert_eq!(described(text), "{t-0: 1200, t-1: 6} []", "{text}");
+            assert_eq!(parse_to_string(text), "{t-0: 1200, t-1: 6} []", "{text}");
         }
-        assert_eq!(described("g,t,0,5\n\"a,b\",t,0,7\nt,0,1,200"), "{t-0: 5} [2, 3]");
+        assert_eq!(parse_to_string("g,t,0,5\n\"a,b\",t,0,7\nt,0,1,200"), "{t-0: 5} [2, 3]");
     }
 
     #[test]
     fn ambiguous_rows_are_rejected_with_their_line_number() {
         for row in ["t,1", "t,1,1.200", "t,1,\"12,00\"", "t;1;1,200", "t,1,1.2E+10", "t,0,6", "a,b,t,1,5"] {
-            assert!(described(&format!("t,0,5\n{row}")).starts_with("line 2"), "{row}");
+            assert!(parse_to_string(&format!("t,0,5\n{row}")).starts_with("line 2"), "{row}");
         }
         for text in [
             "topic,partition,offset\nt,0,1,200",
             "\ntopic,partition,start offset,end offset",
             "\nt,0,12x\ntopic,partition,offset",
         ] {
-            assert!(described(text).starts_with("line 2"), "{text}");
+            assert!(parse_to_string(text).starts_with("line 2"), "{text}");
         }
-        assert_eq!(described("consumer,topic,partition,offset\nother,t,1,7"), "{} [2]");
+        assert_eq!(parse_to_string("consumer,topic,partition,offset\nother,t,1,7"), "{} [2]");
     }
 }

@@ -8,11 +8,11 @@ use anyhow::{Context, Result, anyhow, bail};
 use clap::Args;
 use klamm_client::{Delivery, Error, Producer, Properties, Record, RecordMetadata, Transaction};
 
-use crate::exit::{Interrupted, interruption, wrong_use};
-use crate::format::{Fields, Format};
-use crate::load::{Pace, rate};
+use crate::exit::{Interrupted, interruption, usage_error};
+use crate::format::{Format, RecordFields};
+use crate::load::{Pacer, rate};
 use crate::progress::{self, Progress};
-use crate::schemas::{Encoder, Formats, Sources};
+use crate::schemas::{Encoder, SchemaFormats, SchemaSources};
 use crate::session::{Options, Session, key_value, with_flags};
 use crate::spec;
 
@@ -73,9 +73,9 @@ pub struct Produce {
     #[arg(long)]
     print: bool,
     #[command(flatten)]
-    formats: Formats,
+    formats: SchemaFormats,
     #[command(flatten)]
-    sources: Sources,
+    sources: SchemaSources,
     #[command(flatten)]
     pub(crate) options: Options,
 }
@@ -85,13 +85,13 @@ enum Sink<'a> {
     Transaction(&'a Transaction<'a>),
 }
 
-struct Feeder<'a> {
+struct InputSender<'a> {
     args: &'a Produce,
     format: Format,
     encoders: Vec<Encoder>,
     /// The unacknowledged records, each with its file index and line number.
-    unsettled: VecDeque<((usize, u64), Delivery)>,
-    pace: Pace,
+    in_flight: VecDeque<((usize, u64), Delivery)>,
+    pace: Pacer,
     line_bytes_max: usize,
     prints_json: bool,
     /// Set if each line is JSON, in which case a blank line is not a record.
@@ -105,7 +105,7 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     // Check all files first, so that a misspelled name is not discovered after half the input has been sent.
     for path in args.files.iter().filter(|path| *path != "-") {
         path.metadata().map_err(|error| {
-            wrong_use(format!(
+            usage_error(format!(
                 "cannot read the file {}: {error}; records are read from files or from stdin",
                 path.display()
             ))
@@ -134,18 +134,18 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         None => Vec::new(),
     };
     if args.formats.readable && encoders.is_empty() && !args.json {
-        return Err(wrong_use("--readable requires --value-format, --key-format or --json"));
+        return Err(usage_error("--readable requires --value-format, --key-format or --json"));
     }
     let has_json_values = encoders.iter().any(Encoder::is_for_values) && args.null.as_deref() != Some("");
-    let is_typed = args.files.is_empty() && std::io::stdin().is_terminal();
-    let mut feeder = Feeder {
+    let is_interactive = args.files.is_empty() && std::io::stdin().is_terminal();
+    let mut sender = InputSender {
         skips_blank_lines: args.json || has_json_values,
-        progress: if is_typed { Progress::hidden() } else { session.progress("records written") },
+        progress: if is_interactive { Progress::hidden() } else { session.progress("records written") },
         args: &args,
         format,
         encoders,
-        unsettled: VecDeque::new(),
-        pace: Pace::new(args.rate),
+        in_flight: VecDeque::new(),
+        pace: Pacer::new(args.rate),
         line_bytes_max,
         prints_json: session.report.is_json,
         written_count: 0,
@@ -155,34 +155,34 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
     if let Some(id) = properties.get("transactional.id").filter(|id| !id.is_empty()) {
         let mut producer = builder.connect_transactional(id).await?;
         let transaction = producer.begin().await?;
-        if let Err(error) = feeder.feed(&Sink::Transaction(&transaction), session).await {
-            transaction.abort().await.with_context(|| crate::exit::told(&error))?;
+        if let Err(error) = sender.send_input(&Sink::Transaction(&transaction), session).await {
+            transaction.abort().await.with_context(|| crate::exit::format_error(&error))?;
             return Err(error.context("the transaction was aborted"));
         }
         transaction.commit().await.map_err(Error::from)?;
     } else {
         let producer = builder.connect().await?;
-        feeder.feed(&Sink::Plain(&producer), session).await?;
+        sender.send_input(&Sink::Plain(&producer), session).await?;
     }
     session.hint(format_args!(
         "wrote {} record{} to {}",
-        feeder.written_count,
-        if feeder.written_count == 1 { "" } else { "s" },
+        sender.written_count,
+        if sender.written_count == 1 { "" } else { "s" },
         args.topic
     ));
     Ok(())
 }
 
-impl Feeder<'_> {
+impl InputSender<'_> {
     /// Sends all input. However the input ends, this waits for the outcome of every record that was already
     /// read.
-    async fn feed(&mut self, sink: &Sink<'_>, session: &Session) -> Result<()> {
+    async fn send_input(&mut self, sink: &Sink<'_>, session: &Session) -> Result<()> {
         if self.args.files.is_empty() && std::io::stdin().is_terminal() {
             session.hint("each line is sent as one record; press Ctrl-D to finish");
         }
         let all = async {
             for file in 0..self.args.files.len().max(1) {
-                self.feed_file(sink, file).await?;
+                self.send_file(sink, file).await?;
             }
             // Ctrl-C also stops the process that writes to the pipe, so the end of the input may arrive
             // before the signal. Waiting briefly avoids committing an interrupted transaction.
@@ -200,46 +200,49 @@ impl Feeder<'_> {
             // Each failure is reported below, together with its line.
             let _ = producer.flush().await;
         }
-        while !self.unsettled.is_empty() {
-            outcome = outcome.and(self.settle_first().await);
+        while !self.in_flight.is_empty() {
+            outcome = outcome.and(self.await_oldest().await);
         }
         outcome.map_err(|error| match (self.written_count, sink) {
             (count @ 1.., Sink::Plain(_)) => error.context(format!(
                 "stopped with {count} written, the last from {}",
-                self.place(self.last_written)
+                self.describe_position(self.last_written)
             )),
             _ => error,
         })
     }
 
-    async fn feed_file(&mut self, sink: &Sink<'_>, file: usize) -> Result<()> {
+    async fn send_file(&mut self, sink: &Sink<'_>, file: usize) -> Result<()> {
         let mut chunks = read_ahead(self.args.files.get(file).filter(|path| *path != "-").cloned());
         let mut input = Vec::new();
         let mut line = 1;
-        let mut is_all = false;
-        while !is_all {
+        let mut is_eof = false;
+        while !is_eof {
             tokio::select! {
                 biased;
-                settled = self.settle_first(), if !self.unsettled.is_empty() => settled?,
-                chunk = chunks.recv() => match chunk.transpose().with_context(|| self.place((file, line)))? {
+                settled = self.await_oldest(), if !self.in_flight.is_empty() => settled?,
+                chunk = chunks.recv() => match chunk.transpose().with_context(|| self.describe_position((file, line)))? {
                     Some(chunk) => input.extend_from_slice(&chunk),
-                    None => is_all = true,
+                    None => is_eof = true,
                 },
             }
-            self.settle_finished().await?;
+            self.collect_finished().await?;
             let mut rest = &input[..];
             while let Some((record, count)) = self
                 .format
-                .read(rest, is_all)
-                .or_else(|problem| self.blank(rest, problem))
-                .with_context(|| self.place((file, line)))?
+                .read(rest, is_eof)
+                .or_else(|problem| self.recover_blank_line(rest, problem))
+                .with_context(|| self.describe_position((file, line)))?
             {
                 if !(self.skips_blank_lines && rest[..count].trim_ascii().is_empty()) {
                     self.pace.next().await;
-                    let delivery = self.send(sink, record).await.with_context(|| self.place((file, line)))?;
-                    self.unsettled.push_back(((file, line), delivery));
+                    let delivery = self
+                        .send(sink, record)
+                        .await
+                        .with_context(|| self.describe_position((file, line)))?;
+                    self.in_flight.push_back(((file, line), delivery));
                     if self.args.rate.is_some() {
-                        self.settle_finished().await?;
+                        self.collect_finished().await?;
                     }
                 }
                 rest = &rest[count..];
@@ -250,7 +253,7 @@ impl Feeder<'_> {
                 bail!(
                     "{}: the record does not end within {} bytes, which is more than max.request.size \
                      allows",
-                    self.place((file, line)),
+                    self.describe_position((file, line)),
                     input.len()
                 );
             }
@@ -259,20 +262,24 @@ impl Feeder<'_> {
     }
 
     /// Turns a parse error into an empty record if the line is blank and blank lines are skipped.
-    fn blank<'a>(&self, input: &[u8], problem: String) -> Result<Option<(Fields<'a>, usize)>> {
+    fn recover_blank_line<'a>(
+        &self,
+        input: &[u8],
+        problem: String,
+    ) -> Result<Option<(RecordFields<'a>, usize)>> {
         let line = input
             .split_inclusive(|byte| *byte == b'\n')
             .next()
             .filter(|line| self.skips_blank_lines && line.trim_ascii().is_empty());
-        line.map(|line| Some((Fields::default(), line.len()))).ok_or_else(|| anyhow!(problem))
+        line.map(|line| Some((RecordFields::default(), line.len()))).ok_or_else(|| anyhow!(problem))
     }
 
-    async fn send<'a>(&'a self, sink: &Sink<'_>, mut fields: Fields<'a>) -> Result<Delivery> {
+    async fn send<'a>(&'a self, sink: &Sink<'_>, mut fields: RecordFields<'a>) -> Result<Delivery> {
         let Produce { topic, key, headers, partition, timestamp, .. } = self.args;
         fields.key = fields.key.or(key.as_deref().map(|key| key.as_bytes().into()));
         self.encoders.iter().try_for_each(|encoder| encoder.encode(&mut fields))?;
-        let own = fields.headers.iter().map(|(name, value)| (&**name, value.as_deref()));
-        let headers: Vec<_> = own
+        let record_headers = fields.headers.iter().map(|(name, value)| (&**name, value.as_deref()));
+        let headers: Vec<_> = record_headers
             .chain(headers.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes()))))
             .collect();
         let record = Record::to(topic)
@@ -287,22 +294,23 @@ impl Feeder<'_> {
         }
     }
 
-    async fn settle_finished(&mut self) -> Result<()> {
-        while self.unsettled.front_mut().is_some_and(|first| first.1.is_settled()) {
-            self.settle_first().await?;
+    async fn collect_finished(&mut self) -> Result<()> {
+        while self.in_flight.front_mut().is_some_and(|first| first.1.is_settled()) {
+            self.await_oldest().await?;
         }
         Ok(())
     }
 
     /// Waits for the oldest unacknowledged record. This method is cancel safe.
-    async fn settle_first(&mut self) -> Result<()> {
-        let Some((place, delivery)) = self.unsettled.front_mut() else { return Ok(()) };
-        let place = *place;
+    async fn await_oldest(&mut self) -> Result<()> {
+        let Some((position, delivery)) = self.in_flight.front_mut() else { return Ok(()) };
+        let position = *position;
         let result = delivery.await;
-        self.unsettled.pop_front();
-        let written = result.map_err(|error| error.cause).with_context(|| self.place(place))?;
+        self.in_flight.pop_front();
+        let written =
+            result.map_err(|error| error.cause).with_context(|| self.describe_position(position))?;
         self.written_count += 1;
-        self.last_written = place;
+        self.last_written = position;
         self.progress.set(self.written_count);
         if self.args.print {
             let RecordMetadata { partition, offset, .. } = written;
@@ -316,7 +324,7 @@ impl Feeder<'_> {
         Ok(())
     }
 
-    fn place(&self, (file, line): (usize, u64)) -> String {
+    fn describe_position(&self, (file, line): (usize, u64)) -> String {
         self.args.files.get(file).map_or(String::new(), |path| format!("{}, ", path.display()))
             + &format!("line {line}")
     }

@@ -31,9 +31,9 @@ struct Counts {
 
 impl Progress {
     /// Starts a progress line. `label` follows the count, as in `120 records written`.
-    pub(crate) fn start(label: &'static str, is_wanted: bool) -> Self {
+    pub(crate) fn start(label: &'static str, is_enabled: bool) -> Self {
         let counts = Arc::<Counts>::default();
-        let is_shown = is_wanted
+        let is_shown = is_enabled
             && std::io::stderr().is_terminal()
             && std::env::var_os("TERM").is_none_or(|it| it != "dumb");
         Self { drawing: is_shown.then(|| tokio::spawn(draw(label, counts.clone()))), counts }
@@ -90,7 +90,7 @@ fn lock() -> MutexGuard<'static, bool> {
 }
 
 async fn draw(label: &'static str, counts: Arc<Counts>) {
-    let began = Instant::now();
+    let started = Instant::now();
     tokio::time::sleep(DELAY).await;
     let mut last_done = 0;
     loop {
@@ -104,7 +104,7 @@ async fn draw(label: &'static str, counts: Arc<Counts>) {
             // be using the terminal, for example to prompt for a password.
             let total = counts.total.load(Relaxed);
             if (done != last_done || total > 0) && is_in_foreground() {
-                let text = line(label, done, total, began.elapsed());
+                let text = line(label, done, total, started.elapsed());
                 *is_drawn = write!(std::io::stderr(), "{ERASE}{text}").is_ok();
                 last_done = done;
             }

@@ -5,18 +5,18 @@ use clap::{Args, Subcommand};
 use klamm_client::admin::QuotaEntity;
 use klamm_protocol::ordered::{CollectOrdered, singleton};
 
-use crate::exit::wrong_use;
+use crate::exit::usage_error;
 use crate::report::row;
 use crate::session::{Session, key_value};
 
 #[derive(Subcommand)]
-pub enum Verb {
+pub enum QuotaCommand {
     /// List the configured quotas.
-    List(Who),
+    List(EntityArgs),
     /// Set quotas, for example: klamm quota set --client importer producer_byte_rate=1048576
     Set {
         #[command(flatten)]
-        who: Who,
+        who: EntityArgs,
         /// The quotas to set: producer_byte_rate, consumer_byte_rate, request_percentage,
         /// controller_mutation_rate or connection_creation_rate.
         #[arg(value_name = "KEY=NUMBER", value_parser = key_number, required = true)]
@@ -28,7 +28,7 @@ pub enum Verb {
     /// Remove quotas.
     Unset {
         #[command(flatten)]
-        who: Who,
+        who: EntityArgs,
         #[arg(value_name = "KEY", required = true)]
         keys: Vec<String>,
         /// Have the broker validate the change without applying it.
@@ -38,7 +38,7 @@ pub enum Verb {
 }
 
 #[derive(Args)]
-pub struct Who {
+pub struct EntityArgs {
     /// A user name, or `default`.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
@@ -50,7 +50,7 @@ pub struct Who {
     ip: Option<String>,
 }
 
-impl Who {
+impl EntityArgs {
     fn entity(self) -> QuotaEntity {
         let parts = [("user", self.user), ("client-id", self.client), ("ip", self.ip)].into_iter();
         QuotaEntity(
@@ -68,11 +68,11 @@ fn key_number(text: &str) -> Result<(String, Option<f64>), &'static str> {
     Ok((key, Some(value.trim().parse().map_err(|_| "the value must be a plain number")?)))
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(verb: QuotaCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
-    let (entity, changes, is_dry) = match verb {
-        Verb::List(who) => {
-            let all = admin.describe_quotas(&who.entity()).await?;
+    let (entity, changes, is_dry_run) = match verb {
+        QuotaCommand::List(args) => {
+            let all = admin.describe_quotas(&args.entity()).await?;
             session.report.table(
                 "quotas",
                 "entity key value",
@@ -82,13 +82,17 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
             );
             return Ok(());
         }
-        Verb::Set { who, values, dry_run } => (who.entity(), values.into_iter().collect_ordered(), dry_run),
-        Verb::Unset { who, keys, dry_run } => {
+        QuotaCommand::Set { who, values, dry_run } => {
+            (who.entity(), values.into_iter().collect_ordered(), dry_run)
+        }
+        QuotaCommand::Unset { who, keys, dry_run } => {
             (who.entity(), keys.into_iter().map(|key| (key, None)).collect_ordered(), dry_run)
         }
     };
-    match is_dry {
-        _ if entity.0.is_empty() => return Err(wrong_use("specify an entity with --user, --client or --ip")),
+    match is_dry_run {
+        _ if entity.0.is_empty() => {
+            return Err(usage_error("specify an entity with --user, --client or --ip"));
+        }
         true => session
             .report
             .done("would change", admin.dry_run().alter_quotas(singleton((entity, changes))).await?),

@@ -4,11 +4,11 @@
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 
-use klamm_client::admin::Each;
+use klamm_client::admin::AdminResults;
 use klamm_protocol::ordered::singleton;
 use serde_json::{Value, json};
 
-use crate::exit::{FAILED, IN_PART, say};
+use crate::exit::{FAILED, PARTIAL_SUCCESS, print_stderr};
 
 /// Builds a table row. Each cell can be any value that serializes to JSON.
 macro_rules! row {
@@ -22,14 +22,14 @@ pub(crate) struct Report {
     object: serde_json::Map<String, Value>,
     text: String,
     failed: Vec<Value>,
-    pub(crate) has_done_any: bool,
+    pub(crate) has_any_success: bool,
 }
 
 impl Report {
     /// Adds a table. `columns` is a space-separated list of the column names as they appear in JSON.
     pub(crate) fn table(&mut self, name: &str, columns: &str, rows: impl IntoIterator<Item = Vec<Value>>) {
         let rows: Vec<_> = rows.into_iter().collect();
-        self.has_done_any |= !rows.is_empty();
+        self.has_any_success |= !rows.is_empty();
         // With JSON output, the text form is kept only if a user may have to confirm a plan.
         if !rows.is_empty() && (!self.is_json || io::stdin().is_terminal()) {
             let is_bold =
@@ -44,17 +44,21 @@ impl Report {
     }
 
     /// Reports each failed item and returns the successful ones.
-    pub(crate) fn sift<K: Display + Ord, T>(&mut self, each: Each<K, T>) -> std::collections::BTreeMap<K, T> {
-        each.iter()
+    pub(crate) fn keep_successes<K: Display + Ord, T>(
+        &mut self,
+        results: AdminResults<K, T>,
+    ) -> std::collections::BTreeMap<K, T> {
+        results
+            .iter()
             .filter_map(|(key, result)| Some((key, result.as_ref().err()?)))
             .for_each(|(key, error)| self.fail(key, error));
-        each.successes()
+        results.successes()
     }
 
     pub(crate) fn fail(&mut self, name: impl Display, error: &klamm_client::Error) {
         let name = name.to_string();
         let text = error.to_string();
-        say(format_args!(
+        print_stderr(format_args!(
             "klamm: {}",
             printable(&if text.contains(&name) { text.clone() } else { format!("{name}: {text}") })
         ));
@@ -71,17 +75,17 @@ impl Report {
 
     /// Adds a line for each successful item, such as `created orders`. Only these items count as successes
     /// for the exit code, and not a plan that was shown earlier.
-    pub(crate) fn done<K: Display + Ord, T>(&mut self, verb: &str, each: Each<K, T>) {
-        let names: Vec<_> = self.sift(each).keys().map(ToString::to_string).collect();
+    pub(crate) fn done<K: Display + Ord, T>(&mut self, verb: &str, results: AdminResults<K, T>) {
+        let names: Vec<_> = self.keep_successes(results).keys().map(ToString::to_string).collect();
         self.text.extend(names.iter().map(|name| format!("{verb} {}\n", printable(name))));
         if let Value::Array(all) = self.object.entry("done").or_insert(json!([])) {
             all.extend(names.into_iter().map(Value::from));
-            self.has_done_any = !all.is_empty();
+            self.has_any_success = !all.is_empty();
         }
     }
 
     pub(crate) fn done_one(&mut self, verb: &str, name: impl Display + Ord) {
-        self.done(verb, Each(singleton((name, Ok(())))));
+        self.done(verb, AdminResults(singleton((name, Ok(())))));
     }
 
     /// Prints the text collected so far, for example before a confirmation prompt.
@@ -98,8 +102,8 @@ impl Report {
     pub(crate) fn finish(mut self) -> io::Result<u8> {
         let code = if self.failed.is_empty() {
             0
-        } else if self.has_done_any {
-            IN_PART
+        } else if self.has_any_success {
+            PARTIAL_SUCCESS
         } else {
             FAILED
         };
@@ -153,7 +157,7 @@ fn printable(text: &str) -> String {
         .collect()
 }
 
-pub(crate) fn texts(all: impl IntoIterator<Item: Display>) -> Vec<String> {
+pub(crate) fn to_strings(all: impl IntoIterator<Item: Display>) -> Vec<String> {
     all.into_iter().map(|it| it.to_string()).collect()
 }
 

@@ -10,9 +10,9 @@ use klamm_client::Error;
 use klamm_client::schema_registry::{SchemaRegistry, SchemaType, escape};
 use serde_json::{Value, json};
 
-use crate::exit::wrong_use;
+use crate::exit::usage_error;
 use crate::report::row;
-use crate::schemas::{Kind, UNKNOWN_SUBJECT, connect_registry};
+use crate::schemas::{SchemaKind, UNKNOWN_SUBJECT, connect_registry};
 use crate::session::{Consent, Options, Session, read_text};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -30,7 +30,7 @@ const VERSION_SOFT_DELETED: u32 = 40406;
 #[derive(Args)]
 pub struct SchemaCommand {
     #[command(subcommand)]
-    verb: Verb,
+    verb: SchemaAction,
     /// URL of the schema registry [default: the schema.registry.url property, or http://127.0.0.1:8081 if the
     /// broker is 127.0.0.1:9092]
     #[arg(long, global = true, value_name = "URL")]
@@ -40,7 +40,7 @@ pub struct SchemaCommand {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum SchemaAction {
     /// List all subjects with their latest versions, or the versions of one subject.
     List {
         subject: Option<String>,
@@ -90,7 +90,7 @@ struct Submission {
     file: PathBuf,
     /// The schema type [default: detected from the file's extension and content]
     #[arg(long = "type", value_name = "TYPE")]
-    kind: Option<Kind>,
+    kind: Option<SchemaKind>,
     /// A schema that this one refers to through an Avro type, a $ref or an import [default version: latest]
     #[arg(long = "reference", value_name = "NAME=SUBJECT[:VERSION]", value_parser = reference)]
     references: Vec<Value>,
@@ -116,21 +116,21 @@ fn reference(text: &str) -> Result<Value, &'static str> {
 pub(crate) async fn run(command: SchemaCommand, session: &mut Session) -> Result<()> {
     let registry = connect_registry(command.registry.as_deref(), &session.properties).await?;
     match command.verb {
-        Verb::List { subject, deleted } => list(&registry, subject, deleted, session).await,
-        Verb::Get { subject, version, id } => {
+        SchemaAction::List { subject, deleted } => list(&registry, subject, deleted, session).await,
+        SchemaAction::Get { subject, version, id } => {
             let subject = escape(subject.as_deref().unwrap_or_default());
             let target = match id {
                 Some(id) => format!("/schemas/ids/{id}?subject={subject}"),
                 None => format!("/subjects/{subject}/versions/{}", version.as_deref().unwrap_or("latest")),
             };
-            let found = registry.call("GET", &target, None).await?;
-            let text = found["schema"].as_str().context("the schema registry's response has no schema")?;
-            let text = if session.report.is_json { &found.to_string() } else { text.trim_end() };
+            let response = registry.call("GET", &target, None).await?;
+            let text = response["schema"].as_str().context("the schema registry's response has no schema")?;
+            let text = if session.report.is_json { &response.to_string() } else { text.trim_end() };
             Ok(writeln!(std::io::stdout(), "{text}")?)
         }
-        Verb::Register(submission) => submission.register(&registry, session).await,
-        Verb::Check { submission, version } => submission.check(&registry, version, session).await,
-        Verb::Delete { subject, version, permanent, consent } => {
+        SchemaAction::Register(submission) => submission.register(&registry, session).await,
+        SchemaAction::Check { submission, version } => submission.check(&registry, version, session).await,
+        SchemaAction::Delete { subject, version, permanent, consent } => {
             delete(&registry, &subject, version, permanent, consent, session).await
         }
     }
@@ -142,7 +142,7 @@ async fn list(
     deleted: bool,
     session: &mut Session,
 ) -> Result<()> {
-    let wanted: Vec<(String, String)> = match subject {
+    let subject_versions: Vec<(String, String)> = match subject {
         Some(subject) => {
             let numbers = versions(registry, &subject, deleted).await?;
             numbers.iter().map(|number| (subject.clone(), number.to_string())).collect()
@@ -155,16 +155,16 @@ async fn list(
         }
     };
     let progress = session.progress("schemas read");
-    progress.set_total(wanted.len() as u64);
-    let fetches = stream::iter(&wanted).map(async |(subject, version)| {
+    progress.set_total(subject_versions.len() as u64);
+    let fetches = stream::iter(&subject_versions).map(async |(subject, version)| {
         let target = format!("/subjects/{}/versions/{version}?deleted={deleted}", escape(subject));
         let response = registry.call("GET", &target, None).await;
         (subject, response)
     });
     let mut fetches = fetches.buffered(CONCURRENCY);
     let mut rows = Vec::new();
-    while let Some((subject, found)) = fetches.next().await {
-        match found {
+    while let Some((subject, response)) = fetches.next().await {
+        match response {
             Ok(it) => {
                 let mut cells =
                     row![subject, it["version"], it["id"], it["schemaType"].as_str().unwrap_or("AVRO")];
@@ -213,7 +213,7 @@ async fn delete(
         None => versions(registry, subject, is_permanent).await?,
     };
     session.report.table("plan", "subject versions", (!consent.yes).then(|| row![subject, numbers]));
-    if !session.may(
+    if !session.confirm(
         consent,
         if is_permanent { "delete these versions permanently" } else { "delete these versions" },
     )? {
@@ -261,11 +261,12 @@ impl Submission {
         version: Option<String>,
         session: &mut Session,
     ) -> Result<()> {
-        let against = version.map(|version| format!("/{version}")).unwrap_or_default();
+        let version_suffix = version.map(|version| format!("/{version}")).unwrap_or_default();
         let path = format!("/subjects/{}/versions", escape(&self.subject));
-        let target = format!("/compatibility{path}{against}?verbose=true&normalize={}", self.normalize);
-        let verdict = registry.call("POST", &target, Some(self.body()?)).await?;
-        let Some(is_compatible) = verdict["is_compatible"].as_bool() else {
+        let target =
+            format!("/compatibility{path}{version_suffix}?verbose=true&normalize={}", self.normalize);
+        let response = registry.call("POST", &target, Some(self.body()?)).await?;
+        let Some(is_compatible) = response["is_compatible"].as_bool() else {
             bail!("the schema registry's response has no is_compatible field");
         };
         if is_compatible
@@ -279,14 +280,14 @@ impl Submission {
         session.report.table("checks", "subject compatible", [row![self.subject, is_compatible]]);
         if !is_compatible {
             let messages: Vec<String> =
-                serde_json::from_value(verdict["messages"].clone()).unwrap_or_default();
+                serde_json::from_value(response["messages"].clone()).unwrap_or_default();
             for message in Some(messages)
                 .filter(|it| !it.is_empty())
                 .unwrap_or(vec!["the schema is incompatible".to_owned()])
             {
                 session.report.fail(self.file.display(), &Error::Invalid(message));
             }
-            session.report.has_done_any = false;
+            session.report.has_any_success = false;
         }
         Ok(())
     }
@@ -295,14 +296,14 @@ impl Submission {
         let text = read_text(if self.file == Path::new("-") { Path::new("/dev/stdin") } else { &self.file })?;
         let schema_type = self.kind.map(SchemaType::from).or_else(|| guess_type(&self.file, &text));
         if text.trim().is_empty() {
-            return Err(wrong_use(format!("{} is empty", self.file.display())));
+            return Err(usage_error(format!("{} is empty", self.file.display())));
         }
         let schema_type = schema_type.ok_or_else(|| {
             let problem = match serde_json::from_str::<Value>(&text) {
                 Err(error) => format!("the schema is neither Protobuf nor valid JSON: {error}"),
                 Ok(_) => "cannot detect the schema type; add --type avro, json-schema or protobuf".to_owned(),
             };
-            wrong_use(format!("{}: {problem}", self.file.display()))
+            usage_error(format!("{}: {problem}", self.file.display()))
         })?;
         Ok(json!({ "schemaType": schema_type.name(), "schema": text, "references": self.references }))
     }

@@ -12,8 +12,8 @@ use klamm_client::schema_registry::{RegistryError, SchemaRegistry, escape};
 use klamm_schema::{JsonForm, KEY_SCHEMA_ID_HEADER, Schema, SchemaId, SchemaType, VALUE_SCHEMA_ID_HEADER};
 use serde_json::{Value, json};
 
-use crate::exit::wrong_use;
-use crate::format::{Field, Fields};
+use crate::exit::usage_error;
+use crate::format::{Field, RecordFields};
 use crate::session::read_text;
 
 const HEADING: &str = "Schemas";
@@ -22,13 +22,13 @@ const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 #[command(next_help_heading = HEADING)]
-pub struct Formats {
+pub struct SchemaFormats {
     /// The format of values in the topic. They are converted from and to JSON.
     #[arg(long, value_name = "KIND")]
-    value_format: Option<Kind>,
+    value_format: Option<SchemaKind>,
     /// The format of keys in the topic. They are converted from and to JSON.
     #[arg(long, value_name = "KIND")]
-    key_format: Option<Kind>,
+    key_format: Option<SchemaKind>,
     /// URL of the schema registry [default: the schema.registry.url property, or http://127.0.0.1:8081 if the
     /// broker is 127.0.0.1:9092]
     #[arg(long, value_name = "URL")]
@@ -41,7 +41,7 @@ pub struct Formats {
 
 #[derive(Args)]
 #[command(next_help_heading = HEADING)]
-pub struct Sources {
+pub struct SchemaSources {
     /// Register this schema under TOPIC-value and encode values with it [default: that subject's latest
     /// version]
     #[arg(long, value_name = "FILE", requires = "value_format")]
@@ -64,7 +64,7 @@ pub struct Sources {
 }
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
-pub enum Kind {
+pub enum SchemaKind {
     Avro,
     #[value(alias = "json")]
     JsonSchema,
@@ -72,7 +72,7 @@ pub enum Kind {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Part {
+enum RecordPart {
     Key,
     Value,
 }
@@ -81,26 +81,26 @@ enum Part {
 pub(crate) struct Schemas {
     registry: SchemaRegistry,
     form: JsonForm,
-    parts: Vec<(Part, SchemaType)>,
+    parts: Vec<(RecordPart, SchemaType)>,
 }
 
 /// Encodes the key or the value of records with one schema.
 pub(crate) struct Encoder {
-    part: Part,
+    part: RecordPart,
     form: JsonForm,
     id: SchemaId,
     schema: Arc<Schema>,
     message: Option<String>,
 }
 
-impl Formats {
+impl SchemaFormats {
     /// Connects to the registry. Returns `None` if both keys and values are plain bytes.
     pub(crate) async fn schemas(&self, properties: &Properties) -> Result<Option<Schemas>> {
-        let given = [(Part::Key, self.key_format), (Part::Value, self.value_format)];
-        let parts = Vec::from_iter(given.into_iter().filter_map(|(part, kind)| Some((part, kind?.into()))));
+        let formats = [(RecordPart::Key, self.key_format), (RecordPart::Value, self.value_format)];
+        let parts = Vec::from_iter(formats.into_iter().filter_map(|(part, kind)| Some((part, kind?.into()))));
         match (parts.is_empty(), &self.registry) {
             (true, None) => return Ok(None),
-            (true, Some(_)) => return Err(wrong_use("--registry requires --value-format or --key-format")),
+            (true, Some(_)) => return Err(usage_error("--registry requires --value-format or --key-format")),
             (false, _) => {}
         }
         let registry = connect_registry(self.registry.as_deref(), properties).await?;
@@ -119,7 +119,7 @@ pub(crate) async fn connect_registry(url: Option<&str>, properties: &Properties)
     let local = matches!(first, Some("127.0.0.1:9092" | "localhost:9092")).then_some("http://127.0.0.1:8081");
     let url = url.or(properties.get("schema.registry.url")).or(local);
     let url = url.ok_or_else(|| {
-        wrong_use(
+        usage_error(
             "no schema registry is configured; pass --registry URL or set the schema.registry.url property",
         )
     })?;
@@ -140,12 +140,12 @@ impl Schemas {
     ///
     /// The outer error is a registry failure, which may be temporary. The inner error means that this record
     /// cannot be decoded.
-    pub(crate) async fn decode(&self, record: &mut Fields<'_>) -> Result<Result<()>> {
-        for (part, wanted) in &self.parts {
+    pub(crate) async fn decode(&self, record: &mut RecordFields<'_>) -> Result<Result<()>> {
+        for (part, schema_type) in &self.parts {
             let name = part.name();
             let subject = part.subject(record.topic);
             let header = part.take_header(record);
-            let Some(data) = part.of(record) else { continue };
+            let Some(data) = part.field_mut(record) else { continue };
             let Some((id, payload)) = klamm_schema::split_record(header.as_deref(), data) else {
                 return Ok(Err(anyhow!("the {name} has no schema ID")));
             };
@@ -154,7 +154,8 @@ impl Schemas {
                 Err(error) if error.code() == Some(40403) => return Ok(Err(error.into())),
                 Err(error) => return Err(error.into()),
             };
-            match check_type(&schema, *wanted).and_then(|()| Ok(schema.decode_as(&payload, self.form)?)) {
+            match check_type(&schema, *schema_type).and_then(|()| Ok(schema.decode_as(&payload, self.form)?))
+            {
                 Ok(json) => *data = json.into_bytes().into(),
                 Err(error) => return Ok(Err(error.context(format!("cannot decode the {name}")))),
             }
@@ -162,22 +163,22 @@ impl Schemas {
         Ok(Ok(()))
     }
 
-    pub(crate) async fn encoders(&self, topic: &str, sources: &Sources) -> Result<Vec<Encoder>> {
+    pub(crate) async fn encoders(&self, topic: &str, sources: &SchemaSources) -> Result<Vec<Encoder>> {
         let mut all = Vec::new();
-        for (part, wanted) in self.parts.iter().copied() {
+        for (part, schema_type) in self.parts.iter().copied() {
             let name = part.name();
             let subject = part.subject(topic);
             let (file, mut id, message) = match part {
-                Part::Key => (&sources.key_schema, sources.key_schema_id, sources.key_message.clone()),
-                Part::Value => {
+                RecordPart::Key => (&sources.key_schema, sources.key_schema_id, sources.key_message.clone()),
+                RecordPart::Value => {
                     (&sources.value_schema, sources.value_schema_id, sources.value_message.clone())
                 }
             };
-            if message.is_some() && wanted != SchemaType::Protobuf {
-                return Err(wrong_use(format!("--{name}-message requires --{name}-format protobuf")));
+            if message.is_some() && schema_type != SchemaType::Protobuf {
+                return Err(usage_error(format!("--{name}-message requires --{name}-format protobuf")));
             }
             if let Some(file) = file {
-                let body = json!({ "schemaType": wanted.name(), "schema": read_text(file)? });
+                let body = json!({ "schemaType": schema_type.name(), "schema": read_text(file)? });
                 id = Some(self.register(&subject, body).await.with_context(|| file.display().to_string())?);
             }
             let (id, schema) = match self.registry.schema_for_writing(&subject, id).await {
@@ -186,7 +187,7 @@ impl Schemas {
                 }
                 found => found?,
             };
-            check_type(&schema, wanted).context(subject)?;
+            check_type(&schema, schema_type).context(subject)?;
             all.push(Encoder { part, form: self.form, id, schema, message });
         }
         Ok(all)
@@ -194,8 +195,8 @@ impl Schemas {
 
     async fn register(&self, subject: &str, body: Value) -> Result<i32> {
         let target = format!("/subjects/{}/versions", escape(subject));
-        let answer = self.registry.call("POST", &target, Some(body)).await?;
-        answer["id"]
+        let response = self.registry.call("POST", &target, Some(body)).await?;
+        response["id"]
             .as_i64()
             .and_then(|id| id.try_into().ok())
             .context("the schema registry's response has no ID")
@@ -204,15 +205,15 @@ impl Schemas {
 
 impl Encoder {
     pub(crate) fn is_for_values(&self) -> bool {
-        self.part == Part::Value
+        self.part == RecordPart::Value
     }
 
     /// Encodes this encoder's part of `record` in place. A null stays null.
-    pub(crate) fn encode(&self, record: &mut Fields<'_>) -> Result<()> {
+    pub(crate) fn encode(&self, record: &mut RecordFields<'_>) -> Result<()> {
         // A schema ID header from the input is removed, because readers would prefer it to the ID in the
         // prefix.
         self.part.take_header(record);
-        let Some(data) = self.part.of(record) else { return Ok(()) };
+        let Some(data) = self.part.field_mut(record) else { return Ok(()) };
         let payload = || self.payload(std::str::from_utf8(data).context("the input is not UTF-8")?);
         let payload =
             payload().with_context(|| format!("the {} does not match its schema", self.part.name()))?;
@@ -243,7 +244,7 @@ impl Encoder {
     }
 }
 
-impl Part {
+impl RecordPart {
     fn name(self) -> &'static str {
         if self == Self::Key { "key" } else { "value" }
     }
@@ -252,32 +253,32 @@ impl Part {
         format!("{topic}-{}", self.name())
     }
 
-    fn of<'a, 'b>(self, record: &'a mut Fields<'b>) -> &'a mut Field<'b> {
+    fn field_mut<'a, 'b>(self, record: &'a mut RecordFields<'b>) -> &'a mut Field<'b> {
         if self == Self::Key { &mut record.key } else { &mut record.value }
     }
 
-    fn take_header<'a>(self, record: &mut Fields<'a>) -> Field<'a> {
+    fn take_header<'a>(self, record: &mut RecordFields<'a>) -> Field<'a> {
         let name = if self == Self::Key { KEY_SCHEMA_ID_HEADER } else { VALUE_SCHEMA_ID_HEADER };
         record.headers.extract_if(.., |header| header.0 == name.as_bytes()).last()?.1
     }
 }
 
-impl From<Kind> for SchemaType {
-    fn from(kind: Kind) -> Self {
+impl From<SchemaKind> for SchemaType {
+    fn from(kind: SchemaKind) -> Self {
         match kind {
-            Kind::Avro => Self::Avro,
-            Kind::JsonSchema => Self::Json,
-            Kind::Protobuf => Self::Protobuf,
+            SchemaKind::Avro => Self::Avro,
+            SchemaKind::JsonSchema => Self::Json,
+            SchemaKind::Protobuf => Self::Protobuf,
         }
     }
 }
 
-fn check_type(schema: &Schema, wanted: SchemaType) -> Result<()> {
+fn check_type(schema: &Schema, schema_type: SchemaType) -> Result<()> {
     anyhow::ensure!(
-        schema.schema_type() == wanted,
+        schema.schema_type() == schema_type,
         "the schema type is {}, not {}",
         schema.schema_type().name(),
-        wanted.name()
+        schema_type.name()
     );
     Ok(())
 }

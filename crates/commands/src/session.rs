@@ -12,8 +12,8 @@ use klamm_client::{Admin, Partitions, Properties, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 use regex::Regex;
 
-use crate::contexts::{Contexts, variable};
-use crate::exit::{self, say, wrong_use};
+use crate::contexts::{Contexts, env_var};
+use crate::exit::{self, print_stderr, usage_error};
 use crate::progress::{self, Progress};
 use crate::report::Report;
 use crate::spec;
@@ -86,30 +86,32 @@ impl Options {
             .set("default.api.timeout.ms", 15_000)
             .set("topic.metadata.propagation.max.ms", 3_000);
         let file = self.command_config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
-        let of_variable = variable("KLAMM_BOOTSTRAP_SERVER").filter(|_| self.context.is_none());
+        let env_bootstrap = env_var("KLAMM_BOOTSTRAP_SERVER").filter(|_| self.context.is_none());
         // These keys are cleared so that using an application's properties file cannot move that
         // application's offsets or fence its producer.
-        let mut given = of_variable
+        let mut explicit = env_bootstrap
             .into_iter()
             .fold(file.set("group.id", "").set("transactional.id", ""), |all, address| {
                 all.set("bootstrap.servers", address)
             });
-        given = self.client_properties.iter().fold(given, |all, (key, value)| all.set(key, value));
-        given =
-            self.bootstrap_server.iter().fold(given, |all, address| all.set("bootstrap.servers", address));
+        explicit = self.client_properties.iter().fold(explicit, |all, (key, value)| all.set(key, value));
+        explicit =
+            self.bootstrap_server.iter().fold(explicit, |all, address| all.set("bootstrap.servers", address));
         // The current context is ignored if a cluster was given by address, so that its password is not sent
         // to a different cluster.
-        let named = self
+        let context_name = self
             .context
             .clone()
-            .or_else(|| variable("KLAMM_CONTEXT").filter(|_| self.bootstrap_server.is_none()));
-        if named.is_some() || given.get("bootstrap.servers").or(given.get("metadata.broker.list")).is_none() {
+            .or_else(|| env_var("KLAMM_CONTEXT").filter(|_| self.bootstrap_server.is_none()));
+        if context_name.is_some()
+            || explicit.get("bootstrap.servers").or(explicit.get("metadata.broker.list")).is_none()
+        {
             let contexts = Contexts::load()?;
-            if let Some(name) = named.as_ref().or(contexts.current.as_ref()) {
+            if let Some(name) = context_name.as_ref().or(contexts.current.as_ref()) {
                 all = all.and(&contexts.properties(name)?);
             }
         }
-        all = all.and(&given);
+        all = all.and(&explicit);
         if let Some(ms) = self.timeout.map(|timeout| timeout.as_millis().clamp(100, i32::MAX as u128)) {
             let keys = [
                 "default.api.timeout.ms",
@@ -138,10 +140,10 @@ impl Session {
             log_to_stderr(options.verbose);
         }
         exit::finish(options.properties().and_then(|properties| {
-            let mut this = Self { properties, report: Report::default(), is_quiet: options.quiet };
-            this.report.is_json = options.output == Output::Json;
-            let outcome = exit::block_on(Box::pin(command(verb, &mut this)));
-            let code = this.report.finish();
+            let mut session = Self { properties, report: Report::default(), is_quiet: options.quiet };
+            session.report.is_json = options.output == Output::Json;
+            let outcome = exit::block_on(Box::pin(command(verb, &mut session)));
+            let code = session.report.finish();
             outcome.and(code.map_err(Into::into))
         }))
     }
@@ -153,7 +155,7 @@ impl Session {
     /// Prints a hint for an interactive user. Nothing is printed if stderr is not a terminal.
     pub(crate) fn hint(&self, text: impl std::fmt::Display) {
         if !self.is_quiet && std::io::stderr().is_terminal() {
-            say(text);
+            print_stderr(text);
         }
     }
 
@@ -164,16 +166,16 @@ impl Session {
 
     /// Returns whether to go ahead with `action`, prompting the user if necessary. The plan must already be
     /// in the report.
-    pub(crate) fn may(&mut self, consent: Consent, question: &str) -> Result<bool> {
+    pub(crate) fn confirm(&mut self, consent: Consent, action: &str) -> Result<bool> {
         // A closed stdout does not mean that the user declined, so write errors are ignored.
         let _ = self.report.show();
         if consent.yes || consent.dry_run {
             return Ok(consent.yes);
         }
         if !std::io::stdin().is_terminal() {
-            return Err(wrong_use(format!("nothing was changed; to {question}, add --yes")));
+            return Err(usage_error(format!("nothing was changed; to {action}, add --yes")));
         }
-        write!(std::io::stderr(), "{}{question}? [y/N] ", self.report.take_unshown_text())?;
+        write!(std::io::stderr(), "{}{action}? [y/N] ", self.report.take_unshown_text())?;
         let answer = std::io::stdin().lines().next().transpose()?.unwrap_or_default();
         if !["y", "yes"].contains(&&*answer.trim().to_lowercase()) {
             bail!("nothing was changed");
@@ -270,26 +272,24 @@ pub(crate) async fn partitions_of(admin: &Admin, selections: &[Selection]) -> Re
     let mut all = Partitions::new();
     for Selection { topic, partitions } in selections {
         let count = topics[topic].partitions.len() as i32;
-        if let Some(wrong) = partitions.iter().find(|it| !(0..count).contains(it)) {
+        if let Some(unknown) = partitions.iter().find(|it| !(0..count).contains(it)) {
             bail!(
                 "{}: UNKNOWN_TOPIC_OR_PARTITION: the topic's partitions are 0 to {}",
-                TopicPartition::new(topic, *wrong),
+                TopicPartition::new(topic, *unknown),
                 count - 1
             );
         }
-        all.extend(
-            topics[topic]
-                .topic_partitions()
-                .filter(|at| partitions.is_empty() || partitions.contains(&at.partition)),
-        );
+        all.extend(topics[topic].topic_partitions().filter(|topic_partition| {
+            partitions.is_empty() || partitions.contains(&topic_partition.partition)
+        }));
     }
     Ok(all)
 }
 
 /// Reads a text file, whichever encoding an editor saved it in.
 pub(crate) fn read_text(path: &std::path::Path) -> Result<String> {
-    let bytes =
-        std::fs::read(path).map_err(|error| wrong_use(format!("cannot read {}: {error}", path.display())))?;
+    let bytes = std::fs::read(path)
+        .map_err(|error| usage_error(format!("cannot read {}: {error}", path.display())))?;
     Ok(klamm_protocol::properties::decode_text(&bytes))
 }
 

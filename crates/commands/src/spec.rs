@@ -9,14 +9,14 @@ use klamm_protocol::ordered::CollectOrdered;
 
 /// A position in a partition: `beginning`, `end`, `N`, `-N` or `@TIME`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Spec {
+pub enum OffsetSpec {
     /// A position that a broker can look up.
     At(Position),
     /// This many offsets before the end.
     BeforeEnd(i64),
 }
 
-impl FromStr for Spec {
+impl FromStr for OffsetSpec {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -37,7 +37,7 @@ impl FromStr for Spec {
     }
 }
 
-impl Spec {
+impl OffsetSpec {
     /// Resolves this position to an offset in each partition, clamped to the offsets that the partition has.
     pub(crate) async fn resolve(
         self,
@@ -45,19 +45,19 @@ impl Spec {
         partitions: &Partitions,
     ) -> Result<BTreeMap<TopicPartition, i64>, Error> {
         match self {
-            Self::At(Position::Offset(offset)) => within(admin, partitions, |_, _| offset).await,
-            Self::BeforeEnd(count) => within(admin, partitions, |_, end| end - count).await,
-            Self::At(place) => admin.offsets(partitions.clone(), place).await?.all(),
+            Self::At(Position::Offset(offset)) => clamped_offsets(admin, partitions, |_, _| offset).await,
+            Self::BeforeEnd(count) => clamped_offsets(admin, partitions, |_, end| end - count).await,
+            Self::At(position) => admin.offsets(partitions.clone(), position).await?.all(),
         }
     }
 }
 
 /// Calls `target` with each partition and its end offset, and clamps the result between the partition's start
 /// and end offsets.
-pub(crate) async fn within(
+pub(crate) async fn clamped_offsets(
     admin: &Admin,
     partitions: &Partitions,
-    wanted: impl Fn(&TopicPartition, i64) -> i64,
+    target: impl Fn(&TopicPartition, i64) -> i64,
 ) -> Result<BTreeMap<TopicPartition, i64>, Error> {
     let (starts, ends) = tokio::try_join!(
         admin.offsets(partitions.clone(), Position::Beginning),
@@ -67,20 +67,25 @@ pub(crate) async fn within(
     Ok(starts
         .all()?
         .into_iter()
-        .map(|(at, start)| (at.clone(), wanted(&at, ends[&at]).min(ends[&at]).max(start)))
+        .map(|(topic_partition, start)| {
+            (
+                topic_partition.clone(),
+                target(&topic_partition, ends[&topic_partition]).min(ends[&topic_partition]).max(start),
+            )
+        })
         .collect_ordered())
 }
 
 /// A range of positions: `FROM`, `FROM..TO` or `..TO`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Range {
+pub struct OffsetRange {
     /// The position of the first record.
-    pub from: Spec,
+    pub from: OffsetSpec,
     /// The exclusive end.
-    pub to: Option<Spec>,
+    pub to: Option<OffsetSpec>,
 }
 
-impl FromStr for Range {
+impl FromStr for OffsetRange {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -139,7 +144,8 @@ mod tests {
 
     #[test]
     fn parses_positions_times_and_durations() {
-        let range = |text: &str| text.parse::<Range>().map(|it| format!("{:?} {:?}", it.from, it.to)).ok();
+        let range =
+            |text: &str| text.parse::<OffsetRange>().map(|it| format!("{:?} {:?}", it.from, it.to)).ok();
         assert_eq!(range("-5").unwrap(), "BeforeEnd(5) None");
         assert_eq!(range("..7").unwrap(), "At(Beginning) Some(At(Offset(7)))");
         assert_eq!(range("@1970-01-01T01:00:01.5+01:00..@0").unwrap(), "At(Time(1500)) Some(At(Time(0)))");

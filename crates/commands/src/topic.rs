@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use klamm_client::admin::{
-    ConfigKind, ConfigResource, ConfigSource, Each, NewPartitions, PartitionDescription, TopicDescription,
+    AdminResults, ConfigKind, ConfigResource, ConfigSource, NewPartitions, PartitionDescription,
+    TopicDescription,
 };
 use klamm_client::{Admin, ErrorCode, NewTopic, Partitions, Position, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
@@ -13,20 +14,20 @@ use regex::Regex;
 
 use crate::report::row;
 use crate::session::{Consent, Selection, Session, anchored, partitions_of, setting};
-use crate::spec::Spec;
+use crate::spec::OffsetSpec;
 
 #[derive(Subcommand)]
-pub enum Verb {
+pub enum TopicCommand {
     /// List topics, one per line.
-    List(Look),
+    List(ListArgs),
     /// Show topics with their configuration and partitions.
-    Describe(Look),
+    Describe(ListArgs),
     /// Create topics.
     Create {
         #[arg(value_name = "TOPIC", required = true)]
         topics: Vec<String>,
         #[command(flatten)]
-        shape: Shape,
+        shape: TopicSettings,
         /// The number of replicas of each partition [default: the broker's default]
         #[arg(short, long, value_name = "N", conflicts_with = "replica_assignment")]
         replication_factor: Option<i16>,
@@ -38,7 +39,7 @@ pub enum Verb {
     Alter {
         topic: String,
         #[command(flatten)]
-        shape: Shape,
+        shape: TopicSettings,
         /// Succeed even if the topic does not exist.
         #[arg(long)]
         if_exists: bool,
@@ -62,14 +63,14 @@ pub enum Verb {
         topics: Vec<Selection>,
         /// Show the offset at one position instead: beginning, end, -N or @TIME.
         #[arg(long, value_name = "SPEC", allow_hyphen_values = true)]
-        at: Option<Spec>,
+        at: Option<OffsetSpec>,
     },
     /// Delete the records before a position.
     Trim {
         topic: String,
         /// The first record to keep: an offset, end, -N or @TIME.
         #[arg(long, value_name = "SPEC", allow_hyphen_values = true)]
-        before: Spec,
+        before: OffsetSpec,
         /// Trim only these partitions.
         #[arg(short, long = "partition", value_name = "N", value_delimiter = ',')]
         partitions: Vec<i32>,
@@ -79,7 +80,7 @@ pub enum Verb {
 }
 
 #[derive(Args, Default)]
-pub struct Look {
+pub struct ListArgs {
     /// The topics to show [default: all]
     #[arg(value_name = "TOPIC")]
     topics: Vec<String>,
@@ -110,7 +111,7 @@ pub struct Look {
 }
 
 #[derive(Args)]
-pub struct Shape {
+pub struct TopicSettings {
     /// The total number of partitions.
     #[arg(short, long, value_name = "N")]
     partitions: Option<i32>,
@@ -131,12 +132,12 @@ fn brokers(text: &str) -> Result<Brokers, std::num::ParseIntError> {
     text.split(':').map(|id| id.trim().parse()).collect()
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(verb: TopicCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
     match verb {
-        Verb::List(look) => look.show(&admin, session, false).await?,
-        Verb::Describe(look) => look.show(&admin, session, true).await?,
-        Verb::Create { topics, shape, replication_factor, if_not_exists } => {
+        TopicCommand::List(args) => args.show(&admin, session, false).await?,
+        TopicCommand::Describe(args) => args.show(&admin, session, true).await?,
+        TopicCommand::Create { topics, shape, replication_factor, if_not_exists } => {
             let topics = topics.iter().map(|name| {
                 let topic = NewTopic::new(name)
                     .partitions(shape.partitions)
@@ -145,15 +146,17 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 shape.configs.iter().fold(topic, |topic, (key, value)| topic.config(key, value))
             });
             let verb = if shape.dry_run { "would create" } else { "created" };
-            let each = if shape.dry_run {
+            let results = if shape.dry_run {
                 admin.dry_run().create_topics(topics).await?
             } else {
                 admin.create_topics(topics).await?
             };
-            session.report.done(verb, without(each, if_not_exists, ErrorCode::TOPIC_ALREADY_EXISTS));
+            session
+                .report
+                .done(verb, ignoring_error(results, if_not_exists, ErrorCode::TOPIC_ALREADY_EXISTS));
         }
-        Verb::Alter { topic, shape, if_exists } => {
-            for topic in without(
+        TopicCommand::Alter { topic, shape, if_exists } => {
+            for topic in ignoring_error(
                 admin.describe_topics([topic]).await?,
                 if_exists,
                 ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
@@ -164,56 +167,72 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 shape.alter(topic, &admin, session).await?;
             }
         }
-        Verb::Delete { topics, matching, if_exists, consent } => {
-            let found = Look { topics, matching, ..Look::default() }.topics(&admin).await?;
-            let found = session.report.sift(without(found, if_exists, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
+        TopicCommand::Delete { topics, matching, if_exists, consent } => {
+            let found = ListArgs { topics, matching, ..ListArgs::default() }.topics(&admin).await?;
+            let found = session.report.keep_successes(ignoring_error(
+                found,
+                if_exists,
+                ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+            ));
             session.report.table(
                 "plan",
                 "topic partitions",
                 found.values().filter(|_| !consent.yes).map(|it| row![it.name, it.partitions.len()]),
             );
-            if !found.is_empty() && session.may(consent, "delete these topics and all their records")? {
+            if !found.is_empty() && session.confirm(consent, "delete these topics and all their records")? {
                 session.report.done("deleted", admin.delete_topics(found.keys()).await?);
             }
         }
-        Verb::Offsets { topics, at: Some(spec) } => {
+        TopicCommand::Offsets { topics, at: Some(spec) } => {
             let offsets = spec.resolve(&admin, &partitions_of(&admin, &topics).await?).await?;
             session.report.table(
                 "offsets",
                 "topic partition offset",
-                offsets.iter().map(|(at, offset)| row![*at.topic, at.partition, offset]),
+                offsets.iter().map(|(topic_partition, offset)| {
+                    row![*topic_partition.topic, topic_partition.partition, offset]
+                }),
             );
         }
-        Verb::Offsets { topics, at: None } => {
-            let spans = spans(&admin, partitions_of(&admin, &topics).await?, session).await?;
+        TopicCommand::Offsets { topics, at: None } => {
+            let offset_ranges = offset_ranges(&admin, partitions_of(&admin, &topics).await?, session).await?;
             session.report.table(
                 "offsets",
                 "topic partition start end",
-                spans.iter().map(|(at, (start, end))| row![*at.topic, at.partition, start, end]),
+                offset_ranges.iter().map(|(topic_partition, (start, end))| {
+                    row![*topic_partition.topic, topic_partition.partition, start, end]
+                }),
             );
         }
-        Verb::Trim { topic, before, partitions, consent } => {
+        TopicCommand::Trim { topic, before, partitions, consent } => {
             let partitions = partitions_of(&admin, &[Selection { topic, partitions }]).await?;
             // An offset beyond the end is probably a mistake, and must not be taken to mean all records.
             let before = match before {
-                Spec::At(place) => admin.offsets(partitions.clone(), place).await?.all()?,
-                Spec::BeforeEnd(_) => before.resolve(&admin, &partitions).await?,
+                OffsetSpec::At(position) => admin.offsets(partitions.clone(), position).await?.all()?,
+                OffsetSpec::BeforeEnd(_) => before.resolve(&admin, &partitions).await?,
             };
-            let spans = spans(&admin, partitions, session).await?;
-            if let Some((at, offset)) =
-                before.iter().find(|(at, offset)| spans.get(at).is_none_or(|span| span.1 < **offset))
-            {
+            let offset_ranges = offset_ranges(&admin, partitions, session).await?;
+            if let Some((topic_partition, offset)) = before.iter().find(|(topic_partition, offset)| {
+                offset_ranges.get(topic_partition).is_none_or(|range| range.1 < **offset)
+            }) {
                 anyhow::bail!(
-                    "nothing was changed: {at} ends before offset {offset}; use -p to select \
+                    "nothing was changed: {topic_partition} ends before offset {offset}; use -p to select \
                      partitions, or --before end to delete all records"
                 );
             }
             session.report.table(
                 "plan",
                 "topic partition start new_start end",
-                spans.iter().map(|(at, (start, end))| row![*at.topic, at.partition, start, before[at], end]),
+                offset_ranges.iter().map(|(topic_partition, (start, end))| {
+                    row![
+                        *topic_partition.topic,
+                        topic_partition.partition,
+                        start,
+                        before[topic_partition],
+                        end
+                    ]
+                }),
             );
-            if session.may(consent, "delete the records before the new start offsets")? {
+            if session.confirm(consent, "delete the records before the new start offsets")? {
                 session.report.done("trimmed", admin.delete_records(before).await?);
             }
         }
@@ -221,13 +240,18 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-fn without<T>(mut each: Each<String, T>, is_excused: bool, code: ErrorCode) -> Each<String, T> {
-    each.0
-        .retain(|_, result| !(is_excused && result.as_ref().is_err_and(|error| error.code() == Some(code))));
-    each
+fn ignoring_error<T>(
+    mut results: AdminResults<String, T>,
+    is_ignored: bool,
+    code: ErrorCode,
+) -> AdminResults<String, T> {
+    results
+        .0
+        .retain(|_, result| !(is_ignored && result.as_ref().is_err_and(|error| error.code() == Some(code))));
+    results
 }
 
-async fn spans(
+async fn offset_ranges(
     admin: &Admin,
     partitions: Partitions,
     session: &mut Session,
@@ -236,16 +260,18 @@ async fn spans(
         admin.offsets(partitions.clone(), Position::Beginning),
         admin.offsets(partitions, Position::End)
     )?;
-    Ok(session.report.sift(Each(
+    Ok(session.report.keep_successes(AdminResults(
         starts
             .into_iter()
             .zip(ends)
-            .map(|((at, start), (_, end))| (at, start.and_then(|start| Ok((start, end?)))))
+            .map(|((topic_partition, start), (_, end))| {
+                (topic_partition, start.and_then(|start| Ok((start, end?))))
+            })
             .collect_ordered(),
     )))
 }
 
-impl Shape {
+impl TopicSettings {
     async fn alter(&self, topic: &TopicDescription, admin: &Admin, session: &mut Session) -> Result<()> {
         let count = self.partitions.or(Some(self.replica_assignment.len() as i32).filter(|count| *count > 0));
         // Adding partitions cannot be undone, so the configuration is validated first.
@@ -263,20 +289,25 @@ impl Shape {
                 .all()?;
         }
         if let Some(count) = count {
-            let more = [NewPartitions {
+            let new_partitions = [NewPartitions {
                 topic: topic.name.clone(),
                 count,
                 replicas: self.replica_assignment.iter().skip(topic.partitions.len()).cloned().collect(),
             }];
             match self.dry_run {
-                true => session
-                    .report
-                    .done("would add partitions to", admin.dry_run().create_partitions(more).await?),
-                false => session.report.done("added partitions to", admin.create_partitions(more).await?),
+                true => session.report.done(
+                    "would add partitions to",
+                    admin.dry_run().create_partitions(new_partitions).await?,
+                ),
+                false => {
+                    session.report.done("added partitions to", admin.create_partitions(new_partitions).await?)
+                }
             }
         }
         match (count, &self.configs[..]) {
-            (None, []) => Err(crate::exit::wrong_use("specify what to alter with --partitions or --config")),
+            (None, []) => {
+                Err(crate::exit::usage_error("specify what to alter with --partitions or --config"))
+            }
             (_, []) => Ok(()),
             (_, configs) => {
                 crate::config::set(
@@ -292,8 +323,8 @@ impl Shape {
     }
 }
 
-impl Look {
-    async fn topics(&self, admin: &Admin) -> Result<Each<String, TopicDescription>> {
+impl ListArgs {
+    async fn topics(&self, admin: &Admin) -> Result<AdminResults<String, TopicDescription>> {
         let mut found = admin.describe_topics(&self.topics).await?;
         if self.topics.is_empty() {
             // Health filters include internal topics, because problems there matter just as much.
@@ -301,19 +332,19 @@ impl Look {
                 .list_topics()
                 .await?
                 .into_iter()
-                .filter(|(_, it)| self.internal || self.seeks_trouble() || !it.is_internal);
+                .filter(|(_, it)| self.internal || self.has_health_filter() || !it.is_internal);
             found.0.extend(all.map(|(name, it)| (name, Ok(it))));
         }
         found.0.retain(|name, _| self.matching.as_ref().is_none_or(|pattern| pattern.is_match(name)));
         Ok(found)
     }
 
-    fn seeks_trouble(&self) -> bool {
+    fn has_health_filter(&self) -> bool {
         self.under_replicated || self.unavailable || self.under_min_isr || self.at_min_isr
     }
 
     fn shows(&self, it: &PartitionDescription, isr_min: usize) -> bool {
-        !self.seeks_trouble()
+        !self.has_health_filter()
             || self.under_replicated && it.isr.len() < it.replicas.len()
             || (self.unavailable || self.under_min_isr) && it.leader.is_none()
             || self.under_min_isr && it.isr.len() < isr_min
@@ -321,7 +352,7 @@ impl Look {
     }
 
     async fn show(&self, admin: &Admin, session: &mut Session, is_detailed: bool) -> Result<()> {
-        let topics = session.report.sift(self.topics(admin).await?);
+        let topics = session.report.keep_successes(self.topics(admin).await?);
         let resource = |name| ConfigResource::new(ConfigKind::Topic, name);
         let configs = admin
             .describe_configs(
@@ -330,7 +361,7 @@ impl Look {
             .await?;
         // A user who may describe a topic but not its configuration still gets the rest of the output.
         let configs = if self.under_min_isr || self.at_min_isr {
-            session.report.sift(configs)
+            session.report.keep_successes(configs)
         } else {
             configs.successes()
         };
@@ -339,11 +370,20 @@ impl Look {
             .filter(|_| self.offsets)
             .flat_map(|it| it.topic_partitions().zip(&it.partitions))
             .filter(|(_, it)| it.leader.is_some());
-        let spans = spans(admin, led.map(|(at, _)| at).collect_ordered(), session).await?;
-        let dirs =
-            if self.sizes { session.report.sift(admin.describe_log_dirs().await?) } else { BTreeMap::new() };
-        let size = |at: &TopicPartition, leader: Option<i32>| {
-            dirs.get(&leader?)?.iter().filter_map(|dir| dir.replicas.get(at)).map(|it| it.size_bytes).max()
+        let offset_ranges =
+            offset_ranges(admin, led.map(|(topic_partition, _)| topic_partition).collect_ordered(), session)
+                .await?;
+        let dirs = if self.sizes {
+            session.report.keep_successes(admin.describe_log_dirs().await?)
+        } else {
+            BTreeMap::new()
+        };
+        let size = |topic_partition: &TopicPartition, leader: Option<i32>| {
+            dirs.get(&leader?)?
+                .iter()
+                .filter_map(|dir| dir.replicas.get(topic_partition))
+                .map(|it| it.size_bytes)
+                .max()
         };
         let mut topic_rows = Vec::new();
         let mut partition_rows = Vec::new();
@@ -352,38 +392,38 @@ impl Look {
             let isr_min = config
                 .and_then(|it| it.get("min.insync.replicas")?.value.as_ref()?.parse().ok())
                 .unwrap_or(1);
-            let before = partition_rows.len();
+            let rows_before = partition_rows.len();
             let mut records = 0_i64;
             let mut size_bytes = 0_i64;
-            for (at, it) in
+            for (topic_partition, it) in
                 topic.topic_partitions().zip(&topic.partitions).filter(|(_, it)| self.shows(it, isr_min))
             {
-                let span = spans.get(&at);
-                let size = size(&at, it.leader);
-                records += span.map_or(0, |span| span.1 - span.0);
+                let range = offset_ranges.get(&topic_partition);
+                let size = size(&topic_partition, it.leader);
+                records += range.map_or(0, |range| range.1 - range.0);
                 size_bytes += size.unwrap_or(0);
-                partition_rows.push(self.chosen(
+                partition_rows.push(self.select_columns(
                     row![name, it.partition, it.leader, it.replicas, it.isr],
-                    row![span.map(|it| it.0), span.map(|it| it.1)],
+                    row![range.map(|it| it.0), range.map(|it| it.1)],
                     row![size],
                 ));
             }
-            let own: BTreeMap<_, _> = config
+            let overrides: BTreeMap<_, _> = config
                 .into_iter()
                 .flatten()
                 .filter(|(_, it)| it.source == ConfigSource::Topic)
                 .map(|(key, it)| (key, &it.value))
                 .collect_ordered();
-            let mut cells = self.chosen(
+            let mut cells = self.select_columns(
                 row![name, topic.partitions.len(), topic.partitions.first().map(|it| it.replicas.len())],
                 row![records],
                 row![size_bytes],
             );
-            cells.extend(row![topic.id, own].into_iter().filter(|_| is_detailed));
-            topic_rows.extend((partition_rows.len() > before).then_some(cells));
+            cells.extend(row![topic.id, overrides].into_iter().filter(|_| is_detailed));
+            topic_rows.extend((partition_rows.len() > rows_before).then_some(cells));
         }
         let columns =
-            |always, offsets| self.chosen(vec![always], vec![offsets], vec!["size_bytes"]).join(" ");
+            |always, offsets| self.select_columns(vec![always], vec![offsets], vec!["size_bytes"]).join(" ");
         session.report.table(
             "topics",
             &(columns("topic partitions replicas", "offsets") + if is_detailed { " id configs" } else { "" }),
@@ -399,8 +439,8 @@ impl Look {
         Ok(())
     }
 
-    fn chosen<T>(&self, always: Vec<T>, of_offsets: Vec<T>, of_sizes: Vec<T>) -> Vec<T> {
-        [(true, always), (self.offsets, of_offsets), (self.sizes, of_sizes)]
+    fn select_columns<T>(&self, always: Vec<T>, offset_columns: Vec<T>, size_columns: Vec<T>) -> Vec<T> {
+        [(true, always), (self.offsets, offset_columns), (self.sizes, size_columns)]
             .into_iter()
             .filter(|it| it.0)
             .flat_map(|it| it.1)

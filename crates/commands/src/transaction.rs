@@ -7,12 +7,12 @@ use clap::Subcommand;
 use klamm_client::{Admin, TopicPartition};
 use klamm_protocol::ordered::singleton;
 
-use crate::report::{row, texts};
+use crate::report::{row, to_strings};
 use crate::session::{Consent, Selection, Session, partitions_of};
 use crate::spec::{self, now_ms};
 
 #[derive(Subcommand)]
-pub enum Verb {
+pub enum TransactionCommand {
     /// List transactional IDs, one per line.
     List {
         /// Show only transactions in these states.
@@ -67,28 +67,28 @@ const STATES: [&str; 7] = [
     "PrepareEpochFence",
 ];
 
-pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(verb: TransactionCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
     match verb {
-        Verb::List { states, older_than } => {
-            let all = session.report.sift(admin.list_transactions().await?).into_values().flatten();
-            let wanted = all.filter(|it| {
+        TransactionCommand::List { states, older_than } => {
+            let all = session.report.keep_successes(admin.list_transactions().await?).into_values().flatten();
+            let selected = all.filter(|it| {
                 states.is_empty() || states.iter().any(|state| state.eq_ignore_ascii_case(&it.state))
             });
-            describe(wanted.map(|it| it.transactional_id).collect(), older_than, &admin, session).await?;
+            describe(selected.map(|it| it.transactional_id).collect(), older_than, &admin, session).await?;
         }
-        Verb::Describe { ids } => describe(ids, None, &admin, session).await?,
-        Verb::Hanging { topic, partitions, older_than } => {
+        TransactionCommand::Describe { ids } => describe(ids, None, &admin, session).await?,
+        TransactionCommand::Hanging { topic, partitions, older_than } => {
             let partitions =
                 partitions_of(&admin, topic.map(|topic| Selection { topic, partitions }).as_slice()).await?;
             let rows =
                 admin.hanging_transactions(partitions, older_than.as_millis() as i64).await?.into_iter().map(
                     |it| {
-                        let at = it.partition;
+                        let topic_partition = it.partition;
                         let it = it.producer;
                         row![
-                            *at.topic,
-                            at.partition,
+                            *topic_partition.topic,
+                            topic_partition.partition,
                             it.transaction_start_offset,
                             it.producer_id,
                             it.producer_epoch,
@@ -102,43 +102,44 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 rows,
             );
         }
-        Verb::Abort { id: Some(id), consent, .. } => {
+        TransactionCommand::Abort { id: Some(id), consent, .. } => {
             describe(vec![id.clone()], None, &admin, session).await?;
-            if session.report.has_done_any
-                && session.may(consent, "abort this transaction and fence its producer")?
+            if session.report.has_any_success
+                && session.confirm(consent, "abort this transaction and fence its producer")?
             {
                 admin.fence_producer(&id).await?;
                 session.report.done_one("fenced", id);
             }
         }
-        Verb::Abort { topic, partition, start_offset, consent, .. } => {
-            let at = TopicPartition::new(topic.unwrap_or_default(), partition.unwrap_or_default());
+        TransactionCommand::Abort { topic, partition, start_offset, consent, .. } => {
+            let topic_partition =
+                TopicPartition::new(topic.unwrap_or_default(), partition.unwrap_or_default());
             let open = admin
-                .describe_producers(singleton(at.clone()))
+                .describe_producers(singleton(topic_partition.clone()))
                 .await?
                 .one()?
                 .into_iter()
                 .find(|it| it.transaction_start_offset == start_offset);
-            let producer =
-                open.with_context(|| format!("no open transaction in {at} starts at that offset"))?;
-            let does_hang = admin
-                .hanging_transactions(singleton(at.clone()), i64::MIN)
+            let producer = open
+                .with_context(|| format!("no open transaction in {topic_partition} starts at that offset"))?;
+            let is_hanging = admin
+                .hanging_transactions(singleton(topic_partition.clone()), i64::MIN)
                 .await?
                 .iter()
                 .any(|it| it.producer == producer);
             ensure!(
-                does_hang,
+                is_hanging,
                 "this transaction is not hanging: its coordinator knows it, and aborting it in only \
                  one partition would break its atomicity; abort it by its transactional ID instead"
             );
             session.report.table(
                 "plan",
                 "topic partition start_offset producer_id",
-                [row![*at.topic, at.partition, start_offset, producer.producer_id]],
+                [row![*topic_partition.topic, topic_partition.partition, start_offset, producer.producer_id]],
             );
-            if session.may(consent, "abort this transaction")? {
-                admin.abort_transaction(&at, producer).await?;
-                session.report.done_one("aborted in", at);
+            if session.confirm(consent, "abort this transaction")? {
+                admin.abort_transaction(&topic_partition, producer).await?;
+                session.report.done_one("aborted in", topic_partition);
             }
         }
     }
@@ -151,8 +152,8 @@ async fn describe(
     admin: &Admin,
     session: &mut Session,
 ) -> Result<()> {
-    let rows =
-        session.report.sift(admin.describe_transactions(ids).await?).into_iter().filter_map(|(id, it)| {
+    let rows = session.report.keep_successes(admin.describe_transactions(ids).await?).into_iter().filter_map(
+        |(id, it)| {
             let open_ms = it
                 .start_time_ms
                 .filter(|_| !it.partitions.is_empty())
@@ -165,10 +166,11 @@ async fn describe(
                     it.producer_epoch,
                     open_ms.map(|ms| ms / 1_000),
                     it.timeout_ms,
-                    texts(&it.partitions)
+                    to_strings(&it.partitions)
                 ]
             })
-        });
+        },
+    );
     session.report.table(
         "transactions",
         "id state producer_id epoch open_seconds timeout_ms partitions",

@@ -5,14 +5,14 @@ use std::io::IsTerminal;
 
 use anyhow::{Result, ensure};
 use clap::Subcommand;
-use klamm_client::admin::{Each, ScramChange, ScramMechanism};
+use klamm_client::admin::{AdminResults, ScramChange, ScramMechanism};
 use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use crate::report::row;
 use crate::session::{Consent, Session};
 
 #[derive(Subcommand)]
-pub enum Verb {
+pub enum UserCommand {
     /// List the users and their SCRAM mechanisms.
     List,
     /// Create a user or change a password. Existing connections stay open. Prompts for the password, or reads
@@ -39,22 +39,22 @@ pub enum Verb {
     },
 }
 
-pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(verb: UserCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
-    let chosen = |only: Option<ScramMechanism>| {
+    let mechanisms = |only: Option<ScramMechanism>| {
         ScramMechanism::ALL.iter().copied().filter(move |it| only.is_none_or(|only| only == *it))
     };
     let change = async |verb, mechanism, changes: BTreeMap<_, _>, session: &mut Session| {
-        let each = admin
+        let results = admin
             .alter_users(changes)
             .await?
             .into_iter()
             .map(|(name, result)| (format!("{name} ({mechanism})"), result));
-        session.report.done(verb, Each(each.collect_ordered()));
+        session.report.done(verb, AdminResults(results.collect_ordered()));
         anyhow::Ok(())
     };
     match verb {
-        Verb::List => {
+        UserCommand::List => {
             let users = admin.list_users().await?;
             session.report.table(
                 "users",
@@ -64,9 +64,9 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 }),
             );
         }
-        Verb::Set { name, mechanism, iterations } => {
-            let password = password(&name)?;
-            for it in chosen(mechanism) {
+        UserCommand::Set { name, mechanism, iterations } => {
+            let password = read_password(&name)?;
+            for it in mechanisms(mechanism) {
                 change(
                     "set",
                     it,
@@ -76,24 +76,26 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
                 .await?;
             }
         }
-        Verb::Delete { names, mechanism, consent } => {
+        UserCommand::Delete { names, mechanism, consent } => {
             let users = admin.list_users().await?;
             session.report.table(
                 "plan",
                 "user",
                 names.iter().filter(|_| !consent.yes).map(|name| row![name]),
             );
-            let may = session.may(consent, "delete these users")?;
-            for it in chosen(mechanism).filter(|_| may) {
+            let is_confirmed = session.confirm(consent, "delete these users")?;
+            for it in mechanisms(mechanism).filter(|_| is_confirmed) {
                 // An unknown user is included once, so that the broker reports that it does not exist.
-                let concerned = names.iter().filter(|name| {
+                let affected = names.iter().filter(|name| {
                     mechanism.is_some()
-                        || users.get(*name).map_or(it == ScramMechanism::Sha512, |own| own.contains_key(&it))
+                        || users
+                            .get(*name)
+                            .map_or(it == ScramMechanism::Sha512, |credentials| credentials.contains_key(&it))
                 });
                 change(
                     "deleted",
                     it,
-                    concerned.map(|name| (name.clone(), ScramChange::Delete(it))).collect_ordered(),
+                    affected.map(|name| (name.clone(), ScramChange::Delete(it))).collect_ordered(),
                     session,
                 )
                 .await?;
@@ -103,7 +105,7 @@ pub(crate) async fn run(verb: Verb, session: &mut Session) -> Result<()> {
     Ok(())
 }
 
-fn password(user: &str) -> Result<String> {
+fn read_password(user: &str) -> Result<String> {
     let password = if std::io::stdin().is_terminal() {
         let first = rpassword::prompt_password(format!("password for {user}: "))?;
         ensure!(first == rpassword::prompt_password("repeat the password: ")?, "the passwords do not match");
@@ -119,7 +121,9 @@ fn password(user: &str) -> Result<String> {
     };
     ensure!(
         !password.is_empty(),
-        crate::exit::WrongUse("the password is empty; type it at the prompt or pass it on stdin".to_owned())
+        crate::exit::UsageError(
+            "the password is empty; type it at the prompt or pass it on stdin".to_owned()
+        )
     );
     Ok(password)
 }

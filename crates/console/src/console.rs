@@ -12,41 +12,41 @@ use std::time::Duration;
 use axum::Router;
 use futures_util::future::{OptionFuture, join_all};
 use klamm_client::Bootstrap;
-use klamm_client::wire::{Runtime, Tokio};
-use klamm_gate::{Door, Port, Seal};
+use klamm_client::wire::{Runtime, TokioRuntime};
+use klamm_gate::{Authenticator, Port, Signer};
 use klamm_protocol::ordered::CollectOrdered;
-use klamm_registry::Remote;
+use klamm_registry::RegistryClient;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{MissedTickBehavior, timeout};
 
 use crate::lag::cluster::ClusterLag;
-use crate::monitor::{Monitor, OFFSETS_TOPIC, Published};
+use crate::monitor::{Monitor, OFFSETS_TOPIC, SharedLag};
 use crate::notifier::Notifier;
 use crate::settings::Settings;
-use crate::site::{Cluster, Facts, Registry, RegistryLogin, Site};
+use crate::site::{Cluster, NodeInfo, Registry, RegistryAuth, Site};
 use crate::{routes, state};
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
 /// How long shutdown waits for queued notifications to be sent.
-const FAREWELL: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Way = Box<dyn FnOnce() -> Bootstrap + Send>;
+type BootstrapFactory = Box<dyn FnOnce() -> Bootstrap + Send>;
 
 /// The cluster of the broker that the console runs in.
-pub struct Own {
+pub struct LocalCluster {
     /// Creates the monitor's connection settings. It is called on the console's runtime.
-    pub bootstrap: Way,
+    pub bootstrap: BootstrapFactory,
     /// The id of this node. Every node monitors lag, but only the leader of partition 0 of
     /// `__consumer_offsets` sends notifications.
     pub node_id: i32,
     /// Authenticates the console's users.
-    pub door: Door,
+    pub authenticator: Authenticator,
     /// Whether the cluster has an authorizer, in which case users may see different topics and groups.
     pub has_authorizer: bool,
     /// The routes of the built-in schema registry, which is used unless another registry is configured.
     pub registry: Option<Router>,
     /// The information about this node that the home page shows.
-    pub facts: Facts,
+    pub node_info: NodeInfo,
 }
 
 /// A handle to a running console.
@@ -54,12 +54,12 @@ pub struct Console {
     site: Option<Arc<Site>>,
     router: Router,
     /// Dropping the sender stops the console. The receiver completes once the console has stopped.
-    running: (oneshot::Sender<()>, oneshot::Receiver<()>),
+    shutdown: (oneshot::Sender<()>, oneshot::Receiver<()>),
 }
 
-struct Watch {
-    lags: BTreeMap<String, Published>,
-    failed_notices: Arc<AtomicU64>,
+struct Monitoring {
+    lags: BTreeMap<String, SharedLag>,
+    failed_notifications: Arc<AtomicU64>,
     settings: Settings,
     notifier: Option<Notifier>,
     state_file: Option<PathBuf>,
@@ -75,65 +75,69 @@ impl Console {
     /// Fails if the console's thread cannot be started.
     pub fn start(
         mut settings: Settings,
-        own: Option<Own>,
+        local: Option<LocalCluster>,
         port: Option<Port>,
         state_file: Option<PathBuf>,
     ) -> std::io::Result<Self> {
         let mut clusters = BTreeMap::new();
         let mut registries = std::mem::take(&mut settings.registries);
-        let mut add = |name: &String, door, is_cut, routes: Option<Router>| {
-            let lag = Published::new(ClusterLag { grain: settings.grain, ..Default::default() });
-            let registry = registries
-                .remove(name)
-                .or(routes.map(|it| Registry { remote: Remote::within(it), login: RegistryLogin::Visitor }));
-            clusters.insert(name.clone(), Cluster::new(lag, door, is_cut, registry));
+        let mut add = |name: &String, authenticator, needs_filtering, routes: Option<Router>| {
+            let lag = SharedLag::new(ClusterLag { grain: settings.timing, ..Default::default() });
+            let registry = registries.remove(name).or(routes
+                .map(|it| Registry { remote: RegistryClient::in_process(it), auth: RegistryAuth::Caller }));
+            clusters.insert(name.clone(), Cluster::new(lag, authenticator, needs_filtering, registry));
         };
-        settings
-            .others
-            .iter()
-            .for_each(|(name, (_, door))| add(name, door.clone(), door.needs_login(), None));
-        let (own, facts) = own
-            .map(|own| {
-                add(&settings.own_name, own.door, own.has_authorizer, own.registry);
-                ((own.bootstrap, own.node_id), own.facts)
+        settings.remote_clusters.iter().for_each(|(name, (_, authenticator))| {
+            add(name, authenticator.clone(), authenticator.requires_credential(), None)
+        });
+        let (local, node_info) = local
+            .map(|local| {
+                add(&settings.local_name, local.authenticator, local.has_authorizer, local.registry);
+                ((local.bootstrap, local.node_id), local.node_info)
             })
             .unzip();
         let lags = clusters.iter().map(|(name, it)| (name.clone(), it.lag.clone())).collect_ordered();
-        let watches = settings.grain.interval_ms > 0;
-        let failed_notices = Arc::<AtomicU64>::default();
+        let is_monitoring = settings.timing.interval_ms > 0;
+        let failed_notifications = Arc::<AtomicU64>::default();
         let site = port.map(|port| {
             Arc::new(Site {
                 port,
                 clusters,
-                facts,
-                watches,
-                failed_notices: failed_notices.clone(),
-                seal: Seal::default(),
+                node_info,
+                is_monitoring,
+                failed_notifications: failed_notifications.clone(),
+                signer: Signer::default(),
             })
         });
-        let base_url = site.as_ref().filter(|it| it.closed().is_none()).map(|it| it.port.url());
+        let base_url = site.as_ref().filter(|it| it.closed_reason().is_none()).map(|it| it.port.url());
         let notifier = settings
             .webhook
             .take()
             .map(|webhook| Notifier::new(webhook, base_url, settings.policy.repeat_ms));
-        let is_heard =
-            watches && notifier.is_some() || site.as_ref().is_some_and(|it| it.lag_closed().is_none());
-        let watch =
-            Watch { lags, failed_notices, settings, notifier, state_file, incidents_changed: Notify::new() };
+        let has_audience = is_monitoring && notifier.is_some()
+            || site.as_ref().is_some_and(|it| it.lag_closed_reason().is_none());
+        let monitoring = Monitoring {
+            lags,
+            failed_notifications,
+            settings,
+            notifier,
+            state_file,
+            incidents_changed: Notify::new(),
+        };
         let (stop, stopping) = oneshot::channel();
         let (done, stopped) = oneshot::channel::<()>();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let router =
             site.clone().map(|site| routes::router(site, runtime.handle().clone())).unwrap_or_default();
         std::thread::Builder::new().name("klamm-console".to_owned()).spawn(move || {
-            match is_heard {
-                true => runtime.block_on(watch.run(own, stopping)),
+            match has_audience {
+                true => runtime.block_on(monitoring.run(local, stopping)),
                 false => drop(runtime.block_on(stopping)),
             }
             runtime.shutdown_background();
             drop(done);
         })?;
-        Ok(Self { site, router, running: (stop, stopped) })
+        Ok(Self { site, router, shutdown: (stop, stopped) })
     }
 
     /// Returns the routes for the pages, `/v3`, `/burrow` and `/metrics/lag`. Each request must carry a
@@ -144,43 +148,44 @@ impl Console {
 
     /// If the pages are closed to all callers, returns the reason and the setting to change.
     #[must_use]
-    pub fn closed(&self) -> Option<&'static str> {
-        self.site.as_ref()?.closed()
+    pub fn closed_reason(&self) -> Option<&'static str> {
+        self.site.as_ref()?.closed_reason()
     }
 
     /// If the lag monitor's routes are closed to all callers, returns the reason and the setting to change.
     #[must_use]
-    pub fn lag_closed(&self) -> Option<&'static str> {
-        self.site.as_ref()?.lag_closed()
+    pub fn lag_closed_reason(&self) -> Option<&'static str> {
+        self.site.as_ref()?.lag_closed_reason()
     }
 
     /// Stops the console and saves its state.
     pub async fn stop(self) {
-        let (stop, stopped) = self.running;
+        let (stop, stopped) = self.shutdown;
         drop(stop);
         let _ = stopped.await;
     }
 }
 
-impl Watch {
-    async fn run(&self, own: Option<(Way, i32)>, stopping: oneshot::Receiver<()>) {
-        let runtime: Arc<dyn Runtime> = Arc::new(Tokio::current());
+impl Monitoring {
+    async fn run(&self, local: Option<(BootstrapFactory, i32)>, stopping: oneshot::Receiver<()>) {
+        let runtime: Arc<dyn Runtime> = Arc::new(TokioRuntime::current());
         for (name, saved) in self.state_file.iter().flat_map(|path| state::load(path, runtime.wall().0)) {
             if let Some(lag) = self.lags.get(&name) {
-                lag.change(|lag| *lag = ClusterLag { grain: lag.grain, ..saved });
+                lag.update(|lag| *lag = ClusterLag { grain: lag.grain, ..saved });
             }
         }
-        let own =
-            own.map(|(way, node_id)| self.follow(&self.settings.own_name, way(), Some(node_id), &runtime));
-        let following = join_all(
+        let local = local.map(|(bootstrap, node_id)| {
+            self.run_monitor(&self.settings.local_name, bootstrap(), Some(node_id), &runtime)
+        });
+        let monitors = join_all(
             self.settings
-                .others
+                .remote_clusters
                 .iter()
-                .map(|(name, (to, _))| self.follow(name, to.clone(), None, &runtime))
-                .chain(own),
+                .map(|(name, (bootstrap, _))| self.run_monitor(name, bootstrap.clone(), None, &runtime))
+                .chain(local),
         );
         let notifier = self.notifier.as_ref();
-        let failed = &self.failed_notices;
+        let failed = &self.failed_notifications;
         let saving = async {
             loop {
                 let _ = timeout(SAVE_INTERVAL, self.incidents_changed.notified()).await;
@@ -189,29 +194,44 @@ impl Watch {
         };
         tokio::select! {
             _ = stopping => {}
-            _ = following => {}
+            _ = monitors => {}
             () = saving => {}
             Some(()) = OptionFuture::from(notifier.map(|it| it.run(&*runtime, failed))) => {}
         }
         self.save();
-        let _ = timeout(FAREWELL, OptionFuture::from(notifier.map(|it| it.drain(&*runtime, failed)))).await;
+        let _ =
+            timeout(DRAIN_TIMEOUT, OptionFuture::from(notifier.map(|it| it.drain(&*runtime, failed)))).await;
     }
 
-    async fn follow(&self, name: &String, to: Bootstrap, node_id: Option<i32>, runtime: &Arc<dyn Runtime>) {
+    async fn run_monitor(
+        &self,
+        name: &String,
+        bootstrap: Bootstrap,
+        node_id: Option<i32>,
+        runtime: &Arc<dyn Runtime>,
+    ) {
         let published = &self.lags[name];
-        let mut monitor =
-            Monitor::new(name.clone(), to, runtime.clone(), published.clone(), self.settings.follows_log);
-        let mut rounds = tokio::time::interval(Duration::from_millis(self.settings.grain.interval_ms as u64));
+        let mut monitor = Monitor::new(
+            name.clone(),
+            bootstrap,
+            runtime.clone(),
+            published.clone(),
+            self.settings.follows_log,
+        );
+        let mut rounds =
+            tokio::time::interval(Duration::from_millis(self.settings.timing.interval_ms as u64));
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             rounds.tick().await;
             monitor.round().await;
             let Some(notifier) = &self.notifier else { continue };
-            published.change(|lag| {
+            published.update(|lag| {
                 let leader =
                     lag.topics.get(OFFSETS_TOPIC).and_then(|topic| topic.partitions.first()?.0.leader);
-                for notice in self.settings.policy.follow(lag, node_id.is_none() || node_id == leader) {
-                    notifier.tell(name, lag, &notice, &self.failed_notices);
+                for notification in
+                    self.settings.policy.update_incidents(lag, node_id.is_none() || node_id == leader)
+                {
+                    notifier.enqueue(name, lag, &notification, &self.failed_notifications);
                     self.incidents_changed.notify_one();
                 }
             });

@@ -6,6 +6,7 @@
 
 mod api;
 mod console;
+mod display;
 mod lag;
 mod monitor;
 mod notifier;
@@ -14,11 +15,10 @@ mod records;
 mod routes;
 mod settings;
 mod site;
+mod snapshot;
 mod state;
-mod survey;
 mod web;
-mod words;
 
-pub use crate::console::{Console, Own};
+pub use crate::console::{Console, LocalCluster};
 pub use crate::settings::Settings;
-pub use crate::site::Facts;
+pub use crate::site::NodeInfo;

@@ -12,16 +12,16 @@ use tokio::sync::Notify;
 
 use crate::api::burrow;
 use crate::lag::cluster::ClusterLag;
-use crate::lag::incident::Notice;
+use crate::lag::incident::Notification;
 use crate::page::link::Link;
 use crate::settings::{Format, Webhook};
 
 const QUEUE_MAX: usize = 1_000;
 const PARTITIONS_MAX: usize = 50;
-const ANSWER_BYTES_MAX: usize = 64 << 10;
-const TRY_MS_MAX: u64 = 5_000;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+const ATTEMPT_MS_MAX: u64 = 5_000;
 /// The delay before each attempt.
-const PAUSES_MS: [u64; 3] = [0, 1_000, 5_000];
+const BACKOFF_MS: [u64; 3] = [0, 1_000, 5_000];
 const YEAR_MS: i64 = 365 * 86_400_000;
 
 pub(crate) struct Notifier {
@@ -30,29 +30,40 @@ pub(crate) struct Notifier {
     base_url: Option<String>,
     repeat_ms: i64,
     queue: Mutex<VecDeque<String>>,
-    more: Notify,
+    queued: Notify,
 }
 
 impl Notifier {
     pub(crate) fn new(webhook: Webhook, base_url: Option<String>, repeat_ms: i64) -> Self {
-        Self { webhook, base_url, repeat_ms, queue: Mutex::default(), more: Notify::new() }
+        Self { webhook, base_url, repeat_ms, queue: Mutex::default(), queued: Notify::new() }
     }
 
-    pub(crate) fn tell(&self, cluster: &str, lag: &ClusterLag, notice: &Notice, failed: &AtomicU64) {
-        let body = self.body(cluster, lag, notice).to_string();
+    pub(crate) fn enqueue(
+        &self,
+        cluster: &str,
+        lag: &ClusterLag,
+        notification: &Notification,
+        failed: &AtomicU64,
+    ) {
+        let body = self.body(cluster, lag, notification).to_string();
         let mut queue = self.queue.lock().expect("the lock is not poisoned");
         if queue.len() == QUEUE_MAX {
             queue.pop_front();
             failed.fetch_add(1, Relaxed);
         }
         queue.push_back(body);
-        self.more.notify_one();
+        self.queued.notify_one();
     }
 
-    fn body(&self, cluster: &str, lag: &ClusterLag, Notice { id, group, since, is_open }: &Notice) -> Value {
-        let of = burrow::status(cluster, group, lag.group(group), false);
-        let status = of["status"].as_str().unwrap_or_default();
-        let reason = of["reason"].as_str().unwrap_or_default();
+    fn body(
+        &self,
+        cluster: &str,
+        lag: &ClusterLag,
+        Notification { id, group, since, is_open }: &Notification,
+    ) -> Value {
+        let details = burrow::status(cluster, group, lag.group(group), false);
+        let status = details["status"].as_str().unwrap_or_default();
+        let reason = details["reason"].as_str().unwrap_or_default();
         let url = self
             .base_url
             .as_ref()
@@ -63,8 +74,8 @@ impl Notifier {
         match self.webhook.format {
             Format::Json => json!({
                 "id": id, "state": state, "cluster": cluster, "group": group, "status": status, "since": since,
-                "lag": of["totallag"], "lag_seconds": of["lag_seconds"], "reason": reason, "url": url,
-                "partitions": Vec::from_iter(of["partitions"].as_array().into_iter().flatten().take(PARTITIONS_MAX)),
+                "lag": details["totallag"], "lag_seconds": details["lag_seconds"], "reason": reason, "url": url,
+                "partitions": Vec::from_iter(details["partitions"].as_array().into_iter().flatten().take(PARTITIONS_MAX)),
             }),
             // A group name is untrusted text, so escape it to prevent mentions such as `<!channel>`.
             Format::Slack => {
@@ -88,7 +99,7 @@ impl Notifier {
 
     pub(crate) async fn run(&self, runtime: &dyn Runtime, failed: &AtomicU64) {
         loop {
-            self.more.notified().await;
+            self.queued.notified().await;
             self.drain(runtime, failed).await;
         }
     }
@@ -98,34 +109,34 @@ impl Notifier {
     pub(crate) async fn drain(&self, runtime: &dyn Runtime, failed: &AtomicU64) {
         let queue = || self.queue.lock().expect("the lock is not poisoned");
         while let Some(body) = { queue().front().cloned() } {
-            if let Err(why) = self.send(runtime, &body).await {
+            if let Err(failure) = self.send(runtime, &body).await {
                 failed.fetch_add(1, Relaxed);
-                tracing::warn!("failed to send a notification to klamm.lag.notify.url: {why}");
+                tracing::warn!("failed to send a notification to klamm.lag.notify.url: {failure}");
             }
             queue().pop_front_if(|first| *first == body);
         }
     }
 
     async fn send(&self, runtime: &dyn Runtime, body: &str) -> Result<(), String> {
-        let own = self.webhook.headers.iter().map(|(name, value)| (&**name, &**value));
-        let headers = Vec::from_iter([("content-type", "application/json")].into_iter().chain(own));
-        let mut why = String::new();
-        for pause_ms in PAUSES_MS {
+        let configured = self.webhook.headers.iter().map(|(name, value)| (&**name, &**value));
+        let headers = Vec::from_iter([("content-type", "application/json")].into_iter().chain(configured));
+        let mut failure = String::new();
+        for pause_ms in BACKOFF_MS {
             runtime.sleep_until(runtime.mono().plus_ms(pause_ms)).await;
-            why = match runtime
-                .until(
-                    runtime.mono().plus_ms(TRY_MS_MAX),
-                    self.webhook.http.call(runtime, &headers, Some(body), ANSWER_BYTES_MAX),
+            failure = match runtime
+                .timeout_at(
+                    runtime.mono().plus_ms(ATTEMPT_MS_MAX),
+                    self.webhook.http.call(runtime, &headers, Some(body), RESPONSE_BYTES_MAX),
                 )
                 .await
             {
                 Some(Ok((200..300, _))) => return Ok(()),
                 Some(Ok((status, _))) => format!("the server responded with status {status}"),
                 Some(Err(error)) => error.to_string(),
-                None => format!("no response within {TRY_MS_MAX} ms"),
+                None => format!("no response within {ATTEMPT_MS_MAX} ms"),
             };
         }
-        Err(why)
+        Err(failure)
     }
 }
 
@@ -136,12 +147,13 @@ mod tests {
     #[test]
     fn slack_names_are_escaped_and_alertmanager_alerts_last_until_closed() {
         let body = |format, is_open| {
-            let http = klamm_client::wire::Http::new("http://localhost", &Default::default()).unwrap();
-            let notice = Notice { id: "7".to_owned(), group: "<!channel>".to_owned(), since: 0, is_open };
+            let http = klamm_client::wire::HttpClient::new("http://localhost", &Default::default()).unwrap();
+            let notification =
+                Notification { id: "7".to_owned(), group: "<!channel>".to_owned(), since: 0, is_open };
             Notifier::new(Webhook { http, format, headers: vec![] }, None, 3_600_000).body(
                 "c",
                 &ClusterLag::default(),
-                &notice,
+                &notification,
             )
         };
         assert!(body(Format::Slack, true)["text"].as_str().unwrap().contains("group &lt;!channel&gt; in c"));

@@ -35,46 +35,46 @@ const HEADERS: [(header::HeaderName, &str); 4] = [
 
 pub(crate) fn router(site: Arc<Site>, runtime: Handle) -> Router {
     // If the console is closed, the broker keeps serving its own home page.
-    let first = (site.facts.is_none() || site.closed().is_none()).then_some("/");
+    let home_path = (site.node_info.is_none() || site.closed_reason().is_none()).then_some("/");
     let sessions = Arc::<Sessions>::default();
     let handler = async move |request| {
         let site = site.clone();
         let sessions = sessions.clone();
         // Spawn a task, so that a change is completed and logged even if the browser disconnects.
-        let answered = runtime
+        let outcome = runtime
             .spawn(async move {
-                tokio::time::timeout(REQUEST_TIME_MAX, answer(&site, &sessions, request).boxed()).await
+                tokio::time::timeout(REQUEST_TIME_MAX, dispatch(&site, &sessions, request).boxed()).await
             })
             .await;
-        let late = (
+        let timed_out = (
             StatusCode::SERVICE_UNAVAILABLE,
             "the request timed out after 30 seconds; a requested change may still have been applied\n",
         );
-        (HEADERS, answered.map(|it| it.map_err(|_| late)).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR))
+        (HEADERS, outcome.map(|it| it.map_err(|_| timed_out)).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR))
     };
     let router = Router::new().route("/c/{*rest}", get(handler.clone()).post(handler.clone()));
     let router = api::PATHS
         .into_iter()
-        .chain(first)
+        .chain(home_path)
         .fold(router, |router, path| router.route(path, get(handler.clone())));
     ASSETS.iter().fold(router, |router, asset| {
-        let own = [
+        let asset_headers = [
             (header::CONTENT_TYPE, asset.media_type),
             (header::CACHE_CONTROL, "max-age=31536000, immutable"),
         ];
-        router.route(&asset.path, get((HEADERS, own, asset.text)))
+        router.route(&asset.path, get((HEADERS, asset_headers, asset.text)))
     })
 }
 
-async fn answer(site: &Site, sessions: &Sessions, request: Request) -> Response {
+async fn dispatch(site: &Site, sessions: &Sessions, request: Request) -> Response {
     let (request, body) = request.into_parts();
     let Peer(ip) = *request.extensions.get().expect("the HTTP port adds the peer address to every request");
     match request.uri.path() {
-        "/" => web::first::answer(site, sessions, &request, ip).await,
-        _ if !site.port.is_own_host(&request.headers) => {
+        "/" => web::home::handle(site, sessions, &request, ip).await,
+        _ if !site.port.is_allowed_host(&request.headers) => {
             (StatusCode::MISDIRECTED_REQUEST, "this host name is not in klamm.http.hosts\n").into_response()
         }
-        path if path.starts_with("/c/") => web::entrance::answer(site, sessions, &request, body, ip).await,
-        _ => api::answer(site, &request, ip).await,
+        path if path.starts_with("/c/") => web::middleware::handle(site, sessions, &request, body, ip).await,
+        _ => api::handle(site, &request, ip).await,
     }
 }

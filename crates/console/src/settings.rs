@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use axum::http::{HeaderName, HeaderValue};
-use klamm_client::wire::Http;
+use klamm_client::wire::HttpClient;
 use klamm_client::{Bootstrap, Properties};
-use klamm_gate::{Door, Rules};
+use klamm_gate::{Authenticator, PortSettings};
 use klamm_protocol::ordered::CollectOrdered;
-use klamm_registry::Remote;
+use klamm_registry::RegistryClient;
 use regex::Regex;
 
-use crate::lag::incident::Policy;
-use crate::lag::pair::{Grain, Status};
-use crate::site::{Registry, RegistryLogin};
+use crate::lag::incident::NotificationPolicy;
+use crate::lag::pair::{Status, Timing};
+use crate::site::{Registry, RegistryAuth};
 
 /// The console's keys and their defaults. The broker's config definitions have the same defaults and document
 /// each key.
@@ -32,19 +32,19 @@ const KEYS: [(&str, &str); 11] = [
 
 /// Which clusters the console monitors, how it monitors them, and where it sends notifications.
 pub struct Settings {
-    pub(crate) own_name: String,
-    pub(crate) others: BTreeMap<String, (Bootstrap, Door)>,
+    pub(crate) local_name: String,
+    pub(crate) remote_clusters: BTreeMap<String, (Bootstrap, Authenticator)>,
     /// The schema registries by cluster name, including the local cluster.
     pub(crate) registries: BTreeMap<String, Registry>,
     /// An interval of 0 disables monitoring.
-    pub(crate) grain: Grain,
+    pub(crate) timing: Timing,
     pub(crate) follows_log: bool,
-    pub(crate) policy: Policy,
+    pub(crate) policy: NotificationPolicy,
     pub(crate) webhook: Option<Webhook>,
 }
 
 pub(crate) struct Webhook {
-    pub(crate) http: Http,
+    pub(crate) http: HttpClient,
     pub(crate) format: Format,
     pub(crate) headers: Vec<(String, String)>,
 }
@@ -56,9 +56,9 @@ pub(crate) enum Format {
     Alertmanager,
 }
 
-struct Given<'a>(&'a BTreeMap<String, String>);
+struct SettingsReader<'a>(&'a BTreeMap<String, String>);
 
-impl Given<'_> {
+impl SettingsReader<'_> {
     fn text(&self, key: &str) -> &str {
         self.0.get(key).map_or(KEYS.iter().find(|it| it.0 == key).map_or("", |it| it.1), |value| value.trim())
     }
@@ -67,7 +67,7 @@ impl Given<'_> {
         self.text(key).split(',').map(str::trim).filter(|item| !item.is_empty())
     }
 
-    fn refusal(&self, key: &str, allowed: &str) -> String {
+    fn invalid_value(&self, key: &str, allowed: &str) -> String {
         format!("{key}: {:?} is not allowed; allowed: {allowed}", self.text(key))
     }
 
@@ -75,14 +75,14 @@ impl Given<'_> {
         self.text(key)
             .parse::<u32>()
             .map(i64::from)
-            .map_err(|_| self.refusal(key, "a number of milliseconds"))
+            .map_err(|_| self.invalid_value(key, "a number of milliseconds"))
     }
 
-    fn one_of<T: Copy>(&self, key: &str, all: &[(&str, T)]) -> Result<T, String> {
-        let found = all.iter().find(|it| it.0.eq_ignore_ascii_case(self.text(key)));
-        found
-            .map(|it| it.1)
-            .ok_or_else(|| self.refusal(key, &all.iter().map(|it| it.0).collect::<Vec<_>>().join(", ")))
+    fn one_of<T: Copy>(&self, key: &str, options: &[(&str, T)]) -> Result<T, String> {
+        let found = options.iter().find(|it| it.0.eq_ignore_ascii_case(self.text(key)));
+        found.map(|it| it.1).ok_or_else(|| {
+            self.invalid_value(key, &options.iter().map(|it| it.0).collect::<Vec<_>>().join(", "))
+        })
     }
 
     /// Reads the webhook settings. Error messages never include the URL or a header, because both can contain
@@ -106,7 +106,7 @@ impl Given<'_> {
             .ok_or("klamm.lag.notify.headers: expected a list of the form NAME: VALUE, NAME: VALUE")?;
         let http = Some(self.text("klamm.lag.notify.url"))
             .filter(|url| !url.is_empty())
-            .map(|url| Http::new(url, &Properties::new()));
+            .map(|url| HttpClient::new(url, &Properties::new()));
         Ok(http.transpose().map_err(|error| format!("klamm.lag.notify.url: {error}"))?.map(|http| Webhook {
             http,
             format,
@@ -120,59 +120,61 @@ impl Settings {
     ///
     /// # Errors
     /// Returns a message that names the invalid key and says what is wrong with it.
-    pub fn of(given: &BTreeMap<String, String>) -> Result<Self, String> {
-        let read = Given(given);
-        let groups = "klamm.lag.notify.groups";
-        let interval_ms = read.ms("klamm.lag.interval.ms")?;
+    pub fn from_properties(properties: &BTreeMap<String, String>) -> Result<Self, String> {
+        let reader = SettingsReader(properties);
+        let groups_key = "klamm.lag.notify.groups";
+        let interval_ms = reader.ms("klamm.lag.interval.ms")?;
         let mut this = Self {
-            own_name: checked(read.text("klamm.cluster.name"))?,
-            others: BTreeMap::new(),
+            local_name: validated_name(reader.text("klamm.cluster.name"))?,
+            remote_clusters: BTreeMap::new(),
             registries: BTreeMap::new(),
-            grain: Grain { interval_ms, patience_ms: read.ms("klamm.lag.patience.ms")?.max(3 * interval_ms) },
-            follows_log: read.one_of("klamm.lag.commits", &[("auto", true), ("api", false)])?,
-            policy: Policy {
-                status_min: read
-                    .one_of("klamm.lag.notify.min.status", &[("WARN", Status::Warn), ("ERR", Status::Err)])?,
-                groups: Regex::new(&format!("^(?s:{})$", read.text(groups)))
-                    .map_err(|_| read.refusal(groups, "a regular expression"))?,
-                repeat_ms: read.ms("klamm.lag.notify.repeat.ms")?,
+            timing: Timing {
+                interval_ms,
+                grace_ms: reader.ms("klamm.lag.patience.ms")?.max(3 * interval_ms),
             },
-            webhook: read.webhook()?,
+            follows_log: reader.one_of("klamm.lag.commits", &[("auto", true), ("api", false)])?,
+            policy: NotificationPolicy {
+                status_min: reader
+                    .one_of("klamm.lag.notify.min.status", &[("WARN", Status::Warn), ("ERR", Status::Err)])?,
+                groups: Regex::new(&format!("^(?s:{})$", reader.text(groups_key)))
+                    .map_err(|_| reader.invalid_value(groups_key, "a regular expression"))?,
+                repeat_ms: reader.ms("klamm.lag.notify.repeat.ms")?,
+            },
+            webhook: reader.webhook()?,
         };
         let mut clusters: BTreeMap<_, _> =
-            read.list("klamm.clusters").map(|name| (name, Properties::new())).collect_ordered();
-        let own_name = read.text("klamm.cluster.name");
-        if clusters.insert(own_name, Properties::new()).is_some() {
+            reader.list("klamm.clusters").map(|name| (name, Properties::new())).collect_ordered();
+        let local_name = reader.text("klamm.cluster.name");
+        if clusters.insert(local_name, Properties::new()).is_some() {
             return Err(format!(
-                "klamm.clusters: {own_name} is already the name of the local cluster; see \
+                "klamm.clusters: {local_name} is already the name of the local cluster; see \
                  klamm.cluster.name"
             ));
         }
-        for (key, value) in given
+        for (key, value) in properties
             .iter()
             .filter_map(|(key, value)| Some((key.strip_prefix("klamm.cluster.")?, value)))
             .filter(|it| it.0 != "name")
         {
             // Search in reverse order, so that `eu.west` is tried before `eu`.
-            let own = clusters
-                .iter_mut()
-                .rev()
-                .find_map(|(name, all)| Some((key.strip_prefix(*name)?.strip_prefix('.')?, all)));
-            let (property, all) = own
+            let matched = clusters.iter_mut().rev().find_map(|(name, cluster_properties)| {
+                Some((key.strip_prefix(*name)?.strip_prefix('.')?, cluster_properties))
+            });
+            let (property, cluster_properties) = matched
                 .ok_or_else(|| format!("klamm.cluster.{key}: its cluster is not listed in klamm.clusters"))?;
-            *all = all.clone().set(property, value);
+            *cluster_properties = cluster_properties.clone().set(property, value);
         }
-        let own = clusters.remove(own_name).unwrap_or_default();
-        if let Some((key, _)) = own.iter().find(|it| {
+        let local = clusters.remove(local_name).unwrap_or_default();
+        if let Some((key, _)) = local.iter().find(|it| {
             !["schema.registry.", "basic.auth.", "bearer.auth."].iter().any(|prefix| it.0.starts_with(prefix))
         }) {
             return Err(format!(
-                "klamm.cluster.{own_name}.{key}: only schema registry settings, such as \
+                "klamm.cluster.{local_name}.{key}: only schema registry settings, such as \
                  schema.registry.url, can be set for the local cluster"
             ));
         }
-        this.add_registry(own_name, &own)?;
-        clusters.into_iter().try_for_each(|(name, properties)| this.watch(Some(name), properties))?;
+        this.add_registry(local_name, &local)?;
+        clusters.into_iter().try_for_each(|(name, properties)| this.add_cluster(Some(name), properties))?;
         Ok(this)
     }
 
@@ -181,7 +183,8 @@ impl Settings {
     /// # Errors
     /// Fails if the key is unknown. The message suggests the most similar key.
     pub fn check_key(key: &str) -> Result<(), String> {
-        match klamm_protocol::nearest::nearest_key(key, KEYS.iter().map(|it| it.0).chain(Rules::KEYS)) {
+        match klamm_protocol::nearest::nearest_key(key, KEYS.iter().map(|it| it.0).chain(PortSettings::KEYS))
+        {
             nearest if nearest == Some(key) || key.starts_with("klamm.cluster.") => Ok(()),
             Some(nearest) => Err(format!("{key} is not a console setting; did you mean {nearest}?")),
             None => Err(format!(
@@ -194,18 +197,18 @@ impl Settings {
     ///
     /// # Errors
     /// Fails if the name or a property is invalid.
-    pub fn watch(&mut self, name: Option<&str>, properties: Properties) -> Result<(), String> {
-        let name = checked(name.unwrap_or(&self.own_name))?;
+    pub fn add_cluster(&mut self, name: Option<&str>, properties: Properties) -> Result<(), String> {
+        let name = validated_name(name.unwrap_or(&self.local_name))?;
         properties
             .get("bootstrap.servers")
             .ok_or_else(|| format!("cluster {name}: bootstrap.servers is not set"))?;
         self.add_registry(&name, &properties)?;
-        let door = Bootstrap::from(&properties)
+        let authenticator = Bootstrap::from(&properties)
             .check()
-            .and_then(|_| Door::to(&properties))
+            .and_then(|_| Authenticator::from_properties(&properties))
             .map_err(|error| format!("cluster {name}: {error}"))?;
-        self.others
-            .insert(name.clone(), (properties.into(), door))
+        self.remote_clusters
+            .insert(name.clone(), (properties.into(), authenticator))
             .map_or(Ok(()), |_| Err(format!("cluster {name} is configured twice")))
     }
 
@@ -214,32 +217,30 @@ impl Settings {
             return Ok(());
         };
         let has = |part| properties.iter().any(|(key, value)| key.contains(part) && !value.trim().is_empty());
-        let login =
-            match properties.iter().filter(|it| it.0.ends_with("basic.auth.credentials.source")).last() {
-                Some((_, source)) if source.trim().eq_ignore_ascii_case("SASL_INHERIT") => {
-                    RegistryLogin::Visitor
-                }
-                _ if url.contains('@') || ["basic.auth.", "bearer.auth.", "ssl.key"].into_iter().any(has) => {
-                    RegistryLogin::Configured
-                }
-                _ => RegistryLogin::Nobody,
-            };
-        let remote = Remote::at(url, properties)
-            .map_err(|why| format!("cluster {cluster}: schema.registry.url: {why}"))?;
-        self.registries.insert(cluster.to_owned(), Registry { remote, login });
+        let auth = match properties.iter().filter(|it| it.0.ends_with("basic.auth.credentials.source")).last()
+        {
+            Some((_, source)) if source.trim().eq_ignore_ascii_case("SASL_INHERIT") => RegistryAuth::Caller,
+            _ if url.contains('@') || ["basic.auth.", "bearer.auth.", "ssl.key"].into_iter().any(has) => {
+                RegistryAuth::Configured
+            }
+            _ => RegistryAuth::Anonymous,
+        };
+        let remote = RegistryClient::from_url(url, properties)
+            .map_err(|error| format!("cluster {cluster}: schema.registry.url: {error}"))?;
+        self.registries.insert(cluster.to_owned(), Registry { remote, auth });
         Ok(())
     }
 
     /// Returns the names of all clusters except the local one.
     pub fn clusters(&self) -> impl Iterator<Item = &str> {
-        self.others.keys().map(String::as_str)
+        self.remote_clusters.keys().map(String::as_str)
     }
 }
 
-fn checked(name: &str) -> Result<String, String> {
-    let is_plain = (1..=64).contains(&name.len())
+fn validated_name(name: &str) -> Result<String, String> {
+    let is_valid = (1..=64).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
-    if is_plain {
+    if is_valid {
         Ok(name.to_owned())
     } else {
         Err(format!(
@@ -254,24 +255,25 @@ mod tests {
 
     #[test]
     fn errors_name_the_key_and_never_show_a_token() {
-        let of = |text: &str| {
-            let given = text
+        let parse = |text: &str| {
+            let properties = text
                 .split(' ')
                 .filter_map(|it| it.split_once('='))
                 .map(|(key, value)| (format!("klamm.{key}"), value.to_owned()));
-            Settings::of(&given.collect()).map_or_else(|error| error, |it| it.clusters().collect())
+            Settings::from_properties(&properties.collect())
+                .map_or_else(|error| error, |it| it.clusters().collect())
         };
         assert_eq!(
-            of("clusters=a,a.b cluster.a.bootstrap.servers=x cluster.a.b.bootstrap.servers=y"),
+            parse("clusters=a,a.b cluster.a.bootstrap.servers=x cluster.a.b.bootstrap.servers=y"),
             "aa.b"
         );
-        assert!(of("cluster.a.bootstrap.servers=x").contains("not listed in klamm.clusters"));
+        assert!(parse("cluster.a.bootstrap.servers=x").contains("not listed in klamm.clusters"));
         assert!(
-            of("clusters=a cluster.a.bootstrap.servers=x cluster.a.securty.protocol=SSL")
+            parse("clusters=a cluster.a.bootstrap.servers=x cluster.a.securty.protocol=SSL")
                 .contains("did you mean security.protocol")
         );
-        for refusal in ["lag.notify.url=hooks/TOKEN", "lag.notify.headers=TOKEN"].map(of) {
-            assert!(refusal.starts_with("klamm.lag.notify") && !refusal.contains("TOKEN"));
+        for message in ["lag.notify.url=hooks/TOKEN", "lag.notify.headers=TOKEN"].map(parse) {
+            assert!(message.starts_with("klamm.lag.notify") && !message.contains("TOKEN"));
         }
     }
 
@@ -280,9 +282,9 @@ mod tests {
         let definitions =
             include_str!("../../cluster/src/config/definitions/broker.txt").replace("null", "\"\"");
         for (key, default) in KEYS {
-            let words = definitions.lines().find_map(|line| line.strip_prefix(&format!("{key} ")));
+            let definition = definitions.lines().find_map(|line| line.strip_prefix(&format!("{key} ")));
             assert_eq!(
-                words.and_then(|it| it.split_whitespace().nth(1)).map(|it| it.trim_matches('"')),
+                definition.and_then(|it| it.split_whitespace().nth(1)).map(|it| it.trim_matches('"')),
                 Some(default),
                 "{key}"
             );

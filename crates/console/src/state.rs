@@ -26,40 +26,43 @@ pub(crate) fn encode(clusters: &BTreeMap<String, Arc<ClusterLag>>) -> Vec<u8> {
 
 pub(crate) fn decode(bytes: &[u8]) -> Option<BTreeMap<String, ClusterLag>> {
     let (crc, body) = bytes.strip_prefix(FORMAT)?.split_first_chunk()?;
-    let (mut all, rest): (BTreeMap<_, ClusterLag>, _) =
+    let (mut clusters, rest): (BTreeMap<_, ClusterLag>, _) =
         (*crc == crc32c(body).to_be_bytes()).then(|| postcard::take_from_bytes(body).ok())??;
     let histories: Vec<_> = postcard::from_bytes(rest).unwrap_or_default();
-    all.values_mut()
+    clusters
+        .values_mut()
         .flat_map(|it| it.groups.values_mut())
         .zip(histories)
         .for_each(|(group, history)| group.history = history);
-    Some(all)
+    Some(clusters)
 }
 
 pub(crate) fn load(path: &Path, now: i64) -> BTreeMap<String, ClusterLag> {
-    let why = match std::fs::read(path).map(|bytes| decode(&bytes)) {
+    let reason = match std::fs::read(path).map(|bytes| decode(&bytes)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return BTreeMap::new(),
-        Ok(Some(all)) if all.values().any(|it| (now - it.time).abs() < AGE_MS_MAX) => return all,
+        Ok(Some(clusters)) if clusters.values().any(|it| (now - it.time).abs() < AGE_MS_MAX) => {
+            return clusters;
+        }
         Ok(Some(_)) => "it is older than a day".to_owned(),
         Ok(None) => "it is corrupt or was written by another release".to_owned(),
         Err(error) => error.to_string(),
     };
-    tracing::warn!("the lag monitor is ignoring its state file {}: {why}", path.display());
+    tracing::warn!("the lag monitor is ignoring its state file {}: {reason}", path.display());
     BTreeMap::new()
 }
 
 pub(crate) fn save(path: &Path, clusters: &BTreeMap<String, Arc<ClusterLag>>) {
-    let beside = path.with_added_extension("new");
+    let temp_path = path.with_added_extension("new");
     let write = || {
-        let mut file = std::fs::File::create(&beside)?;
+        let mut file = std::fs::File::create(&temp_path)?;
         file.write_all(&encode(clusters))?;
         file.sync_all()?;
-        std::fs::rename(&beside, path)
+        std::fs::rename(&temp_path, path)
     };
     if (path.exists() || clusters.values().any(|it| !it.groups.is_empty()))
         && let Err(error) = write()
     {
-        let _ = std::fs::remove_file(&beside);
+        let _ = std::fs::remove_file(&temp_path);
         tracing::warn!("the lag monitor cannot write {}: {error}", path.display());
     }
 }
@@ -69,26 +72,26 @@ mod tests {
     use super::*;
 
     /// Written by `klamm console` while a group was stuck.
-    const KEPT: &[u8] = include_bytes!("../testdata/klamm-lag-state-1");
+    const STATE_V1: &[u8] = include_bytes!("../testdata/klamm-lag-state-1");
 
     #[test]
     fn history_survives_encoding_and_decoding() {
-        let mut lag = decode(KEPT).unwrap().remove("local").unwrap();
-        Arc::make_mut(&mut lag.groups.get_mut("hung").unwrap().history).note(60_000, 7, None);
-        let again = decode(&encode(&[("a".to_owned(), lag.into())].into())).unwrap();
-        assert!(again["a"].groups["hung"].history.points(0).eq([(60_000, 7, None)]));
+        let mut lag = decode(STATE_V1).unwrap().remove("local").unwrap();
+        Arc::make_mut(&mut lag.groups.get_mut("hung").unwrap().history).record(60_000, 7, None);
+        let decoded = decode(&encode(&[("a".to_owned(), lag.into())].into())).unwrap();
+        assert!(decoded["a"].groups["hung"].history.points(0).eq([(60_000, 7, None)]));
     }
 
     #[test]
     fn a_format_1_file_is_decoded_and_any_corruption_is_detected() {
-        let lag = &decode(KEPT).unwrap()["local"];
+        let lag = &decode(STATE_V1).unwrap()["local"];
         assert!(
-            lag.groups["hung"].words().starts_with("orders-0: no commit for")
+            lag.groups["hung"].describe().starts_with("orders-0: no commit for")
                 && lag.incidents["hung"].id.len() == 16
         );
-        assert!((0..KEPT.len()).all(|place| {
-            decode(&KEPT[..place])
-                .or(decode(&[&KEPT[..place], &[!KEPT[place]], &KEPT[place + 1..]].concat()))
+        assert!((0..STATE_V1.len()).all(|index| {
+            decode(&STATE_V1[..index])
+                .or(decode(&[&STATE_V1[..index], &[!STATE_V1[index]], &STATE_V1[index + 1..]].concat()))
                 .is_none()
         }));
     }

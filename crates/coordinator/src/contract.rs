@@ -20,7 +20,7 @@
 //! - There is no undo. After a failed append or a loss of leadership, the host drops the state machine and
 //!   loads a new one. If the log rejects an append up front, however, nothing was applied and the durable
 //!   state is unchanged, so a state machine that can repair its soft state keeps running
-//!   ([`Coordinator::on_append_rejected`], `coordinator/tests/refusals.rs`). The group coordinator does this;
+//!   ([`Coordinator::on_append_rejected`], `coordinator/tests/rejected_appends.rs`). The group coordinator does this;
 //!   the transaction coordinator is dropped.
 //! - Every [`ReplyKey`] gets at most one reply. When a state machine is dropped, the host responds to its
 //!   pending requests.
@@ -51,7 +51,7 @@ pub trait Coordinator: Sized + Send + 'static {
 
     /// Whether the state machine keeps running when the log rejects its records (see
     /// [`Coordinator::on_append_rejected`]). If this is `false`, the host drops it.
-    const OUTLIVES_REFUSALS: bool = false;
+    const SURVIVES_REJECTED_APPEND: bool = false;
 
     /// Handles a command. `key` identifies the waiting caller, whose reply goes into this outcome or a later
     /// one.
@@ -67,14 +67,19 @@ pub trait Coordinator: Sized + Send + 'static {
     fn expire(&mut self, cx: &Ctx<'_, Self::Settings>, timer: Self::Timer, out: &mut Outcome<Self>);
 
     /// Handles a metadata change. `cx` holds the new image, and `delta` describes what changed.
-    fn follow_image(&mut self, cx: &Ctx<'_, Self::Settings>, delta: &MetadataDelta, out: &mut Outcome<Self>);
+    fn on_metadata_update(
+        &mut self,
+        cx: &Ctx<'_, Self::Settings>,
+        delta: &MetadataDelta,
+        out: &mut Outcome<Self>,
+    );
 
     /// Called after a replay that had to skip the data at `offset`. Discards any state that is unsafe to act
     /// on without that data.
     ///
     /// `tombstones` holds tombstones for the skipped records, if their keys are known. Returns the ids of the
     /// operations that were in progress at that offset and have been discarded.
-    fn go_on_without(&mut self, _offset: Offset, _about: Option<&[Self::Record]>) -> Vec<Arc<str>> {
+    fn handle_replay_gap(&mut self, _offset: Offset, _tombstones: Option<&[Self::Record]>) -> Vec<Arc<str>> {
         Vec::new()
     }
 
@@ -87,7 +92,7 @@ pub trait Coordinator: Sized + Send + 'static {
     ///
     /// Repairs the soft state that depends on these records, and must not write any. It is only called on a
     /// state machine that survives a rejected append.
-    fn refused(
+    fn on_append_rejected(
         &mut self,
         _cx: &Ctx<'_, Self::Settings>,
         _records: &[Self::Record],
@@ -96,7 +101,7 @@ pub trait Coordinator: Sized + Send + 'static {
     }
 
     /// Applies one log record to the durable state.
-    fn apply(&mut self, at: At, record: &Self::Record);
+    fn apply(&mut self, at: RecordPosition, record: &Self::Record);
 
     /// Applies a transaction marker: the transaction's records either take effect or are discarded.
     fn end_transaction(&mut self, producer: ProducerId, is_committed: bool);
@@ -104,7 +109,7 @@ pub trait Coordinator: Sized + Send + 'static {
 
 /// The position of a record in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct At {
+pub struct RecordPosition {
     /// The record's offset.
     pub offset: Offset,
     /// The producer whose open transaction contains the record, if any.
@@ -119,7 +124,7 @@ pub struct Ctx<'a, S> {
     /// such a timestamp.
     pub wall: WallMs,
     /// The time that the wall clock would show if it had not been adjusted since the host started.
-    pub unset_wall: WallMs,
+    pub unadjusted_wall: WallMs,
     /// The current leader epoch of the state machine's partition.
     pub leader_epoch: LeaderEpoch,
     /// The cluster's metadata.
@@ -137,7 +142,7 @@ impl<S> Ctx<'_, S> {
     /// Returns the milliseconds elapsed since `then`, as computed by [`Clocks::ms_since`].
     #[must_use]
     pub fn ms_since(&self, then: i64) -> Option<i64> {
-        Clocks { wall: self.wall, unset_wall: self.unset_wall }.ms_since(then)
+        Clocks { wall: self.wall, unadjusted_wall: self.unadjusted_wall }.ms_since(then)
     }
 }
 
@@ -207,5 +212,5 @@ pub enum TimerOp<T> {
 }
 
 /// A command for a coordinator, paired with the type of its response.
-pub type Question<C, A> =
-    klamm_cluster::question::Question<<C as Coordinator>::Command, <C as Coordinator>::Reply, A>;
+pub type CoordinatorRequest<C, A> =
+    klamm_cluster::typed_request::TypedRequest<<C as Coordinator>::Command, <C as Coordinator>::Reply, A>;

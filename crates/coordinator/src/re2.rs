@@ -33,13 +33,13 @@ const CLASS_RANGE: &str = "invalid character class range";
 ///
 /// # Errors
 /// Returns RE2/J's description of what is wrong with `pattern`.
-pub fn compile_whole(pattern: &str) -> Result<Regex, String> {
-    let whole = format!("\\A(?:{})\\z", rewrite(pattern).map_err(str::to_owned)?);
-    RegexBuilder::new(&whole).size_limit(PROGRAM_BYTES_MAX).build().map_err(|error| {
+pub fn compile_anchored(pattern: &str) -> Result<Regex, String> {
+    let anchored = format!("\\A(?:{})\\z", rewrite(pattern).map_err(str::to_owned)?);
+    RegexBuilder::new(&anchored).size_limit(PROGRAM_BYTES_MAX).build().map_err(|error| {
         let error = error.to_string();
-        let found = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
-        let known = REASONS.iter().find(|(ours, _)| found.starts_with(ours));
-        known.map_or(found, |(_, kafkas)| kafkas).to_owned()
+        let message = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
+        let translation = REASONS.iter().find(|(prefix, _)| message.starts_with(prefix));
+        translation.map_or(message, |(_, re2j_message)| re2j_message).to_owned()
     })
 }
 
@@ -65,7 +65,7 @@ const CLASS_NAMES: [&str; 14] = [
 ];
 
 fn rewrite(pattern: &str) -> Result<String, &'static str> {
-    let mut rest = Rest(pattern);
+    let mut rest = Cursor(pattern);
     let mut out = String::with_capacity(pattern.len() * 2);
     // Whether the last token was a repetition operator.
     let mut is_repeated = false;
@@ -91,7 +91,7 @@ fn rewrite(pattern: &str) -> Result<String, &'static str> {
             '(' => {
                 let start = out.len();
                 out.push('(');
-                if rest.take("?") {
+                if rest.eat("?") {
                     out.push('?');
                     flags(&mut rest, &mut out)?;
                 }
@@ -104,10 +104,10 @@ fn rewrite(pattern: &str) -> Result<String, &'static str> {
                 out.push(c);
             }
             '|' | '^' | '$' | '.' => out.push(c),
-            '\\' if rest.take("Q") => {
-                let (quoted, behind) = rest.0.split_once("\\E").unwrap_or((rest.0, ""));
+            '\\' if rest.eat("Q") => {
+                let (quoted, after) = rest.0.split_once("\\E").unwrap_or((rest.0, ""));
                 out.push_str(&regex::escape(quoted));
-                rest = Rest(behind);
+                rest = Cursor(after);
             }
             '\\' => escape(&mut rest, &mut out, false)?,
             c => push_literal(&mut out, c),
@@ -116,7 +116,7 @@ fn rewrite(pattern: &str) -> Result<String, &'static str> {
             if was_repeated {
                 return Err(NESTED_REPEAT);
             }
-            if rest.take("?") {
+            if rest.eat("?") {
                 out.push('?');
             }
         }
@@ -130,9 +130,9 @@ fn rewrite(pattern: &str) -> Result<String, &'static str> {
 }
 
 /// The unread part of the pattern.
-struct Rest<'a>(&'a str);
+struct Cursor<'a>(&'a str);
 
-impl<'a> Rest<'a> {
+impl<'a> Cursor<'a> {
     fn next(&mut self) -> Option<char> {
         let mut chars = self.0.chars();
         let next = chars.next();
@@ -140,29 +140,29 @@ impl<'a> Rest<'a> {
         next
     }
 
-    fn take(&mut self, what: &str) -> bool {
-        let behind = self.0.strip_prefix(what);
-        self.0 = behind.unwrap_or(self.0);
-        behind.is_some()
+    fn eat(&mut self, prefix: &str) -> bool {
+        let after = self.0.strip_prefix(prefix);
+        self.0 = after.unwrap_or(self.0);
+        after.is_some()
     }
 
     /// Reads the rest of a repetition after its opening brace. Returns `None` if the brace is a literal.
     fn repeat(&mut self) -> Result<Option<&'a str>, &'static str> {
-        let Some((inner, behind)) = self.0.split_once('}') else { return Ok(None) };
-        let (least, most) = inner.split_once(',').map_or((inner, None), |(least, most)| (least, Some(most)));
+        let Some((inner, after)) = self.0.split_once('}') else { return Ok(None) };
+        let (min, max) = inner.split_once(',').map_or((inner, None), |(min, max)| (min, Some(max)));
         let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        if !is_number(least) || most.is_some_and(|most| !most.is_empty() && !is_number(most)) {
+        if !is_number(min) || max.is_some_and(|max| !max.is_empty() && !is_number(max)) {
             return Ok(None);
         }
         let count = |text: &str| text.parse().unwrap_or(u32::MAX);
-        let least = count(least);
-        let most = most.filter(|most| !most.is_empty()).map_or(least, count);
-        if least > REPEAT_MAX || most > REPEAT_MAX || most < least {
+        let min = count(min);
+        let max = max.filter(|max| !max.is_empty()).map_or(min, count);
+        if min > REPEAT_MAX || max > REPEAT_MAX || max < min {
             return Err(REPEAT_SIZE);
         }
-        let whole = &self.0[..=inner.len()];
-        self.0 = behind;
-        Ok(Some(whole))
+        let repetition = &self.0[..=inner.len()];
+        self.0 = after;
+        Ok(Some(repetition))
     }
 }
 
@@ -175,24 +175,24 @@ fn push_literal(out: &mut String, c: char) {
 }
 
 /// Rewrites what follows `(?`, which is either a group name or flags that RE2/J supports.
-fn flags(rest: &mut Rest<'_>, out: &mut String) -> Result<(), &'static str> {
-    if rest.take("P<") || rest.take("<") {
-        let (name, behind) = rest.0.split_once('>').ok_or(NAMED_GROUP)?;
+fn flags(rest: &mut Cursor<'_>, out: &mut String) -> Result<(), &'static str> {
+    if rest.eat("P<") || rest.eat("<") {
+        let (name, after) = rest.0.split_once('>').ok_or(NAMED_GROUP)?;
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
             return Err(NAMED_GROUP);
         }
         // Drop the name: nothing refers to it, and `regex` has different rules for names.
         out.pop();
-        *rest = Rest(behind);
+        *rest = Cursor(after);
         return Ok(());
     }
-    let mut given = String::new();
+    let mut letters = String::new();
     loop {
         match rest.next() {
-            Some(c @ ('i' | 'm' | 's' | 'U' | '-')) => given.push(c),
+            Some(c @ ('i' | 'm' | 's' | 'U' | '-')) => letters.push(c),
             Some(c @ (')' | ':')) => {
                 // `regex` rejects an empty flag list, so write an empty group instead.
-                out.push_str(if given.is_empty() && c == ')' { ":" } else { &given });
+                out.push_str(if letters.is_empty() && c == ')' { ":" } else { &letters });
                 out.push(c);
                 return Ok(());
             }
@@ -202,7 +202,7 @@ fn flags(rest: &mut Rest<'_>, out: &mut String) -> Result<(), &'static str> {
 }
 
 /// Rewrites an escape sequence after its backslash. RE2/J's `\d`, `\w` and `\s` classes are ASCII-only.
-fn escape(rest: &mut Rest<'_>, out: &mut String, is_in_class: bool) -> Result<(), &'static str> {
+fn escape(rest: &mut Cursor<'_>, out: &mut String, is_in_class: bool) -> Result<(), &'static str> {
     let c = rest.next().ok_or("trailing backslash at end of expression")?;
     let class = match c {
         'd' | 'D' => "0-9",
@@ -237,7 +237,7 @@ fn escape(rest: &mut Rest<'_>, out: &mut String, is_in_class: bool) -> Result<()
 }
 
 /// Returns the character for the escape sequence that starts with `c`.
-fn escaped_char(c: char, rest: &mut Rest<'_>) -> Result<char, &'static str> {
+fn escaped_char(c: char, rest: &mut Cursor<'_>) -> Result<char, &'static str> {
     let code =
         |digits: &str, radix| u32::from_str_radix(digits, radix).ok().and_then(char::from_u32).ok_or(ESCAPE);
     match c {
@@ -248,11 +248,11 @@ fn escaped_char(c: char, rest: &mut Rest<'_>) -> Result<char, &'static str> {
         't' => Ok('\t'),
         'v' => Ok('\u{b}'),
         'x' => {
-            let (digits, behind) = match rest.0.strip_prefix('{') {
+            let (digits, after) = match rest.0.strip_prefix('{') {
                 Some(braced) => braced.split_once('}').ok_or(ESCAPE)?,
                 None => rest.0.split_at_checked(2).ok_or(ESCAPE)?,
             };
-            rest.0 = behind;
+            rest.0 = after;
             code(digits, 16)
         }
         // A single non-zero digit would be a backreference.
@@ -272,21 +272,21 @@ fn escaped_char(c: char, rest: &mut Rest<'_>) -> Result<char, &'static str> {
 
 /// Rewrites a character class after its opening bracket. A hyphen that does not form a range is a literal.
 /// Returns the approximate number of characters in the class's ranges and negated parts.
-fn class(rest: &mut Rest<'_>, out: &mut String) -> Result<usize, &'static str> {
+fn class(rest: &mut Cursor<'_>, out: &mut String) -> Result<usize, &'static str> {
     let mut char_count = 0;
     out.push('[');
-    if rest.take("^") {
+    if rest.eat("^") {
         out.push('^');
     }
     let mut is_first = true;
     loop {
-        if !is_first && rest.take("]") {
+        if !is_first && rest.eat("]") {
             out.push(']');
             return Ok(char_count);
         }
         is_first = false;
         if rest.0.starts_with("[:")
-            && let Some((name, behind)) = rest.0.split_once(":]")
+            && let Some((name, after)) = rest.0.split_once(":]")
         {
             let known = name.get(2..).is_some_and(|name| CLASS_NAMES.contains(&name.trim_start_matches('^')));
             if !known {
@@ -295,7 +295,7 @@ fn class(rest: &mut Rest<'_>, out: &mut String) -> Result<usize, &'static str> {
             char_count += if name.contains('^') { ALL_CHARS } else { 0 };
             out.push_str(name);
             out.push_str(":]");
-            rest.0 = behind;
+            rest.0 = after;
             continue;
         }
         if rest.0.starts_with("\\") && rest.0[1..].starts_with(['d', 'D', 'w', 'W', 's', 'S', 'p', 'P']) {
@@ -319,7 +319,7 @@ fn class(rest: &mut Rest<'_>, out: &mut String) -> Result<usize, &'static str> {
     }
 }
 
-fn class_char(rest: &mut Rest<'_>) -> Result<char, &'static str> {
+fn class_char(rest: &mut Cursor<'_>) -> Result<char, &'static str> {
     match rest.next().ok_or(OPEN_CLASS)? {
         '\\' => {
             let c = rest.next().ok_or(OPEN_CLASS)?;
@@ -343,33 +343,33 @@ mod tests {
     fn patterns_match_the_same_names_as_in_re2j() {
         for line in MATCHES.lines() {
             let (pattern, expected) = line.split_once('\t').expect("two columns");
-            let found = match compile_whole(pattern) {
+            let actual = match compile_anchored(pattern) {
                 Err(_) => "!".to_owned(),
                 Ok(regex) => NAMES.lines().filter(|name| regex.is_match(name)).collect::<Vec<_>>().join(" "),
             };
-            assert_eq!(found, expected, "{pattern}");
+            assert_eq!(actual, expected, "{pattern}");
         }
     }
 
     #[test]
     fn patterns_that_are_slow_to_compile_are_rejected() {
         for pattern in [r"(?i)[ -\x{10ffff}]", r"(?i:[\W])", r"(?i)\p{Any}", r"(?i)[[:^alpha:]]"] {
-            assert!(compile_whole(pattern).is_ok(), "{pattern}");
-            assert_eq!(compile_whole(&pattern.repeat(5)).unwrap_err(), TOO_LARGE, "{pattern}");
+            assert!(compile_anchored(pattern).is_ok(), "{pattern}");
+            assert_eq!(compile_anchored(&pattern.repeat(5)).unwrap_err(), TOO_LARGE, "{pattern}");
         }
         for pattern in [r"\pN".repeat(33), r"\pL{1000}".to_owned()] {
-            assert_eq!(compile_whole(&pattern).unwrap_err(), TOO_LARGE);
+            assert_eq!(compile_anchored(&pattern).unwrap_err(), TOO_LARGE);
         }
         let names = Vec::from_iter((0..1_000).map(|index| format!(r"team-{index}\.orders\.v[0-9]+")));
-        assert!(compile_whole(&names.join("|")).unwrap().is_match("team-7.orders.v2"));
-        assert!(compile_whole(r"\p{L}{1,64}\..*").is_ok());
-        assert!(compile_whole(r"(?i)[^_].{1,249}\W[a-z]+").is_ok());
+        assert!(compile_anchored(&names.join("|")).unwrap().is_match("team-7.orders.v2"));
+        assert!(compile_anchored(r"\p{L}{1,64}\..*").is_ok());
+        assert!(compile_anchored(r"(?i)[^_].{1,249}\W[a-z]+").is_ok());
     }
 
     proptest! {
         #[test]
         fn arbitrary_patterns_do_not_panic(pattern in "[]\\[:^\\-\\\\{}()?*+|.,aQEpPdwx<>=!0129é&~ ]{0,12}") {
-            let _ = compile_whole(&pattern);
+            let _ = compile_anchored(&pattern);
         }
     }
 }

@@ -8,10 +8,10 @@ use std::ops::Range;
 use klamm_protocol::ids::Offset;
 
 /// The capacity, in runs, below which the vector is not shrunk.
-const KEPT_CAPACITY: usize = 16;
+const MIN_CAPACITY: usize = 16;
 
 /// Returns the number of offsets in the range.
-pub(crate) fn count_of(offsets: &Range<Offset>) -> i64 {
+pub(crate) fn range_len(offsets: &Range<Offset>) -> i64 {
     offsets.end.0 - offsets.start.0
 }
 
@@ -55,7 +55,7 @@ impl<T: Copy + PartialEq> Runs<T> {
     /// Extends the covered range to `end`, giving the new offsets `value`.
     pub(crate) fn extend_to(&mut self, end: Offset, value: T) {
         if end > self.end() {
-            push_joined(&mut self.runs, end, value);
+            push_merged(&mut self.runs, end, value);
         }
     }
 
@@ -74,13 +74,13 @@ impl<T: Copy + PartialEq> Runs<T> {
             let (end, value) = self.runs[index];
             let part = offsets.start.clamp(start, end)..offsets.end.clamp(start, end);
             if start < part.start {
-                push_joined(&mut changed, part.start, value);
+                push_merged(&mut changed, part.start, value);
             }
             if !part.is_empty() {
-                push_joined(&mut changed, part.end, change(part.clone(), value));
+                push_merged(&mut changed, part.end, change(part.clone(), value));
             }
             if part.end < end {
-                push_joined(&mut changed, end, value);
+                push_merged(&mut changed, end, value);
             }
         }
         self.runs.splice(touched, changed);
@@ -94,7 +94,7 @@ impl<T: Copy + PartialEq> Runs<T> {
         self.runs.drain(..self.index_of(start));
         self.start = start;
         if self.runs.len() < self.runs.capacity() / 4 {
-            self.runs.shrink_to(KEPT_CAPACITY.max(2 * self.runs.len()));
+            self.runs.shrink_to(MIN_CAPACITY.max(2 * self.runs.len()));
         }
     }
 
@@ -107,7 +107,7 @@ impl<T: Copy + PartialEq> Runs<T> {
     }
 }
 
-fn push_joined<T: PartialEq>(runs: &mut Vec<(Offset, T)>, end: Offset, value: T) {
+fn push_merged<T: PartialEq>(runs: &mut Vec<(Offset, T)>, end: Offset, value: T) {
     match runs.last_mut() {
         Some(last) if last.1 == value => last.0 = end,
         _ => runs.push((end, value)),
@@ -127,26 +127,26 @@ mod tests {
         ) {
             let mut runs = Runs::new(Offset(0));
             let mut start = 0;
-            let mut plain = Vec::new();
+            let mut model = Vec::new();
             for (kind, from, to, value) in steps {
                 match kind {
                     0 => {
                         runs.raise_start(Offset(from / 2));
                         start = start.max(from / 2);
-                        plain.retain(|(offset, _)| *offset >= start);
+                        model.retain(|(offset, _)| *offset >= start);
                     }
                     1 | 2 => {
                         runs.extend_to(Offset(to), value);
-                        plain.extend((start + plain.len() as i64..to).map(|offset| (offset, value)));
+                        model.extend((start + model.len() as i64..to).map(|offset| (offset, value)));
                     }
                     _ => {
                         runs.change(Offset(from)..Offset(to), |_, old| (old + value) % 3);
-                        for (_, old) in plain.iter_mut().filter(|(offset, _)| (from..to).contains(offset)) {
+                        for (_, old) in model.iter_mut().filter(|(offset, _)| (from..to).contains(offset)) {
                             *old = (*old + value) % 3;
                         }
                     }
                 }
-                let joined = plain.chunk_by(|one, next| one.1 == next.1);
+                let joined = model.chunk_by(|one, next| one.1 == next.1);
                 let joined = joined.map(|run| (Offset(run[0].0)..Offset(run[0].0 + run.len() as i64), run[0].1));
                 prop_assert_eq!(runs.iter().collect::<Vec<_>>(), joined.collect::<Vec<_>>());
             }

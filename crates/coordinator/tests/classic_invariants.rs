@@ -24,7 +24,7 @@ const CLIENT_COUNT: usize = 6;
 const HEARTBEAT_INTERVAL_MS: u64 = 3_000;
 const TICK_MS: u64 = 500;
 /// Long enough for a new member that died while joining to time out, and for the rebalance after that.
-const PEACE_MS: u64 = 500_000;
+const CONVERGENCE_MS: u64 = 500_000;
 
 #[derive(Clone, Debug)]
 enum Op {
@@ -41,7 +41,7 @@ enum Op {
         compacts: bool,
     },
     /// The log rejects this many of the next appends.
-    Refuse(u32),
+    RejectAppends(u32),
     Advance(u64),
 }
 
@@ -57,7 +57,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => client.clone().prop_map(Op::Resubscribe),
         2 => client.prop_map(Op::Commit),
         2 => any::<bool>().prop_map(|compacts| Op::Crash { compacts }),
-        2 => (1..5_u32).prop_map(Op::Refuse),
+        2 => (1..5_u32).prop_map(Op::RejectAppends),
         5 => prop_oneof![0..2_000u64, 2_000..70_000u64].prop_map(Op::Advance),
     ]
 }
@@ -66,7 +66,7 @@ fn op() -> impl Strategy<Value = Op> {
 #[derive(Debug)]
 enum Phase {
     /// The client is not running.
-    Out,
+    Stopped,
     MustJoin,
     Joining(ReplyKey),
     Syncing(ReplyKey),
@@ -94,7 +94,7 @@ impl Client {
             name: format!("c{index}"),
             instance_id: index.is_multiple_of(2).then(|| format!("i{index}")),
             version: if index == 1 { 3 } else { 9 },
-            phase: Phase::Out,
+            phase: Phase::Stopped,
             id: String::new(),
             generation: -1,
             subscription: 0,
@@ -103,8 +103,8 @@ impl Client {
         }
     }
 
-    fn is_out(&self) -> bool {
-        matches!(self.phase, Phase::Out)
+    fn is_stopped(&self) -> bool {
+        matches!(self.phase, Phase::Stopped)
     }
 
     fn start(&mut self) {
@@ -114,13 +114,13 @@ impl Client {
     }
 
     /// Handles an error code as a real client would. Returns `true` if there was no error.
-    fn heed(&mut self, error: i16) -> bool {
+    fn handle_error(&mut self, error: i16) -> bool {
         match ErrorCode::from_code(error).unwrap() {
             ErrorCode::None => return true,
             // The client rejoins, which also covers a coordinator that cannot write.
             ErrorCode::RebalanceInProgress | ErrorCode::NotCoordinator => self.phase = Phase::MustJoin,
             ErrorCode::UnknownMemberId | ErrorCode::IllegalGeneration => self.start(),
-            ErrorCode::FencedInstanceId => self.phase = Phase::Out,
+            ErrorCode::FencedInstanceId => self.phase = Phase::Stopped,
             other => panic!("{}: {}", self.name, other.name()),
         }
         false
@@ -148,12 +148,12 @@ impl Simulation {
 
     fn run(&mut self, op: &Op) {
         match *op {
-            Op::Start(index) if self.clients[index].is_out() => self.clients[index].start(),
-            Op::Kill(index) => self.clients[index].phase = Phase::Out,
-            Op::Restart(index) if !self.clients[index].is_out() => self.clients[index].start(),
+            Op::Start(index) if self.clients[index].is_stopped() => self.clients[index].start(),
+            Op::Kill(index) => self.clients[index].phase = Phase::Stopped,
+            Op::Restart(index) if !self.clients[index].is_stopped() => self.clients[index].start(),
             Op::Leave(index) => self.leave(index),
             Op::Pause(index, ms) => self.clients[index].paused_until = self.world.now.0 + ms,
-            Op::Disconnect(index) if !self.clients[index].is_out() => {
+            Op::Disconnect(index) if !self.clients[index].is_stopped() => {
                 self.clients[index].phase = Phase::MustJoin;
             }
             Op::Resubscribe(index) if matches!(self.clients[index].phase, Phase::Member { .. }) => {
@@ -163,10 +163,10 @@ impl Simulation {
             Op::Commit(index) if matches!(self.clients[index].phase, Phase::Member { .. }) => {
                 let client = &self.clients[index];
                 let error = self.world.commit(&client.id.clone(), client.generation, 1);
-                self.clients[index].heed(error.code());
+                self.clients[index].handle_error(error.code());
             }
             Op::Crash { compacts } => self.crash(compacts),
-            Op::Refuse(times) => self.world.refusals_left = times,
+            Op::RejectAppends(times) => self.world.rejections_left = times,
             Op::Advance(ms) => self.advance(ms),
             _ => {}
         }
@@ -180,11 +180,11 @@ impl Simulation {
             for index in 0..CLIENT_COUNT {
                 while self.act(index) {}
             }
-            let left = until.since_ms(self.world.now);
-            if left == 0 {
+            let remaining = until.since_ms(self.world.now);
+            if remaining == 0 {
                 break;
             }
-            self.world.advance(left.min(TICK_MS));
+            self.world.advance(remaining.min(TICK_MS));
         }
         self.check_group();
     }
@@ -193,25 +193,25 @@ impl Simulation {
     fn act(&mut self, index: usize) -> bool {
         let now = self.world.now.0;
         let client = &mut self.clients[index];
-        if client.is_out() || client.paused_until > now {
+        if client.is_stopped() || client.paused_until > now {
             return false;
         }
         match client.phase {
-            Phase::Out => false,
+            Phase::Stopped => false,
             Phase::MustJoin => {
                 self.join(index);
                 true
             }
             Phase::Joining(key) => match self.world.take_reply(key) {
                 Some(GroupReply::JoinGroup(response)) => {
-                    self.joined(index, &response);
+                    self.on_join_response(index, &response);
                     true
                 }
                 _ => false,
             },
             Phase::Syncing(key) => match self.world.take_reply(key) {
                 Some(GroupReply::SyncGroup(response)) => {
-                    self.synced(index, &response);
+                    self.on_sync_response(index, &response);
                     true
                 }
                 _ => false,
@@ -225,7 +225,7 @@ impl Simulation {
                     group_instance_id: client.instance_id.as_deref().map(text),
                 };
                 match self.world.call(GroupCommand::Heartbeat(request)) {
-                    GroupReply::Heartbeat(response) => !self.clients[index].heed(response.error_code),
+                    GroupReply::Heartbeat(response) => !self.clients[index].handle_error(response.error_code),
                     other => panic!("{other:?}"),
                 }
             }
@@ -244,18 +244,18 @@ impl Simulation {
             protocols: protocols(&names.map(|name| (name, subscription(topics)))),
             ..consumer()
         };
-        let key = self.world.join_by(&client.name, request, client.version);
+        let key = self.world.join_with_version(&client.name, request, client.version);
         client.phase = Phase::Joining(key);
     }
 
-    fn joined(&mut self, index: usize, response: &JoinGroupResponse) {
+    fn on_join_response(&mut self, index: usize, response: &JoinGroupResponse) {
         let client = &mut self.clients[index];
         if response.error_code == ErrorCode::MemberIdRequired.code() {
             client.id = response.member_id.as_str().to_owned();
             client.phase = Phase::MustJoin;
             return;
         }
-        if !client.heed(response.error_code) {
+        if !client.handle_error(response.error_code) {
             return;
         }
         assert!(client.id.is_empty() || response.member_id == client.id, "the member id must not change");
@@ -278,12 +278,12 @@ impl Simulation {
             protocol_name: response.protocol_name.clone(),
             assignments: assignments.collect(),
         };
-        client.phase = Phase::Syncing(self.world.ask(GroupCommand::SyncGroup(request)));
+        client.phase = Phase::Syncing(self.world.send(GroupCommand::SyncGroup(request)));
     }
 
-    fn synced(&mut self, index: usize, response: &SyncGroupResponse) {
+    fn on_sync_response(&mut self, index: usize, response: &SyncGroupResponse) {
         let client = &mut self.clients[index];
-        if !client.heed(response.error_code) {
+        if !client.handle_error(response.error_code) {
             return;
         }
         client.heartbeat_at = self.world.now.0 + HEARTBEAT_INTERVAL_MS;
@@ -291,24 +291,24 @@ impl Simulation {
         let generation = client.generation;
         let is_static = client.instance_id.is_some();
         let id = client.id.clone();
-        let whose = self.check_assignment(generation, &response.assignment);
-        assert!(is_static || whose == id, "{id} received the assignment for {whose}");
+        let recipient = self.check_assignment(generation, &response.assignment);
+        assert!(is_static || recipient == id, "{id} received the assignment for {recipient}");
     }
 
     /// Checks that all assignments in a generation come from one leader. Returns the member that this
     /// assignment was meant for.
     fn check_assignment(&mut self, generation: i32, assignment: &[u8]) -> String {
         let assignment = std::str::from_utf8(assignment).unwrap();
-        let (number, whose) = assignment.split_once(':').expect("the leader assigns to every member");
-        let known = self.assignments.entry(generation).or_insert_with(|| number.to_owned());
-        assert_eq!(known, number, "two assignments in generation {generation}");
-        whose.to_owned()
+        let (number, recipient) = assignment.split_once(':').expect("the leader assigns to every member");
+        let expected = self.assignments.entry(generation).or_insert_with(|| number.to_owned());
+        assert_eq!(expected, number, "two assignments in generation {generation}");
+        recipient.to_owned()
     }
 
     /// Stops a client. A static member stays in the group when it stops.
     fn leave(&mut self, index: usize) {
         let client = &mut self.clients[index];
-        if !client.is_out() && client.instance_id.is_none() && !client.id.is_empty() {
+        if !client.is_stopped() && client.instance_id.is_none() && !client.id.is_empty() {
             let members = vec![MemberIdentity {
                 member_id: text(&client.id),
                 group_instance_id: None,
@@ -317,7 +317,7 @@ impl Simulation {
             let request = LeaveGroupRequest { group_id: text("g"), members, ..Default::default() };
             self.world.call(GroupCommand::LeaveGroup(request));
         }
-        client.phase = Phase::Out;
+        client.phase = Phase::Stopped;
     }
 
     /// Crashes the coordinator. Clients with a pending request see their connection close.
@@ -349,19 +349,23 @@ impl Simulation {
     }
 
     /// Stops injecting faults and checks that the group converges.
-    fn find_peace(&mut self) {
-        self.world.refusals_left = 0;
-        self.advance(PEACE_MS);
+    fn converge(&mut self) {
+        self.world.rejections_left = 0;
+        self.advance(CONVERGENCE_MS);
         assert!(self.world.parked.is_empty(), "requests without a response: {:?}", self.world.parked);
         let described = self.world.describe();
-        let running: Vec<&Client> = self.clients.iter().filter(|client| !client.is_out()).collect();
+        let running: Vec<&Client> = self.clients.iter().filter(|client| !client.is_stopped()).collect();
         assert_eq!(described.members.len(), running.len(), "{described:?} {running:?}");
         let expected = if running.is_empty() { &["Empty", "Dead"][..] } else { &["Stable"] };
         assert!(expected.contains(&described.group_state.as_str()), "{described:?}");
         for client in &running {
             let Phase::Member { assignment } = &client.phase else { panic!("{client:?}") };
-            let known = described.members.iter().find(|member| member.member_id == client.id);
-            assert_eq!(known.map(|member| &member.member_assignment), Some(assignment), "{client:?}");
+            let described_member = described.members.iter().find(|member| member.member_id == client.id);
+            assert_eq!(
+                described_member.map(|member| &member.member_assignment),
+                Some(assignment),
+                "{client:?}"
+            );
             assert_eq!(client.generation, running[0].generation);
         }
     }
@@ -378,8 +382,8 @@ proptest! {
         for op in &ops {
             simulation.run(op);
         }
-        simulation.find_peace();
+        simulation.converge();
         simulation.crash(true);
-        simulation.find_peace();
+        simulation.converge();
     }
 }

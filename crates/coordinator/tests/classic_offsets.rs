@@ -1,6 +1,6 @@
 //! The offsets of classic groups: how they keep a group alive, when they expire, and how they are deleted.
 
-use crate::classic_client::{consumer, prompt_world, text};
+use crate::classic_client::{consumer, text, world_without_delay};
 use crate::world::World;
 use insta::assert_snapshot;
 use klamm_coordinator::group::{GroupCommand, GroupReply};
@@ -16,14 +16,14 @@ use klamm_protocol::messages::offset_delete::{
 /// A group without members is created by an offset commit and removed together with its offsets.
 #[test]
 fn a_group_that_only_commits() {
-    let mut world = prompt_world();
+    let mut world = world_without_delay();
     assert_eq!(world.commit("", -1, 7), ErrorCode::None);
     world.describe();
     world.call(GroupCommand::ListGroups { states: Vec::new(), types: Vec::new() });
     world.crash();
     assert_eq!(world.state(), "Empty");
     // After a member joins and leaves, the group keeps the `consumer` protocol type.
-    let ids = world.stable(&["a"]);
+    let ids = world.stable_group(&["a"]);
     assert_eq!(world.commit("", -1, 8), ErrorCode::UnknownMemberId);
     world.leave(&[(&ids[0], None)]);
     assert_eq!(world.commit("", -1, 8), ErrorCode::None);
@@ -52,9 +52,9 @@ fn offsets_do_not_expire_while_their_topic_is_subscribed() {
     world.commit("", -1, 7);
     commit_u(&mut world);
     let long = JoinGroupRequest { session_timeout_ms: 1_800_000, ..consumer() };
-    let joined = world.join_by("a", long, 3);
+    let joined = world.join_with_version("a", long, 3);
     world.advance(0);
-    let id = world.joined(joined).member_id.as_str().to_owned();
+    let id = world.join_response(joined).member_id.as_str().to_owned();
     world.sync(&id, 1, &[(&id, "t-0")]);
     let delete = |topic: &str| {
         let partitions = vec![OffsetDeleteRequestPartition { partition_index: 0 }];
@@ -77,8 +77,8 @@ fn offsets_do_not_expire_while_their_topic_is_subscribed() {
 #[test]
 fn offsets_committed_to_an_empty_group_get_the_full_retention() {
     let day_ms = 24 * 3_600_000;
-    let mut world = prompt_world();
-    let ids = world.stable(&["a"]);
+    let mut world = world_without_delay();
+    let ids = world.stable_group(&["a"]);
     assert_eq!(world.commit(&ids[0], 1, 7), ErrorCode::None);
     world.leave(&[(&ids[0], None)]);
     world.advance(6 * day_ms);
@@ -92,7 +92,7 @@ fn offsets_committed_to_an_empty_group_get_the_full_retention() {
 #[test]
 fn setting_the_clock_forward_does_not_expire_offsets() {
     let day_ms = 24 * 3_600_000;
-    let mut world = prompt_world();
+    let mut world = world_without_delay();
     assert_eq!(world.commit("", -1, 7), ErrorCode::None);
     world.clock_ms = 30 * day_ms;
     world.advance(6 * day_ms as u64);
@@ -107,15 +107,15 @@ fn setting_the_clock_forward_does_not_expire_offsets() {
 
 #[test]
 fn duplicate_partitions_in_offset_delete_write_one_tombstone() {
-    let mut world = prompt_world();
+    let mut world = world_without_delay();
     assert_eq!(world.commit("", -1, 10), ErrorCode::None);
     let written = world.log.len();
     let partitions = vec![OffsetDeleteRequestPartition { partition_index: 0 }; 1_000];
     let topics = vec![OffsetDeleteRequestTopic { name: text("t"), partitions }];
     let request = OffsetDeleteRequest { group_id: text("g"), topics };
-    let GroupReply::OffsetDelete(answered) = world.call(GroupCommand::OffsetDelete(request)) else {
+    let GroupReply::OffsetDelete(response) = world.call(GroupCommand::OffsetDelete(request)) else {
         panic!("expected an OffsetDelete response")
     };
-    assert_eq!((answered.error_code, answered.topics[0].partitions.len()), (0, 1_000));
+    assert_eq!((response.error_code, response.topics[0].partitions.len()), (0, 1_000));
     assert_eq!(world.log.len(), written + 1);
 }

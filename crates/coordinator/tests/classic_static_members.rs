@@ -1,6 +1,6 @@
 //! Transcript tests of static members (KIP-345) in a classic group.
 
-use crate::classic_client::{instance, prompt_world, protocols, subscription, text};
+use crate::classic_client::{instance, protocols, subscription, text, world_without_delay};
 use crate::world::World;
 use insta::assert_snapshot;
 use klamm_coordinator::group::GroupCommand;
@@ -10,12 +10,12 @@ use klamm_protocol::messages::sync_group::SyncGroupRequest;
 
 /// Returns a stable group with the static members `a` (the leader) and `b`.
 fn static_world() -> (World, String, String) {
-    let mut world = prompt_world();
+    let mut world = world_without_delay();
     let joined_a = world.join("c", instance("a"));
     let joined_b = world.join("c", instance("b"));
     world.advance(0);
-    let a = world.joined(joined_a);
-    let b = world.joined(joined_b);
+    let a = world.join_response(joined_a);
+    let b = world.join_response(joined_b);
     assert_eq!(a.leader, a.member_id);
     let a = a.member_id.as_str().to_owned();
     let b = b.member_id.as_str().to_owned();
@@ -33,13 +33,13 @@ fn same_instance(instance_id: &str, id: &str) -> JoinGroupRequest {
 fn a_static_member_rejoins_without_a_rebalance() {
     let (mut world, a, b) = static_world();
     let joined = world.join("c", instance("b"));
-    let again = world.joined(joined);
+    let again = world.join_response(joined);
     assert_eq!((again.generation_id, again.leader.as_str()), (1, &*a));
     let synced = world.sync(&again.member_id, 1, &[]);
-    assert_eq!(&*world.synced(synced).assignment, b"for b");
+    assert_eq!(&*world.sync_response(synced).assignment, b"for b");
     // The previous process is fenced on every request that carries its instance id.
     let joined = world.join("c", same_instance("b", &b));
-    assert_eq!(world.joined(joined).error_code, ErrorCode::FencedInstanceId.code());
+    assert_eq!(world.join_response(joined).error_code, ErrorCode::FencedInstanceId.code());
     let request = SyncGroupRequest {
         group_id: text("g"),
         generation_id: 1,
@@ -57,15 +57,15 @@ fn a_static_member_rejoins_without_a_rebalance() {
 #[test]
 fn a_rejoining_static_leader_skips_the_assignment() {
     let (mut world, a, _) = static_world();
-    let joined = world.join_by("c", instance("a"), 8);
-    let old = world.joined(joined);
+    let joined = world.join_with_version("c", instance("a"), 8);
+    let old = world.join_response(joined);
     assert_eq!(
         (old.leader.as_str(), old.members.len()),
         (&*a, 0),
         "the response names its previous member id as the leader"
     );
-    let joined = world.join_by("c", instance("a"), 9);
-    let new = world.joined(joined);
+    let joined = world.join_with_version("c", instance("a"), 9);
+    let new = world.join_response(joined);
     assert!(new.skip_assignment && new.leader == new.member_id && new.members.len() == 2);
     // The leader can still trigger a rebalance if it needs one.
     world.join("c", same_instance("a", &new.member_id));
@@ -75,18 +75,18 @@ fn a_rejoining_static_leader_skips_the_assignment() {
 
 #[test]
 fn a_static_member_rejoining_with_another_protocol_triggers_a_rebalance() {
-    let mut world = prompt_world();
+    let mut world = world_without_delay();
     let both = |first, second| {
         let metadata = subscription(&["t"]);
         protocols(&[(first, metadata.clone()), (second, metadata)])
     };
     let joined = world.join("c", JoinGroupRequest { protocols: both("range", "sticky"), ..instance("a") });
     world.advance(0);
-    let id = world.joined(joined).member_id;
+    let id = world.join_response(joined).member_id;
     world.sync(&id, 1, &[(&id, "t-0")]);
     world.take_transcript();
     let joined = world.join("c", JoinGroupRequest { protocols: both("sticky", "range"), ..instance("a") });
-    let again = world.joined(joined);
+    let again = world.join_response(joined);
     assert_eq!((again.generation_id, again.protocol_name.as_deref()), (2, Some("sticky")));
     assert_snapshot!(world.take_transcript());
 }
@@ -97,16 +97,16 @@ fn a_static_member_rejoins_during_a_rebalance() {
     // In the join phase, the old process's pending request is fenced.
     let fenced = world.join("c", JoinGroupRequest { member_id: text(&a), ..instance("a") });
     let joined = world.join("c", instance("a"));
-    assert_eq!(world.joined(fenced).error_code, ErrorCode::FencedInstanceId.code());
+    assert_eq!(world.join_response(fenced).error_code, ErrorCode::FencedInstanceId.code());
     assert!(world.is_parked(joined));
     world.join("c", JoinGroupRequest { member_id: text(&b), ..instance("b") });
-    let a = world.joined(joined).member_id;
+    let a = world.join_response(joined).member_id;
     assert_eq!(world.state(), "CompletingRebalance");
     // In the sync phase, the leader is assigning to a member id that no longer exists, so all members must
     // rejoin.
-    let waits = world.sync(&b, 2, &[]);
+    let pending_sync = world.sync(&b, 2, &[]);
     let joined = world.join("c", instance("b"));
-    assert_eq!(world.synced(waits).error_code, ErrorCode::FencedInstanceId.code());
+    assert_eq!(world.sync_response(pending_sync).error_code, ErrorCode::FencedInstanceId.code());
     assert!(world.is_parked(joined));
     assert_eq!(world.heartbeat(&a, 2), ErrorCode::RebalanceInProgress);
     assert_snapshot!(world.take_transcript());

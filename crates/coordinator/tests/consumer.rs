@@ -1,11 +1,13 @@
 //! Transcript tests of consumer groups (KIP-848), which show the requests, records and responses.
 
-use crate::consumer_client::{beat, describe, error_of, join, of_instance, owning, say, say_in, text, world};
+use crate::consumer_client::{
+    describe, error_of, heartbeat, join, owning, send, send_with_version, text, with_instance_id, world,
+};
 use crate::world::World;
 use insta::assert_snapshot;
 use klamm_cluster::image::ConfigResourceType;
 use klamm_cluster::record::MetadataRecord;
-use klamm_coordinator::group::{Client, GroupCommand, GroupReply, GroupTimer, Sight};
+use klamm_coordinator::group::{Client, GroupCommand, GroupReply, GroupTimer, TopicAuthorizer};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::consumer_group_heartbeat::ConsumerGroupHeartbeatRequest;
 use klamm_protocol::messages::group_records::{
@@ -22,14 +24,14 @@ fn a_second_member_takes_over_half_of_the_partitions() {
     let mut world = world();
     let t = world.create_topic("t", 4);
     world.take_transcript();
-    say(&mut world, join("a", &["t"]));
-    say(&mut world, join("b", &["t"]));
+    send(&mut world, join("a", &["t"]));
+    send(&mut world, join("b", &["t"]));
     // The first member learns which partitions to revoke, and reports when it has done so.
-    say(&mut world, beat("a", 2));
-    say(&mut world, owning("a", 2, &[(t, &[0, 1, 2, 3])]));
-    say(&mut world, owning("a", 2, &[(t, &[0, 1])]));
-    say(&mut world, beat("b", 3));
-    say(&mut world, beat("b", 3));
+    send(&mut world, heartbeat("a", 2));
+    send(&mut world, owning("a", 2, &[(t, &[0, 1, 2, 3])]));
+    send(&mut world, owning("a", 2, &[(t, &[0, 1])]));
+    send(&mut world, heartbeat("b", 3));
+    send(&mut world, heartbeat("b", 3));
     assert_snapshot!(world.take_transcript());
 }
 
@@ -37,13 +39,13 @@ fn a_second_member_takes_over_half_of_the_partitions() {
 fn the_group_is_empty_after_the_last_member_leaves() {
     let mut world = world();
     world.create_topic("t", 2);
-    say(&mut world, join("a", &["t"]));
-    say(&mut world, join("b", &["t"]));
+    send(&mut world, join("a", &["t"]));
+    send(&mut world, join("b", &["t"]));
     world.take_transcript();
-    say(&mut world, beat("b", -1));
-    say(&mut world, beat("a", 2));
-    say(&mut world, beat("a", -1));
-    say(&mut world, beat("a", -1));
+    send(&mut world, heartbeat("b", -1));
+    send(&mut world, heartbeat("a", 2));
+    send(&mut world, heartbeat("a", -1));
+    send(&mut world, heartbeat("a", -1));
     describe(&mut world);
     world.call(GroupCommand::DeleteGroup(text("g")));
     describe(&mut world);
@@ -54,17 +56,17 @@ fn the_group_is_empty_after_the_last_member_leaves() {
 fn a_static_member_leaves_temporarily_and_is_replaced() {
     let mut world = world();
     let t = world.create_topic("t", 2);
-    say(&mut world, of_instance("i", join("a", &["t"])));
+    send(&mut world, with_instance_id("i", join("a", &["t"])));
     world.take_transcript();
     // The member cannot be replaced while it is active.
-    say(&mut world, of_instance("i", join("b", &["t"])));
-    say(&mut world, of_instance("i", beat("b", 2)));
-    say(&mut world, of_instance("j", beat("a", 2)));
-    say(&mut world, of_instance("i", beat("a", -2)));
+    send(&mut world, with_instance_id("i", join("b", &["t"])));
+    send(&mut world, with_instance_id("i", heartbeat("b", 2)));
+    send(&mut world, with_instance_id("j", heartbeat("a", 2)));
+    send(&mut world, with_instance_id("i", heartbeat("a", -2)));
     // A new member with the same instance id takes over the assignment without a rebalance.
-    say(&mut world, of_instance("i", join("b", &["t"])));
-    say(&mut world, of_instance("i", owning("a", 2, &[(t, &[0, 1])])));
-    say(&mut world, of_instance("i", beat("b", -1)));
+    send(&mut world, with_instance_id("i", join("b", &["t"])));
+    send(&mut world, with_instance_id("i", owning("a", 2, &[(t, &[0, 1])])));
+    send(&mut world, with_instance_id("i", heartbeat("b", -1)));
     assert_snapshot!(world.take_transcript());
 }
 
@@ -73,24 +75,24 @@ fn the_previous_epoch_is_accepted_and_others_are_fenced() {
     let mut world = world();
     let t = world.create_topic("t", 2);
     let u = world.create_topic("u", 1);
-    say(&mut world, join("a", &["t"]));
+    send(&mut world, join("a", &["t"]));
     let more = ConsumerGroupHeartbeatRequest {
         subscribed_topic_names: Some(vec![text("t"), text("u")]),
         ..owning("a", 2, &[(t, &[0, 1])])
     };
-    assert_eq!(say(&mut world, more).member_epoch, 3);
+    assert_eq!(send(&mut world, more).member_epoch, 3);
     // The response was lost. The member reports its old partitions, and gets the assignment again if it sends
     // a full request.
-    assert_eq!(say(&mut world, owning("a", 2, &[(t, &[0])])).member_epoch, 3);
+    assert_eq!(send(&mut world, owning("a", 2, &[(t, &[0])])).member_epoch, 3);
     let all = ConsumerGroupHeartbeatRequest { member_epoch: 2, ..join("a", &["t", "u"]) };
-    assert!(say(&mut world, all).assignment.is_some());
+    assert!(send(&mut world, all).assignment.is_some());
     for (request, relation) in [
-        (beat("a", 2), "smaller member epoch (2)"),
+        (heartbeat("a", 2), "smaller member epoch (2)"),
         (owning("a", 2, &[(t, &[0, 7])]), "smaller member epoch (2)"),
         (owning("a", 1, &[(t, &[0])]), "smaller member epoch (1)"),
         (owning("a", 4, &[(u, &[0])]), "greater member epoch (4)"),
     ] {
-        let (error, message) = error_of(&say(&mut world, request));
+        let (error, message) = error_of(&send(&mut world, request));
         assert_eq!(error, ErrorCode::FencedMemberEpoch);
         let expected = format!(
             "The consumer group member has a {relation} than the one known by the group coordinator (3). The \
@@ -99,7 +101,7 @@ fn the_previous_epoch_is_accepted_and_others_are_fenced() {
         assert_eq!(message, expected);
     }
     // A fenced member rejoins with epoch 0 and keeps its partitions.
-    let again = say(&mut world, join("a", &["t", "u"]));
+    let again = send(&mut world, join("a", &["t", "u"]));
     assert_eq!((again.member_epoch, again.assignment.unwrap().topic_partitions.len()), (3, 2));
 }
 
@@ -110,7 +112,7 @@ fn invalid_requests_are_rejected_with_kafkas_messages() {
         UnsupportedAssignor, UnsupportedVersion,
     };
     let mut world = World::with_configs(&[("group.consumer.max.size", "1")]);
-    say(&mut world, join("a", &["t"]));
+    send(&mut world, join("a", &["t"]));
     let joining = || join("b", &["t"]);
     let cases: Vec<(i16, ConsumerGroupHeartbeatRequest, ErrorCode, &str)> = vec![
         (
@@ -119,22 +121,22 @@ fn invalid_requests_are_rejected_with_kafkas_messages() {
             InvalidRequest,
             "MemberId can't be empty.",
         ),
-        (0, beat("", 1), InvalidRequest, "MemberId can't be empty."),
-        (0, beat("", -1), InvalidRequest, "MemberId can't be empty."),
+        (0, heartbeat("", 1), InvalidRequest, "MemberId can't be empty."),
+        (0, heartbeat("", -1), InvalidRequest, "MemberId can't be empty."),
         (
             1,
             ConsumerGroupHeartbeatRequest { group_id: text(" "), ..joining() },
             InvalidRequest,
             "GroupId can't be empty.",
         ),
-        (1, of_instance("", joining()), InvalidRequest, "InstanceId can't be empty."),
+        (1, with_instance_id("", joining()), InvalidRequest, "InstanceId can't be empty."),
         (
             1,
             ConsumerGroupHeartbeatRequest { rack_id: Some(text("")), ..joining() },
             InvalidRequest,
             "RackId can't be empty.",
         ),
-        (1, beat("b", 0), InvalidRequest, "RebalanceTimeoutMs must be provided in first request."),
+        (1, heartbeat("b", 0), InvalidRequest, "RebalanceTimeoutMs must be provided in first request."),
         (
             1,
             ConsumerGroupHeartbeatRequest { topic_partitions: None, ..joining() },
@@ -147,8 +149,8 @@ fn invalid_requests_are_rejected_with_kafkas_messages() {
             InvalidRequest,
             "Either SubscribedTopicNames or SubscribedTopicRegex must be non-null when (re-)joining.",
         ),
-        (1, beat("b", -2), InvalidRequest, "InstanceId can't be null."),
-        (1, beat("b", -3), InvalidRequest, "MemberEpoch is invalid."),
+        (1, heartbeat("b", -2), InvalidRequest, "InstanceId can't be null."),
+        (1, heartbeat("b", -3), InvalidRequest, "MemberEpoch is invalid."),
         (
             1,
             ConsumerGroupHeartbeatRequest { server_assignor: Some(text("sticky")), ..joining() },
@@ -161,59 +163,59 @@ fn invalid_requests_are_rejected_with_kafkas_messages() {
             GroupMaxSizeReached,
             "The consumer group has reached its maximum capacity of 1 members.",
         ),
-        (1, beat("b", -1), UnknownMemberId, "Member b is not a member of group g."),
-        (1, of_instance("i", beat("a", -1)), UnknownMemberId, "Instance id i is unknown."),
-        (1, of_instance("i", beat("a", 2)), UnknownMemberId, "Instance id i is unknown."),
+        (1, heartbeat("b", -1), UnknownMemberId, "Member b is not a member of group g."),
+        (1, with_instance_id("i", heartbeat("a", -1)), UnknownMemberId, "Instance id i is unknown."),
+        (1, with_instance_id("i", heartbeat("a", 2)), UnknownMemberId, "Instance id i is unknown."),
         (
             1,
-            ConsumerGroupHeartbeatRequest { group_id: text("h"), ..beat("a", 1) },
+            ConsumerGroupHeartbeatRequest { group_id: text("h"), ..heartbeat("a", 1) },
             GroupIdNotFound,
             "Consumer group h not found.",
         ),
         (
             1,
-            ConsumerGroupHeartbeatRequest { group_id: text("h"), ..beat("a", -1) },
+            ConsumerGroupHeartbeatRequest { group_id: text("h"), ..heartbeat("a", -1) },
             GroupIdNotFound,
             "Group h not found.",
         ),
         (
             1,
-            ConsumerGroupHeartbeatRequest { subscribed_topic_regex: Some(text("[")), ..beat("a", 2) },
+            ConsumerGroupHeartbeatRequest { subscribed_topic_regex: Some(text("[")), ..heartbeat("a", 2) },
             InvalidRegularExpression,
             "SubscribedTopicRegex `[` is not a valid regular expression: missing closing ].",
         ),
     ];
     let log_len = world.log.len();
     for (version, request, error, message) in cases {
-        let response = say_in(&mut world, version, request);
+        let response = send_with_version(&mut world, version, request);
         assert_eq!(error_of(&response), (error, message.to_owned()));
     }
     world.set_config("group.consumer.max.size", "10");
-    let (error, _) = error_of(&say(&mut world, beat("b", 2)));
+    let (error, _) = error_of(&send(&mut world, heartbeat("b", 2)));
     assert_eq!(error, UnknownMemberId);
     world.set_config("group.coordinator.rebalance.protocols", "classic");
-    assert_eq!(error_of(&say(&mut world, joining())).0, UnsupportedVersion);
+    assert_eq!(error_of(&send(&mut world, joining())).0, UnsupportedVersion);
     assert_eq!(world.log.len(), log_len, "nothing was written");
 }
 
 #[test]
 fn the_server_generates_a_missing_member_id() {
     let mut world = world();
-    let joined = say_in(&mut world, 0, join("", &["t"]));
+    let joined = send_with_version(&mut world, 0, join("", &["t"]));
     let id = joined.member_id.unwrap();
     assert_eq!(id.len(), 22);
-    assert_eq!(say_in(&mut world, 0, beat(&id, joined.member_epoch)).error_code, 0);
+    assert_eq!(send_with_version(&mut world, 0, heartbeat(&id, joined.member_epoch)).error_code, 0);
 }
 
 #[test]
 fn a_member_without_heartbeats_is_fenced() {
     let mut world = world();
     world.create_topic("t", 1);
-    say(&mut world, join("a", &["t"]));
+    send(&mut world, join("a", &["t"]));
     world.advance(44_000);
-    say(&mut world, beat("a", 2));
+    send(&mut world, heartbeat("a", 2));
     world.advance(44_000);
-    assert_eq!(say(&mut world, beat("a", 2)).error_code, 0);
+    assert_eq!(send(&mut world, heartbeat("a", 2)).error_code, 0);
     world.take_transcript();
     world.advance(45_000);
     assert_snapshot!(world.take_transcript());
@@ -224,16 +226,16 @@ fn a_member_without_heartbeats_is_fenced() {
 fn a_static_member_that_rejoins_with_the_same_id_still_expires() {
     let mut world = world();
     world.create_topic("t", 1);
-    say(&mut world, of_instance("i", join("a", &["t"])));
-    say(&mut world, of_instance("i", beat("a", 2)));
-    say(&mut world, of_instance("i", beat("a", -2)));
-    assert_eq!(say(&mut world, of_instance("i", join("a", &["t"]))).error_code, 0);
+    send(&mut world, with_instance_id("i", join("a", &["t"])));
+    send(&mut world, with_instance_id("i", heartbeat("a", 2)));
+    send(&mut world, with_instance_id("i", heartbeat("a", -2)));
+    assert_eq!(send(&mut world, with_instance_id("i", join("a", &["t"]))).error_code, 0);
     world.advance(44_999);
     assert_eq!(describe(&mut world).members.len(), 1);
     world.advance(1);
     assert_eq!(describe(&mut world).members.len(), 0);
     assert_eq!(
-        say(&mut world, of_instance("i", join("b", &["t"]))).error_code,
+        send(&mut world, with_instance_id("i", join("b", &["t"]))).error_code,
         0,
         "the instance id was released"
     );
@@ -244,15 +246,15 @@ fn a_member_that_does_not_revoke_in_time_is_fenced() {
     let mut world = world();
     let t = world.create_topic("t", 2);
     let slow = ConsumerGroupHeartbeatRequest { rebalance_timeout_ms: 10_000, ..join("a", &["t"]) };
-    say(&mut world, slow);
-    say(&mut world, join("b", &["t"]));
-    say(&mut world, owning("a", 2, &[(t, &[0, 1])]));
+    send(&mut world, slow);
+    send(&mut world, join("b", &["t"]));
+    send(&mut world, owning("a", 2, &[(t, &[0, 1])]));
     world.take_transcript();
     world.advance(9_000);
-    say(&mut world, beat("a", 2));
+    send(&mut world, heartbeat("a", 2));
     world.advance(1_000);
-    say(&mut world, beat("a", 2));
-    say(&mut world, beat("b", 3));
+    send(&mut world, heartbeat("a", 2));
+    send(&mut world, heartbeat("b", 3));
     assert_snapshot!(world.take_transcript());
 }
 
@@ -260,13 +262,13 @@ fn a_member_that_does_not_revoke_in_time_is_fenced() {
 fn assignments_wait_for_the_assignment_interval() {
     let mut world = World::with_configs(&[("group.consumer.assignment.interval.ms", "1000")]);
     world.create_topic("t", 2);
-    assert_eq!(say(&mut world, join("a", &["t"])).member_epoch, 2);
-    let early = say(&mut world, join("b", &["t"]));
+    assert_eq!(send(&mut world, join("a", &["t"])).member_epoch, 2);
+    let early = send(&mut world, join("b", &["t"]));
     assert_eq!((early.member_epoch, early.assignment.unwrap().topic_partitions.len()), (2, 0));
     world.advance(999);
-    assert_eq!(say(&mut world, beat("b", 2)).member_epoch, 2);
+    assert_eq!(send(&mut world, heartbeat("b", 2)).member_epoch, 2);
     world.advance(1);
-    assert_eq!(say(&mut world, beat("b", 2)).member_epoch, 3);
+    assert_eq!(send(&mut world, heartbeat("b", 2)).member_epoch, 3);
 }
 
 #[test]
@@ -274,7 +276,7 @@ fn setting_the_clock_back_does_not_delay_assignments() {
     for crashes in [false, true] {
         let mut world = World::with_configs(&[("group.consumer.assignment.interval.ms", "1000")]);
         world.create_topic("t", 2);
-        say(&mut world, join("a", &["t"]));
+        send(&mut world, join("a", &["t"]));
         world.advance(500);
         world.clock_ms = -900_000;
         if crashes {
@@ -283,9 +285,9 @@ fn setting_the_clock_back_does_not_delay_assignments() {
         // A reloaded coordinator does not know about the clock change, so it treats the interval after a
         // future timestamp as elapsed.
         let epoch = if crashes { 3 } else { 2 };
-        assert_eq!(say(&mut world, join("b", &["t"])).member_epoch, epoch);
+        assert_eq!(send(&mut world, join("b", &["t"])).member_epoch, epoch);
         world.advance(500);
-        assert_eq!(say(&mut world, beat("b", epoch)).member_epoch, 3);
+        assert_eq!(send(&mut world, heartbeat("b", epoch)).member_epoch, 3);
     }
 }
 
@@ -297,14 +299,14 @@ fn setting_the_clock_back_does_not_delay_regex_resolution() {
         subscribed_topic_regex: Some(text("t.*")),
         ..join("a", &[])
     };
-    say(&mut world, matching);
+    send(&mut world, matching);
     world.advance(1);
     world.clock_ms = -900_000;
     world.create_topic("tt", 1);
     world.advance(10_000);
-    say(&mut world, beat("a", 1));
+    send(&mut world, heartbeat("a", 1));
     world.advance(0);
-    let assignment = say(&mut world, beat("a", 1)).assignment.expect("a topic matches");
+    let assignment = send(&mut world, heartbeat("a", 1)).assignment.expect("a topic matches");
     assert_eq!(assignment.topic_partitions.len(), 1);
 }
 
@@ -312,14 +314,14 @@ fn setting_the_clock_back_does_not_delay_regex_resolution() {
 fn added_partitions_are_detected_on_the_next_heartbeat() {
     let mut world = world();
     world.create_topic("t", 1);
-    say(&mut world, join("a", &["t"]));
+    send(&mut world, join("a", &["t"]));
     world.take_transcript();
     world.create_topic("other", 1);
-    say(&mut world, beat("a", 2));
+    send(&mut world, heartbeat("a", 2));
     world.create_topic("t", 3);
-    say(&mut world, beat("a", 2));
+    send(&mut world, heartbeat("a", 2));
     world.delete_topic("t");
-    say(&mut world, beat("a", 3));
+    send(&mut world, heartbeat("a", 3));
     assert_snapshot!(world.take_transcript());
 }
 
@@ -327,10 +329,10 @@ fn added_partitions_are_detected_on_the_next_heartbeat() {
 fn a_changed_client_id_and_host_are_recorded() {
     let mut world = world();
     world.create_topic("t", 2);
-    say(&mut world, join("a", &["t"]));
-    say(&mut world, beat("a", 2));
-    let client = Client { id: text("moved"), host: text("/10.0.0.1"), sight: None };
-    world.call(GroupCommand::ConsumerGroupHeartbeat { request: beat("a", 2), version: 1, client });
+    send(&mut world, join("a", &["t"]));
+    send(&mut world, heartbeat("a", 2));
+    let client = Client { id: text("moved"), host: text("/10.0.0.1"), topic_authorizer: None };
+    world.call(GroupCommand::ConsumerGroupHeartbeat { request: heartbeat("a", 2), version: 1, client });
     let member = describe(&mut world).members.remove(0);
     assert_eq!((&*member.client_id, &*member.client_host), ("moved", "/10.0.0.1"));
 }
@@ -351,18 +353,18 @@ fn a_regex_does_not_match_unauthorized_topics() {
         ..Default::default()
     };
     world.change_image(&[MetadataRecord::AccessControlEntry(acl)]);
-    let sight = Some(Sight(std::sync::Arc::new(|topic| topic == "seen")));
+    let authorizer = Some(TopicAuthorizer(std::sync::Arc::new(|topic| topic == "seen")));
     let request = ConsumerGroupHeartbeatRequest {
         subscribed_topic_names: None,
         subscribed_topic_regex: Some(text(".*")),
         ..join("a", &[])
     };
-    for request in [request, beat("a", 1)] {
-        let client = Client { id: text("a"), host: text("/h"), sight: sight.clone() };
+    for request in [request, heartbeat("a", 1)] {
+        let client = Client { id: text("a"), host: text("/h"), topic_authorizer: authorizer.clone() };
         world.call(GroupCommand::ConsumerGroupHeartbeat { request, version: 1, client });
         world.advance(0);
     }
-    let topics = say(&mut world, beat("a", 1)).assignment.expect("a topic matches").topic_partitions;
+    let topics = send(&mut world, heartbeat("a", 1)).assignment.expect("a topic matches").topic_partitions;
     assert_eq!(topics.iter().map(|topic| topic.partitions.len()).collect::<Vec<_>>(), [2]);
 }
 
@@ -377,23 +379,23 @@ fn a_regex_matches_existing_and_new_topics() {
         subscribed_topic_regex: Some(text(regex)),
         ..request
     };
-    say(&mut world, with_regex("foo.*", join("a", &[])));
+    send(&mut world, with_regex("foo.*", join("a", &[])));
     world.advance(0);
-    say(&mut world, beat("a", 1));
+    send(&mut world, heartbeat("a", 1));
     // A regex is resolved again at most once every ten seconds.
     world.create_topic("foo-2", 1);
-    say(&mut world, beat("a", 2));
+    send(&mut world, heartbeat("a", 2));
     world.advance(10_001);
-    say(&mut world, beat("a", 2));
+    send(&mut world, heartbeat("a", 2));
     world.advance(0);
-    say(&mut world, beat("a", 2));
+    send(&mut world, heartbeat("a", 2));
     // Switching to another regex deletes the record of the first one.
-    say(&mut world, with_regex("ba(r|z)", beat("a", 3)));
-    say(&mut world, owning("a", 3, &[]));
+    send(&mut world, with_regex("ba(r|z)", heartbeat("a", 3)));
+    send(&mut world, owning("a", 3, &[]));
     world.advance(0);
-    say(&mut world, beat("a", 3));
+    send(&mut world, heartbeat("a", 3));
     describe(&mut world);
-    say(&mut world, beat("a", -1));
+    send(&mut world, heartbeat("a", -1));
     assert_snapshot!(world.take_transcript());
 }
 
@@ -401,16 +403,16 @@ fn a_regex_matches_existing_and_new_topics() {
 fn members_choose_the_assignor_by_majority() {
     let mut world = world();
     world.create_topic("t", 2);
-    let asking = |member_id: &str, assignor: &str| ConsumerGroupHeartbeatRequest {
+    let with_assignor = |member_id: &str, assignor: &str| ConsumerGroupHeartbeatRequest {
         server_assignor: Some(text(assignor)),
         ..join(member_id, &["t"])
     };
     let assignor = |world: &mut World| describe(world).assignor_name.to_string();
-    say(&mut world, join("a", &["t"]));
+    send(&mut world, join("a", &["t"]));
     assert_eq!(assignor(&mut world), "uniform");
-    say(&mut world, asking("b", "range"));
+    send(&mut world, with_assignor("b", "range"));
     assert_eq!(assignor(&mut world), "range");
-    say(&mut world, asking("c", "uniform"));
+    send(&mut world, with_assignor("c", "uniform"));
     assert_eq!(assignor(&mut world), "uniform");
 }
 
@@ -418,12 +420,12 @@ fn members_choose_the_assignor_by_majority() {
 fn a_static_member_can_rejoin_a_full_group() {
     let mut world = World::with_configs(&[("group.consumer.max.size", "1")]);
     world.create_topic("t", 2);
-    let join_as = |instance_id: &str, member_id: &str| of_instance(instance_id, join(member_id, &["t"]));
-    let first = say(&mut world, join_as("i", "a"));
-    assert_eq!(error_of(&say(&mut world, join_as("i", "b"))).0, ErrorCode::UnreleasedInstanceId);
-    say(&mut world, of_instance("i", beat("a", -2)));
-    assert_eq!(error_of(&say(&mut world, join_as("other", "b"))).0, ErrorCode::GroupMaxSizeReached);
-    let again = say(&mut world, join_as("i", "b"));
+    let join_as = |instance_id: &str, member_id: &str| with_instance_id(instance_id, join(member_id, &["t"]));
+    let first = send(&mut world, join_as("i", "a"));
+    assert_eq!(error_of(&send(&mut world, join_as("i", "b"))).0, ErrorCode::UnreleasedInstanceId);
+    send(&mut world, with_instance_id("i", heartbeat("a", -2)));
+    assert_eq!(error_of(&send(&mut world, join_as("other", "b"))).0, ErrorCode::GroupMaxSizeReached);
+    let again = send(&mut world, join_as("i", "b"));
     assert_eq!((again.member_epoch, again.assignment), (first.member_epoch, first.assignment));
 }
 
@@ -431,16 +433,16 @@ fn a_static_member_can_rejoin_a_full_group() {
 fn changing_the_assignor_rebalances_the_group() {
     let mut world = world();
     world.create_topic("t", 2);
-    let asking = |epoch: i32, assignor: &str| ConsumerGroupHeartbeatRequest {
+    let with_assignor = |epoch: i32, assignor: &str| ConsumerGroupHeartbeatRequest {
         server_assignor: Some(text(assignor)),
-        ..beat("a", epoch)
+        ..heartbeat("a", epoch)
     };
-    assert_eq!(say(&mut world, join("a", &["t"])).member_epoch, 2);
+    assert_eq!(send(&mut world, join("a", &["t"])).member_epoch, 2);
     world.advance(1_000);
-    assert_eq!(say(&mut world, asking(2, "uniform")).member_epoch, 2, "the assignor is unchanged");
-    assert_eq!(say(&mut world, asking(2, "range")).member_epoch, 3);
+    assert_eq!(send(&mut world, with_assignor(2, "uniform")).member_epoch, 2, "the assignor is unchanged");
+    assert_eq!(send(&mut world, with_assignor(2, "range")).member_epoch, 3);
     world.advance(2_000);
-    assert_eq!(say(&mut world, asking(3, "range")).member_epoch, 3);
+    assert_eq!(send(&mut world, with_assignor(3, "range")).member_epoch, 3);
 }
 
 #[test]
@@ -456,20 +458,20 @@ fn group_config_overrides_apply() {
             value: Some(text(value)),
         })]);
     }
-    assert_eq!(say(&mut world, join("a", &["t"])).heartbeat_interval_ms, 6_000);
+    assert_eq!(send(&mut world, join("a", &["t"])).heartbeat_interval_ms, 6_000);
     world.advance(49_999);
-    assert_eq!(say(&mut world, beat("a", 2)).error_code, 0);
+    assert_eq!(send(&mut world, heartbeat("a", 2)).error_code, 0);
     world.advance(50_000);
-    assert_eq!(error_of(&say(&mut world, beat("a", 2))).0, ErrorCode::UnknownMemberId);
+    assert_eq!(error_of(&send(&mut world, heartbeat("a", 2))).0, ErrorCode::UnknownMemberId);
 }
 
 #[test]
 fn a_reload_restores_the_group() {
     let mut world = world();
     let t = world.create_topic("t", 2);
-    say(&mut world, join("a", &["t"]));
-    say(&mut world, join("b", &["t"]));
-    say(&mut world, owning("a", 2, &[(t, &[0, 1])]));
+    send(&mut world, join("a", &["t"]));
+    send(&mut world, join("b", &["t"]));
+    send(&mut world, owning("a", 2, &[(t, &[0, 1])]));
     let before = describe(&mut world);
     world.crash();
     assert_eq!(describe(&mut world), before);
@@ -478,22 +480,22 @@ fn a_reload_restores_the_group() {
     assert_eq!(describe(&mut world), before);
     // The session and rebalance timeouts restart.
     world.advance(44_999);
-    assert_eq!(say(&mut world, owning("a", 2, &[(t, &[0])])).member_epoch, 3);
+    assert_eq!(send(&mut world, owning("a", 2, &[(t, &[0])])).member_epoch, 3);
     world.advance(1);
-    assert_eq!(error_of(&say(&mut world, beat("b", 3))).0, ErrorCode::UnknownMemberId);
+    assert_eq!(error_of(&send(&mut world, heartbeat("b", 3))).0, ErrorCode::UnknownMemberId);
 }
 
 #[test]
 fn kafka_4_0_partition_metadata_is_deleted_with_the_next_change() {
     let mut world = world();
     world.create_topic("t", 1);
-    say(&mut world, join("a", &["t"]));
+    send(&mut world, join("a", &["t"]));
     let key = ConsumerGroupPartitionMetadataKey { group_id: text("g") };
     world.append((key, Some(ConsumerGroupPartitionMetadataValue::default())).into());
     world.crash();
     world.take_transcript();
-    say(&mut world, beat("a", 2));
-    say(&mut world, beat("a", 2));
+    send(&mut world, heartbeat("a", 2));
+    send(&mut world, heartbeat("a", 2));
     assert_snapshot!(world.take_transcript());
 }
 
@@ -523,12 +525,12 @@ fn an_older_epoch_can_commit_for_partitions_owned_since_then() {
             other => panic!("{other:?}"),
         }
     };
-    say(&mut world, join("a", &["t"]));
-    say(&mut world, join("b", &["t"]));
-    say(&mut world, owning("a", 2, &[(t, &[0, 1])]));
+    send(&mut world, join("a", &["t"]));
+    send(&mut world, join("b", &["t"]));
+    send(&mut world, owning("a", 2, &[(t, &[0, 1])]));
     // A member can still commit for a partition that it is revoking.
     assert_eq!(commit(&mut world, "a", 2, 1, 10), ErrorCode::None);
-    assert_eq!(say(&mut world, owning("a", 2, &[(t, &[0])])).member_epoch, 3);
+    assert_eq!(send(&mut world, owning("a", 2, &[(t, &[0])])).member_epoch, 3);
     assert_eq!(commit(&mut world, "a", 3, 0, 10), ErrorCode::None);
     assert_eq!(
         commit(&mut world, "a", 2, 0, 10),
@@ -542,8 +544,8 @@ fn an_older_epoch_can_commit_for_partitions_owned_since_then() {
     assert_eq!(commit(&mut world, "nobody", 3, 0, 10), ErrorCode::UnknownMemberId);
     assert_eq!(commit(&mut world, "", -1, 0, 10), ErrorCode::UnknownMemberId);
     // A partition that returns to the member belonged to another member until then.
-    say(&mut world, beat("b", -1));
-    assert_eq!(say(&mut world, beat("a", 3)).member_epoch, 4);
+    send(&mut world, heartbeat("b", -1));
+    assert_eq!(send(&mut world, heartbeat("a", 3)).member_epoch, 4);
     assert_eq!(commit(&mut world, "a", 3, 1, 10), ErrorCode::StaleMemberEpoch);
     assert_eq!(commit(&mut world, "a", 3, 0, 10), ErrorCode::None);
 
@@ -561,7 +563,7 @@ fn an_older_epoch_can_commit_for_partitions_owned_since_then() {
     assert_eq!(fetch(&mut world, Some("a"), 3), ErrorCode::StaleMemberEpoch);
     assert_eq!(fetch(&mut world, Some("b"), 3), ErrorCode::UnknownMemberId);
     // An empty group accepts commits without a member epoch.
-    say(&mut world, beat("a", -1));
+    send(&mut world, heartbeat("a", -1));
     assert_eq!(commit(&mut world, "", -1, 0, 10), ErrorCode::None);
 }
 
@@ -571,7 +573,7 @@ fn offset_retention_starts_when_the_last_member_leaves() {
     for crashes in [false, true] {
         let mut world = World::with_configs(&configs);
         let t = world.create_topic("t", 1);
-        let epoch = say(&mut world, join("a", &["t"])).member_epoch;
+        let epoch = send(&mut world, join("a", &["t"])).member_epoch;
         let partition = OffsetCommitRequestPartition { committed_offset: 7, ..Default::default() };
         let request = OffsetCommitRequest {
             group_id: text("g"),
@@ -589,9 +591,9 @@ fn offset_retention_starts_when_the_last_member_leaves() {
         // The member has nothing new to commit for two minutes.
         for _ in 0..4 {
             world.advance(30_000);
-            say(&mut world, beat("a", epoch));
+            send(&mut world, heartbeat("a", epoch));
         }
-        say(&mut world, beat("a", -1));
+        send(&mut world, heartbeat("a", -1));
         if crashes {
             world.crash();
         }

@@ -10,8 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::consumer_client::{self, beat, describe, error_of, text};
-use crate::world::{CLOCKS_MS, World};
+use crate::consumer_client::{self, describe, error_of, heartbeat, text};
+use crate::world::{CLOCK_OFFSETS_MS, World};
 use klamm_coordinator::group::{GroupCommand, GroupReply};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::TopicId;
@@ -40,36 +40,36 @@ enum Op {
         has_regex: bool,
         topic_count: usize,
     },
-    Beat {
-        who: usize,
-        says_owned: bool,
+    Heartbeat {
+        index: usize,
+        reports_owned: bool,
         is_lost: bool,
     },
     Work {
-        who: usize,
+        index: usize,
     },
     Pause {
-        who: usize,
+        index: usize,
     },
     Resume {
-        who: usize,
+        index: usize,
     },
     Vanish {
-        who: usize,
+        index: usize,
     },
     Leave {
-        who: usize,
+        index: usize,
     },
     /// A static member leaves temporarily, and a new process starts with its instance id.
     Restart {
-        who: usize,
+        index: usize,
         /// The new process also reuses the member id.
         keeps_id: bool,
         /// The new process dies after one heartbeat.
         dies: bool,
     },
     Resubscribe {
-        who: usize,
+        index: usize,
         topic_count: usize,
     },
     Grow {
@@ -82,7 +82,7 @@ enum Op {
         is_compacted: bool,
     },
     /// The log rejects this many of the next appends.
-    Refuse {
+    RejectAppends {
         times: u32,
     },
     /// Sets the wall clock to this offset from the true time.
@@ -92,27 +92,27 @@ enum Op {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let who = 0..8_usize;
+    let index = 0..8_usize;
     let topic_count = 1..=TOPICS.len();
     prop_oneof![
         3 => (any::<bool>(), prop::bool::weighted(0.2), topic_count.clone()).prop_map(
             |(is_static, has_regex, topic_count)| Op::Join { is_static, has_regex, topic_count }
         ),
-        16 => (who.clone(), any::<bool>(), prop::bool::weighted(0.15))
-            .prop_map(|(who, says_owned, is_lost)| Op::Beat { who, says_owned, is_lost }),
-        6 => who.clone().prop_map(|who| Op::Work { who }),
-        1 => who.clone().prop_map(|who| Op::Pause { who }),
-        1 => who.clone().prop_map(|who| Op::Resume { who }),
-        1 => who.clone().prop_map(|who| Op::Vanish { who }),
-        1 => who.clone().prop_map(|who| Op::Leave { who }),
-        2 => (who.clone(), any::<bool>(), prop::bool::weighted(0.3))
-            .prop_map(|(who, keeps_id, dies)| Op::Restart { who, keeps_id, dies }),
-        1 => (who, topic_count).prop_map(|(who, topic_count)| Op::Resubscribe { who, topic_count }),
+        16 => (index.clone(), any::<bool>(), prop::bool::weighted(0.15))
+            .prop_map(|(index, reports_owned, is_lost)| Op::Heartbeat { index, reports_owned, is_lost }),
+        6 => index.clone().prop_map(|index| Op::Work { index }),
+        1 => index.clone().prop_map(|index| Op::Pause { index }),
+        1 => index.clone().prop_map(|index| Op::Resume { index }),
+        1 => index.clone().prop_map(|index| Op::Vanish { index }),
+        1 => index.clone().prop_map(|index| Op::Leave { index }),
+        2 => (index.clone(), any::<bool>(), prop::bool::weighted(0.3))
+            .prop_map(|(index, keeps_id, dies)| Op::Restart { index, keeps_id, dies }),
+        1 => (index, topic_count).prop_map(|(index, topic_count)| Op::Resubscribe { index, topic_count }),
         1 => (0..TOPICS.len()).prop_map(|topic| Op::Grow { topic }),
         4 => (0..20_000_u64).prop_map(|ms| Op::Wait { ms }),
         1 => any::<bool>().prop_map(|is_compacted| Op::Crash { is_compacted }),
-        2 => (1..4_u32).prop_map(|times| Op::Refuse { times }),
-        1 => prop::sample::select(&CLOCKS_MS[..]).prop_map(|ms| Op::SetClock { ms }),
+        2 => (1..4_u32).prop_map(|times| Op::RejectAppends { times }),
+        1 => prop::sample::select(&CLOCK_OFFSETS_MS[..]).prop_map(|ms| Op::SetClock { ms }),
     ]
 }
 
@@ -130,7 +130,7 @@ struct Process {
     /// The assignment that it has received and will apply before its next step.
     assigned: Option<BTreeSet<Partition>>,
     /// Whether it must send all fields, because it does not know the coordinator's state.
-    must_say_all: bool,
+    needs_full_request: bool,
     is_paused: bool,
 }
 
@@ -162,7 +162,7 @@ impl Simulation {
 
     fn step(&mut self, op: &Op) {
         let count = self.processes.len();
-        let one = |who: usize| (count > 0).then(|| who % count);
+        let pick = |index: usize| (count > 0).then(|| index % count);
         match *op {
             Op::Join { is_static, has_regex, topic_count } => {
                 if count < 8 {
@@ -170,57 +170,58 @@ impl Simulation {
                     self.start(instance_id, has_regex, topic_count);
                 }
             }
-            Op::Beat { who, says_owned, is_lost } => {
-                if let Some(who) = one(who).filter(|who| !self.processes[*who].is_paused) {
-                    self.beat(who, says_owned, is_lost);
+            Op::Heartbeat { index, reports_owned, is_lost } => {
+                if let Some(index) = pick(index).filter(|index| !self.processes[*index].is_paused) {
+                    self.send_heartbeat(index, reports_owned, is_lost);
                 }
             }
-            Op::Work { who } => {
-                if let Some(who) = one(who) {
-                    self.work(who);
+            Op::Work { index } => {
+                if let Some(index) = pick(index) {
+                    self.work(index);
                 }
             }
-            Op::Pause { who } => {
-                if let Some(who) = one(who) {
-                    self.processes[who].is_paused = true;
+            Op::Pause { index } => {
+                if let Some(index) = pick(index) {
+                    self.processes[index].is_paused = true;
                 }
             }
-            Op::Resume { who } => {
-                if let Some(who) = one(who) {
-                    self.processes[who].is_paused = false;
+            Op::Resume { index } => {
+                if let Some(index) = pick(index) {
+                    self.processes[index].is_paused = false;
                 }
             }
-            Op::Vanish { who } => {
-                if let Some(who) = one(who) {
-                    self.processes.remove(who);
+            Op::Vanish { index } => {
+                if let Some(index) = pick(index) {
+                    self.processes.remove(index);
                 }
             }
-            Op::Leave { who } => {
-                if let Some(who) = one(who) {
-                    let process = self.processes.remove(who);
-                    self.say(&process, -1);
+            Op::Leave { index } => {
+                if let Some(index) = pick(index) {
+                    let process = self.processes.remove(index);
+                    self.send_leave(&process, -1);
                 }
             }
-            Op::Restart { who, keeps_id, dies } => {
-                if let Some(who) = one(who).filter(|who| self.processes[*who].instance_id.is_some()) {
-                    let process = self.processes.remove(who);
-                    self.say(&process, -2);
+            Op::Restart { index, keeps_id, dies } => {
+                if let Some(index) = pick(index).filter(|index| self.processes[*index].instance_id.is_some())
+                {
+                    let process = self.processes.remove(index);
+                    self.send_leave(&process, -2);
                     self.start(process.instance_id, process.has_regex, process.topic_count);
                     let last = self.processes.len() - 1;
                     if keeps_id {
                         self.processes[last].id = process.id;
                     }
                     if dies {
-                        self.beat(last, false, false);
+                        self.send_heartbeat(last, false, false);
                         self.processes.truncate(last);
                     }
                 }
             }
-            Op::Resubscribe { who, topic_count } => {
-                if let Some(who) = one(who) {
-                    let process = &mut self.processes[who];
+            Op::Resubscribe { index, topic_count } => {
+                if let Some(index) = pick(index) {
+                    let process = &mut self.processes[index];
                     process.topic_count = topic_count;
-                    process.must_say_all = true;
+                    process.needs_full_request = true;
                 }
             }
             Op::Grow { topic } => {
@@ -228,7 +229,7 @@ impl Simulation {
                 self.world.create_topic(TOPICS[topic], self.partition_counts[topic]);
             }
             Op::Wait { ms } => self.world.advance(ms),
-            Op::Refuse { times } => self.world.refusals_left = times,
+            Op::RejectAppends { times } => self.world.rejections_left = times,
             Op::SetClock { ms } => self.world.set_clock(ms),
             Op::Crash { is_compacted } => {
                 // A reloaded coordinator cannot distinguish a clock that is ahead from a month of downtime.
@@ -257,22 +258,22 @@ impl Simulation {
             topic_count,
             owned: BTreeMap::new(),
             assigned: None,
-            must_say_all: true,
+            needs_full_request: true,
             is_paused: false,
         });
     }
 
     /// Sends one heartbeat and applies the response, unless it is lost.
-    fn beat(&mut self, who: usize, says_owned: bool, is_lost: bool) {
-        self.reconcile(who);
-        let process = &self.processes[who];
-        let says_all = process.must_say_all || process.epoch == 0;
-        let mut request = beat(&process.id, process.epoch);
+    fn send_heartbeat(&mut self, index: usize, reports_owned: bool, is_lost: bool) {
+        self.reconcile(index);
+        let process = &self.processes[index];
+        let is_full_request = process.needs_full_request || process.epoch == 0;
+        let mut request = heartbeat(&process.id, process.epoch);
         request.instance_id = process.instance_id.as_deref().map(text);
-        if says_all || says_owned {
-            request.topic_partitions = Some(self.wire(process.owned.keys()));
+        if is_full_request || reports_owned {
+            request.topic_partitions = Some(self.to_request_partitions(process.owned.keys()));
         }
-        if says_all {
+        if is_full_request {
             request.rebalance_timeout_ms = 60_000;
             request.subscribed_topic_names = Some(Vec::new());
             request.subscribed_topic_regex = Some(text(""));
@@ -283,7 +284,7 @@ impl Simulation {
                 request.subscribed_topic_names = Some(names.collect());
             }
         }
-        let response = self.ask(request);
+        let response = self.send(request);
         let assigned = response.assignment.as_ref().map(|assignment| {
             let topics = assignment.topic_partitions.iter();
             topics
@@ -293,15 +294,15 @@ impl Simulation {
                 })
                 .collect()
         });
-        let process = &mut self.processes[who];
+        let process = &mut self.processes[index];
         if is_lost {
-            process.must_say_all = true;
+            process.needs_full_request = true;
             return;
         }
         match error_of(&response).0 {
             ErrorCode::None => {
                 process.epoch = response.member_epoch;
-                process.must_say_all = false;
+                process.needs_full_request = false;
                 process.assigned = assigned.or(process.assigned.take());
             }
             ErrorCode::FencedMemberEpoch | ErrorCode::UnknownMemberId | ErrorCode::GroupIdNotFound => {
@@ -310,42 +311,42 @@ impl Simulation {
                 process.assigned = None;
             }
             ErrorCode::FencedInstanceId => {
-                self.processes.remove(who);
+                self.processes.remove(index);
             }
             // The instance id is still in use, so the process retries.
             ErrorCode::UnreleasedInstanceId => {}
             // The process retries with a full request.
-            ErrorCode::NotCoordinator => process.must_say_all = true,
+            ErrorCode::NotCoordinator => process.needs_full_request = true,
             other => panic!("{other}"),
         }
     }
 
     /// Commits and revokes the partitions that are no longer assigned, and then starts on the new ones.
-    fn reconcile(&mut self, who: usize) {
-        let Some(assigned) = self.processes[who].assigned.take() else { return };
-        self.commit(who);
-        let owned = &self.processes[who].owned;
+    fn reconcile(&mut self, index: usize) {
+        let Some(assigned) = self.processes[index].assigned.take() else { return };
+        self.commit(index);
+        let owned = &self.processes[index].owned;
         let added: Vec<Partition> =
             assigned.iter().filter(|partition| !owned.contains_key(partition)).copied().collect();
         let positions: Vec<i64> = added.iter().map(|partition| self.fetch(*partition)).collect();
-        let owned = &mut self.processes[who].owned;
+        let owned = &mut self.processes[index].owned;
         owned.retain(|partition, _| assigned.contains(partition));
         owned.extend(added.into_iter().zip(positions));
     }
 
     /// Consumes one record from each partition and commits.
-    fn work(&mut self, who: usize) {
-        if !self.processes[who].is_paused {
-            self.reconcile(who);
+    fn work(&mut self, index: usize) {
+        if !self.processes[index].is_paused {
+            self.reconcile(index);
         }
-        for position in self.processes[who].owned.values_mut() {
+        for position in self.processes[index].owned.values_mut() {
             *position += 1;
         }
-        self.commit(who);
+        self.commit(index);
     }
 
-    fn commit(&mut self, who: usize) {
-        let process = &self.processes[who];
+    fn commit(&mut self, index: usize) {
+        let process = &self.processes[index];
         let id = process.id.clone();
         let instance_id = process.instance_id.clone();
         let epoch = process.epoch;
@@ -406,19 +407,22 @@ impl Simulation {
         offset
     }
 
-    fn say(&mut self, process: &Process, epoch: i32) {
+    fn send_leave(&mut self, process: &Process, epoch: i32) {
         let request = ConsumerGroupHeartbeatRequest {
             instance_id: process.instance_id.as_deref().map(text),
-            ..beat(&process.id, epoch)
+            ..heartbeat(&process.id, epoch)
         };
-        self.ask(request);
+        self.send(request);
     }
 
-    fn ask(&mut self, request: ConsumerGroupHeartbeatRequest) -> ConsumerGroupHeartbeatResponse {
-        consumer_client::say(&mut self.world, request)
+    fn send(&mut self, request: ConsumerGroupHeartbeatRequest) -> ConsumerGroupHeartbeatResponse {
+        consumer_client::send(&mut self.world, request)
     }
 
-    fn wire<'a>(&self, owned: impl Iterator<Item = &'a Partition>) -> Vec<RequestTopicPartitions> {
+    fn to_request_partitions<'a>(
+        &self,
+        owned: impl Iterator<Item = &'a Partition>,
+    ) -> Vec<RequestTopicPartitions> {
         let mut topics = BTreeMap::<usize, Vec<i32>>::new();
         for (topic, partition) in owned {
             topics.entry(*topic).or_default().push(*partition);
@@ -455,8 +459,8 @@ impl Simulation {
         }
         for process in &self.processes {
             if let Some(held) = held.get(&process.id) {
-                let is_known = |partition: &Partition| held.contains(partition);
-                assert!(process.owned.keys().all(is_known), "{process:?} holds {held:?}");
+                let is_held = |partition: &Partition| held.contains(partition);
+                assert!(process.owned.keys().all(is_held), "{process:?} holds {held:?}");
             }
         }
     }
@@ -464,19 +468,19 @@ impl Simulation {
     /// Drops the paused processes, stops injecting faults and lets time pass.
     fn settle(&mut self) {
         self.processes.retain(|process| !process.is_paused);
-        self.world.refusals_left = 0;
+        self.world.rejections_left = 0;
         for _ in 0..QUIET_ROUNDS {
             self.round();
         }
     }
 
     fn round(&mut self) {
-        let mut who = 0;
-        while who < self.processes.len() {
-            let id = self.processes[who].id.clone();
-            self.beat(who, true, false);
-            if self.processes.get(who).is_some_and(|process| process.id == id) {
-                who += 1;
+        let mut index = 0;
+        while index < self.processes.len() {
+            let id = self.processes[index].id.clone();
+            self.send_heartbeat(index, true, false);
+            if self.processes.get(index).is_some_and(|process| process.id == id) {
+                index += 1;
             }
         }
         self.world.advance(HEARTBEAT_MS);

@@ -21,7 +21,7 @@ mod consumer_simulation;
 mod driver;
 mod migration;
 mod migration_simulation;
-mod refusals;
+mod rejected_appends;
 mod share_groups;
 mod share_groups_simulation;
 mod share_model;

@@ -1,7 +1,7 @@
 //! Online migration of groups between the classic and the consumer protocol (KIP-848).
 
 use crate::classic_client::{instance, member, text};
-use crate::consumer_client::{beat, describe, error_of, join, of_instance, owning, say};
+use crate::consumer_client::{describe, error_of, heartbeat, join, owning, send, with_instance_id};
 use crate::world::World;
 use bytes::Bytes;
 use insta::assert_snapshot;
@@ -35,7 +35,7 @@ fn assignment(partitions: &[i32], user_data: Option<Bytes>) -> Bytes {
 }
 
 /// Returns the request of a classic consumer that rejoins while owning these partitions of `t`.
-fn owner(id: &str, owned: &[i32]) -> JoinGroupRequest {
+fn rejoin_owning(id: &str, owned: &[i32]) -> JoinGroupRequest {
     let topic = ConsumerProtocolSubscriptionTopicPartition { topic: text("t"), partitions: owned.to_vec() };
     let subscription = ConsumerProtocolSubscription {
         topics: vec![text("t")],
@@ -52,7 +52,7 @@ fn sync_with(world: &mut World, id: &str, generation_id: i32, assignments: &[(&s
         member_id: text(id),
         assignment: assignment.clone(),
     });
-    world.ask(GroupCommand::SyncGroup(SyncGroupRequest {
+    world.send(GroupCommand::SyncGroup(SyncGroupRequest {
         group_id: text("g"),
         generation_id,
         member_id: text(id),
@@ -62,9 +62,9 @@ fn sync_with(world: &mut World, id: &str, generation_id: i32, assignments: &[(&s
 }
 
 /// Sends SyncGroup and returns the partitions of `t` that are assigned to the member.
-fn synced(world: &mut World, id: &str, generation_id: i32) -> Vec<i32> {
+fn sync_partitions(world: &mut World, id: &str, generation_id: i32) -> Vec<i32> {
     let key = sync_with(world, id, generation_id, &[]);
-    let response = world.synced(key);
+    let response = world.sync_response(key);
     assert_eq!(response.error_code, 0);
     let (_, assignment) = decode_versioned::<ConsumerProtocolAssignment>(response.assignment).unwrap();
     assignment.assigned_partitions.into_iter().flat_map(|topic| topic.partitions).collect()
@@ -75,15 +75,15 @@ fn classic_group(world: &mut World) -> String {
     let id = world.new_id("a");
     let joined = world.join("a", member(&id));
     world.advance(0);
-    assert_eq!(world.joined(joined).generation_id, 1);
+    assert_eq!(world.join_response(joined).generation_id, 1);
     let key = sync_with(world, &id, 1, &[(&id, assignment(&[0, 1, 2, 3], None))]);
-    assert_eq!(world.synced(key).error_code, 0);
+    assert_eq!(world.sync_response(key).error_code, 0);
     id
 }
 
-fn joined(world: &mut World, request: JoinGroupRequest) -> (ErrorCode, i32) {
+fn join_classic(world: &mut World, request: JoinGroupRequest) -> (ErrorCode, i32) {
     let key = world.join("a", request);
-    let response = world.joined(key);
+    let response = world.join_response(key);
     (ErrorCode::from_code(response.error_code).unwrap(), response.generation_id)
 }
 
@@ -94,24 +94,24 @@ fn a_classic_group_is_upgraded_and_downgraded_again() {
     world.commit(&a, 1, 5);
     world.take_transcript();
     // The first consumer protocol member gets nothing yet, because all partitions are still owned.
-    assert_eq!(say(&mut world, join("new", &["t"])).member_epoch, 2);
+    assert_eq!(send(&mut world, join("new", &["t"])).member_epoch, 2);
     assert_eq!(world.heartbeat(&a, 1), ErrorCode::RebalanceInProgress);
     // The classic member continues with the partitions that it keeps, and rejoins once it has revoked the
     // rest.
-    assert_eq!(joined(&mut world, owner(&a, &[0, 1, 2, 3])), (ErrorCode::None, 1));
-    assert_eq!(synced(&mut world, &a, 1), [0, 1]);
+    assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[0, 1, 2, 3])), (ErrorCode::None, 1));
+    assert_eq!(sync_partitions(&mut world, &a, 1), [0, 1]);
     assert_eq!(world.commit(&a, 1, 6), ErrorCode::None);
     assert_eq!(world.heartbeat(&a, 1), ErrorCode::RebalanceInProgress);
-    assert_eq!(joined(&mut world, owner(&a, &[0, 1])), (ErrorCode::None, 2));
-    assert_eq!(synced(&mut world, &a, 2), [0, 1]);
+    assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[0, 1])), (ErrorCode::None, 2));
+    assert_eq!(sync_partitions(&mut world, &a, 2), [0, 1]);
     assert_eq!(world.heartbeat(&a, 2), ErrorCode::None);
-    say(&mut world, owning("new", 2, &[(t, &[])]));
+    send(&mut world, owning("new", 2, &[(t, &[])]));
     assert_eq!(describe(&mut world).group_state, "Stable");
     // The last consumer protocol member leaves. The group is downgraded, and the remaining member rejoins.
-    say(&mut world, beat("new", -1));
+    send(&mut world, heartbeat("new", -1));
     world.advance(0);
     assert_eq!(world.heartbeat(&a, 2), ErrorCode::RebalanceInProgress);
-    assert_eq!(joined(&mut world, owner(&a, &[0, 1])), (ErrorCode::None, 3));
+    assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[0, 1])), (ErrorCode::None, 3));
     assert_snapshot!(world.take_transcript());
 }
 
@@ -119,17 +119,17 @@ fn a_classic_group_is_upgraded_and_downgraded_again() {
 fn the_rebalance_after_a_downgrade_survives_a_crash() {
     let (mut world, t) = world(&[]);
     let a = classic_group(&mut world);
-    say(&mut world, join("new", &["t"]));
-    assert_eq!(joined(&mut world, owner(&a, &[0, 1])), (ErrorCode::None, 2));
-    assert_eq!(synced(&mut world, &a, 2), [0, 1]);
-    say(&mut world, owning("new", 2, &[(t, &[])]));
-    say(&mut world, beat("new", -1));
+    send(&mut world, join("new", &["t"]));
+    assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[0, 1])), (ErrorCode::None, 2));
+    assert_eq!(sync_partitions(&mut world, &a, 2), [0, 1]);
+    send(&mut world, owning("new", 2, &[(t, &[])]));
+    send(&mut world, heartbeat("new", -1));
     world.advance(0);
     // No member has seen the rebalance yet, so each reloaded coordinator must start it again.
     world.crash();
     world.crash();
     assert_eq!(world.heartbeat(&a, 2), ErrorCode::RebalanceInProgress);
-    assert_eq!(joined(&mut world, owner(&a, &[0, 1])), (ErrorCode::None, 3));
+    assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[0, 1])), (ErrorCode::None, 3));
     // Once the group has an assignment, a reload does not trigger another rebalance.
     let key = sync_with(&mut world, &a, 3, &[(&a, assignment(&[0, 1, 2, 3], None))]);
     assert!(world.take_reply(key).is_some());
@@ -144,32 +144,32 @@ fn an_upgrade_makes_waiting_classic_members_rejoin() {
     let b = world.new_id("b");
     let waiting = world.join("b", member(&b));
     assert!(world.is_parked(waiting));
-    say(&mut world, join("new", &["t"]));
-    let response = world.joined(waiting);
+    send(&mut world, join("new", &["t"]));
+    let response = world.join_response(waiting);
     assert_eq!((response.error_code, &*response.member_id), (ErrorCode::RebalanceInProgress.code(), &*b));
     assert_eq!(describe(&mut world).members.len(), 3);
     assert_eq!(world.heartbeat(&a, 1), ErrorCode::RebalanceInProgress);
     world.crash();
     assert_eq!(describe(&mut world).members.len(), 3);
-    assert_eq!(joined(&mut world, owner(&a, &[0, 1, 2, 3])).0, ErrorCode::None);
+    assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[0, 1, 2, 3])).0, ErrorCode::None);
 }
 
 #[test]
 fn classic_members_join_a_consumer_group() {
     let (mut world, t) = world(&[]);
-    say(&mut world, join("new", &["t"]));
+    send(&mut world, join("new", &["t"]));
     world.take_transcript();
     let a = world.new_id("a");
-    assert_eq!(joined(&mut world, member(&a)), (ErrorCode::None, 3));
-    assert!(synced(&mut world, &a, 3).is_empty());
+    assert_eq!(join_classic(&mut world, member(&a)), (ErrorCode::None, 3));
+    assert!(sync_partitions(&mut world, &a, 3).is_empty());
     // The classic member waits for the other member's partitions, and must rejoin once they are released.
     assert_eq!(world.heartbeat(&a, 3), ErrorCode::None);
-    say(&mut world, owning("new", 2, &[(t, &[0, 1, 2, 3])]));
+    send(&mut world, owning("new", 2, &[(t, &[0, 1, 2, 3])]));
     assert_eq!(world.heartbeat(&a, 3), ErrorCode::None);
-    say(&mut world, owning("new", 2, &[(t, &[0, 1])]));
+    send(&mut world, owning("new", 2, &[(t, &[0, 1])]));
     assert_eq!(world.heartbeat(&a, 3), ErrorCode::RebalanceInProgress);
-    assert_eq!(joined(&mut world, owner(&a, &[])), (ErrorCode::None, 3));
-    assert_eq!(synced(&mut world, &a, 3), [2, 3]);
+    assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[])), (ErrorCode::None, 3));
+    assert_eq!(sync_partitions(&mut world, &a, 3), [2, 3]);
     world.leave(&[(&a, None), ("nobody", None), ("", Some("nobody"))]);
     assert_snapshot!(world.take_transcript());
 }
@@ -177,19 +177,19 @@ fn classic_members_join_a_consumer_group() {
 #[test]
 fn invalid_classic_requests_to_a_consumer_group_get_kafkas_errors() {
     let (mut world, _) = world(&[]);
-    say(&mut world, join("new", &["t"]));
+    send(&mut world, join("new", &["t"]));
     let a = world.new_id("a");
-    assert_eq!(joined(&mut world, member(&a)).0, ErrorCode::None);
+    assert_eq!(join_classic(&mut world, member(&a)).0, ErrorCode::None);
     let mut other = member("other");
     other.protocols[0].name = text("sticky");
-    assert_eq!(joined(&mut world, other).0, ErrorCode::InconsistentGroupProtocol);
+    assert_eq!(join_classic(&mut world, other).0, ErrorCode::InconsistentGroupProtocol);
     let mut malformed = member("other");
     malformed.protocols[0].metadata = Bytes::from_static(b"\0\x01\x7f");
-    assert_eq!(joined(&mut world, malformed).0, ErrorCode::InconsistentGroupProtocol);
+    assert_eq!(join_classic(&mut world, malformed).0, ErrorCode::InconsistentGroupProtocol);
     let connect = JoinGroupRequest { protocol_type: text("connect"), ..member("other") };
-    assert_eq!(joined(&mut world, connect).0, ErrorCode::InconsistentGroupProtocol);
+    assert_eq!(join_classic(&mut world, connect).0, ErrorCode::InconsistentGroupProtocol);
     let static_member = JoinGroupRequest { member_id: text("other"), ..instance("i") };
-    assert_eq!(joined(&mut world, static_member).0, ErrorCode::UnknownMemberId);
+    assert_eq!(join_classic(&mut world, static_member).0, ErrorCode::UnknownMemberId);
 
     assert_eq!(world.heartbeat("nobody", 3), ErrorCode::UnknownMemberId);
     assert_eq!(
@@ -198,9 +198,9 @@ fn invalid_classic_requests_to_a_consumer_group_get_kafkas_errors() {
         "that member uses the consumer protocol"
     );
     assert_eq!(world.heartbeat(&a, 2), ErrorCode::IllegalGeneration);
-    let refused = |world: &mut World, request: SyncGroupRequest| {
-        let key = world.ask(GroupCommand::SyncGroup(request));
-        ErrorCode::from_code(world.synced(key).error_code).unwrap()
+    let sync_error = |world: &mut World, request: SyncGroupRequest| {
+        let key = world.send(GroupCommand::SyncGroup(request));
+        ErrorCode::from_code(world.sync_response(key).error_code).unwrap()
     };
     let sync = || SyncGroupRequest {
         group_id: text("g"),
@@ -209,40 +209,40 @@ fn invalid_classic_requests_to_a_consumer_group_get_kafkas_errors() {
         ..Default::default()
     };
     let other_generation = SyncGroupRequest { generation_id: 2, ..sync() };
-    assert_eq!(refused(&mut world, other_generation), ErrorCode::IllegalGeneration);
+    assert_eq!(sync_error(&mut world, other_generation), ErrorCode::IllegalGeneration);
     let other_type = SyncGroupRequest { protocol_type: Some(text("connect")), ..sync() };
-    assert_eq!(refused(&mut world, other_type), ErrorCode::InconsistentGroupProtocol);
+    assert_eq!(sync_error(&mut world, other_type), ErrorCode::InconsistentGroupProtocol);
     let other_name = SyncGroupRequest { protocol_name: Some(text("sticky")), ..sync() };
-    assert_eq!(refused(&mut world, other_name), ErrorCode::InconsistentGroupProtocol);
-    say(&mut world, join("newer", &["t"]));
-    assert_eq!(refused(&mut world, sync()), ErrorCode::RebalanceInProgress);
+    assert_eq!(sync_error(&mut world, other_name), ErrorCode::InconsistentGroupProtocol);
+    send(&mut world, join("newer", &["t"]));
+    assert_eq!(sync_error(&mut world, sync()), ErrorCode::RebalanceInProgress);
     // A commit with the wrong generation gets the classic protocol's error.
     assert_eq!(world.commit(&a, 9, 1), ErrorCode::IllegalGeneration);
     world.set_config("group.consumer.migration.policy", "disabled");
-    assert_eq!(joined(&mut world, member(&a)).0, ErrorCode::InconsistentGroupProtocol);
+    assert_eq!(join_classic(&mut world, member(&a)).0, ErrorCode::InconsistentGroupProtocol);
 }
 
 #[test]
 fn classic_members_have_their_own_timeouts() {
     let (mut world, t) = world(&[]);
-    say(&mut world, join("new", &["t"]));
+    send(&mut world, join("new", &["t"]));
     let fenced = |world: &mut World, id: &str| world.heartbeat(id, 3) == ErrorCode::UnknownMemberId;
     // The session timeout is ten seconds.
     let a = world.new_id("a");
-    assert_eq!(joined(&mut world, member(&a)).1, 3);
+    assert_eq!(join_classic(&mut world, member(&a)).1, 3);
     world.advance(9_999);
     assert!(!fenced(&mut world, &a));
     world.advance(10_000);
     assert!(fenced(&mut world, &a));
     // A member that never fetches its assignment is removed after the rebalance timeout of one minute.
-    assert_eq!(say(&mut world, owning("new", 2, &[(t, &[0, 1, 2, 3])])).member_epoch, 4);
+    assert_eq!(send(&mut world, owning("new", 2, &[(t, &[0, 1, 2, 3])])).member_epoch, 4);
     let b = world.new_id("b");
-    assert_eq!(joined(&mut world, member(&b)).1, 5);
-    say(&mut world, owning("new", 4, &[(t, &[0, 1, 2, 3])]));
-    assert_eq!(say(&mut world, owning("new", 4, &[(t, &[0, 1])])).member_epoch, 5);
+    assert_eq!(join_classic(&mut world, member(&b)).1, 5);
+    send(&mut world, owning("new", 4, &[(t, &[0, 1, 2, 3])]));
+    assert_eq!(send(&mut world, owning("new", 4, &[(t, &[0, 1])])).member_epoch, 5);
     for _ in 0..8 {
         world.heartbeat(&b, 5);
-        say(&mut world, beat("new", 5));
+        send(&mut world, heartbeat("new", 5));
         world.advance(8_000);
     }
     assert_eq!(world.heartbeat(&b, 5), ErrorCode::UnknownMemberId);
@@ -251,15 +251,15 @@ fn classic_members_have_their_own_timeouts() {
 #[test]
 fn switching_protocols_cancels_the_members_old_deadlines() {
     let (mut world, t) = world(&[]);
-    say(&mut world, join("new", &["t"]));
+    send(&mut world, join("new", &["t"]));
     // The member has a minute to fetch its assignment, but switches to the consumer protocol instead.
     let a = world.new_id("a");
-    assert_eq!(joined(&mut world, member(&a)).1, 3);
-    let mut epoch = say(&mut world, join(&a, &["t"])).member_epoch;
+    assert_eq!(join_classic(&mut world, member(&a)).1, 3);
+    let mut epoch = send(&mut world, join(&a, &["t"])).member_epoch;
     for _ in 0..8 {
         world.advance(8_000);
-        say(&mut world, owning("new", 2, &[(t, &[0, 1])]));
-        let response = say(&mut world, beat(&a, epoch));
+        send(&mut world, owning("new", 2, &[(t, &[0, 1])]));
+        let response = send(&mut world, heartbeat(&a, epoch));
         assert_eq!(error_of(&response), (ErrorCode::None, String::new()));
         epoch = response.member_epoch;
     }
@@ -268,22 +268,25 @@ fn switching_protocols_cancels_the_members_old_deadlines() {
 #[test]
 fn a_static_member_changes_its_protocol() {
     let (mut world, t) = world(&[]);
-    say(&mut world, of_instance("i", join("new", &["t"])));
+    send(&mut world, with_instance_id("i", join("new", &["t"])));
     world.take_transcript();
     // A classic process replaces the old one, which has not left. It keeps the assignment without a
     // rebalance, and the group is downgraded because its last consumer protocol member is gone.
     let key = world.join("a", instance("i"));
-    let response = world.joined(key);
+    let response = world.join_response(key);
     assert_eq!((response.error_code, response.generation_id), (0, 2));
     world.advance(0);
     let id = response.member_id.to_string();
-    assert_eq!(synced(&mut world, &id, 2), [0, 1, 2, 3]);
-    assert_eq!(error_of(&say(&mut world, of_instance("i", beat("new", 2)))).0, ErrorCode::GroupIdNotFound);
+    assert_eq!(sync_partitions(&mut world, &id, 2), [0, 1, 2, 3]);
+    assert_eq!(
+        error_of(&send(&mut world, with_instance_id("i", heartbeat("new", 2)))).0,
+        ErrorCode::GroupIdNotFound
+    );
     // Switch back to the consumer protocol.
-    let back = say(&mut world, of_instance("i", join("newer", &["t"])));
+    let back = send(&mut world, with_instance_id("i", join("newer", &["t"])));
     assert_eq!(back.assignment.unwrap().topic_partitions[0].partitions, [0, 1, 2, 3]);
     assert_eq!(
-        say(&mut world, of_instance("i", owning("newer", back.member_epoch, &[(t, &[0, 1, 2, 3])])))
+        send(&mut world, with_instance_id("i", owning("newer", back.member_epoch, &[(t, &[0, 1, 2, 3])])))
             .error_code,
         0
     );
@@ -315,23 +318,23 @@ fn a_group_that_cannot_be_upgraded_stays_classic() {
         ),
     ] {
         let (mut world, _) = world(configs);
-        let of_type = |id: &str| JoinGroupRequest { protocol_type: text(protocol), ..member(id) };
+        let join_request = |id: &str| JoinGroupRequest { protocol_type: text(protocol), ..member(id) };
         let mut ids = Vec::new();
         for client in ["a", "b"] {
-            let request = of_type("");
+            let request = join_request("");
             let key = world.join(client, request);
-            ids.push(world.joined(key).member_id.to_string());
+            ids.push(world.join_response(key).member_id.to_string());
         }
-        let first = world.join("a", of_type(&ids[0]));
-        let second = world.join("b", of_type(&ids[1]));
+        let first = world.join("a", join_request(&ids[0]));
+        let second = world.join("b", join_request(&ids[1]));
         world.advance(0);
-        let leader = world.joined(first).leader.to_string();
-        world.joined(second);
+        let leader = world.join_response(first).leader.to_string();
+        world.join_response(second);
         let assigned: Vec<(&str, Bytes)> =
             ids.iter().map(|id| (&**id, assignment(&[], metadata.clone()))).collect();
         let key = sync_with(&mut world, &leader, 1, &assigned);
-        assert_eq!(world.synced(key).error_code, 0);
-        let (error, message) = error_of(&say(&mut world, join("new", &["t"])));
+        assert_eq!(world.sync_response(key).error_code, 0);
+        let (error, message) = error_of(&send(&mut world, join("new", &["t"])));
         assert_eq!(error, ErrorCode::GroupIdNotFound);
         assert_eq!(message, format!("Cannot upgrade classic group g to consumer group because {reason}"));
         assert_eq!(world.heartbeat(&ids[0], 1), ErrorCode::None);
@@ -342,25 +345,25 @@ fn a_group_that_cannot_be_upgraded_stays_classic() {
 fn a_downgrade_that_is_not_allowed_leaves_a_consumer_group_of_classic_members() {
     let (mut world, _) = world(&[("group.consumer.migration.policy", "upgrade")]);
     let a = classic_group(&mut world);
-    say(&mut world, join("new", &["t"]));
-    say(&mut world, beat("new", -1));
+    send(&mut world, join("new", &["t"]));
+    send(&mut world, heartbeat("new", -1));
     let group = describe(&mut world);
     assert_eq!((group.error_code, group.members.len()), (0, 1));
-    assert_eq!(joined(&mut world, owner(&a, &[0, 1, 2, 3])).0, ErrorCode::None);
+    assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[0, 1, 2, 3])).0, ErrorCode::None);
 }
 
 #[test]
 fn classic_members_take_over_from_the_last_consumer_member_without_a_downgrade() {
     let (mut world, t) = world(&[("group.consumer.migration.policy", "upgrade")]);
     let a = classic_group(&mut world);
-    say(&mut world, join("new", &["t"]));
-    assert_eq!(joined(&mut world, owner(&a, &[0, 1])), (ErrorCode::None, 2));
-    assert_eq!(synced(&mut world, &a, 2), [0, 1]);
-    say(&mut world, owning("new", 2, &[(t, &[])]));
-    say(&mut world, beat("new", -1));
+    send(&mut world, join("new", &["t"]));
+    assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[0, 1])), (ErrorCode::None, 2));
+    assert_eq!(sync_partitions(&mut world, &a, 2), [0, 1]);
+    send(&mut world, owning("new", 2, &[(t, &[])]));
+    send(&mut world, heartbeat("new", -1));
     assert_eq!(world.heartbeat(&a, 2), ErrorCode::RebalanceInProgress);
-    assert_eq!(joined(&mut world, owner(&a, &[0, 1])), (ErrorCode::None, 3));
-    assert_eq!(synced(&mut world, &a, 3), [0, 1, 2, 3]);
+    assert_eq!(join_classic(&mut world, rejoin_owning(&a, &[0, 1])), (ErrorCode::None, 3));
+    assert_eq!(sync_partitions(&mut world, &a, 3), [0, 1, 2, 3]);
     assert_eq!(world.heartbeat(&a, 3), ErrorCode::None);
 }
 
@@ -370,12 +373,12 @@ fn empty_groups_are_converted_directly() {
     let a = classic_group(&mut world);
     world.leave(&[(&a, None)]);
     world.take_transcript();
-    assert_eq!(say(&mut world, join("new", &["t"])).member_epoch, 2);
-    say(&mut world, beat("new", -1));
+    assert_eq!(send(&mut world, join("new", &["t"])).member_epoch, 2);
+    send(&mut world, heartbeat("new", -1));
     let b = world.new_id("b");
     let key = world.join("b", member(&b));
     world.advance(0);
-    assert_eq!(world.joined(key).generation_id, 1);
+    assert_eq!(world.join_response(key).generation_id, 1);
     assert_snapshot!(world.take_transcript());
     assert_eq!(world.state(), "CompletingRebalance");
 }

@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::classic_client::{consumer, member, text};
-use crate::consumer_client::{self, beat, error_of, join};
-use crate::world::{CLOCKS_MS, World};
+use crate::consumer_client::{self, error_of, heartbeat, join};
+use crate::world::{CLOCK_OFFSETS_MS, World};
 use bytes::Bytes;
 use klamm_coordinator::contract::ReplyKey;
 use klamm_coordinator::group::{GroupCommand, GroupReply};
@@ -40,19 +40,19 @@ enum Op {
         is_classic: bool,
     },
     Step {
-        who: usize,
+        index: usize,
     },
     Pause {
-        who: usize,
+        index: usize,
     },
     Resume {
-        who: usize,
+        index: usize,
     },
     Vanish {
-        who: usize,
+        index: usize,
     },
     Leave {
-        who: usize,
+        index: usize,
         /// Whether the coordinator crashes before it receives any other request.
         crashes: bool,
     },
@@ -61,7 +61,7 @@ enum Op {
     },
     Crash,
     /// The log rejects this many of the next appends.
-    Refuse {
+    RejectAppends {
         times: u32,
     },
     /// Sets the wall clock to this offset from the true time.
@@ -71,18 +71,18 @@ enum Op {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let who = 0..6_usize;
+    let index = 0..6_usize;
     prop_oneof![
         3 => any::<bool>().prop_map(|is_classic| Op::Start { is_classic }),
-        24 => who.clone().prop_map(|who| Op::Step { who }),
-        1 => who.clone().prop_map(|who| Op::Pause { who }),
-        1 => who.clone().prop_map(|who| Op::Resume { who }),
-        1 => who.clone().prop_map(|who| Op::Vanish { who }),
-        2 => (who, prop::bool::weighted(0.3)).prop_map(|(who, crashes)| Op::Leave { who, crashes }),
+        24 => index.clone().prop_map(|index| Op::Step { index }),
+        1 => index.clone().prop_map(|index| Op::Pause { index }),
+        1 => index.clone().prop_map(|index| Op::Resume { index }),
+        1 => index.clone().prop_map(|index| Op::Vanish { index }),
+        2 => (index, prop::bool::weighted(0.3)).prop_map(|(index, crashes)| Op::Leave { index, crashes }),
         4 => (0..6_000_u64).prop_map(|ms| Op::Wait { ms }),
         1 => Just(Op::Crash),
-        2 => (1..4_u32).prop_map(|times| Op::Refuse { times }),
-        1 => prop::sample::select(&CLOCKS_MS[..]).prop_map(|ms| Op::SetClock { ms }),
+        2 => (1..4_u32).prop_map(|times| Op::RejectAppends { times }),
+        1 => prop::sample::select(&CLOCK_OFFSETS_MS[..]).prop_map(|ms| Op::SetClock { ms }),
     ]
 }
 
@@ -92,7 +92,7 @@ enum Phase {
     Join,
     AwaitJoin(ReplyKey),
     AwaitSync(ReplyKey),
-    Beat,
+    Heartbeat,
 }
 
 /// A consumer process. A classic consumer revokes all its partitions before it joins.
@@ -136,9 +136,9 @@ impl Simulation {
         }
     }
 
-    fn take(&mut self, op: &Op) {
+    fn apply(&mut self, op: &Op) {
         let count = self.processes.len();
-        let one = |who: usize| (count > 0).then(|| who % count);
+        let pick = |index: usize| (count > 0).then(|| index % count);
         match *op {
             Op::Start { is_classic } if count < 6 => {
                 self.started_count += 1;
@@ -152,33 +152,33 @@ impl Simulation {
                 });
             }
             Op::Start { .. } => {}
-            Op::Step { who } => {
-                if let Some(who) = one(who).filter(|who| !self.processes[*who].is_paused) {
-                    self.step(who);
+            Op::Step { index } => {
+                if let Some(index) = pick(index).filter(|index| !self.processes[*index].is_paused) {
+                    self.step(index);
                 }
             }
-            Op::Pause { who } => {
-                if let Some(who) = one(who) {
-                    self.processes[who].is_paused = true;
+            Op::Pause { index } => {
+                if let Some(index) = pick(index) {
+                    self.processes[index].is_paused = true;
                 }
             }
-            Op::Resume { who } => {
-                if let Some(who) = one(who) {
-                    self.processes[who].is_paused = false;
+            Op::Resume { index } => {
+                if let Some(index) = pick(index) {
+                    self.processes[index].is_paused = false;
                 }
             }
-            Op::Vanish { who } => {
-                if let Some(who) = one(who) {
-                    self.processes.remove(who);
+            Op::Vanish { index } => {
+                if let Some(index) = pick(index) {
+                    self.processes.remove(index);
                 }
             }
-            Op::Leave { who, crashes } => {
-                if let Some(who) = one(who) {
-                    let process = self.processes.remove(who);
+            Op::Leave { index, crashes } => {
+                if let Some(index) = pick(index) {
+                    let process = self.processes.remove(index);
                     if process.is_classic {
                         self.world.leave(&[(&process.id, None)]);
                     } else {
-                        consumer_client::say(&mut self.world, beat(&process.id, -1));
+                        consumer_client::send(&mut self.world, heartbeat(&process.id, -1));
                     }
                 }
                 if crashes {
@@ -186,7 +186,7 @@ impl Simulation {
                 }
             }
             Op::Wait { ms } => self.world.advance(ms),
-            Op::Refuse { times } => self.world.refusals_left = times,
+            Op::RejectAppends { times } => self.world.rejections_left = times,
             Op::SetClock { ms } => self.world.set_clock(ms),
             Op::Crash => self.crash(),
         }
@@ -209,82 +209,86 @@ impl Simulation {
         }
     }
 
-    fn step(&mut self, who: usize) {
-        if self.processes[who].is_classic { self.step_classic(who) } else { self.beat(who) }
+    fn step(&mut self, index: usize) {
+        if self.processes[index].is_classic { self.step_classic(index) } else { self.send_heartbeat(index) }
     }
 
-    fn beat(&mut self, who: usize) {
-        self.work(who);
-        let process = &self.processes[who];
+    fn send_heartbeat(&mut self, index: usize) {
+        self.work(index);
+        let process = &self.processes[index];
         let owned: Vec<i32> = process.owned.keys().copied().collect();
-        let mut request =
-            if process.epoch == 0 { join(&process.id, &["t"]) } else { beat(&process.id, process.epoch) };
+        let mut request = if process.epoch == 0 {
+            join(&process.id, &["t"])
+        } else {
+            heartbeat(&process.id, process.epoch)
+        };
         let topic = RequestTopicPartitions { topic_id: self.topic.0, partitions: owned };
         request.topic_partitions = Some(if topic.partitions.is_empty() { Vec::new() } else { vec![topic] });
-        let response = consumer_client::say(&mut self.world, request);
+        let response = consumer_client::send(&mut self.world, request);
         match error_of(&response).0 {
             ErrorCode::None => {
-                self.processes[who].epoch = response.member_epoch;
+                self.processes[index].epoch = response.member_epoch;
                 if let Some(assignment) = response.assignment {
                     let topics = assignment.topic_partitions.into_iter();
-                    self.own(who, topics.flat_map(|topic| topic.partitions).collect());
+                    self.assign(index, topics.flat_map(|topic| topic.partitions).collect());
                 }
             }
             ErrorCode::FencedMemberEpoch | ErrorCode::UnknownMemberId | ErrorCode::GroupIdNotFound => {
-                self.processes[who].epoch = 0;
-                self.processes[who].owned.clear();
+                self.processes[index].epoch = 0;
+                self.processes[index].owned.clear();
             }
             ErrorCode::NotCoordinator => {}
             other => panic!("{other}"),
         }
     }
 
-    fn step_classic(&mut self, who: usize) {
-        let process = &self.processes[who];
+    fn step_classic(&mut self, index: usize) {
+        let process = &self.processes[index];
         let id = process.id.clone();
         let epoch = process.epoch;
         match process.phase {
             Phase::Join => {
-                self.give_up(who);
+                self.revoke_all(index);
                 let request = if id.is_empty() { consumer() } else { member(&id) };
-                self.processes[who].phase = Phase::AwaitJoin(self.world.join("c", request));
+                self.processes[index].phase = Phase::AwaitJoin(self.world.join("c", request));
             }
             Phase::AwaitJoin(key) => {
                 if let Some(GroupReply::JoinGroup(response)) = self.world.take_reply(key) {
-                    self.joined(who, response);
+                    self.on_join_response(index, response);
                 }
             }
             Phase::AwaitSync(key) => {
                 if let Some(GroupReply::SyncGroup(response)) = self.world.take_reply(key) {
-                    self.synced(who, response);
+                    self.on_sync_response(index, response);
                 }
             }
-            Phase::Beat => {
+            Phase::Heartbeat => {
                 let error = self.world.heartbeat(&id, epoch);
                 if error == ErrorCode::None {
-                    self.work(who);
+                    self.work(index);
                 } else {
-                    self.again(who, error);
+                    self.rejoin(index, error);
                 }
             }
         }
     }
 
-    fn joined(&mut self, who: usize, response: JoinGroupResponse) {
+    fn on_join_response(&mut self, index: usize, response: JoinGroupResponse) {
         let error = ErrorCode::from_code(response.error_code).unwrap();
         if error != ErrorCode::None {
             if error == ErrorCode::MemberIdRequired {
-                self.processes[who].id = response.member_id.to_string();
+                self.processes[index].id = response.member_id.to_string();
             }
-            return self.again(who, error);
+            return self.rejoin(index, error);
         }
-        let process = &mut self.processes[who];
+        let process = &mut self.processes[index];
         process.id = response.member_id.to_string();
         process.epoch = response.generation_id;
         let ids: Vec<&str> = response.members.iter().map(|member| member.member_id.as_str()).collect();
         let assignments = ids.iter().enumerate().map(|(index, id)| {
-            let mine = (0..PARTITION_COUNT).filter(|one| usize::try_from(*one).unwrap() % ids.len() == index);
-            SyncGroupRequestAssignment { member_id: text(id), assignment: assignment(mine.collect()) }
+            let partitions = (0..PARTITION_COUNT)
+                .filter(|partition| usize::try_from(*partition).unwrap() % ids.len() == index);
+            SyncGroupRequestAssignment { member_id: text(id), assignment: assignment(partitions.collect()) }
         });
         let request = SyncGroupRequest {
             group_id: text("g"),
@@ -293,13 +297,13 @@ impl Simulation {
             assignments: assignments.collect(),
             ..Default::default()
         };
-        process.phase = Phase::AwaitSync(self.world.ask(GroupCommand::SyncGroup(request)));
+        process.phase = Phase::AwaitSync(self.world.send(GroupCommand::SyncGroup(request)));
     }
 
-    fn synced(&mut self, who: usize, response: SyncGroupResponse) {
+    fn on_sync_response(&mut self, index: usize, response: SyncGroupResponse) {
         let error = ErrorCode::from_code(response.error_code).unwrap();
         if error != ErrorCode::None {
-            return self.again(who, error);
+            return self.rejoin(index, error);
         }
         let mut partitions = BTreeSet::new();
         if !response.assignment.is_empty() {
@@ -308,13 +312,13 @@ impl Simulation {
             partitions =
                 assignment.assigned_partitions.into_iter().flat_map(|topic| topic.partitions).collect();
         }
-        self.processes[who].phase = Phase::Beat;
-        self.own(who, partitions);
+        self.processes[index].phase = Phase::Heartbeat;
+        self.assign(index, partitions);
     }
 
     /// Makes a classic process rejoin, as a new member if the coordinator no longer knows it.
-    fn again(&mut self, who: usize, error: ErrorCode) {
-        let process = &mut self.processes[who];
+    fn rejoin(&mut self, index: usize, error: ErrorCode) {
+        let process = &mut self.processes[index];
         process.phase = Phase::Join;
         match error {
             ErrorCode::RebalanceInProgress | ErrorCode::MemberIdRequired | ErrorCode::NotCoordinator => {}
@@ -327,32 +331,32 @@ impl Simulation {
         }
     }
 
-    fn give_up(&mut self, who: usize) {
-        self.commit(who);
-        self.processes[who].owned.clear();
+    fn revoke_all(&mut self, index: usize) {
+        self.commit(index);
+        self.processes[index].owned.clear();
     }
 
     /// Commits the current positions and switches the process to `partitions`.
-    fn own(&mut self, who: usize, partitions: BTreeSet<i32>) {
-        self.commit(who);
-        let known = std::mem::take(&mut self.processes[who].owned);
+    fn assign(&mut self, index: usize, partitions: BTreeSet<i32>) {
+        self.commit(index);
+        let previous = std::mem::take(&mut self.processes[index].owned);
         for partition in partitions {
-            let position = known.get(&partition).copied().unwrap_or_else(|| self.fetch(partition));
-            self.processes[who].owned.insert(partition, position);
+            let position = previous.get(&partition).copied().unwrap_or_else(|| self.fetch(partition));
+            self.processes[index].owned.insert(partition, position);
         }
     }
 
-    fn work(&mut self, who: usize) {
-        self.processes[who].owned.values_mut().for_each(|position| *position += 1);
-        self.commit(who);
+    fn work(&mut self, index: usize) {
+        self.processes[index].owned.values_mut().for_each(|position| *position += 1);
+        self.commit(index);
     }
 
-    fn commit(&mut self, who: usize) {
-        let process = &self.processes[who];
+    fn commit(&mut self, index: usize) {
+        let process = &self.processes[index];
         let id = process.id.clone();
         let epoch = process.epoch;
         for (partition, position) in process.owned.clone() {
-            if self.world.commit_of(&id, epoch, (self.topic, partition), position) == ErrorCode::None {
+            if self.world.commit_partition(&id, epoch, (self.topic, partition), position) == ErrorCode::None {
                 let before = self.committed.insert(partition, position).unwrap_or(0);
                 assert!(
                     before <= position,
@@ -411,25 +415,25 @@ impl Simulation {
 
     /// Makes all consumer protocol members leave. The assignment settles before the last one leaves, and the
     /// coordinator crashes right afterwards.
-    fn end_new_protocol(&mut self) {
+    fn remove_consumer_protocol_members(&mut self) {
         loop {
-            let mut new = (0..self.processes.len()).filter(|who| !self.processes[*who].is_classic);
-            let Some(who) = new.next() else { return };
+            let mut new = (0..self.processes.len()).filter(|index| !self.processes[*index].is_classic);
+            let Some(index) = new.next() else { return };
             let is_last = new.next().is_none();
             if is_last {
-                self.rest(QUIET_ROUNDS / 5);
+                self.run_rounds(QUIET_ROUNDS / 5);
             }
-            self.take(&Op::Leave { who, crashes: is_last });
+            self.apply(&Op::Leave { index, crashes: is_last });
         }
     }
 
     /// Drops the paused processes and lets time pass.
-    fn rest(&mut self, rounds: usize) {
+    fn run_rounds(&mut self, rounds: usize) {
         self.processes.retain(|process| !process.is_paused);
         for _ in 0..rounds {
             for _ in 0..3 {
-                for who in 0..self.processes.len() {
-                    self.step(who);
+                for index in 0..self.processes.len() {
+                    self.step(index);
                 }
             }
             self.world.advance(HEARTBEAT_MS);
@@ -439,7 +443,7 @@ impl Simulation {
     }
 
     fn settle(&mut self) {
-        self.rest(QUIET_ROUNDS);
+        self.run_rounds(QUIET_ROUNDS);
         assert!(self.world.parked.is_empty(), "requests without a response: {:?}", self.world.parked);
         for partition in 0..PARTITION_COUNT {
             let owners = self.processes.iter().filter(|process| process.owned.contains_key(&partition));
@@ -471,10 +475,10 @@ proptest! {
     ) {
         let mut simulation = Simulation::new(policy);
         for op in &ops {
-            simulation.take(op);
+            simulation.apply(op);
         }
         if ends_classic {
-            simulation.end_new_protocol();
+            simulation.remove_consumer_protocol_members();
         }
         simulation.settle();
     }

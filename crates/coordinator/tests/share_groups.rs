@@ -1,7 +1,7 @@
 //! Share group membership, and the group coordinator's part in altering and deleting offsets.
 
 use klamm_coordinator::contract::ReplyKey;
-use klamm_coordinator::group::{GroupEffect, GroupReply, questions};
+use klamm_coordinator::group::{GroupEffect, GroupReply, requests};
 use klamm_protocol::error_code::ErrorCode::{self, *};
 use klamm_protocol::ids::TopicId;
 use klamm_protocol::messages::share_group_heartbeat::{
@@ -16,7 +16,7 @@ use crate::world::World;
 
 const OK: ErrorCode = ErrorCode::None;
 
-fn heard(world: &mut World, key: ReplyKey) -> Response {
+fn heartbeat_response(world: &mut World, key: ReplyKey) -> Response {
     match world.take_reply(key) {
         Some(GroupReply::ShareGroupHeartbeat(response)) => response,
         other => panic!("{other:?}"),
@@ -24,16 +24,16 @@ fn heard(world: &mut World, key: ReplyKey) -> Response {
 }
 
 /// Sends a heartbeat and returns its response. Any share state change that it triggers succeeds.
-fn say(world: &mut World, request: Request) -> Response {
+fn call(world: &mut World, request: Request) -> Response {
     let key = send(world, request);
     if !world.effects.is_empty() {
         perform(world, &[]);
     }
-    heard(world, key)
+    heartbeat_response(world, key)
 }
 
 fn error(world: &mut World, request: Request) -> ErrorCode {
-    ErrorCode::of(say(world, request).error_code)
+    ErrorCode::of(call(world, request).error_code)
 }
 
 /// Performs the only pending effect. Returns its state epoch and start offsets, or -1 and the deleted
@@ -47,7 +47,7 @@ fn perform(world: &mut World, failed: &[(TopicId, i32)]) -> (i32, Vec<i64>) {
             (state_epoch, start_offsets.into_values().collect())
         }
         GroupEffect::DeleteShareState { partitions, .. } => {
-            (-1, partitions.iter().map(|one| one.1.into()).collect())
+            (-1, partitions.iter().map(|partition| partition.1.into()).collect())
         }
     }
 }
@@ -64,7 +64,7 @@ fn partitions(response: Response) -> Vec<i32> {
 
 /// Returns the top-level error code, followed by those of the topics or partitions.
 fn errors(world: &mut World, key: ReplyKey) -> Vec<ErrorCode> {
-    let (whole, parts) = match world.take_reply(key) {
+    let (top_level, nested) = match world.take_reply(key) {
         Some(GroupReply::AlterShareGroupOffsets(it)) => (
             it.error_code,
             it.responses.iter().flat_map(|it| &it.partitions).map(|it| it.error_code).collect(),
@@ -75,13 +75,13 @@ fn errors(world: &mut World, key: ReplyKey) -> Vec<ErrorCode> {
         Some(GroupReply::DeleteGroup(it)) => (it.error_code, Vec::new()),
         other => panic!("{other:?}"),
     };
-    [whole].into_iter().chain(parts).map(ErrorCode::of).collect()
+    [top_level].into_iter().chain(nested).map(ErrorCode::of).collect()
 }
 
-fn emptied() -> (World, TopicId) {
+fn world_with_empty_group() -> (World, TopicId) {
     let (mut world, topic) = world();
-    say(&mut world, join("a", &["t"]));
-    say(&mut world, beat("a", -1));
+    call(&mut world, join("a", &["t"]));
+    call(&mut world, heartbeat("a", -1));
     (world, topic)
 }
 
@@ -92,8 +92,8 @@ fn invalid_heartbeats_are_rejected_and_write_nothing() {
         join("", &["t"]),
         join(&"m".repeat(37), &["t"]),
         join("a", &[]),
-        beat("a", 0),
-        beat("a", -2),
+        heartbeat("a", 0),
+        heartbeat("a", -2),
         Request { group_id: " ".into(), ..join("a", &["t"]) },
         Request { rack_id: Some("".into()), ..join("a", &["t"]) },
     ] {
@@ -116,11 +116,11 @@ fn share_version_0_disables_share_groups() {
 #[test]
 fn unknown_members_and_stale_epochs_are_rejected() {
     let world = &mut world().0;
-    assert_eq!(error(world, beat("a", 1)), GroupIdNotFound);
-    assert_eq!(say(world, join("a", &["t"])).member_epoch, 3);
-    assert_eq!([3, -1].map(|epoch| error(world, beat("b", epoch))), [UnknownMemberId; 2]);
+    assert_eq!(error(world, heartbeat("a", 1)), GroupIdNotFound);
+    assert_eq!(call(world, join("a", &["t"])).member_epoch, 3);
+    assert_eq!([3, -1].map(|epoch| error(world, heartbeat("b", epoch))), [UnknownMemberId; 2]);
     assert_eq!(
-        [1, 2, 3, 4].map(|epoch| error(world, beat("a", epoch))),
+        [1, 2, 3, 4].map(|epoch| error(world, heartbeat("a", epoch))),
         [FencedMemberEpoch, OK, OK, FencedMemberEpoch]
     );
     assert_eq!(world.commit("", -1, 5), GroupIdNotFound);
@@ -149,14 +149,14 @@ fn ten_thousand_members_that_join_and_vanish_leave_no_state() {
 #[test]
 fn members_get_their_target_immediately_and_only_changes_are_sent() {
     let world = &mut world().0;
-    say(world, join("a", &["t"]));
-    assert_eq!(partitions(say(world, join("b", &["t"]))), [1]);
-    assert_eq!(partitions(say(world, beat("a", 3))), [0]);
+    call(world, join("a", &["t"]));
+    assert_eq!(partitions(call(world, join("b", &["t"]))), [1]);
+    assert_eq!(partitions(call(world, heartbeat("a", 3))), [0]);
     world.crash();
     let written = world.log.len();
-    assert_eq!(partitions(say(world, beat("a", 3))), [0], "the response was lost");
-    assert!(say(world, beat("a", 4)).assignment.is_none());
-    assert_eq!(partitions(say(world, Request { member_epoch: 4, ..join("a", &["t"]) })), [0]);
+    assert_eq!(partitions(call(world, heartbeat("a", 3))), [0], "the response was lost");
+    assert!(call(world, heartbeat("a", 4)).assignment.is_none());
+    assert_eq!(partitions(call(world, Request { member_epoch: 4, ..join("a", &["t"]) })), [0]);
     assert_eq!(world.log.len(), written);
 }
 
@@ -165,18 +165,18 @@ fn added_partitions_start_at_0_and_a_failed_topic_is_retried_in_full() {
     let (ref mut world, topic) = world();
     let key = send(world, join("a", &["t"]));
     assert_eq!(perform(world, &[(topic, 1)]), (2, vec![-1, -1]));
-    assert!(partitions(heard(world, key)).is_empty());
+    assert!(partitions(heartbeat_response(world, key)).is_empty());
     world.advance(29_999);
     assert!(world.effects.is_empty());
     world.advance(1);
     assert_eq!(perform(world, &[]), (3, vec![-1, -1]));
     world.create_topic("t", 3);
-    let key = send(world, beat("a", 2));
-    assert_eq!(partitions(heard(world, key)), [0, 1]);
+    let key = send(world, heartbeat("a", 2));
+    assert_eq!(partitions(heartbeat_response(world, key)), [0, 1]);
     assert_eq!(perform(world, &[]), (5, vec![0]));
-    assert_eq!(partitions(say(world, beat("a", 5))), [0, 1, 2]);
+    assert_eq!(partitions(call(world, heartbeat("a", 5))), [0, 1, 2]);
     world.delete_topic("t");
-    assert!(partitions(say(world, beat("a", 6))).is_empty());
+    assert!(partitions(call(world, heartbeat("a", 6))).is_empty());
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn a_reload_repeats_the_effect_and_ignores_the_old_outcome() {
     world.crash();
     world.advance(0);
     report(world, &old, &[]);
-    assert!(world.answer(questions::share_group_partitions("g".into())).is_empty());
+    assert!(world.request(requests::share_group_partitions("g".into())).is_empty());
     assert_eq!(perform(world, &[]), (3, vec![-1, -1]));
 }
 
@@ -201,7 +201,7 @@ fn partitions_that_kafka_initialized_but_did_not_assign_are_assigned() {
     let value = ShareGroupStatePartitionMetadataValue { initialized_topics, ..Default::default() };
     world.append((ShareGroupStatePartitionMetadataKey { group_id: "g".into() }, Some(value)).into());
     world.crash();
-    assert_eq!(partitions(say(world, beat("a", 2))), [0, 1]);
+    assert_eq!(partitions(call(world, heartbeat("a", 2))), [0, 1]);
 }
 
 #[test]
@@ -212,16 +212,16 @@ fn join_responses_wait_up_to_a_second_for_initialization() {
     world.advance(999);
     assert!(world.is_parked(first));
     world.advance(1);
-    assert!(partitions(heard(world, first)).is_empty());
+    assert!(partitions(heartbeat_response(world, first)).is_empty());
     let second = send(world, join("b", &["t"]));
     perform(world, &[]);
-    assert_eq!(partitions(heard(world, second)).len(), 1);
+    assert_eq!(partitions(heartbeat_response(world, second)).len(), 1);
 
     world.advance(300);
-    let third = say(world, join("c", &["t"]));
+    let third = call(world, join("c", &["t"]));
     assert_eq!(third.heartbeat_interval_ms, 700);
     world.advance(700);
-    assert!(!partitions(say(world, beat("c", third.member_epoch))).is_empty());
+    assert!(!partitions(call(world, heartbeat("c", third.member_epoch))).is_empty());
 }
 
 #[test]
@@ -229,11 +229,11 @@ fn a_group_is_stable_or_empty_and_never_expires() {
     let world = &mut world().0;
     world.set_group_config("share.session.timeout.ms", "50000");
     world.set_group_config("share.heartbeat.interval.ms", "6000");
-    assert_eq!(say(world, join("a", &["t"])).heartbeat_interval_ms, 6_000);
+    assert_eq!(call(world, join("a", &["t"])).heartbeat_interval_ms, 6_000);
     for (ms, state) in [(49_999, "Stable"), (1, "Empty"), (8 * 24 * 3_600_000, "Empty")] {
         world.advance(ms);
         assert_eq!(
-            &*world.answer(questions::list_groups(Vec::new(), vec!["share".into()]))[0].group_state,
+            &*world.request(requests::list_groups(Vec::new(), vec!["share".into()]))[0].group_state,
             state
         );
     }
@@ -259,7 +259,7 @@ fn altering_offsets_creates_the_group_and_runs_one_request_at_a_time() {
 
 #[test]
 fn an_alteration_without_an_outcome_times_out_and_resets_nothing() {
-    let world = &mut emptied().0;
+    let world = &mut world_with_empty_group().0;
     let key = alter(world, "t", &[(0, 7)]);
     world.effects.clear();
     world.advance(90_000);
@@ -269,7 +269,7 @@ fn an_alteration_without_an_outcome_times_out_and_resets_nothing() {
 
 #[test]
 fn deleting_offsets_is_finished_by_a_second_call_or_a_load() {
-    let (ref mut world, topic) = emptied();
+    let (ref mut world, topic) = world_with_empty_group();
     let key = delete_offsets(world, "t");
     perform(world, &[(topic, 1)]);
     assert_eq!(errors(world, key), [OK, CoordinatorNotAvailable]);
@@ -284,14 +284,14 @@ fn deleting_offsets_is_finished_by_a_second_call_or_a_load() {
 
 #[test]
 fn a_group_is_deleted_after_its_state_unless_a_member_joins() {
-    let (ref mut world, topic) = emptied();
+    let (ref mut world, topic) = world_with_empty_group();
     let keys = [delete_group(world), delete_group(world)];
     perform(world, &[(topic, 0)]);
     send(world, join("a", &["t"]));
     perform(world, &[]);
     assert_eq!(keys.map(|key| errors(world, key)[0]), [CoordinatorNotAvailable, NonEmptyGroup]);
-    assert_eq!(partitions(say(world, join("a", &["t"]))), [0, 1]);
-    say(world, beat("a", -1));
+    assert_eq!(partitions(call(world, join("a", &["t"]))), [0, 1]);
+    call(world, heartbeat("a", -1));
     let keys = [delete_group(world), delete_group(world)];
     perform(world, &[]);
     assert_eq!(keys.map(|key| errors(world, key)[0]), [OK, GroupIdNotFound]);

@@ -26,7 +26,7 @@ enum Op {
     DeleteGroup,
     Perform { is_done: bool, is_known: bool },
     Wait(u64),
-    Refuse,
+    RejectAppend,
     Crash,
 }
 
@@ -43,7 +43,7 @@ fn op() -> impl Strategy<Value = Op> {
         2 => Just(Op::DeleteGroup),
         6 => (mostly(), mostly()).prop_map(|(is_done, is_known)| Op::Perform { is_done, is_known }),
         2 => prop::sample::select(&[0, 1_000, 31_000][..]).prop_map(Op::Wait),
-        2 => Just(Op::Refuse),
+        2 => Just(Op::RejectAppend),
         1 => Just(Op::Crash),
     ]
 }
@@ -58,7 +58,7 @@ impl Simulation {
         let world = &mut self.world;
         match *op {
             Op::Join(member, topic) => _ = send(world, join(&member.to_string(), &TOPICS[topic..])),
-            Op::Leave(member) => _ = send(world, beat(&member.to_string(), -1)),
+            Op::Leave(member) => _ = send(world, heartbeat(&member.to_string(), -1)),
             Op::Grow(topic, count) => _ = world.create_topic(TOPICS[topic], count),
             Op::DeleteTopic(topic) if world.image.topic_by_name(TOPICS[topic]).is_none() => {}
             Op::DeleteTopic(topic) => world.delete_topic(TOPICS[topic]),
@@ -67,7 +67,7 @@ impl Simulation {
             Op::DeleteGroup => _ = delete_group(world),
             Op::Perform { is_done, is_known } => self.perform(is_done, is_known),
             Op::Wait(ms) => world.advance(ms),
-            Op::Refuse => world.refusals_left = 1,
+            Op::RejectAppend => world.rejections_left = 1,
             Op::Crash => {
                 let before = describe(world);
                 world.compact();
@@ -101,7 +101,9 @@ impl Simulation {
     fn assigned(&mut self) -> BTreeSet<(TopicId, i32)> {
         let members = describe(&mut self.world).members;
         let topics = members.iter().flat_map(|member| &member.assignment.topic_partitions);
-        topics.flat_map(|topic| topic.partitions.iter().map(|one| (TopicId(topic.topic_id), *one))).collect()
+        topics
+            .flat_map(|topic| topic.partitions.iter().map(|partition| (TopicId(topic.topic_id), *partition)))
+            .collect()
     }
 }
 

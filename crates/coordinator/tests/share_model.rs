@@ -28,7 +28,7 @@ enum Step {
     /// Acknowledges from the member's n-th acquired offset, or from an offset relative to the start of the
     /// window.
     Acknowledge(usize, usize, bool, Vec<i8>),
-    Pass(u64),
+    Advance(u64),
     Close(usize),
     Retention(usize),
     /// Begins a write, or ends the one in flight. A write succeeds, fails, or is reported as failed although
@@ -41,10 +41,10 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let types = prop::collection::vec(prop_oneof![GAP..=RENEW, ACCEPT..=RELEASE], 1..4);
     prop_oneof![
-        8 => (0..2usize, 1..9i64, any::<bool>()).prop_map(|(who, count, is_strict)| Step::Acquire(who, count, is_strict)),
+        8 => (0..2usize, 1..9i64, any::<bool>()).prop_map(|(member, count, is_strict)| Step::Acquire(member, count, is_strict)),
         8 => (0..2usize, 0..20usize, prop::bool::weighted(0.8), types)
-            .prop_map(|(who, from, is_own, types)| Step::Acknowledge(who, from, is_own, types)),
-        3 => (0..5u64).prop_map(|quarters| Step::Pass(25 * quarters)),
+            .prop_map(|(member, from, is_own, types)| Step::Acknowledge(member, from, is_own, types)),
+        3 => (0..5u64).prop_map(|quarters| Step::Advance(25 * quarters)),
         1 => (0..2usize).prop_map(Step::Close),
         1 => (0..8usize).prop_map(Step::Retention),
         12 => (0..8u8).prop_map(Step::Write),
@@ -79,7 +79,7 @@ impl Cell {
         self.next.is_none() && self.lock.is_some_and(|(holder, _)| holder == member)
     }
 
-    fn note(&mut self, kind: i8, rules: &Rules) {
+    fn stage(&mut self, kind: i8, rules: &DeliveryRules) {
         self.next = Some(match kind {
             ACCEPT => ACKNOWLEDGED,
             RELEASE if self.count < rules.delivery_count_limit => AVAILABLE,
@@ -89,17 +89,17 @@ impl Cell {
     }
 }
 
-struct Both {
-    runs: SharePartition,
+struct Harness {
+    partition: SharePartition,
     store: Store,
-    under_way: Option<Progress>,
+    in_flight: Option<Progress>,
     /// The cells from offset 0 to the end of the window.
     cells: Vec<Cell>,
     stored_start: usize,
     now_ms: u64,
 }
 
-fn each(offsets: &Range<Offset>) -> Range<usize> {
+fn indexes(offsets: &Range<Offset>) -> Range<usize> {
     offsets.start.0 as usize..offsets.end.0 as usize
 }
 
@@ -110,19 +110,19 @@ fn read(from: usize) -> Vec<LogBatch> {
     let numbers = (first..first + 3).take_while(|n| *n == first || first % 7 < 4 && n % 7 < 4);
     let batch = |n: usize| LogBatch {
         offsets: offsets((n * BATCH) as i64..((n + 1) * BATCH) as i64),
-        passed_over: (n % 7 == 6).then_some(Reason::Aborted),
+        skip_reason: (n % 7 == 6).then_some(ArchiveReason::Aborted),
     };
     numbers.map(batch).collect()
 }
 
-impl Both {
+impl Harness {
     fn start(&self) -> usize {
         self.cells.iter().take_while(|cell| is_terminal(cell.state)).count()
     }
 
     fn first_free(&self) -> Option<usize> {
-        let behind = Some(self.cells.len()).filter(|end| *end < self.start() + WINDOW);
-        self.cells.iter().position(Cell::is_free).or(behind)
+        let after_window = Some(self.cells.len()).filter(|end| *end < self.start() + WINDOW);
+        self.cells.iter().position(Cell::is_free).or(after_window)
     }
 
     fn cells(&mut self, range: Range<usize>) -> &mut [Cell] {
@@ -130,7 +130,7 @@ impl Both {
         &mut self.cells[range]
     }
 
-    fn pass_over(&mut self, range: Range<usize>) {
+    fn archive_available(&mut self, range: Range<usize>) {
         self.cells(range)
             .iter_mut()
             .filter(|cell| cell.is_free())
@@ -140,26 +140,28 @@ impl Both {
     fn acquire(&mut self, member: usize, records_max: i64, is_strict: bool) {
         let Some(from) = self.first_free() else { return };
         let log = read(from);
-        let demand = Demand { records_max, is_strict, batch_size: 4 };
-        let acquired = self.runs.acquire(
+        let limits = AcquireLimits { records_max, is_strict, batch_size: 4 };
+        let acquired = self.partition.acquire(
             MonoMs(self.now_ms),
             &MEMBERS[member].into(),
-            demand,
+            limits,
             Offset(from as i64),
             &log,
         );
-        let first = each(&log[0].offsets);
-        self.pass_over(from..if log[0].passed_over.is_some() { first.end } else { first.start.max(from) });
+        let first = indexes(&log[0].offsets);
+        self.archive_available(
+            from..if log[0].skip_reason.is_some() { first.end } else { first.start.max(from) },
+        );
         assert!(
             !acquired.is_empty() || self.first_free().is_none_or(|free| free >= first.end),
             "an available record was not delivered"
         );
 
         let slack = if is_strict { 0 } else { BATCH - 1 };
-        assert!(acquired.iter().flat_map(|it| each(&it.offsets)).count() <= records_max as usize + slack);
+        assert!(acquired.iter().flat_map(|it| indexes(&it.offsets)).count() <= records_max as usize + slack);
         let lock = Some((member, self.now_ms + RULES.lock_duration_ms));
         for Acquired { offsets, delivery_count } in acquired {
-            for offset in each(&offsets) {
+            for offset in indexes(&offsets) {
                 assert_eq!(
                     offset,
                     self.first_free().unwrap_or(self.cells.len()),
@@ -170,7 +172,7 @@ impl Both {
                 cell.count += 1;
                 cell.lock = lock;
                 assert_eq!(delivery_count, cell.count);
-                assert!(delivery_count <= self.runs.rules.delivery_count_limit);
+                assert!(delivery_count <= self.partition.rules.delivery_count_limit);
             }
         }
     }
@@ -180,27 +182,30 @@ impl Both {
         let own: Vec<_> =
             (0..self.cells.len()).filter(|at| is_own && self.cells[*at].is_held_by(member)).collect();
         let first = own.iter().cycle().nth(from).copied().unwrap_or((start + from).saturating_sub(3));
-        let named = first..first + if types.len() == 1 { 1 + from % 4 } else { types.len() };
-        let said = checked(&[(first as i64, named.end as i64 - 1, types)], true).unwrap();
-        let result = self.runs.acknowledge(MonoMs(self.now_ms), &MEMBERS[member].into(), &said);
+        let range = first..first + if types.len() == 1 { 1 + from % 4 } else { types.len() };
+        let acknowledgements = checked(&[(first as i64, range.end as i64 - 1, types)], true).unwrap();
+        let result =
+            self.partition.acknowledge(MonoMs(self.now_ms), &MEMBERS[member].into(), &acknowledgements);
 
-        let said: Vec<_> = named.zip(types.iter().cycle()).filter(|(offset, _)| *offset >= start).collect();
-        let counts =
-            said.iter().all(|(at, _)| self.cells.get(*at).is_some_and(|cell| cell.is_held_by(member)));
-        assert_eq!(result.ok(), counts.then(|| said.iter().any(|(_, kind)| **kind != RENEW)));
-        for (offset, kind) in said.into_iter().filter(|_| counts) {
+        let acknowledgements: Vec<_> =
+            range.zip(types.iter().cycle()).filter(|(offset, _)| *offset >= start).collect();
+        let is_valid = acknowledgements
+            .iter()
+            .all(|(at, _)| self.cells.get(*at).is_some_and(|cell| cell.is_held_by(member)));
+        assert_eq!(result.ok(), is_valid.then(|| acknowledgements.iter().any(|(_, kind)| **kind != RENEW)));
+        for (offset, kind) in acknowledgements.into_iter().filter(|_| is_valid) {
             match *kind {
                 RENEW => self.cells[offset].lock = Some((member, self.now_ms + RULES.lock_duration_ms)),
-                kind => self.cells[offset].note(kind, &self.runs.rules),
+                kind => self.cells[offset].stage(kind, &self.partition.rules),
             }
         }
     }
 
     fn begin_write(&mut self) {
-        self.under_way = self.runs.begin_write();
+        self.in_flight = self.partition.begin_write();
         self.cells.iter_mut().for_each(|cell| cell.is_in_write = cell.next.is_some());
-        assert_eq!(self.under_way.is_some(), self.cells.iter().any(|cell| cell.is_in_write));
-        let Some(written) = &self.under_way else { return };
+        assert_eq!(self.in_flight.is_some(), self.cells.iter().any(|cell| cell.is_in_write));
+        let Some(written) = &self.in_flight else { return };
         let is_done = |cell: &&Cell| is_terminal(cell.next.unwrap_or(cell.state));
         let start = self.cells.iter().take_while(is_done).count();
         assert_eq!(written.start_offset.0 as usize, start);
@@ -208,29 +213,29 @@ impl Both {
             written.delivery_complete_count as usize,
             self.cells[start..].iter().filter(is_done).count()
         );
-        let told = written
+        let persisted = written
             .batches
             .iter()
-            .flat_map(|it| each(&it.offsets).map(|at| (at, it.delivery_state, it.delivery_count as u8)));
+            .flat_map(|it| indexes(&it.offsets).map(|at| (at, it.delivery_state, it.delivery_count as u8)));
         let changed =
             self.cells.iter().enumerate().skip(start).filter_map(|(at, it)| Some((at, it.next?, it.count)));
-        assert_eq!(told.collect::<Vec<_>>(), changed.collect::<Vec<_>>());
+        assert_eq!(persisted.collect::<Vec<_>>(), changed.collect::<Vec<_>>());
     }
 
-    fn end_write(&mut self, written: Progress, has_happened: bool, has_succeeded: bool) {
-        assert_eq!(self.runs.begin_write(), None, "only one write may be in flight");
-        if has_happened {
+    fn end_write(&mut self, written: Progress, is_stored: bool, has_succeeded: bool) {
+        assert_eq!(self.partition.begin_write(), None, "only one write may be in flight");
+        if is_stored {
             self.stored_start = self.stored_start.max(written.start_offset.0 as usize);
             self.store.write(written);
         }
         if has_succeeded {
-            drop(self.runs.write_succeeded())
+            drop(self.partition.write_succeeded())
         } else {
-            self.runs.write_failed()
+            self.partition.write_failed()
         }
         for cell in self.cells.iter_mut().filter(|cell| cell.is_in_write) {
             cell.is_in_write = false;
-            cell.stored = cell.stored.max(cell.next.filter(|_| has_happened).map(|next| (cell.count, next)));
+            cell.stored = cell.stored.max(cell.next.filter(|_| is_stored).map(|next| (cell.count, next)));
             if has_succeeded {
                 (cell.state, cell.lock) = (cell.next.take().unwrap(), None);
             } else if cell.lock.is_some() {
@@ -240,19 +245,19 @@ impl Both {
     }
 
     fn copy(&mut self) {
-        let letters = self.runs.take_dead_letters();
-        let mut told: BTreeSet<_> = letters.iter().flat_map(|it| each(&it.offsets)).collect();
-        letters.into_iter().for_each(|letters| self.runs.copied(letters.offsets));
+        let letters = self.partition.take_dead_letters();
+        let mut reported: BTreeSet<_> = letters.iter().flat_map(|it| indexes(&it.offsets)).collect();
+        letters.into_iter().for_each(|letters| self.partition.finish_dead_letters(letters.offsets));
         for (offset, cell) in self.cells.iter_mut().enumerate() {
             let is_due = cell.state == ARCHIVING && cell.next.is_none();
-            assert_eq!(told.remove(&offset), is_due);
+            assert_eq!(reported.remove(&offset), is_due);
             cell.next = cell.next.or(is_due.then_some(ARCHIVED));
         }
     }
 
     fn reload(&mut self) {
-        self.runs = SharePartition::load(self.runs.rules, &self.store.read());
-        self.under_way = None;
+        self.partition = SharePartition::load(self.partition.rules, &self.store.read());
+        self.in_flight = None;
         while self.cells.pop_if(|cell| cell.stored.is_none()).is_some() {}
         for (offset, cell) in self.cells.iter_mut().enumerate() {
             let (count, state) =
@@ -265,25 +270,25 @@ impl Both {
         }
     }
 
-    fn take(&mut self, step: Step) {
+    fn apply(&mut self, step: Step) {
         match step {
             Step::Acquire(member, records_max, is_strict) => self.acquire(member, records_max, is_strict),
             Step::Acknowledge(member, from, is_own, types) => self.acknowledge(member, from, is_own, &types),
-            Step::Pass(ms) => {
+            Step::Advance(ms) => {
                 self.now_ms += ms;
-                self.runs.expire(MonoMs(self.now_ms));
+                self.partition.expire(MonoMs(self.now_ms));
             }
             Step::Close(member) => {
-                self.runs.release_all(MEMBERS[member]);
+                self.partition.release_all(MEMBERS[member]);
                 let locks = self.cells.iter_mut().filter_map(|cell| cell.lock.as_mut());
                 locks.filter(|lock| lock.0 == member).for_each(|lock| lock.1 = 0);
             }
             Step::Retention(count) => {
-                self.runs.follow_log_start(Offset((self.start() + count) as i64));
-                self.pass_over(0..self.start() + count);
+                self.partition.archive_below_log_start(Offset((self.start() + count) as i64));
+                self.archive_available(0..self.start() + count);
             }
-            Step::Write(luck) => match self.under_way.take() {
-                Some(written) => self.end_write(written, luck > 0, luck > 1),
+            Step::Write(outcome) => match self.in_flight.take() {
+                Some(written) => self.end_write(written, outcome > 0, outcome > 1),
                 None => self.begin_write(),
             },
             Step::Copy => self.copy(),
@@ -291,27 +296,27 @@ impl Both {
         }
         for cell in self.cells.iter_mut().filter(|cell| cell.next.is_none()) {
             if cell.lock.is_some_and(|(_, deadline)| deadline <= self.now_ms) {
-                cell.note(RELEASE, &self.runs.rules);
+                cell.stage(RELEASE, &self.partition.rules);
             }
         }
     }
 
     fn compare(&self) {
         let window = &self.cells[self.start()..];
-        assert_eq!(each(&self.runs.window()), self.start()..self.cells.len());
+        assert_eq!(indexes(&self.partition.window()), self.start()..self.cells.len());
         let count = |is: fn(&&Cell) -> bool| window.iter().filter(is).count() as i64;
-        let census = Census {
+        let expected = StateCounts {
             available: count(|cell| cell.state == AVAILABLE && cell.lock.is_none()),
             acquired: count(|cell| cell.lock.is_some()),
             archiving: count(|cell| cell.state == ARCHIVING),
             complete: count(|cell| is_terminal(cell.state)),
         };
-        assert_eq!(self.runs.census(), census);
-        assert_eq!(self.runs.wanted(1).map(|wanted| each(&wanted).start), self.first_free());
+        assert_eq!(self.partition.state_counts(), expected);
+        assert_eq!(self.partition.offsets_to_read(1).map(|wanted| indexes(&wanted).start), self.first_free());
         let deadlines = window.iter().filter_map(|cell| Some(cell.lock?.1)).filter(|at| *at > self.now_ms);
-        assert_eq!(self.runs.next_deadline(), deadlines.min().map(MonoMs));
+        assert_eq!(self.partition.next_deadline(), deadlines.min().map(MonoMs));
         assert_eq!(
-            self.runs.is_at_rest(),
+            self.partition.is_idle(),
             window.iter().all(|cell| cell.is_free() || is_terminal(cell.state))
         );
     }
@@ -324,12 +329,12 @@ proptest! {
         has_dead_letters: bool,
         steps in prop::collection::vec(step(), 0..200),
     ) {
-        let rules = Rules { delivery_count_limit, has_dead_letters, record_locks_max: WINDOW as i64, ..RULES };
-        let runs = SharePartition::load(rules, &Progress::at(Offset(0)));
-        let mut both = Both { runs, store: Store::new(), under_way: None, cells: Vec::new(), stored_start: 0, now_ms: 0 };
+        let rules = DeliveryRules { delivery_count_limit, has_dead_letters, record_locks_max: WINDOW as i64, ..RULES };
+        let partition = SharePartition::load(rules, &Progress::at(Offset(0)));
+        let mut harness = Harness { partition, store: Store::new(), in_flight: None, cells: Vec::new(), stored_start: 0, now_ms: 0 };
         for step in steps {
-            both.take(step);
-            both.compare();
+            harness.apply(step);
+            harness.compare();
         }
     }
 }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::image::{MetadataDelta, MetadataImage};
-use klamm_coordinator::contract::{At, Coordinator, Ctx, Outcome, Question, ReplyKey};
+use klamm_coordinator::contract::{Coordinator, CoordinatorRequest, Ctx, Outcome, RecordPosition, ReplyKey};
 use klamm_coordinator::record::Codec;
 use klamm_coordinator::share_state::*;
 use klamm_protocol::error_code::ErrorCode;
@@ -20,7 +20,7 @@ const COLD_MS: u64 = 300_000;
 
 /// A share coordinator and its log, in a cluster with one topic of two partitions.
 pub struct Store {
-    machine: ShareCoordinator,
+    coordinator: ShareCoordinator,
     log: Vec<(Bytes, Option<Bytes>)>,
     image: MetadataImage,
     settings: ShareStateSettings,
@@ -50,8 +50,13 @@ impl Store {
         let mut world = World::new();
         world.create_topic("t", 2);
         let settings = ShareStateSettings { updates_per_snapshot: 3, ..(&ConfigLayers::default()).into() };
-        let mut store =
-            Self { machine: Default::default(), log: Vec::new(), image: world.image, settings, now_ms: 0 };
+        let mut store = Self {
+            coordinator: Default::default(),
+            log: Vec::new(),
+            image: world.image,
+            settings,
+            now_ms: 0,
+        };
         store.operate(0, initialize(1, 0)).unwrap();
         store
     }
@@ -66,20 +71,21 @@ impl Store {
     }
 
     fn operate(&mut self, partition: i32, operation: Operation) -> Result<ShareState, ErrorCode> {
-        let operated = self.ask(operate(key(partition), operation));
-        let from = (self.ask(needed_from()).0 as usize).min(self.log.len() - 1);
+        let result = self.request(operate(key(partition), operation));
+        let from = (self.request(prune_offset()).0 as usize).min(self.log.len() - 1);
         let mut replayed = ShareCoordinator::default();
         (from..self.log.len()).for_each(|index| replayed.apply(at(index), &self.record(index)));
-        assert_eq!(replayed, self.machine);
-        operated.map_err(|error| error.code)
+        assert_eq!(replayed, self.coordinator);
+        result.map_err(|error| error.code)
     }
 
-    fn ask<A>(&mut self, question: Question<ShareCoordinator, A>) -> A {
-        let mut out = self.turn(|machine, cx, out| machine.decide(cx, ReplyKey(1), question.command, out));
-        (question.answer)(out.replies.remove(0).1)
+    fn request<A>(&mut self, request: CoordinatorRequest<ShareCoordinator, A>) -> A {
+        let mut out =
+            self.call(|coordinator, cx, out| coordinator.decide(cx, ReplyKey(1), request.command, out));
+        (request.extract_response)(out.replies.remove(0).1)
     }
 
-    fn turn(
+    fn call(
         &mut self,
         job: impl FnOnce(&mut ShareCoordinator, &Ctx<'_, ShareStateSettings>, &mut Outcome<ShareCoordinator>),
     ) -> Outcome<ShareCoordinator> {
@@ -88,16 +94,16 @@ impl Store {
         let cx = Ctx {
             mono: MonoMs(self.now_ms),
             wall,
-            unset_wall: wall,
+            unadjusted_wall: wall,
             leader_epoch: LeaderEpoch(0),
             image: &self.image,
             settings: &self.settings,
             batch_bytes_max: 1 << 20,
             random: &|| 0,
         };
-        job(&mut self.machine, &cx, &mut out);
+        job(&mut self.coordinator, &cx, &mut out);
         for record in &out.records {
-            self.machine.apply(at(self.log.len()), record);
+            self.coordinator.apply(at(self.log.len()), record);
             self.log.push(record.encode().unwrap());
         }
         out
@@ -109,16 +115,16 @@ impl Store {
     }
 
     /// Runs the next round of cold snapshots and returns the number of records written.
-    fn cool(&mut self) -> usize {
+    fn snapshot_cold(&mut self) -> usize {
         self.now_ms += COLD_MS;
-        let out = self.turn(|machine, cx, out| machine.expire(cx, ColdSnapshots, out));
+        let out = self.call(|coordinator, cx, out| coordinator.expire(cx, ColdSnapshots, out));
         assert_eq!(out.timers.len(), 1);
         out.records.len()
     }
 }
 
-fn at(index: usize) -> At {
-    At { offset: Offset(index as i64), transaction: None }
+fn at(index: usize) -> RecordPosition {
+    RecordPosition { offset: Offset(index as i64), transaction: None }
 }
 
 #[test]
@@ -134,16 +140,20 @@ fn a_key_is_parsed_from_the_right() {
 fn updates_hold_changes_and_snapshots_hold_the_full_state() {
     let mut store = Store::new();
     (0..5).for_each(|n| store.write(progress(0, 0, &[batch(2 * n..2 * n + 1, 0, 1)])));
-    assert_eq!([store.cool(), store.cool()], [1, 0], "a cold partition is snapshotted only once");
+    assert_eq!(
+        [store.snapshot_cold(), store.snapshot_cold()],
+        [1, 0],
+        "a cold partition is snapshotted only once"
+    );
     store.operate(0, initialize(1, 9)).unwrap();
     store.operate(0, Operation::Delete).unwrap();
-    let told = (0..store.log.len()).map(|index| match store.record(index) {
+    let summary = (0..store.log.len()).map(|index| match store.record(index) {
         ShareRecord::Snapshot(_, Some(it)) => format!("S{}:{}", it.snapshot_epoch, it.state_batches.len()),
         ShareRecord::Update(_, Some(it)) => format!("u{}:{}", it.snapshot_epoch, it.state_batches.len()),
         ShareRecord::Snapshot(_, None) => "end".to_owned(),
         other => panic!("{other:?}"),
     });
-    assert_eq!(told.collect::<Vec<_>>().join(" "), "S0:0 u0:1 u0:1 u0:1 S1:4 u1:1 S2:5 S3:0 end");
+    assert_eq!(summary.collect::<Vec<_>>().join(" "), "S0:0 u0:1 u0:1 u0:1 S1:4 u1:1 S2:5 S3:0 end");
 
     let snapshot = store.log[0].0.to_vec();
     let update = store.log[1].0.to_vec();
@@ -206,25 +216,28 @@ fn idle_keys_and_deleted_topics_do_not_block_pruning() {
         let mut store = Store::new();
         store.operate(1, initialize(1, 0)).unwrap();
         (0..8).for_each(|start| store.write(progress(start, 0, &[])));
-        assert_eq!(store.ask(needed_from()), Offset(1));
-        store.cool();
-        assert_eq!(store.ask(needed_from()), Offset(10));
+        assert_eq!(store.request(prune_offset()), Offset(1));
+        store.snapshot_cold();
+        assert_eq!(store.request(prune_offset()), Offset(10));
         let delta = MetadataDelta::between(&std::mem::take(&mut store.image), &store.image);
-        store.turn(
-            |machine, cx, out| {
-                if was_running { machine.follow_image(cx, &delta, out) } else { machine.loaded(cx, out) }
-            },
-        );
-        assert_eq!((store.ask(needed_from()), store.log.len()), (Offset(14), 14));
+        store.call(|coordinator, cx, out| {
+            if was_running {
+                coordinator.on_metadata_update(cx, &delta, out)
+            } else {
+                coordinator.loaded(cx, out)
+            }
+        });
+        assert_eq!((store.request(prune_offset()), store.log.len()), (Offset(14), 14));
     }
 }
 
 #[test]
 fn only_initialization_lowers_the_start_and_a_count_stays_with_its_start() {
     let mut store = Store::new();
-    for ((start, count), kept) in [((5, 3), (5, 3)), ((5, 2), (5, 3)), ((4, 9), (5, 3)), ((6, 1), (6, 1))] {
+    for ((start, count), expected) in [((5, 3), (5, 3)), ((5, 2), (5, 3)), ((4, 9), (5, 3)), ((6, 1), (6, 1))]
+    {
         store.write(progress(start, count, &[]));
-        assert_eq!(store.read(), progress(kept.0, kept.1, &[]));
+        assert_eq!(store.read(), progress(expected.0, expected.1, &[]));
     }
     assert_eq!(store.read().lag(Offset(10)), Some(3));
     for (start, lag) in [(2, Some(8)), (-1, None), (i64::MAX, Some(0))] {

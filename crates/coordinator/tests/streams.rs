@@ -1,6 +1,6 @@
 //! Tests of streams group membership, task assignment and offsets.
 
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -18,13 +18,13 @@ const WEEK_MS: u64 = 7 * 24 * 3_600_000;
 /// Returns a group at epoch 3 in which `a` owns task 0 and `b` owns task 1.
 fn pair() -> World {
     let mut world = world();
-    for request in [join("a"), join("b"), owning("a", 2, &[0], &[]), beat("b", 3)] {
-        say(&mut world, request);
+    for request in [join("a"), join("b"), owning("a", 2, &[0], &[]), heartbeat("b", 3)] {
+        send_ok(&mut world, request);
     }
     world
 }
 
-fn of_instance(request: Request) -> Request {
+fn with_instance_id(request: Request) -> Request {
     Request { instance_id: Some("i".into()), ..request }
 }
 
@@ -38,12 +38,12 @@ fn commit(world: &mut World, member_id: &str, epoch: i32, partition_index: i32, 
         topics: vec![OffsetCommitRequestTopic { name: "t".into(), partitions, ..Default::default() }],
         ..Default::default()
     };
-    ErrorCode::of(world.answer(questions::offset_commit(request, version)).topics[0].partitions[0].error_code)
+    ErrorCode::of(world.request(requests::offset_commit(request, version)).topics[0].partitions[0].error_code)
 }
 
 fn has_offsets(world: &mut World) -> bool {
     let all = OffsetFetchRequestGroup { group_id: "g".into(), topics: None, ..Default::default() };
-    !world.answer(questions::offset_fetch(all, false)).topics.is_empty()
+    !world.request(requests::offset_fetch(all, false)).topics.is_empty()
 }
 
 #[test]
@@ -62,20 +62,23 @@ fn invalid_heartbeats_are_rejected() {
         Request { warmup_tasks: None, ..owning("a", 3, &[0], &[]) },
         owning("a", 3, &[2], &[]),
         owning("a", 3, &[], &[-1]),
-        beat("a", -2),
-        beat("a", -3),
+        heartbeat("a", -2),
+        heartbeat("a", -3),
     ] {
-        assert_eq!(refusal(world, request), ErrorCode::InvalidRequest);
+        assert_eq!(send_err(world, request), ErrorCode::InvalidRequest);
     }
-    assert_eq!(refusal(world, beat("c", 3)), ErrorCode::UnknownMemberId);
-    assert_eq!(refusal(world, Request { group_id: "h".into(), ..beat("a", 3) }), ErrorCode::GroupIdNotFound);
-    for request in [beat("a", 4), beat("a", 2), owning("a", 2, &[0, 1], &[])] {
-        assert_eq!(refusal(world, request), ErrorCode::FencedMemberEpoch);
+    assert_eq!(send_err(world, heartbeat("c", 3)), ErrorCode::UnknownMemberId);
+    assert_eq!(
+        send_err(world, Request { group_id: "h".into(), ..heartbeat("a", 3) }),
+        ErrorCode::GroupIdNotFound
+    );
+    for request in [heartbeat("a", 4), heartbeat("a", 2), owning("a", 2, &[0, 1], &[])] {
+        assert_eq!(send_err(world, request), ErrorCode::FencedMemberEpoch);
     }
-    assert_eq!(told(world, owning("a", 2, &[0], &[])), "3 [0] []");
+    assert_eq!(send_summary(world, owning("a", 2, &[0], &[])), "3 [0] []");
     world.set_config("group.streams.max.size", "2");
-    assert_eq!(refusal(world, join("c")), ErrorCode::GroupMaxSizeReached);
-    assert_eq!(told(world, join("b")), "3 [1] []");
+    assert_eq!(send_err(world, join("c")), ErrorCode::GroupMaxSizeReached);
+    assert_eq!(send_summary(world, join("b")), "3 [1] []");
     assert!(describe(world).members.iter().all(|it| it.instance_id.is_none() && it.rack_id.is_none()));
 }
 
@@ -83,14 +86,17 @@ fn invalid_heartbeats_are_rejected() {
 fn a_static_member_rejoins_without_a_rebalance() {
     let world = &mut world();
     world.set_config("group.streams.max.size", "1");
-    say(world, of_instance(join("a1")));
-    assert_eq!(refusal(world, of_instance(join("a2"))), ErrorCode::UnreleasedInstanceId);
-    assert_eq!(told(world, Request { shutdown_application: true, ..of_instance(beat("a1", -2)) }), "-2");
+    send_ok(world, with_instance_id(join("a1")));
+    assert_eq!(send_err(world, with_instance_id(join("a2"))), ErrorCode::UnreleasedInstanceId);
+    assert_eq!(
+        send_summary(world, Request { shutdown_application: true, ..with_instance_id(heartbeat("a1", -2)) }),
+        "-2"
+    );
     world.advance(44_000);
-    assert_eq!(told(world, of_instance(join("a2"))), "2 [0, 1] []");
-    assert_eq!(refusal(world, of_instance(beat("a1", 2))), ErrorCode::FencedInstanceId);
+    assert_eq!(send_summary(world, with_instance_id(join("a2"))), "2 [0, 1] []");
+    assert_eq!(send_err(world, with_instance_id(heartbeat("a1", 2))), ErrorCode::FencedInstanceId);
     world.advance(44_000);
-    say(world, of_instance(beat("a2", -2)));
+    send_ok(world, with_instance_id(heartbeat("a2", -2)));
     world.advance(1_000);
     assert_eq!(state(world), "Empty");
 }
@@ -100,14 +106,14 @@ fn ten_thousand_members_that_join_and_vanish_leave_no_state() {
     let world = &mut world();
     world.set_config("group.streams.initial.rebalance.delay.ms", "3000");
     for number in 0..10_000 {
-        say(world, join(&number.to_string()));
+        send_ok(world, join(&number.to_string()));
     }
     world.advance(3_000);
     assert_eq!(state(world), "Reconciling");
     // Most members leave explicitly to keep the test fast, since the harness scans all timers each time one
     // fires.
     for number in 2_000..10_000 {
-        say(world, beat(&number.to_string(), -1));
+        send_ok(world, heartbeat(&number.to_string(), -1));
     }
     world.advance(600_000);
     world.compact();
@@ -117,32 +123,32 @@ fn ten_thousand_members_that_join_and_vanish_leave_no_state() {
 #[test]
 fn a_shutdown_is_reported_until_all_members_have_left() {
     let world = &mut pair();
-    say(world, Request { shutdown_application: true, ..beat("a", -1) });
-    assert_eq!(told(world, beat("b", 3)), "4 [0, 1] [] !4");
+    send_ok(world, Request { shutdown_application: true, ..heartbeat("a", -1) });
+    assert_eq!(send_summary(world, heartbeat("b", 3)), "4 [0, 1] [] !4");
     world.advance(45_000);
-    assert_eq!(told(world, join("a")), "6 [0, 1] []");
+    assert_eq!(send_summary(world, join("a")), "6 [0, 1] []");
 }
 
 #[test]
 fn a_shutdown_ends_when_the_last_running_member_expires() {
     let world = &mut world();
-    say(world, join("killed"));
+    send_ok(world, join("killed"));
     world.advance(20_000);
-    say(world, of_instance(join("a1")));
-    say(world, Request { shutdown_application: true, ..of_instance(beat("a1", -2)) });
+    send_ok(world, with_instance_id(join("a1")));
+    send_ok(world, Request { shutdown_application: true, ..with_instance_id(heartbeat("a1", -2)) });
     world.advance(30_000);
-    assert!(!told(world, of_instance(join("a2"))).contains('!'));
+    assert!(!send_summary(world, with_instance_id(join("a2"))).contains('!'));
 }
 
 #[test]
 fn missing_tags_are_reported_from_version_1() {
     let world = &mut world();
     world.set_group_config("streams.rack.aware.assignment.tags", "zone");
-    assert_eq!(told(world, join("a")), "2 [0, 1] [] !6");
-    let old = world.answer(questions::streams_group_heartbeat(beat("a", 2), 0, client("c")));
+    assert_eq!(send_summary(world, join("a")), "2 [0, 1] [] !6");
+    let old = world.request(requests::streams_group_heartbeat(heartbeat("a", 2), 0, client("c")));
     assert_eq!(old.response.status, Some(Vec::new()));
     let client_tags = Some(vec![KeyValue { key: "zone".into(), value: "east".into() }]);
-    assert_eq!(told(world, Request { client_tags, ..beat("a", 2) }), "3");
+    assert_eq!(send_summary(world, Request { client_tags, ..heartbeat("a", 2) }), "3");
 }
 
 #[test]
@@ -151,16 +157,16 @@ fn the_first_assignment_is_delayed_and_prefers_members_with_local_state() {
     world.set_group_config("streams.initial.rebalance.delay.ms", "3000");
     world.set_group_config("streams.assignment.interval.ms", "1000");
     let task_offsets = Some(vec![TaskOffset { subtopology_id: "0".into(), partition: 1, offset: 9 }]);
-    assert_eq!(told(world, Request { task_offsets, ..join("a") }), "1 [] [] !5");
+    assert_eq!(send_summary(world, Request { task_offsets, ..join("a") }), "1 [] [] !5");
     world.advance(2_999);
-    assert_eq!(told(world, join("b")), "1 [] [] !5");
+    assert_eq!(send_summary(world, join("b")), "1 [] [] !5");
     assert_eq!(state(world), "Assigning");
     world.advance(1);
-    assert_eq!(told(world, beat("a", 1)), "3 [1] []");
-    say(world, beat("b", -1));
-    assert_eq!(told(world, beat("a", 3)), "3 !5");
+    assert_eq!(send_summary(world, heartbeat("a", 1)), "3 [1] []");
+    send_ok(world, heartbeat("b", -1));
+    assert_eq!(send_summary(world, heartbeat("a", 3)), "3 !5");
     world.advance(1_000);
-    assert_eq!(told(world, beat("a", 3)), "4 [0, 1] []");
+    assert_eq!(send_summary(world, heartbeat("a", 3)), "4 [0, 1] []");
 }
 
 #[test]
@@ -171,11 +177,11 @@ fn group_settings_apply_from_the_next_heartbeat() {
     world.set_group_config("streams.session.timeout.ms", "50000");
     world.set_group_config("streams.task.offset.interval.ms", "20000");
     world.set_group_config("streams.acceptable.recovery.lag", "5");
-    assert_eq!(told(world, beat("a", 3)), "4 [0] [1]");
+    assert_eq!(send_summary(world, heartbeat("a", 3)), "4 [0] [1]");
     world.advance(49_999);
-    let it = say(world, beat("a", 4));
+    let response = send_ok(world, heartbeat("a", 4));
     assert_eq!(
-        (it.heartbeat_interval_ms, it.task_offset_interval_ms, it.acceptable_recovery_lag),
+        (response.heartbeat_interval_ms, response.task_offset_interval_ms, response.acceptable_recovery_lag),
         (6_000, 20_000, 5)
     );
 }
@@ -184,15 +190,15 @@ fn group_settings_apply_from_the_next_heartbeat() {
 fn a_task_is_revoked_before_reassignment_and_changes_role_in_place() {
     let world = &mut world();
     world.set_config("group.streams.num.standby.replicas", "1");
-    assert_eq!(told(world, join("a")), "2 [0, 1] []");
-    assert_eq!(told(world, join("b")), "3 [] [0]");
-    assert_eq!(told(world, beat("a", 2)), "2 [0] [1]");
-    assert_eq!(told(world, owning("a", 2, &[0, 1], &[])), "2 [0] [1]", "the response was lost");
-    assert_eq!((told(world, beat("b", 3)), state(world)), ("3".into(), "Reconciling".into()));
-    assert_eq!(told(world, owning("a", 2, &[0], &[1])), "3");
-    assert_eq!((told(world, beat("b", 3)), state(world)), ("3 [1] [0]".into(), "Stable".into()));
-    say(world, beat("a", -1));
-    assert_eq!(told(world, beat("b", 3)), "4 [0, 1] []");
+    assert_eq!(send_summary(world, join("a")), "2 [0, 1] []");
+    assert_eq!(send_summary(world, join("b")), "3 [] [0]");
+    assert_eq!(send_summary(world, heartbeat("a", 2)), "2 [0] [1]");
+    assert_eq!(send_summary(world, owning("a", 2, &[0, 1], &[])), "2 [0] [1]", "the response was lost");
+    assert_eq!((send_summary(world, heartbeat("b", 3)), state(world)), ("3".into(), "Reconciling".into()));
+    assert_eq!(send_summary(world, owning("a", 2, &[0], &[1])), "3");
+    assert_eq!((send_summary(world, heartbeat("b", 3)), state(world)), ("3 [1] [0]".into(), "Stable".into()));
+    send_ok(world, heartbeat("a", -1));
+    assert_eq!(send_summary(world, heartbeat("b", 3)), "4 [0, 1] []");
 }
 
 /// Returns a group in which `a` has not started tasks 0 and 1 yet, so it loses task 1 immediately. It misses
@@ -201,21 +207,21 @@ fn slow_starter(standby_count: &str) -> World {
     let mut world = world();
     world.set_config("group.streams.num.standby.replicas", standby_count);
     for request in [join("a"), join("b"), owning("a", 2, &[], &[])] {
-        say(&mut world, request);
+        send_ok(&mut world, request);
     }
     world
 }
 
 #[test]
 fn a_member_that_missed_a_response_gets_its_tasks_again() {
-    assert_eq!(told(&mut slow_starter("0"), owning("a", 2, &[0], &[])), "3 [0] []");
+    assert_eq!(send_summary(&mut slow_starter("0"), owning("a", 2, &[0], &[])), "3 [0] []");
 }
 
 #[test]
 fn a_member_that_starts_a_lost_task_cannot_commit_for_it() {
     for standby_count in ["0", "1"] {
         let world = &mut slow_starter(standby_count);
-        assert_eq!(refusal(world, owning("a", 2, &[0, 1], &[])), ErrorCode::FencedMemberEpoch);
+        assert_eq!(send_err(world, owning("a", 2, &[0, 1], &[])), ErrorCode::FencedMemberEpoch);
         assert_eq!(commit(world, "a", 2, 1, 9), ErrorCode::StaleMemberEpoch);
     }
 }
@@ -223,27 +229,27 @@ fn a_member_that_starts_a_lost_task_cannot_commit_for_it() {
 #[test]
 fn a_member_that_does_not_revoke_in_time_is_fenced_after_a_load() {
     let world = &mut world();
-    for request in [join("a"), join("b"), beat("a", 2)] {
-        say(world, request);
+    for request in [join("a"), join("b"), heartbeat("a", 2)] {
+        send_ok(world, request);
     }
     world.crash();
     world.advance(REBALANCE_TIMEOUT_MS as u64 - 1);
-    say(world, beat("a", 2));
+    send_ok(world, heartbeat("a", 2));
     world.advance(1);
-    assert_eq!(refusal(world, beat("a", 2)), ErrorCode::UnknownMemberId);
+    assert_eq!(send_err(world, heartbeat("a", 2)), ErrorCode::UnknownMemberId);
 }
 
 #[test]
 fn an_older_epoch_can_commit_for_tasks_owned_since_then() {
     let world = &mut pair();
     assert_eq!(commit(world, "a", 2, 1, 9), ErrorCode::StaleMemberEpoch);
-    say(world, beat("b", -1));
-    say(world, beat("a", 3));
+    send_ok(world, heartbeat("b", -1));
+    send_ok(world, heartbeat("a", 3));
     world.crash();
-    for (epoch, partition, counts) in
+    for (epoch, partition, is_accepted) in
         [(4, 1, true), (3, 1, false), (2, 0, true), (1, 0, false), (5, 0, false)]
     {
-        let expected = if counts { ErrorCode::None } else { ErrorCode::StaleMemberEpoch };
+        let expected = if is_accepted { ErrorCode::None } else { ErrorCode::StaleMemberEpoch };
         assert_eq!(
             commit(world, "a", epoch, partition, 9),
             expected,
@@ -259,7 +265,7 @@ fn an_older_epoch_can_commit_for_tasks_owned_since_then() {
     }];
     let anonymous = TxnOffsetCommitRequest { group_id: "g".into(), topics, ..Default::default() };
     assert_eq!(
-        world.answer(questions::txn_offset_commit(anonymous, 5)).topics[0].partitions[0].error_code,
+        world.request(requests::txn_offset_commit(anonymous, 5)).topics[0].partitions[0].error_code,
         0
     );
     let stale = OffsetFetchRequestGroup {
@@ -269,7 +275,7 @@ fn an_older_epoch_can_commit_for_tasks_owned_since_then() {
         ..Default::default()
     };
     assert_eq!(
-        world.answer(questions::offset_fetch(stale, false)).error_code,
+        world.request(requests::offset_fetch(stale, false)).error_code,
         ErrorCode::StaleMemberEpoch.code()
     );
 }
@@ -278,38 +284,40 @@ fn an_older_epoch_can_commit_for_tasks_owned_since_then() {
 fn endpoints_are_sent_only_when_they_change_even_across_a_load() {
     let world = &mut world();
     world.create_topic("narrow", 1);
-    let at = |id: &str| Request {
+    let join_with_endpoint = |id: &str| Request {
         user_endpoint: Some(RequestEndpoint { host: id.to_owned().into(), port: 80 }),
         ..join_with(id, &["t narrow"])
     };
-    let first = say(world, at("a"));
+    let first = send_ok(world, join_with_endpoint("a"));
     let topics = &first.partitions_by_user_endpoint.unwrap()[0].active_partitions;
     assert_eq!(
         Vec::from_iter(topics.iter().map(|it| (&*it.topic, it.partitions.len()))),
         [("narrow", 1), ("t", 2)]
     );
-    let knowing = Request { endpoint_information_epoch: first.endpoint_information_epoch, ..beat("a", 2) };
+    let with_known_epoch =
+        Request { endpoint_information_epoch: first.endpoint_information_epoch, ..heartbeat("a", 2) };
     world.crash();
-    assert_eq!(say(world, knowing.clone()).partitions_by_user_endpoint, None);
+    assert_eq!(send_ok(world, with_known_epoch.clone()).partitions_by_user_endpoint, None);
     world.set_config("group.streams.assignment.interval.ms", "1000");
-    say(world, at("b"));
-    let both = say(world, knowing);
+    send_ok(world, join_with_endpoint("b"));
+    let both = send_ok(world, with_known_epoch);
     assert_eq!(both.partitions_by_user_endpoint.unwrap().len(), 2);
-    say(world, beat("b", -1));
-    let knowing = Request { endpoint_information_epoch: both.endpoint_information_epoch, ..beat("a", 2) };
-    assert_eq!(say(world, knowing).partitions_by_user_endpoint.unwrap().len(), 1);
+    send_ok(world, heartbeat("b", -1));
+    let with_known_epoch =
+        Request { endpoint_information_epoch: both.endpoint_information_epoch, ..heartbeat("a", 2) };
+    assert_eq!(send_ok(world, with_known_epoch).partitions_by_user_endpoint.unwrap().len(), 1);
 }
 
 #[test]
 fn the_threads_of_an_instance_share_one_endpoint() {
     let world = &mut world();
-    let at = |id: &str| Request {
+    let join_with_endpoint = |id: &str| Request {
         user_endpoint: Some(RequestEndpoint { host: "h".into(), port: 80 }),
         ..join_with(id, &["t"])
     };
-    say(world, at("a"));
-    let told = say(world, at("b")).partitions_by_user_endpoint.unwrap();
-    assert_eq!(Vec::from_iter(told.iter().map(|it| it.active_partitions[0].partitions.len())), [2]);
+    send_ok(world, join_with_endpoint("a"));
+    let endpoints = send_ok(world, join_with_endpoint("b")).partitions_by_user_endpoint.unwrap();
+    assert_eq!(Vec::from_iter(endpoints.iter().map(|it| it.active_partitions[0].partitions.len())), [2]);
 }
 
 /// Covers KAFKA-20254: after compaction, the old commits precede the records of the group that took over the
@@ -322,19 +330,19 @@ fn an_empty_group_changes_its_protocol_and_keeps_its_offsets() {
         world.compact();
         world.crash();
         assert!(has_offsets(world));
-        world.answer(questions::list_groups(Vec::new(), Vec::new()))[0].group_type.to_string()
+        world.request(requests::list_groups(Vec::new(), Vec::new()))[0].group_type.to_string()
     };
-    let ids = world.stable(&["old"]);
+    let ids = world.stable_group(&["old"]);
     assert_eq!(commit(world, &ids[0], 1, 0, 9), ErrorCode::None);
-    assert_eq!(refusal(world, join("a")), ErrorCode::GroupIdNotFound);
+    assert_eq!(send_err(world, join("a")), ErrorCode::GroupIdNotFound);
     world.leave(&[(&ids[0], None)]);
-    assert_eq!(refusal(world, join_with("a", &["<x >x"])), ErrorCode::StreamsInvalidTopology);
-    say(world, join("a"));
+    assert_eq!(send_err(world, join_with("a", &["<x >x"])), ErrorCode::StreamsInvalidTopology);
+    send_ok(world, join("a"));
     assert_eq!(type_after_load(world), "streams");
     let key = world.join("old", classic_client::consumer());
-    assert_eq!(world.joined(key).error_code, ErrorCode::InconsistentGroupProtocol.code());
-    say(world, beat("a", -1));
-    world.stable(&["old"]);
+    assert_eq!(world.join_response(key).error_code, ErrorCode::InconsistentGroupProtocol.code());
+    send_ok(world, heartbeat("a", -1));
+    world.stable_group(&["old"]);
     assert_eq!(type_after_load(world), "classic");
     assert_eq!(world.log.len(), 2);
 }
@@ -343,13 +351,13 @@ fn an_empty_group_changes_its_protocol_and_keeps_its_offsets() {
 fn a_rejected_protocol_change_leaves_no_records_of_the_old_protocol() {
     let world = &mut world();
     world.set_config("group.initial.rebalance.delay.ms", "0");
-    say(world, join("a"));
-    say(world, beat("a", -1));
-    world.refusals_left = 1;
+    send_ok(world, join("a"));
+    send_ok(world, heartbeat("a", -1));
+    world.rejections_left = 1;
     world.join("early", classic_client::consumer());
     // Wait until the pending member id has expired.
     world.advance(60_000);
-    world.stable(&["old"]);
+    world.stable_group(&["old"]);
     world.compact();
     assert_eq!(world.log.len(), 1);
 }
@@ -361,13 +369,13 @@ fn an_empty_group_expires_or_is_deleted_with_its_offsets() {
         let world = &mut pair();
         commit(world, "a", 3, 0, 9);
         assert_eq!(
-            world.answer(questions::delete_group("g".into())).error_code,
+            world.request(requests::delete_group("g".into())).error_code,
             ErrorCode::NonEmptyGroup.code()
         );
         world.advance(WEEK_MS);
         assert!(has_offsets(world));
         if is_deleted {
-            assert_eq!(world.answer(questions::delete_group("g".into())).error_code, 0);
+            assert_eq!(world.request(requests::delete_group("g".into())).error_code, 0);
         } else {
             world.advance(600_000);
         }

@@ -18,27 +18,27 @@ const PROCESSES: [char; 5] = ['a', 'b', 'a', 'b', 'c'];
 
 #[derive(Clone, Debug)]
 enum Op {
-    Beat { thread: usize, reconciles: bool, hears: bool },
-    Stop { thread: usize, says_so: bool },
+    Heartbeat { thread: usize, reconciles: bool, gets_response: bool },
+    Stop { thread: usize, sends_leave: bool },
     Grow,
     Standbys(usize),
     Wait(u64),
-    Refuse,
+    RejectAppend,
     Crash,
 }
 
 /// `reliability` is the probability that a thread applies its assignment, receives a response, or leaves the
 /// group when it stops.
-fn op(diligence: f64) -> impl Strategy<Value = Op> {
+fn op(reliability: f64) -> impl Strategy<Value = Op> {
     let thread = || 0..PROCESSES.len();
-    let mostly = || prop::bool::weighted(diligence);
+    let mostly = || prop::bool::weighted(reliability);
     prop_oneof![
-        30 => (thread(), mostly(), mostly()).prop_map(|(thread, reconciles, hears)| Op::Beat { thread, reconciles, hears }),
-        4 => (thread(), mostly()).prop_map(|(thread, says_so)| Op::Stop { thread, says_so }),
+        30 => (thread(), mostly(), mostly()).prop_map(|(thread, reconciles, gets_response)| Op::Heartbeat { thread, reconciles, gets_response }),
+        4 => (thread(), mostly()).prop_map(|(thread, sends_leave)| Op::Stop { thread, sends_leave }),
         1 => Just(Op::Grow),
         2 => (0..3_usize).prop_map(Op::Standbys),
         3 => prop::sample::select(&[1_000, 1_000, 21_000][..]).prop_map(Op::Wait),
-        1 => Just(Op::Refuse),
+        1 => Just(Op::RejectAppend),
         1 => Just(Op::Crash),
     ]
 }
@@ -49,7 +49,7 @@ struct Thread {
     epoch: i32,
     /// The active and standby tasks.
     running: [Vec<i32>; 2],
-    told: [Vec<i32>; 2],
+    assigned: [Vec<i32>; 2],
     /// The tasks that the coordinator is known to have received in a report.
     reported: Option<[Vec<i32>; 2]>,
     /// Whether its last heartbeat was fenced and it missed the response.
@@ -72,7 +72,7 @@ impl Simulation {
     }
 
     fn send(&mut self, index: usize, request: Request) -> Response {
-        ask(
+        send(
             &mut self.world,
             Request { instance_id: (index < 2).then(|| index.to_string().into()), ..request },
         )
@@ -81,10 +81,12 @@ impl Simulation {
 
     fn step(&mut self, op: &Op) {
         match *op {
-            Op::Beat { thread, reconciles, hears } => self.beat(thread, reconciles, hears),
-            Op::Stop { thread, says_so } => {
-                if says_so {
-                    self.send(thread, beat(&self.id(thread), if thread < 2 { -2 } else { -1 }));
+            Op::Heartbeat { thread, reconciles, gets_response } => {
+                self.send_heartbeat(thread, reconciles, gets_response)
+            }
+            Op::Stop { thread, sends_leave } => {
+                if sends_leave {
+                    self.send(thread, heartbeat(&self.id(thread), if thread < 2 { -2 } else { -1 }));
                 }
                 self.threads[thread] =
                     Thread { start_count: self.threads[thread].start_count + 1, ..Thread::default() };
@@ -99,7 +101,7 @@ impl Simulation {
                 self.world.set_group_config("streams.num.standby.replicas", &count.to_string());
             }
             Op::Wait(ms) => self.world.advance(ms),
-            Op::Refuse => self.world.refusals_left = 1,
+            Op::RejectAppend => self.world.rejections_left = 1,
             Op::Crash => {
                 let before = describe(&mut self.world);
                 self.world.compact();
@@ -109,15 +111,15 @@ impl Simulation {
         }
     }
 
-    fn beat(&mut self, index: usize, reconciles: bool, hears: bool) {
+    fn send_heartbeat(&mut self, index: usize, reconciles: bool, gets_response: bool) {
         let id = self.id(index);
         let thread = &mut self.threads[index];
         if reconciles {
-            thread.running = thread.told.clone();
+            thread.running = thread.assigned.clone();
         }
         let request = match thread.reported.take() {
             _ if thread.epoch == 0 => join(&id),
-            Some(reported) if reported == thread.running => beat(&id, thread.epoch),
+            Some(reported) if reported == thread.running => heartbeat(&id, thread.epoch),
             _ => owning(&id, thread.epoch, &thread.running[0], &thread.running[1]),
         };
         let response = self.send(index, request);
@@ -125,12 +127,12 @@ impl Simulation {
         let error = ErrorCode::of(response.error_code);
         thread.is_fenced = error == ErrorCode::FencedMemberEpoch;
         match error {
-            _ if !hears => {}
+            _ if !gets_response => {}
             ErrorCode::None => {
                 thread.epoch = response.member_epoch;
                 // Like the Java client, the thread reports its tasks after every assignment.
                 match tasks(&response) {
-                    Some(told) => thread.told = told,
+                    Some(assigned) => thread.assigned = assigned,
                     None => thread.reported = Some(thread.running.clone()),
                 }
             }
@@ -165,7 +167,7 @@ impl Simulation {
 
     fn round(&mut self) {
         self.world.advance(9_000);
-        (0..PROCESSES.len()).for_each(|thread| self.beat(thread, true, true));
+        (0..PROCESSES.len()).for_each(|thread| self.send_heartbeat(thread, true, true));
     }
 }
 
@@ -179,7 +181,7 @@ fn run(ops: &[Op], delay_ms: &str) {
         simulation.step(op);
         simulation.check();
     }
-    simulation.world.refusals_left = 0;
+    simulation.world.rejections_left = 0;
     for _ in 0..12 {
         simulation.round();
         simulation.check();

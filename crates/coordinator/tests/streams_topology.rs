@@ -1,6 +1,6 @@
 //! Tests of how a streams group's topology is checked against the cluster's topics.
 
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::streams_group_heartbeat::{KeyValue, Topology};
 use proptest::prelude::*;
@@ -11,16 +11,16 @@ use crate::streams_client::*;
 fn layout(parts: &[&str]) -> String {
     let world = &mut world();
     world.create_topic("wide", 5);
-    let answer = ask(world, join_with("a", parts));
+    let result = send(world, join_with("a", parts));
     let topics =
-        answer.missing_topics.iter().map(|topic| format!("{}:{}", topic.name, topic.partition_count));
-    match answer.response.status.unwrap()[0].status_code {
+        result.missing_topics.iter().map(|topic| format!("{}:{}", topic.name, topic.partition_count));
+    match result.response.status.unwrap()[0].status_code {
         3 => topics.collect::<Vec<_>>().join(" "),
         code => format!("!{code}"),
     }
 }
 
-fn changed(parts: &[&str], change: impl FnOnce(&mut Topology)) -> Request {
+fn join_modified(parts: &[&str], change: impl FnOnce(&mut Topology)) -> Request {
     let mut request = join_with("b", parts);
     change(request.topology.as_mut().unwrap());
     request
@@ -29,15 +29,16 @@ fn changed(parts: &[&str], change: impl FnOnce(&mut Topology)) -> Request {
 #[test]
 fn the_group_adopts_the_first_topology() {
     let world = &mut world();
-    say(world, join_with("a", &["t", "log"]));
-    assert_eq!(refusal(world, join("b")), ErrorCode::InvalidRequest);
-    assert_eq!(refusal(world, changed(&["t", "log"], |it| it.epoch = 2)), ErrorCode::InvalidRequest);
-    assert_eq!(refusal(world, changed(&[], |it| it.epoch = -1)), ErrorCode::InvalidRequest);
-    let long =
-        changed(&["t"], |it| (it.epoch, it.subtopologies[0].subtopology_id) = (0, "0".repeat(256).into()));
-    assert_eq!(refusal(world, long), ErrorCode::InvalidRequest);
-    assert_eq!(told(world, changed(&["t", "log"], |it| it.subtopologies.reverse())), "3 [] []");
-    assert_eq!(told(world, changed(&["other"], |it| it.epoch = 0)), "4 [] [] !0");
+    send_ok(world, join_with("a", &["t", "log"]));
+    assert_eq!(send_err(world, join("b")), ErrorCode::InvalidRequest);
+    assert_eq!(send_err(world, join_modified(&["t", "log"], |it| it.epoch = 2)), ErrorCode::InvalidRequest);
+    assert_eq!(send_err(world, join_modified(&[], |it| it.epoch = -1)), ErrorCode::InvalidRequest);
+    let long = join_modified(&["t"], |it| {
+        (it.epoch, it.subtopologies[0].subtopology_id) = (0, "0".repeat(256).into())
+    });
+    assert_eq!(send_err(world, long), ErrorCode::InvalidRequest);
+    assert_eq!(send_summary(world, join_modified(&["t", "log"], |it| it.subtopologies.reverse())), "3 [] []");
+    assert_eq!(send_summary(world, join_modified(&["other"], |it| it.epoch = 0)), "4 [] [] !0");
 }
 
 #[test]
@@ -57,15 +58,17 @@ fn topologies_that_can_never_run_are_rejected() {
         &["t >r", "<r:2147483647"],
     ];
     let malformed = [
-        changed(&["t", "log"], |it| it.subtopologies[1].subtopology_id = "0".into()),
-        changed(&["t ="], |it| it.subtopologies[0].copartition_groups[0].source_topics.push(1)),
-        changed(&["t ="], |it| it.subtopologies[0].copartition_groups[0].repartition_source_topics.push(-1)),
+        join_modified(&["t", "log"], |it| it.subtopologies[1].subtopology_id = "0".into()),
+        join_modified(&["t ="], |it| it.subtopologies[0].copartition_groups[0].source_topics.push(1)),
+        join_modified(&["t ="], |it| {
+            it.subtopologies[0].copartition_groups[0].repartition_source_topics.push(-1)
+        }),
     ];
     for request in topologies.map(|parts| join_with("a", parts)).into_iter().chain(malformed) {
-        assert_eq!(refusal(world, request), ErrorCode::StreamsInvalidTopology);
+        assert_eq!(send_err(world, request), ErrorCode::StreamsInvalidTopology);
     }
-    let by_expression = changed(&["t"], |it| it.subtopologies[0].source_topic_regex.push("t.*".into()));
-    assert_eq!(refusal(world, by_expression), ErrorCode::InvalidRequest);
+    let with_regex = join_modified(&["t"], |it| it.subtopologies[0].source_topic_regex.push("t.*".into()));
+    assert_eq!(send_err(world, with_regex), ErrorCode::InvalidRequest);
 }
 
 /// Covers KAFKA-19661: after a load, the state is not `NotReady` just because no heartbeat has checked the
@@ -73,18 +76,18 @@ fn topologies_that_can_never_run_are_rejected() {
 #[test]
 fn tasks_are_added_and_removed_with_their_topics() {
     let world = &mut world();
-    assert_eq!(told(world, join_with("a", &["in +store"])), "2 [] [] !1");
+    assert_eq!(send_summary(world, join_with("a", &["in +store"])), "2 [] [] !1");
     world.create_topic("in", 1);
-    assert_eq!(told(world, beat("a", 2)), "3 !3");
+    assert_eq!(send_summary(world, heartbeat("a", 2)), "3 !3");
     assert_eq!(state(world), "NotReady");
     world.create_topic("store", 1);
-    assert_eq!(told(world, beat("a", 3)), "4 [0] []");
+    assert_eq!(send_summary(world, heartbeat("a", 3)), "4 [0] []");
     world.crash();
     assert_eq!(state(world), "Stable");
     world.create_topic("in", 2);
-    assert_eq!(told(world, beat("a", 4)), "4 [] [] !2");
+    assert_eq!(send_summary(world, heartbeat("a", 4)), "4 [] [] !2");
     world.create_topic("store", 2);
-    assert_eq!(told(world, owning("a", 4, &[], &[])), "6 [0, 1] []");
+    assert_eq!(send_summary(world, owning("a", 4, &[], &[])), "6 [0, 1] []");
 }
 
 #[test]
@@ -105,18 +108,19 @@ fn partition_counts_of_internal_topics_are_derived() {
 fn a_failed_topic_creation_is_reported_for_two_heartbeat_intervals() {
     let world = &mut world();
     let config = KeyValue { key: "cleanup.policy".into(), value: "compact".into() };
-    let request =
-        changed(&["t +store"], |it| it.subtopologies[0].state_changelog_topics[0].topic_configs.push(config));
-    let topic = ask(world, request).missing_topics.remove(0);
+    let request = join_modified(&["t +store"], |it| {
+        it.subtopologies[0].state_changelog_topics[0].topic_configs.push(config)
+    });
+    let topic = send(world, request).missing_topics.remove(0);
     assert_eq!(topic.replication_factor, -1);
     assert_eq!(Vec::from_iter(topic.configs), [("cleanup.policy".into(), Some("compact".into()))]);
-    world.answer(questions::streams_topics_refused("g".into(), "No room.".into()));
+    world.request(requests::streams_topic_creation_failed("g".into(), "No room.".into()));
     for (ms, count, reason) in [(9_999, 0, "; No room."), (1, 1, "")] {
         world.advance(ms);
-        let answer = ask(world, beat("b", 2));
-        assert_eq!(answer.missing_topics.len(), count);
+        let result = send(world, heartbeat("b", 2));
+        assert_eq!(result.missing_topics.len(), count);
         assert_eq!(
-            *answer.response.status.unwrap()[0].status_detail,
+            *result.response.status.unwrap()[0].status_detail,
             format!("Internal topics are missing: store{reason}")
         );
     }
@@ -132,12 +136,12 @@ proptest! {
         let world = &mut world();
         world.create_topic("wide", 5);
         let request = join_with("a", &Vec::from_iter(parts.iter().map(String::as_str)));
-        let answer = ask(world, request.clone());
-        prop_assert_eq!(answer.response.error_code != 0, world.log.is_empty());
-        for topic in answer.missing_topics {
+        let result = send(world, request.clone());
+        prop_assert_eq!(result.response.error_code != 0, world.log.is_empty());
+        for topic in result.missing_topics {
             prop_assert!([2, 3, 5].contains(&topic.partition_count));
             world.create_topic(&topic.name, topic.partition_count);
         }
-        prop_assert!(ask(world, request).missing_topics.is_empty());
+        prop_assert!(send(world, request).missing_topics.is_empty());
     }
 }

@@ -12,11 +12,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::transaction_model::{Partition, Value};
-use crate::transaction_world::{CLOCKS_MS, World, partitions};
+use crate::transaction_world::{CLOCK_OFFSETS_MS, World, partitions};
 use klamm_coordinator::contract::ReplyKey;
 use klamm_coordinator::transaction::{
-    AddPartitions, EPOCH_BUMP_LEVEL, EndTxn, Ending, InitProducerId, Markers, Producer, TransactionCommand,
-    TransactionEffect, TransactionReply,
+    AddPartitions, EPOCH_BUMP_LEVEL, EndTxn, InitProducerId, Markers, Producer, TransactionCommand,
+    TransactionEffect, TransactionReply, TransactionResult,
 };
 use klamm_protocol::ids::{PartitionIndex, ProducerId};
 use proptest::prelude::*;
@@ -43,17 +43,17 @@ struct Attempt {
 enum Stage {
     Init {
         expected: Option<Producer>,
-        asked: Option<ReplyKey>,
+        pending: Option<ReplyKey>,
     },
     Writing,
     /// The client is adding or verifying the partition, and will then write to it.
     Joining {
         partition: usize,
-        asked: ReplyKey,
+        pending: ReplyKey,
     },
     Ending {
-        ending: Ending,
-        asked: Option<ReplyKey>,
+        ending: TransactionResult,
+        pending: Option<ReplyKey>,
     },
     /// Another producer has taken over the transactional id.
     Fenced,
@@ -86,12 +86,12 @@ impl Random {
 }
 
 /// Writes the markers of one transactional id.
-struct Writer {
+struct MarkerWriter {
     markers: Markers,
     /// The partitions that still need a marker.
-    left: Vec<usize>,
+    remaining: Vec<usize>,
     /// The pending `MarkersWritten` request.
-    asked: Option<ReplyKey>,
+    pending: Option<ReplyKey>,
 }
 
 struct Simulation {
@@ -103,15 +103,15 @@ struct Simulation {
     /// Copies of earlier requests that will arrive late.
     late: Vec<TransactionCommand>,
     /// Writes that were verified but have not reached their log yet.
-    on_the_way: Vec<(usize, Producer, Value)>,
-    writers: Vec<Writer>,
+    delayed_writes: Vec<(usize, Producer, Value)>,
+    writers: Vec<MarkerWriter>,
 }
 
 impl Simulation {
     fn new(seed: u64) -> Self {
         let mut random = Random(seed);
         let mut world = World::new(1 + random.below(2) as i16);
-        world.commits_at_once = random.one_in(3);
+        world.auto_commit = random.one_in(3);
         world.settings.expiration_interval_ms = 10_000;
         let mut simulation = Self {
             world,
@@ -120,7 +120,7 @@ impl Simulation {
             clients: Vec::new(),
             attempts: Vec::new(),
             late: Vec::new(),
-            on_the_way: Vec::new(),
+            delayed_writes: Vec::new(),
             writers: Vec::new(),
         };
         (0..IDS).for_each(|id| simulation.start_client(id));
@@ -134,7 +134,7 @@ impl Simulation {
             id: format!("id{id}"),
             version,
             producer: Producer::default(),
-            stage: Stage::Init { expected: None, asked: None },
+            stage: Stage::Init { expected: None, pending: None },
             attempt,
             joined: BTreeSet::new(),
             written: 0,
@@ -157,7 +157,7 @@ impl Simulation {
         client.is_doubtful = false;
     }
 
-    fn ask(&mut self, command: TransactionCommand) -> ReplyKey {
+    fn send(&mut self, command: TransactionCommand) -> ReplyKey {
         // Before transaction version 2, a late EndTxn is indistinguishable from that of the next transaction
         // (KIP-890).
         let may_be_late = !matches!(
@@ -167,7 +167,7 @@ impl Simulation {
         if may_be_late && self.random.one_in(8) {
             self.late.push(command.clone());
         }
-        self.world.ask(command)
+        self.world.send(command)
     }
 
     fn step(&mut self) {
@@ -194,11 +194,11 @@ impl Simulation {
             }
             5 if !self.late.is_empty() => {
                 let command = self.late.remove(self.random.below(self.late.len()));
-                self.world.ask(command);
+                self.world.send(command);
             }
-            6 if !self.on_the_way.is_empty() => {
+            6 if !self.delayed_writes.is_empty() => {
                 let (partition, producer, value) =
-                    self.on_the_way.remove(self.random.below(self.on_the_way.len()));
+                    self.delayed_writes.remove(self.random.below(self.delayed_writes.len()));
                 // The client is no longer waiting for the response.
                 self.partitions[partition].append(producer, value);
             }
@@ -206,8 +206,10 @@ impl Simulation {
                 let id = self.random.below(IDS);
                 self.start_client(id);
             }
-            8 => self.world.commits_at_once = self.random.one_in(3),
-            9 if self.random.one_in(6) => self.world.set_clock(CLOCKS_MS[self.random.below(CLOCKS_MS.len())]),
+            8 => self.world.auto_commit = self.random.one_in(3),
+            9 if self.random.one_in(6) => {
+                self.world.set_clock(CLOCK_OFFSETS_MS[self.random.below(CLOCK_OFFSETS_MS.len())])
+            }
             _ => {
                 let client = self.random.below(self.clients.len());
                 self.client_step(client);
@@ -218,48 +220,53 @@ impl Simulation {
     /// Performs part of the pending effects as the broker does: there is one writer per id at a time, and it
     /// first requests the markers to write.
     fn perform_some(&mut self) {
-        if let Some(place) = (!self.writers.is_empty()).then(|| self.random.below(self.writers.len())) {
-            let Writer { markers, left, asked } = &mut self.writers[place];
+        if let Some(position) = (!self.writers.is_empty()).then(|| self.random.below(self.writers.len())) {
+            let MarkerWriter { markers, remaining, pending } = &mut self.writers[position];
             let Markers { producer, ending, transaction_version, prepared_at, .. } = *markers;
-            if let Some(partition) = left.pop() {
+            if let Some(partition) = remaining.pop() {
                 self.partitions[partition].end(producer, ending, transaction_version);
-            } else if let Some(key) = *asked {
+            } else if let Some(key) = *pending {
                 if self.world.take_reply(key).is_some() {
-                    self.writers.remove(place);
+                    self.writers.remove(position);
                 } else if !self.world.is_parked(key) {
                     // The coordinator was reloaded and may not have received the request, so send it again.
-                    *asked = None;
+                    *pending = None;
                 }
             } else {
                 let transactional_id = markers.transactional_id.clone();
                 let written = TransactionCommand::MarkersWritten { transactional_id, prepared_at };
-                *asked = Some(self.world.ask(written));
+                *pending = Some(self.world.send(written));
             }
         }
         let Some(effect) = self.world.effects.pop_front() else { return };
         match effect {
             TransactionEffect::WriteMarkers(id) => {
-                let is_under_way = self.writers.iter().any(|writer| writer.markers.transactional_id == id);
-                let key = self.world.ask(TransactionCommand::Markers(id.clone()));
+                let is_in_progress = self.writers.iter().any(|writer| writer.markers.transactional_id == id);
+                let key = self.world.send(TransactionCommand::Markers(id.clone()));
                 match self.world.take_reply(key) {
-                    Some(TransactionReply::Markers(markers)) if !is_under_way => {
+                    Some(TransactionReply::Markers(markers)) if !is_in_progress => {
                         self.writers.extend(markers.map(|markers| {
-                            let left = markers.partitions.iter().map(|(_, index)| index.0 as usize).collect();
-                            Writer { markers, left, asked: None }
+                            let remaining =
+                                markers.partitions.iter().map(|(_, index)| index.0 as usize).collect();
+                            MarkerWriter { markers, remaining, pending: None }
                         }));
                     }
                     _ => self.world.effects.push_back(TransactionEffect::WriteMarkers(id)),
                 }
             }
             TransactionEffect::FetchProducerId { transactional_id, producer } => {
-                let fresh = self.world.fresh_id();
-                self.world.ask(TransactionCommand::AbortTimedOut { transactional_id, producer, fresh });
+                let new_producer_id = self.world.allocate_producer_id();
+                self.world.send(TransactionCommand::AbortTimedOut {
+                    transactional_id,
+                    producer,
+                    new_producer_id,
+                });
             }
         }
     }
 
     /// Returns the reply, or `Some(None)` if it was lost or the client stops waiting.
-    fn answer(&mut self, key: ReplyKey) -> Option<Option<TransactionReply>> {
+    fn poll_reply(&mut self, key: ReplyKey) -> Option<Option<TransactionReply>> {
         if let Some(reply) = self.world.take_reply(key) {
             return Some((!self.random.one_in(10)).then_some(reply));
         }
@@ -269,29 +276,29 @@ impl Simulation {
 
     fn client_step(&mut self, index: usize) {
         match self.clients[index].stage {
-            Stage::Init { expected, asked: None } => self.init(index, expected, None),
-            Stage::Init { expected, asked: Some(key) } => self.hear_init(index, expected, key),
+            Stage::Init { expected, pending: None } => self.init(index, expected, None),
+            Stage::Init { expected, pending: Some(key) } => self.poll_init(index, expected, key),
             Stage::Writing => self.write_or_end(index),
-            Stage::Joining { partition, asked } => self.hear_join(index, partition, asked),
-            Stage::Ending { ending, asked: None } => self.end(index, ending),
-            Stage::Ending { ending, asked: Some(key) } => self.hear_end(index, ending, key),
+            Stage::Joining { partition, pending } => self.poll_join(index, partition, pending),
+            Stage::Ending { ending, pending: None } => self.end(index, ending),
+            Stage::Ending { ending, pending: Some(key) } => self.poll_end(index, ending, key),
             Stage::Fenced => {}
         }
     }
 
-    fn init(&mut self, index: usize, expected: Option<Producer>, fresh: Option<ProducerId>) {
+    fn init(&mut self, index: usize, expected: Option<Producer>, new_producer_id: Option<ProducerId>) {
         let transactional_id = (*self.clients[index].id).into();
-        let request = InitProducerId { transactional_id, timeout_ms: TIMEOUT_MS, expected, fresh };
-        let key = self.ask(TransactionCommand::InitProducerId(request));
-        self.clients[index].stage = Stage::Init { expected, asked: Some(key) };
+        let request = InitProducerId { transactional_id, timeout_ms: TIMEOUT_MS, expected, new_producer_id };
+        let key = self.send(TransactionCommand::InitProducerId(request));
+        self.clients[index].stage = Stage::Init { expected, pending: Some(key) };
     }
 
-    fn hear_init(&mut self, index: usize, expected: Option<Producer>, key: ReplyKey) {
-        let Some(reply) = self.answer(key) else { return };
+    fn poll_init(&mut self, index: usize, expected: Option<Producer>, key: ReplyKey) {
+        let Some(reply) = self.poll_reply(key) else { return };
         match reply {
             Some(TransactionReply::NeedsProducerId) => {
-                let fresh = self.world.fresh_id();
-                self.init(index, expected, Some(fresh));
+                let new_producer_id = self.world.allocate_producer_id();
+                self.init(index, expected, Some(new_producer_id));
             }
             Some(TransactionReply::InitProducerId(Ok(producer))) => {
                 self.begin_transaction(index);
@@ -300,30 +307,29 @@ impl Simulation {
             Some(TransactionReply::InitProducerId(Err(error))) if error.name() == "PRODUCER_FENCED" => {
                 self.clients[index].stage = Stage::Fenced;
             }
-            _ => self.clients[index].stage = Stage::Init { expected, asked: None },
+            _ => self.clients[index].stage = Stage::Init { expected, pending: None },
         }
     }
 
     fn write_or_end(&mut self, index: usize) {
         if self.clients[index].is_doubtful {
-            return self.end(index, Ending::Abort);
+            return self.end(index, TransactionResult::Abort);
         }
         if self.clients[index].written > 0 && self.random.one_in(3) {
-            let ending = if self.random.one_in(3) { Ending::Abort } else { Ending::Commit };
+            let ending =
+                if self.random.one_in(3) { TransactionResult::Abort } else { TransactionResult::Commit };
             return self.end(index, ending);
         }
         let partition = self.random.below(PARTITIONS);
         let Client { producer, version, ref joined, .. } = self.clients[index];
-        let is_second = version >= EPOCH_BUMP_LEVEL;
-        if !is_second && !joined.contains(&partition)
-            || is_second && self.needs_verification(index, partition)
-        {
+        let is_v2 = version >= EPOCH_BUMP_LEVEL;
+        if !is_v2 && !joined.contains(&partition) || is_v2 && self.needs_verification(index, partition) {
             let transactional_id = (*self.clients[index].id).into();
             let partitions = partitions(&[partition as i32]);
             let request = AddPartitions { transactional_id, producer, partitions, client_version: version };
-            let asked = self.ask(TransactionCommand::AddPartitions(request));
-            self.partitions[partition].begin_verification(producer, asked);
-            self.clients[index].stage = Stage::Joining { partition, asked };
+            let pending = self.send(TransactionCommand::AddPartitions(request));
+            self.partitions[partition].begin_verification(producer, pending);
+            self.clients[index].stage = Stage::Joining { partition, pending };
         } else if self.needs_verification(index, partition) {
             self.verify(index, partition);
         } else {
@@ -340,15 +346,15 @@ impl Simulation {
         let producer = self.clients[index].producer;
         let partitions = partitions(&[partition as i32]);
         let command = TransactionCommand::VerifyPartitions { transactional_id, producer, partitions };
-        let asked = self.ask(command);
-        self.partitions[partition].begin_verification(producer, asked);
-        self.clients[index].stage = Stage::Joining { partition, asked };
+        let pending = self.send(command);
+        self.partitions[partition].begin_verification(producer, pending);
+        self.clients[index].stage = Stage::Joining { partition, pending };
     }
 
     /// Handles the reply to adding or verifying a partition. A version 1 client adds the partition itself,
     /// and the partition leader then verifies it.
-    fn hear_join(&mut self, index: usize, partition: usize, key: ReplyKey) {
-        let Some(reply) = self.answer(key) else { return };
+    fn poll_join(&mut self, index: usize, partition: usize, key: ReplyKey) {
+        let Some(reply) = self.poll_reply(key) else { return };
         let Client { producer, version, .. } = self.clients[index];
         match reply {
             Some(TransactionReply::AddPartitions(Ok(()))) if version < EPOCH_BUMP_LEVEL => {
@@ -376,7 +382,7 @@ impl Simulation {
         let producer = client.producer;
         if self.random.one_in(10) {
             // The write gets no response and may arrive at any time.
-            self.on_the_way.push((partition, producer, value));
+            self.delayed_writes.push((partition, producer, value));
             self.clients[index].is_doubtful = true;
         } else if self.partitions[partition].append(producer, value) {
             self.attempts[value.0].acked.insert((partition, value));
@@ -385,32 +391,32 @@ impl Simulation {
         }
     }
 
-    fn end(&mut self, index: usize, ending: Ending) {
+    fn end(&mut self, index: usize, ending: TransactionResult) {
         self.end_with(index, ending, None);
     }
 
-    fn end_with(&mut self, index: usize, ending: Ending, fresh: Option<ProducerId>) {
+    fn end_with(&mut self, index: usize, ending: TransactionResult, new_producer_id: Option<ProducerId>) {
         let Client { producer, version, attempt, .. } = self.clients[index];
-        if ending == Ending::Commit {
+        if ending == TransactionResult::Commit {
             self.attempts[attempt].outcome = Outcome::Unknown;
         }
         let transactional_id = (*self.clients[index].id).into();
         let client_version = version;
-        let request = EndTxn { transactional_id, producer, ending, client_version, fresh };
-        let key = self.ask(TransactionCommand::EndTxn(request));
-        self.clients[index].stage = Stage::Ending { ending, asked: Some(key) };
+        let request = EndTxn { transactional_id, producer, ending, client_version, new_producer_id };
+        let key = self.send(TransactionCommand::EndTxn(request));
+        self.clients[index].stage = Stage::Ending { ending, pending: Some(key) };
     }
 
-    fn hear_end(&mut self, index: usize, ending: Ending, key: ReplyKey) {
-        let Some(reply) = self.answer(key) else { return };
+    fn poll_end(&mut self, index: usize, ending: TransactionResult, key: ReplyKey) {
+        let Some(reply) = self.poll_reply(key) else { return };
         let Client { producer, version, attempt, is_doubtful, .. } = self.clients[index];
         match reply {
             Some(TransactionReply::NeedsProducerId) => {
-                let fresh = self.world.fresh_id();
-                self.end_with(index, ending, Some(fresh));
+                let new_producer_id = self.world.allocate_producer_id();
+                self.end_with(index, ending, Some(new_producer_id));
             }
             Some(TransactionReply::EndTxn(Ok(next))) => {
-                if ending == Ending::Commit {
+                if ending == TransactionResult::Commit {
                     self.attempts[attempt].outcome = Outcome::Committed;
                 }
                 self.begin_transaction(index);
@@ -420,25 +426,25 @@ impl Simulation {
                 } else if is_doubtful {
                     // Without a per-transaction epoch, the client bumps its epoch to fence writes that may
                     // still arrive.
-                    client.stage = Stage::Init { expected: Some(producer), asked: None };
+                    client.stage = Stage::Init { expected: Some(producer), pending: None };
                 }
             }
             Some(TransactionReply::EndTxn(Err(error))) => {
                 let client = &mut self.clients[index];
                 client.stage = match error.name() {
-                    "CONCURRENT_TRANSACTIONS" => Stage::Ending { ending, asked: None },
+                    "CONCURRENT_TRANSACTIONS" => Stage::Ending { ending, pending: None },
                     // There was no transaction to end, or it timed out.
-                    "INVALID_TXN_STATE" => Stage::Init { expected: Some(producer), asked: None },
+                    "INVALID_TXN_STATE" => Stage::Init { expected: Some(producer), pending: None },
                     _ => Stage::Fenced,
                 };
             }
-            _ => self.clients[index].stage = Stage::Ending { ending, asked: None },
+            _ => self.clients[index].stage = Stage::Ending { ending, pending: None },
         }
     }
 
     /// Stops the clients and lets time pass until every transaction has ended.
-    fn come_to_rest(&mut self) {
-        self.world.commits_at_once = true;
+    fn settle(&mut self) {
+        self.world.auto_commit = true;
         self.world.commit();
         for _ in 0..100 {
             self.world.advance(1_000);
@@ -446,13 +452,13 @@ impl Simulation {
                 self.perform_some();
             }
         }
-        for (partition, producer, value) in std::mem::take(&mut self.on_the_way) {
+        for (partition, producer, value) in std::mem::take(&mut self.delayed_writes) {
             self.partitions[partition].append(producer, value);
         }
     }
 
     fn check(&self) {
-        assert!(!self.world.has_forgotten(), "a recently used transactional id expired");
+        assert!(!self.world.has_expired_id(), "a recently used transactional id expired");
         let mut seen: BTreeSet<(usize, Value)> = BTreeSet::new();
         for (index, partition) in self.partitions.iter().enumerate() {
             assert_eq!(partition.open_producer(), None, "partition {index} has a hanging transaction");
@@ -487,7 +493,7 @@ impl Simulation {
 fn run(seed: u64) -> Simulation {
     let mut simulation = Simulation::new(seed);
     (0..STEPS).for_each(|_| simulation.step());
-    simulation.come_to_rest();
+    simulation.settle();
     simulation
 }
 

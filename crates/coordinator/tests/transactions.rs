@@ -7,8 +7,8 @@ use crate::transaction_world::{World, partitions, producer};
 use insta::assert_snapshot;
 use klamm_coordinator::contract::Coordinator;
 use klamm_coordinator::transaction::{
-    AddPartitions, EndTxn, Ending, InitProducerId, Markers, Partitions, Producer, TransactionCommand,
-    TransactionEffect, TransactionRecord, TransactionReply,
+    AddPartitions, EndTxn, InitProducerId, Markers, Partitions, Producer, TransactionCommand,
+    TransactionEffect, TransactionRecord, TransactionReply, TransactionResult,
 };
 use klamm_protocol::error_code::ErrorCode;
 
@@ -19,7 +19,7 @@ fn init(expected: Option<Producer>) -> TransactionCommand {
         transactional_id: ID.into(),
         timeout_ms: 60_000,
         expected,
-        fresh: None,
+        new_producer_id: None,
     })
 }
 
@@ -33,9 +33,15 @@ fn add(producer: Producer, partitions: Partitions, client_version: i16) -> Trans
     })
 }
 
-fn end(producer: Producer, ending: Ending, client_version: i16) -> TransactionCommand {
+fn end(producer: Producer, ending: TransactionResult, client_version: i16) -> TransactionCommand {
     let transactional_id = ID.into();
-    TransactionCommand::EndTxn(EndTxn { transactional_id, producer, ending, client_version, fresh: None })
+    TransactionCommand::EndTxn(EndTxn {
+        transactional_id,
+        producer,
+        ending,
+        client_version,
+        new_producer_id: None,
+    })
 }
 
 fn verify(producer: Producer, partitions: Partitions) -> TransactionCommand {
@@ -43,21 +49,23 @@ fn verify(producer: Producer, partitions: Partitions) -> TransactionCommand {
 }
 
 /// Sends a command and, like the broker's handlers, retries with a new producer id if one is needed.
-fn say(world: &mut World, command: TransactionCommand) -> Option<TransactionReply> {
-    let key = world.ask(command.clone());
+fn send(world: &mut World, command: TransactionCommand) -> Option<TransactionReply> {
+    let key = world.send(command.clone());
     let reply = world.take_reply(key);
     if reply != Some(TransactionReply::NeedsProducerId) {
         return reply;
     }
-    let id = Some(world.fresh_id());
+    let id = Some(world.allocate_producer_id());
     let command = match command {
         TransactionCommand::InitProducerId(request) => {
-            TransactionCommand::InitProducerId(InitProducerId { fresh: id, ..request })
+            TransactionCommand::InitProducerId(InitProducerId { new_producer_id: id, ..request })
         }
-        TransactionCommand::EndTxn(request) => TransactionCommand::EndTxn(EndTxn { fresh: id, ..request }),
+        TransactionCommand::EndTxn(request) => {
+            TransactionCommand::EndTxn(EndTxn { new_producer_id: id, ..request })
+        }
         other => panic!("{other:?} should not need a producer id"),
     };
-    let key = world.ask(command);
+    let key = world.send(command);
     world.take_reply(key)
 }
 
@@ -74,26 +82,26 @@ fn perform(world: &mut World) {
                 TransactionCommand::MarkersWritten { transactional_id, prepared_at }
             }
             TransactionEffect::FetchProducerId { transactional_id, producer } => {
-                let fresh = world.fresh_id();
-                TransactionCommand::AbortTimedOut { transactional_id, producer, fresh }
+                let new_producer_id = world.allocate_producer_id();
+                TransactionCommand::AbortTimedOut { transactional_id, producer, new_producer_id }
             }
         };
-        world.ask(command);
+        world.send(command);
     }
 }
 
-fn begun(level: i16) -> World {
+fn initialized_world(level: i16) -> World {
     let mut world = World::new(level);
-    say(&mut world, init(None));
+    send(&mut world, init(None));
     world.take_transcript();
     world
 }
 
 /// Returns a world in which the producer has reached its last epoch.
-fn worn_out() -> World {
-    let mut world = begun(2);
+fn world_at_last_epoch() -> World {
+    let mut world = initialized_world(2);
     for epoch in 0..i16::MAX - 1 {
-        say(&mut world, init(Some(producer(1000, epoch))));
+        send(&mut world, init(Some(producer(1000, epoch))));
     }
     world.take_transcript();
     world
@@ -102,19 +110,19 @@ fn worn_out() -> World {
 #[test]
 fn two_transactions_at_version_1() {
     let mut world = World::new(2);
-    say(&mut world, init(None));
-    say(&mut world, add(producer(1000, 0), partitions(&[0]), 0));
-    say(&mut world, add(producer(1000, 0), partitions(&[0, 1]), 0));
+    send(&mut world, init(None));
+    send(&mut world, add(producer(1000, 0), partitions(&[0]), 0));
+    send(&mut world, add(producer(1000, 0), partitions(&[0, 1]), 0));
     // The partition is already in the transaction, so nothing is written.
-    say(&mut world, add(producer(1000, 0), partitions(&[1]), 0));
-    say(&mut world, verify(producer(1000, 0), partitions(&[1, 2])));
-    say(&mut world, end(producer(1000, 0), Ending::Commit, 0));
+    send(&mut world, add(producer(1000, 0), partitions(&[1]), 0));
+    send(&mut world, verify(producer(1000, 0), partitions(&[1, 2])));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 0));
     perform(&mut world);
     // The client retries after a lost response. An abort does not count as a retry of the commit.
-    say(&mut world, end(producer(1000, 0), Ending::Commit, 0));
-    say(&mut world, end(producer(1000, 0), Ending::Abort, 0));
-    say(&mut world, add(producer(1000, 0), partitions(&[2]), 0));
-    say(&mut world, end(producer(1000, 0), Ending::Abort, 0));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 0));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Abort, 0));
+    send(&mut world, add(producer(1000, 0), partitions(&[2]), 0));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Abort, 0));
     perform(&mut world);
     assert_snapshot!(world.take_transcript());
 }
@@ -122,39 +130,39 @@ fn two_transactions_at_version_1() {
 #[test]
 fn two_transactions_at_version_2() {
     let mut world = World::new(2);
-    say(&mut world, init(None));
-    say(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
-    say(&mut world, end(producer(1000, 0), Ending::Commit, 2));
+    send(&mut world, init(None));
+    send(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 2));
     perform(&mut world);
     // The client retries after a lost response. An abort does not count as a retry of the commit, and
     // committing an empty transaction is an error.
-    say(&mut world, end(producer(1000, 0), Ending::Commit, 2));
-    say(&mut world, end(producer(1000, 0), Ending::Abort, 2));
-    say(&mut world, end(producer(1000, 1), Ending::Commit, 2));
-    say(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
-    say(&mut world, add(producer(1000, 1), partitions(&[1]), 2));
-    say(&mut world, end(producer(1000, 1), Ending::Abort, 2));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 2));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Abort, 2));
+    send(&mut world, end(producer(1000, 1), TransactionResult::Commit, 2));
+    send(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
+    send(&mut world, add(producer(1000, 1), partitions(&[1]), 2));
+    send(&mut world, end(producer(1000, 1), TransactionResult::Abort, 2));
     perform(&mut world);
     // A client that does not know whether anything arrived aborts. There are no markers to write.
-    say(&mut world, end(producer(1000, 2), Ending::Abort, 2));
+    send(&mut world, end(producer(1000, 2), TransactionResult::Abort, 2));
     assert_snapshot!(world.take_transcript());
 }
 
 #[test]
 fn requests_wait_briefly_while_markers_are_written() {
-    let mut world = begun(2);
-    say(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
-    say(&mut world, end(producer(1000, 0), Ending::Commit, 2));
+    let mut world = initialized_world(2);
+    send(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 2));
     world.take_transcript();
     // The retry and the next transaction wait for the markers. Verification for a late write is rejected
     // immediately.
-    say(&mut world, end(producer(1000, 0), Ending::Commit, 2));
-    say(&mut world, add(producer(1000, 1), partitions(&[0]), 2));
-    say(&mut world, verify(producer(1000, 1), partitions(&[0])));
-    say(&mut world, verify(producer(1000, 0), partitions(&[0])));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 2));
+    send(&mut world, add(producer(1000, 1), partitions(&[0]), 2));
+    send(&mut world, verify(producer(1000, 1), partitions(&[0])));
+    send(&mut world, verify(producer(1000, 0), partitions(&[0])));
     perform(&mut world);
-    say(&mut world, end(producer(1000, 1), Ending::Commit, 2));
-    say(&mut world, add(producer(1000, 2), partitions(&[0]), 2));
+    send(&mut world, end(producer(1000, 1), TransactionResult::Commit, 2));
+    send(&mut world, add(producer(1000, 2), partitions(&[0]), 2));
     world.advance(200);
     perform(&mut world);
     assert_snapshot!(world.take_transcript());
@@ -163,87 +171,87 @@ fn requests_wait_briefly_while_markers_are_written() {
 #[test]
 fn a_new_producer_aborts_the_open_transaction_first() {
     for level in [1, 2] {
-        let mut world = begun(level);
-        say(&mut world, add(producer(1000, 0), partitions(&[0]), level));
-        say(&mut world, init(None));
+        let mut world = initialized_world(level);
+        send(&mut world, add(producer(1000, 0), partitions(&[0]), level));
+        send(&mut world, init(None));
         perform(&mut world);
-        say(&mut world, add(producer(1000, 0), partitions(&[0]), level));
-        say(&mut world, end(producer(1000, 0), Ending::Commit, level));
+        send(&mut world, add(producer(1000, 0), partitions(&[0]), level));
+        send(&mut world, end(producer(1000, 0), TransactionResult::Commit, level));
         assert_snapshot!(format!("fenced_at_level_{level}"), world.take_transcript());
     }
 }
 
 #[test]
 fn markers_of_one_transaction_do_not_complete_the_next() {
-    let mut world = begun(2);
+    let mut world = initialized_world(2);
     let prepare = |world: &mut World, partition: i32| {
-        say(world, add(producer(1000, 0), partitions(&[partition]), 0));
-        say(world, end(producer(1000, 0), Ending::Commit, 0));
+        send(world, add(producer(1000, 0), partitions(&[partition]), 0));
+        send(world, end(producer(1000, 0), TransactionResult::Commit, 0));
         let markers = world.call(TransactionCommand::Markers(ID.into()));
         let TransactionReply::Markers(Some(markers)) = markers else { panic!("{markers:?}") };
         let Markers { transactional_id, prepared_at, .. } = markers;
         TransactionCommand::MarkersWritten { transactional_id, prepared_at }
     };
     let written = prepare(&mut world, 0);
-    world.ask(written.clone());
+    world.send(written.clone());
     // The response is lost, but the record survives.
     world.crash(0);
     prepare(&mut world, 1);
-    world.ask(written);
-    let left = world.call(TransactionCommand::Markers(ID.into()));
-    assert!(matches!(left, TransactionReply::Markers(Some(_))), "{left:?}");
+    world.send(written);
+    let remaining = world.call(TransactionCommand::Markers(ID.into()));
+    assert!(matches!(remaining, TransactionReply::Markers(Some(_))), "{remaining:?}");
 }
 
 #[test]
 fn a_next_producer_id_that_cannot_be_stored_is_not_returned() {
     let mut world = World::new(0);
-    say(&mut world, init(None));
+    send(&mut world, init(None));
     for epoch in 0..i16::MAX - 1 {
-        say(&mut world, init(Some(producer(1000, epoch))));
+        send(&mut world, init(Some(producer(1000, epoch))));
     }
     let last = producer(1000, i16::MAX - 1);
-    say(&mut world, add(last, partitions(&[0]), 2));
-    let told = Some(TransactionReply::EndTxn(Ok(producer(1000, i16::MAX))));
-    assert_eq!(say(&mut world, end(last, Ending::Commit, 2)), told);
+    send(&mut world, add(last, partitions(&[0]), 2));
+    let expected = Some(TransactionReply::EndTxn(Ok(producer(1000, i16::MAX))));
+    assert_eq!(send(&mut world, end(last, TransactionResult::Commit, 2)), expected);
 }
 
 /// Kafka 4.3 treats this as a retried EndTxn and gives the fenced producer the epoch of the active one.
 #[test]
 fn a_fenced_producer_does_not_get_the_epoch_of_a_version_1_producer() {
-    let mut world = begun(2);
-    say(&mut world, init(None));
-    say(&mut world, add(producer(1000, 1), partitions(&[0]), 0));
-    say(&mut world, end(producer(1000, 1), Ending::Abort, 0));
+    let mut world = initialized_world(2);
+    send(&mut world, init(None));
+    send(&mut world, add(producer(1000, 1), partitions(&[0]), 0));
+    send(&mut world, end(producer(1000, 1), TransactionResult::Abort, 0));
     perform(&mut world);
     let fenced = Some(TransactionReply::EndTxn(Err(ErrorCode::ProducerFenced)));
-    assert_eq!(say(&mut world, end(producer(1000, 0), Ending::Abort, 2)), fenced);
+    assert_eq!(send(&mut world, end(producer(1000, 0), TransactionResult::Abort, 2)), fenced);
 }
 
 #[test]
 fn a_producer_can_reinitialize_after_an_error_and_retry() {
-    let mut world = begun(2);
-    say(&mut world, init(Some(producer(1000, 0))));
-    say(&mut world, init(Some(producer(1000, 0))));
-    say(&mut world, init(Some(producer(1000, 2))));
-    say(&mut world, init(Some(producer(999, 1))));
+    let mut world = initialized_world(2);
+    send(&mut world, init(Some(producer(1000, 0))));
+    send(&mut world, init(Some(producer(1000, 0))));
+    send(&mut world, init(Some(producer(1000, 2))));
+    send(&mut world, init(Some(producer(999, 1))));
     // Another producer starts, which fences the previous one.
-    say(&mut world, init(None));
-    say(&mut world, init(Some(producer(1000, 1))));
-    say(&mut world, init(Some(producer(1000, 0))));
+    send(&mut world, init(None));
+    send(&mut world, init(Some(producer(1000, 1))));
+    send(&mut world, init(Some(producer(1000, 0))));
     assert_snapshot!(world.take_transcript());
 }
 
 #[test]
 fn a_transaction_that_takes_too_long_is_aborted() {
     for level in [1, 2] {
-        let mut world = begun(level);
-        say(&mut world, add(producer(1000, 0), partitions(&[0, 1]), level));
+        let mut world = initialized_world(level);
+        send(&mut world, add(producer(1000, 0), partitions(&[0, 1]), level));
         world.advance(60_000);
         world.advance(10_000);
         perform(&mut world);
-        say(&mut world, add(producer(1000, 0), partitions(&[0]), level));
-        say(&mut world, end(producer(1000, 0), Ending::Abort, 2));
-        say(&mut world, init(Some(producer(1000, 0))));
+        send(&mut world, add(producer(1000, 0), partitions(&[0]), level));
+        send(&mut world, end(producer(1000, 0), TransactionResult::Abort, 2));
+        send(&mut world, init(Some(producer(1000, 0))));
         assert_snapshot!(format!("timed_out_at_level_{level}"), world.take_transcript());
     }
 }
@@ -251,8 +259,8 @@ fn a_transaction_that_takes_too_long_is_aborted() {
 #[test]
 fn adjusting_the_clock_does_not_affect_timeouts() {
     for clock_ms in [-900_000, 30 * 24 * 3_600_000] {
-        let mut world = begun(2);
-        say(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
+        let mut world = initialized_world(2);
+        send(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
         world.advance(30_000);
         world.clock_ms = clock_ms;
         world.advance(30_000);
@@ -282,80 +290,80 @@ fn adjusting_the_clock_does_not_affect_timeouts() {
 
 #[test]
 fn epochs_run_out_and_the_producer_id_changes() {
-    let mut world = worn_out();
+    let mut world = world_at_last_epoch();
     let last = i16::MAX - 1;
-    say(&mut world, add(producer(1000, last), partitions(&[0]), 2));
-    say(&mut world, end(producer(1000, last), Ending::Commit, 2));
+    send(&mut world, add(producer(1000, last), partitions(&[0]), 2));
+    send(&mut world, end(producer(1000, last), TransactionResult::Commit, 2));
     // The client uses its next producer id before the markers are written.
-    say(&mut world, add(producer(1001, 0), partitions(&[1]), 2));
+    send(&mut world, add(producer(1001, 0), partitions(&[1]), 2));
     perform(&mut world);
-    say(&mut world, end(producer(1001, 0), Ending::Commit, 2));
+    send(&mut world, end(producer(1001, 0), TransactionResult::Commit, 2));
     perform(&mut world);
     assert_snapshot!(world.take_transcript());
 }
 
 #[test]
 fn the_end_txn_that_exhausts_the_epoch_can_be_retried() {
-    let mut world = worn_out();
+    let mut world = world_at_last_epoch();
     let last = producer(1000, i16::MAX - 1);
-    say(&mut world, add(last, partitions(&[0]), 2));
-    say(&mut world, end(last, Ending::Commit, 2));
+    send(&mut world, add(last, partitions(&[0]), 2));
+    send(&mut world, end(last, TransactionResult::Commit, 2));
     perform(&mut world);
     assert_eq!(
-        say(&mut world, end(last, Ending::Commit, 2)),
+        send(&mut world, end(last, TransactionResult::Commit, 2)),
         Some(TransactionReply::EndTxn(Ok(producer(1001, 0))))
     );
-    let refused = Some(TransactionReply::EndTxn(Err(ErrorCode::InvalidTxnState)));
-    assert_eq!(say(&mut world, end(last, Ending::Abort, 2)), refused);
+    let rejected = Some(TransactionReply::EndTxn(Err(ErrorCode::InvalidTxnState)));
+    assert_eq!(send(&mut world, end(last, TransactionResult::Abort, 2)), rejected);
     let ready = |producer| Some(TransactionReply::InitProducerId(Ok(producer)));
-    assert_eq!(say(&mut world, init(Some(last))), ready(producer(1001, 0)));
+    assert_eq!(send(&mut world, init(Some(last))), ready(producer(1001, 0)));
 }
 
 #[test]
 fn an_init_or_timeout_at_the_last_epoch_allocates_a_new_producer_id() {
     let last = producer(1000, i16::MAX - 1);
-    let mut world = worn_out();
-    assert_eq!(say(&mut world, init(None)), Some(TransactionReply::InitProducerId(Ok(producer(1001, 0)))));
+    let mut world = world_at_last_epoch();
+    assert_eq!(send(&mut world, init(None)), Some(TransactionReply::InitProducerId(Ok(producer(1001, 0)))));
     let fenced = Some(TransactionReply::InitProducerId(Err(ErrorCode::ProducerFenced)));
-    assert_eq!(say(&mut world, init(Some(last))), fenced);
+    assert_eq!(send(&mut world, init(Some(last))), fenced);
 
-    let mut world = worn_out();
-    say(&mut world, add(last, partitions(&[0]), 2));
+    let mut world = world_at_last_epoch();
+    send(&mut world, add(last, partitions(&[0]), 2));
     world.take_transcript();
     world.advance(70_001);
     perform(&mut world);
-    say(&mut world, init(None));
+    send(&mut world, init(None));
     assert_snapshot!(world.take_transcript());
 }
 
 #[test]
 fn after_a_crash_the_coordinator_resumes_from_its_log() {
-    let mut world = begun(2);
-    world.commits_at_once = false;
-    say(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
+    let mut world = initialized_world(2);
+    world.auto_commit = false;
+    send(&mut world, add(producer(1000, 0), partitions(&[0]), 2));
     world.commit();
     // The decision is written but lost before the client gets a response.
-    say(&mut world, end(producer(1000, 0), Ending::Commit, 2));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 2));
     world.crash(0);
-    say(&mut world, end(producer(1000, 0), Ending::Abort, 2));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Abort, 2));
     world.commit();
     // The markers may or may not have been written, so they are requested again.
     world.effects.clear();
     world.crash(0);
     perform(&mut world);
     world.commit();
-    say(&mut world, end(producer(1000, 0), Ending::Abort, 2));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Abort, 2));
     assert_snapshot!(world.take_transcript());
 }
 
 #[test]
 fn an_unused_id_expires_unless_its_transaction_is_open() {
-    let mut world = begun(2);
+    let mut world = initialized_world(2);
     let other = InitProducerId {
         transactional_id: "open".into(),
         timeout_ms: 60_000,
         expected: None,
-        fresh: Some(world.fresh_id()),
+        new_producer_id: Some(world.allocate_producer_id()),
     };
     world.settings.max_timeout_ms = i32::MAX;
     world.call(TransactionCommand::InitProducerId(InitProducerId { timeout_ms: i32::MAX, ..other }));
@@ -368,7 +376,7 @@ fn an_unused_id_expires_unless_its_transaction_is_open() {
     world.take_transcript();
     world.advance(8 * 24 * 3_600_000);
     assert_eq!(
-        say(&mut world, end(producer(1000, 0), Ending::Abort, 2)),
+        send(&mut world, end(producer(1000, 0), TransactionResult::Abort, 2)),
         Some(TransactionReply::EndTxn(Err(ErrorCode::InvalidProducerIdMapping)))
     );
     assert_snapshot!(world.take_transcript());
@@ -377,17 +385,17 @@ fn an_unused_id_expires_unless_its_transaction_is_open() {
 #[test]
 fn a_replay_gap_removes_an_id_unless_its_transaction_is_prepared() {
     for is_known in [true, false] {
-        let mut world = begun(2);
+        let mut world = initialized_world(2);
         let begin = |world: &mut World, id: &str| {
             let transactional_id = Arc::<str>::from(id);
-            let fresh = world.fresh_id();
+            let new_producer_id = world.allocate_producer_id();
             world.call(TransactionCommand::InitProducerId(InitProducerId {
                 transactional_id: transactional_id.clone(),
                 timeout_ms: 60_000,
                 expected: None,
-                fresh: Some(fresh),
+                new_producer_id: Some(new_producer_id),
             }));
-            let producer = Producer { id: fresh, ..producer(0, 0) };
+            let producer = Producer { id: new_producer_id, ..producer(0, 0) };
             let partitions = partitions(&[0]);
             let request = AddPartitions { transactional_id, producer, partitions, client_version: 2 };
             world.call(TransactionCommand::AddPartitions(request));
@@ -398,39 +406,40 @@ fn a_replay_gap_removes_an_id_unless_its_transaction_is_prepared() {
         world.call(TransactionCommand::EndTxn(EndTxn {
             transactional_id: "decided".into(),
             producer,
-            ending: Ending::Commit,
+            ending: TransactionResult::Commit,
             client_version: 2,
-            fresh: None,
+            new_producer_id: None,
         }));
         let lost = world.next_offset();
         begin(&mut world, "later");
-        let about = [TransactionRecord::new("open".into(), None, 1)];
-        let forgotten = world.machine.go_on_without(lost, is_known.then_some(&about[..]));
-        assert_eq!(forgotten, ["open".into()], "{ID} had no open transaction");
-        let mut is_there = |id: &str| {
+        let tombstones = [TransactionRecord::new("open".into(), None, 1)];
+        let discarded = world.coordinator.handle_replay_gap(lost, is_known.then_some(&tombstones[..]));
+        assert_eq!(discarded, ["open".into()], "{ID} had no open transaction");
+        let mut exists = |id: &str| {
             let described = world.call(TransactionCommand::Describe(id.into()));
             matches!(described, TransactionReply::Described(Some(_)))
         };
-        let there = [ID, "open", "decided", "later"].map(&mut is_there);
-        assert_eq!(there, [is_known, false, true, true]);
+        let existing = [ID, "open", "decided", "later"].map(&mut exists);
+        assert_eq!(existing, [is_known, false, true, true]);
     }
 }
 
 #[test]
 fn invalid_requests_are_rejected() {
-    let mut world = begun(2);
+    let mut world = initialized_world(2);
     for timeout_ms in [0, -1, 900_001] {
-        let request = InitProducerId { transactional_id: ID.into(), timeout_ms, expected: None, fresh: None };
+        let request =
+            InitProducerId { transactional_id: ID.into(), timeout_ms, expected: None, new_producer_id: None };
         world.call(TransactionCommand::InitProducerId(request));
     }
     for wrong in [producer(1000, 1), producer(1000, -1), producer(7, 0)] {
-        say(&mut world, add(wrong, partitions(&[0]), 2));
-        say(&mut world, verify(wrong, partitions(&[0])));
-        say(&mut world, end(wrong, Ending::Commit, 0));
-        say(&mut world, end(wrong, Ending::Commit, 2));
+        send(&mut world, add(wrong, partitions(&[0]), 2));
+        send(&mut world, verify(wrong, partitions(&[0])));
+        send(&mut world, end(wrong, TransactionResult::Commit, 0));
+        send(&mut world, end(wrong, TransactionResult::Commit, 2));
     }
-    say(&mut world, end(producer(1000, 0), Ending::Commit, 0));
-    say(&mut world, end(producer(1000, 0), Ending::Abort, 0));
-    say(&mut world, end(producer(1000, 0), Ending::Commit, 2));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 0));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Abort, 0));
+    send(&mut world, end(producer(1000, 0), TransactionResult::Commit, 2));
     assert_snapshot!(world.take_transcript());
 }

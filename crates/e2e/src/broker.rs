@@ -23,7 +23,7 @@ const HTTP_LISTENER: (&str, &str) = ("klamm.http.listener", "127.0.0.1:0");
 /// Options for starting a broker.
 #[derive(Clone, Debug)]
 pub struct Options {
-    place: Place,
+    source: ConfigSource,
     settings: Vec<(String, String)>,
     arguments: Vec<String>,
     /// The program to run and its leading arguments. If this is empty, the binary under test runs.
@@ -34,8 +34,8 @@ pub struct Options {
 
 /// The source of the broker's listener and data directory settings.
 #[derive(Clone, Debug)]
-enum Place {
-    Own { data: PathBuf, port: u16 },
+enum ConfigSource {
+    CommandLine { data: PathBuf, port: u16 },
     File(PathBuf),
 }
 
@@ -43,7 +43,7 @@ impl Options {
     /// Returns options for a broker that listens on port 0 and keeps its data in `data`.
     pub fn new(data: &Path) -> Self {
         Self {
-            place: Place::Own { data: data.to_path_buf(), port: 0 },
+            source: ConfigSource::CommandLine { data: data.to_path_buf(), port: 0 },
             settings: Vec::new(),
             arguments: Vec::new(),
             launcher: Vec::new(),
@@ -53,10 +53,10 @@ impl Options {
     }
 
     /// Returns options for a broker that is configured by a `server.properties` file.
-    pub fn of_file(properties: &Path) -> Self {
-        let place = Place::File(properties.to_path_buf());
+    pub fn from_file(properties: &Path) -> Self {
+        let source = ConfigSource::File(properties.to_path_buf());
         Self {
-            place,
+            source,
             settings: Vec::new(),
             arguments: Vec::new(),
             launcher: Vec::new(),
@@ -70,10 +70,10 @@ impl Options {
     /// # Panics
     /// Panics if the options come from a properties file.
     pub fn port(mut self, port: u16) -> Self {
-        let Place::Own { port: own, .. } = &mut self.place else {
+        let ConfigSource::CommandLine { port: configured, .. } = &mut self.source else {
             panic!("the port must be set in the properties file")
         };
-        *own = port;
+        *configured = port;
         self
     }
 
@@ -103,24 +103,24 @@ impl Options {
 
     /// Runs this command line instead of the binary under test. It can name another release, or a wrapper
     /// followed by the binary.
-    pub fn launcher(mut self, words: &[OsString]) -> Self {
-        self.launcher = words.to_vec();
+    pub fn launcher(mut self, command_line: &[OsString]) -> Self {
+        self.launcher = command_line.to_vec();
         self
     }
 
     /// Builds the command without starting it.
     pub fn command(&self) -> Command {
         let Some((program, arguments)) = self.launcher.split_first() else {
-            return self.complete(Command::new(crate::binary::klamm()));
+            return self.add_serve_arguments(Command::new(crate::binary::klamm()));
         };
         let mut command = Command::new(program);
         command.args(arguments);
-        self.complete(command)
+        self.add_serve_arguments(command)
     }
 
-    fn complete(&self, mut command: Command) -> Command {
+    fn add_serve_arguments(&self, mut command: Command) -> Command {
         command.arg("serve");
-        if let Place::File(properties) = &self.place {
+        if let ConfigSource::File(properties) = &self.source {
             command.arg("--config").arg(properties);
         }
         command.args(&self.arguments);
@@ -133,7 +133,7 @@ impl Options {
         if !self.has_default_registry {
             set("klamm.registry.listener", "127.0.0.1:0");
         }
-        if let Place::Own { data, port } = &self.place {
+        if let ConfigSource::CommandLine { data, port } = &self.source {
             set("listeners", &format!("PLAINTEXT://127.0.0.1:{port}"));
             set("log.dirs", &data.display().to_string());
         }
@@ -170,7 +170,7 @@ impl Options {
     /// # Panics
     /// Panics under the same conditions as [`Options::start`].
     pub fn start_on(&self, disk: &SmallDisk) -> Broker {
-        start(self.complete(disk.command(crate::binary::klamm())))
+        start(self.add_serve_arguments(disk.command(crate::binary::klamm())))
     }
 }
 
@@ -188,7 +188,7 @@ fn start(mut command: Command) -> Broker {
         let status = child.wait().expect("wait for the broker");
         panic!("the broker did not start: {status}\nstdout:\n{}\nstderr:\n{}", stdout.text(), stderr.text());
     };
-    Broker { process: Process::Own { child, stdout, stderr }, address, folder: None }
+    Broker { process: Process::Spawned { child, stdout, stderr }, address, folder: None }
 }
 
 /// A running broker. Dropping it kills the process.
@@ -199,8 +199,8 @@ pub struct Broker {
 }
 
 enum Process {
-    Own { child: Child, stdout: Lines, stderr: Lines },
-    Outside,
+    Spawned { child: Child, stdout: Lines, stderr: Lines },
+    External,
 }
 
 impl Broker {
@@ -210,10 +210,10 @@ impl Broker {
     /// # Panics
     /// Panics if the broker does not start.
     pub fn start() -> Self {
-        if let Some(address) = outside() {
-            return Self { process: Process::Outside, address, folder: None };
+        if let Some(address) = external_address() {
+            return Self { process: Process::External, address, folder: None };
         }
-        let folder = folder();
+        let folder = temp_dir();
         let mut broker = Options::new(&folder.path().join("data")).start();
         broker.folder = Some(folder);
         broker
@@ -237,16 +237,16 @@ impl Broker {
     /// Returns the process ID, or `None` for an external broker.
     pub fn process_id(&self) -> Option<u32> {
         match &self.process {
-            Process::Own { child, .. } => Some(child.id()),
-            Process::Outside => None,
+            Process::Spawned { child, .. } => Some(child.id()),
+            Process::External => None,
         }
     }
 
     /// Returns everything that the broker has written to standard output and standard error so far.
     pub fn output(&self) -> String {
         match &self.process {
-            Process::Own { stdout, stderr, .. } => format!("{}\n{}", stdout.text(), stderr.text()),
-            Process::Outside => String::new(),
+            Process::Spawned { stdout, stderr, .. } => format!("{}\n{}", stdout.text(), stderr.text()),
+            Process::External => String::new(),
         }
     }
 
@@ -289,7 +289,9 @@ impl Broker {
     /// # Panics
     /// Panics if the broker is external.
     pub fn kill_9(mut self) {
-        let Process::Own { child, .. } = &mut self.process else { panic!("cannot kill an external broker") };
+        let Process::Spawned { child, .. } = &mut self.process else {
+            panic!("cannot kill an external broker")
+        };
         child.kill().expect("kill the broker");
         child.wait().expect("wait for the broker");
     }
@@ -307,7 +309,9 @@ impl Broker {
     /// # Panics
     /// Panics if the broker is external.
     pub fn signal(&self, signal: Signal) {
-        let Process::Own { child, .. } = &self.process else { panic!("cannot signal an external broker") };
+        let Process::Spawned { child, .. } = &self.process else {
+            panic!("cannot signal an external broker")
+        };
         kill_process(pid(child), signal).expect("signal the broker");
     }
 
@@ -317,11 +321,11 @@ impl Broker {
     /// Panics if the process does not exit in time, or if the broker is external.
     pub fn signal_and_wait(mut self, signal: Signal) -> ExitStatus {
         self.signal(signal);
-        let Process::Own { child, stderr, .. } = &mut self.process else {
+        let Process::Spawned { child, stderr, .. } = &mut self.process else {
             panic!("cannot stop an external broker")
         };
-        let ended = crate::wait::until_by(Instant::now() + DEADLINE, || child.try_wait().expect("wait"));
-        ended.unwrap_or_else(|| {
+        let status = crate::wait::until_by(Instant::now() + DEADLINE, || child.try_wait().expect("wait"));
+        status.unwrap_or_else(|| {
             panic!("the broker did not exit within {DEADLINE:?} after {signal:?}\n{}", stderr.text())
         })
     }
@@ -329,7 +333,7 @@ impl Broker {
 
 impl Drop for Broker {
     fn drop(&mut self) {
-        if let Process::Own { child, stdout, stderr } = &mut self.process {
+        if let Process::Spawned { child, stdout, stderr } = &mut self.process {
             let was_running = matches!(child.try_wait(), Ok(None));
             child.kill().ok();
             child.wait().ok();
@@ -342,7 +346,7 @@ impl Drop for Broker {
 }
 
 /// Returns the address of the external broker in `KLAMM_E2E_BOOTSTRAP`, if that variable is set.
-pub fn outside() -> Option<SocketAddr> {
+pub fn external_address() -> Option<SocketAddr> {
     let address = std::env::var("KLAMM_E2E_BOOTSTRAP").ok()?;
     Some(address.parse().expect("KLAMM_E2E_BOOTSTRAP must have the form IP:PORT"))
 }
@@ -351,7 +355,7 @@ pub fn outside() -> Option<SocketAddr> {
 ///
 /// # Panics
 /// Panics if the directory cannot be created.
-pub fn folder() -> TempDir {
+pub fn temp_dir() -> TempDir {
     tempfile::Builder::new().prefix("klamm-e2e-").tempdir().expect("create a temporary directory")
 }
 

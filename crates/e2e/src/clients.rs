@@ -33,7 +33,7 @@ impl Deliveries {
     ///
     /// # Panics
     /// Panics if the lock is poisoned.
-    pub fn so_far(&self) -> Vec<(usize, Delivery)> {
+    pub fn snapshot(&self) -> Vec<(usize, Delivery)> {
         self.0.lock().expect("deliveries").clone()
     }
 
@@ -105,10 +105,10 @@ pub fn send(producer: &BaseProducer<Deliveries>, record: BaseRecord<'_, [u8], [u
     loop {
         match producer.send(record) {
             Ok(()) => return,
-            Err((error, back))
+            Err((error, unsent))
                 if error.rdkafka_error_code() == Some(rdkafka::types::RDKafkaErrorCode::QueueFull) =>
             {
-                record = back;
+                record = unsent;
                 producer.poll(Duration::from_millis(10));
             }
             Err((error, _)) => panic!("send: {error}"),
@@ -220,17 +220,17 @@ pub fn create_topic_on(bootstrap: &str, topic: &str, replicas: &[&[i32]], settin
     create(bootstrap, NewTopic::new(topic, partitions, TopicReplication::Variable(replicas)), settings);
 }
 
-fn create<'a>(bootstrap: &str, mut new: NewTopic<'a>, settings: &[(&'a str, &'a str)]) {
+fn create<'a>(bootstrap: &str, mut topic: NewTopic<'a>, settings: &[(&'a str, &'a str)]) {
     for (key, value) in settings {
-        new = new.set(key, value);
+        topic = topic.set(key, value);
     }
     let options = AdminOptions::new().operation_timeout(Some(TIMEOUT)).request_timeout(Some(TIMEOUT));
-    let results = block_on(admin(bootstrap).create_topics([&new], &options)).expect("create topics");
-    assert_eq!(results, [Ok(new.name.to_owned())]);
+    let results = block_on(admin(bootstrap).create_topics([&topic], &options)).expect("create topics");
+    assert_eq!(results, [Ok(topic.name.to_owned())]);
 }
 
 /// Returns the ISR size of each partition, or an empty list if the metadata request fails.
-pub fn in_sync(bootstrap: &str, topic: &str) -> Vec<usize> {
+pub fn isr_sizes(bootstrap: &str, topic: &str) -> Vec<usize> {
     let Ok(metadata) = consumer(bootstrap, &[]).fetch_metadata(Some(topic), Duration::from_secs(5)) else {
         return Vec::new();
     };

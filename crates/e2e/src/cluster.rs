@@ -20,10 +20,10 @@ use crate::{clients, wait};
 /// The number of nodes, counted from the first, that are also controllers.
 const VOTERS: usize = 3;
 /// Long enough for JVMs to start on a machine that is busy with other tests.
-const LIMIT: Duration = Duration::from_secs(180);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(180);
 /// Short timeouts, so that a dead or lagging node is detected quickly. Leadership also returns to the
 /// preferred replicas quickly, so that a fault on any node affects some partitions.
-const SOON: &str = "broker.session.timeout.ms=3000\nbroker.heartbeat.interval.ms=300\nreplica.lag.time.max.ms=4000\n\
+const FAST_FAILOVER_SETTINGS: &str = "broker.session.timeout.ms=3000\nbroker.heartbeat.interval.ms=300\nreplica.lag.time.max.ms=4000\n\
                     leader.imbalance.check.interval.seconds=2\n";
 
 /// A running cluster whose nodes are indexed from 0. Dropping it kills the nodes.
@@ -33,7 +33,7 @@ pub struct Cluster<'a> {
 
 /// Where and how a node runs.
 #[derive(Clone, Debug)]
-pub struct Machine<'a> {
+pub struct NodeSpec<'a> {
     /// Klamm or Kafka.
     pub product: Product<'a>,
     /// The address that the node listens on.
@@ -42,7 +42,7 @@ pub struct Machine<'a> {
     pub launcher: Vec<OsString>,
 }
 
-impl<'a> Machine<'a> {
+impl<'a> NodeSpec<'a> {
     /// Returns the specification of an ordinary process on the loopback interface.
     pub fn local(product: Product<'a>) -> Self {
         Self { product, host: "127.0.0.1".to_owned(), launcher: Vec::new() }
@@ -50,30 +50,30 @@ impl<'a> Machine<'a> {
 }
 
 struct Node<'a> {
-    machine: Machine<'a>,
+    spec: NodeSpec<'a>,
     properties: PathBuf,
     port: u16,
     switch: Switch,
-    running: Option<Running>,
+    running: Option<NodeProcess>,
 }
 
 impl Node<'_> {
     fn address(&self) -> String {
-        format!("{}:{}", self.machine.host, self.port)
+        format!("{}:{}", self.spec.host, self.port)
     }
 
     fn start(&mut self) {
-        self.running = Some(match self.machine.product {
-            Product::Kafka(tools) => Running::Kafka(Kafka::spawn(tools, &self.properties)),
+        self.running = Some(match self.spec.product {
+            Product::Kafka(tools) => NodeProcess::Kafka(Kafka::spawn(tools, &self.properties)),
             Product::Klamm => {
-                let options = Options::of_file(&self.properties).launcher(&self.machine.launcher);
-                Running::Klamm(options.argument("--cluster-id").argument(CLUSTER_ID).start())
+                let options = Options::from_file(&self.properties).launcher(&self.spec.launcher);
+                NodeProcess::Klamm(options.argument("--cluster-id").argument(CLUSTER_ID).start())
             }
         });
     }
 }
 
-enum Running {
+enum NodeProcess {
     Klamm(Broker),
     Kafka(Kafka),
 }
@@ -92,8 +92,8 @@ impl<'a> Cluster<'a> {
         has_links: bool,
         settings: &[(&str, &str)],
     ) -> Self {
-        let machines: Vec<_> = products.iter().copied().map(Machine::local).collect();
-        Self::start_on(&machines, folder, has_links, settings)
+        let specs: Vec<_> = products.iter().copied().map(NodeSpec::local).collect();
+        Self::start_on(&specs, folder, has_links, settings)
     }
 
     /// Like [`Cluster::start`], but starts one node for each entry of `specs`. Proxy links work only on the
@@ -102,54 +102,53 @@ impl<'a> Cluster<'a> {
     /// # Panics
     /// Panics if the nodes do not start.
     pub fn start_on(
-        machines: &[Machine<'a>],
+        specs: &[NodeSpec<'a>],
         folder: &Path,
         has_links: bool,
         settings: &[(&str, &str)],
     ) -> Self {
-        let switches: Vec<Switch> = machines.iter().map(|_| Switch::default()).collect();
-        let told =
-            |port, index: usize| if has_links { link::to(port, switches[index].clone()) } else { port };
+        let switches: Vec<Switch> = specs.iter().map(|_| Switch::default()).collect();
+        let advertised_port =
+            |port, index: usize| if has_links { link::start(port, switches[index].clone()) } else { port };
         let controller_ports = [(); VOTERS].map(|()| reserve_port());
         let voters: Vec<_> = (0..VOTERS)
             .map(|index| {
-                format!("{}@{}:{}", index + 1, machines[index].host, told(controller_ports[index], index))
+                format!(
+                    "{}@{}:{}",
+                    index + 1,
+                    specs[index].host,
+                    advertised_port(controller_ports[index], index)
+                )
             })
             .collect();
-        let more: String = settings.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
-        let node = |(index, machine): (usize, &Machine<'a>)| {
-            let host = &machine.host;
+        let extra_settings: String = settings.iter().map(|(key, value)| format!("{key}={value}\n")).collect();
+        let node = |(index, spec): (usize, &NodeSpec<'a>)| {
+            let host = &spec.host;
             let id = index + 1;
-            let own_port = reserve_port();
+            let listen_port = reserve_port();
             let (roles, listener) = match controller_ports.get(index) {
                 Some(port) => ("broker,controller", format!(",CONTROLLER://{host}:{port}")),
                 None => ("broker", String::new()),
             };
-            let port = told(own_port, index);
+            let port = advertised_port(listen_port, index);
             let text = format!(
                 "process.roles={roles}\nnode.id={id}\nlog.dirs={data}\ncontroller.quorum.voters={voters}\n\
-                 listeners=PLAINTEXT://{host}:{own_port}{listener}\ncontroller.listener.names=CONTROLLER\n\
+                 listeners=PLAINTEXT://{host}:{listen_port}{listener}\ncontroller.listener.names=CONTROLLER\n\
                  advertised.listeners=PLAINTEXT://{host}:{port}\ndefault.replication.factor=3\nmin.insync.replicas=2\n\
-                 offsets.topic.num.partitions=4\ntransaction.state.log.num.partitions=4\n{SOON}{more}",
+                 offsets.topic.num.partitions=4\ntransaction.state.log.num.partitions=4\n{FAST_FAILOVER_SETTINGS}{extra_settings}",
                 data = folder.join(format!("node-{id}")).display(),
                 voters = voters.join(","),
             );
             let properties = folder.join(format!("node-{id}.properties"));
             std::fs::write(&properties, text).expect("write the properties");
-            if let Product::Kafka(tools) = machine.product {
+            if let Product::Kafka(tools) = spec.product {
                 kafka::format(tools, &properties, &[]);
             }
-            Node {
-                machine: machine.clone(),
-                properties,
-                port,
-                switch: switches[index].clone(),
-                running: None,
-            }
+            Node { spec: spec.clone(), properties, port, switch: switches[index].clone(), running: None }
         };
-        let mut this = Self { nodes: machines.iter().enumerate().map(node).collect() };
-        this.start_stopped();
-        this
+        let mut cluster = Self { nodes: specs.iter().enumerate().map(node).collect() };
+        cluster.start_stopped();
+        cluster
     }
 
     /// Returns the number of nodes.
@@ -167,7 +166,7 @@ impl<'a> Cluster<'a> {
     /// # Panics
     /// Panics unless the node is a running Klamm broker.
     pub fn registry(&self, index: usize) -> String {
-        let Some(Running::Klamm(broker)) = &self.nodes[index].running else {
+        let Some(NodeProcess::Klamm(broker)) = &self.nodes[index].running else {
             panic!("the node is not a running Klamm broker")
         };
         broker.registry()
@@ -175,7 +174,7 @@ impl<'a> Cluster<'a> {
 
     /// Returns the URL of a node's console, under the same conditions as [`Cluster::registry`].
     pub fn console(&self, index: usize) -> String {
-        let Some(Running::Klamm(broker)) = &self.nodes[index].running else {
+        let Some(NodeProcess::Klamm(broker)) = &self.nodes[index].running else {
             panic!("the node is not a running Klamm broker")
         };
         broker.console()
@@ -197,7 +196,7 @@ impl<'a> Cluster<'a> {
 
     /// Starts a stopped node with the binary under test, and returns as soon as it is serving.
     pub fn start_upgraded(&mut self, index: usize) {
-        self.nodes[index].machine.launcher.clear();
+        self.nodes[index].spec.launcher.clear();
         self.nodes[index].start();
     }
 
@@ -207,7 +206,7 @@ impl<'a> Cluster<'a> {
     /// Panics if that does not happen in time.
     pub fn wait_for_all_in_sync(&self) {
         for node in &self.nodes {
-            let is_well = wait::until_by(Instant::now() + LIMIT, || {
+            let in_sync = wait::until_by(Instant::now() + SYNC_TIMEOUT, || {
                 let consumer = clients::consumer(&node.address(), &[("log_level", "0")]);
                 let metadata = consumer.fetch_metadata(None, Duration::from_secs(2)).ok()?;
                 let mut partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
@@ -216,7 +215,7 @@ impl<'a> Cluster<'a> {
                 (is_in_sync && metadata.brokers().len() == self.nodes.len()).then_some(())
             });
             assert!(
-                is_well.is_some(),
+                in_sync.is_some(),
                 "the node configured by {} reports missing brokers or out-of-sync replicas",
                 node.properties.display()
             );
@@ -234,8 +233,8 @@ impl<'a> Cluster<'a> {
     /// Panics if the node does not exit cleanly.
     pub fn stop(&mut self, index: usize) {
         match self.nodes[index].running.take().expect("the node is running") {
-            Running::Klamm(broker) => assert!(broker.stop_gracefully().success()),
-            Running::Kafka(kafka) => kafka.stop(),
+            NodeProcess::Klamm(broker) => assert!(broker.stop_gracefully().success()),
+            NodeProcess::Kafka(kafka) => kafka.stop(),
         }
     }
 
@@ -245,8 +244,8 @@ impl<'a> Cluster<'a> {
     /// Panics if the node is not running.
     pub fn set_suspended(&self, index: usize, is_suspended: bool) {
         let id = match self.nodes[index].running.as_ref().expect("the node is running") {
-            Running::Klamm(broker) => broker.process_id().expect("the broker is a child process"),
-            Running::Kafka(kafka) => kafka.process_id(),
+            NodeProcess::Klamm(broker) => broker.process_id().expect("the broker is a child process"),
+            NodeProcess::Kafka(kafka) => kafka.process_id(),
         };
         let id = Pid::from_raw(i32::try_from(id).expect("a process id")).expect("a process id is not 0");
         kill_process(id, if is_suspended { Signal::STOP } else { Signal::CONT }).expect("signal a node");
@@ -254,7 +253,7 @@ impl<'a> Cluster<'a> {
 
     /// Blocks or unblocks all connections to a node. The node keeps running and can still connect to the
     /// others.
-    pub fn set_cut_off(&self, index: usize, is_cut: bool) {
-        self.nodes[index].switch.set_cut(is_cut);
+    pub fn set_isolated(&self, index: usize, is_isolated: bool) {
+        self.nodes[index].switch.set_blocked(is_isolated);
     }
 }

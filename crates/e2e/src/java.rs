@@ -1,6 +1,6 @@
 //! Kafka's own command-line tools, downloaded once from Maven Central.
 
-use crate::kafka::{Layout, Node};
+use crate::kafka::{Node, QuorumKind};
 use crate::process::{Finished, run};
 use crate::{cache, skip};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::time::Duration;
 /// The Kafka release whose tools are used.
 pub const KAFKA_VERSION: &str = "4.4.0";
 /// The previous Kafka release, whose data directories Klamm must also open.
-pub const KAFKA_VERSION_BEFORE: &str = "4.3.1";
+pub const PREVIOUS_KAFKA_VERSION: &str = "4.3.1";
 const AVRO_VERSION: &str = "1.12.1";
 
 /// Long enough for a tool's JVM to start on a machine that is busy with other tests.
@@ -29,18 +29,18 @@ impl Tools {
     ///
     /// # Panics
     /// Panics if the jars cannot be downloaded, or if a program is missing and `CI=true` is set.
-    pub fn need(name: &str) -> Option<Self> {
-        Self::need_version(name, KAFKA_VERSION)
+    pub fn require(name: &str) -> Option<Self> {
+        Self::require_version(name, KAFKA_VERSION)
     }
 
     /// Like [`Tools::require`], but for the given Kafka release.
     ///
     /// # Panics
     /// Panics under the same conditions as [`Tools::require`].
-    pub fn need_version(name: &str, version: &str) -> Option<Self> {
-        let java = skip::need(name, "java")?;
+    pub fn require_version(name: &str, version: &str) -> Option<Self> {
+        let java = skip::require(name, "java")?;
         let home = cache::folder().join(format!("kafka-{version}"));
-        cache::fill_once(&home, || skip::need(name, "mvn").map(|mvn| fetch(&mvn, &home, version)))?;
+        cache::fill_once(&home, || skip::require(name, "mvn").map(|mvn| fetch(&mvn, &home, version)))?;
         let tools = Self { java, home };
         // The older release runs too rarely for a class archive to pay off.
         if version == KAFKA_VERSION {
@@ -74,7 +74,7 @@ impl Tools {
         cache::fill_once(&jar, || {
             // Maven would keep a partial file from an interrupted download.
             let _ = std::fs::remove_file(&jar);
-            let mut mvn = Command::new(skip::need(name, "mvn")?);
+            let mut mvn = Command::new(skip::require(name, "mvn")?);
             mvn.args(["-q", "-B", "dependency:copy", "-DoutputDirectory=."]).current_dir(&self.home);
             run(mvn.arg(format!("-Dartifact={group}:{artifact}:{version}")), b"", FETCH_TIMEOUT).success();
             Some(())
@@ -128,10 +128,10 @@ impl Tools {
     /// Runs a broker and its clients in one JVM, which archives the loaded classes when it exits.
     fn create_class_archive(&self) {
         let _ = std::fs::remove_file(self.class_archive());
-        let folder = crate::broker::folder();
+        let folder = crate::broker::temp_dir();
         let data = folder.path().join("data").display().to_string();
         let settings = [("log.dirs", data.as_str()), ("group.initial.rebalance.delay.ms", "0")];
-        let node = Node::new(self, folder.path(), Layout::Static, 1, &settings);
+        let node = Node::new(self, folder.path(), QuorumKind::Static, 1, &settings);
         let source = folder.path().join("Warmup.java");
         std::fs::write(&source, include_str!("Warmup.java")).expect("write Warmup.java");
         let mut java = Command::new(&self.java);

@@ -23,7 +23,7 @@ pub const CLUSTER_ID: &str = "kLaMmPeErKaFkA0000000A";
 
 /// How the controller quorum is configured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Layout {
+pub enum QuorumKind {
     /// A static quorum: `controller.quorum.voters` and `kraft.version` 0.
     Static,
     /// A dynamic quorum: `format --standalone` and `kraft.version` 1.
@@ -34,7 +34,7 @@ pub enum Layout {
 pub struct Node<'a> {
     tools: &'a Tools,
     properties: PathBuf,
-    layout: Layout,
+    quorum: QuorumKind,
     port: u16,
 }
 
@@ -43,7 +43,13 @@ impl<'a> Node<'a> {
     ///
     /// # Panics
     /// Panics if the file cannot be written.
-    pub fn new(tools: &'a Tools, folder: &Path, layout: Layout, node_id: u32, more: &[(&str, &str)]) -> Self {
+    pub fn new(
+        tools: &'a Tools,
+        folder: &Path,
+        quorum: QuorumKind,
+        node_id: u32,
+        extra_settings: &[(&str, &str)],
+    ) -> Self {
         let port = reserve_port();
         let controller_port = reserve_port();
         let mut text = format!(
@@ -52,9 +58,9 @@ impl<'a> Node<'a> {
              advertised.listeners=PLAINTEXT://127.0.0.1:{port}\ncontroller.listener.names=CONTROLLER\n\
              listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT\n"
         );
-        text.push_str(&match layout {
-            Layout::Static => format!("controller.quorum.voters={node_id}@127.0.0.1:{controller_port}\n"),
-            Layout::Standalone => {
+        text.push_str(&match quorum {
+            QuorumKind::Static => format!("controller.quorum.voters={node_id}@127.0.0.1:{controller_port}\n"),
+            QuorumKind::Standalone => {
                 format!("controller.quorum.bootstrap.servers=127.0.0.1:{controller_port}\n")
             }
         });
@@ -62,12 +68,12 @@ impl<'a> Node<'a> {
             let _ = writeln!(text, "{topic}.replication.factor=1\n{topic}.num.partitions=1");
         }
         text.push_str("transaction.state.log.min.isr=1\nshare.coordinator.state.topic.min.isr=1\n");
-        for (key, value) in more {
+        for (key, value) in extra_settings {
             let _ = writeln!(text, "{key}={value}");
         }
         let properties = folder.join("server.properties");
         std::fs::write(&properties, text).expect("write server.properties");
-        Self { tools, properties, layout, port }
+        Self { tools, properties, quorum, port }
     }
 
     /// Adds a listener that is named after its security protocol.
@@ -76,9 +82,9 @@ impl<'a> Node<'a> {
     /// Panics if the file cannot be written.
     pub fn add_listener(&self, protocol: &str, address: SocketAddr) {
         let text = std::fs::read_to_string(&self.properties).expect("read server.properties");
-        let own = format!("=PLAINTEXT://{}", self.address());
+        let plaintext = format!("=PLAINTEXT://{}", self.address());
         let text = text
-            .replace(&own, &format!("{own},{protocol}://{address}"))
+            .replace(&plaintext, &format!("{plaintext},{protocol}://{address}"))
             .replace(".map=", &format!(".map={protocol}:{protocol},"));
         std::fs::write(&self.properties, text).expect("write server.properties");
     }
@@ -98,13 +104,14 @@ impl<'a> Node<'a> {
     /// # Panics
     /// Panics if the tool fails.
     pub fn format(&self) {
-        let more: &[&str] = if self.layout == Layout::Standalone { &["--standalone"] } else { &[] };
-        format(self.tools, &self.properties, more);
+        let extra_arguments: &[&str] =
+            if self.quorum == QuorumKind::Standalone { &["--standalone"] } else { &[] };
+        format(self.tools, &self.properties, extra_arguments);
     }
 
     /// Returns the options that start Klamm with the same properties file and directories.
     pub fn klamm(&self) -> Options {
-        Options::of_file(&self.properties)
+        Options::from_file(&self.properties)
     }
 
     /// Starts Kafka and waits until it has registered and leads every partition.
@@ -115,8 +122,8 @@ impl<'a> Node<'a> {
         let mut kafka = Kafka::spawn(self.tools, &self.properties);
         let deadline = Instant::now() + TIMEOUT;
         let is_up = crate::wait::until_by(deadline, || {
-            let has_ended = !matches!(kafka.child.try_wait(), Ok(None));
-            (has_ended || leads_everything(&self.bootstrap())).then_some(!has_ended)
+            let has_exited = !matches!(kafka.child.try_wait(), Ok(None));
+            (has_exited || leads_all_partitions(&self.bootstrap())).then_some(!has_exited)
         });
         assert!(is_up == Some(true), "Kafka did not start ({is_up:?}):\n{}", kafka.stderr.text());
         kafka
@@ -127,9 +134,10 @@ impl<'a> Node<'a> {
 ///
 /// # Panics
 /// Panics if the tool fails.
-pub fn format(tools: &Tools, properties: &Path, more: &[&str]) {
+pub fn format(tools: &Tools, properties: &Path, extra_arguments: &[&str]) {
     let properties = properties.to_str().expect("UTF-8");
-    let arguments = [&["format", "--cluster-id", CLUSTER_ID, "--config", properties], more].concat();
+    let arguments =
+        [&["format", "--cluster-id", CLUSTER_ID, "--config", properties], extra_arguments].concat();
     tools.run("kafka.tools.StorageTool", &arguments, b"").success();
 }
 
@@ -160,10 +168,10 @@ impl Kafka {
         let id = Pid::from_raw(i32::try_from(self.child.id()).expect("a process id"))
             .expect("a process id is not 0");
         kill_process(id, Signal::TERM).expect("signal Kafka");
-        let ended = crate::wait::until_by(Instant::now() + TIMEOUT, || {
+        let status = crate::wait::until_by(Instant::now() + TIMEOUT, || {
             self.child.try_wait().expect("wait for Kafka")
         });
-        assert!(ended.is_some(), "Kafka did not stop:\n{}", self.stderr.text());
+        assert!(status.is_some(), "Kafka did not stop:\n{}", self.stderr.text());
     }
 
     /// Sends SIGKILL and waits for the process to exit.
@@ -196,7 +204,7 @@ impl Drop for Kafka {
     }
 }
 
-fn leads_everything(bootstrap: &str) -> bool {
+fn leads_all_partitions(bootstrap: &str) -> bool {
     let consumer = clients::consumer(bootstrap, &[("log_level", "0")]);
     let Ok(metadata) = consumer.fetch_metadata(None, Duration::from_secs(2)) else { return false };
     let partitions = metadata.topics().iter().flat_map(rdkafka::metadata::MetadataTopic::partitions);

@@ -35,8 +35,8 @@ impl<'a> KafkaCluster<'a> {
     ///
     /// # Panics
     /// Panics if the nodes do not start.
-    pub fn start(tools: &'a Tools, folder: &Path, more: &str) -> Self {
-        Self::start_behind(tools, folder, more, |_, port| port)
+    pub fn start(tools: &'a Tools, folder: &Path, extra_settings: &str) -> Self {
+        Self::start_with_proxies(tools, folder, extra_settings, |_, port| port)
     }
 
     /// Like [`KafkaCluster::start`], but advertises proxy ports. `proxy` maps a node ID and a listener port
@@ -44,45 +44,48 @@ impl<'a> KafkaCluster<'a> {
     ///
     /// # Panics
     /// Panics if the nodes do not start.
-    pub fn start_behind(
+    pub fn start_with_proxies(
         tools: &'a Tools,
         folder: &Path,
-        more: &str,
+        extra_settings: &str,
         proxy: impl Fn(usize, u16) -> u16,
     ) -> Self {
-        let own: Vec<_> = (0..NODES).map(|_| (reserve_port(), reserve_port())).collect();
-        let told = own.iter().zip(1..).map(|(own, id)| (proxy(id, own.0), proxy(id, own.1)));
-        let ports: Vec<_> = told.collect();
+        let listen_ports: Vec<_> = (0..NODES).map(|_| (reserve_port(), reserve_port())).collect();
+        let advertised = listen_ports
+            .iter()
+            .zip(1..)
+            .map(|(listen_ports, id)| (proxy(id, listen_ports.0), proxy(id, listen_ports.1)));
+        let ports: Vec<_> = advertised.collect();
         let voters: Vec<_> =
             ports.iter().zip(1..).map(|((_, port), id)| format!("{id}@127.0.0.1:{port}")).collect();
-        let mut this = Self { tools, folder: folder.to_owned(), ports, nodes: Vec::new() };
-        for (index, (port, controller_port)) in own.iter().enumerate() {
+        let mut cluster = Self { tools, folder: folder.to_owned(), ports, nodes: Vec::new() };
+        for (index, (port, controller_port)) in listen_ports.iter().enumerate() {
             let id = index + 1;
-            let data = this.data(index);
-            let told = this.ports[index];
+            let data = cluster.data(index);
+            let advertised = cluster.ports[index];
             let text = format!(
                 "process.roles=broker,controller\nnode.id={id}\nlog.dirs={data}\n\
                  listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller_port}\n\
                  advertised.listeners=PLAINTEXT://127.0.0.1:{},CONTROLLER://127.0.0.1:{}\n\
                  controller.listener.names=CONTROLLER\n\
                  listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT\n\
-                 controller.quorum.voters={voters}\noffsets.topic.num.partitions=1\n{more}\n",
-                told.0,
-                told.1,
+                 controller.quorum.voters={voters}\noffsets.topic.num.partitions=1\n{extra_settings}\n",
+                advertised.0,
+                advertised.1,
                 data = data.display(),
                 voters = voters.join(","),
             );
-            std::fs::write(this.properties(index), text).expect("write the properties");
-            let properties = this.properties(index).display().to_string();
+            std::fs::write(cluster.properties(index), text).expect("write the properties");
+            let properties = cluster.properties(index).display().to_string();
             let arguments = ["format", "--cluster-id", Self::ID, "--config", &properties];
             tools.run("kafka.tools.StorageTool", &arguments, b"").success();
         }
         for index in 0..NODES {
-            let node = this.spawn(index);
-            this.nodes.push(Some(node));
+            let node = cluster.spawn(index);
+            cluster.nodes.push(Some(node));
         }
-        this.wait_for_nodes();
-        this
+        cluster.wait_for_nodes();
+        cluster
     }
 
     /// Returns the addresses of all nodes as a value for `bootstrap.servers`.
@@ -100,14 +103,14 @@ impl<'a> KafkaCluster<'a> {
     ///
     /// # Panics
     /// Panics if the file cannot be written.
-    pub fn properties_of(&self, node: i32, port: u16, more: &str) -> PathBuf {
+    pub fn write_broker_properties(&self, node: i32, port: u16, extra_settings: &str) -> PathBuf {
         let servers: Vec<_> =
             self.controllers().iter().map(|(host, port)| format!("{host}:{port}")).collect();
         let text = format!(
             "process.roles=broker\nnode.id={node}\nlog.dirs={data}\nlisteners=PLAINTEXT://127.0.0.1:{port}\n\
              advertised.listeners=PLAINTEXT://127.0.0.1:{port}\ncontroller.listener.names=CONTROLLER\n\
              listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT\n\
-             controller.quorum.bootstrap.servers={servers}\n{more}",
+             controller.quorum.bootstrap.servers={servers}\n{extra_settings}",
             data = self.folder.join(format!("klamm-{node}")).display(),
             servers = servers.join(","),
         );

@@ -13,13 +13,15 @@ pub struct Switch(Arc<(Mutex<bool>, Condvar)>);
 
 impl Switch {
     /// Blocks or unblocks the links.
-    pub fn set_cut(&self, is_cut: bool) {
-        *self.0.0.lock().expect("the lock is not poisoned") = is_cut;
+    pub fn set_blocked(&self, is_blocked: bool) {
+        *self.0.0.lock().expect("the lock is not poisoned") = is_blocked;
         self.0.1.notify_all();
     }
 
     fn wait(&self) {
-        drop(self.0.1.wait_while(self.0.0.lock().expect("the lock is not poisoned"), |is_cut| *is_cut));
+        drop(
+            self.0.1.wait_while(self.0.0.lock().expect("the lock is not poisoned"), |is_blocked| *is_blocked),
+        );
     }
 }
 
@@ -28,22 +30,22 @@ impl Switch {
 ///
 /// # Panics
 /// Panics if no port is available.
-pub fn to(port: u16, switch: Switch) -> u16 {
-    let own = reserve_port();
-    let listener = TcpListener::bind(("127.0.0.1", own)).expect("the reserved port is free");
+pub fn start(port: u16, switch: Switch) -> u16 {
+    let proxy_port = reserve_port();
+    let listener = TcpListener::bind(("127.0.0.1", proxy_port)).expect("the reserved port is free");
     std::thread::spawn(move || {
-        for near in listener.incoming().flatten().map(Arc::new) {
-            let Ok(far) = TcpStream::connect(("127.0.0.1", port)).map(Arc::new) else { continue };
-            for (from, to) in [(near.clone(), far.clone()), (far, near)] {
+        for client in listener.incoming().flatten().map(Arc::new) {
+            let Ok(server) = TcpStream::connect(("127.0.0.1", port)).map(Arc::new) else { continue };
+            for (from, to) in [(client.clone(), server.clone()), (server, client)] {
                 let switch = switch.clone();
-                std::thread::spawn(move || carry(&from, &to, &switch));
+                std::thread::spawn(move || forward(&from, &to, &switch));
             }
         }
     });
-    own
+    proxy_port
 }
 
-fn carry(mut from: &TcpStream, mut to: &TcpStream, switch: &Switch) {
+fn forward(mut from: &TcpStream, mut to: &TcpStream, switch: &Switch) {
     let _ = to.set_nodelay(true);
     let mut buffer = vec![0; 64 << 10];
     loop {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// The topic, which has three partitions with three replicas each.
 pub const TOPIC: &str = "shared";
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// High enough that records are in flight during every change, and low enough for two cores.
 const RECORDS_PER_MS: u128 = 1;
 /// The minimum number of records for a meaningful workload.
@@ -32,9 +32,9 @@ pub fn create_topic(bootstrap: &str, replicas: [&[i32]; 3]) {
 }
 
 /// Sets a stop flag when dropped, so that the clients also stop if the test fails.
-pub struct Stop<'a>(pub &'a AtomicBool);
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
-impl Drop for Stop<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -46,10 +46,10 @@ impl Drop for Stop<'_> {
 /// Panics if a record is not acknowledged.
 pub fn produce(bootstrap: &str, stop: &AtomicBool) -> Acknowledged {
     let producer = clients::producer(bootstrap, &[("message.timeout.ms", "120000")]);
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut sent = 0;
     while sent < RECORDS_MIN || !stop.load(Ordering::Relaxed) {
-        if sent as u128 > begun.elapsed().as_millis() * RECORDS_PER_MS {
+        if sent as u128 > started.elapsed().as_millis() * RECORDS_PER_MS {
             producer.poll(Duration::from_millis(5));
             continue;
         }
@@ -80,19 +80,19 @@ pub fn during<T>(bootstrap: &str, work: impl FnOnce() -> T) -> T {
     let stop_members = AtomicBool::new(false);
     let received = Mutex::new(BTreeSet::new());
     std::thread::scope(|scope| {
-        let _stopping_members = Stop(&stop_members);
+        let _stopping_members = StopOnDrop(&stop_members);
         for _ in 0..2 {
             scope.spawn(|| consume_in_group(bootstrap, &received, &stop_members));
         }
         let producing = scope.spawn(|| produce(bootstrap, &stop_producer));
-        let stopping_producer = Stop(&stop_producer);
+        let stopping_producer = StopOnDrop(&stop_producer);
         let result = work();
         drop(stopping_producer);
         let acked = producing.join().expect("the producer");
         check(bootstrap, &acked);
         let expected: BTreeSet<_> = acked.into_iter().collect();
         let has_all = || (*received.lock().expect("the lock is not poisoned") == expected).then_some(());
-        assert!(wait::until_by(Instant::now() + LIMIT, has_all).is_some(), "the group missed records");
+        assert!(wait::until_by(Instant::now() + TIMEOUT, has_all).is_some(), "the group missed records");
         eprintln!("{} records were acknowledged, kept and consumed", expected.len());
         result
     })
@@ -127,18 +127,18 @@ fn number_of(message: &impl Message) -> usize {
 ///
 /// # Panics
 /// Panics on timeout. The message includes `step`, which describes the preceding action.
-pub fn wait_for_all_in_sync(bootstrap: &str, what: &str) {
-    let all = wait::until_by(Instant::now() + LIMIT, || {
-        (clients::in_sync(bootstrap, TOPIC) == [3, 3, 3]).then_some(())
+pub fn wait_for_all_in_sync(bootstrap: &str, step: &str) {
+    let all = wait::until_by(Instant::now() + TIMEOUT, || {
+        (clients::isr_sizes(bootstrap, TOPIC) == [3, 3, 3]).then_some(())
     });
-    assert!(all.is_some(), "{what}: the ISR sizes are {:?}", clients::in_sync(bootstrap, TOPIC));
+    assert!(all.is_some(), "{step}: the ISR sizes are {:?}", clients::isr_sizes(bootstrap, TOPIC));
 }
 
 /// Returns the contents of a partition's segments, without the preallocated zeros at their ends.
 ///
 /// # Panics
 /// Panics if the segments cannot be read.
-pub fn log_of(data: &Path, partition: i32) -> Vec<u8> {
+pub fn log_bytes(data: &Path, partition: i32) -> Vec<u8> {
     let folder = data.join(format!("{TOPIC}-{partition}"));
     let mut segments: Vec<_> = std::fs::read_dir(&folder)
         .expect("a partition's directory")

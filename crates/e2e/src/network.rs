@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::cluster::Machine;
+use crate::cluster::NodeSpec;
 use crate::process::{self, Lines};
 use crate::server::Product;
 use crate::wait::DEADLINE;
@@ -22,7 +22,7 @@ const SYSTEM_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The traffic to drop between two machines.
 #[derive(Clone, Copy, Debug)]
-pub enum Cut {
+pub enum Block {
     /// Every packet from the first machine to the second.
     Packets(usize, usize),
     /// The connections that the first machine opens to the second. Connections in the other direction keep
@@ -46,7 +46,7 @@ impl Network {
         if std::env::var_os(INSIDE).is_some() {
             return Some(Self::create(count));
         }
-        let mut command = Command::new(skip::need(name, "unshare")?);
+        let mut command = Command::new(skip::require(name, "unshare")?);
         command.args(["--user", "--map-root-user", "--net"]).arg(std::env::current_exe().expect("own path"));
         command.args(["--exact", name, "--ignored", "--nocapture"]);
         let status =
@@ -70,10 +70,10 @@ impl Network {
                 .stdout(Stdio::piped())
                 .spawn()
                 .expect("start unshare");
-            let said = Lines::read(holder.stdout.take().expect("piped"));
+            let stdout = Lines::read(holder.stdout.take().expect("piped"));
             let id = holder.id();
             network.holders.push(holder);
-            said.wait_for(Instant::now() + DEADLINE, |_| Some(())).expect("a network namespace");
+            stdout.wait_for(Instant::now() + DEADLINE, |_| Some(())).expect("a network namespace");
             run(
                 None,
                 &format!(
@@ -96,21 +96,21 @@ impl Network {
     }
 
     /// Returns the specification of a Klamm node for each machine.
-    pub fn machines(&self) -> Vec<Machine<'static>> {
-        let machine = |(index, holder): (usize, &Child)| {
+    pub fn node_specs(&self) -> Vec<NodeSpec<'static>> {
+        let spec = |(index, holder): (usize, &Child)| {
             let enter = ["nsenter", "--net", "--target", &holder.id().to_string()].map(OsString::from);
             let launcher = enter.into_iter().chain([binary::klamm().into()]).collect();
-            Machine { product: Product::Klamm, host: address(index), launcher }
+            NodeSpec { product: Product::Klamm, host: address(index), launcher }
         };
-        self.holders.iter().enumerate().map(machine).collect()
+        self.holders.iter().enumerate().map(spec).collect()
     }
 
     /// Silently drops packets until [`Network::heal`].
-    pub fn cut(&self, cut: Cut) {
-        let (from, to, filter) = match cut {
-            Cut::Packets(from, to) => (from, to, ""),
+    pub fn block(&self, block: Block) {
+        let (from, to, filter) = match block {
+            Block::Packets(from, to) => (from, to, ""),
             // Listeners use reserved ports, which are below the ephemeral range.
-            Cut::Connections(from, to) => (from, to, "tcp dport < 32768"),
+            Block::Connections(from, to) => (from, to, "tcp dport < 32768"),
         };
         run(
             Some(self.holders[to].id()),

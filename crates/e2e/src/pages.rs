@@ -7,7 +7,7 @@ use crate::binary::workspace_root;
 ///
 /// # Panics
 /// Panics if the page cannot be read.
-pub fn commands_of(page: &str, part: &str) -> Vec<String> {
+pub fn commands_in(page: &str, pattern: &str) -> Vec<String> {
     let text = std::fs::read_to_string(workspace_root().join(page)).expect("read the page");
     let mut commands = Vec::new();
     let mut inside = false;
@@ -15,7 +15,7 @@ pub fn commands_of(page: &str, part: &str) -> Vec<String> {
         match line {
             "```sh" => inside = true,
             "```" => inside = false,
-            command if inside && command.contains(part) => commands.push(command.to_owned()),
+            command if inside && command.contains(pattern) => commands.push(command.to_owned()),
             _ => {}
         }
     }

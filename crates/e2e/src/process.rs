@@ -48,11 +48,11 @@ impl Lines {
                 return Some(found);
             }
             seen = state.lines.len();
-            let left = deadline.saturating_duration_since(Instant::now());
-            if state.ended || left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if state.ended || remaining.is_zero() {
                 return None;
             }
-            state = changed.wait_timeout(state, left).expect("lines").0;
+            state = changed.wait_timeout(state, remaining).expect("lines").0;
         }
     }
 
@@ -88,8 +88,8 @@ impl Finished {
 ///
 /// # Panics
 /// Panics if the process does not start. If it does not exit within `timeout`, kills it and panics.
-pub fn run(command: &mut Command, stdin: &[u8], limit: Duration) -> Finished {
-    let deadline = Instant::now() + limit;
+pub fn run(command: &mut Command, stdin: &[u8], timeout: Duration) -> Finished {
+    let deadline = Instant::now() + timeout;
     // Cargo adds its own build of librdkafka to this path, and kcat would load that instead of the system's.
     command.env_remove("LD_LIBRARY_PATH");
     let mut child = command
@@ -110,7 +110,7 @@ pub fn run(command: &mut Command, stdin: &[u8], limit: Duration) -> Finished {
     let stdout = stdout.join().expect("reader");
     let stderr = stderr.join().expect("reader");
     let Some(status) = status else {
-        panic!("{command:?} did not exit within {limit:?}\nstdout:\n{stdout}\nstderr:\n{stderr}")
+        panic!("{command:?} did not exit within {timeout:?}\nstdout:\n{stdout}\nstderr:\n{stderr}")
     };
     Finished { status, stdout, stderr }
 }

@@ -15,16 +15,16 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 ///
 /// # Panics
 /// Panics if the package cannot be installed, or if Python is missing and `CI=true` is set.
-pub fn need(name: &str) -> Option<PathBuf> {
-    need_with(name, &[KAFKA_PYTHON])
+pub fn require(name: &str) -> Option<PathBuf> {
+    require_with(name, &[KAFKA_PYTHON])
 }
 
 /// Like [`require`], but installs `packages` instead of kafka-python.
 ///
 /// # Panics
 /// Panics under the same conditions as [`require`].
-pub fn need_with(name: &str, packages: &[&str]) -> Option<PathBuf> {
-    let python = skip::need(name, "python3")?;
+pub fn require_with(name: &str, packages: &[&str]) -> Option<PathBuf> {
+    let python = skip::require(name, "python3")?;
     let home = cache::folder().join(packages.join("-").replace("==", "-").replace(['[', ']', ','], "-"));
     cache::fill_once(&home, || {
         run(Command::new(python).args(["-m", "venv", "--clear"]).arg(&home), b"", FETCH_TIMEOUT).success();

@@ -10,17 +10,17 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// How long a broker may take to respond or to close the connection.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The broker's reaction to a request.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum Reply {
     /// A complete response frame, without its length prefix.
     Frame(Vec<u8>),
     /// The broker closed the connection.
     Closed,
     /// The broker neither responded nor closed the connection in time.
-    Silence,
+    TimedOut,
 }
 
 /// Opens a connection with read and write timeouts.
@@ -28,9 +28,9 @@ pub enum Answer {
 /// # Panics
 /// Panics if the connection fails.
 pub fn connect(address: SocketAddr) -> TcpStream {
-    let stream = TcpStream::connect_timeout(&address, ANSWER_TIMEOUT).expect("connect");
-    stream.set_read_timeout(Some(ANSWER_TIMEOUT)).expect("a read timeout");
-    stream.set_write_timeout(Some(ANSWER_TIMEOUT)).expect("a write timeout");
+    let stream = TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT).expect("connect");
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).expect("a read timeout");
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT)).expect("a write timeout");
     stream.set_nodelay(true).expect("no delay");
     stream
 }
@@ -40,13 +40,13 @@ pub fn connect(address: SocketAddr) -> TcpStream {
 /// # Panics
 /// Panics if the request cannot be encoded in `version`, or if the response is malformed or does not arrive
 /// in time.
-pub fn ask<R: Request>(stream: &mut TcpStream, request: &R, version: i16) -> Option<R::Response> {
+pub fn send_request<R: Request>(stream: &mut TcpStream, request: &R, version: i16) -> Option<R::Response> {
     stream.set_read_timeout(Some(crate::wait::DEADLINE)).expect("a read timeout");
     write(stream, &encode_request(request, version, 1, None).expect(R::NAME));
     let frame = match read(stream) {
-        Answer::Frame(frame) => frame,
-        Answer::Closed => return None,
-        Answer::Silence => panic!("no response to {}", R::NAME),
+        Reply::Frame(frame) => frame,
+        Reply::Closed => return None,
+        Reply::TimedOut => panic!("no response to {}", R::NAME),
     };
     Some(decode_response(frame.into(), R::API_KEY, version).expect(R::NAME).1)
 }
@@ -58,16 +58,16 @@ pub fn ask<R: Request>(stream: &mut TcpStream, request: &R, version: i16) -> Opt
 ///
 /// # Panics
 /// Panics if the broker does not respond.
-pub fn log_in(
+pub fn authenticate(
     address: SocketAddr,
     user: &str,
     password: &str,
 ) -> Result<TcpStream, SaslAuthenticateResponse> {
     let mut stream = connect(address);
-    ask(&mut stream, &SaslHandshakeRequest { mechanism: "PLAIN".into() }, 1);
+    send_request(&mut stream, &SaslHandshakeRequest { mechanism: "PLAIN".into() }, 1);
     let request = SaslAuthenticateRequest { auth_bytes: format!("\0{user}\0{password}").into() };
-    let answer = ask(&mut stream, &request, 2).expect("a SaslAuthenticate response");
-    if answer.error_code == 0 { Ok(stream) } else { Err(answer) }
+    let response = send_request(&mut stream, &request, 2).expect("a SaslAuthenticate response");
+    if response.error_code == 0 { Ok(stream) } else { Err(response) }
 }
 
 /// Writes all of `bytes`. Errors are ignored, because the broker may close the connection partway through.
@@ -76,16 +76,16 @@ pub fn write(stream: &mut TcpStream, bytes: &[u8]) {
 }
 
 /// Reads one frame, or reports that the connection closed or timed out.
-pub fn read(stream: &mut TcpStream) -> Answer {
+pub fn read(stream: &mut TcpStream) -> Reply {
     let mut length = [0; 4];
-    if let Err(answer) = fill(stream, &mut length) {
-        return answer;
+    if let Err(reply) = fill(stream, &mut length) {
+        return reply;
     }
-    let Ok(length) = usize::try_from(i32::from_be_bytes(length)) else { return Answer::Closed };
+    let Ok(length) = usize::try_from(i32::from_be_bytes(length)) else { return Reply::Closed };
     let mut frame = vec![0; length];
     match fill(stream, &mut frame) {
-        Ok(()) => Answer::Frame(frame),
-        Err(answer) => answer,
+        Ok(()) => Reply::Frame(frame),
+        Err(reply) => reply,
     }
 }
 
@@ -93,7 +93,7 @@ pub fn read(stream: &mut TcpStream) -> Answer {
 ///
 /// # Panics
 /// Panics if the connection fails.
-pub fn exchange(address: SocketAddr, bytes: &[u8]) -> Answer {
+pub fn exchange(address: SocketAddr, bytes: &[u8]) -> Reply {
     let mut stream = connect(address);
     write(&mut stream, bytes);
     read(&mut stream)
@@ -104,7 +104,7 @@ pub fn exchange(address: SocketAddr, bytes: &[u8]) -> Answer {
 /// # Panics
 /// Panics if the frame exceeds 2 GiB.
 pub fn request(api_key: i16, version: i16, correlation_id: i32, body: &[u8]) -> Vec<u8> {
-    let mut frame = Bytes::default();
+    let mut frame = ByteWriter::default();
     frame.i16(api_key).i16(version).i32(correlation_id).i16(3).raw(b"raw").raw(body);
     framed(&frame.0)
 }
@@ -124,16 +124,16 @@ pub fn flexible_request(api_key: i16, version: i16, correlation_id: i32, body: &
 /// # Panics
 /// Panics if `content` exceeds 2 GiB.
 pub fn framed(content: &[u8]) -> Vec<u8> {
-    let mut out = Bytes::default();
+    let mut out = ByteWriter::default();
     out.i32(i32::try_from(content.len()).expect("below 2 GiB")).raw(content);
     out.0
 }
 
 /// A buffer that appends values in big-endian order.
 #[derive(Default)]
-pub struct Bytes(pub Vec<u8>);
+pub struct ByteWriter(pub Vec<u8>);
 
-impl Bytes {
+impl ByteWriter {
     /// Appends an `i8`.
     pub fn i8(&mut self, value: i8) -> &mut Self {
         self.raw(&value.to_be_bytes())
@@ -169,10 +169,10 @@ impl Bytes {
     }
 }
 
-fn fill(stream: &mut TcpStream, buffer: &mut [u8]) -> Result<(), Answer> {
+fn fill(stream: &mut TcpStream, buffer: &mut [u8]) -> Result<(), Reply> {
     stream.read_exact(buffer).map_err(|error| match error.kind() {
-        ErrorKind::WouldBlock | ErrorKind::TimedOut => Answer::Silence,
-        _ => Answer::Closed,
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => Reply::TimedOut,
+        _ => Reply::Closed,
     })
 }
 
@@ -181,7 +181,7 @@ fn fill(stream: &mut TcpStream, buffer: &mut [u8]) -> Result<(), Answer> {
 /// # Panics
 /// Panics if the frame exceeds 2 GiB.
 pub fn produce_request(topic: &str, correlation_id: i32, records: &[u8]) -> Vec<u8> {
-    let mut body = Bytes::default();
+    let mut body = ByteWriter::default();
     body.i16(-1).i16(1).i32(10_000); // no transactional id, acks, timeout
     body.i32(1).string(topic).i32(1).i32(0); // one topic, one partition, index 0
     body.i32(i32::try_from(records.len()).expect("below 2 GiB")).raw(records);
@@ -223,12 +223,12 @@ pub struct Batch {
 
 impl Batch {
     /// Returns a batch of one uncompressed record with the value `x`.
-    pub fn of_one_record() -> Self {
-        Self::of(vec![14, 0, 0, 0, 1, 2, b'x', 0])
+    pub fn with_one_record() -> Self {
+        Self::new(vec![14, 0, 0, 0, 1, 2, b'x', 0])
     }
 
     /// Returns a batch that declares one record and holds these bytes.
-    pub fn of(records: Vec<u8>) -> Self {
+    pub fn new(records: Vec<u8>) -> Self {
         Self {
             base_offset: 0,
             length_error: 0,
@@ -246,14 +246,14 @@ impl Batch {
     /// # Panics
     /// Panics if the batch exceeds 2 GiB.
     pub fn bytes(&self) -> Vec<u8> {
-        let mut covered = Bytes::default();
+        let mut covered = ByteWriter::default();
         covered.i16(self.attributes).i32(self.last_offset_delta);
         covered.i64(1_700_000_000_000).i64(1_700_000_000_000); // base and maximum timestamp
         covered.i64(-1).i16(-1).i32(-1); // no producer id, epoch, sequence
         covered.i32(self.count).raw(&self.records);
         let crc = crc_32c(&covered.0) ^ self.crc_error;
         let length = i32::try_from(covered.0.len() + 9).expect("below 2 GiB");
-        let mut batch = Bytes::default();
+        let mut batch = ByteWriter::default();
         batch.i64(self.base_offset).i32(length.wrapping_add(self.length_error)).i32(-1).i8(self.magic);
         batch.raw(&crc.to_be_bytes()).raw(&covered.0);
         batch.0
@@ -267,32 +267,32 @@ impl Batch {
 ///
 /// # Panics
 /// Panics if the record exceeds 2 GiB.
-pub fn write_record_of_zeros(to: &mut impl Write, value_bytes: usize) -> std::io::Result<()> {
+pub fn write_record_of_zeros(writer: &mut impl Write, value_bytes: usize) -> std::io::Result<()> {
     let value_length = varint(i64::try_from(value_bytes).expect("below 2 GiB"));
     // attributes, timestamp delta, offset delta, null key, value, no headers
     let body_bytes = 4 + value_length.len() + value_bytes + 1;
-    to.write_all(&varint(i64::try_from(body_bytes).expect("below 2 GiB")))?;
-    to.write_all(&[0, 0, 0, 1])?;
-    to.write_all(&value_length)?;
+    writer.write_all(&varint(i64::try_from(body_bytes).expect("below 2 GiB")))?;
+    writer.write_all(&[0, 0, 0, 1])?;
+    writer.write_all(&value_length)?;
     let zeros = [0; 64 * 1024];
-    let mut left = value_bytes;
-    while left > 0 {
-        let now = left.min(zeros.len());
-        to.write_all(&zeros[..now])?;
-        left -= now;
+    let mut remaining = value_bytes;
+    while remaining > 0 {
+        let chunk_len = remaining.min(zeros.len());
+        writer.write_all(&zeros[..chunk_len])?;
+        remaining -= chunk_len;
     }
-    to.write_all(&[0])
+    writer.write_all(&[0])
 }
 
 /// Encodes a zigzag varint, with seven bits in each byte.
 fn varint(value: i64) -> Vec<u8> {
-    let mut left = (value << 1 ^ value >> 63).cast_unsigned();
+    let mut remaining = (value << 1 ^ value >> 63).cast_unsigned();
     let mut out = Vec::new();
-    while left >= 0x80 {
-        out.push((left & 0x7f) as u8 | 0x80);
-        left >>= 7;
+    while remaining >= 0x80 {
+        out.push((remaining & 0x7f) as u8 | 0x80);
+        remaining >>= 7;
     }
-    out.push(left as u8);
+    out.push(remaining as u8);
     out
 }
 

@@ -5,7 +5,7 @@
 
 use crate::broker::{Broker, Options, reserve_port};
 use crate::java::Tools;
-use crate::kafka::{Kafka, Layout, Node};
+use crate::kafka::{Kafka, Node, QuorumKind};
 use rustix::process::{Pid, Signal, kill_process};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -21,18 +21,18 @@ pub enum Product<'a> {
 
 /// A node and its directory. Dropping it kills the node.
 pub struct Server<'a> {
-    place: Place<'a>,
+    setup: Setup<'a>,
     advertised: SocketAddr,
-    running: Running,
+    state: State,
 }
 
-enum Place<'a> {
+enum Setup<'a> {
     Klamm { data: PathBuf, port: u16, settings: Vec<(String, String)> },
     Kafka(Node<'a>),
 }
 
-enum Running {
-    Nothing,
+enum State {
+    Stopped,
     Klamm(Broker),
     Kafka(Kafka),
 }
@@ -54,22 +54,26 @@ impl<'a> Server<'a> {
             Product::Klamm => {
                 let port = reserve_port();
                 let advertised = loopback(advertised_port.unwrap_or(port));
-                let told = [("advertised.listeners", &*format!("PLAINTEXT://{advertised}"))];
-                let settings = told.iter().chain(settings);
+                let advertised_listeners = [("advertised.listeners", &*format!("PLAINTEXT://{advertised}"))];
+                let settings = advertised_listeners.iter().chain(settings);
                 let settings =
                     settings.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-                Self { place: Place::Klamm { data, port, settings }, advertised, running: Running::Nothing }
+                Self { setup: Setup::Klamm { data, port, settings }, advertised, state: State::Stopped }
             }
             Product::Kafka(tools) => {
                 let data = data.display().to_string();
-                let told = advertised_port.map(|port| format!("PLAINTEXT://{}", loopback(port)));
+                let advertised_listeners =
+                    advertised_port.map(|port| format!("PLAINTEXT://{}", loopback(port)));
                 // If a property appears twice, the last value wins.
-                let told = told.iter().map(|endpoint| ("advertised.listeners", endpoint.as_str()));
-                let more: Vec<_> = [("log.dirs", &*data)].into_iter().chain(told).collect();
-                let node = Node::new(tools, folder, Layout::Static, 1, &[&more, settings].concat());
+                let advertised_listeners =
+                    advertised_listeners.iter().map(|endpoint| ("advertised.listeners", endpoint.as_str()));
+                let base_settings: Vec<_> =
+                    [("log.dirs", &*data)].into_iter().chain(advertised_listeners).collect();
+                let node =
+                    Node::new(tools, folder, QuorumKind::Static, 1, &[&base_settings, settings].concat());
                 node.format();
                 let advertised = advertised_port.map_or_else(|| node.address(), loopback);
-                Self { place: Place::Kafka(node), advertised, running: Running::Nothing }
+                Self { setup: Setup::Kafka(node), advertised, state: State::Stopped }
             }
         }
     }
@@ -81,15 +85,15 @@ impl<'a> Server<'a> {
 
     /// Returns the address that the node itself listens on.
     pub fn address(&self) -> SocketAddr {
-        match &self.place {
-            Place::Klamm { port, .. } => loopback(*port),
-            Place::Kafka(node) => node.address(),
+        match &self.setup {
+            Setup::Klamm { port, .. } => loopback(*port),
+            Setup::Kafka(node) => node.address(),
         }
     }
 
     /// Changes a setting for the next start. This has no effect on Kafka.
     pub fn set(&mut self, key: &str, value: &str) {
-        if let Place::Klamm { settings, .. } = &mut self.place {
+        if let Setup::Klamm { settings, .. } = &mut self.setup {
             settings.retain(|(old, _)| old != key);
             settings.push((key.to_owned(), value.to_owned()));
         }
@@ -100,13 +104,13 @@ impl<'a> Server<'a> {
     /// # Panics
     /// Panics with the node's output if it does not start.
     pub fn start(&mut self) {
-        self.running = match &self.place {
-            Place::Klamm { data, port, settings } => {
+        self.state = match &self.setup {
+            Setup::Klamm { data, port, settings } => {
                 let options = Options::new(data).port(*port);
                 let options = settings.iter().fold(options, |options, (key, value)| options.set(key, value));
-                Running::Klamm(options.start())
+                State::Klamm(options.start())
             }
-            Place::Kafka(node) => Running::Kafka(node.start_kafka()),
+            Setup::Kafka(node) => State::Kafka(node.start_kafka()),
         };
     }
 
@@ -115,10 +119,10 @@ impl<'a> Server<'a> {
     /// # Panics
     /// Panics if the process cannot be killed.
     pub fn kill_9(&mut self) {
-        match std::mem::replace(&mut self.running, Running::Nothing) {
-            Running::Nothing => {}
-            Running::Klamm(broker) => broker.kill_9(),
-            Running::Kafka(kafka) => kafka.kill_9(),
+        match std::mem::replace(&mut self.state, State::Stopped) {
+            State::Stopped => {}
+            State::Klamm(broker) => broker.kill_9(),
+            State::Kafka(kafka) => kafka.kill_9(),
         }
     }
 
@@ -127,7 +131,7 @@ impl<'a> Server<'a> {
     /// # Panics
     /// Panics if the node is not running.
     pub fn suspend(&self) {
-        kill_process(self.process(), Signal::STOP).expect("suspend the broker");
+        kill_process(self.pid(), Signal::STOP).expect("suspend the broker");
     }
 
     /// Sends SIGCONT.
@@ -135,14 +139,14 @@ impl<'a> Server<'a> {
     /// # Panics
     /// Panics if the node is not running.
     pub fn resume(&self) {
-        kill_process(self.process(), Signal::CONT).expect("resume the broker");
+        kill_process(self.pid(), Signal::CONT).expect("resume the broker");
     }
 
-    fn process(&self) -> Pid {
-        let id = match &self.running {
-            Running::Nothing => None,
-            Running::Klamm(broker) => broker.process_id(),
-            Running::Kafka(kafka) => Some(kafka.process_id()),
+    fn pid(&self) -> Pid {
+        let id = match &self.state {
+            State::Stopped => None,
+            State::Klamm(broker) => broker.process_id(),
+            State::Kafka(kafka) => Some(kafka.process_id()),
         };
         Pid::from_raw(i32::try_from(id.expect("the node is running")).expect("a process id"))
             .expect("a process id is not 0")

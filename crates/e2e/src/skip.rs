@@ -11,10 +11,10 @@ use std::path::PathBuf;
 ///
 /// # Panics
 /// Panics if the program is missing and `CI=true` is set.
-pub fn need(name: &str, program: &str) -> Option<PathBuf> {
+pub fn require(name: &str, program: &str) -> Option<PathBuf> {
     let found = find(program);
     if found.is_none() {
-        note(name, &format!("{program} is not installed"));
+        report(name, &format!("{program} is not installed"));
     }
     found
 }
@@ -23,7 +23,7 @@ pub fn need(name: &str, program: &str) -> Option<PathBuf> {
 ///
 /// # Panics
 /// Panics if `CI=true` is set, because CI must run every test.
-pub fn note(name: &str, reason: &str) {
+pub fn report(name: &str, reason: &str) {
     let is_ci = std::env::var("CI").is_ok_and(|value| value == "true");
     assert!(!is_ci, "{name}: {reason} (tests cannot be skipped with CI=true)");
     // The message must start a line, and libtest may have left its own line unfinished.

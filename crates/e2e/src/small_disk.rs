@@ -29,9 +29,9 @@ impl SmallDisk {
     /// # Panics
     /// Panics if an installed program fails to start.
     pub fn mount(name: &str, mib: u32) -> Option<Self> {
-        let unshare = skip::need(name, "unshare")?;
-        skip::need(name, "nsenter")?;
-        let folder = broker::folder();
+        let unshare = skip::require(name, "unshare")?;
+        skip::require(name, "nsenter")?;
+        let folder = broker::temp_dir();
         let script = format!("mount -t tmpfs -o size={mib}m tmpfs \"$0\" && echo mounted && exec cat");
         let mut holder = Command::new(unshare)
             .args(["--user", "--map-root-user", "--mount", "sh", "-c", &script])
@@ -40,12 +40,12 @@ impl SmallDisk {
             .stdout(Stdio::piped())
             .spawn()
             .expect("start unshare");
-        let said = Lines::read(holder.stdout.take().expect("piped"));
+        let stdout = Lines::read(holder.stdout.take().expect("piped"));
         let is_mounted =
-            said.wait_for(Instant::now() + DEADLINE, |line| (line == "mounted").then_some(())).is_some();
+            stdout.wait_for(Instant::now() + DEADLINE, |line| (line == "mounted").then_some(())).is_some();
         let disk = Self { holder, folder };
         if !is_mounted {
-            skip::note(name, "this system does not allow mounting in an unprivileged user namespace");
+            skip::report(name, "this system does not allow mounting in an unprivileged user namespace");
         }
         is_mounted.then_some(disk)
     }
@@ -68,13 +68,13 @@ impl SmallDisk {
     /// # Panics
     /// Panics if the file cannot be created.
     pub fn fill(&self) {
-        let path = self.seen_from_here().join("ballast");
+        let path = self.path_via_proc().join("ballast");
         let mut file =
             std::fs::OpenOptions::new().append(true).create(true).open(path).expect("open ballast");
         while file.write(&[1; 4096]).is_ok_and(|count| count > 0) {}
     }
 
-    fn seen_from_here(&self) -> PathBuf {
+    fn path_via_proc(&self) -> PathBuf {
         let root = PathBuf::from(format!("/proc/{}/root", self.holder.id()));
         root.join(self.path().strip_prefix("/").expect("an absolute path"))
     }

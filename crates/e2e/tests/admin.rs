@@ -14,14 +14,14 @@ fn options() -> AdminOptions {
 }
 
 fn partition_count(bootstrap: &str, topic: &str) -> usize {
-    let metadata = consumer(bootstrap, &[])
+    let count = consumer(bootstrap, &[])
         .fetch_metadata(None, TIMEOUT)
         .expect("metadata")
         .topics()
         .iter()
-        .find(|found| found.name() == topic)
-        .map(|found| found.partitions().len());
-    metadata.unwrap_or(0)
+        .find(|entry| entry.name() == topic)
+        .map(|entry| entry.partitions().len());
+    count.unwrap_or(0)
 }
 
 fn describe(bootstrap: &str, resource: &ResourceSpecifier<'_>) -> ConfigResource {
@@ -46,9 +46,9 @@ fn topics_can_be_created_deleted_and_recreated() {
     assert_eq!(partition_count(&bootstrap, &one), 1);
     assert_eq!(partition_count(&bootstrap, &three), 3);
 
-    let again = NewTopic::new(&one, 1, TopicReplication::Fixed(1));
+    let duplicate = NewTopic::new(&one, 1, TopicReplication::Fixed(1));
     let bad_name = NewTopic::new("no spaces", 1, TopicReplication::Fixed(1));
-    let results = block_on(admin.create_topics([&again, &bad_name], &options())).expect("create topics");
+    let results = block_on(admin.create_topics([&duplicate, &bad_name], &options())).expect("create topics");
     assert_eq!(results[0], Err((one.clone(), RDKafkaErrorCode::TopicAlreadyExists)));
     assert_eq!(results[1], Err(("no spaces".to_owned(), RDKafkaErrorCode::InvalidTopic)));
 
@@ -70,18 +70,18 @@ fn invalid_topics_are_rejected_with_kafkas_error_codes() {
     let broker = Broker::start();
     let admin = admin(&broker.bootstrap());
     let topic = unique_topic("refused");
-    let refuse = |new: &NewTopic<'_>| {
-        block_on(admin.create_topics([new], &options())).expect("create topics")[0].clone()
+    let create = |new_topic: &NewTopic<'_>| {
+        block_on(admin.create_topics([new_topic], &options())).expect("create topics")[0].clone()
     };
     let name = topic.clone();
     let no_partitions = NewTopic::new(&topic, 0, TopicReplication::Fixed(1));
-    assert_eq!(refuse(&no_partitions), Err((name.clone(), RDKafkaErrorCode::InvalidPartitions)));
+    assert_eq!(create(&no_partitions), Err((name.clone(), RDKafkaErrorCode::InvalidPartitions)));
     let many_replicas = NewTopic::new(&topic, 1, TopicReplication::Fixed(30));
-    assert_eq!(refuse(&many_replicas), Err((name.clone(), RDKafkaErrorCode::InvalidReplicationFactor)));
+    assert_eq!(create(&many_replicas), Err((name.clone(), RDKafkaErrorCode::InvalidReplicationFactor)));
     let bad_value = NewTopic::new(&topic, 1, TopicReplication::Fixed(1)).set("retention.ms", "soon");
-    assert_eq!(refuse(&bad_value), Err((name.clone(), RDKafkaErrorCode::InvalidConfig)));
+    assert_eq!(create(&bad_value), Err((name.clone(), RDKafkaErrorCode::InvalidConfig)));
     let bad_key = NewTopic::new(&topic, 1, TopicReplication::Fixed(1)).set("no.such.key", "1");
-    assert_eq!(refuse(&bad_key), Err((name, RDKafkaErrorCode::InvalidConfig)));
+    assert_eq!(create(&bad_key), Err((name, RDKafkaErrorCode::InvalidConfig)));
     assert_eq!(partition_count(&broker.bootstrap(), &topic), 0);
 }
 
@@ -138,9 +138,9 @@ fn configurations_are_described_and_altered() {
 fn the_broker_configuration_can_be_described() {
     let broker = Broker::start();
     let bootstrap = broker.bootstrap();
-    let metadata =
+    let broker_id =
         consumer(&bootstrap, &[]).fetch_metadata(None, TIMEOUT).expect("metadata").brokers()[0].id();
-    let described = describe(&bootstrap, &ResourceSpecifier::Broker(metadata));
+    let described = describe(&bootstrap, &ResourceSpecifier::Broker(broker_id));
     for name in ["log.dirs", "num.partitions", "log.retention.hours", "message.max.bytes", "listeners"] {
         assert!(described.get(name).is_some(), "{name} is missing");
     }

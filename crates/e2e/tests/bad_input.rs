@@ -6,7 +6,7 @@
 
 use klamm_e2e::broker::{self, Broker};
 use klamm_e2e::clients::{self, Delivery};
-use klamm_e2e::raw::{self, Answer, Batch, Bytes};
+use klamm_e2e::raw::{self, Batch, ByteWriter, Reply};
 use klamm_e2e::skip;
 use rdkafka::Message;
 use rdkafka::producer::{BaseRecord, Producer};
@@ -25,26 +25,26 @@ const GROWTH_BYTES_MAX: u64 = 96 * MIB;
 ///
 /// This never runs against an external broker, because random bytes that happen to form a valid request can
 /// do lasting damage. Kafka ignores trailing bytes, so some of this input unregisters the broker.
-fn under(name: &str, growth_bytes_max: u64, attack: impl Fn(SocketAddr) + Sync) {
-    if broker::outside().is_some() {
-        return skip::note(name, "bad input is never sent to an external broker");
+fn with_bad_input(name: &str, growth_bytes_max: u64, send_bad_input: impl Fn(SocketAddr) + Sync) {
+    if broker::external_address().is_some() {
+        return skip::report(name, "bad input is never sent to an external broker");
     }
     let broker = Broker::start();
     let topic = clients::unique_topic("meanwhile");
     clients::create_topic(&broker.bootstrap(), &topic, 1, &[]);
     // Warm up first, so that the memory for normal work is not attributed to the bad input.
-    let mut produced = work(&broker, &topic, 0);
+    let mut produced = produce_and_verify(&broker, &topic, 0);
     let before = broker.process_id().and_then(memory_bytes);
     std::thread::scope(|scope| {
-        let attacker = scope.spawn(|| attack(broker.address()));
+        let sender = scope.spawn(|| send_bad_input(broker.address()));
         loop {
-            let was_finished = attacker.is_finished();
-            produced = work(&broker, &topic, produced);
+            let was_finished = sender.is_finished();
+            produced = produce_and_verify(&broker, &topic, produced);
             if was_finished {
                 break;
             }
         }
-        if let Err(panic) = attacker.join() {
+        if let Err(panic) = sender.join() {
             std::panic::resume_unwind(panic);
         }
     });
@@ -58,7 +58,7 @@ fn under(name: &str, growth_bytes_max: u64, attack: impl Fn(SocketAddr) + Sync) 
 }
 
 /// Produces ten records, checks that exactly those are read back, and returns the new end offset.
-fn work(broker: &Broker, topic: &str, from: usize) -> usize {
+fn produce_and_verify(broker: &Broker, topic: &str, from: usize) -> usize {
     let producer = clients::producer(&broker.bootstrap(), &[]);
     for number in from..from + 10 {
         let value = format!("value {number}");
@@ -67,7 +67,7 @@ fn work(broker: &Broker, topic: &str, from: usize) -> usize {
         clients::send(&producer, record);
     }
     clients::flush(&producer);
-    let deliveries = producer.context().so_far();
+    let deliveries = producer.context().snapshot();
     assert!(deliveries.iter().all(|(_, d)| matches!(d, Delivery::Acknowledged(..))), "{deliveries:?}");
     let start = Offset::Offset(i64::try_from(from).unwrap());
     let records = clients::read_partition(&broker.bootstrap(), topic, 0, start);
@@ -84,33 +84,33 @@ fn memory_bytes(process_id: u32) -> Option<(u64, u64)> {
 }
 
 /// Sends `bytes`, shuts down the write side, and asserts that the broker responds or closes the connection.
-fn answered_or_closed(address: SocketAddr, bytes: &[u8], what: &str) -> Answer {
+fn assert_responds_or_closes(address: SocketAddr, bytes: &[u8], label: &str) -> Reply {
     let mut stream = raw::connect(address);
     raw::write(&mut stream, bytes);
     stream.shutdown(Shutdown::Write).ok();
-    let answer = raw::read(&mut stream);
-    assert_ne!(answer, Answer::Silence, "{what}: the broker neither responded nor closed the connection");
-    answer
+    let reply = raw::read(&mut stream);
+    assert_ne!(reply, Reply::TimedOut, "{label}: the broker neither responded nor closed the connection");
+    reply
 }
 
-fn assert_closed(address: SocketAddr, bytes: &[u8], what: &str) {
+fn assert_closed(address: SocketAddr, bytes: &[u8], label: &str) {
     // The write side stays open, so the broker must close the connection on its own initiative.
-    assert_eq!(raw::exchange(address, bytes), Answer::Closed, "{what}");
+    assert_eq!(raw::exchange(address, bytes), Reply::Closed, "{label}");
 }
 
 #[test]
 fn random_bytes_do_not_harm_the_broker() {
-    under("random_bytes_do_not_harm_the_broker", GROWTH_BYTES_MAX, |address| {
-        let mut random = Random(42);
+    with_bad_input("random_bytes_do_not_harm_the_broker", GROWTH_BYTES_MAX, |address| {
+        let mut rng = Xorshift(42);
         for round in 0..300 {
-            let length = usize::try_from(random.next() % 4096).unwrap();
-            let noise: Vec<u8> = (0..length).map(|_| random.next().to_le_bytes()[0]).collect();
-            answered_or_closed(address, &noise, &format!("noise {round}"));
-            answered_or_closed(address, &raw::framed(&noise), &format!("framed noise {round}"));
+            let length = usize::try_from(rng.next_u64() % 4096).unwrap();
+            let noise: Vec<u8> = (0..length).map(|_| rng.next_u64().to_le_bytes()[0]).collect();
+            assert_responds_or_closes(address, &noise, &format!("noise {round}"));
+            assert_responds_or_closes(address, &raw::framed(&noise), &format!("framed noise {round}"));
             // Prepend a plausible header, so that the random bytes reach a decoder.
-            let key = i16::try_from(random.next() % 93).unwrap();
-            let version = i16::try_from(random.next() % 19).unwrap();
-            answered_or_closed(
+            let key = i16::try_from(rng.next_u64() % 93).unwrap();
+            let version = i16::try_from(rng.next_u64() % 19).unwrap();
+            assert_responds_or_closes(
                 address,
                 &raw::request(key, version, round, &noise),
                 &format!("api {key} v{version}"),
@@ -121,31 +121,31 @@ fn random_bytes_do_not_harm_the_broker() {
 
 #[test]
 fn partial_frames_do_not_harm_the_broker() {
-    under("partial_frames_do_not_harm_the_broker", GROWTH_BYTES_MAX, |address| {
-        let whole = raw::request(18, 0, 7, &[]);
-        for length in 0..whole.len() {
-            answered_or_closed(address, &whole[..length], &format!("{length} bytes of a frame"));
+    with_bad_input("partial_frames_do_not_harm_the_broker", GROWTH_BYTES_MAX, |address| {
+        let frame = raw::request(18, 0, 7, &[]);
+        for length in 0..frame.len() {
+            assert_responds_or_closes(address, &frame[..length], &format!("{length} bytes of a frame"));
         }
         assert!(
-            matches!(raw::exchange(address, &whole), Answer::Frame(_)),
+            matches!(raw::exchange(address, &frame), Reply::Frame(_)),
             "the complete frame should get a response"
         );
         // A frame that arrives one byte at a time also gets a response.
         let mut slow = raw::connect(address);
-        for byte in &whole {
+        for byte in &frame {
             raw::write(&mut slow, &[*byte]);
         }
-        assert!(matches!(raw::read(&mut slow), Answer::Frame(_)));
+        assert!(matches!(raw::read(&mut slow), Reply::Frame(_)));
     });
 }
 
 #[test]
 fn invalid_frame_lengths_close_the_connection() {
-    under("invalid_frame_lengths_close_the_connection", GROWTH_BYTES_MAX, |address| {
+    with_bad_input("invalid_frame_lengths_close_the_connection", GROWTH_BYTES_MAX, |address| {
         for length in [-1, i32::MIN, i32::MAX, i32::MAX - 4, 104_857_601] {
             assert_closed(address, &length.to_be_bytes(), &format!("a frame of {length} bytes"));
         }
-        answered_or_closed(address, &0_i32.to_be_bytes(), "an empty frame");
+        assert_responds_or_closes(address, &0_i32.to_be_bytes(), "an empty frame");
         // Many connections declare the largest allowed frame but never send it. The broker must not allocate
         // memory for it.
         let mut announced = Vec::new();
@@ -155,13 +155,13 @@ fn invalid_frame_lengths_close_the_connection() {
             raw::write(&mut stream, &[0, 0, 0, 9, 0, 0, 0, 1]);
             announced.push(stream);
         }
-        assert!(matches!(raw::exchange(address, &raw::request(18, 0, 7, &[])), Answer::Frame(_)));
+        assert!(matches!(raw::exchange(address, &raw::request(18, 0, 7, &[])), Reply::Frame(_)));
     });
 }
 
 #[test]
 fn unknown_apis_and_versions_are_rejected() {
-    under("unknown_apis_and_versions_are_rejected", GROWTH_BYTES_MAX, |address| {
+    with_bad_input("unknown_apis_and_versions_are_rejected", GROWTH_BYTES_MAX, |address| {
         for key in [-1, 4, 93, 999, i16::MAX, i16::MIN] {
             assert_closed(address, &raw::request(key, 0, 7, &[]), &format!("api key {key}"));
         }
@@ -171,7 +171,7 @@ fn unknown_apis_and_versions_are_rejected() {
         // Only ApiVersions gets a response, in version 0, so that a newer client can learn the supported
         // versions.
         for version in [6, 99, i16::MAX] {
-            let Answer::Frame(frame) = raw::exchange(address, &raw::request(18, version, 7, &[0xff; 40]))
+            let Reply::Frame(frame) = raw::exchange(address, &raw::request(18, version, 7, &[0xff; 40]))
             else {
                 panic!("no response to ApiVersions v{version}")
             };
@@ -189,7 +189,7 @@ fn unknown_apis_and_versions_are_rejected() {
 /// Sends every version of every API with counts and lengths that no frame can hold.
 #[test]
 fn huge_counts_do_not_exhaust_memory() {
-    under("huge_counts_do_not_exhaust_memory", GROWTH_BYTES_MAX, |address| {
+    with_bad_input("huge_counts_do_not_exhaust_memory", GROWTH_BYTES_MAX, |address| {
         let many = i32::MAX.to_be_bytes().repeat(16);
         let nested: Vec<u8> = [0, 0, 0, 1].repeat(4).into_iter().chain(many.iter().copied()).collect();
         let compact = [0xff, 0xff, 0xff, 0xff, 0x0f].repeat(16);
@@ -199,33 +199,33 @@ fn huge_counts_do_not_exhaust_memory() {
                 for (name, body) in
                     [("i32", &many), ("nested", &nested), ("compact", &compact), ("varint", &endless_varint)]
                 {
-                    let what = format!("api {key} v{version} {name}");
-                    answered_or_closed(address, &raw::request(key, version, 7, body), &what);
-                    answered_or_closed(address, &raw::flexible_request(key, version, 7, body), &what);
+                    let label = format!("api {key} v{version} {name}");
+                    assert_responds_or_closes(address, &raw::request(key, version, 7, body), &label);
+                    assert_responds_or_closes(address, &raw::flexible_request(key, version, 7, body), &label);
                 }
             }
         }
         // Many small elements that expand when decoded: a million empty topic names in one Metadata request.
-        let mut body = Bytes::default();
+        let mut body = ByteWriter::default();
         body.i32(1_000_000);
         for _ in 0..1_000_000 {
             body.string("");
         }
-        answered_or_closed(address, &raw::request(3, 1, 7, &body.0), "a million empty topic names");
+        assert_responds_or_closes(address, &raw::request(3, 1, 7, &body.0), "a million empty topic names");
     });
 }
 
 #[test]
 fn malformed_batches_are_rejected() {
-    under("malformed_batches_are_rejected", GROWTH_BYTES_MAX, |address| {
+    with_bad_input("malformed_batches_are_rejected", GROWTH_BYTES_MAX, |address| {
         let broker = address.to_string();
         let topic = clients::unique_topic("broken");
         clients::create_topic(&broker, &topic, 1, &[]);
-        let good = Batch::of_one_record();
+        let good = Batch::with_one_record();
         let produce = |batch: &[u8]| match raw::exchange(address, &raw::produce_request(&topic, 7, batch)) {
-            Answer::Frame(frame) => Some(raw::produce_result(&frame, &topic)),
-            Answer::Closed => None,
-            Answer::Silence => panic!("the broker neither responded nor closed the connection"),
+            Reply::Frame(frame) => Some(raw::produce_result(&frame, &topic)),
+            Reply::Closed => None,
+            Reply::TimedOut => panic!("the broker neither responded nor closed the connection"),
         };
         assert_eq!(produce(&good.bytes()), Some((0, 0)), "the valid batch should be accepted");
 
@@ -249,17 +249,17 @@ fn malformed_batches_are_rejected() {
             ("invalid gzip data", Batch { attributes: 1, ..good.clone() }),
             ("invalid snappy data", Batch { attributes: 2, ..good.clone() }),
             ("invalid lz4 data", Batch { attributes: 3, ..good.clone() }),
-            ("trailing bytes", Batch::of(vec![14, 0, 0, 0, 1, 2, b'x', 0, 0, 0])),
-            ("a record of negative length", Batch::of(vec![1, 0, 0, 0, 1, 2, b'x', 0])),
-            ("a value beyond the record", Batch::of(vec![14, 0, 0, 0, 1, 0x7e, b'x', 0])),
-            ("half a record", Batch::of(vec![14, 0, 0])),
-            ("a huge header count", Batch::of(vec![22, 0, 0, 0, 1, 2, b'x', 0xfe, 0xff, 0xff, 0xff, 0x0f])),
+            ("trailing bytes", Batch::new(vec![14, 0, 0, 0, 1, 2, b'x', 0, 0, 0])),
+            ("a record of negative length", Batch::new(vec![1, 0, 0, 0, 1, 2, b'x', 0])),
+            ("a value beyond the record", Batch::new(vec![14, 0, 0, 0, 1, 0x7e, b'x', 0])),
+            ("half a record", Batch::new(vec![14, 0, 0])),
+            ("a huge header count", Batch::new(vec![22, 0, 0, 0, 1, 2, b'x', 0xfe, 0xff, 0xff, 0xff, 0x0f])),
         ];
-        for (what, batch) in &broken {
+        for (label, batch) in &broken {
             let result = produce(&batch.bytes());
             assert!(
                 result.is_none_or(|(error, _)| error != 0),
-                "a batch with {what} was accepted: {result:?}"
+                "a batch with {label} was accepted: {result:?}"
             );
         }
         let twice = [good.bytes(), good.bytes()].concat();
@@ -282,16 +282,18 @@ fn compression_bombs_do_not_exhaust_memory() {
     let mut zstd = zstd::Encoder::new(Vec::new(), 1).expect("an encoder");
     raw::write_record_of_zeros(&mut zstd, EXPANDED_BYTES).expect("compress");
     let bombs = [(1, gzip.finish().expect("compress")), (4, zstd.finish().expect("compress"))];
-    under("compression_bombs_do_not_exhaust_memory", GROWTH_BYTES_MAX, |address| {
+    with_bad_input("compression_bombs_do_not_exhaust_memory", GROWTH_BYTES_MAX, |address| {
         let topic = clients::unique_topic("bombs");
         clients::create_topic(&address.to_string(), &topic, 1, &[]);
         std::thread::scope(|scope| {
             for (attributes, records) in bombs.iter().cycle().take(6) {
-                let batch = Batch { attributes: *attributes, ..Batch::of(records.clone()) };
+                let batch = Batch { attributes: *attributes, ..Batch::new(records.clone()) };
                 // Zstandard requires Produce v7, which differs from v3 only in the response.
                 let mut request = raw::produce_request(&topic, 7, &batch.bytes());
                 request[7] = 7;
-                scope.spawn(move || answered_or_closed(address, &request, &format!("codec {attributes}")));
+                scope.spawn(move || {
+                    assert_responds_or_closes(address, &request, &format!("codec {attributes}"))
+                });
             }
         });
     });
@@ -299,17 +301,19 @@ fn compression_bombs_do_not_exhaust_memory() {
 
 #[test]
 fn ten_thousand_connections_are_served_with_bounded_memory() {
-    const WANTED: u64 = 10_000;
+    const CONNECTIONS: u64 = 10_000;
     /// Each connection needs a task and its socket state, but no buffer.
     const BYTES_PER_CONNECTION_MAX: u64 = 12 * 1024;
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).ok();
     let allowed = limit.maximum.unwrap_or(u64::MAX).saturating_sub(1000);
-    let count = WANTED.min(allowed);
-    if count < WANTED {
-        eprintln!("using {count} connections instead of {WANTED} because of the hard limit on open files");
+    let count = CONNECTIONS.min(allowed);
+    if count < CONNECTIONS {
+        eprintln!(
+            "using {count} connections instead of {CONNECTIONS} because of the hard limit on open files"
+        );
     }
-    under(
+    with_bad_input(
         "ten_thousand_connections_are_served_with_bounded_memory",
         GROWTH_BYTES_MAX + count * BYTES_PER_CONNECTION_MAX,
         |address| {
@@ -320,22 +324,22 @@ fn ten_thousand_connections_are_served_with_bounded_memory() {
                 connections.push(stream);
             }
             // A new connection gets a response while all the others are open.
-            assert!(matches!(raw::exchange(address, &raw::request(18, 0, 7, &[])), Answer::Frame(_)));
+            assert!(matches!(raw::exchange(address, &raw::request(18, 0, 7, &[])), Reply::Frame(_)));
             // The open connections are still served: completing a frame produces a response.
             let rest = &raw::request(18, 0, 7, &[])[1..];
             for stream in connections.iter_mut().step_by(500) {
                 raw::write(stream, rest);
-                assert!(matches!(raw::read(stream), Answer::Frame(_)));
+                assert!(matches!(raw::read(stream), Reply::Frame(_)));
             }
         },
     );
 }
 
 /// A xorshift generator for reproducible random input.
-struct Random(u64);
+struct Xorshift(u64);
 
-impl Random {
-    fn next(&mut self) -> u64 {
+impl Xorshift {
+    fn next_u64(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;

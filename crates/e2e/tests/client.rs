@@ -6,14 +6,14 @@ use std::net::{SocketAddr, TcpListener};
 
 use klamm_e2e::broker::{self, Broker};
 use klamm_e2e::cluster::Cluster;
-use klamm_e2e::exactly_once::faults::Kinds;
+use klamm_e2e::exactly_once::faults::FaultKinds;
 use klamm_e2e::exactly_once::series::Series;
-use klamm_e2e::kafka::{Layout, Node};
-use klamm_e2e::pages::commands_of;
+use klamm_e2e::kafka::{Node, QuorumKind};
+use klamm_e2e::pages::commands_in;
 use klamm_e2e::server::{Product, Server};
 use klamm_e2e::wait;
 
-use crate::desk::{AUTHORIZER, Desk, PLAIN};
+use crate::shell::{AUTHORIZER, PLAIN, Shell};
 
 macro_rules! against_both {
     ($($test:ident),*) => {$(
@@ -23,13 +23,13 @@ macro_rules! against_both {
             #[test]
             #[ignore = "interop: needs Java, kcat and OpenSSL"]
             fn klamm() {
-                Desk::new().inspect(|shell| $test(shell, Product::Klamm));
+                Shell::new().inspect(|shell| $test(shell, Product::Klamm));
             }
 
             #[test]
             #[ignore = "interop: needs Java, kcat and OpenSSL"]
             fn kafka() {
-                Desk::new().inspect(|shell| $test(shell, Product::Kafka(&shell.tools)));
+                Shell::new().inspect(|shell| $test(shell, Product::Kafka(&shell.tools)));
             }
         }
     )*};
@@ -51,7 +51,7 @@ const SETTINGS: &[(&str, &str)] = &[
 ];
 
 /// Returns the prelude of a script: the broker's address and the helper functions in `client/words.sh`.
-fn head(address: &str, product: Product<'_>) -> String {
+fn prelude(address: &str, product: Product<'_>) -> String {
     let is_kafka = matches!(product, Product::Kafka(_));
     format!(
         "export B={address} KLAMM_BOOTSTRAP_SERVER={address} IS_KAFKA={is_kafka}\n{}\n",
@@ -59,76 +59,77 @@ fn head(address: &str, product: Product<'_>) -> String {
     )
 }
 
-fn serving<'a>(desk: &Desk, product: Product<'a>) -> (Server<'a>, String) {
-    let mut server = Server::new(product, desk.folder.path(), None, SETTINGS);
+fn start_server<'a>(shell: &Shell, product: Product<'a>) -> (Server<'a>, String) {
+    let mut server = Server::new(product, shell.folder.path(), None, SETTINGS);
     server.start();
-    let head = head(&server.bootstrap(), product);
-    (server, head)
+    let prelude = prelude(&server.bootstrap(), product);
+    (server, prelude)
 }
 
-fn commands(desk: &Desk, product: Product<'_>) {
-    let (mut server, head) = serving(desk, product);
+fn commands(shell: &Shell, product: Product<'_>) {
+    let (mut server, prelude) = start_server(shell, product);
     for script in [include_str!("client/week.sh"), include_str!("client/records.sh")] {
-        desk.sh(&format!("{head}{script}"));
+        shell.sh(&format!("{prelude}{script}"));
     }
     // Kill the broker while a producer and a group member are running.
     let write = "seq 9999 | klamm produce steady --rate 2000 & klamm consume steady -g steady --from-beginning -n 9999 > steady";
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            desk.sh(&format!("{head}klamm topic create steady; {write}; wait $!; seq 9999 | cmp - steady"))
+            shell
+                .sh(&format!("{prelude}klamm topic create steady; {write}; wait $!; seq 9999 | cmp - steady"))
         });
-        wait::until("records", || std::fs::metadata(desk.path("steady")).ok().filter(|file| file.len() > 0));
+        wait::until("records", || std::fs::metadata(shell.path("steady")).ok().filter(|file| file.len() > 0));
         server.kill_9();
         server.start();
     });
 }
 
-fn kafka_tool_names(desk: &Desk, product: Product<'_>) {
-    let (server, _) = serving(desk, product);
-    desk.sh("klamm links ours");
-    let run = |first: &str, line: &str| {
-        desk.try_sh(&format!("set +eu; export B={} PATH={first}$PATH\n{line}", server.bootstrap()))
+fn kafka_tool_names(shell: &Shell, product: Product<'_>) {
+    let (server, _) = start_server(shell, product);
+    shell.sh("klamm links ours");
+    let run = |path_prefix: &str, line: &str| {
+        shell.try_sh(&format!("set +eu; export B={} PATH={path_prefix}$PATH\n{line}", server.bootstrap()))
     };
     for line in include_str!("client/kafka_names.txt").lines() {
         let compared = line.strip_prefix("= ");
-        let ours = run("$PWD/ours:", line.trim_start_matches("= "));
+        let klamm = run("$PWD/ours:", line.trim_start_matches("= "));
         match compared.map(|line| run("", line)) {
-            Some(kafkas) => assert_eq!((ours.status, ours.stdout), (kafkas.status, kafkas.stdout), "{line}"),
-            None => assert!(ours.status.success(), "{line}: {ours:?}"),
+            Some(kafka) => assert_eq!((klamm.status, klamm.stdout), (kafka.status, kafka.stdout), "{line}"),
+            None => assert!(klamm.status.success(), "{line}: {klamm:?}"),
         }
     }
 }
 
-fn with_other_clients(desk: &Desk, product: Product<'_>) {
-    let (server, head) = serving(desk, product);
-    desk.sh(&format!("{head}{}", include_str!("client/strangers.sh")));
+fn with_other_clients(shell: &Shell, product: Product<'_>) {
+    let (server, prelude) = start_server(shell, product);
+    shell.sh(&format!("{prelude}{}", include_str!("client/strangers.sh")));
     std::thread::scope(|scope| {
         for (kind, address) in
             ["range", "cooperative-sticky", "consumer"].map(|kind| (kind, server.bootstrap()))
         {
-            scope.spawn(move || strangers::share_a_group(&desk.tools, &address, kind));
+            scope.spawn(move || strangers::run_mixed_group(&shell.tools, &address, kind));
         }
     });
 }
 
-fn exactly_once(desk: &Desk, product: Product<'_>) {
-    let kinds = if let Product::Klamm = product { Kinds::Both } else { Kinds::Suspensions };
+fn exactly_once(shell: &Shell, product: Product<'_>) {
+    let kinds = if let Product::Klamm = product { FaultKinds::Both } else { FaultKinds::Suspensions };
     let series = Series {
         product,
         seed: 1,
         rounds: 0..1,
         faults: 3,
         kinds,
-        cuts: true,
+        network_faults: true,
         java: None,
-        is_own_client: true,
+        uses_klamm_client: true,
     };
-    if let Err(failure) = series.run(desk.folder.path()) {
+    if let Err(failure) = series.run(shell.folder.path()) {
         panic!("{:#?}", failure.anomalies);
     }
 }
 
-fn tls_and_sasl(desk: &Desk, product: Product<'_>) {
+fn tls_and_sasl(shell: &Shell, product: Product<'_>) {
     let is_kafka = matches!(product, Product::Kafka(_));
     let sasl = "listener.name.sasl_ssl";
     let modules = "org.apache.kafka.common.security";
@@ -138,9 +139,9 @@ fn tls_and_sasl(desk: &Desk, product: Product<'_>) {
          {sasl}.scram-sha-256.sasl.jaas.config={modules}.scram.ScramLoginModule required;\n\
          {sasl}.scram-sha-512.sasl.jaas.config={modules}.scram.ScramLoginModule required;\n\
          sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512",
-        desk.path("data"),
-        desk.path("server.pem"),
-        desk.path("ca.crt"),
+        shell.path("data"),
+        shell.path("server.pem"),
+        shell.path("ca.crt"),
     );
     // Klamm does not accept unsigned tokens. Signed tokens are tested in `tenants/logins.py`.
     if is_kafka {
@@ -149,11 +150,11 @@ fn tls_and_sasl(desk: &Desk, product: Product<'_>) {
         );
     }
     // The certificate covers only the IP address, so that it does not match the name `localhost`.
-    desk.sh("NAMES=IP:127.0.0.1 issue server ca /CN=server");
+    shell.sh("NAMES=IP:127.0.0.1 issue server ca /CN=server");
     let node = Node::new(
-        &desk.tools,
-        desk.folder.path(),
-        Layout::Static,
+        &shell.tools,
+        shell.folder.path(),
+        QuorumKind::Static,
         1,
         &Vec::from_iter(text.lines().filter_map(|line| line.split_once('='))),
     );
@@ -162,13 +163,13 @@ fn tls_and_sasl(desk: &Desk, product: Product<'_>) {
         node.add_listener(protocol, address);
         address
     };
-    let tls = add_listener("SSL");
-    let logins = add_listener("SASL_SSL");
+    let tls_address = add_listener("SSL");
+    let sasl_address = add_listener("SASL_SSL");
     let _running = if is_kafka { Ok((node.format(), node.start_kafka())) } else { Err(node.klamm().start()) };
-    let endpoint = token_endpoint(desk.path("token"));
-    desk.sh(&format!(
-        "{}TLS={tls} LOGINS={logins} HTTP={endpoint}\n{}",
-        head(&node.bootstrap(), product),
+    let token_address = token_endpoint(shell.path("token"));
+    shell.sh(&format!(
+        "{}TLS={tls_address} LOGINS={sasl_address} HTTP={token_address}\n{}",
+        prelude(&node.bootstrap(), product),
         include_str!("client/doors.sh")
     ));
 }
@@ -176,7 +177,7 @@ fn tls_and_sasl(desk: &Desk, product: Product<'_>) {
 /// Starts an OAuth token endpoint. It returns the token in `file` to the client `app:secret`, and 401 to all
 /// others.
 fn token_endpoint(file: String) -> SocketAddr {
-    endpoint(move |head, _| match head.contains("Basic YXBwOnNlY3JldA==") {
+    http_server(move |head, _| match head.contains("Basic YXBwOnNlY3JldA==") {
         true => {
             (200, serde_json::json!({"access_token": std::fs::read_to_string(&file).unwrap()}).to_string())
         }
@@ -185,7 +186,7 @@ fn token_endpoint(file: String) -> SocketAddr {
 }
 
 /// Starts an HTTP server. `respond` maps a request's head and body to a status and a response body.
-fn endpoint(mut answer: impl FnMut(&str, &[u8]) -> (u16, String) + Send + 'static) -> SocketAddr {
+fn http_server(mut respond: impl FnMut(&str, &[u8]) -> (u16, String) + Send + 'static) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -195,7 +196,7 @@ fn endpoint(mut answer: impl FnMut(&str, &[u8]) -> (u16, String) + Send + 'stati
             let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
             let mut body = vec![0; length.unwrap_or(0)];
             if client.read_exact(&mut body).is_ok() {
-                let (status, body) = answer(&head.join("\n"), &body);
+                let (status, body) = respond(&head.join("\n"), &body);
                 let _ = client.get_mut().write_all(
                     format!("HTTP/1.1 {status} \r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes(),
                 );
@@ -213,31 +214,31 @@ fn partitions_are_moved_and_nodes_restarted() {
     for is_kafka in
         [false, true].into_iter().take(if std::env::var_os("KLAMM_CLIENT_LONG").is_some() { 2 } else { 1 })
     {
-        let Some(desk) = Desk::new() else { return };
-        let product = if is_kafka { Product::Kafka(&desk.tools) } else { Product::Klamm };
+        let Some(shell) = Shell::new() else { return };
+        let product = if is_kafka { Product::Kafka(&shell.tools) } else { Product::Klamm };
         let mut cluster = Cluster::start(
             &[product; 3],
-            desk.folder.path(),
+            shell.folder.path(),
             false,
             // Leadership must move only on request, even on a busy machine.
             &[("auto.leader.rebalance.enable", "false"), ("broker.session.timeout.ms", "30000")],
         );
-        let head = head(&cluster.bootstrap(), product) + include_str!("client/cluster.sh");
-        desk.sh(&format!("{head}move"));
+        let prelude = prelude(&cluster.bootstrap(), product) + include_str!("client/cluster.sh");
+        shell.sh(&format!("{prelude}move"));
         cluster.stop(0);
-        desk.sh(&format!("{head}without_node_1"));
+        shell.sh(&format!("{prelude}without_node_1"));
         cluster.start_stopped();
-        desk.sh(&format!("{head}with_all_again"));
+        shell.sh(&format!("{prelude}with_all_again"));
     }
 }
 
 #[test]
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn the_quick_start_works_with_only_the_klamm_binary() {
-    let Some(desk) = Desk::new() else { return };
+    let Some(shell) = Shell::new() else { return };
     let broker = Broker::start();
-    let said = desk.sh(&(head(&broker.bootstrap(), Product::Klamm)
-        + &commands_of("docs/quick-start.md", "klamm ").join("\n")));
-    assert!(said.starts_with("hello\nhello\n") && said.contains("LAG-SECONDS"), "{said}");
-    desk.sh("source <(klamm completion bash); complete -p klamm; klamm man pages; grep -q from..beginning pages/klamm-consume.1");
+    let output = shell.sh(&(prelude(&broker.bootstrap(), Product::Klamm)
+        + &commands_in("docs/quick-start.md", "klamm ").join("\n")));
+    assert!(output.starts_with("hello\nhello\n") && output.contains("LAG-SECONDS"), "{output}");
+    shell.sh("source <(klamm completion bash); complete -p klamm; klamm man pages; grep -q from..beginning pages/klamm-consume.1");
 }

@@ -35,20 +35,20 @@ fn key(number: usize) -> String {
 #[test]
 #[ignore = "interop: needs Java"]
 fn compaction_keeps_the_last_values_and_writes_valid_files() {
-    let data = broker::folder();
+    let data = broker::temp_dir();
     let broker = Options::new(data.path()).set("log.cleaner.backoff.ms", 100).start();
     let topic = clients::unique_topic("compacted");
     let settings =
         [("cleanup.policy", "compact"), ("segment.bytes", "1048576"), ("min.cleanable.dirty.ratio", "0.1")];
     clients::create_topic(&broker.bootstrap(), &topic, 1, &settings);
-    let mut last = BTreeMap::new();
-    let all = [
+    let mut last_values = BTreeMap::new();
+    let producer_settings = [
         ("compression.type", "none"),
         ("compression.type", "lz4"),
         ("compression.type", "zstd"),
         ("enable.idempotence", "true"),
     ];
-    for (round, setting) in all.into_iter().enumerate() {
+    for (round, setting) in producer_settings.into_iter().enumerate() {
         let producer = clients::producer(&broker.bootstrap(), &[setting, ("linger.ms", "10")]);
         for number in round * RECORDS / 4..(round + 1) * RECORDS / 4 {
             let key = key(number);
@@ -56,7 +56,7 @@ fn compaction_keeps_the_last_values_and_writes_valid_files() {
             let record: BaseRecord<'_, [u8], [u8], _> =
                 BaseRecord::with_opaque_to(&topic, Box::new(number)).partition(0).key(key.as_bytes());
             clients::send(&producer, if let Some(value) = &value { record.payload(value) } else { record });
-            last.insert(key, value);
+            last_values.insert(key, value);
         }
         clients::flush(&producer);
     }
@@ -78,9 +78,11 @@ fn compaction_keeps_the_last_values_and_writes_valid_files() {
         assert_eq!((record.key(), record.payload()), (Some(key.as_bytes()), value.as_deref()));
         seen.insert(key, value);
     }
-    assert_eq!(seen, last);
+    assert_eq!(seen, last_values);
     assert!(broker.stop_gracefully().success());
-    let Some(tools) = Tools::need("compaction_keeps_the_last_values_and_writes_valid_files") else { return };
+    let Some(tools) = Tools::require("compaction_keeps_the_last_values_and_writes_valid_files") else {
+        return;
+    };
     check_files(&tools, &data.path().join(format!("{topic}-0")));
 }
 
@@ -89,15 +91,16 @@ fn check_files(tools: &Tools, folder: &Path) {
         .expect("the partition")
         .map(|entry| entry.expect("an entry").path())
         .collect();
-    let of = |extension: &str| -> String {
+    let files_with = |extension: &str| -> String {
         let found = files.iter().filter(|file| file.extension().is_some_and(|found| found == extension));
         found.map(|file| file.to_str().expect("UTF-8")).collect::<Vec<_>>().join(",")
     };
-    for left in ["cleaned", "swap", "deleted"] {
-        assert_eq!(of(left), "");
+    for temporary in ["cleaned", "swap", "deleted"] {
+        assert_eq!(files_with(temporary), "");
     }
-    let dump =
-        |extension: &str, more: &str| tools.run(DUMP_LOG, &["--files", &of(extension), more], b"").success();
+    let dump = |extension: &str, flag: &str| {
+        tools.run(DUMP_LOG, &["--files", &files_with(extension), flag], b"").success()
+    };
     let batches = dump("log", "--deep-iteration");
     assert!(
         batches.contains("deleteHorizonMs: OptionalLong["),
@@ -107,10 +110,10 @@ fn check_files(tools: &Tools, folder: &Path) {
     let indexes = dump("index", "--deep-iteration");
     for dumped in [batches, times, indexes] {
         let lower = dumped.to_lowercase();
-        for fault in
+        for problem in
             ["isvalid: false", "mismatch", "out of order", "non-consecutive", "not found", "exception"]
         {
-            assert!(!lower.contains(fault), "{fault}: {dumped}");
+            assert!(!lower.contains(problem), "{problem}: {dumped}");
         }
     }
 }

@@ -5,66 +5,66 @@ use std::process::Command;
 use std::time::Duration;
 
 use klamm_e2e::cluster::Cluster;
-use klamm_e2e::kafka::{Layout, Node};
+use klamm_e2e::kafka::{Node, QuorumKind};
 use klamm_e2e::server::{Product, Server};
 use klamm_e2e::{broker, process, python, skip, wait};
 
-use crate::desk::{AUTHORIZER, Desk, PLAIN};
+use crate::shell::{AUTHORIZER, PLAIN, Shell};
 
 const SELENIUM: &str = "selenium==4.51.0";
 const AXE: &str = "axe-core@4.14.1";
-const LIMIT: Duration = Duration::from_mins(15);
+const TIMEOUT: Duration = Duration::from_mins(15);
 
-fn desk(programs: &[&str]) -> Option<Desk> {
-    Desk::new().filter(|_| programs.iter().all(|program| skip::need("console", program).is_some()))
+fn shell_with(programs: &[&str]) -> Option<Shell> {
+    Shell::new().filter(|_| programs.iter().all(|program| skip::require("console", program).is_some()))
 }
 
 /// Runs a Python script from `console/`. `variables` holds environment assignments in shell syntax.
-fn run(desk: &Desk, variables: &str, script: &str) {
-    let Some(python) = python::need_with("console", &[SELENIUM]) else { return };
+fn run(shell: &Shell, variables: &str, script: &str) {
+    let Some(python) = python::require_with("console", &[SELENIUM]) else { return };
     let line = format!("PATH=$PWD:$PATH {variables} exec \"$0\" -B \"$1\"/tests/console/{script}");
     let mut bash = Command::new("bash");
-    bash.current_dir(desk.folder.path()).args(["-c", &line]).arg(python).arg(env!("CARGO_MANIFEST_DIR"));
-    process::run(&mut bash, b"", LIMIT).success();
+    bash.current_dir(shell.folder.path()).args(["-c", &line]).arg(python).arg(env!("CARGO_MANIFEST_DIR"));
+    process::run(&mut bash, b"", TIMEOUT).success();
 }
 
 #[test]
 #[ignore = "interop: needs Java, Python and Chromium"]
 fn a_first_session_works_by_keyboard_and_every_page_passes_axe() {
-    let Some(desk) = desk(&["chromium", "chromedriver", "npm"]) else { return };
-    desk.sh(&format!("tar xzf $(npm pack --silent --prefer-offline {AXE})"));
-    run(&desk, "AXE=package/axe.min.js", "browser.py scripts");
+    let Some(shell) = shell_with(&["chromium", "chromedriver", "npm"]) else { return };
+    shell.sh(&format!("tar xzf $(npm pack --silent --prefer-offline {AXE})"));
+    run(&shell, "AXE=package/axe.min.js", "browser.py scripts");
 }
 
 #[test]
 #[ignore = "interop: needs Java, Python and Chromium"]
 fn the_console_works_against_kafka_without_javascript() {
-    let Some(desk) = desk(&["chromium", "chromedriver"]) else { return };
+    let Some(shell) = shell_with(&["chromium", "chromedriver"]) else { return };
     let settings = [("authorizer.class.name", AUTHORIZER), ("super.users", "User:ANONYMOUS")];
-    let mut kafka = Server::new(Product::Kafka(&desk.tools), desk.folder.path(), None, &settings);
+    let mut kafka = Server::new(Product::Kafka(&shell.tools), shell.folder.path(), None, &settings);
     kafka.start();
-    run(&desk, &format!("B={0} KLAMM_BOOTSTRAP_SERVER={0}", kafka.bootstrap()), "browser.py");
+    run(&shell, &format!("B={0} KLAMM_BOOTSTRAP_SERVER={0}", kafka.bootstrap()), "browser.py");
 }
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
 fn the_console_handles_edge_cases() {
-    Desk::new().inspect(|desk| run(desk, "", "edges.py"));
+    Shell::new().inspect(|shell| run(shell, "", "edges.py"));
 }
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
 fn the_embedded_console_enforces_acls() {
-    Desk::new().inspect(|desk| rights(desk, false));
+    Shell::new().inspect(|shell| check_acls(shell, false));
 }
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
 fn the_standalone_console_enforces_kafkas_acls() {
-    Desk::new().inspect(|desk| rights(desk, true));
+    Shell::new().inspect(|shell| check_acls(shell, true));
 }
 
-fn rights(desk: &Desk, is_kafka: bool) {
+fn check_acls(shell: &Shell, is_kafka: bool) {
     let users = ["root", "nobody", "looker", "reader", "writer", "owner"]
         .map(|name| format!("user_{name}=\"secret\""))
         .join(" ");
@@ -74,37 +74,41 @@ fn rights(desk: &Desk, is_kafka: bool) {
         ("sasl.enabled.mechanisms", "PLAIN"),
         ("listener.name.sasl_plaintext.plain.sasl.jaas.config", &format!("{PLAIN} required {users};")),
         ("klamm.lag.interval.ms", "300"),
-        ("log.dirs", &desk.path("data")),
+        ("log.dirs", &shell.path("data")),
     ];
-    let node = Node::new(&desk.tools, desk.folder.path(), Layout::Static, 1, &settings);
-    let logins = SocketAddr::from(([127, 0, 0, 1], broker::reserve_port()));
-    node.add_listener("SASL_PLAINTEXT", logins);
+    let node = Node::new(&shell.tools, shell.folder.path(), QuorumKind::Static, 1, &settings);
+    let sasl_address = SocketAddr::from(([127, 0, 0, 1], broker::reserve_port()));
+    node.add_listener("SASL_PLAINTEXT", sasl_address);
     let running = if is_kafka { Err((node.format(), node.start_kafka())) } else { Ok(node.klamm().start()) };
-    let url = running.as_ref().map(|it| it.console()).unwrap_or_default();
-    run(desk, &format!("URL={url} LOGINS={logins} KLAMM_BOOTSTRAP_SERVER={}", node.bootstrap()), "rights.py");
+    let url = running.as_ref().map(|broker| broker.console()).unwrap_or_default();
+    run(
+        shell,
+        &format!("URL={url} LOGINS={sasl_address} KLAMM_BOOTSTRAP_SERVER={}", node.bootstrap()),
+        "rights.py",
+    );
 }
 
 #[test]
 #[ignore = "interop: needs Java and Python"]
 fn the_overview_headline_reflects_the_loss_of_a_node() {
-    let Some(desk) = desk(&["curl"]) else { return };
-    let mut cluster = Cluster::start(&[Product::Klamm; 3], desk.folder.path(), false, &[]);
+    let Some(shell) = shell_with(&["curl"]) else { return };
+    let mut cluster = Cluster::start(&[Product::Klamm; 3], shell.folder.path(), false, &[]);
     let klamm = format!("KLAMM_BOOTSTRAP_SERVER={} klamm", cluster.bootstrap());
     let url = cluster.console(0);
-    let shows = |path: &str, words: &str| {
-        wait::until(words, || {
-            desk.sh(&format!("curl -s '{url}c/local/{path}?format=json'")).contains(words).then_some(())
+    let wait_for_text = |path: &str, text: &str| {
+        wait::until(text, || {
+            shell.sh(&format!("curl -s '{url}c/local/{path}?format=json'")).contains(text).then_some(())
         })
     };
-    desk.sh(&format!("{klamm} topic create safe -p 2"));
-    shows("", "No data is at risk.");
-    desk.sh(&format!(
+    shell.sh(&format!("{klamm} topic create safe -p 2"));
+    wait_for_text("", "No data is at risk.");
+    shell.sh(&format!(
         "{klamm} topic create lone --replica-assignment 1,2,3; for p in 0 1 2; do echo x | {klamm} produce lone -p $p; done"
     ));
-    shows("", "Data is at risk: 1 topic with a single copy.");
+    wait_for_text("", "Data is at risk: 1 topic with a single copy.");
     cluster.kill_9(2);
-    shows("", "Data is at risk: 1 partition without a leader.");
-    shows("", "partitions under-replicated");
-    shows("topics/lone/messages", r#"has no leader.",["2 found"#);
-    shows("brokers", "away");
+    wait_for_text("", "Data is at risk: 1 partition without a leader.");
+    wait_for_text("", "partitions under-replicated");
+    wait_for_text("topics/lone/messages", r#"has no leader.",["2 found"#);
+    wait_for_text("brokers", "away");
 }

@@ -15,7 +15,7 @@ use rdkafka::topic_partition_list::Offset;
 use rdkafka::types::RDKafkaErrorCode;
 
 const RECORDS: usize = 3_000;
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn value(number: usize) -> Vec<u8> {
     format!("{number:08} ").repeat(110).into_bytes()
@@ -23,13 +23,13 @@ fn value(number: usize) -> Vec<u8> {
 
 #[test]
 fn a_corrupt_batch_is_never_served_but_all_other_records_are() {
-    if broker::outside().is_some() {
-        return skip::note(
+    if broker::external_address().is_some() {
+        return skip::report(
             "a_corrupt_batch_is_never_served_but_all_other_records_are",
             "cannot modify the files of an external broker",
         );
     }
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let data = folder.path().join("data");
     let options = Options::new(&data);
     let broker = options.start();
@@ -64,7 +64,7 @@ fn a_corrupt_batch_is_never_served_but_all_other_records_are() {
     // librdkafka's CRC check is disabled, so it would accept any corrupt records that the broker sent.
     let consumer = clients::consumer(&broker.bootstrap(), &[("check.crcs", "false")]);
     clients::assign(&consumer, "t", 0, Offset::Beginning);
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     let mut next = 0;
     let mut error_count = 0;
     while error_count < 2 {
@@ -98,9 +98,9 @@ fn a_corrupt_batch_is_never_served_but_all_other_records_are() {
         readable_from > next && readable_from < next + 100,
         "only one batch should be lost: {next}, {readable_from}"
     );
-    let behind = clients::read_partition(&broker.bootstrap(), "t", 0, Offset::Offset(readable_from));
-    assert_eq!(behind.len(), RECORDS - usize::try_from(readable_from).expect("an offset"));
-    for (message, offset) in behind.iter().zip(readable_from..) {
+    let remaining = clients::read_partition(&broker.bootstrap(), "t", 0, Offset::Offset(readable_from));
+    assert_eq!(remaining.len(), RECORDS - usize::try_from(readable_from).expect("an offset"));
+    for (message, offset) in remaining.iter().zip(readable_from..) {
         assert_eq!(message.offset(), offset);
         assert!(message.payload() == Some(&value(usize::try_from(offset).expect("an offset"))));
     }

@@ -7,8 +7,8 @@
 
 use klamm_e2e::broker;
 use klamm_e2e::clients::{self, Deliveries};
-use klamm_e2e::cut_produce;
-use klamm_e2e::cutting_proxy::{Cut, CuttingProxy, Plan};
+use klamm_e2e::dropping_proxy::{DropPoint, DroppingProxy, Plan};
+use klamm_e2e::idempotent_produce;
 use klamm_e2e::random::number_from_environment;
 use klamm_e2e::server::{Product, Server};
 use klamm_e2e::skip;
@@ -18,27 +18,30 @@ use rdkafka::producer::{BaseRecord, Producer, ThreadedProducer};
 
 #[test]
 fn idempotent_produce_is_exactly_once_with_flushed_acknowledgements() {
-    produce_under_cuts("idempotent_produce_is_exactly_once_with_flushed_acknowledgements", "flushed");
+    produce_with_dropped_connections(
+        "idempotent_produce_is_exactly_once_with_flushed_acknowledgements",
+        "flushed",
+    );
 }
 
 #[test]
 fn idempotent_produce_is_exactly_once_from_the_page_cache() {
-    produce_under_cuts("idempotent_produce_is_exactly_once_from_the_page_cache", "page_cache");
+    produce_with_dropped_connections("idempotent_produce_is_exactly_once_from_the_page_cache", "page_cache");
 }
 
-fn produce_under_cuts(name: &str, durability: &str) {
-    if broker::outside().is_some() {
-        return skip::note(name, "an external broker does not advertise the proxy");
+fn produce_with_dropped_connections(name: &str, durability: &str) {
+    if broker::external_address().is_some() {
+        return skip::report(name, "an external broker does not advertise the proxy");
     }
     let count = number_from_environment("KLAMM_CUT_RECORDS", 20_000);
     let seed = number_from_environment("KLAMM_CUT_SEED", 1);
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let settings = [("klamm.durability", durability)];
-    let (tally, cuts) = cut_produce::run(Product::Klamm, folder.path(), &settings, count, seed);
-    eprintln!("{durability}, seed {seed}: {tally:?}, {cuts:?}");
+    let (tally, drop_counts) = idempotent_produce::run(Product::Klamm, folder.path(), &settings, count, seed);
+    eprintln!("{durability}, seed {seed}: {tally:?}, {drop_counts:?}");
     assert!(tally.is_exactly(count), "{count} sent, seed {seed}: {tally:?}");
-    for kind in Cut::ALL {
-        assert!(cuts.contains_key(&kind), "no connection was dropped at {kind:?}: {cuts:?}");
+    for point in DropPoint::ALL {
+        assert!(drop_counts.contains_key(&point), "no connection was dropped at {point:?}: {drop_counts:?}");
     }
 }
 
@@ -48,14 +51,14 @@ const PRODUCE: &[i16] = &[0];
 #[test]
 fn a_batch_that_arrives_after_the_abort_does_not_begin_a_transaction() {
     let name = "a_batch_that_arrives_after_the_abort_does_not_begin_a_transaction";
-    if broker::outside().is_some() {
-        return skip::note(name, "an external broker does not advertise the proxy");
+    if broker::external_address().is_some() {
+        return skip::report(name, "an external broker does not advertise the proxy");
     }
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let proxy_port = broker::reserve_port();
     let mut server = Server::new(Product::Klamm, folder.path(), Some(proxy_port), &[]);
     server.start();
-    let proxy = CuttingProxy::start(proxy_port, server.address(), Plan::only(Cut::Late, PRODUCE));
+    let proxy = DroppingProxy::start(proxy_port, server.address(), Plan::only(DropPoint::Late, PRODUCE));
     proxy.hold_late(true);
     let bootstrap = server.bootstrap();
     let topic = clients::unique_topic("late");
@@ -72,10 +75,10 @@ fn a_batch_that_arrives_after_the_abort_does_not_begin_a_transaction() {
     let record =
         BaseRecord::<[u8], [u8], _>::with_opaque_to(&topic, Box::new(0)).partition(0).payload(b"late");
     producer.send(record).map_err(|(error, _)| error).expect("send");
-    wait::until("a late batch", || proxy.cuts().get(&Cut::Late).copied());
+    wait::until("a late batch", || proxy.drop_counts().get(&DropPoint::Late).copied());
     producer.abort_transaction(clients::TIMEOUT).expect("abort");
     proxy.hold_late(false);
-    wait::until("the response to the late batch", || (proxy.late_answered() > 0).then_some(()));
+    wait::until("the response to the late batch", || (proxy.late_responses() > 0).then_some(()));
     for isolation in ["read_committed", "read_uncommitted"] {
         let consumer = clients::consumer(&bootstrap, &[("isolation.level", isolation)]);
         let (_, end) = consumer.fetch_watermarks(&topic, 0, clients::TIMEOUT).expect("watermarks");

@@ -11,7 +11,7 @@
 //! The `eos_check` binary can repeat individual rounds and run the same check against Kafka.
 
 use klamm_e2e::broker;
-use klamm_e2e::exactly_once::faults::Kinds;
+use klamm_e2e::exactly_once::faults::FaultKinds;
 use klamm_e2e::exactly_once::series::Series;
 use klamm_e2e::java::Tools;
 use klamm_e2e::random::number_from_environment;
@@ -38,32 +38,32 @@ fn cluster_transactions_are_exactly_once_under_node_faults() {
         seed: 1,
         rounds: 0..1,
         faults: 4,
-        kinds: Kinds::Both,
-        cuts: true,
+        kinds: FaultKinds::Both,
+        network_faults: true,
         java: None,
-        is_own_client: false,
+        uses_klamm_client: false,
     };
-    if let Err(failure) = series.run_on_cluster(broker::folder().path(), &[]) {
+    if let Err(failure) = series.run_on_cluster(broker::temp_dir().path(), &[]) {
         panic!("{:#?}", failure.anomalies);
     }
 }
 
-fn run(name: &str, cuts: bool, first_round: u64, rounds: u64) {
-    if broker::outside().is_some() {
-        return skip::note(name, "cannot kill an external broker");
+fn run(name: &str, network_faults: bool, first_round: u64, rounds: u64) {
+    if broker::external_address().is_some() {
+        return skip::report(name, "cannot kill an external broker");
     }
     // Without Java, the test still runs, but without Kafka's own copier.
-    let tools = Tools::need(name);
-    let folder = broker::folder();
+    let tools = Tools::require(name);
+    let folder = broker::temp_dir();
     let series = Series {
         product: Product::Klamm,
         seed: number_from_environment("KLAMM_EOS_SEED", 1),
         rounds: first_round..first_round + number_from_environment("KLAMM_EOS_ROUNDS", rounds),
         faults: usize::try_from(number_from_environment("KLAMM_EOS_FAULTS", 4)).expect("a number of faults"),
-        kinds: Kinds::Both,
-        cuts,
+        kinds: FaultKinds::Both,
+        network_faults,
         java: tools.as_ref(),
-        is_own_client: false,
+        uses_klamm_client: false,
     };
     if let Err(failure) = series.run(folder.path()) {
         let file = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.txt"));

@@ -14,13 +14,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const CLEAN_MARKER: &str = ".kafka_cleanshutdown";
 
 /// Runs a command that cannot start, and asserts that it exits quickly with one error line that contains all
 /// `words`.
-fn refused(command: &mut Command, words: &[&str]) {
-    let Finished { status, stdout, stderr } = run(command, b"", LIMIT);
+fn assert_startup_fails(command: &mut Command, words: &[&str]) {
+    let Finished { status, stdout, stderr } = run(command, b"", TIMEOUT);
     assert!(!status.success(), "the broker started\nstdout:\n{stdout}\nstderr:\n{stderr}");
     assert!(status.code().is_some(), "terminated by a signal: {status}\n{stderr}");
     assert!(!stderr.contains("panicked at"), "expected an error message, but the broker panicked:\n{stderr}");
@@ -36,7 +36,7 @@ fn refused(command: &mut Command, words: &[&str]) {
 
 /// Returns a temporary directory and, inside it, the data directory of a broker that has shut down cleanly.
 fn used_directory() -> (tempfile::TempDir, std::path::PathBuf) {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let data = folder.path().join("data");
     assert!(Options::new(&data).start().stop_gracefully().success());
     (folder, data)
@@ -45,20 +45,20 @@ fn used_directory() -> (tempfile::TempDir, std::path::PathBuf) {
 #[test]
 fn the_readme_example_works_without_klamm_on_the_path() {
     let broker = Broker::start();
-    let checkout = broker::folder();
+    let checkout = broker::temp_dir();
     fs::create_dir_all(checkout.path().join("target/release")).unwrap();
     std::os::unix::fs::symlink(klamm_e2e::binary::klamm(), checkout.path().join("target/release/klamm"))
         .unwrap();
-    let script = klamm_e2e::pages::commands_of("README.md", "greetings").join(" && ");
+    let script = klamm_e2e::pages::commands_in("README.md", "greetings").join(" && ");
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", &script]).current_dir(checkout.path());
     shell.env("PATH", "/nonexistent").env("KLAMM_BOOTSTRAP_SERVER", broker.bootstrap());
-    assert_eq!(run(&mut shell, b"", LIMIT).success(), "hello\n");
+    assert_eq!(run(&mut shell, b"", TIMEOUT).success(), "hello\n");
 }
 
 #[test]
 fn a_command_waits_for_a_broker_that_is_starting() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let port = broker::reserve_port();
     let mut list = Command::new(klamm_e2e::binary::klamm())
         .args(["topic", "list", "-vv", "--timeout", "60s", "-b", &format!("127.0.0.1:{port}")])
@@ -74,10 +74,10 @@ fn a_command_waits_for_a_broker_that_is_starting() {
 
 #[test]
 fn the_error_for_a_port_in_use_names_the_port() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = taken.local_addr().expect("its address").port();
-    refused(
+    assert_startup_fails(
         &mut Options::new(&folder.path().join("data")).port(port).command(),
         &[&port.to_string(), "in use"],
     );
@@ -86,28 +86,28 @@ fn the_error_for_a_port_in_use_names_the_port() {
 /// The suggested command keeps the original arguments and uses a free port.
 #[test]
 fn the_error_for_a_port_in_use_suggests_a_working_command() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = taken.local_addr().expect("its address").port();
     let data = folder.path().join("data");
-    let refused = run(&mut Options::new(&data).port(port).command(), b"", LIMIT);
-    let (_, line) = refused.stderr.split_once("To use a free one: ").expect("a suggested command");
+    let failed = run(&mut Options::new(&data).port(port).command(), b"", TIMEOUT);
+    let (_, line) = failed.stderr.split_once("To use a free one: ").expect("a suggested command");
     assert!(line.contains(data.to_str().expect("UTF-8")) && !line.contains(&format!(":{port}")), "{line}");
-    let mut copied = Command::new("/bin/sh")
+    let mut suggested = Command::new("/bin/sh")
         .args(["-c", &format!("exec {line}")])
         .stdout(Stdio::piped())
         .spawn()
         .expect("sh");
     let mut first = String::new();
-    BufReader::new(copied.stdout.take().expect("piped")).read_line(&mut first).expect("a line");
-    copied.kill().expect("kill");
-    copied.wait().expect("wait");
+    BufReader::new(suggested.stdout.take().expect("piped")).read_line(&mut first).expect("a line");
+    suggested.kill().expect("kill");
+    suggested.wait().expect("wait");
     assert!(first.contains("serves cluster"), "{first}");
 }
 
 #[test]
 fn the_http_root_page_describes_the_broker() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let broker = Options::new(&folder.path().join("data")).default_http().start();
     let line = broker.line_with(&["http", "/metrics"]);
     let address = line.split("http://").nth(1).and_then(|rest| rest.split('/').next()).expect("an address");
@@ -124,7 +124,7 @@ fn the_http_root_page_describes_the_broker() {
 /// error.
 #[test]
 fn the_default_http_port_falls_back_to_a_free_one() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let _taken = TcpListener::bind("127.0.0.1:8080");
     let broker = Options::new(&folder.path().join("data")).default_http().start();
     let http = broker.line_with(&["http", "/metrics"]);
@@ -134,15 +134,15 @@ fn the_default_http_port_falls_back_to_a_free_one() {
 
 #[test]
 fn the_error_for_a_locked_directory_names_it() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let data = folder.path().join("data");
     let _first = Options::new(&data).start();
-    refused(&mut Options::new(&data).command(), &[data.to_str().expect("UTF-8"), "lock"]);
+    assert_startup_fails(&mut Options::new(&data).command(), &[data.to_str().expect("UTF-8"), "lock"]);
 }
 
 #[test]
 fn a_killed_broker_leaves_no_lock() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let options = Options::new(&folder.path().join("data"));
     options.start().kill_9();
     assert!(options.start().stop_gracefully().success());
@@ -151,15 +151,15 @@ fn a_killed_broker_leaves_no_lock() {
 /// Operators read this log line in a file or the system journal, so it must contain no control characters.
 #[test]
 fn a_start_after_a_kill_logs_the_unclean_shutdown_in_plain_text() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let data = folder.path().join("data");
     let options = Options::new(&data);
     let broker = options.start();
     produce(&broker, "kept");
     broker.kill_9();
     let broker = options.start();
-    let said = broker.line_with(&["the last stop was not clean"]);
-    assert!(said.contains(data.to_str().expect("UTF-8")) && said.contains("partitions=1"), "{said}");
+    let line = broker.line_with(&["the last stop was not clean"]);
+    assert!(line.contains(data.to_str().expect("UTF-8")) && line.contains("partitions=1"), "{line}");
     assert!(!broker.output().contains('\u{1b}'), "{:?}", broker.output());
     assert!(broker.stop_gracefully().success());
     let broker = options.start();
@@ -168,16 +168,16 @@ fn a_start_after_a_kill_logs_the_unclean_shutdown_in_plain_text() {
 
 #[test]
 fn the_error_for_a_bad_log_filter_names_it() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let mut command = Options::new(&folder.path().join("data")).command();
     command.env("KLAMM_LOG", "klamm_broker=loud");
-    refused(&mut command, &["KLAMM_LOG", "klamm_broker=loud"]);
+    assert_startup_fails(&mut command, &["KLAMM_LOG", "klamm_broker=loud"]);
 }
 
 #[test]
 fn a_directory_of_another_node_is_refused() {
     let (_folder, data) = used_directory();
-    refused(&mut Options::new(&data).set("node.id", 77).command(), &["node.id", "77"]);
+    assert_startup_fails(&mut Options::new(&data).set("node.id", 77).command(), &["node.id", "77"]);
     // The failed attempt did not change the directory.
     assert!(Options::new(&data).start().stop_gracefully().success());
 }
@@ -188,16 +188,19 @@ fn a_directory_of_another_cluster_is_refused() {
     let (_other_folder, other) = used_directory();
     // One broker cannot use directories from two different clusters.
     let both = format!("{},{}", data.display(), other.display());
-    refused(&mut Options::new(Path::new(&both)).command(), &["cluster"]);
+    assert_startup_fails(&mut Options::new(Path::new(&both)).command(), &["cluster"]);
 }
 
 #[test]
 fn a_directory_with_unrelated_files_is_refused_and_left_unchanged() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let data = folder.path().join("data");
     fs::create_dir(&data).expect("create a directory");
     fs::write(data.join("diary.txt"), "dear diary").expect("write a file");
-    refused(&mut Options::new(&data).command(), &[data.to_str().expect("UTF-8"), "meta.properties"]);
+    assert_startup_fails(
+        &mut Options::new(&data).command(),
+        &[data.to_str().expect("UTF-8"), "meta.properties"],
+    );
     let names: Vec<_> =
         fs::read_dir(&data).expect("list").map(|entry| entry.expect("an entry").file_name()).collect();
     assert_eq!(names, ["diary.txt"]);
@@ -205,7 +208,7 @@ fn a_directory_with_unrelated_files_is_refused_and_left_unchanged() {
 
 #[test]
 fn the_error_for_an_unreadable_directory_names_it() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let data = folder.path().join("data");
     if rustix::process::geteuid().is_root() {
         // Root can read any directory, so put a file at the path instead, which also fails for root.
@@ -214,19 +217,22 @@ fn the_error_for_an_unreadable_directory_names_it() {
         fs::create_dir(&data).expect("create a directory");
         fs::set_permissions(&data, fs::Permissions::from_mode(0o000)).expect("remove the permissions");
     }
-    refused(&mut Options::new(&data).command(), &[data.to_str().expect("UTF-8")]);
+    assert_startup_fails(&mut Options::new(&data).command(), &[data.to_str().expect("UTF-8")]);
     fs::set_permissions(&data, fs::Permissions::from_mode(0o755)).expect("restore the permissions");
 }
 
 #[test]
 fn the_error_for_a_bad_value_names_the_setting_and_the_value() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let options = Options::new(&folder.path().join("data"));
-    refused(&mut options.clone().set("num.partitions", 0).command(), &["num.partitions", "0"]);
-    refused(&mut options.clone().set("num.partitions", "many").command(), &["num.partitions", "many"]);
+    assert_startup_fails(&mut options.clone().set("num.partitions", 0).command(), &["num.partitions", "0"]);
+    assert_startup_fails(
+        &mut options.clone().set("num.partitions", "many").command(),
+        &["num.partitions", "many"],
+    );
     let mut no_value = options.command();
     no_value.args(["--set", "num.partitions"]);
-    refused(&mut no_value, &["num.partitions"]);
+    assert_startup_fails(&mut no_value, &["num.partitions"]);
     assert!(
         !folder.path().join("data/meta.properties").exists(),
         "a failed start should not format the directory"
@@ -235,20 +241,20 @@ fn the_error_for_a_bad_value_names_the_setting_and_the_value() {
 
 #[test]
 fn the_error_for_a_bad_value_in_a_file_names_the_line() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let file = folder.path().join("server.properties");
     fs::write(&file, "# a comment\nnode.id=1\nlog.segment.bytes=tiny\n").expect("write the file");
     let mut command = Options::new(&folder.path().join("data")).command();
     command.arg("--config").arg(&file);
-    refused(&mut command, &["server.properties", "3", "log.segment.bytes", "tiny"]);
+    assert_startup_fails(&mut command, &["server.properties", "3", "log.segment.bytes", "tiny"]);
     let mut missing = Options::new(&folder.path().join("data")).command();
     missing.arg("--config").arg(folder.path().join("gone.properties"));
-    refused(&mut missing, &["gone.properties"]);
+    assert_startup_fails(&mut missing, &["gone.properties"]);
 }
 
 #[test]
 fn an_unknown_key_logs_a_warning_that_suggests_the_closest_key() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let broker = Options::new(&folder.path().join("data")).set("num.partition", 3).start();
     broker.line_with(&["num.partition is", "num.partitions"]);
 }
@@ -256,19 +262,19 @@ fn an_unknown_key_logs_a_warning_that_suggests_the_closest_key() {
 /// Running without the configured security would be worse than not starting.
 #[test]
 fn an_unsupported_authorizer_prevents_startup() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let options = Options::new(&folder.path().join("data"));
     let authorizer = options.clone().set("authorizer.class.name", "com.example.NoSuchAuthorizer");
-    refused(&mut authorizer.command(), &["authorizer.class.name"]);
+    assert_startup_fails(&mut authorizer.command(), &["authorizer.class.name"]);
 }
 
 #[test]
 fn a_bare_command_prints_help() {
-    let bare = run(&mut Command::new(klamm_e2e::binary::klamm()), b"", LIMIT);
+    let bare = run(&mut Command::new(klamm_e2e::binary::klamm()), b"", TIMEOUT);
     assert!(format!("{}{}", bare.stdout, bare.stderr).contains("serve"), "{bare:?}");
-    let version = run(Command::new(klamm_e2e::binary::klamm()).arg("--version"), b"", LIMIT).success();
+    let version = run(Command::new(klamm_e2e::binary::klamm()).arg("--version"), b"", TIMEOUT).success();
     assert!(version.starts_with("klamm "), "{version}");
-    let unknown = run(Command::new(klamm_e2e::binary::klamm()).arg("swim"), b"", LIMIT);
+    let unknown = run(Command::new(klamm_e2e::binary::klamm()).arg("swim"), b"", TIMEOUT);
     assert!(!unknown.status.success() && unknown.stderr.contains("swim"), "{unknown:?}");
 }
 
@@ -280,7 +286,7 @@ fn termination_signals_cause_a_clean_shutdown() {
     let is_hangup_ignored = ignored.trim().ends_with(['1', '3', '5', '7', '9', 'b', 'd', 'f']);
     let signals = [Signal::TERM, Signal::INT, Signal::HUP];
     for signal in signals.into_iter().filter(|signal| *signal != Signal::HUP || !is_hangup_ignored) {
-        let folder = broker::folder();
+        let folder = broker::temp_dir();
         let data = folder.path().join("data");
         let options = Options::new(&data);
         let broker = options.start();
@@ -303,7 +309,7 @@ fn termination_signals_cause_a_clean_shutdown() {
 fn a_waiting_fetch_does_not_delay_the_stop() {
     let broker = Broker::start();
     if broker.process_id().is_none() {
-        return skip::note("a_waiting_fetch_does_not_delay_the_stop", "cannot stop an external broker");
+        return skip::report("a_waiting_fetch_does_not_delay_the_stop", "cannot stop an external broker");
     }
     produce(&broker, "idle");
     let consumer = clients::consumer(
@@ -314,9 +320,9 @@ fn a_waiting_fetch_does_not_delay_the_stop() {
     let mut count = 0;
     clients::read_to_end(&consumer, |_| count += 1);
     assert_eq!(count, 10);
-    let begun = Instant::now();
+    let started = Instant::now();
     assert!(broker.stop_gracefully().success());
-    assert!(begun.elapsed() < Duration::from_secs(5), "shutdown took {:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(5), "shutdown took {:?}", started.elapsed());
 }
 
 fn produce(broker: &Broker, topic: &str) {

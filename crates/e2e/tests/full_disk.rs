@@ -14,8 +14,8 @@ const DISK_MIB: u32 = 48;
 const VALUE_BYTES: usize = 300_000;
 
 /// The delivery timeouts for records that fit on the disk, and for records that may not.
-const PATIENT_MS: &str = "60000";
-const SHORT_MS: &str = "2000";
+const LONG_TIMEOUT_MS: &str = "60000";
+const SHORT_TIMEOUT_MS: &str = "2000";
 
 /// Sends `count` records and returns how many were acknowledged.
 fn produce(broker: &Broker, topic: &str, count: usize, timeout_ms: &str) -> usize {
@@ -27,16 +27,16 @@ fn produce(broker: &Broker, topic: &str, count: usize, timeout_ms: &str) -> usiz
         clients::send(&producer, record.partition(0).payload(&value));
     }
     clients::flush(&producer);
-    let taken = |(_, delivery): &&(usize, Delivery)| matches!(delivery, Delivery::Acknowledged(..));
-    producer.context().take().iter().filter(taken).count()
+    let is_acknowledged = |(_, delivery): &&(usize, Delivery)| matches!(delivery, Delivery::Acknowledged(..));
+    producer.context().take().iter().filter(is_acknowledged).count()
 }
 
 #[test]
 #[ignore = "interop: needs unshare and nsenter"]
 fn a_topic_can_be_deleted_after_a_restart_on_a_full_disk() {
     const NAME: &str = "a_topic_can_be_deleted_after_a_restart_on_a_full_disk";
-    if broker::outside().is_some() {
-        return skip::note(NAME, "cannot start an external broker");
+    if broker::external_address().is_some() {
+        return skip::report(NAME, "cannot start an external broker");
     }
     let Some(disk) = SmallDisk::mount(NAME, DISK_MIB) else { return };
     let options = Options::new(&disk.path().join("data"));
@@ -44,20 +44,20 @@ fn a_topic_can_be_deleted_after_a_restart_on_a_full_disk() {
     for topic in ["first", "second", "kept"] {
         clients::create_topic(&broker.bootstrap(), topic, 1, &[]);
     }
-    assert_eq!(produce(&broker, "first", 60, PATIENT_MS), 60);
-    assert_eq!(produce(&broker, "second", 40, PATIENT_MS), 40);
-    assert!(produce(&broker, "second", 110, SHORT_MS) < 110);
-    for (topic, is_stopped) in [("first", true), ("second", false)] {
+    assert_eq!(produce(&broker, "first", 60, LONG_TIMEOUT_MS), 60);
+    assert_eq!(produce(&broker, "second", 40, LONG_TIMEOUT_MS), 40);
+    assert!(produce(&broker, "second", 110, SHORT_TIMEOUT_MS) < 110);
+    for (topic, is_graceful) in [("first", true), ("second", false)] {
         disk.fill();
-        assert_eq!(produce(&broker, "kept", 1, SHORT_MS), 0);
-        if is_stopped {
+        assert_eq!(produce(&broker, "kept", 1, SHORT_TIMEOUT_MS), 0);
+        if is_graceful {
             assert!(broker.stop_gracefully().success(), "a full disk should not prevent a clean shutdown");
         } else {
             broker.kill_9();
         }
         disk.fill();
         broker = options.start_on(&disk);
-        assert_eq!(produce(&broker, "kept", 1, SHORT_MS), 0);
+        assert_eq!(produce(&broker, "kept", 1, SHORT_TIMEOUT_MS), 0);
         wait_for_gauge(&broker, "1");
         let admin = clients::admin(&broker.bootstrap());
         let deleted =
@@ -66,7 +66,7 @@ fn a_topic_can_be_deleted_after_a_restart_on_a_full_disk() {
         // The broker probes for space with a temporary file. If the disk is filled while that file exists, it
         // does not stay full.
         wait_for_gauge(&broker, "0");
-        assert_eq!(produce(&broker, "kept", 1, PATIENT_MS), 1);
+        assert_eq!(produce(&broker, "kept", 1, LONG_TIMEOUT_MS), 1);
     }
 }
 

@@ -17,11 +17,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// The number of lines to send between two checks of the members.
-const FEW: usize = 120;
-const MANY: usize = 10_000;
+const LINES_PER_CHECK: usize = 120;
+const LINES_PER_BURST: usize = 10_000;
 const PARTITIONS: i32 = 12;
-const LIMIT: Duration = Duration::from_secs(180);
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const TIMEOUT: Duration = Duration::from_secs(180);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A consumer that prints the partition and value of every record, separated by a tab.
 const PYTHON: &str = "
@@ -122,11 +122,11 @@ impl Libraries {
 #[ignore = "interop: needs Java, Python and kcat"]
 fn every_line_is_consumed_while_members_are_killed_and_added() {
     let name = "every_line_is_consumed_while_members_are_killed_and_added";
-    let Some(tools) = Tools::need(name) else { return };
-    let Some(kcat) = skip::need(name, "kcat") else { return };
-    let Some(python) = python::need(name) else { return };
-    let folder = broker::folder();
-    let broker = match broker::outside() {
+    let Some(tools) = Tools::require(name) else { return };
+    let Some(kcat) = skip::require(name, "kcat") else { return };
+    let Some(python) = python::require(name) else { return };
+    let folder = broker::temp_dir();
+    let broker = match broker::external_address() {
         Some(_) => Broker::start(),
         None => {
             Options::new(&folder.path().join("data")).set("group.initial.rebalance.delay.ms", 200).start()
@@ -135,26 +135,33 @@ fn every_line_is_consumed_while_members_are_killed_and_added() {
     let topic = unique_topic("file");
     let group = unique_topic("readers");
     clients::create_topic(&broker.bootstrap(), &topic, PARTITIONS, &[]);
-    let with = Libraries { tools, kcat, python, bootstrap: broker.bootstrap(), topic, group };
-    let mut members = vec![with.kcat(), with.kcat(), with.java(), with.java(), with.python(), with.python()];
+    let libraries = Libraries { tools, kcat, python, bootstrap: broker.bootstrap(), topic, group };
+    let mut members = vec![
+        libraries.kcat(),
+        libraries.kcat(),
+        libraries.java(),
+        libraries.java(),
+        libraries.python(),
+        libraries.python(),
+    ];
 
-    let mut file = File::open(&with);
+    let mut file = FileProducer::open(&libraries);
     // Every member must have consumed records before the first one is killed.
     file.send_until(
         || members.iter().all(|member| !member.lines.text().is_empty()),
         "all members have consumed records",
     );
-    for doomed in [0, 2, 4] {
-        members[doomed].kill();
+    for index in [0, 2, 4] {
+        members[index].kill();
     }
-    file.send(MANY);
-    members.extend([with.kcat(), with.java(), with.python()]);
+    file.send(LINES_PER_BURST);
+    members.extend([libraries.kcat(), libraries.java(), libraries.python()]);
     file.send_until(
         || members.iter().all(|member| !member.lines.text().is_empty()),
         "the new members have consumed records",
     );
     members[1].kill();
-    file.send(MANY);
+    file.send(LINES_PER_BURST);
 
     let lines = file.sent;
     let missing = || {
@@ -166,52 +173,52 @@ fn every_line_is_consumed_while_members_are_killed_and_added() {
         }
         missing.len()
     };
-    let done = wait::until_by(Instant::now() + LIMIT, || {
-        std::thread::sleep(LOOK_INTERVAL);
+    let done = wait::until_by(Instant::now() + TIMEOUT, || {
+        std::thread::sleep(CHECK_INTERVAL);
         (missing() == 0).then_some(())
     });
     assert!(done.is_some(), "{} of {} lines were not consumed", missing(), lines.len());
 }
 
 /// Produces the numbered lines of a file that every checkout has.
-struct File {
+struct FileProducer {
     text: String,
     producer: BaseProducer,
     topic: String,
     sent: Vec<String>,
 }
 
-impl File {
-    fn open(with: &Libraries) -> Self {
-        let mut config = clients::config(&with.bootstrap);
+impl FileProducer {
+    fn open(libraries: &Libraries) -> Self {
+        let mut config = clients::config(&libraries.bootstrap);
         Self {
             text: std::fs::read_to_string(binary::workspace_root().join("Cargo.lock")).expect("Cargo.lock"),
             producer: config.set("enable.idempotence", "true").create().expect("a producer"),
-            topic: with.topic.clone(),
+            topic: libraries.topic.clone(),
             sent: Vec::new(),
         }
     }
 
     /// Sends `count` more lines, spread evenly over the partitions, and waits for their acknowledgements.
     fn send(&mut self, count: usize) {
-        let begin = self.sent.len();
-        let numbered = self.text.lines().cycle().enumerate().skip(begin).take(count);
+        let start = self.sent.len();
+        let numbered = self.text.lines().cycle().enumerate().skip(start).take(count);
         self.sent.extend(numbered.map(|(number, line)| format!("{number} {line}")));
-        for (number, line) in self.sent.iter().enumerate().skip(begin) {
+        for (number, line) in self.sent.iter().enumerate().skip(start) {
             let partition = i32::try_from(number % PARTITIONS as usize).expect("a partition");
             let record = BaseRecord::<(), _>::to(&self.topic).partition(partition).payload(line);
             self.producer.send(record).map_err(|(error, _)| error).expect("the producer queue has space");
         }
-        self.producer.flush(LIMIT).expect("every line is acknowledged");
+        self.producer.flush(TIMEOUT).expect("every line is acknowledged");
     }
 
     /// Keeps sending until `condition` holds, so that members that join late also have records to read.
-    fn send_until(&mut self, mut has_happened: impl FnMut() -> bool, what: &str) {
-        let deadline = Instant::now() + LIMIT;
-        while !has_happened() {
-            assert!(Instant::now() < deadline, "timed out after {LIMIT:?} waiting until {what}");
-            self.send(FEW);
-            std::thread::sleep(LOOK_INTERVAL);
+    fn send_until(&mut self, mut condition: impl FnMut() -> bool, what: &str) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !condition() {
+            assert!(Instant::now() < deadline, "timed out after {TIMEOUT:?} waiting until {what}");
+            self.send(LINES_PER_CHECK);
+            std::thread::sleep(CHECK_INTERVAL);
         }
     }
 }

@@ -3,7 +3,7 @@
 use klamm_e2e::broker::{self, Broker, Options};
 use klamm_e2e::clients::{self, unique_topic};
 use klamm_e2e::java::Tools;
-use klamm_e2e::pages::commands_of;
+use klamm_e2e::pages::commands_in;
 use klamm_e2e::process;
 use klamm_e2e::skip;
 use rdkafka::producer::BaseRecord;
@@ -22,7 +22,7 @@ const API_VERSIONS: &str = "org.apache.kafka.tools.BrokerApiVersionsCommand";
 const DUMP_LOG: &str = "org.apache.kafka.tools.DumpLogSegments";
 
 /// Runs a tool against a broker, asserts that it succeeds, and returns its standard output.
-fn tool(tools: &Tools, class: &str, broker: &Broker, arguments: &[&str], stdin: &str) -> String {
+fn run_tool(tools: &Tools, class: &str, broker: &Broker, arguments: &[&str], stdin: &str) -> String {
     let bootstrap = broker.bootstrap();
     let mut all = vec!["--bootstrap-server", &bootstrap];
     all.extend_from_slice(arguments);
@@ -32,11 +32,11 @@ fn tool(tools: &Tools, class: &str, broker: &Broker, arguments: &[&str], stdin: 
 #[test]
 #[ignore = "interop: needs Java"]
 fn the_quick_start_works_as_written() {
-    let Some(tools) = Tools::need("the_quick_start_works_as_written") else { return };
+    let Some(tools) = Tools::require("the_quick_start_works_as_written") else { return };
     let broker = Broker::start();
     let topic = unique_topic("quick");
     // Imitate the directory layout of Kafka's distribution.
-    let distribution = broker::folder();
+    let distribution = broker::temp_dir();
     let scripts = distribution.path().join("bin");
     std::fs::create_dir(&scripts).expect("create bin");
     for (name, class) in [
@@ -50,7 +50,7 @@ fn the_quick_start_works_as_written() {
         std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o755))
             .expect("make the script executable");
     }
-    let outputs: Vec<String> = commands_of("docs/quick-start.md", "bin/kafka-")
+    let outputs: Vec<String> = commands_in("docs/quick-start.md", "bin/kafka-")
         .iter()
         .map(|command| command.replace("127.0.0.1:9092", &broker.bootstrap()).replace("lines", &topic))
         .map(|command| {
@@ -59,22 +59,22 @@ fn the_quick_start_works_as_written() {
             process::run(&mut shell, b"", Duration::from_secs(90)).success()
         })
         .collect();
-    let [created, _, records, of_group, end] = &outputs[..] else {
+    let [created, _, records, group_records, end_offset] = &outputs[..] else {
         panic!("the page has unexpected commands: {outputs:?}")
     };
     assert!(created.contains(&format!("Created topic {topic}.")), "{created}");
     assert_eq!(records, "1\n2\n3\n4\n5\n");
-    assert_eq!(of_group, records);
-    assert_eq!(end.trim(), format!("{topic}:0:5"));
+    assert_eq!(group_records, records);
+    assert_eq!(end_offset.trim(), format!("{topic}:0:5"));
 }
 
 #[test]
 #[ignore = "interop: needs Java"]
 fn kafkas_tools_manage_topics_and_configurations() {
-    let Some(tools) = Tools::need("kafkas_tools_manage_topics_and_configurations") else { return };
+    let Some(tools) = Tools::require("kafkas_tools_manage_topics_and_configurations") else { return };
     let broker = Broker::start();
     let topic = unique_topic("java");
-    let run = |class: &str, arguments: &[&str]| tool(&tools, class, &broker, arguments, "");
+    let run = |class: &str, arguments: &[&str]| run_tool(&tools, class, &broker, arguments, "");
 
     let created =
         run(TOPICS, &["--create", "--topic", &topic, "--partitions", "3", "--config", "retention.ms=60000"]);
@@ -109,11 +109,14 @@ fn kafkas_tools_manage_topics_and_configurations() {
 #[test]
 #[ignore = "interop: needs Java"]
 fn the_console_producer_and_consumer_round_trip_every_codec() {
-    let Some(tools) = Tools::need("the_console_producer_and_consumer_round_trip_every_codec") else { return };
+    let Some(tools) = Tools::require("the_console_producer_and_consumer_round_trip_every_codec") else {
+        return;
+    };
     let broker = Broker::start();
     let topic = unique_topic("console");
     clients::create_topic(&broker.bootstrap(), &topic, 1, &[]);
-    let run = |class: &str, arguments: &[&str], stdin: &str| tool(&tools, class, &broker, arguments, stdin);
+    let run =
+        |class: &str, arguments: &[&str], stdin: &str| run_tool(&tools, class, &broker, arguments, stdin);
     let lines: String = (0..200).map(|n| format!("key{n}:value {n}\n")).collect();
     let keyed =
         ["--topic", &topic, "--reader-property", "parse.key=true", "--reader-property", "key.separator=:"];
@@ -135,7 +138,7 @@ fn the_console_producer_and_consumer_round_trip_every_codec() {
 
     let offsets = run(OFFSETS, &["--topic", &topic], "");
     assert_eq!(offsets.trim(), format!("{topic}:0:1000"));
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let file = folder.path().join("delete.json");
     let json = format!(r#"{{"partitions":[{{"topic":"{topic}","partition":0,"offset":250}}],"version":1}}"#);
     std::fs::write(&file, json).expect("write the file");
@@ -148,9 +151,9 @@ fn the_console_producer_and_consumer_round_trip_every_codec() {
 #[test]
 #[ignore = "interop: needs Java"]
 fn the_api_versions_tool_reports_usable_versions() {
-    let Some(tools) = Tools::need("the_api_versions_tool_reports_usable_versions") else { return };
+    let Some(tools) = Tools::require("the_api_versions_tool_reports_usable_versions") else { return };
     let broker = Broker::start();
-    let versions = tool(&tools, API_VERSIONS, &broker, &[], "");
+    let versions = run_tool(&tools, API_VERSIONS, &broker, &[], "");
     for api in ["Produce(0)", "Fetch(1)", "ListOffsets(2)", "Metadata(3)", "CreateTopics(19)"] {
         let line = versions
             .lines()
@@ -165,20 +168,20 @@ fn the_api_versions_tool_reports_usable_versions() {
 #[test]
 #[ignore = "interop: needs Java"]
 fn the_dump_tool_reads_our_files() {
-    let Some(tools) = Tools::need("the_dump_tool_reads_our_files") else { return };
-    if broker::outside().is_some() {
-        return skip::note(
+    let Some(tools) = Tools::require("the_dump_tool_reads_our_files") else { return };
+    if broker::external_address().is_some() {
+        return skip::report(
             "the_dump_tool_reads_our_files",
             "cannot read the directory of an external broker",
         );
     }
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let data = folder.path().join("data");
     let options = Options::new(&data);
     let broker = options.start();
     clients::create_topic(&broker.bootstrap(), "dumped", 1, &[("retention.ms", "777000")]);
     let lines: String = (0..50).map(|n| format!("value {n}\n")).collect();
-    tool(&tools, PRODUCER, &broker, &["--topic", "dumped"], &lines);
+    run_tool(&tools, PRODUCER, &broker, &["--topic", "dumped"], &lines);
     // Flushing records one at a time makes the broker preallocate space past the log end.
     clients::create_topic(&broker.bootstrap(), "live", 1, &[]);
     let producer = clients::producer(&broker.bootstrap(), &[]);
@@ -195,9 +198,9 @@ fn the_dump_tool_reads_our_files() {
     assert!(dumped.contains("invalid bytes at the end"), "{dumped}");
     assert!(broker.stop_gracefully().success());
 
-    let dump = |path: &Path, more: &[&str]| {
+    let dump = |path: &Path, extra_arguments: &[&str]| {
         let mut arguments = vec!["--files", path.to_str().expect("UTF-8")];
-        arguments.extend_from_slice(more);
+        arguments.extend_from_slice(extra_arguments);
         tools.run(DUMP_LOG, &arguments, b"").success()
     };
     let records = dump(&first_file(&data.join("dumped-0"), "log"), &["--print-data-log"]);

@@ -10,58 +10,58 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 const NODE: i32 = 4;
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Short timeouts, so that a dead broker is detected quickly.
-const SOON: &str = "broker.session.timeout.ms=3000\nbroker.heartbeat.interval.ms=300\n";
+const FAST_FAILOVER_SETTINGS: &str = "broker.session.timeout.ms=3000\nbroker.heartbeat.interval.ms=300\n";
 
 #[test]
 #[ignore = "interop: needs Java"]
 fn no_record_is_lost_while_brokers_of_a_mixed_cluster_restart() {
     let name = "no_record_is_lost_while_brokers_of_a_mixed_cluster_restart";
-    let Some(tools) = Tools::need(name) else { return };
-    let folder = broker::folder();
-    let mut cluster = KafkaCluster::start(&tools, folder.path(), SOON);
+    let Some(tools) = Tools::require(name) else { return };
+    let folder = broker::temp_dir();
+    let mut cluster = KafkaCluster::start(&tools, folder.path(), FAST_FAILOVER_SETTINGS);
     let port = reserve_port();
-    let options = Options::of_file(&cluster.properties_of(NODE, port, SOON));
-    let ours = options.start();
-    let bootstrap = format!("{},{}", cluster.bootstrap(), ours.bootstrap());
+    let options = Options::from_file(&cluster.write_broker_properties(NODE, port, FAST_FAILOVER_SETTINGS));
+    let klamm = options.start();
+    let bootstrap = format!("{},{}", cluster.bootstrap(), klamm.bootstrap());
     // Each partition has a different leader, and the Klamm broker is a replica of all of them.
-    load::create_topic(&ours.bootstrap(), [&[4, 1, 2], &[1, 4, 3], &[2, 3, 4]]);
+    load::create_topic(&klamm.bootstrap(), [&[4, 1, 2], &[1, 4, 3], &[2, 3, 4]]);
 
     let stop = AtomicBool::new(false);
     let acked = std::thread::scope(|scope| {
         let producing = scope.spawn(|| load::produce(&bootstrap, &stop));
-        let stopping = load::Stop(&stop);
+        let stopping = load::StopOnDrop(&stop);
         load::wait_for_all_in_sync(&bootstrap, "initially");
-        ours.kill_9();
-        let ours = options.start();
+        klamm.kill_9();
+        let klamm = options.start();
         load::wait_for_all_in_sync(&bootstrap, "after killing Klamm");
         cluster.kill_9(2);
         cluster.restart(2);
         load::wait_for_all_in_sync(&bootstrap, "after killing Kafka");
-        assert!(ours.stop_gracefully().success());
-        let ours = options.start();
+        assert!(klamm.stop_gracefully().success());
+        let klamm = options.start();
         load::wait_for_all_in_sync(&bootstrap, "after a clean shutdown of Klamm");
         drop(stopping);
-        (producing.join().expect("the producer"), ours)
+        (producing.join().expect("the producer"), klamm)
     });
-    let (acked, ours): (_, Broker) = acked;
+    let (acked, klamm): (_, Broker) = acked;
 
     load::check(&bootstrap, &acked);
     load::wait_for_all_in_sync(&bootstrap, "after the last record");
-    assert!(ours.stop_gracefully().success());
+    assert!(klamm.stop_gracefully().success());
     for (partition, leader) in [(0, 1), (1, 1), (2, 2)] {
-        let own = load::log_of(&folder.path().join(format!("klamm-{NODE}")), partition);
+        let klamm_log = load::log_bytes(&folder.path().join(format!("klamm-{NODE}")), partition);
         assert!(
-            own == load::log_of(&cluster.data(leader - 1), partition),
+            klamm_log == load::log_bytes(&cluster.data(leader - 1), partition),
             "the logs of partition {partition} differ"
         );
     }
 }
 
 /// Returns the standard error of a broker that fails to start.
-fn refusal(options: &Options) -> String {
-    let finished = process::run(&mut options.command(), b"", LIMIT);
+fn startup_error(options: &Options) -> String {
+    let finished = process::run(&mut options.command(), b"", TIMEOUT);
     assert!(!finished.status.success());
     finished.stderr
 }
@@ -69,25 +69,29 @@ fn refusal(options: &Options) -> String {
 #[test]
 #[ignore = "interop: needs Java"]
 fn a_broker_that_cannot_join_reports_the_reason() {
-    let Some(tools) = Tools::need("a_broker_that_cannot_join_reports_the_reason") else { return };
-    let folder = broker::folder();
-    let cluster = KafkaCluster::start(&tools, folder.path(), SOON);
+    let Some(tools) = Tools::require("a_broker_that_cannot_join_reports_the_reason") else { return };
+    let folder = broker::temp_dir();
+    let cluster = KafkaCluster::start(&tools, folder.path(), FAST_FAILOVER_SETTINGS);
     let port = reserve_port();
-    let file = cluster.properties_of(NODE, port, SOON);
-    let _ours = Options::of_file(&file).start();
+    let file = cluster.write_broker_properties(NODE, port, FAST_FAILOVER_SETTINGS);
+    let _klamm = Options::from_file(&file).start();
     let other =
-        || Options::of_file(&file).set("listeners", format!("PLAINTEXT://127.0.0.1:{}", reserve_port()));
+        || Options::from_file(&file).set("listeners", format!("PLAINTEXT://127.0.0.1:{}", reserve_port()));
     let fresh = |name: &str| other().set("log.dirs", folder.path().join(name).display());
 
-    let taken = refusal(&fresh("second"));
-    assert!(taken.contains("a broker with node.id=4 is alive in cluster"), "{taken}");
-    let brokers = refusal(
+    let duplicate_id_error = startup_error(&fresh("second"));
+    assert!(
+        duplicate_id_error.contains("a broker with node.id=4 is alive in cluster"),
+        "{duplicate_id_error}"
+    );
+    let wrong_listener_error = startup_error(
         &fresh("third").set("node.id", 5).set("controller.quorum.bootstrap.servers", cluster.bootstrap()),
     );
-    assert!(brokers.contains("is a listener of a broker"), "{brokers}");
+    assert!(wrong_listener_error.contains("is a listener of a broker"), "{wrong_listener_error}");
     // Use a directory that was formatted for a different cluster.
-    let own = folder.path().join("own");
-    drop(Options::new(&own).set("node.id", 5).start());
-    let foreign = refusal(&other().set("node.id", 5).set("log.dirs", own.display()));
-    assert!(foreign.contains("the log directories belong to cluster"), "{foreign}");
+    let standalone_dir = folder.path().join("own");
+    drop(Options::new(&standalone_dir).set("node.id", 5).start());
+    let wrong_cluster_error =
+        startup_error(&other().set("node.id", 5).set("log.dirs", standalone_dir.display()));
+    assert!(wrong_cluster_error.contains("the log directories belong to cluster"), "{wrong_cluster_error}");
 }

@@ -6,9 +6,9 @@
 
 use klamm_e2e::broker;
 use klamm_e2e::clients::{self, TIMEOUT};
-use klamm_e2e::java::{KAFKA_VERSION, KAFKA_VERSION_BEFORE, Tools};
-use klamm_e2e::kafka::{Layout, Node};
-use klamm_e2e::raw::{self, Answer, Bytes};
+use klamm_e2e::java::{KAFKA_VERSION, PREVIOUS_KAFKA_VERSION, Tools};
+use klamm_e2e::kafka::{Node, QuorumKind};
+use klamm_e2e::raw::{self, ByteWriter, Reply};
 use klamm_e2e::{skip, wait};
 use rdkafka::consumer::{CommitMode, Consumer};
 use rdkafka::message::Message;
@@ -20,47 +20,47 @@ use std::time::{Duration, Instant};
 
 const TOPIC: &str = "events";
 /// A rebalance that waits for a previous member takes a session timeout.
-const GROUP_LIMIT: Duration = Duration::from_secs(90);
+const GROUP_TIMEOUT: Duration = Duration::from_secs(90);
 const DUMP_LOG: &str = "org.apache.kafka.tools.DumpLogSegments";
 const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
 
 /// Produces `count` values, `<prefix>0` and onwards, to partition 0 and checks that all are acknowledged.
-fn produce(bootstrap: &str, stem: &str, count: usize) {
+fn produce(bootstrap: &str, prefix: &str, count: usize) {
     let producer = clients::producer(bootstrap, &[]);
-    send(&producer, stem, count);
+    send(&producer, prefix, count);
     assert_eq!(producer.context().count(), count);
 }
 
-fn send(producer: &rdkafka::producer::BaseProducer<clients::Deliveries>, stem: &str, count: usize) {
+fn send(producer: &rdkafka::producer::BaseProducer<clients::Deliveries>, prefix: &str, count: usize) {
     for number in 0..count {
-        let value = format!("{stem}{number}");
-        let record = BaseRecord::with_opaque_to(TOPIC, Box::new(number)).partition(0).key(stem.as_bytes());
+        let value = format!("{prefix}{number}");
+        let record = BaseRecord::with_opaque_to(TOPIC, Box::new(number)).partition(0).key(prefix.as_bytes());
         clients::send(producer, record.payload(value.as_bytes()));
     }
     clients::flush(producer);
-    let refused = producer.context().so_far();
-    assert!(refused.iter().all(|(_, delivery)| matches!(delivery, clients::Delivery::Acknowledged(..))));
+    let deliveries = producer.context().snapshot();
+    assert!(deliveries.iter().all(|(_, delivery)| matches!(delivery, clients::Delivery::Acknowledged(..))));
 }
 
 /// How a test transaction ends.
-enum End {
+enum Ending {
     Commit,
     Abort,
     Open,
 }
 
-fn transaction(bootstrap: &str, id: &str, stem: &str, count: usize, end: &End) {
+fn transaction(bootstrap: &str, id: &str, prefix: &str, count: usize, end: &Ending) {
     // The long timeout keeps an open transaction open, however long the brokers take to start.
     let settings = [("transactional.id", id), ("transaction.timeout.ms", "900000")];
     let producer = clients::producer(bootstrap, &settings);
     producer.init_transactions(TIMEOUT).expect("init transactions");
     producer.begin_transaction().expect("begin");
-    send(&producer, stem, count);
+    send(&producer, prefix, count);
     match end {
-        End::Commit => producer.commit_transaction(TIMEOUT).expect("commit"),
-        End::Abort => producer.abort_transaction(TIMEOUT).expect("abort"),
-        End::Open => {}
+        Ending::Commit => producer.commit_transaction(TIMEOUT).expect("commit"),
+        Ending::Abort => producer.abort_transaction(TIMEOUT).expect("abort"),
+        Ending::Open => {}
     }
 }
 
@@ -76,7 +76,7 @@ fn values(bootstrap: &str, isolation: &str) -> Vec<String> {
 }
 
 /// Writes to many partitions at once until Klamm creates a commit journal, which Kafka must tolerate.
-fn commit_until(bootstrap: &str, journal: &Path) {
+fn produce_until_journal_exists(bootstrap: &str, journal: &Path) {
     clients::create_topic(bootstrap, "many", 16, &[]);
     let producer = clients::producer(bootstrap, &[]);
     wait::until("a commit journal", || {
@@ -89,8 +89,8 @@ fn commit_until(bootstrap: &str, journal: &Path) {
     });
 }
 
-fn numbered(stem: &str, count: usize) -> Vec<String> {
-    (0..count).map(|number| format!("{stem}{number}")).collect()
+fn numbered(prefix: &str, count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("{prefix}{number}")).collect()
 }
 
 fn offsets_of(partition: i32, offset: Offset) -> TopicPartitionList {
@@ -112,7 +112,7 @@ fn read_in_group(bootstrap: &str, count: usize) -> Vec<String> {
         [("group.id", "readers"), ("auto.offset.reset", "earliest"), ("enable.auto.commit", "false")];
     let consumer = clients::consumer(bootstrap, &settings);
     consumer.subscribe(&[TOPIC]).expect("subscribe");
-    let deadline = Instant::now() + GROUP_LIMIT;
+    let deadline = Instant::now() + GROUP_TIMEOUT;
     let mut values = Vec::new();
     let mut next = 0;
     while values.len() < count {
@@ -128,44 +128,44 @@ fn read_in_group(bootstrap: &str, count: usize) -> Vec<String> {
 
 /// Returns a broker's raw responses to a set of Fetch and ListOffsets requests, without the fields that a
 /// restart changes.
-fn answers(bootstrap: &str) -> BTreeMap<String, Vec<u8>> {
-    let ask = |api_key, version, body: &Bytes| {
+fn fetch_responses(bootstrap: &str) -> BTreeMap<String, Vec<u8>> {
+    let send_raw = |api_key, version, body: &ByteWriter| {
         let address = bootstrap.parse().expect("an address");
         match raw::exchange(address, &raw::request(api_key, version, 7, &body.0)) {
-            Answer::Frame(frame) => frame,
+            Reply::Frame(frame) => frame,
             other => panic!("{other:?}"),
         }
     };
-    let mut answers = BTreeMap::new();
+    let mut responses = BTreeMap::new();
     for isolation in [READ_UNCOMMITTED, READ_COMMITTED] {
         for offset in [0, 50, 103, 108, 112, 116, 120] {
-            let mut body = Bytes::default();
+            let mut body = ByteWriter::default();
             body.i32(-1).i32(0).i32(0).i32(1 << 20).i8(isolation).i32(0).i32(-1); // no fetch session
             body.i32(1).string(TOPIC).i32(1).i32(0).i32(-1).i64(offset).i64(-1).i32(1 << 20);
             body.i32(0).string(""); // no forgotten topics, no rack
-            answers.insert(format!("Fetch isolation {isolation} offset {offset}"), ask(1, 11, &body));
+            responses.insert(format!("Fetch isolation {isolation} offset {offset}"), send_raw(1, 11, &body));
         }
         // -1 requests the latest offset and -2 the earliest. 1 is a timestamp before all records.
         for timestamp in [-1, -2, 1] {
-            let mut body = Bytes::default();
+            let mut body = ByteWriter::default();
             body.i32(-1).i8(isolation).i32(1).string(TOPIC).i32(1).i32(0).i32(-1).i64(timestamp);
-            let mut answer = ask(2, 5, &body);
+            let mut response = send_raw(2, 5, &body);
             if timestamp == -1 {
                 // Drop the leader epoch, which increases with each start.
-                answer.truncate(answer.len() - 4);
+                response.truncate(response.len() - 4);
             }
-            answers.insert(format!("ListOffsets isolation {isolation} timestamp {timestamp}"), answer);
+            responses.insert(format!("ListOffsets isolation {isolation} timestamp {timestamp}"), response);
         }
     }
-    answers
+    responses
 }
 
-fn assert_same_answers(kafka: &BTreeMap<String, Vec<u8>>, klamm: &BTreeMap<String, Vec<u8>>) {
+fn assert_same_responses(kafka: &BTreeMap<String, Vec<u8>>, klamm: &BTreeMap<String, Vec<u8>>) {
     // The responses must differ between isolation levels, or the comparison would not test transactions.
     assert_ne!(kafka["Fetch isolation 0 offset 103"], kafka["Fetch isolation 1 offset 103"]);
-    for (request, answer) in kafka {
+    for (request, response) in kafka {
         assert_eq!(
-            answer, &klamm[request],
+            response, &klamm[request],
             "{request}: Kafka's response is on the left, Klamm's on the right"
         );
     }
@@ -183,7 +183,7 @@ fn files(folder: &Path, is_wanted: &dyn Fn(&str) -> bool) -> Vec<PathBuf> {
 }
 
 /// Returns the contents of the internal topics' segment files.
-fn internal(data: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+fn internal_topic_logs(data: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let is_wanted = |path: &str| {
         path.ends_with(".log")
             && (path.contains("__consumer_offsets") || path.contains("__transaction_state"))
@@ -195,14 +195,14 @@ fn internal(data: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// Asserts that the bytes that Kafka wrote to the internal topics are unchanged. Groups may have appended
 /// more.
-fn assert_grown(kept: &BTreeMap<PathBuf, Vec<u8>>, now: &BTreeMap<PathBuf, Vec<u8>>) {
-    for (path, bytes) in kept {
-        assert!(now[path].starts_with(bytes), "{} was changed", path.display());
+fn assert_only_appended(before: &BTreeMap<PathBuf, Vec<u8>>, after: &BTreeMap<PathBuf, Vec<u8>>) {
+    for (path, bytes) in before {
+        assert!(after[path].starts_with(bytes), "{} was changed", path.display());
     }
 }
 
 /// Asserts that Kafka's dump tool finds no errors in the files that a clean shutdown left.
-fn assert_dump_is_faultless(tools: &Tools, folder: &Path) {
+fn assert_dump_has_no_errors(tools: &Tools, folder: &Path) {
     let wanted = |path: &str| {
         [".log", ".index", ".timeindex", ".txnindex", ".snapshot"].iter().any(|suffix| path.ends_with(suffix))
     };
@@ -211,8 +211,8 @@ fn assert_dump_is_faultless(tools: &Tools, folder: &Path) {
     assert!(list.len() > 10, "{list:?}");
     let arguments = ["--deep-iteration", "--files", &list.join(",")];
     let dumped = tools.run(DUMP_LOG, &arguments, b"").success();
-    for fault in ["isvalid: false", "ismatch", "out of order", "onsecutive", "Exception", "could not"] {
-        let line = dumped.lines().find(|line| line.contains(fault));
+    for problem in ["isvalid: false", "ismatch", "out of order", "onsecutive", "Exception", "could not"] {
+        let line = dumped.lines().find(|line| line.contains(problem));
         assert!(line.is_none(), "{line:?}");
     }
     assert!(dumped.contains("isvalid: true"), "{dumped}");
@@ -221,36 +221,41 @@ fn assert_dump_is_faultless(tools: &Tools, folder: &Path) {
 #[test]
 #[ignore = "interop: needs Java"]
 fn a_kafka_directory_migrates_to_klamm_and_back() {
-    there_and_back("a_kafka_directory_migrates_to_klamm_and_back", KAFKA_VERSION);
+    migrate_from_kafka_and_back("a_kafka_directory_migrates_to_klamm_and_back", KAFKA_VERSION);
 }
 
 #[test]
 #[ignore = "interop: needs Java"]
 fn a_kafka_4_3_directory_migrates_to_klamm_and_back() {
-    there_and_back("a_kafka_4_3_directory_migrates_to_klamm_and_back", KAFKA_VERSION_BEFORE);
+    migrate_from_kafka_and_back("a_kafka_4_3_directory_migrates_to_klamm_and_back", PREVIOUS_KAFKA_VERSION);
 }
 
 /// With a static quorum: runs Kafka and stops it, runs Klamm, runs Kafka again and kills it, and runs Klamm
 /// again.
-fn there_and_back(name: &str, version: &str) {
-    let Some(tools) = Tools::need_version(name, version) else { return };
-    if broker::outside().is_some() {
-        return skip::note(name, "cannot access the directory of an external broker");
+fn migrate_from_kafka_and_back(name: &str, version: &str) {
+    let Some(tools) = Tools::require_version(name, version) else { return };
+    if broker::external_address().is_some() {
+        return skip::report(name, "cannot access the directory of an external broker");
     }
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let data = folder.path().join("data");
-    let node =
-        Node::new(&tools, folder.path(), Layout::Static, 1, &[("log.dirs", data.to_str().expect("UTF-8"))]);
+    let node = Node::new(
+        &tools,
+        folder.path(),
+        QuorumKind::Static,
+        1,
+        &[("log.dirs", data.to_str().expect("UTF-8"))],
+    );
     let bootstrap = node.bootstrap();
     node.format();
 
     let kafka = node.start_kafka();
     clients::create_topic(&bootstrap, TOPIC, 2, &[("retention.ms", "777000000")]);
     produce(&bootstrap, "plain", 100); // 0..100
-    transaction(&bootstrap, "a", "committed", 5, &End::Commit); // 100..105, marker 105
-    transaction(&bootstrap, "b", "aborted", 5, &End::Abort); // 106..111, marker 111
+    transaction(&bootstrap, "a", "committed", 5, &Ending::Commit); // 100..105, marker 105
+    transaction(&bootstrap, "b", "aborted", 5, &Ending::Abort); // 106..111, marker 111
     produce(&bootstrap, "more", 3); // 112..115
-    transaction(&bootstrap, "c", "open", 4, &End::Open); // 115..119
+    transaction(&bootstrap, "c", "open", 4, &Ending::Open); // 115..119
     produce(&bootstrap, "behind", 3); // 119..122
     let consumer = clients::consumer(&bootstrap, &[("group.id", "moved")]);
     consumer.commit(&offsets_of(0, Offset::Offset(42)), CommitMode::Sync).expect("commit");
@@ -258,12 +263,12 @@ fn there_and_back(name: &str, version: &str) {
     assert_eq!(read_in_group(&bootstrap, 10), numbered("plain", 10));
     let stable = [numbered("plain", 100), numbered("committed", 5), numbered("more", 3)].concat();
     assert_eq!(values(&bootstrap, "read_committed"), stable);
-    let of_kafka = answers(&bootstrap);
+    let kafka_responses = fetch_responses(&bootstrap);
     kafka.stop();
-    let kept = internal(&data);
+    let before = internal_topic_logs(&data);
 
     let klamm = node.klamm().start();
-    assert_same_answers(&of_kafka, &answers(&bootstrap));
+    assert_same_responses(&kafka_responses, &fetch_responses(&bootstrap));
     assert_eq!(values(&bootstrap, "read_committed"), stable);
     // Groups resume from their committed offsets, and Kafka later sees the offsets that they commit on Klamm.
     assert_eq!(committed(&bootstrap), Offset::Offset(42));
@@ -273,18 +278,18 @@ fn there_and_back(name: &str, version: &str) {
     drop(consumer);
     produce(&bootstrap, "klamm", 50); // 122..172
     // The producer returns. Its open transaction is aborted, and the records after it become visible.
-    transaction(&bootstrap, "c", "here", 2, &End::Commit);
+    transaction(&bootstrap, "c", "here", 2, &Ending::Commit);
     let stable = [stable, numbered("behind", 3), numbered("klamm", 50), numbered("here", 2)].concat();
     assert_eq!(values(&bootstrap, "read_committed"), stable);
-    transaction(&bootstrap, "d", "left", 4, &End::Open);
+    transaction(&bootstrap, "d", "left", 4, &Ending::Open);
     produce(&bootstrap, "last", 3);
     let all = values(&bootstrap, "read_uncommitted");
     let since =
         [numbered("behind", 3), numbered("klamm", 50), numbered("here", 2), numbered("left", 4)].concat();
     assert_eq!(all[all.len() - 62..], [since, numbered("last", 3)].concat());
     assert!(klamm.stop_gracefully().success());
-    assert_grown(&kept, &internal(&data));
-    assert_dump_is_faultless(&tools, &data);
+    assert_only_appended(&before, &internal_topic_logs(&data));
+    assert_dump_has_no_errors(&tools, &data);
 
     let kafka = node.start_kafka();
     assert_eq!(values(&bootstrap, "read_uncommitted"), all);
@@ -292,51 +297,57 @@ fn there_and_back(name: &str, version: &str) {
     assert_eq!(read_in_group(&bootstrap, 10), numbered("plain", 30)[20..]);
     // The producer that left a transaction open on Klamm also returns.
     assert_eq!(values(&bootstrap, "read_committed"), stable);
-    transaction(&bootstrap, "d", "again", 2, &End::Commit);
-    transaction(&bootstrap, "c", "too", 2, &End::Commit);
+    transaction(&bootstrap, "d", "again", 2, &Ending::Commit);
+    transaction(&bootstrap, "c", "too", 2, &Ending::Commit);
     let stable = [stable, numbered("last", 3), numbered("again", 2), numbered("too", 2)].concat();
     assert_eq!(values(&bootstrap, "read_committed"), stable);
-    let of_kafka = answers(&bootstrap);
-    let kept = internal(&data);
+    let kafka_responses = fetch_responses(&bootstrap);
+    let before = internal_topic_logs(&data);
     kafka.kill_9();
 
     let klamm = node.klamm().start();
-    assert_same_answers(&of_kafka, &answers(&bootstrap));
+    assert_same_responses(&kafka_responses, &fetch_responses(&bootstrap));
     assert_eq!(values(&bootstrap, "read_committed"), stable);
     assert_eq!(committed(&bootstrap), Offset::Offset(43));
     assert_eq!(read_in_group(&bootstrap, 10), numbered("plain", 40)[30..]);
-    transaction(&bootstrap, "d", "end", 2, &End::Commit);
+    transaction(&bootstrap, "d", "end", 2, &Ending::Commit);
     assert_eq!(values(&bootstrap, "read_committed"), [stable, numbered("end", 2)].concat());
     assert!(klamm.stop_gracefully().success());
-    assert_grown(&kept, &internal(&data));
-    assert_dump_is_faultless(&tools, &data);
+    assert_only_appended(&before, &internal_topic_logs(&data));
+    assert_dump_has_no_errors(&tools, &data);
 }
 
 #[test]
 #[ignore = "interop: needs Java"]
 fn kafka_continues_a_formatted_directory_that_klamm_used_first() {
-    begun_here("kafka_continues_a_formatted_directory_that_klamm_used_first", KAFKA_VERSION);
+    start_with_klamm_and_alternate(
+        "kafka_continues_a_formatted_directory_that_klamm_used_first",
+        KAFKA_VERSION,
+    );
 }
 
 #[test]
 #[ignore = "interop: needs Java"]
 fn kafka_4_3_continues_a_formatted_directory_that_klamm_used_first() {
-    begun_here("kafka_4_3_continues_a_formatted_directory_that_klamm_used_first", KAFKA_VERSION_BEFORE);
+    start_with_klamm_and_alternate(
+        "kafka_4_3_continues_a_formatted_directory_that_klamm_used_first",
+        PREVIOUS_KAFKA_VERSION,
+    );
 }
 
 /// With a `format --standalone` quorum, several directories and a non-default node ID: Kafka formats the
 /// directories without starting. Then Klamm runs and is killed, Kafka runs and is killed, Klamm runs again,
 /// and Kafka runs again.
-fn begun_here(name: &str, version: &str) {
-    let Some(tools) = Tools::need_version(name, version) else { return };
-    if broker::outside().is_some() {
-        return skip::note(name, "cannot access the directory of an external broker");
+fn start_with_klamm_and_alternate(name: &str, version: &str) {
+    let Some(tools) = Tools::require_version(name, version) else { return };
+    if broker::external_address().is_some() {
+        return skip::report(name, "cannot access the directory of an external broker");
     }
-    let folder = broker::folder();
-    let at = |name: &str| folder.path().join(name).to_str().expect("UTF-8").to_owned();
-    let dirs = format!("{},{}", at("one"), at("two"));
-    let more = [("log.dirs", dirs.as_str()), ("metadata.log.dir", &at("metadata"))];
-    let node = Node::new(&tools, folder.path(), Layout::Standalone, 7, &more);
+    let folder = broker::temp_dir();
+    let path_of = |name: &str| folder.path().join(name).to_str().expect("UTF-8").to_owned();
+    let dirs = format!("{},{}", path_of("one"), path_of("two"));
+    let settings = [("log.dirs", dirs.as_str()), ("metadata.log.dir", &path_of("metadata"))];
+    let node = Node::new(&tools, folder.path(), QuorumKind::Standalone, 7, &settings);
     let bootstrap = node.bootstrap();
     node.format();
     let properties =
@@ -346,7 +357,7 @@ fn begun_here(name: &str, version: &str) {
     let klamm = node.klamm().start();
     clients::create_topic(&bootstrap, TOPIC, 4, &[]);
     produce(&bootstrap, "first", 100);
-    commit_until(&bootstrap, &folder.path().join("one").join("klamm-commit-journal"));
+    produce_until_journal_exists(&bootstrap, &folder.path().join("one").join("klamm-commit-journal"));
     klamm.kill_9();
 
     let kafka = node.start_kafka();
@@ -358,7 +369,7 @@ fn begun_here(name: &str, version: &str) {
     assert_eq!(values(&bootstrap, "read_committed"), expected);
     produce(&bootstrap, "second", 50);
     assert!(klamm.stop_gracefully().success());
-    assert_dump_is_faultless(&tools, folder.path());
+    assert_dump_has_no_errors(&tools, folder.path());
     assert_eq!(["one", "two", "metadata"].map(properties), formatted, "meta.properties should be unchanged");
 
     let kafka = node.start_kafka();

@@ -3,25 +3,25 @@
 
 use klamm_e2e::broker::Broker;
 use klamm_e2e::clients::unique_topic;
-use klamm_e2e::pages::commands_of;
+use klamm_e2e::pages::commands_in;
 use klamm_e2e::process::run;
 use klamm_e2e::skip;
 use std::process::Command;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn shell(line: &str, stdin: &[u8]) -> String {
-    run(Command::new("bash").args(["-euo", "pipefail", "-c", line]), stdin, LIMIT).success()
+    run(Command::new("bash").args(["-euo", "pipefail", "-c", line]), stdin, TIMEOUT).success()
 }
 
 #[test]
 #[ignore = "interop: needs kcat"]
 fn the_quick_start_works_as_written() {
-    let Some(_) = skip::need("the_quick_start_works_as_written", "kcat") else { return };
+    let Some(_) = skip::require("the_quick_start_works_as_written", "kcat") else { return };
     let broker = Broker::start();
     let topic = unique_topic("hello");
-    let outputs: Vec<String> = commands_of("docs/quick-start.md", "kcat")
+    let outputs: Vec<String> = commands_in("docs/quick-start.md", "kcat")
         .iter()
         // Only the port and the topic name differ from the page. The topic is unique because the broker may
         // be shared.
@@ -38,7 +38,7 @@ fn the_quick_start_works_as_written() {
 #[test]
 #[ignore = "interop: needs kcat"]
 fn keys_and_headers_round_trip_with_every_codec() {
-    let Some(_) = skip::need("keys_and_headers_round_trip_with_every_codec", "kcat") else { return };
+    let Some(_) = skip::require("keys_and_headers_round_trip_with_every_codec", "kcat") else { return };
     let broker = Broker::start();
     let kcat = format!("kcat -b {}", broker.bootstrap());
     let topic = unique_topic("kcat");
@@ -61,7 +61,7 @@ fn keys_and_headers_round_trip_with_every_codec() {
 #[test]
 #[ignore = "interop: needs kcat"]
 fn the_listing_names_topics_and_their_leader() {
-    let Some(_) = skip::need("the_listing_names_topics_and_their_leader", "kcat") else { return };
+    let Some(_) = skip::require("the_listing_names_topics_and_their_leader", "kcat") else { return };
     let broker = Broker::start();
     let topic = unique_topic("listed");
     klamm_e2e::clients::create_topic(&broker.bootstrap(), &topic, 2, &[]);

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use klamm_e2e::broker::{self, Broker, Options};
 use klamm_e2e::clients::{self, Delivery};
-use klamm_e2e::random::{Random, number_from_environment};
-use klamm_e2e::raw::{self, Answer, ask};
+use klamm_e2e::random::{Rng, number_from_environment};
+use klamm_e2e::raw::{self, Reply, send_request};
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::{self, *};
@@ -24,9 +24,9 @@ use rdkafka::producer::{BaseRecord, Producer};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tempfile::TempDir;
 
-use self::generator::{KNOWN, Shape};
-use crate::desk::{AUTHORIZER, PLAIN};
+use self::generator::{KNOWN_NAME, Shape};
 use crate::rights::request;
+use crate::shell::{AUTHORIZER, PLAIN};
 
 /// The memory budget for requests, and also the budget for one response.
 const BUDGET_BYTES: usize = 4 << 20;
@@ -38,15 +38,15 @@ const PEAK_BUDGETS_MAX: u64 = 12;
 const SPARE_BYTES: u64 = 1 << 30;
 
 /// A broker with a memory cap. `ann` and `cy` are super users, and `bob` has no permissions.
-struct Capped {
+struct CappedBroker {
     broker: Broker,
     start_bytes: u64,
     _folder: TempDir,
 }
 
-impl Capped {
+impl CappedBroker {
     fn start() -> Self {
-        let folder = broker::folder();
+        let folder = broker::temp_dir();
         let mut options = Options::new(&folder.path().join("data"))
             .set("listeners", "SASL_PLAINTEXT://127.0.0.1:0")
             .set("sasl.enabled.mechanisms", "PLAIN")
@@ -64,35 +64,35 @@ impl Capped {
         for key in ["socket.request.max.bytes", "queued.max.request.bytes", "klamm.response.max.bytes"] {
             options = options.set(key, BUDGET_BYTES);
         }
-        let mut this = Self { broker: options.start(), start_bytes: 0, _folder: folder };
-        this.provide("ordinary", 1);
+        let mut capped = Self { broker: options.start(), start_bytes: 0, _folder: folder };
+        capped.ensure_topic("ordinary", 1);
         for key_type in 0..=2 {
             let find = request! { find_coordinator::FindCoordinatorRequest {
-                key_type = key_type, coordinator_keys = vec![KNOWN.into()]
+                key_type = key_type, coordinator_keys = vec![KNOWN_NAME.into()]
             }};
-            ask(&mut this.connect("ann"), &find, 6).expect("a response");
+            send_request(&mut capped.connect("ann"), &find, 6).expect("a response");
         }
-        let pid = this.broker.process_id().expect("the broker is a child process");
+        let pid = capped.broker.process_id().expect("the broker is a child process");
         let cap = Some(broker::address_space_bytes(pid).expect("the broker is running") + SPARE_BYTES);
         prlimit(Pid::from_raw(pid as i32), Resource::As, Rlimit { current: cap, maximum: cap })
             .expect("set the cap");
-        this.start_bytes = broker::resident_bytes(pid).expect("the broker is running");
-        this
+        capped.start_bytes = broker::resident_bytes(pid).expect("the broker is running");
+        capped
     }
 
     fn connect(&self, user: &str) -> TcpStream {
-        raw::log_in(self.broker.address(), user, "pw").expect("authenticate")
+        raw::authenticate(self.broker.address(), user, "pw").expect("authenticate")
     }
 
     /// Creates a topic unless it exists, and returns its ID.
-    fn provide(&self, name: &'static str, partition_count: i32) -> Uuid {
+    fn ensure_topic(&self, name: &'static str, partition_count: i32) -> Uuid {
         let mut stream = self.connect("ann");
         let create = request! { create_topics::CreateTopicsRequest {
             topics [name = name.into(), num_partitions = partition_count, replication_factor = 1]
         }};
-        ask(&mut stream, &create, 7).expect("a response");
-        let look = request! { metadata::MetadataRequest { topics [name = Some(name.into())] }};
-        ask(&mut stream, &look, 12).expect("a response").topics[0].topic_id
+        send_request(&mut stream, &create, 7).expect("a response");
+        let metadata_request = request! { metadata::MetadataRequest { topics [name = Some(name.into())] }};
+        send_request(&mut stream, &metadata_request, 12).expect("a response").topics[0].topic_id
     }
 
     /// Returns how far the peak memory is above the initial memory, in budgets.
@@ -103,7 +103,7 @@ impl Capped {
     }
 
     /// Runs `work` while librdkafka produces as another user, and checks that every record is acknowledged.
-    fn beside_an_ordinary_client(&self, work: impl FnOnce()) {
+    fn with_ordinary_client(&self, work: impl FnOnce()) {
         const RECORD_INTERVAL: Duration = Duration::from_millis(50);
         let settings = [
             ("security.protocol", "SASL_PLAINTEXT"),
@@ -133,47 +133,48 @@ impl Capped {
             work();
         });
         let output = self.broker.output();
-        let faults =
+        let errors =
             Vec::from_iter(output.lines().filter(|line| line.contains("ERROR") || line.contains("panicked")));
-        assert!(faults.is_empty(), "{:.2000}", faults.join("\n"));
+        assert!(errors.is_empty(), "{:.2000}", errors.join("\n"));
         println!("the peak was {:.1} budgets above the start", self.peak_budgets());
     }
 
     /// Sends a generated request in every version of `R`. For each request within the limit, returns whether
     /// it got a response.
-    fn try_all_versions<R: Request>(&self, random: &mut Random, served: &[i16]) -> Vec<bool> {
-        let mut answered = Vec::new();
+    fn try_all_versions<R: Request>(&self, rng: &mut Rng, served: &[i16]) -> Vec<bool> {
+        let mut responded = Vec::new();
         // The SASL APIs are valid only during authentication, and would end this session.
-        let is_login = [ApiKey::SaslHandshake, ApiKey::SaslAuthenticate].contains(&R::API_KEY);
-        if is_login || !served.contains(&R::API_KEY.code()) {
-            return answered;
+        let is_sasl = [ApiKey::SaslHandshake, ApiKey::SaslAuthenticate].contains(&R::API_KEY);
+        if is_sasl || !served.contains(&R::API_KEY.code()) {
+            return responded;
         }
         for version in R::API_KEY.versions().filter(|version| R::VERSIONS.contains(version)) {
-            let (shape, is_within) = Shape::draw::<R>(random, version, self.provide(KNOWN, 50), BUDGET_BYTES);
+            let (shape, is_within) =
+                Shape::random::<R>(rng, version, self.ensure_topic(KNOWN_NAME, 50), BUDGET_BYTES);
             let client_id = "c".repeat(if shape.long_strings % 2 == 1 { i16::MAX as usize } else { 1 });
             let frame =
                 encode_request(&shape.request::<R>(version), version, 1, Some(&client_id)).expect(R::NAME);
             for user in ["bob", "ann"] {
-                let what = format!("{} version {version} by {user}, {shape:?}", R::NAME);
+                let label = format!("{} version {version} by {user}, {shape:?}", R::NAME);
                 let mut stream = self.connect(user);
                 raw::write(&mut stream, &frame);
-                let answer = raw::read(&mut stream);
-                answered.extend(is_within.then_some(answer != Answer::Closed));
-                match answer {
-                    Answer::Frame(_) => {
-                        assert!(is_within, "{what}: got a response although the request exceeds the limit")
+                let reply = raw::read(&mut stream);
+                responded.extend(is_within.then_some(reply != Reply::Closed));
+                match reply {
+                    Reply::Frame(_) => {
+                        assert!(is_within, "{label}: got a response although the request exceeds the limit")
                     }
-                    Answer::Closed => {}
-                    Answer::Silence => panic!("{what}: no response"),
+                    Reply::Closed => {}
+                    Reply::TimedOut => panic!("{label}: no response"),
                 }
                 assert!(
                     self.peak_budgets() <= PEAK_BUDGETS_MAX as f64,
-                    "{what}: {} budgets",
+                    "{label}: {} budgets",
                     self.peak_budgets()
                 );
             }
         }
-        answered
+        responded
     }
 }
 
@@ -182,11 +183,12 @@ fn no_request_of_any_api_or_version_takes_more_than_its_budget() {
     let seed_count = number_from_environment("KLAMM_LIMITS_SEEDS", 1);
     for seed in 0..seed_count {
         println!("seed {seed}");
-        let capped = Capped::start();
-        let versions = ask(&mut capped.connect("ann"), &api_versions::ApiVersionsRequest::default(), 0);
+        let capped = CappedBroker::start();
+        let versions =
+            send_request(&mut capped.connect("ann"), &api_versions::ApiVersionsRequest::default(), 0);
         let served = Vec::from_iter(versions.expect("a response").api_keys.iter().map(|api| api.api_key));
-        let mut rng = Random::of(seed);
-        capped.beside_an_ordinary_client(|| {
+        let mut rng = Rng::from_seed(seed);
+        capped.with_ordinary_client(|| {
             let mut responded = Vec::new();
             macro_rules! try_all {
                 ($(($api:ident, $module:ident, $request:ident, $response:ident))*) => {
@@ -204,7 +206,7 @@ assert!(response_count * 10 > responded.len() * 9);
 
 #[test]
 fn connections_do_not_retain_decompression_buffers() {
-    let capped = Capped::start();
+    let capped = CappedBroker::start();
     let mut builder = BatchBuilder::new().codec(Codec::Gzip);
     builder.push(0, None, Some(&vec![0; 500_000]), &[]);
     let request = request! { produce::ProduceRequest {
@@ -213,7 +215,8 @@ fn connections_do_not_retain_decompression_buffers() {
     let mut streams = Vec::from_iter((0..150).map(|_| capped.connect("ann")));
     for stream in &mut streams {
         assert_eq!(
-            ask(stream, &request, 9).expect("a response").responses[0].partition_responses[0].error_code,
+            send_request(stream, &request, 9).expect("a response").responses[0].partition_responses[0]
+                .error_code,
             0
         );
     }
@@ -223,11 +226,11 @@ fn connections_do_not_retain_decompression_buffers() {
 /// Each response is about a megabyte, and the socket buffers hold only a few of them.
 #[test]
 fn unread_responses_stay_within_the_budget() {
-    let capped = Capped::start();
+    let capped = CappedBroker::start();
     let names = (0..30).map(|index| format!("{index:032000}").into());
     let request = delete_groups::DeleteGroupsRequest { groups_names: names.collect() };
     let frame = encode_request(&request, 2, 1, None).unwrap();
-    capped.beside_an_ordinary_client(|| {
+    capped.with_ordinary_client(|| {
         let flood = || {
             let mut stream = capped.connect("bob");
             stream.set_write_timeout(Some(std::time::Duration::from_secs(3))).unwrap();
@@ -239,7 +242,7 @@ fn unread_responses_stay_within_the_budget() {
             threads.into_iter().map(|thread| thread.join().unwrap()).collect()
         });
         assert!(
-            ask(&mut capped.connect("ann"), &request, 2).is_some(),
+            send_request(&mut capped.connect("ann"), &request, 2).is_some(),
             "another user's large request should be served"
         );
         assert!(capped.peak_budgets() <= PEAK_BUDGETS_MAX as f64, "{} budgets", capped.peak_budgets());

@@ -1,7 +1,7 @@
 //! Tests a Klamm observer that follows the controllers of a running Kafka cluster, without voting or
 //! registering as a broker.
 
-use klamm_broker::{Observed, observe};
+use klamm_broker::{ObservedCluster, observe};
 use klamm_e2e::java::Tools;
 use klamm_e2e::kafka_cluster::{KafkaCluster, NODES};
 use klamm_e2e::{broker, clients, wait};
@@ -16,11 +16,15 @@ use tokio::sync::watch;
 
 const OBSERVER: i32 = 7;
 const TOPICS: usize = 30;
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Small enough that snapshots are taken during the test.
 const SNAPSHOT_BYTES: u64 = 8_000;
 
-fn follow(runtime: &Runtime, cluster: &KafkaCluster<'_>, folder: &Path) -> watch::Receiver<Observed> {
+fn start_observer(
+    runtime: &Runtime,
+    cluster: &KafkaCluster<'_>,
+    folder: &Path,
+) -> watch::Receiver<ObservedCluster> {
     let address = |(host, port)| Address { host, port };
     let settings = ObserverSettings {
         cluster_id: KafkaCluster::ID.to_owned(),
@@ -39,9 +43,9 @@ fn follow(runtime: &Runtime, cluster: &KafkaCluster<'_>, folder: &Path) -> watch
 type Partitions = Vec<(i32, i32, Vec<i32>)>;
 
 /// Returns the leader and replicas of every partition, as Kafka's clients see them.
-fn seen_by_clients(cluster: &KafkaCluster<'_>) -> BTreeMap<String, Partitions> {
+fn client_metadata(cluster: &KafkaCluster<'_>) -> BTreeMap<String, Partitions> {
     let consumer = clients::consumer(&cluster.bootstrap(), &[]);
-    let metadata = consumer.fetch_metadata(None, LIMIT).expect("metadata");
+    let metadata = consumer.fetch_metadata(None, TIMEOUT).expect("metadata");
     let partitions = |topic: &rdkafka::metadata::MetadataTopic| {
         let mut partitions: Partitions = topic
             .partitions()
@@ -54,73 +58,84 @@ fn seen_by_clients(cluster: &KafkaCluster<'_>) -> BTreeMap<String, Partitions> {
     metadata.topics().iter().map(|topic| (topic.name().to_owned(), partitions(topic))).collect()
 }
 
-fn seen_here(observed: &Observed) -> BTreeMap<String, Partitions> {
+fn observer_metadata(observed: &ObservedCluster) -> BTreeMap<String, Partitions> {
     let topics = observed.image.topics().values();
     let partitions = |partitions: &klamm_cluster::image::TopicImage| {
         let partitions = partitions.partitions.iter();
         partitions
-            .map(|(index, of)| (index.0, of.leader.0, of.replicas.iter().map(|node| node.0).collect()))
+            .map(|(index, partition)| {
+                (index.0, partition.leader.0, partition.replicas.iter().map(|node| node.0).collect())
+            })
             .collect()
     };
     topics.map(|topic| (topic.name.to_string(), partitions(topic))).collect()
 }
 
-fn agree(cluster: &KafkaCluster<'_>, observed: &watch::Receiver<Observed>, what: &str) {
-    let agreed = wait::until_by(Instant::now() + LIMIT, || {
-        (seen_here(&observed.borrow()) == seen_by_clients(cluster)).then_some(())
+fn assert_metadata_matches(
+    cluster: &KafkaCluster<'_>,
+    observed: &watch::Receiver<ObservedCluster>,
+    step: &str,
+) {
+    let matched = wait::until_by(Instant::now() + TIMEOUT, || {
+        (observer_metadata(&observed.borrow()) == client_metadata(cluster)).then_some(())
     });
     assert!(
-        agreed.is_some(),
-        "{what}: {:?}\nobserver: {:?}\nKafka:    {:?}",
-        observed.borrow().trouble,
-        seen_here(&observed.borrow()),
-        seen_by_clients(cluster)
+        matched.is_some(),
+        "{step}: {:?}\nobserver: {:?}\nKafka:    {:?}",
+        observed.borrow().problem,
+        observer_metadata(&observed.borrow()),
+        client_metadata(cluster)
     );
 }
 
 #[test]
 #[ignore = "interop: needs Java"]
 fn an_observer_replicates_the_metadata_of_kafkas_controllers() {
-    let Some(tools) = Tools::need("an_observer_replicates_the_metadata_of_kafkas_controllers") else {
+    let Some(tools) = Tools::require("an_observer_replicates_the_metadata_of_kafkas_controllers") else {
         return;
     };
-    let folder = broker::folder();
-    let more = format!("metadata.log.max.record.bytes.between.snapshots={SNAPSHOT_BYTES}");
-    let mut cluster = KafkaCluster::start(&tools, folder.path(), &more);
+    let folder = broker::temp_dir();
+    let settings = format!("metadata.log.max.record.bytes.between.snapshots={SNAPSHOT_BYTES}");
+    let mut cluster = KafkaCluster::start(&tools, folder.path(), &settings);
     let runtime = Runtime::new().expect("a runtime");
-    let first = Runtime::new().expect("a runtime");
-    let observed = follow(&first, &cluster, &folder.path().join("first"));
+    let first_runtime = Runtime::new().expect("a runtime");
+    let observed = start_observer(&first_runtime, &cluster, &folder.path().join("first"));
     for number in 0..TOPICS {
         clients::create_topic(&cluster.bootstrap(), &format!("t{number}"), 3, &[]);
     }
-    agree(&cluster, &observed, "after topics were created");
+    assert_metadata_matches(&cluster, &observed, "after topics were created");
 
     let arguments = ["--bootstrap-server", &cluster.bootstrap(), "describe", "--replication"];
     let described = tools.run("org.apache.kafka.tools.MetadataQuorumCommand", &arguments, b"").success();
     let lines = described.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let own = lines.into_iter().find(|fields| fields.first() == Some(&OBSERVER.to_string().as_str()));
-    let own = own.unwrap_or_else(|| panic!("Kafka does not list the observer:\n{described}"));
-    assert!(own.contains(&"Observer") && own[3].parse::<i64>().expect("a lag") <= 1, "{described}");
+    let observer_row =
+        lines.into_iter().find(|fields| fields.first() == Some(&OBSERVER.to_string().as_str()));
+    let observer_row =
+        observer_row.unwrap_or_else(|| panic!("Kafka does not list the observer:\n{described}"));
+    assert!(
+        observer_row.contains(&"Observer") && observer_row[3].parse::<i64>().expect("a lag") <= 1,
+        "{described}"
+    );
 
     // When the leader is killed, the observer finds the new one.
     let leader = observed.borrow().leader.expect("the quorum has a leader").0;
     cluster.kill_9(usize::try_from(leader).expect("an id"));
     clients::create_topic(&cluster.bootstrap(), "after-a-death", 1, &[]);
-    agree(&cluster, &observed, "after the leader was killed");
+    assert_metadata_matches(&cluster, &observed, "after the leader was killed");
     assert_ne!(observed.borrow().leader, Some(NodeId(leader)));
     cluster.restart(usize::try_from(leader).expect("an id"));
     assert_eq!(observed.borrow().image.brokers().len(), NODES);
 
     // An observer that starts later begins from a snapshot, and so does one that restarts.
-    let second = follow(&runtime, &cluster, &folder.path().join("second"));
-    agree(&cluster, &second, "from a snapshot");
+    let second = start_observer(&runtime, &cluster, &folder.path().join("second"));
+    assert_metadata_matches(&cluster, &second, "from a snapshot");
     let snapshots = std::fs::read_dir(folder.path().join("second/__cluster_metadata-0"))
         .expect("list the observer's log directory");
     let names = snapshots.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned());
     assert!(names.into_iter().any(|name| name.ends_with(".checkpoint")));
     // Dropping the runtime acts like a kill: nothing is closed cleanly, and nothing writes to the directory
     // afterwards.
-    drop(first);
-    let again = follow(&runtime, &cluster, &folder.path().join("first"));
-    agree(&cluster, &again, "after the observer restarted");
+    drop(first_runtime);
+    let restarted = start_observer(&runtime, &cluster, &folder.path().join("first"));
+    assert_metadata_matches(&cluster, &restarted, "after the observer restarted");
 }

@@ -20,7 +20,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Packaging may have to build xtask first.
-const LIMIT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 /// The modification time of every packaged file.
 const EPOCH: i64 = 1_000_000_000;
 
@@ -28,81 +28,87 @@ const EPOCH: i64 = 1_000_000_000;
 #[test]
 #[ignore = "interop: needs ar, tar and git"]
 fn every_package_contains_a_working_broker() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let packages = folder.path().join("packages");
     let mut xtask = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     xtask.args(["run", "--quiet", "--locked", "--package", "xtask", "--", "package", "--binary"]);
     xtask.arg(binary::klamm()).arg("--to").arg(&packages).current_dir(binary::workspace_root());
-    run(xtask.env("SOURCE_DATE_EPOCH", EPOCH.to_string()), b"", LIMIT).success();
+    run(xtask.env("SOURCE_DATE_EPOCH", EPOCH.to_string()), b"", TIMEOUT).success();
 
-    archive(&ending(&packages, "-linux.tar.gz"), &new_folder(folder.path(), "archive"));
-    debian_package(&ending(&packages, ".deb"), &new_folder(folder.path(), "deb"));
-    container_image(&ending(&packages, "-oci.tar"), &new_folder(folder.path(), "image"));
+    check_archive(&find_by_suffix(&packages, "-linux.tar.gz"), &new_folder(folder.path(), "archive"));
+    check_debian_package(&find_by_suffix(&packages, ".deb"), &new_folder(folder.path(), "deb"));
+    check_container_image(&find_by_suffix(&packages, "-oci.tar"), &new_folder(folder.path(), "image"));
 }
 
-fn archive(package: &Path, folder: &Path) {
+fn check_archive(package: &Path, folder: &Path) {
     unpack(package, folder);
-    let unpacked = ending(folder, "-linux");
+    let unpacked = find_by_suffix(folder, "-linux");
     for name in ["LICENSE", "README.md", "THIRD-PARTY-LICENSES", "docs/configuration.md"] {
         assert_eq!(fs::metadata(unpacked.join(name)).expect(name).mtime(), EPOCH, "{name}");
     }
     let properties = unpacked.join("server.properties");
-    change(&properties, &[("listeners=PLAINTEXT://127.0.0.1:9092", "listeners=PLAINTEXT://127.0.0.1:0")]);
-    change(&properties, &[("#klamm.http.listener=127.0.0.1:8080", "klamm.http.listener=127.0.0.1:0")]);
-    change(
+    replace_lines(
+        &properties,
+        &[("listeners=PLAINTEXT://127.0.0.1:9092", "listeners=PLAINTEXT://127.0.0.1:0")],
+    );
+    replace_lines(&properties, &[("#klamm.http.listener=127.0.0.1:8080", "klamm.http.listener=127.0.0.1:0")]);
+    replace_lines(
         &properties,
         &[("#klamm.registry.listener=127.0.0.1:8081", "klamm.registry.listener=127.0.0.1:0")],
     );
     let mut command = Command::new("./klamm");
     command.args(["serve", "--config", "server.properties"]).current_dir(&unpacked);
     let broker = Broker::start(command);
-    broker.takes_and_gives_a_record();
+    broker.round_trip_record();
     broker.stop();
     assert!(unpacked.join("klamm-data/meta.properties").exists(), "the data should be next to the binary");
 }
 
-fn debian_package(package: &Path, folder: &Path) {
-    run(Command::new("ar").arg("x").arg(package).current_dir(folder), b"", LIMIT).success();
+fn check_debian_package(package: &Path, folder: &Path) {
+    run(Command::new("ar").arg("x").arg(package).current_dir(folder), b"", TIMEOUT).success();
     assert_eq!(fs::read_to_string(folder.join("debian-binary")).expect("a version"), "2.0\n");
     let control = new_folder(folder, "control");
     let data = new_folder(folder, "data");
     unpack(&folder.join("control.tar.gz"), &control);
     unpack(&folder.join("data.tar.gz"), &data);
     for script in ["postinst", "prerm", "postrm"] {
-        run(Command::new("sh").arg("-n").arg(control.join(script)), b"", LIMIT).success();
+        run(Command::new("sh").arg("-n").arg(control.join(script)), b"", TIMEOUT).success();
     }
-    let kept = fs::read_to_string(control.join("conffiles")).expect("conffiles");
-    let properties = data.join(kept.trim().trim_start_matches('/'));
+    let conffiles = fs::read_to_string(control.join("conffiles")).expect("conffiles");
+    let properties = data.join(conffiles.trim().trim_start_matches('/'));
     let records = folder.join("records").display().to_string();
-    change(&properties, &[("listeners=PLAINTEXT://127.0.0.1:9092", "listeners=PLAINTEXT://127.0.0.1:0")]);
-    change(&properties, &[("#klamm.http.listener=127.0.0.1:8080", "klamm.http.listener=127.0.0.1:0")]);
-    change(
+    replace_lines(
+        &properties,
+        &[("listeners=PLAINTEXT://127.0.0.1:9092", "listeners=PLAINTEXT://127.0.0.1:0")],
+    );
+    replace_lines(&properties, &[("#klamm.http.listener=127.0.0.1:8080", "klamm.http.listener=127.0.0.1:0")]);
+    replace_lines(
         &properties,
         &[("#klamm.registry.listener=127.0.0.1:8081", "klamm.registry.listener=127.0.0.1:0")],
     );
-    change(&properties, &[("log.dirs=/var/lib/klamm", &format!("log.dirs={records}"))]);
+    replace_lines(&properties, &[("log.dirs=/var/lib/klamm", &format!("log.dirs={records}"))]);
 
     // Start the broker as systemd would, but with paths under the unpacked directory.
     let unit = fs::read_to_string(data.join("usr/lib/systemd/system/klamm.service")).expect("a unit");
     let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).expect("an ExecStart line");
-    let mut command = within(&data, &line.split(' ').collect::<Vec<_>>());
+    let mut command = command_under_root(&data, &line.split(' ').collect::<Vec<_>>());
     let socket = folder.join("notify");
     let systemd = UnixDatagram::bind(&socket).expect("a socket");
     systemd.set_read_timeout(Some(DEADLINE)).expect("a deadline");
-    let hears = |expected: &str| {
-        let mut told = [0; 64];
-        let length = systemd.recv(&mut told).unwrap_or_else(|error| panic!("no {expected}: {error}"));
-        assert_eq!(String::from_utf8_lossy(&told[..length]), expected);
+    let expect_notification = |expected: &str| {
+        let mut buffer = [0; 64];
+        let length = systemd.recv(&mut buffer).unwrap_or_else(|error| panic!("no {expected}: {error}"));
+        assert_eq!(String::from_utf8_lossy(&buffer[..length]), expected);
     };
     command.env("NOTIFY_SOCKET", &socket);
     let broker = Broker::start(command);
-    hears("READY=1");
-    broker.takes_and_gives_a_record();
+    expect_notification("READY=1");
+    broker.round_trip_record();
     broker.stop();
-    hears("STOPPING=1");
+    expect_notification("STOPPING=1");
 }
 
-fn container_image(package: &Path, folder: &Path) {
+fn check_container_image(package: &Path, folder: &Path) {
     unpack(package, folder);
     let read = |path: &str| -> Value {
         let text = fs::read(folder.join(path)).unwrap_or_else(|error| panic!("{path}: {error}"));
@@ -141,7 +147,7 @@ fn container_image(package: &Path, folder: &Path) {
     }
     let line: Vec<&str> =
         config["Entrypoint"].as_array().expect("a command").iter().filter_map(Value::as_str).collect();
-    let mut command = within(&files, &line);
+    let mut command = command_under_root(&files, &line);
     let variables = config["Env"].as_array().expect("an environment").iter().filter_map(Value::as_str);
     command.envs(variables.filter_map(|variable| variable.split_once('=')));
     // Variables that the user sets override those of the image.
@@ -152,49 +158,51 @@ fn container_image(package: &Path, folder: &Path) {
         .env("KAFKA_KLAMM_REGISTRY_LISTENER", "127.0.0.1:0");
     command.env("KAFKA_LOG_DIRS", folder.join("records"));
     let broker = Broker::start(command);
-    broker.takes_and_gives_a_record();
+    broker.round_trip_record();
     broker.stop();
 }
 
 /// Builds a package's command line, with absolute paths resolved under `folder`.
-fn within(folder: &Path, line: &[&str]) -> Command {
-    let inside = |word: &str| match word.strip_prefix('/') {
+fn command_under_root(folder: &Path, line: &[&str]) -> Command {
+    let resolve = |word: &str| match word.strip_prefix('/') {
         Some(path) => folder.join(path).into_os_string(),
         None => word.into(),
     };
-    let mut command = Command::new(inside(line[0]));
-    command.args(line[1..].iter().map(|word| inside(word)));
+    let mut command = Command::new(resolve(line[0]));
+    command.args(line[1..].iter().map(|word| resolve(word)));
     command
 }
 
-fn new_folder(above: &Path, name: &str) -> PathBuf {
-    let folder = above.join(name);
+fn new_folder(parent: &Path, name: &str) -> PathBuf {
+    let folder = parent.join(name);
     fs::create_dir(&folder).expect("create a directory");
     folder
 }
 
 /// Returns the only entry of `folder` whose name ends with `suffix`.
-fn ending(folder: &Path, end: &str) -> PathBuf {
+fn find_by_suffix(folder: &Path, suffix: &str) -> PathBuf {
     let entries = fs::read_dir(folder).expect("list").map(|entry| entry.expect("an entry").path());
-    let found: Vec<_> = entries.filter(|path| path.to_string_lossy().ends_with(end)).collect();
-    let [one] = &found[..] else { panic!("expected exactly one {end} in {}: {found:?}", folder.display()) };
+    let found: Vec<_> = entries.filter(|path| path.to_string_lossy().ends_with(suffix)).collect();
+    let [one] = &found[..] else {
+        panic!("expected exactly one {suffix} in {}: {found:?}", folder.display())
+    };
     one.clone()
 }
 
-fn unpack(archive: &Path, folder: &Path) {
+fn unpack(archive_path: &Path, folder: &Path) {
     // File ownership matters only for an installation by root.
     let mut tar = Command::new("tar");
-    tar.args(["--extract", "--no-same-owner", "--file"]).arg(archive).arg("--directory").arg(folder);
-    run(&mut tar, b"", LIMIT).success();
+    tar.args(["--extract", "--no-same-owner", "--file"]).arg(archive_path).arg("--directory").arg(folder);
+    run(&mut tar, b"", TIMEOUT).success();
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    let line = run(&mut Command::new("sha256sum"), bytes, LIMIT).success();
+    let line = run(&mut Command::new("sha256sum"), bytes, TIMEOUT).success();
     line.split(' ').next().unwrap_or_default().to_owned()
 }
 
 /// Edits a configuration file.
-fn change(file: &Path, lines: &[(&str, &str)]) {
+fn replace_lines(file: &Path, lines: &[(&str, &str)]) {
     let mut text = fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
     for (old, new) in lines {
         assert!(text.lines().any(|line| line == *old), "no line {old} in:\n{text}");
@@ -212,10 +220,10 @@ struct Broker {
 
 impl Broker {
     fn start(mut command: Command) -> Self {
-        let given: Vec<_> = command.get_envs().map(|(name, _)| name.to_owned()).collect();
+        let explicit: Vec<_> = command.get_envs().map(|(name, _)| name.to_owned()).collect();
         for (name, _) in std::env::vars_os() {
-            let is_ours = name.to_string_lossy().starts_with("KAFKA_") || name == "KLAMM_LOG";
-            if is_ours && !given.contains(&name) {
+            let is_broker_variable = name.to_string_lossy().starts_with("KAFKA_") || name == "KLAMM_LOG";
+            if is_broker_variable && !explicit.contains(&name) {
                 command.env_remove(name);
             }
         }
@@ -234,7 +242,7 @@ impl Broker {
         Self { child, address, stderr }
     }
 
-    fn takes_and_gives_a_record(&self) {
+    fn round_trip_record(&self) {
         let bootstrap = self.address.to_string();
         clients::create_topic(&bootstrap, "greetings", 1, &[]);
         let producer = clients::producer(&bootstrap, &[]);

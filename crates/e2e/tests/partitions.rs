@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use klamm_e2e::cluster::Cluster;
-use klamm_e2e::exactly_once::faults::Kinds;
+use klamm_e2e::exactly_once::faults::FaultKinds;
 use klamm_e2e::exactly_once::series::{SETTINGS, Series};
-use klamm_e2e::network::{Cut, Network};
-use klamm_e2e::random::{Random, number_from_environment};
+use klamm_e2e::network::{Block, Network};
+use klamm_e2e::random::{Rng, number_from_environment};
 use klamm_e2e::server::Product;
 use klamm_e2e::{broker, load};
 
@@ -19,9 +19,9 @@ enum Shape {
     /// The node and the other two cannot reach each other.
     Isolated,
     /// The node receives no packets from the others, but they still receive its packets.
-    Deaf,
+    InboundDropped,
     /// The connections that the node opens to the others are blocked, but their connections to it work.
-    CannotCall,
+    OutboundConnectionsBlocked,
     /// The other two nodes cannot reach each other, but both can reach the node.
     Bridge,
 }
@@ -34,35 +34,39 @@ struct Partition {
 }
 
 impl Partition {
-    fn cuts(&self) -> Vec<Cut> {
+    fn blocks(&self) -> Vec<Block> {
         let node = self.node % 3;
         let a = (self.node + 1) % 3;
         let b = (self.node + 2) % 3;
         match self.shape {
             Shape::Isolated => {
                 vec![
-                    Cut::Packets(node, a),
-                    Cut::Packets(node, b),
-                    Cut::Packets(a, node),
-                    Cut::Packets(b, node),
+                    Block::Packets(node, a),
+                    Block::Packets(node, b),
+                    Block::Packets(a, node),
+                    Block::Packets(b, node),
                 ]
             }
-            Shape::Deaf => vec![Cut::Packets(a, node), Cut::Packets(b, node)],
-            Shape::CannotCall => vec![Cut::Connections(node, a), Cut::Connections(node, b)],
-            Shape::Bridge => vec![Cut::Packets(a, b), Cut::Packets(b, a)],
+            Shape::InboundDropped => vec![Block::Packets(a, node), Block::Packets(b, node)],
+            Shape::OutboundConnectionsBlocked => {
+                vec![Block::Connections(node, a), Block::Connections(node, b)]
+            }
+            Shape::Bridge => vec![Block::Packets(a, b), Block::Packets(b, a)],
         }
     }
 }
 
 /// Plans one partition of each shape, each after a few transactions. In every second round, a partition can
 /// outlast `request.timeout.ms`.
-fn plan(round: u64, random: &mut Random) -> Vec<(u64, Partition)> {
+fn plan(round: u64, rng: &mut Rng) -> Vec<(u64, Partition)> {
     let durations_ms = if round.is_multiple_of(2) { 4_000..=7_000 } else { 1_000..=40_000 };
     let partition = |shape| {
-        let node = random.between(0..=2) as usize;
-        (random.between(3..=20), Partition { shape, node, duration_ms: random.between(durations_ms.clone()) })
+        let node = rng.between(0..=2) as usize;
+        (rng.between(3..=20), Partition { shape, node, duration_ms: rng.between(durations_ms.clone()) })
     };
-    [Shape::Isolated, Shape::Deaf, Shape::CannotCall, Shape::Bridge].map(partition).into()
+    [Shape::Isolated, Shape::InboundDropped, Shape::OutboundConnectionsBlocked, Shape::Bridge]
+        .map(partition)
+        .into()
 }
 
 #[test]
@@ -75,15 +79,15 @@ fn network_partitions_lose_nothing_and_keep_transactions_atomic() {
         seed: number_from_environment("KLAMM_PARTITION_SEED", 1),
         rounds: 0..number_from_environment("KLAMM_PARTITION_ROUNDS", 1),
         faults: 0,
-        kinds: Kinds::Both,
-        cuts: false,
+        kinds: FaultKinds::Both,
+        network_faults: false,
         java: None,
-        is_own_client: false,
+        uses_klamm_client: false,
     };
-    let folder = broker::folder();
-    let cluster = Cluster::start_on(&network.machines(), folder.path(), false, SETTINGS);
-    let suffer = |partition: &Partition| {
-        partition.cuts().into_iter().for_each(|cut| network.cut(cut));
+    let folder = broker::temp_dir();
+    let cluster = Cluster::start_on(&network.node_specs(), folder.path(), false, SETTINGS);
+    let inject = |partition: &Partition| {
+        partition.blocks().into_iter().for_each(|block| network.block(block));
         // The length of the partition is the fault itself, not a wait for a condition.
         std::thread::sleep(Duration::from_millis(partition.duration_ms));
         network.heal();
@@ -91,10 +95,10 @@ fn network_partitions_lose_nothing_and_keep_transactions_atomic() {
     };
     load::during(&cluster.bootstrap(), || {
         for round in series.rounds.clone() {
-            let mut random = Random::of(series.seed).part(round);
-            let plan = plan(round, &mut random);
+            let mut rng = Rng::from_seed(series.seed).fork(round);
+            let plan = plan(round, &mut rng);
             eprintln!("round {round}: {plan:?}");
-            if let Err(failure) = series.judge(round, random, cluster.bootstrap(), &plan, suffer) {
+            if let Err(failure) = series.run_round(round, rng, cluster.bootstrap(), &plan, inject) {
                 panic!("{:#?}", failure.anomalies);
             }
         }

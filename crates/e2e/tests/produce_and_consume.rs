@@ -28,7 +28,7 @@ fn produce(bootstrap: &str, topic: &str, settings: &[(&str, &str)], count: usize
         clients::send(&producer, record);
     }
     clients::flush(&producer);
-    let deliveries = producer.context().so_far();
+    let deliveries = producer.context().snapshot();
     assert_eq!(deliveries.len(), count);
     for (position, (number, delivery)) in deliveries.iter().enumerate() {
         assert_eq!(
@@ -107,13 +107,13 @@ fn keys_headers_and_tombstones_round_trip() {
         .insert(Header { key: "trace", value: Some("second") })
         .insert(Header { key: "empty", value: Some("") })
         .insert(Header { key: "null", value: None::<&str> });
-    let to = |number: usize| -> BaseRecord<'_, [u8], [u8], Box<usize>> {
+    let new_record = |number: usize| -> BaseRecord<'_, [u8], [u8], Box<usize>> {
         BaseRecord::with_opaque_to(&topic, Box::new(number)).partition(0)
     };
-    clients::send(&producer, to(0).key(&b"key"[..]).payload(&b"value"[..]).headers(headers));
-    clients::send(&producer, to(1).key(&b""[..]).payload(&b""[..]));
-    clients::send(&producer, to(2).key(&b"gone"[..]));
-    clients::send(&producer, to(3));
+    clients::send(&producer, new_record(0).key(&b"key"[..]).payload(&b"value"[..]).headers(headers));
+    clients::send(&producer, new_record(1).key(&b""[..]).payload(&b""[..]));
+    clients::send(&producer, new_record(2).key(&b"gone"[..]));
+    clients::send(&producer, new_record(3));
     clients::flush(&producer);
 
     let records = clients::read_partition(&broker.bootstrap(), &topic, 0, Offset::Beginning);
@@ -148,14 +148,14 @@ fn timestamps_follow_the_topics_timestamp_type() {
         }
     }
     clients::flush(&producer);
-    let stamps = |topic: &str| -> Vec<Timestamp> {
+    let timestamps = |topic: &str| -> Vec<Timestamp> {
         let records = clients::read_partition(&broker.bootstrap(), topic, 0, Offset::Beginning);
         records.iter().map(OwnedMessage::timestamp).collect()
     };
     let expected: Vec<_> = (0..3).map(|n| Timestamp::CreateTime(now - 100_000 + n)).collect();
-    assert_eq!(stamps(&created), expected);
-    for stamp in stamps(&appended) {
-        let Timestamp::LogAppendTime(at) = stamp else { panic!("{stamp:?}") };
+    assert_eq!(timestamps(&created), expected);
+    for timestamp in timestamps(&appended) {
+        let Timestamp::LogAppendTime(at) = timestamp else { panic!("{timestamp:?}") };
         assert!((now - 1000..now + 120_000).contains(&at), "append time {at} is too far from {now}");
     }
 }
@@ -176,18 +176,18 @@ fn a_one_megabyte_record_is_accepted_and_a_larger_one_is_rejected() {
     }
     clients::flush(&producer);
     let too_large = vec![7; 2_000_000];
-    let plain = clients::producer(
+    let non_idempotent = clients::producer(
         &broker.bootstrap(),
         &[("message.max.bytes", "10000000"), ("enable.idempotence", "false")],
     );
     let record: BaseRecord<'_, [u8], [u8], _> =
         BaseRecord::with_opaque_to(&topic, Box::new(0)).partition(0).payload(&too_large[..]);
-    clients::send(&plain, record);
-    clients::flush(&plain);
-    let refused = plain.context().so_far();
+    clients::send(&non_idempotent, record);
+    clients::flush(&non_idempotent);
+    let deliveries = non_idempotent.context().snapshot();
     assert!(
-        matches!(&refused[..], [(0, Delivery::Failed(why))] if why.contains("MessageSizeTooLarge")),
-        "{refused:?}"
+        matches!(&deliveries[..], [(0, Delivery::Failed(reason))] if reason.contains("MessageSizeTooLarge")),
+        "{deliveries:?}"
     );
 
     let records = clients::read_partition(&broker.bootstrap(), &topic, 0, Offset::Beginning);
@@ -214,18 +214,18 @@ fn consumers_can_seek_by_offset_and_timestamp() {
 
     let consumer = clients::consumer(&broker.bootstrap(), &[]);
     assert_eq!(consumer.fetch_watermarks(&topic, 0, TIMEOUT).expect("watermarks"), (0, 500));
-    let at = |timestamp: i64| {
+    let offset_at = |timestamp: i64| {
         let mut list = TopicPartitionList::new();
         list.add_partition_offset(&topic, 0, Offset::Offset(timestamp)).unwrap();
         let found = consumer.offsets_for_times(list, TIMEOUT).expect("offsets for times");
         found.elements()[0].offset()
     };
-    assert_eq!(at(now), Offset::Offset(0));
-    assert_eq!(at(now - 5), Offset::Offset(0));
-    assert_eq!(at(now + 2500), Offset::Offset(250));
-    assert_eq!(at(now + 2501), Offset::Offset(251));
-    assert_eq!(at(now + 4990), Offset::Offset(499));
-    assert_eq!(at(now + 4991), Offset::End);
+    assert_eq!(offset_at(now), Offset::Offset(0));
+    assert_eq!(offset_at(now - 5), Offset::Offset(0));
+    assert_eq!(offset_at(now + 2500), Offset::Offset(250));
+    assert_eq!(offset_at(now + 2501), Offset::Offset(251));
+    assert_eq!(offset_at(now + 4990), Offset::Offset(499));
+    assert_eq!(offset_at(now + 4991), Offset::End);
 
     // Start at the beginning, in the middle of a batch, at the last record, and at the log end.
     for first in [0, 123, 499, 500] {
@@ -243,10 +243,10 @@ fn consumers_can_seek_by_offset_and_timestamp() {
     clients::read_to_end(&consumer, |_| count += 1);
     assert_eq!(count, 100);
     consumer.seek(&topic, 0, Offset::Offset(10), TIMEOUT).expect("seek");
-    let mut again = Vec::new();
-    clients::read_to_end(&consumer, |message| again.push(message.detach()));
-    assert_eq!(again.len(), 490);
-    assert_values(&again, 10);
+    let mut after_seek = Vec::new();
+    clients::read_to_end(&consumer, |message| after_seek.push(message.detach()));
+    assert_eq!(after_seek.len(), 490);
+    assert_values(&after_seek, 10);
 }
 
 #[test]
@@ -282,11 +282,11 @@ fn a_waiting_consumer_is_woken() {
     consumer.assign(&list).unwrap();
     let producer = clients::producer(&broker.bootstrap(), &[]);
     let mut seen = Vec::new();
-    let mut begun = Instant::now();
+    let mut started = Instant::now();
     for number in 0..12 {
         if number == 3 {
             // By this point, the consumer is fetching all three partitions.
-            begun = Instant::now();
+            started = Instant::now();
         }
         let value = value(number);
         let record: BaseRecord<'_, [u8], [u8], _> = BaseRecord::with_opaque_to(&topic, Box::new(number))
@@ -302,5 +302,9 @@ fn a_waiting_consumer_is_woken() {
     let expected: Vec<_> = (0..12).map(|n| (n % 3, i64::from(n / 3))).collect();
     assert_eq!(seen, expected);
     // If the nine fetches had waited for their timeout, they would have taken 27 s.
-    assert!(begun.elapsed() < Duration::from_secs(13), "the consumer was woken late: {:?}", begun.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(13),
+        "the consumer was woken late: {:?}",
+        started.elapsed()
+    );
 }

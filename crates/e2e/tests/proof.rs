@@ -16,7 +16,7 @@
 
 use klamm_e2e::broker::{self, Broker, Options};
 use klamm_e2e::clients::{self, Deliveries, Delivery};
-use klamm_e2e::random::{Random, number_from_environment};
+use klamm_e2e::random::{Rng, number_from_environment};
 use klamm_e2e::{binary, skip, wait};
 use rdkafka::Message;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
@@ -26,16 +26,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 const LINES: usize = 100_000;
-const ROUND_LIMIT: Duration = Duration::from_secs(120);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
 fn acknowledged_records_survive_kill_9() {
-    if broker::outside().is_some() {
-        return skip::note("acknowledged_records_survive_kill_9", "cannot kill an external broker");
+    if broker::external_address().is_some() {
+        return skip::report("acknowledged_records_survive_kill_9", "cannot kill an external broker");
     }
     let rounds = number_from_environment("KLAMM_PROOF_ROUNDS", 20);
     let seed = number_from_environment("KLAMM_PROOF_SEED", 1);
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let file = folder.path().join("lines.txt");
     std::fs::write(&file, real_text()).expect("write the file");
     let text = std::fs::read(&file).expect("read the file");
@@ -43,39 +43,39 @@ fn acknowledged_records_survive_kill_9() {
     assert_eq!(lines.len(), LINES);
 
     let options = Options::new(&folder.path().join("data")).port(broker::reserve_port());
-    let mut random = Random::of(seed);
-    let mut found = Vec::new();
+    let mut rng = Rng::from_seed(seed);
+    let mut line_counts = Vec::new();
     let mut broker = options.start();
     for round in 0..rounds {
-        let kill_after = usize::try_from(random.draw() % LINES as u64).expect("below the number of lines");
-        let dies_with_it = round % 2 == 1;
+        let kill_after = usize::try_from(rng.next_u64() % LINES as u64).expect("below the number of lines");
+        let producer_dies = round % 2 == 1;
         let topic = format!("proof-{round}");
         eprintln!(
-            "round {round}: seed {seed}, kill after {kill_after} acknowledged, producer dies: {dies_with_it}"
+            "round {round}: seed {seed}, kill after {kill_after} acknowledged, producer dies: {producer_dies}"
         );
         let durability = if round % 4 < 2 { "flushed" } else { "page_cache" };
         clients::create_topic(&broker.bootstrap(), &topic, 1, &[("klamm.durability", durability)]);
         let acknowledged;
-        (broker, acknowledged) = if dies_with_it {
-            round_without_survivor(broker, &options, &topic, &lines, kill_after)
+        (broker, acknowledged) = if producer_dies {
+            round_with_dying_producer(broker, &options, &topic, &lines, kill_after)
         } else {
-            round_with_survivor(broker, &options, &topic, &lines, kill_after)
+            round_with_surviving_producer(broker, &options, &topic, &lines, kill_after)
         };
         let count = verify(&broker, &topic, &lines, &acknowledged);
-        assert!(dies_with_it || count == LINES, "{count} of {LINES} lines in {topic}");
-        found.push(count);
+        assert!(producer_dies || count == LINES, "{count} of {LINES} lines in {topic}");
+        line_counts.push(count);
     }
     // Neither the later crashes nor a clean shutdown may lose records from earlier rounds.
     assert!(broker.stop_gracefully().success());
     let broker = options.start();
-    for (round, &count) in found.iter().enumerate() {
+    for (round, &count) in line_counts.iter().enumerate() {
         assert_eq!(verify(&broker, &format!("proof-{round}"), &lines, &[]), count);
     }
 }
 
 /// Runs a round in which the producer outlives the broker. Returns the broker, restarted after the second
 /// kill, and the acknowledgements.
-fn round_with_survivor(
+fn round_with_surviving_producer(
     broker: Broker,
     options: &Options,
     topic: &str,
@@ -93,7 +93,7 @@ fn round_with_survivor(
         });
         let sender = scope.spawn(|| {
             send_lines(&producer, topic, lines, || false);
-            serve_until(&producer, || deliveries.count() == lines.len());
+            poll_until(&producer, || deliveries.count() == lines.len());
         });
         (killer.join().expect("restart"), sender.join().expect("send"))
     });
@@ -109,7 +109,7 @@ fn round_with_survivor(
 }
 
 /// Runs a round in which the broker and the producer die at the same time.
-fn round_without_survivor(
+fn round_with_dying_producer(
     broker: Broker,
     options: &Options,
     topic: &str,
@@ -125,7 +125,7 @@ fn round_without_survivor(
         });
         let is_dead = || killer.is_finished();
         send_lines(&producer, topic, lines, is_dead);
-        serve_until(&producer, is_dead);
+        poll_until(&producer, is_dead);
     });
     producer.purge(rdkafka::producer::PurgeConfig::default().queue().inflight());
     producer.poll(Duration::ZERO);
@@ -143,9 +143,9 @@ fn verify(broker: &Broker, topic: &str, lines: &[&[u8]], acknowledged: &[(usize,
     clients::read_to_end(&consumer, |message| {
         assert!(count < lines.len(), "{topic}: there are more records than lines, so some are duplicates");
         assert_eq!(message.offset(), i64::try_from(count).unwrap(), "{topic}: offsets are not consecutive");
-        let is = message.payload().unwrap_or_default();
-        let should = lines[count];
-        assert!(is == should, "{topic} at {count}: {:?} is not {:?}", show(is), show(should));
+        let actual = message.payload().unwrap_or_default();
+        let expected = lines[count];
+        assert!(actual == expected, "{topic} at {count}: {:?} is not {:?}", show(actual), show(expected));
         count += 1;
     });
     // Line n is at offset n, so an acknowledgement is correct if its offset is the line number and is below
@@ -170,13 +170,13 @@ fn producer(broker: &Broker) -> BaseProducer<Deliveries> {
 fn send_lines(producer: &BaseProducer<Deliveries>, topic: &str, lines: &[&[u8]], stop: impl Fn() -> bool) {
     for (number, line) in lines.iter().enumerate() {
         let mut record = BaseRecord::with_opaque_to(topic, Box::new(number)).partition(0).payload(*line);
-        while let Err((error, back)) = producer.send::<[u8], [u8]>(record) {
+        while let Err((error, unsent)) = producer.send::<[u8], [u8]>(record) {
             use rdkafka::types::RDKafkaErrorCode::QueueFull;
             assert_eq!(error.rdkafka_error_code(), Some(QueueFull), "line {number}: {error}");
             if stop() {
                 return;
             }
-            record = back;
+            record = unsent;
             producer.poll(Duration::from_millis(5));
         }
         if number % 256 == 0 {
@@ -185,24 +185,24 @@ fn send_lines(producer: &BaseProducer<Deliveries>, topic: &str, lines: &[&[u8]],
     }
 }
 
-fn serve_until(producer: &BaseProducer<Deliveries>, done: impl Fn() -> bool) {
-    let deadline = Instant::now() + ROUND_LIMIT;
+fn poll_until(producer: &BaseProducer<Deliveries>, done: impl Fn() -> bool) {
+    let deadline = Instant::now() + ROUND_TIMEOUT;
     while !done() {
-        assert!(Instant::now() < deadline, "not done within {ROUND_LIMIT:?}");
+        assert!(Instant::now() < deadline, "not done within {ROUND_TIMEOUT:?}");
         producer.poll(Duration::from_millis(5));
     }
 }
 
 fn wait_for_count(deliveries: &Deliveries, count: usize) {
-    let deadline = Instant::now() + ROUND_LIMIT;
+    let deadline = Instant::now() + ROUND_TIMEOUT;
     wait::until_by(deadline, || (deliveries.count() >= count).then_some(()))
         .expect("enough acknowledgements");
 }
 
 /// Returns the line number and offset of every acknowledged record.
 fn acknowledged(deliveries: &Deliveries) -> Vec<(usize, i64)> {
-    let so_far = deliveries.so_far();
-    let pairs = so_far.iter().filter_map(|(line, delivery)| match delivery {
+    let results = deliveries.snapshot();
+    let pairs = results.iter().filter_map(|(line, delivery)| match delivery {
         Delivery::Acknowledged(0, offset) => Some((*line, *offset)),
         _ => None,
     });
@@ -210,7 +210,7 @@ fn acknowledged(deliveries: &Deliveries) -> Vec<(usize, i64)> {
 }
 
 fn first_failure(deliveries: &Deliveries) -> Option<(usize, Delivery)> {
-    deliveries.so_far().into_iter().find(|(_, delivery)| matches!(delivery, Delivery::Failed(_)))
+    deliveries.snapshot().into_iter().find(|(_, delivery)| matches!(delivery, Delivery::Failed(_)))
 }
 
 /// Returns numbered lines, repeated from files that every checkout has. They include empty lines, long lines

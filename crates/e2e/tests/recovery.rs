@@ -3,25 +3,25 @@
 use std::process::Command;
 use std::time::Duration;
 
-use klamm_e2e::pages::commands_of;
+use klamm_e2e::pages::commands_in;
 use klamm_e2e::{binary, broker, process, skip};
 
 #[test]
 #[ignore = "interop: needs curl and tar"]
 fn the_page_on_backup_and_recovery_works_as_written() {
-    if skip::need("the_page_on_backup_and_recovery_works_as_written", "curl").is_none() {
+    if skip::require("the_page_on_backup_and_recovery_works_as_written", "curl").is_none() {
         return;
     }
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     std::fs::create_dir(folder.path().join("bin")).unwrap();
     std::os::unix::fs::symlink(binary::klamm(), folder.path().join("bin/klamm")).unwrap();
     let preamble = "PATH=$PWD/bin:$PATH; trap 'tail -n 20 *.log >&2; kill -9 $(cat *.pid) || true' EXIT; trap 'exit 1' TERM";
-    let script = format!("{preamble}\n{}", commands_of("docs/recovery.md", "").join("\n"));
+    let script = format!("{preamble}\n{}", commands_in("docs/recovery.md", "").join("\n"));
     let mut command = Command::new("timeout");
     command.args(["240", "sh", "-ec", &script]).current_dir(folder.path());
-    let said = process::run(&mut command, b"", Duration::from_secs(300)).success();
-    assert!(said.starts_with("first\nsecond\n"), "the backup should be restored: {said}");
-    assert!(said.ends_with("first\nsecond\nthird\n"), "the quorum should be rebuilt: {said}");
+    let output = process::run(&mut command, b"", Duration::from_secs(300)).success();
+    assert!(output.starts_with("first\nsecond\n"), "the backup should be restored: {output}");
+    assert!(output.ends_with("first\nsecond\nthird\n"), "the quorum should be rebuilt: {output}");
     let names =
         std::fs::read_dir(folder.path().join("node-3")).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(

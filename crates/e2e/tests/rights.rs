@@ -42,29 +42,29 @@ use std::net::{SocketAddr, TcpStream};
 
 use klamm_e2e::broker::{self, reserve_port};
 use klamm_e2e::java::Tools;
-use klamm_e2e::kafka::{Layout, Node};
-use klamm_e2e::random::Random;
-use klamm_e2e::raw::{self, ask};
+use klamm_e2e::kafka::{Node, QuorumKind};
+use klamm_e2e::random::Rng;
+use klamm_e2e::raw::{self, send_request};
 use klamm_e2e::wait;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
 use klamm_protocol::messages::*;
 use klamm_protocol::wire::{Request, WireStr};
 
-use crate::desk::{AUTHORIZER, PLAIN};
+use crate::shell::{AUTHORIZER, PLAIN};
 
 /// The name of an existing topic, group and transactional ID.
-const THERE: &str = "x-there";
+const EXISTING: &str = "x-there";
 const ABSENT: &str = "x-absent";
 /// The resource types (topic, group, cluster, transactional ID), each with its operations.
-const RIGHTS: [(i8, &[i8]); 4] =
+const OPERATIONS: [(i8, &[i8]); 4] =
     [(2, &[3, 4, 5, 6, 7, 8, 10, 11]), (3, &[3, 6, 8, 10, 11]), (4, &[5, 7, 8, 9, 10, 11, 12]), (5, &[4, 8])];
 const CLUSTER: i8 = 4;
 const ALL: i8 = 2;
 const DENY: i8 = 2;
 const ALLOW: i8 = 3;
 /// Fields that vary between brokers or over time.
-const UNSTEADY: [&str; 8] = [
+const VOLATILE_FIELDS: [&str; 8] = [
     "base_offset",
     "error_message",
     "last_caught_up_timestamp",
@@ -78,25 +78,25 @@ const UNSTEADY: [&str; 8] = [
 #[test]
 #[ignore = "interop: needs Java"]
 fn cve_2018_17196_every_api_is_authorized_as_on_kafka() {
-    let Some(tools) = Tools::need("cve_2018_17196_every_api_is_authorized_as_on_kafka") else { return };
-    let (ours, kafkas) = std::thread::scope(|scope| {
-        let klamm_thread = scope.spawn(|| answers_of(&tools, false));
-        let kafka_thread = scope.spawn(|| answers_of(&tools, true));
+    let Some(tools) = Tools::require("cve_2018_17196_every_api_is_authorized_as_on_kafka") else { return };
+    let (klamm, kafka) = std::thread::scope(|scope| {
+        let klamm_thread = scope.spawn(|| collect_responses(&tools, false));
+        let kafka_thread = scope.spawn(|| collect_responses(&tools, true));
         (klamm_thread.join().unwrap(), kafka_thread.join().unwrap())
     });
-    let mut told = BTreeSet::new();
-    for (question, theirs) in kafkas.iter().filter(|(question, theirs)| ours[*question] != **theirs) {
-        let only = |one: &[String], other: &[String]| {
+    let mut reported = BTreeSet::new();
+    for (label, expected) in kafka.iter().filter(|(label, expected)| klamm[*label] != **expected) {
+        let difference = |one: &[String], other: &[String]| {
             one.iter().filter(|it| !other.contains(it)).take(12).cloned().collect::<Vec<_>>()
         };
-        let here = only(&ours[question], theirs);
-        let there = only(theirs, &ours[question]);
-        if told.insert((question.split(' ').next(), here.clone(), there.clone())) {
-            eprintln!("{question}: Klamm {here:?}, Kafka {there:?}");
+        let klamm_only = difference(&klamm[label], expected);
+        let kafka_only = difference(expected, &klamm[label]);
+        if reported.insert((label.split(' ').next(), klamm_only.clone(), kafka_only.clone())) {
+            eprintln!("{label}: Klamm {klamm_only:?}, Kafka {kafka_only:?}");
         }
     }
-    println!("compared {} responses", kafkas.len());
-    assert!(told.is_empty(), "the responses of Klamm and Kafka differ");
+    println!("compared {} responses", kafka.len());
+    assert!(reported.is_empty(), "the responses of Klamm and Kafka differ");
 }
 
 fn is_long() -> bool {
@@ -105,16 +105,16 @@ fn is_long() -> bool {
 
 /// Returns each user's name and ACLs. An ACL is a resource type, an operation and a permission type.
 fn users() -> Vec<(String, Vec<[i8; 3]>)> {
-    let all = RIGHTS.map(|(kind, _)| [kind, ALL, ALLOW]).to_vec();
+    let all = OPERATIONS.map(|(kind, _)| [kind, ALL, ALLOW]).to_vec();
     let mut users = vec![("none".to_owned(), Vec::new()), ("all".to_owned(), all.clone())];
-    for (kind, operations) in RIGHTS {
+    for (kind, operations) in OPERATIONS {
         for &operation in operations {
             users.push((format!("only_{kind}_{operation}"), vec![[kind, operation, ALLOW]]));
             users.push((format!("not_{kind}_{operation}"), [&all[..], &[[kind, operation, DENY]]].concat()));
             if kind != CLUSTER {
-                let of_tenant = all.iter().copied().filter(|[kind, ..]| *kind != CLUSTER);
-                let rights = of_tenant.chain([[kind, operation, DENY]]).collect();
-                users.push((format!("tenant_not_{kind}_{operation}"), rights));
+                let without_cluster = all.iter().copied().filter(|[kind, ..]| *kind != CLUSTER);
+                let permissions = without_cluster.chain([[kind, operation, DENY]]).collect();
+                users.push((format!("tenant_not_{kind}_{operation}"), permissions));
             }
         }
     }
@@ -138,8 +138,8 @@ fn acl(user: &str, [resource_type, operation, permission_type]: [i8; 3]) -> AclC
     }
 }
 
-fn answers_of(tools: &Tools, is_kafka: bool) -> BTreeMap<String, Vec<String>> {
-    let folder = broker::folder();
+fn collect_responses(tools: &Tools, is_kafka: bool) -> BTreeMap<String, Vec<String>> {
+    let folder = broker::temp_dir();
     let address = SocketAddr::from(([127, 0, 0, 1], reserve_port()));
     let passwords: String = users().iter().map(|(name, _)| format!(" user_{name}=\"pw\"")).collect();
     let settings = [
@@ -149,20 +149,25 @@ fn answers_of(tools: &Tools, is_kafka: bool) -> BTreeMap<String, Vec<String>> {
         ("sasl.enabled.mechanisms", "PLAIN"),
         ("listener.name.sasl_plaintext.plain.sasl.jaas.config", &format!("{PLAIN} required{passwords};")),
     ];
-    let node = Node::new(tools, folder.path(), Layout::Static, 1, &settings);
+    let node = Node::new(tools, folder.path(), QuorumKind::Static, 1, &settings);
     node.add_listener("SASL_PLAINTEXT", address);
     node.format();
     let _running = (is_kafka.then(|| node.start_kafka()), (!is_kafka).then(|| node.klamm().start()));
-    let connections =
-        users().into_iter().map(|(name, _)| (raw::log_in(address, &name, "pw").expect("authenticate"), name));
-    let mut matrix =
-        Matrix { root: raw::connect(node.address()), users: connections.collect(), answers: BTreeMap::new() };
-    matrix
-        .set_acls(users().iter().flat_map(|(name, rights)| rights.iter().map(|it| acl(name, *it))).collect());
-    matrix.provide("hidden");
-    questions::ask_all(&mut matrix);
-    (0..if is_long() { 300 } else { 3 }).for_each(|seed| matrix.ask_of_random_acls(seed));
-    matrix.answers
+    let connections = users()
+        .into_iter()
+        .map(|(name, _)| (raw::authenticate(address, &name, "pw").expect("authenticate"), name));
+    let mut matrix = Matrix {
+        root: raw::connect(node.address()),
+        users: connections.collect(),
+        responses: BTreeMap::new(),
+    };
+    matrix.set_acls(
+        users().iter().flat_map(|(name, permissions)| permissions.iter().map(|it| acl(name, *it))).collect(),
+    );
+    matrix.ensure_resources("hidden");
+    questions::send_all(&mut matrix);
+    (0..if is_long() { 300 } else { 3 }).for_each(|seed| matrix.check_random_acls(seed));
+    matrix.responses
 }
 
 /// The version and the resource of one request.
@@ -182,37 +187,37 @@ struct Matrix {
     root: TcpStream,
     users: Vec<(TcpStream, String)>,
     /// The normalized responses. An entry is empty if the response equals the super user's.
-    answers: BTreeMap<String, Vec<String>>,
+    responses: BTreeMap<String, Vec<String>>,
 }
 
 impl Matrix {
     /// Sends the request as every user, for both an existing and an absent resource.
     fn row<R: Request>(&mut self, build: impl Fn(&Case) -> R) {
-        let row = self.answers.len();
+        let row = self.responses.len();
         let api = R::API_KEY.name();
         let versions = R::API_KEY.versions();
         let first = *versions.start().max(R::VERSIONS.start());
         let last = *versions.end();
-        let removes = ["DeleteTopics", "DeleteGroups", "OffsetDelete"].contains(&api);
+        let is_deletion = ["DeleteTopics", "DeleteGroups", "OffsetDelete"].contains(&api);
         for version in (first..=last).filter(|version| is_long() || [first, last].contains(version)) {
-            for name in [THERE, ABSENT] {
+            for name in [EXISTING, ABSENT] {
                 let mut case = Case { version, name, topic_id: Uuid(77) };
-                let mut of_root = Vec::new();
+                let mut root_response = Vec::new();
                 for user in [None].into_iter().chain((0..self.users.len()).map(Some)) {
-                    if name == THERE && (user.is_none() || removes) {
-                        case.topic_id = self.provide(THERE);
+                    if name == EXISTING && (user.is_none() || is_deletion) {
+                        case.topic_id = self.ensure_resources(EXISTING);
                     }
                     let stream = user.map_or(&mut self.root, |user| &mut self.users[user].0);
-                    let answer = ask(stream, &build(&case), version)
+                    let response = send_request(stream, &build(&case), version)
                         .unwrap_or_else(|| panic!("{api} v{version}: the broker closed the connection"));
-                    let answer = steady_lines(api, &format!("{answer:#?}"));
+                    let response = normalized_lines(api, &format!("{response:#?}"));
                     match user {
-                        None => of_root = answer,
+                        None => root_response = response,
                         Some(user) => {
-                            let question =
+                            let label =
                                 format!("{api} v{version} (row {row}) of {name} by {}", self.users[user].1);
-                            self.answers
-                                .insert(question, if answer == of_root { Vec::new() } else { answer });
+                            self.responses
+                                .insert(label, if response == root_response { Vec::new() } else { response });
                         }
                     }
                 }
@@ -222,20 +227,20 @@ impl Matrix {
 
     /// Ensures that a topic, a group with a committed offset for it, and a transactional ID exist with this
     /// name. Returns the topic ID.
-    fn provide(&mut self, name: &'static str) -> Uuid {
+    fn ensure_resources(&mut self, name: &'static str) -> Uuid {
         let root = &mut self.root;
         let create = request! { create_topics::CreateTopicsRequest {
             timeout_ms = 30_000, topics [name = name.into(), num_partitions = 1, replication_factor = 1]
         }};
-        let created = ask(root, &create, 7).expect("a response").topics[0].topic_id;
+        let created = send_request(root, &create, 7).expect("a response").topics[0].topic_id;
         wait::until("a topic, a group and a transactional id", || {
-            let look = request! { metadata::MetadataRequest {
+            let metadata_request = request! { metadata::MetadataRequest {
                 allow_auto_topic_creation = false, topics [name = Some(name.into())]
             }};
-            let id = ask(root, &look, 12)?.topics[0].topic_id;
+            let id = send_request(root, &metadata_request, 12)?.topics[0].topic_id;
             for key_type in [0, 1] {
                 let find = request! { find_coordinator::FindCoordinatorRequest { key = name.into(), key_type = key_type }};
-                ask(root, &find, 3).filter(|answer| answer.error_code == 0)?;
+                send_request(root, &find, 3).filter(|response| response.error_code == 0)?;
             }
             let commit = request! { offset_commit::OffsetCommitRequest {
                 group_id = name.into(), topics [name = name.into(), partitions []]
@@ -244,9 +249,9 @@ impl Matrix {
                 transactional_id = Some(name.into()), transaction_timeout_ms = 60_000
             }};
             let errors = [
-                ask(root, &commit, 8)?.topics[0].partitions[0].error_code,
-                ask(root, &init, 4)?.error_code,
-                ask(
+                send_request(root, &commit, 8)?.topics[0].partitions[0].error_code,
+                send_request(root, &init, 4)?.error_code,
+                send_request(
                     root,
                     &request! { init_producer_id::InitProducerIdRequest { transactional_id = None }},
                     4,
@@ -265,26 +270,27 @@ impl Matrix {
                 resource_name_filter = None, principal_filter = None, host_filter = None
             }};
             wait::until("the ACLs", || {
-                (ask(root, &all, 3)?.resources.iter().flat_map(|it| &it.acls).count() == count).then_some(())
+                (send_request(root, &all, 3)?.resources.iter().flat_map(|it| &it.acls).count() == count)
+                    .then_some(())
             });
         };
         let all = request! { delete_acls::DeleteAclsRequest { filters [
             resource_type_filter = 1, pattern_type_filter = 1, operation = 1, permission_type = 1,
             resource_name_filter = None, principal_filter = None, host_filter = None
         ]}};
-        ask(&mut self.root, &all, 3);
+        send_request(&mut self.root, &all, 3);
         wait_for(&mut self.root, 0);
         let distinct: BTreeMap<_, _> = creations.into_iter().map(|it| (format!("{it:?}"), it)).collect();
         let request = CreateAclsRequest { creations: distinct.into_values().collect() };
-        ask(&mut self.root, &request, 3);
+        send_request(&mut self.root, &request, 3);
         wait_for(&mut self.root, request.creations.len());
     }
 
     /// Sets random ACLs. Four users then request their authorized operations on 120 topic names, with eight
     /// operations each. They also request a producer ID, which checks whether they may write to any topic.
-    fn ask_of_random_acls(&mut self, seed: u64) {
-        let mut random = Random::of(seed);
-        let mut below = |count: usize| random.draw() as usize % count;
+    fn check_random_acls(&mut self, seed: u64) {
+        let mut rng = Rng::from_seed(seed);
+        let mut below = |count: usize| rng.next_u64() as usize % count;
         let mut names = vec![String::new()];
         for stem in 0..40 {
             names.extend(["a", "b", "c"].map(|last| format!("{}{last}", names[stem])));
@@ -292,47 +298,47 @@ impl Matrix {
         names[0] = "*".to_owned();
         let acls = (0..60).map(|_| {
             let user = self.users[..4].get(below(6)).map_or("*", |(_, name)| name);
-            let operation = RIGHTS[0].1.get(below(9)).copied().unwrap_or(ALL);
-            let among = [4, 13, 40][below(3)];
+            let operation = OPERATIONS[0].1.get(below(9)).copied().unwrap_or(ALL);
+            let name_count = [4, 13, 40][below(3)];
             AclCreation {
-                resource_name: names[below(among)].clone().into(),
+                resource_name: names[below(name_count)].clone().into(),
                 resource_pattern_type: [3, 4][below(2)],
                 host: ["*", "*", "127.0.0.1", "127.0.0.2", "127.0.0.0/8", "10.0.0.0/8"][below(6)].into(),
                 ..acl(user, [2, operation, [ALLOW, ALLOW, ALLOW, DENY][below(4)]])
             }
         });
         self.set_acls(acls.collect());
-        let mut look = request! { metadata::MetadataRequest {
+        let mut metadata_request = request! { metadata::MetadataRequest {
             allow_auto_topic_creation = false, include_topic_authorized_operations = true
         }};
-        names.into_iter().skip(1).for_each(|name| look.topics.add().name = Some(name.into()));
+        names.into_iter().skip(1).for_each(|name| metadata_request.topics.add().name = Some(name.into()));
         let init = request! { init_producer_id::InitProducerIdRequest { transactional_id = None }};
         for (stream, user) in &mut self.users[..4] {
-            let topics = ask(stream, &look, 12).expect("a response").topics.into_iter();
+            let topics = send_request(stream, &metadata_request, 12).expect("a response").topics.into_iter();
             let mut lines: Vec<_> = topics
                 .map(|it| format!("{:?} {} {}", it.name, it.error_code, it.topic_authorized_operations))
                 .collect();
             lines.push(format!(
                 "producer id denied: {}",
-                ask(stream, &init, 4).expect("a response").error_code == 31
+                send_request(stream, &init, 4).expect("a response").error_code == 31
             ));
             lines.sort();
-            self.answers.insert(format!("random ACLs of seed {seed} by {user}"), lines);
+            self.responses.insert(format!("random ACLs of seed {seed} by {user}"), lines);
         }
     }
 }
 
 /// Returns one sorted line for each field, without the volatile fields. An ID is reduced to whether it is
 /// set.
-fn steady_lines(api: &str, pretty: &str) -> Vec<String> {
+fn normalized_lines(api: &str, pretty: &str) -> Vec<String> {
     let joined = pretty.lines().map(str::trim).collect::<Vec<_>>().join("\n").replace("(\n", "(");
-    let steady = |(field, value): (&str, &str)| match field {
-        _ if UNSTEADY.contains(&field) || (api, field) == ("DescribeQuorum", "high_watermark") => None,
+    let normalize = |(field, value): (&str, &str)| match field {
+        _ if VOLATILE_FIELDS.contains(&field) || (api, field) == ("DescribeQuorum", "high_watermark") => None,
         "topic_id" => Some(format!("{field}: {}", value.starts_with(&Uuid::ZERO.to_string()))),
         "producer_id" | "producer_epoch" => Some(format!("{field}: {}", value.starts_with('-'))),
         _ => Some(format!("{field}: {value}")),
     };
-    let mut lines: Vec<_> = joined.lines().filter_map(|line| steady(line.split_once(": ")?)).collect();
+    let mut lines: Vec<_> = joined.lines().filter_map(|line| normalize(line.split_once(": ")?)).collect();
     lines.sort();
     lines
 }

@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
 use klamm_e2e::java::Tools;
-use klamm_e2e::kafka::{Layout, Node};
+use klamm_e2e::kafka::{Node, QuorumKind};
 use klamm_e2e::process::{self, Lines};
 use klamm_e2e::{binary, broker, clients, raw, wait};
 use klamm_protocol::messages::list_groups::ListGroupsRequest;
@@ -20,7 +20,7 @@ use rdkafka::producer::BaseRecord;
 use rdkafka::topic_partition_list::Offset;
 
 /// Long enough on a busy machine for a JVM to start, or for a session and a transaction to time out.
-const LIMIT: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 const USER_COUNT: usize = 12;
 const REGIONS: [&str; 4] = ["north", "east", "south", "west"];
 const SETTINGS: [(&str, &str); 9] = [
@@ -39,10 +39,10 @@ const SETTINGS: [(&str, &str); 9] = [
 #[ignore = "interop: needs Java"]
 fn an_application_counts_exactly_once_across_kills_and_protocol_changes() {
     const NAME: &str = "an_application_counts_exactly_once_across_kills_and_protocol_changes";
-    let Some(tools) = Tools::need(NAME) else { return };
+    let Some(tools) = Tools::require(NAME) else { return };
     let Some(class_path) = tools.class_path_with_streams(NAME) else { return };
-    let folder = broker::folder();
-    let node = formatted(&tools, folder.path(), &SETTINGS);
+    let folder = broker::temp_dir();
+    let node = formatted_node(&tools, folder.path(), &SETTINGS);
     let is_kafka = std::env::var_os("KLAMM_STREAMS_ON_KAFKA").is_some();
     let start_node = || (is_kafka.then(|| node.start_kafka()), (!is_kafka).then(|| node.klamm().start()));
     let start = |protocol, number| Instance::start(&class_path, &node, folder.path(), protocol, number);
@@ -75,7 +75,7 @@ fn an_application_counts_exactly_once_across_kills_and_protocol_changes() {
     second.until("a stable group", || {
         groups_tool(&tools, &node, "--describe --state").contains("Stable").then_some(())
     });
-    second.until("no lag", || (described(&node) == Some(("streams".into(), 4 * 300))).then_some(()));
+    second.until("no lag", || (describe_group(&node) == Some(("streams".into(), 4 * 300))).then_some(()));
 
     clicks.send();
     drop(running);
@@ -90,9 +90,9 @@ fn an_application_counts_exactly_once_across_kills_and_protocol_changes() {
     classic.stop(&node, "classic");
 }
 
-fn formatted<'a>(tools: &'a Tools, folder: &Path, settings: &[(&str, &str)]) -> Node<'a> {
+fn formatted_node<'a>(tools: &'a Tools, folder: &Path, settings: &[(&str, &str)]) -> Node<'a> {
     let data = folder.join("data").display().to_string();
-    let node = Node::new(tools, folder, Layout::Static, 1, &[&[("log.dirs", &*data)], settings].concat());
+    let node = Node::new(tools, folder, QuorumKind::Static, 1, &[&[("log.dirs", &*data)], settings].concat());
     node.format();
     node
 }
@@ -101,25 +101,25 @@ fn formatted<'a>(tools: &'a Tools, folder: &Path, settings: &[(&str, &str)]) -> 
 fn groups_tool(tools: &Tools, node: &Node<'_>, arguments: &str) -> String {
     let arguments = format!("--bootstrap-server {} --group clicks {arguments}", node.bootstrap());
     let arguments: Vec<_> = arguments.split(' ').collect();
-    let said = tools.run("org.apache.kafka.tools.streams.StreamsGroupCommand", &arguments, b"").success();
-    println!("{said}");
-    said
+    let output = tools.run("org.apache.kafka.tools.streams.StreamsGroupCommand", &arguments, b"").success();
+    println!("{output}");
+    output
 }
 
 /// Runs `klamm group describe`. Returns the group's type and the sum of its committed offsets in the
 /// partitions of `clicks` that are assigned to a member.
-fn described(node: &Node<'_>) -> Option<(String, i64)> {
+fn describe_group(node: &Node<'_>) -> Option<(String, i64)> {
     let mut command = Command::new(binary::klamm());
     command.args(["group", "describe", "clicks", "--output", "json", "-b", &node.bootstrap()]);
-    let said: serde_json::Value =
-        serde_json::from_str(&process::run(&mut command, b"", LIMIT).success()).ok()?;
-    let read = said["partitions"]
+    let output: serde_json::Value =
+        serde_json::from_str(&process::run(&mut command, b"", TIMEOUT).success()).ok()?;
+    let assigned = output["partitions"]
         .as_array()?
         .iter()
         .filter(|it| it["topic"] == "clicks" && it["client"].is_string());
     Some((
-        said["groups"][0]["type"].as_str()?.to_owned(),
-        read.filter_map(|it| it["committed"].as_i64()).sum(),
+        output["groups"][0]["type"].as_str()?.to_owned(),
+        assigned.filter_map(|it| it["committed"].as_i64()).sum(),
     ))
 }
 
@@ -175,19 +175,19 @@ impl Clicks {
         for ((region, minute), count) in &self.counts {
             expected.extend((1..=*count).map(|count| format!("{region} {minute} {count}")));
         }
-        let mut found = instance.until("all counts", || {
+        let mut actual = instance.until("all counts", || {
             let consumer = clients::consumer(&self.bootstrap, &[("isolation.level", "read_committed")]);
             clients::assign(&consumer, "counts", 0, Offset::Beginning);
-            let mut found = Vec::new();
+            let mut actual = Vec::new();
             clients::read_to_end(&consumer, |message| {
-                found.push(String::from_utf8_lossy(message.payload().unwrap_or_default()).into_owned());
+                actual.push(String::from_utf8_lossy(message.payload().unwrap_or_default()).into_owned());
             });
-            (found.len() >= expected.len()).then_some(found)
+            (actual.len() >= expected.len()).then_some(actual)
         });
         expected.sort();
-        found.sort();
-        assert_eq!(found, expected);
-        println!("verified {} counts, each exactly once", found.len());
+        actual.sort();
+        assert_eq!(actual, expected);
+        println!("verified {} counts, each exactly once", actual.len());
     }
 }
 
@@ -220,7 +220,7 @@ impl Instance {
     }
 
     fn until<T>(&self, what: &str, condition: impl FnMut() -> Option<T>) -> T {
-        wait::until_by(Instant::now() + LIMIT, condition).unwrap_or_else(|| {
+        wait::until_by(Instant::now() + TIMEOUT, condition).unwrap_or_else(|| {
             panic!("timed out waiting for {what}:\n{}\n{}", self.stdout.text(), self.stderr.text())
         })
     }
@@ -228,7 +228,7 @@ impl Instance {
     fn await_line(&self, line: &str) {
         self.until(line, || {
             let text = self.stdout.text();
-            (text.lines().rfind(|told| told.starts_with("RUNNING"))? == line).then_some(())
+            (text.lines().rfind(|output_line| output_line.starts_with("RUNNING"))? == line).then_some(())
         });
     }
 
@@ -237,7 +237,7 @@ impl Instance {
         drop(self.child.stdin.take());
         let stream = &mut raw::connect(node.address());
         let group = self.until("an empty group", || {
-            let groups = raw::ask(stream, &ListGroupsRequest::default(), 5)?.groups;
+            let groups = raw::send_request(stream, &ListGroupsRequest::default(), 5)?.groups;
             groups.into_iter().find(|group| &*group.group_id == "clicks" && &*group.group_state == "Empty")
         });
         assert_eq!(&*group.group_type, group_type);

@@ -8,10 +8,10 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use klamm_e2e::cluster::{Cluster, Machine};
-use klamm_e2e::exactly_once::faults::Kinds;
+use klamm_e2e::cluster::{Cluster, NodeSpec};
+use klamm_e2e::exactly_once::faults::FaultKinds;
 use klamm_e2e::exactly_once::series::{SETTINGS, Series};
-use klamm_e2e::random::Random;
+use klamm_e2e::random::Rng;
 use klamm_e2e::server::Product;
 use klamm_e2e::{broker, load, wait};
 
@@ -27,8 +27,8 @@ fn is_synced(url: &str) -> bool {
 #[test]
 fn a_cluster_is_upgraded_node_by_node_under_load() {
     let launcher = std::env::var_os("KLAMM_PREVIOUS_BIN").into_iter().collect();
-    let previous = Machine { launcher, ..Machine::local(Product::Klamm) };
-    let folder = broker::folder();
+    let previous = NodeSpec { launcher, ..NodeSpec::local(Product::Klamm) };
+    let folder = broker::temp_dir();
     let mut cluster = Cluster::start_on(&vec![previous; 3], folder.path(), false, SETTINGS);
     let bootstrap = cluster.bootstrap();
     let series = Series {
@@ -36,10 +36,10 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
         seed: 1,
         rounds: 0..1,
         faults: 0,
-        kinds: Kinds::Both,
-        cuts: false,
+        kinds: FaultKinds::Both,
+        network_faults: false,
         java: None,
-        is_own_client: false,
+        uses_klamm_client: false,
     };
     let upgrade = |node: &usize| {
         cluster.stop(*node);
@@ -50,9 +50,10 @@ fn a_cluster_is_upgraded_node_by_node_under_load() {
         assert!(synced.is_some(), "node {node} did not catch up");
     };
     let plan = [(20, 0), (20, 1), (20, 2)];
-    let judged =
-        load::during(&bootstrap, || series.judge(0, Random::of(1), bootstrap.clone(), &plan, upgrade));
-    if let Err(failure) = judged {
+    let result = load::during(&bootstrap, || {
+        series.run_round(0, Rng::from_seed(1), bootstrap.clone(), &plan, upgrade)
+    });
+    if let Err(failure) = result {
         panic!("{:#?}", failure.anomalies);
     }
 }

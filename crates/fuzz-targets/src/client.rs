@@ -3,14 +3,14 @@
 
 use klamm_client::{Bootstrap, CommittedOffset, Properties, wire};
 use klamm_commands::format::Format;
-use klamm_commands::spec::Range;
+use klamm_commands::spec::OffsetRange;
 
 /// Runs one input, and panics if it violates an invariant.
 pub fn run(data: &[u8]) {
     let Some((parser, data)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(data);
     match parser % 4 {
-        0 => drop(Properties::parse("fuzz", data).and_then(|all| Bootstrap::from(all).check())),
+        0 => drop(Properties::parse("fuzz", data).and_then(|properties| Bootstrap::from(properties).check())),
         1 => {
             let (format, input) = text.split_once('\n').unwrap_or((&text, ""));
             let formats = [Format::lines(Some(format), false), Format::lines(None, true)];
@@ -25,7 +25,7 @@ pub fn run(data: &[u8]) {
                 }
             }
         }
-        2 => drop(text.parse::<Range>()),
+        2 => drop(text.parse::<OffsetRange>()),
         _ => {
             let runs =
                 wire::parallel_progress(&CommittedOffset { metadata: text.into_owned(), ..300.into() });
@@ -67,15 +67,15 @@ mod tests {
         for seed in seeds() {
             let text = std::str::from_utf8(&seed[1..]).unwrap();
             let is_valid = match seed[0] {
-                0 => {
-                    Properties::parse("seed", &seed[1..]).and_then(|all| Bootstrap::from(all).check()).is_ok()
-                }
+                0 => Properties::parse("seed", &seed[1..])
+                    .and_then(|properties| Bootstrap::from(properties).check())
+                    .is_ok(),
                 1 if text.starts_with('%') => {
                     let (format, input) = text.split_once('\n').unwrap();
                     matches!(format.parse::<Format>().unwrap().read(input.as_bytes(), true), Ok(Some(_)))
                 }
                 1 => continue,
-                2 => text.parse::<Range>().is_ok(),
+                2 => text.parse::<OffsetRange>().is_ok(),
                 _ => wire::parallel_progress(&CommittedOffset { metadata: text.to_owned(), ..300.into() })
                     .is_some(),
             };

@@ -13,7 +13,7 @@ use klamm_protocol::records::{
 };
 use klamm_protocol::time::WallMs;
 
-const CAP_BYTES: usize = 1 << 20;
+const BYTES_MAX: usize = 1 << 20;
 
 /// Runs one input, and panics if it violates an invariant.
 pub fn run(data: &[u8]) {
@@ -39,30 +39,30 @@ pub fn run(data: &[u8]) {
     first.header.write_to(stored.first_chunk_mut().expect("a batch has a header"));
     assert!(check_crc(&stored));
     if rules.timestamp_type == TimestampType::CreateTime {
-        let again = validate_produce(&Bytes::from(stored.clone()), &rules, &mut scratch)
+        let revalidated = validate_produce(&Bytes::from(stored.clone()), &rules, &mut scratch)
             .expect("an accepted batch should be accepted again");
-        assert_eq!(again.header, first.header);
-        assert_eq!(again.bytes, stored);
+        assert_eq!(revalidated.header, first.header);
+        assert_eq!(revalidated.bytes, stored);
     }
 
     // Recompressing to the topic's codec changes the bytes but never the records.
-    let to = Codec::from_id(choice % 5).expect("there are five codecs");
-    let recoded = ProduceRules { compression: TopicCompression::To(to, to.level_default()), ..rules };
+    let target = Codec::from_id(choice % 5).expect("there are five codecs");
+    let recoded = ProduceRules { compression: TopicCompression::To(target, target.level_default()), ..rules };
     if let Ok(second) = validate_produce(&bytes, &recoded, &mut scratch) {
         assert_eq!(self::records(&second, &mut scratch), records);
     }
 }
 
-type Plain = (i64, Option<Vec<u8>>, Option<Vec<u8>>, usize);
+type RecordFields = (i64, Option<Vec<u8>>, Option<Vec<u8>>, usize);
 
-fn records(batch: &ValidatedBatch, scratch: &mut Scratch) -> Vec<Plain> {
+fn records(batch: &ValidatedBatch, scratch: &mut Scratch) -> Vec<RecordFields> {
     let codec = batch.header.attributes.compression().expect("the codec was validated");
     let body = batch.bytes.slice(BATCH_HEADER_BYTES..);
-    let plain = decompress(codec, &body, CAP_BYTES, scratch).expect("the stream was validated");
+    let plain = decompress(codec, &body, BYTES_MAX, scratch).expect("the stream was validated");
     if codec != Codec::Gzip {
         assert!(decompressed_bytes_hint(codec, &body) >= plain.len() as u64);
     }
-    let records: Vec<Plain> = RecordIter::new(&batch.header, &plain)
+    let records: Vec<RecordFields> = RecordIter::new(&batch.header, &plain)
         .map(|record| {
             let record = record.expect("the records were validated");
             let key = record.key.map(<[u8]>::to_vec);
@@ -76,7 +76,7 @@ fn records(batch: &ValidatedBatch, scratch: &mut Scratch) -> Vec<Plain> {
 
 fn rules(choice: u8) -> ProduceRules {
     ProduceRules {
-        max_message_bytes: CAP_BYTES as u32,
+        max_message_bytes: BYTES_MAX as u32,
         is_compacted: choice & 0x80 != 0,
         timestamp_type: if choice & 0x40 != 0 {
             TimestampType::LogAppendTime
@@ -87,7 +87,7 @@ fn rules(choice: u8) -> ProduceRules {
         timestamp_after_max_ms: i64::MAX,
         compression: TopicCompression::Producer,
         now: WallMs(1_700_000_000_000),
-        decompressed_bytes_max: CAP_BYTES,
+        decompressed_bytes_max: BYTES_MAX,
         decompressed_record_bytes_max: i32::MAX,
         api_version: 13,
     }

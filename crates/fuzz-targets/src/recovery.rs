@@ -43,11 +43,11 @@ const NAMES: [&str; 3] = ["leader-epoch-checkpoint", "partition.metadata", "lead
 
 /// Seeds for the open options: the flags, the recovery point and the log start offset, followed by the high
 /// watermark or the journal if the flags call for one.
-const OPENINGS: [&[u8]; 6] =
+const OPEN_OPTION_SEEDS: [&[u8]; 6] =
     [&[0, 0, 0], &[1, 0, 0], &[2, 11, 3, 20], &[4, 37, 0], &[8, 22, 11], &[16, 11, 0, 2, 0, 0, 4, 0, 0]];
 /// Seeds for edits: the kind of edit, the file (a suffix and a base offset, or one byte for a name), and the
 /// arguments.
-const EDITS: [&[u8]; 8] = [
+const EDIT_SEEDS: [&[u8]; 8] = [
     &[0, 0, 0, 0, 70, 2, 255, 255],
     &[1, 0, 11, 0, 23, 4, 0, 0, 0, 9, 7, 0, 11, 0],
     &[2, 0, 33, 1, 30],
@@ -110,7 +110,7 @@ impl<'a> Input<'a> {
 pub fn run(data: &[u8]) {
     let mut input = Input(data);
     let flags = input.byte();
-    let disk = if flags & 1 == 0 { intact().fork() } else { empty() };
+    let disk = if flags & 1 == 0 { intact_disk().fork() } else { empty_disk() };
     let open = OpenLog {
         recovery_point: Offset(input.offset()),
         log_start: Offset(input.offset()),
@@ -128,34 +128,35 @@ pub fn run(data: &[u8]) {
         }
         edit(&disk, &mut input);
     }
-    let mut copies = read_journal(&disk, Path::new("/logs")).expect("the disk has no injected faults");
-    let journaled = copies.remove(&(open.topic_id, PartitionIndex(0))).unwrap_or_default();
+    let mut journal = read_journal(&disk, Path::new("/logs")).expect("the disk has no injected faults");
+    let journaled = journal.remove(&(open.topic_id, PartitionIndex(0))).unwrap_or_default();
     let open = OpenLog { journaled, ..open };
     let Ok((log, first)) = Log::open(open.clone()) else {
         // The log was rejected. A second attempt must not panic or hang either.
         let _ = Log::open(open);
         return;
     };
-    let mut bad: BTreeSet<PathBuf> = first.corrupt.iter().map(|place| place.path.clone()).collect();
-    read(&log, &mut bad);
-    let Some(end) = append_and_close(log, &mut bad) else { return };
+    let mut corrupt_paths: BTreeSet<PathBuf> =
+        first.corrupt.iter().map(|corruption| corruption.path.clone()).collect();
+    read_all(&log, &mut corrupt_paths);
+    let Some(end) = append_and_close(log, &mut corrupt_paths) else { return };
     for was_clean in [true, false] {
         let recovery_point = Offset(end);
-        let again = OpenLog { recovery_point, was_clean, high_watermark: None, ..open.clone() };
-        let (log, report) = Log::open(again).expect("a log that was closed cleanly should reopen");
-        check_again(&report, &bad, open.log_start);
+        let reopen = OpenLog { recovery_point, was_clean, high_watermark: None, ..open.clone() };
+        let (log, report) = Log::open(reopen).expect("a log that was closed cleanly should reopen");
+        check_reopen_report(&report, &corrupt_paths, open.log_start);
         assert_eq!(log.view().limits().end.offset.0, end, "the log end offset should not change");
-        read(&log, &mut bad);
+        read_all(&log, &mut corrupt_paths);
     }
 }
 
 /// Returns each set of open options, alone and combined with each kind of edit.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
-    OPENINGS
+    OPEN_OPTION_SEEDS
         .iter()
-        .flat_map(|opening| EDITS.map(|edit| [*opening, edit].concat()))
-        .chain(OPENINGS.map(<[u8]>::to_vec))
+        .flat_map(|open_options| EDIT_SEEDS.map(|edit| [*open_options, edit].concat()))
+        .chain(OPEN_OPTION_SEEDS.map(<[u8]>::to_vec))
         .collect()
 }
 
@@ -178,14 +179,14 @@ fn options(disk: &MemoryDisk) -> OpenLog {
     }
 }
 
-fn empty() -> MemoryDisk {
+fn empty_disk() -> MemoryDisk {
     let disk = MemoryDisk::new();
     disk.create_dir_all(Path::new(DIR)).expect("failed to create the log directory");
     disk
 }
 
 /// Returns a disk with a closed log that has a few segments, two leader epochs, producers and transactions.
-fn intact() -> &'static MemoryDisk {
+fn intact_disk() -> &'static MemoryDisk {
     static INTACT: OnceLock<MemoryDisk> = OnceLock::new();
     INTACT.get_or_init(|| {
         let disk = MemoryDisk::new();
@@ -242,21 +243,21 @@ fn write_journal(disk: &MemoryDisk, input: &mut Input<'_>) {
             *byte = input.byte();
         }
     }
-    seal(&mut batches, 0);
+    fix_crc(&mut batches, 0);
     let mut entry = 5000u128.to_be_bytes().to_vec();
     entry.extend(0i32.to_be_bytes());
     entry.extend(
         u32::try_from(batches.len()).expect("the length is limited by a 16-bit input value").to_be_bytes(),
     );
     entry.extend(batches);
-    let mut checked = 1u64.to_be_bytes().to_vec();
-    checked.extend(0u32.to_be_bytes());
-    checked.extend(
+    let mut checksummed = 1u64.to_be_bytes().to_vec();
+    checksummed.extend(0u32.to_be_bytes());
+    checksummed.extend(
         u32::try_from(entry.len()).expect("the length is limited by a 16-bit input value").to_be_bytes(),
     );
-    checked.extend(entry);
-    let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, &checked) as u32;
-    let half = [&b"KCJ1"[..], &crc.to_be_bytes(), &checked].concat();
+    checksummed.extend(entry);
+    let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, &checksummed) as u32;
+    let half = [&b"KCJ1"[..], &crc.to_be_bytes(), &checksummed].concat();
     let file = disk
         .open(Path::new("/logs/klamm-commit-journal"), OpenMode::Create)
         .expect("failed to create the journal");
@@ -317,21 +318,21 @@ fn edit(disk: &MemoryDisk, input: &mut Input<'_>) {
         }
         _ => {
             let batch = input.byte();
-            let _ = disk.tamper(&path, |file| seal(file, batch));
+            let _ = disk.tamper(&path, |file| fix_crc(file, batch));
         }
     }
 }
 
 /// Recomputes the CRC of the batch with the given index in `file`.
-fn seal(file: &mut [u8], batch: u8) {
+fn fix_crc(file: &mut [u8], batch_index: u8) {
     let mut at = 0;
-    for n in 0..=batch {
+    for n in 0..=batch_index {
         let Ok(mut header) = BatchHeader::parse(&file[at..]) else { return };
         let end = at + header.batch_bytes as usize;
         if end > file.len() || header.batch_bytes < BATCH_HEADER_BYTES as u32 {
             return;
         }
-        if n == batch {
+        if n == batch_index {
             header.crc = header.crc_of(&file[at + BATCH_HEADER_BYTES..end]);
             header.write_to(file[at..].first_chunk_mut().expect("a header was parsed"));
         }
@@ -341,14 +342,14 @@ fn seal(file: &mut [u8], batch: u8) {
 
 /// Reads the whole log like a consumer that skips quarantined ranges, and adds the corrupt files to
 /// `corrupt_paths`.
-fn read(log: &Log, bad: &mut BTreeSet<PathBuf>) {
+fn read_all(log: &Log, corrupt_paths: &mut BTreeSet<PathBuf>) {
     let view = log.view();
     let limits = view.limits();
     let mut from = limits.log_start;
-    let mut found = Vec::new();
+    let mut corruptions = Vec::new();
     for reads in 0.. {
         assert!(reads < READS_MAX, "reading does not terminate");
-        match view.read_checked(from, limits.end, 4_096, true, &mut found) {
+        match view.read_checked(from, limits.end, 4_096, true, &mut corruptions) {
             Ok(None) => break,
             Ok(Some(region)) => {
                 let bytes = region.read().expect("the segment file should exist");
@@ -358,18 +359,18 @@ fn read(log: &Log, bad: &mut BTreeSet<PathBuf>) {
                 from = header.next_offset();
             }
             Err(ReadError::Quarantined { path, range }) => {
-                bad.insert(path);
+                corrupt_paths.insert(path);
                 assert!(range.end_offset > from, "a quarantined range should end after the requested offset");
                 from = range.end_offset;
             }
             Err(ReadError::Corrupt { path, .. }) => {
-                bad.insert(path);
+                corrupt_paths.insert(path);
                 break;
             }
             Err(_) => break,
         }
     }
-    bad.extend(found.into_iter().map(|corruption| corruption.path));
+    corrupt_paths.extend(corruptions.into_iter().map(|corruption| corruption.path));
     for timestamp in [0, 7, i64::MAX] {
         let _ = view.offset_for_timestamp(timestamp, limits.end);
     }
@@ -377,7 +378,7 @@ fn read(log: &Log, bad: &mut BTreeSet<PathBuf>) {
 
 /// Appends some batches and closes the log. Returns the log end offset, or `None` if the log reports an
 /// error.
-fn append_and_close(mut log: Log, bad: &mut BTreeSet<PathBuf>) -> Option<i64> {
+fn append_and_close(mut log: Log, corrupt_paths: &mut BTreeSet<PathBuf>) -> Option<i64> {
     let epoch = LeaderEpoch(log.view().latest_epoch().map_or(0, |epoch| epoch.0.saturating_add(1)));
     log.assign_leader_epoch(epoch).ok()?;
     for n in 0..12 {
@@ -385,21 +386,21 @@ fn append_and_close(mut log: Log, bad: &mut BTreeSet<PathBuf>) -> Option<i64> {
         batch.push(n, Some(b"k"), Some(&[b'w'; 200]), &[]);
         append(&mut log, epoch, batch.build()).ok()?;
     }
-    read(&log, bad);
+    read_all(&log, corrupt_paths);
     let end = log.view().limits().end.offset.0;
     log.close().ok()?;
     Some(end)
 }
 
-fn check_again(report: &RecoveryReport, bad: &BTreeSet<PathBuf>, log_start: Offset) {
+fn check_reopen_report(report: &RecoveryReport, corrupt_paths: &BTreeSet<PathBuf>, log_start: Offset) {
     assert!(report.truncations.is_empty() && report.ignored.is_empty(), "{report:?}");
     // A segment that ended at the log start offset is removed once another segment follows it.
     let base = |path: &PathBuf| path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
     let is_below = |path: &PathBuf| base(path).is_some_and(|base: i64| base < log_start.0);
     assert!(report.leftovers.iter().all(is_below), "{report:?}");
     assert!(report.bad_snapshots.is_empty(), "{report:?}");
-    let is_known = |place: &klamm_log::CorruptPlace| bad.contains(&place.path);
-    assert!(report.corrupt.iter().all(is_known), "{report:?} after {bad:?}");
+    let is_known = |corruption: &klamm_log::CorruptLocation| corrupt_paths.contains(&corruption.path);
+    assert!(report.corrupt.iter().all(is_known), "{report:?} after {corrupt_paths:?}");
 }
 
 #[cfg(test)]
@@ -414,10 +415,10 @@ mod tests {
 
     #[test]
     fn the_seeds_edit_files_of_the_intact_log() {
-        let before = files(intact());
+        let before = files(intact_disk());
         assert!(SEGMENTS.iter().all(|segment| before.iter().any(|(name, _)| name == segment)));
-        for seed in EDITS {
-            let disk = intact().fork();
+        for seed in EDIT_SEEDS {
+            let disk = intact_disk().fork();
             edit(&disk, &mut Input(seed));
             assert!(files(&disk) != before, "{seed:?} changes nothing");
         }

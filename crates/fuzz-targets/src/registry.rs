@@ -1,11 +1,11 @@
 //! Fuzzes the schema registry with `_schemas` records and requests in any order. Each line of the input is a
 //! record (`KEY<tab>VALUE`), a tombstone (a key alone) or a request (`METHOD<tab>TARGET<tab>BODY`).
 
-use klamm_registry::Rehearsal;
+use klamm_registry::InMemoryRegistry;
 
 /// Runs one input, and panics if it violates an invariant.
 pub fn run(data: &[u8]) {
-    let mut registry = Rehearsal::default();
+    let mut registry = InMemoryRegistry::default();
     for line in data.split(|byte| *byte == b'\n') {
         let parts = Vec::from_iter(line.splitn(3, |byte| *byte == b'\t'));
         let [method, target, body] = parts[..] else {
@@ -15,11 +15,11 @@ pub fn run(data: &[u8]) {
         let method = String::from_utf8_lossy(method);
         let target = String::from_utf8_lossy(target);
         let body = String::from_utf8_lossy(body);
-        let answer = registry.call(&method, &target, body.parse().unwrap_or_default(), true);
+        let response = registry.call(&method, &target, body.parse().unwrap_or_default(), true);
         // Whatever the topic contains, a schema id that the registry returns must resolve to a schema.
-        if let Some(id) = answer["id"].as_i64() {
-            let found = registry.call("GET", &format!("/schemas/ids/{id}"), Default::default(), false);
-            assert!(found["schema"].is_string(), "{answer}, then {found}");
+        if let Some(id) = response["id"].as_i64() {
+            let lookup = registry.call("GET", &format!("/schemas/ids/{id}"), Default::default(), false);
+            assert!(lookup["schema"].is_string(), "{response}, then {lookup}");
         }
     }
     registry.compacted().call("GET", "/schemas?deleted&format=resolved", Default::default(), true);

@@ -28,21 +28,21 @@ fn response<M: Message>(api: ApiKey, choice: u8, frame: Bytes) {
             })
             .collect()
     };
-    let ours = write(&message);
-    assert_eq!(ours[..4], u32::to_be_bytes(ours.len() as u32 - 4));
-    let again = decode_response::<M>(Bytes::copy_from_slice(&ours[4..]), api, version);
-    let (again_id, again) = again.expect("an encoded frame should decode");
-    assert_eq!(again_id, correlation_id);
+    let encoded = write(&message);
+    assert_eq!(encoded[..4], u32::to_be_bytes(encoded.len() as u32 - 4));
+    let decoded = decode_response::<M>(Bytes::copy_from_slice(&encoded[4..]), api, version);
+    let (decoded_id, decoded) = decoded.expect("an encoded frame should decode");
+    assert_eq!(decoded_id, correlation_id);
     // Compare the bytes instead of the values, because NaN is not equal to itself.
-    assert_eq!(write(&again), ours);
+    assert_eq!(write(&decoded), encoded);
 }
 
 fn data<M: Message>(choice: u8, bytes: Bytes) {
     let version = version_of::<M>(choice);
     let Ok(message) = decode_data::<M>(bytes, version) else { return };
-    let ours = encode_data(&message, version).expect("a decoded message should encode");
-    let again: M = decode_data(ours.clone(), version).expect("an encoded message should decode");
-    assert_eq!(encode_data(&again, version), Ok(ours));
+    let encoded = encode_data(&message, version).expect("a decoded message should encode");
+    let decoded: M = decode_data(encoded.clone(), version).expect("an encoded message should decode");
+    assert_eq!(encode_data(&decoded, version), Ok(encoded));
 }
 
 type Check = fn(u8, Bytes);

@@ -36,7 +36,7 @@ pub fn run(data: &[u8]) {
     drop(schema.decode(second).map(|json| schema.encode(&json, None)));
     drop(schema.encode(&second_text, None).map(|payload| schema.decode(&payload)));
     if let Ok(other) = parse(&second_text) {
-        drop(schema.reads(&other, Policy::Strict));
-        drop(other.reads(&schema, Policy::Lenient));
+        drop(schema.check_can_read(&other, Policy::Strict));
+        drop(other.check_can_read(&schema, Policy::Lenient));
     }
 }

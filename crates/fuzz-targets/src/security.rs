@@ -4,7 +4,7 @@
 
 use klamm_security::certificate::Certificate;
 use klamm_security::mapping::MappingRules;
-use klamm_security::sasl::{Login, Mechanism, Server, Step, Users};
+use klamm_security::sasl::{KnownUsers, Mechanism, SaslCredentials, SaslServer, SaslStep};
 use klamm_security::scram::{self, Hash};
 use klamm_security::{jaas, stores::Store};
 
@@ -20,14 +20,14 @@ pub fn run(data: &[u8]) {
         3 => drop(MappingRules::parse(&text).map(|rules| rules.name_of("CN=ä,O=b"))),
         4 => drop(scram::parse_user(&text, 1)),
         5 => {
-            let login = Login { mechanism, user: "a".to_owned(), password: "b".to_owned() };
-            drop(login.second(&login.first(1), data));
+            let login = SaslCredentials { mechanism, user: "a".to_owned(), password: "b".to_owned() };
+            drop(login.second_token(&login.first_token(1), data));
         }
         parser => {
-            let users = Users { plain: &Default::default(), image: &Default::default(), extra: None };
-            let mut server = Server::new(if parser == 6 { mechanism } else { Mechanism::Plain });
+            let users = KnownUsers { plain: &Default::default(), image: &Default::default(), extra: None };
+            let mut server = SaslServer::new(if parser == 6 { mechanism } else { Mechanism::Plain });
             for token in data.splitn(2, |byte| *byte == b'\n') {
-                assert!(!matches!(server.step(token, users, 1), Step::Done(..)));
+                assert!(!matches!(server.step(token, users, 1), SaslStep::Done(..)));
             }
         }
     }
@@ -37,9 +37,12 @@ pub fn run(data: &[u8]) {
 /// nonce.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
-    let login =
-        Login { mechanism: Mechanism::Scram(Hash::Sha256), user: "a".to_owned(), password: "b".to_owned() };
-    let first = login.first(1);
+    let login = SaslCredentials {
+        mechanism: Mechanism::Scram(Hash::Sha256),
+        user: "a".to_owned(),
+        password: "b".to_owned(),
+    };
+    let first = login.first_token(1);
     let (_, nonce) = first.rsplit_once("r=").expect("the first message ends with the nonce");
     vec![format!("\x05r={nonce}x,s=AAAA,i=4096").into_bytes()]
 }

@@ -55,8 +55,8 @@ fn fuzz(target: &Target, default_cases: u64) {
     let seeds = seeds_of(target);
     assert!(!seeds.is_empty(), "{} has no seed", target.name);
     seeds.iter().for_each(|seed| check(target, seed));
-    let mut mutator = Mutator(number_from("KLAMM_FUZZ_SEED").unwrap_or(1));
-    for _ in 0..number_from("KLAMM_FUZZ_CASES").unwrap_or(default_cases) {
+    let mut mutator = Mutator(env_number("KLAMM_FUZZ_SEED").unwrap_or(1));
+    for _ in 0..env_number("KLAMM_FUZZ_CASES").unwrap_or(default_cases) {
         check(target, &mutator.next_input(&seeds));
     }
 }
@@ -84,13 +84,13 @@ fn seeds_of(target: &Target) -> Vec<Vec<u8>> {
     let entries = std::fs::read_dir(target.corpus()).into_iter().flatten().map(|entry| entry.unwrap());
     let mut files: Vec<_> = entries
         .filter(|entry| entry.file_name().to_string_lossy().starts_with("seed-"))
-        .map(|it| it.path())
+        .map(|entry| entry.path())
         .collect();
     files.sort();
     files.iter().map(|path| std::fs::read(path).unwrap()).chain((target.generated_seeds)()).collect()
 }
 
-fn number_from(variable: &str) -> Option<u64> {
+fn env_number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, not {text:?}")))
 }

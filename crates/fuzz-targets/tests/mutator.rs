@@ -39,10 +39,10 @@ impl Mutator {
             }
             9..11 => (replaced_end(1 + self.below(16)), Vec::new()),
             11 => (start, vec![self.below(256) as u8]),
-            12 => (start, self.piece_of(input).repeat(1 + self.below(8))),
-            13 => (start, self.piece_of(other)),
+            12 => (start, self.random_slice(input).repeat(1 + self.below(8))),
+            13 => (start, self.random_slice(other)),
             14 => {
-                let piece = self.piece_of(other);
+                let piece = self.random_slice(other);
                 (replaced_end(piece.len()), piece)
             }
             _ => (input.len(), Vec::new()),
@@ -50,7 +50,7 @@ impl Mutator {
         input.splice(start..end, replacement);
     }
 
-    fn piece_of(&mut self, bytes: &[u8]) -> Vec<u8> {
+    fn random_slice(&mut self, bytes: &[u8]) -> Vec<u8> {
         let start = self.below(bytes.len() + 1);
         bytes[start..].iter().take(1 + self.below(32)).copied().collect()
     }

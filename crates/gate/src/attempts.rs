@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// How long a rejected credential is rejected again without contacting the cluster. This keeps a client with
 /// an outdated password from putting load on the brokers.
-const REFUSAL_REMEMBERED: Duration = Duration::from_secs(2);
+const REJECTION_TTL: Duration = Duration::from_secs(2);
 /// The limit on accepted and rejected entries combined.
 const ENTRIES_MAX: usize = 4_096;
 
@@ -17,7 +17,7 @@ const ENTRIES_MAX: usize = 4_096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Attempt {
     Accepted,
-    Refused,
+    Rejected,
 }
 
 #[derive(Default)]
@@ -26,12 +26,12 @@ pub(crate) struct Attempts(BTreeMap<String, (Attempt, Instant)>);
 impl Attempts {
     pub(crate) fn last(&self, key: &str, now: Instant) -> Option<Attempt> {
         let (attempt, at) = *self.0.get(key)?;
-        (attempt == Attempt::Accepted || now < at + REFUSAL_REMEMBERED).then_some(attempt)
+        (attempt == Attempt::Accepted || now < at + REJECTION_TTL).then_some(attempt)
     }
 
     /// Records an attempt. When the map is full, the oldest rejection is evicted first, so password guessing
     /// cannot evict an accepted credential.
-    pub(crate) fn note(&mut self, key: String, attempt: Attempt, now: Instant) {
+    pub(crate) fn record(&mut self, key: String, attempt: Attempt, now: Instant) {
         self.0.insert(key, (attempt, now));
         if self.0.len() > ENTRIES_MAX {
             let oldest = self.0.iter().min_by_key(|(_, (attempt, at))| (*attempt == Attempt::Accepted, *at));
@@ -50,11 +50,11 @@ mod tests {
         let mut attempts = Attempts::default();
         let start = Instant::now();
         let later = start + Duration::from_secs(1);
-        attempts.note("good".to_owned(), Attempt::Accepted, start);
-        (0..ENTRIES_MAX).for_each(|guess| attempts.note(guess.to_string(), Attempt::Refused, later));
+        attempts.record("good".to_owned(), Attempt::Accepted, start);
+        (0..ENTRIES_MAX).for_each(|guess| attempts.record(guess.to_string(), Attempt::Rejected, later));
         assert_eq!(attempts.0.len(), ENTRIES_MAX);
-        assert_eq!(attempts.last("7", later), Some(Attempt::Refused));
-        let end = later + REFUSAL_REMEMBERED;
+        assert_eq!(attempts.last("7", later), Some(Attempt::Rejected));
+        let end = later + REJECTION_TTL;
         assert_eq!(["7", "good"].map(|key| attempts.last(key, end)), [None, Some(Attempt::Accepted)]);
     }
 }

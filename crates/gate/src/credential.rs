@@ -18,7 +18,7 @@ pub enum Credential {
 impl Credential {
     /// Parses an `Authorization` header with the `Basic` or `Bearer` scheme.
     #[must_use]
-    pub fn of(headers: &HeaderMap) -> Option<Self> {
+    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let (scheme, rest) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
         if scheme.eq_ignore_ascii_case("bearer") {
             return Some(Self::Token(rest.trim().to_owned()));
@@ -33,11 +33,11 @@ impl Credential {
 
     /// Returns the SASL user name and password from client properties, if both are set.
     #[must_use]
-    pub fn of_client(properties: &Properties) -> Option<Self> {
+    pub fn from_client_properties(properties: &Properties) -> Option<Self> {
         let modules = jaas::parse(properties.get("sasl.jaas.config").unwrap_or_default()).ok()?;
         let field = |name: &str| {
-            let own = properties.get(&format!("sasl.{name}")).map(str::to_owned);
-            own.or_else(|| modules.first()?.options.get(name).cloned())
+            let direct = properties.get(&format!("sasl.{name}")).map(str::to_owned);
+            direct.or_else(|| modules.first()?.options.get(name).cloned())
         };
         Some(Self::Password(field("username")?, field("password")?))
     }
@@ -55,7 +55,7 @@ impl Credential {
 
     /// Returns the user name that the credential claims. Trust it only after a broker has accepted the
     /// credential.
-    pub(crate) fn name(&self, subject_claim: &str) -> String {
+    pub(crate) fn user_name(&self, subject_claim: &str) -> String {
         let subject = |token: &str| {
             let claims =
                 String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;
@@ -69,18 +69,18 @@ impl Credential {
 }
 
 /// Computes HMACs with a random key that lasts only as long as the process.
-pub struct Seal(hmac::Key);
+pub struct Signer(hmac::Key);
 
-impl Default for Seal {
+impl Default for Signer {
     fn default() -> Self {
-        Self(hmac::Key::new(hmac::HMAC_SHA256, Self::random().as_bytes()))
+        Self(hmac::Key::new(hmac::HMAC_SHA256, Self::random_token().as_bytes()))
     }
 }
 
-impl Seal {
+impl Signer {
     /// Returns 256 random bits as text that is safe to use in a URL or a cookie.
     #[must_use]
-    pub fn random() -> String {
+    pub fn random_token() -> String {
         let mut bytes = [0; 32];
         aws_lc_rs::rand::fill(&mut bytes).expect("the system's random number generator is available");
         BASE64_URL_SAFE_NO_PAD.encode(bytes)
@@ -91,7 +91,7 @@ impl Seal {
     /// The result cannot be computed without the key and cannot be reversed, so the time that it takes to
     /// compare two results reveals nothing.
     #[must_use]
-    pub fn of(&self, parts: &[&str]) -> String {
+    pub fn sign(&self, parts: &[&str]) -> String {
         BASE64_URL_SAFE_NO_PAD.encode(hmac::sign(&self.0, format!("{parts:?}").as_bytes()))
     }
 }
@@ -106,7 +106,7 @@ mod tests {
             "a.{}.c",
             BASE64_URL_SAFE_NO_PAD.encode(r#"{"sub":"3f2a","name":"ann"}"#)
         ));
-        assert_eq!(["sub", "name", "other"].map(|claim| token.name(claim)), ["3f2a", "ann", "(token)"]);
+        assert_eq!(["sub", "name", "other"].map(|claim| token.user_name(claim)), ["3f2a", "ann", "(token)"]);
     }
 
     #[test]
@@ -114,7 +114,9 @@ mod tests {
         let expected = Some(Credential::Password("a".to_owned(), "ä: ".to_owned()));
         for bytes in ["a:ä: ".as_bytes(), b"a:\xe4: "] {
             let value = format!("basic {}", BASE64_STANDARD.encode(bytes)).parse().unwrap();
-            assert!(Credential::of(&HeaderMap::from_iter([(header::AUTHORIZATION, value)])) == expected);
+            assert!(
+                Credential::from_headers(&HeaderMap::from_iter([(header::AUTHORIZATION, value)])) == expected
+            );
         }
     }
 }

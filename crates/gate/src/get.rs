@@ -4,11 +4,11 @@
 //! The CLI defaults to port 8080, where another program may be listening, so the first request never carries
 //! a credential.
 
-use klamm_client::wire::{Http, Tokio};
+use klamm_client::wire::{HttpClient, TokioRuntime};
 use klamm_client::{Error, Properties};
 
+use crate::authenticator::{LOGIN_CHALLENGE, is_loopback_host};
 use crate::credential::Credential;
-use crate::door::{LOGIN_CHALLENGE, names_loopback};
 
 /// Sends a GET request and returns the status and the body of the response.
 ///
@@ -23,8 +23,8 @@ pub async fn get(
     credential: Option<&Credential>,
     body_bytes_max: usize,
 ) -> Result<(u16, String), Error> {
-    let http = Http::new(url, ssl)?;
-    let runtime = Tokio::current();
+    let http = HttpClient::new(url, ssl)?;
+    let runtime = TokioRuntime::current();
     let (mut status, mut body) = http.call(&runtime, &[], None, body_bytes_max).await?;
     let is_challenge = status == 401 && String::from_utf8_lossy(&body).contains(LOGIN_CHALLENGE);
     if let Some(credential) = credential.filter(|_| is_challenge) {
@@ -43,7 +43,7 @@ pub async fn get(
 
 fn is_private(url: &str) -> bool {
     let Ok(url) = url.parse::<axum::http::Uri>() else { return false };
-    url.scheme_str() == Some("https") || url.host().is_some_and(names_loopback)
+    url.scheme_str() == Some("https") || url.host().is_some_and(is_loopback_host)
 }
 
 #[cfg(test)]

@@ -5,15 +5,15 @@
 //! at its address at all.
 
 mod attempts;
+mod authenticator;
 mod credential;
-mod door;
 mod get;
 mod port;
 mod slots;
 mod tls;
 
-pub use crate::credential::{Credential, Seal};
-pub use crate::door::{Door, Refusal, Visitor, Wants};
+pub use crate::authenticator::{AuthError, AuthRequirements, AuthenticatedUser, Authenticator};
+pub use crate::credential::{Credential, Signer};
 pub use crate::get::get;
-pub use crate::port::{Admission, Anonymous, Peer, Port, Rules};
+pub use crate::port::{Admission, Anonymous, Peer, Port, PortSettings};
 pub use crate::slots::{HoldsSlot, Slot, Slots};

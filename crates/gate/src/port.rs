@@ -10,7 +10,7 @@ use std::sync::Arc;
 use axum::http::{HeaderMap, header};
 use klamm_security::rustls::ServerConfig;
 
-use crate::door::{Door, names_loopback, without_port};
+use crate::authenticator::{Authenticator, is_loopback_host, without_port};
 use crate::tls::Tls;
 
 /// A request extension with the IP address of the socket's peer. The address is never taken from a header.
@@ -35,7 +35,7 @@ pub enum Anonymous {
 
 /// The settings that all HTTP ports of a process share.
 #[derive(Clone, Default)]
-pub struct Rules {
+pub struct PortSettings {
     /// The value of `klamm.console.anonymous`.
     pub anonymous: Anonymous,
     hosts: Vec<String>,
@@ -49,7 +49,7 @@ pub struct Port {
     /// The address that the port listens on.
     pub address: SocketAddr,
     /// The settings that apply to the port.
-    pub rules: Rules,
+    pub settings: PortSettings,
 }
 
 /// The access that a port gives to one cluster. The cluster's own ACLs apply in addition.
@@ -63,7 +63,7 @@ pub enum Admission {
     Full,
 }
 
-impl Rules {
+impl PortSettings {
     /// The configuration keys that these settings are read from.
     pub const KEYS: [&str; 6] = [
         "klamm.console.anonymous",
@@ -78,14 +78,16 @@ impl Rules {
     ///
     /// # Errors
     /// Returns a message that names the invalid key and says what is wrong with it.
-    pub fn of(given: &BTreeMap<String, String>) -> Result<Self, String> {
+    pub fn from_properties(properties: &BTreeMap<String, String>) -> Result<Self, String> {
         let [anonymous, hosts, plaintext, store, store_password, key_password] = Self::KEYS;
-        let get = |key| given.get(key).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
-        let one_of = |key, all: &[&str]| {
+        let get =
+            |key| properties.get(key).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
+        let one_of = |key, allowed: &[&str]| {
             let Some(value) = get(key) else { return Ok(0) };
-            all.iter()
+            allowed
+                .iter()
                 .position(|it| it.eq_ignore_ascii_case(&value))
-                .ok_or_else(|| format!("{key}: {value:?} is not allowed; allowed: {}", all.join(", ")))
+                .ok_or_else(|| format!("{key}: {value:?} is not allowed; allowed: {}", allowed.join(", ")))
         };
         let tls =
             get(store).map(|path| Tls::open(path, get(store_password), get(key_password)).map(Arc::new));
@@ -99,7 +101,7 @@ impl Rules {
                 .filter(|it| !it.is_empty())
                 .collect(),
             allows_plaintext: one_of(plaintext, &["false", "true"])? == 1,
-            tls: tls.transpose().map_err(|why| format!("{store}: {why}"))?,
+            tls: tls.transpose().map_err(|error| format!("{store}: {error}"))?,
         })
     }
 
@@ -113,7 +115,7 @@ impl Rules {
     /// renewed. This may block.
     #[must_use]
     pub fn tls(&self) -> Option<Arc<ServerConfig>> {
-        self.tls.as_ref().map(|tls| tls.in_force())
+        self.tls.as_ref().map(|tls| tls.current())
     }
 }
 
@@ -122,8 +124,8 @@ impl Port {
     /// `klamm.http.hosts`, if that is set.
     #[must_use]
     pub fn url(&self) -> String {
-        let scheme = if self.rules.has_tls() { "https" } else { "http" };
-        match self.rules.hosts.first() {
+        let scheme = if self.settings.has_tls() { "https" } else { "http" };
+        match self.settings.hosts.first() {
             Some(host) if host.contains(':') => format!("{scheme}://{host}"),
             Some(host) => format!("{scheme}://{host}:{}", self.address.port()),
             None => format!("{scheme}://{}", self.address),
@@ -132,23 +134,27 @@ impl Port {
 
     /// Returns the access that this port gives to the cluster of `authenticator`.
     #[must_use]
-    pub fn admission(&self, door: &Door) -> Admission {
+    pub fn admission(&self, authenticator: &Authenticator) -> Admission {
         let is_loopback = self.address.ip().is_loopback();
-        let rules = &self.rules;
-        match rules.anonymous {
-            Anonymous::None | Anonymous::Lag if door.wants().certificate => Admission::Closed(
-                "closed because the cluster requires a client certificate, which HTTP callers cannot \
+        let settings = &self.settings;
+        match settings.anonymous {
+            Anonymous::None | Anonymous::Lag if authenticator.requirements().certificate => {
+                Admission::Closed(
+                    "closed because the cluster requires a client certificate, which HTTP callers cannot \
                  supply; set klamm.console.anonymous=read or full to let all callers use the \
                  configured certificate, if there is one",
-            ),
-            _ if door.wants().cleartext => Admission::Closed(
+                )
+            }
+            _ if authenticator.requirements().cleartext => Admission::Closed(
                 "closed because passwords would be sent to the cluster unencrypted; connect to the \
                  cluster with SASL_SSL or SCRAM",
             ),
-            _ if door.needs_login() && (is_loopback || rules.has_tls() || rules.allows_plaintext) => {
+            _ if authenticator.requires_credential()
+                && (is_loopback || settings.has_tls() || settings.allows_plaintext) =>
+            {
                 Admission::Full
             }
-            _ if door.needs_login() => Admission::Closed(
+            _ if authenticator.requires_credential() => Admission::Closed(
                 "closed because passwords would arrive at this port unencrypted; set \
                  klamm.http.ssl.keystore.location, or klamm.http.allow.plaintext=true if a proxy \
                  terminates TLS",
@@ -168,9 +174,9 @@ impl Port {
     /// page's owner resolves to it. A port on an external address accepts every name unless
     /// `klamm.http.hosts` is set.
     #[must_use]
-    pub fn is_own_host(&self, headers: &HeaderMap) -> bool {
-        let host = text(headers, header::HOST.as_str()).unwrap_or_default().to_lowercase();
-        let hosts = &self.rules.hosts;
+    pub fn is_allowed_host(&self, headers: &HeaderMap) -> bool {
+        let host = header_text(headers, header::HOST.as_str()).unwrap_or_default().to_lowercase();
+        let hosts = &self.settings.hosts;
         // A proxy that was set up to expose `/metrics` sends a loopback `Host` on behalf of every remote
         // caller.
         if hosts.is_empty()
@@ -180,7 +186,7 @@ impl Port {
             return false;
         }
         let name = without_port(&host);
-        names_loopback(&host)
+        is_loopback_host(&host)
             || hosts.iter().any(|it| *it == name || *it == host)
             || !self.address.ip().is_loopback() && (hosts.is_empty() || name.parse::<IpAddr>().is_ok())
     }
@@ -188,21 +194,22 @@ impl Port {
     /// Returns `false` for a request that a browser sends on behalf of another site, or of another port on
     /// this machine.
     #[must_use]
-    pub fn is_own_origin(&self, headers: &HeaderMap) -> bool {
-        let is_own = |(_, origin): (&str, &str)| {
-            self.rules
+    pub fn is_same_origin(&self, headers: &HeaderMap) -> bool {
+        let is_allowed = |(_, origin): (&str, &str)| {
+            self.settings
                 .hosts
                 .iter()
                 .map(String::as_str)
-                .chain(text(headers, "host"))
+                .chain(header_text(headers, "host"))
                 .any(|host| host.eq_ignore_ascii_case(origin))
         };
-        matches!(text(headers, "sec-fetch-site"), None | Some("same-origin" | "none"))
-            && text(headers, "origin").is_none_or(|origin| origin.split_once("://").is_some_and(is_own))
+        matches!(header_text(headers, "sec-fetch-site"), None | Some("same-origin" | "none"))
+            && header_text(headers, "origin")
+                .is_none_or(|origin| origin.split_once("://").is_some_and(is_allowed))
     }
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
@@ -213,10 +220,11 @@ mod tests {
     use super::*;
 
     fn port(ip: &str, setting: &str) -> Port {
-        let given = setting.split_once('=').map(|(key, value)| (format!("klamm.{key}"), value.to_owned()));
+        let properties =
+            setting.split_once('=').map(|(key, value)| (format!("klamm.{key}"), value.to_owned()));
         Port {
             address: (ip.parse::<IpAddr>().unwrap(), 80).into(),
-            rules: Rules::of(&given.into_iter().collect()).unwrap(),
+            settings: PortSettings::from_properties(&properties.into_iter().collect()).unwrap(),
         }
     }
 
@@ -237,11 +245,12 @@ mod tests {
             ("0.0.0.0", "console.anonymous=full", scram, "arrive at this port"),
             ("0.0.0.0", "http.allow.plaintext=true", scram, "Full"),
         ] {
-            let door =
-                Door::to(&Properties::parse("", cluster.as_bytes()).unwrap().set("bootstrap.servers", "k:1"))
-                    .unwrap();
+            let authenticator = Authenticator::from_properties(
+                &Properties::parse("", cluster.as_bytes()).unwrap().set("bootstrap.servers", "k:1"),
+            )
+            .unwrap();
             assert!(
-                format!("{:?}", port(ip, setting).admission(&door)).contains(expected),
+                format!("{:?}", port(ip, setting).admission(&authenticator)).contains(expected),
                 "{ip} {setting} {cluster}"
             );
         }
@@ -254,14 +263,14 @@ mod tests {
             .into_iter()
             .collect();
         assert_eq!(
-            ["", "http.hosts=a"].map(|setting| port("::1", setting).is_own_host(&headers)),
+            ["", "http.hosts=a"].map(|setting| port("::1", setting).is_allowed_host(&headers)),
             [false, true]
         );
     }
 
     #[test]
     fn requests_from_other_sites_or_ports_are_rejected() {
-        for (headers, is_own) in [
+        for (headers, is_allowed) in [
             ("host=localhost:80", true),
             ("host=[::1]:80 origin=http://[::1]:80 sec-fetch-site=same-origin", true),
             ("host=127.0.0.1:80 origin=https://proxy.example", true),
@@ -273,7 +282,7 @@ mod tests {
             let pairs = headers.split(' ').filter_map(|it| it.split_once('='));
             let all = pairs.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
             let port = port("127.0.0.1", "http.hosts=proxy.example");
-            assert_eq!(port.is_own_host(&all) && port.is_own_origin(&all), is_own, "{headers}");
+            assert_eq!(port.is_allowed_host(&all) && port.is_same_origin(&all), is_allowed, "{headers}");
         }
     }
 }

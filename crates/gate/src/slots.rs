@@ -18,8 +18,8 @@ pub struct Slots {
 /// A permit from [`Slots`]. Dropping it releases the slot.
 #[derive(Debug)]
 pub struct Slot {
-    _of_all: OwnedSemaphorePermit,
-    _of_caller: OwnedSemaphorePermit,
+    _shared_permit: OwnedSemaphorePermit,
+    _caller_permit: OwnedSemaphorePermit,
 }
 
 /// A response extension that marks a body as holding a [`Slot`] until it has been sent.
@@ -38,16 +38,20 @@ impl Slots {
 
     /// Waits until a slot is available to `caller`, and takes it.
     pub async fn take(&self, caller: &str) -> Slot {
-        let of_caller = self.allowance(caller).acquire_owned().await.expect("the semaphore is never closed");
-        let of_all = self.all.clone().acquire_owned().await.expect("the semaphore is never closed");
-        Slot { _of_all: of_all, _of_caller: of_caller }
+        let caller_permit =
+            self.allowance(caller).acquire_owned().await.expect("the semaphore is never closed");
+        let shared_permit = self.all.clone().acquire_owned().await.expect("the semaphore is never closed");
+        Slot { _shared_permit: shared_permit, _caller_permit: caller_permit }
     }
 
     /// Takes a slot if one is available to `caller` immediately.
     #[must_use]
     pub fn try_take(&self, caller: &str) -> Option<Slot> {
-        let of_caller = self.allowance(caller).try_acquire_owned().ok()?;
-        Some(Slot { _of_all: self.all.clone().try_acquire_owned().ok()?, _of_caller: of_caller })
+        let caller_permit = self.allowance(caller).try_acquire_owned().ok()?;
+        Some(Slot {
+            _shared_permit: self.all.clone().try_acquire_owned().ok()?,
+            _caller_permit: caller_permit,
+        })
     }
 
     fn allowance(&self, caller: &str) -> Arc<Semaphore> {

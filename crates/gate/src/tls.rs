@@ -14,15 +14,15 @@ use klamm_security::tls::{Ciphers, Identity};
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
 pub(crate) struct Tls {
-    source: Source,
+    source: KeyStoreFile,
     /// The current configuration, with the modification time and length of the file at the last attempt to
     /// load it.
-    last: Mutex<(Stamp, Arc<ServerConfig>)>,
+    last: Mutex<(FileStamp, Arc<ServerConfig>)>,
 }
 
-type Stamp = Option<(SystemTime, u64)>;
+type FileStamp = Option<(SystemTime, u64)>;
 
-struct Source {
+struct KeyStoreFile {
     path: String,
     store_password: Option<String>,
     key_password: Option<String>,
@@ -34,20 +34,20 @@ impl Tls {
         store_password: Option<String>,
         key_password: Option<String>,
     ) -> Result<Self, String> {
-        let source = Source { path, store_password, key_password };
-        let last = (source.stamp(), source.read().map_err(|why| format!("{}: {why}", source.path))?);
+        let source = KeyStoreFile { path, store_password, key_password };
+        let last = (source.stamp(), source.read().map_err(|error| format!("{}: {error}", source.path))?);
         Ok(Self { source, last: Mutex::new(last) })
     }
 
-    pub(crate) fn in_force(&self) -> Arc<ServerConfig> {
+    pub(crate) fn current(&self) -> Arc<ServerConfig> {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let stamp = self.source.stamp();
         if std::mem::replace(&mut last.0, stamp) != stamp {
             match self.source.read() {
                 Ok(config) => last.1 = config,
-                Err(why) => {
+                Err(error) => {
                     tracing::error!(
-                        "cannot reload the key store {}: {why}; the HTTP port keeps using its current \
+                        "cannot reload the key store {}: {error}; the HTTP port keeps using its current \
                          certificate",
                         self.source.path
                     )
@@ -58,8 +58,8 @@ impl Tls {
     }
 }
 
-impl Source {
-    fn stamp(&self) -> Stamp {
+impl KeyStoreFile {
+    fn stamp(&self) -> FileStamp {
         std::fs::metadata(&self.path).and_then(|it| Ok((it.modified()?, it.len()))).ok()
     }
 
@@ -68,7 +68,8 @@ impl Source {
         let password = self.store_password.as_deref();
         std::fs::File::open(&self.path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
         let store = Store::read(&bytes, password, self.key_password.as_deref().or(password).or(Some("")))?;
-        let identity = Identity::of(&store, WallMs(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as i64))?;
+        let identity =
+            Identity::from_store(&store, WallMs(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as i64))?;
         let ciphers =
             Ciphers::new(&["TLSv1.2", "TLSv1.3"].map(str::to_owned), &[]).map_err(|(_, why)| why)?;
         Ok(ciphers.server(&identity, None)?)

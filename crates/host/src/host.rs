@@ -31,7 +31,7 @@ pub trait Host: Clone + Send + Sync + 'static {
     type Listener: Listener<Transport = Self::Transport>;
     /// The factor by which capacities that fill up over time are scaled down from a real machine, because
     /// simulation runs are short.
-    const SMALLER_BY: u32 = 1;
+    const SCALE_DOWN_FACTOR: u32 = 1;
 
     /// The current time on the monotonic clock.
     fn mono(&self) -> MonoMs;
@@ -73,5 +73,5 @@ pub trait Host: Clone + Send + Sync + 'static {
     /// Returns the error from the last address, or from resolving the name.
     fn connect(&self, name: &str, port: u16) -> impl Future<Output = io::Result<Self::Transport>> + Send;
     /// Resolves a host name to its addresses.
-    fn look_up(&self, name: &str) -> impl Future<Output = io::Result<Vec<IpAddr>>> + Send;
+    fn resolve(&self, name: &str) -> impl Future<Output = io::Result<Vec<IpAddr>>> + Send;
 }

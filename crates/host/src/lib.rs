@@ -20,4 +20,4 @@ pub use host::{Host, Pool};
 pub use out_queue::{OutPart, OutQueue};
 pub use pressure::DirPressure;
 pub use real::RealHost;
-pub use transport::{Interest, Listener, Sent, Transport};
+pub use transport::{Interest, Listener, SendOutcome, Transport};

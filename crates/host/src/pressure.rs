@@ -34,7 +34,7 @@ impl DirPressure {
     /// Creates a tracker for flushes. A flush always takes longer than two thread switches, so one slow flush
     /// marks the directory for the maximum time.
     #[must_use]
-    pub fn of_flushes() -> Self {
+    pub fn for_flushes() -> Self {
         Self { slow_ms_min: Self::SLOW_MS_MAX, ..Self::default() }
     }
 
@@ -47,7 +47,7 @@ impl DirPressure {
 
     /// Records a write that ran from `began` to `ended`. `has_waited` says whether its thread blocked in the
     /// kernel, if that was measured.
-    pub fn note_write(&self, began: MonoMs, ended: MonoMs, has_waited: Option<bool>) {
+    pub fn record_write(&self, began: MonoMs, ended: MonoMs, has_waited: Option<bool>) {
         let took_ms = ended.since_ms(began);
         if took_ms < Self::SLOW_WRITE_MS {
             return;
@@ -79,16 +79,16 @@ mod tests {
     #[test]
     fn a_slow_write_marks_its_directory_for_a_while() {
         let pressure = DirPressure::default();
-        pressure.note_write(MonoMs(10), MonoMs(11), Some(true));
+        pressure.record_write(MonoMs(10), MonoMs(11), Some(true));
         assert!(!pressure.is_slow(MonoMs(11)) && !pressure.is_watched(MonoMs(11)));
-        pressure.note_write(MonoMs(10), MonoMs(20), Some(true));
+        pressure.record_write(MonoMs(10), MonoMs(20), Some(true));
         assert!(pressure.is_slow(MonoMs(119)));
         assert!(!pressure.is_slow(MonoMs(120)));
-        let of_flushes = DirPressure::of_flushes();
-        of_flushes.note_write(MonoMs(10), MonoMs(20), Some(true));
-        assert!(of_flushes.is_slow(MonoMs(1_019)) && !of_flushes.is_slow(MonoMs(1_020)));
-        pressure.note_write(MonoMs(1_000), MonoMs(61_000), Some(true));
-        pressure.note_write(MonoMs(61_000), MonoMs(61_005), Some(true));
+        let flush_pressure = DirPressure::for_flushes();
+        flush_pressure.record_write(MonoMs(10), MonoMs(20), Some(true));
+        assert!(flush_pressure.is_slow(MonoMs(1_019)) && !flush_pressure.is_slow(MonoMs(1_020)));
+        pressure.record_write(MonoMs(1_000), MonoMs(61_000), Some(true));
+        pressure.record_write(MonoMs(61_000), MonoMs(61_005), Some(true));
         assert!(pressure.is_slow(MonoMs(61_999)), "a short stall does not shorten the period of a long one");
         assert!(!pressure.is_slow(MonoMs(62_000)));
     }
@@ -96,13 +96,13 @@ mod tests {
     #[test]
     fn a_preempted_thread_does_not_mark_the_directory_slow() {
         let pressure = DirPressure::default();
-        pressure.note_write(MonoMs(10), MonoMs(20), None);
+        pressure.record_write(MonoMs(10), MonoMs(20), None);
         assert!(pressure.is_watched(MonoMs(21)) && !pressure.is_slow(MonoMs(21)));
-        pressure.note_write(MonoMs(30), MonoMs(40), Some(false));
+        pressure.record_write(MonoMs(30), MonoMs(40), Some(false));
         assert!(pressure.is_watched(MonoMs(10_039)) && !pressure.is_slow(MonoMs(41)));
         assert!(!pressure.is_watched(MonoMs(10_040)));
         let in_memory = DirPressure::never_watched();
-        in_memory.note_write(MonoMs(10), MonoMs(20), None);
+        in_memory.record_write(MonoMs(10), MonoMs(20), None);
         assert!(!in_memory.is_watched(MonoMs(21)));
     }
 }

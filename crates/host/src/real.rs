@@ -37,14 +37,14 @@ pub struct RealHost {
     disk: Arc<dyn Disk>,
     cold_reads: Arc<Semaphore>,
     /// Limits CPU-bound jobs to the number of cores. More would only take CPU time from the network workers.
-    computing: Arc<Semaphore>,
+    cpu_jobs: Arc<Semaphore>,
 }
 
 impl RealHost {
     /// Creates a host whose monotonic clock starts now.
     #[must_use]
     pub fn new() -> Self {
-        Self::on(Arc::new(RealDisk))
+        Self::with_disk(Arc::new(RealDisk))
     }
 
     /// Creates both ends of a private connection.
@@ -57,11 +57,11 @@ impl RealHost {
 
     /// Like [`RealHost::new`], but with another disk, such as an in-memory one.
     #[must_use]
-    pub fn on(disk: Arc<dyn Disk>) -> Self {
+    pub fn with_disk(disk: Arc<dyn Disk>) -> Self {
         let cold_reads = Arc::new(Semaphore::new(COLD_READS_MAX));
         let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
-        let computing = Arc::new(Semaphore::new(cores));
-        Self { started: Instant::now(), disk, cold_reads, computing }
+        let cpu_jobs = Arc::new(Semaphore::new(cores));
+        Self { started: Instant::now(), disk, cold_reads, cpu_jobs }
     }
 }
 
@@ -120,7 +120,7 @@ impl Host for RealHost {
         let permit = match pool {
             // The semaphores are never closed.
             Pool::ColdRead => self.cold_reads.clone().acquire_owned().await.ok(),
-            Pool::Cpu => self.computing.clone().acquire_owned().await.ok(),
+            Pool::Cpu => self.cpu_jobs.clone().acquire_owned().await.ok(),
             Pool::Flush => None,
         };
         let job = move || {
@@ -151,37 +151,37 @@ impl Host for RealHost {
         let timed = |began: MonoMs| {
             let waits_before = pressure.is_watched(began).then(thread_waits);
             let result = job();
-            pressure.note_write(began, self.mono(), waits_before.map(|before| thread_waits() != before));
+            pressure.record_write(began, self.mono(), waits_before.map(|before| thread_waits() != before));
             result
         };
         let now = self.mono();
         match pressure.is_slow(now) {
             // Restart the timer, because the thread switch is not part of the write.
-            true if !is_on_one_thread() => tokio::task::block_in_place(|| timed(self.mono())),
+            true if !is_current_thread_runtime() => tokio::task::block_in_place(|| timed(self.mono())),
             _ => timed(now),
         }
     }
 
     async fn bind(&self, name: &str, port: u16) -> io::Result<TcpListener> {
         if name.is_empty() {
-            return TcpListener::bind_everywhere(port);
+            return TcpListener::bind_all_interfaces(port);
         }
-        let addresses = self.look_up(name).await?;
+        let addresses = self.resolve(name).await?;
         TcpListener::bind(&addresses, port)
     }
 
     async fn connect(&self, name: &str, port: u16) -> io::Result<TcpTransport> {
-        TcpTransport::connect(&self.look_up(name).await?, port).await
+        TcpTransport::connect(&self.resolve(name).await?, port).await
     }
 
-    async fn look_up(&self, name: &str) -> io::Result<Vec<IpAddr>> {
+    async fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
         Ok(tokio::net::lookup_host((name, 0)).await?.map(|address| address.ip()).collect())
     }
 }
 
 /// Returns true on a current-thread runtime, which has no other thread for its tasks and panics in
 /// `block_in_place`.
-fn is_on_one_thread() -> bool {
+fn is_current_thread_runtime() -> bool {
     Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::CurrentThread)
 }
 
@@ -199,7 +199,7 @@ mod tests {
     async fn maybe_slow_works_on_a_current_thread_runtime() {
         let host = RealHost::new();
         let pressure = DirPressure::default();
-        pressure.note_write(host.mono(), host.mono().plus_ms(3_600_000), Some(true));
+        pressure.record_write(host.mono(), host.mono().plus_ms(3_600_000), Some(true));
         assert_eq!(host.maybe_slow(&pressure, || 7), 7);
     }
 
@@ -228,7 +228,7 @@ mod tests {
     #[tokio::test]
     async fn a_flush_runs_however_many_cold_reads_wait_for_the_disk() {
         let host = RealHost::new();
-        let (disk_answers, disk) = mpsc::channel::<()>();
+        let (unblock_disk, disk) = mpsc::channel::<()>();
         let disk = Arc::new(std::sync::Mutex::new(disk));
         let reads: Vec<_> = (0..600)
             .map(|_| {
@@ -244,7 +244,7 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!(host.offload(Pool::Flush, || true).await);
-        drop(disk_answers);
+        drop(unblock_disk);
         for read in reads {
             assert!(read.await.expect("no panic"));
         }

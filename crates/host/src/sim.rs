@@ -26,7 +26,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use klamm_log::disk::{MemoryDisk, simulate_waits};
 
 pub use self::connection::SimTransport;
-use self::job::{OnWorker, Worker};
+use self::job::{Worker, WorkerWaits};
 pub use self::network::SimListener;
 use self::network::{Interface, Network};
 pub use self::node::{SimHost, WALL_START_MS};
@@ -74,7 +74,7 @@ pub fn run_world_interleaved<T, F: Future<Output = T>>(
 
 fn run_with<T, F: Future<Output = T>>(
     seed: u64,
-    do_jobs_wait: bool,
+    interleaves_jobs: bool,
     scenario: impl FnOnce(SimWorld) -> F,
 ) -> (T, Vec<String>) {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -87,11 +87,11 @@ fn run_with<T, F: Future<Output = T>>(
         timeline: Timeline::new(seed),
         network: Arc::default(),
         worker: Arc::default(),
-        do_jobs_wait,
+        interleaves_jobs,
         hosts: Mutex::default(),
     }));
     drop(entered);
-    simulate_waits(Some(Rc::new(OnWorker(world.0.worker.clone()))));
+    simulate_waits(Some(Rc::new(WorkerWaits(world.0.worker.clone()))));
     let run = async { scenario(world.clone()).await };
     let result = match catch_unwind(AssertUnwindSafe(|| runtime.block_on(run))) {
         Ok(result) => result,
@@ -117,7 +117,7 @@ struct World {
     timeline: Timeline,
     network: Arc<Network>,
     worker: Arc<Worker>,
-    do_jobs_wait: bool,
+    interleaves_jobs: bool,
     /// The most recent process of each machine.
     hosts: Mutex<BTreeMap<IpAddr, SimHost>>,
 }
@@ -132,8 +132,8 @@ impl SimWorld {
     pub fn start(&self, name: &str, disk: Arc<MemoryDisk>) -> SimHost {
         let next = u32::try_from(self.hosts().len()).expect("the machine count fits in u32") + 1;
         let next = Ipv4Addr::from(Ipv4Addr::new(10, 0, 0, 0).to_bits() + next);
-        let host = self.start_at(self.0.network.look_up(name).unwrap_or(next.into()), name, disk);
-        host.note(format_args!("starts"));
+        let host = self.start_at(self.0.network.resolve(name).unwrap_or(next.into()), name, disk);
+        host.trace(format_args!("starts"));
         host
     }
 
@@ -144,7 +144,7 @@ impl SimWorld {
 
     /// Sets the latency from one machine to another. The reverse direction has its own setting.
     pub fn set_delay_ms(&self, from: &str, to: &str, delay_ms: u64) {
-        self.0.timeline.note(format_args!("{from} -> {to} takes {delay_ms} ms"));
+        self.0.timeline.trace(format_args!("{from} -> {to} takes {delay_ms} ms"));
         self.0.network.set_delay_ms(self.ip(from), self.ip(to), delay_ms);
     }
 
@@ -152,7 +152,7 @@ impl SimWorld {
     /// flight or sent later is held back until [`SimWorld::heal`], as TCP would retransmit it, unless its
     /// connection dies first.
     pub fn cut(&self, from: &str, to: &str) {
-        self.0.timeline.note(format_args!("{from} -> {to} is cut"));
+        self.0.timeline.trace(format_args!("{from} -> {to} is cut"));
         self.0.network.set_cut(self.ip(from), self.ip(to), true);
     }
 
@@ -164,24 +164,24 @@ impl SimWorld {
 
     /// Restores a link after [`SimWorld::cut`].
     pub fn heal(&self, from: &str, to: &str) {
-        self.0.timeline.note(format_args!("{from} -> {to} is healed"));
+        self.0.timeline.trace(format_args!("{from} -> {to} is healed"));
         self.0.network.set_cut(self.ip(from), self.ip(to), false);
     }
 
     fn start_at(&self, ip: IpAddr, name: &str, disk: Arc<MemoryDisk>) -> SimHost {
-        let World { timeline, network, worker, do_jobs_wait, .. } = &*self.0;
+        let World { timeline, network, worker, interleaves_jobs, .. } = &*self.0;
         let is_free = self.hosts().get(&ip).is_none_or(SimHost::is_killed);
         assert!(is_free, "{name} is still running");
-        let timeline = timeline.of_node(name);
+        let timeline = timeline.for_node(name);
         network.switch_on(name, ip);
         let interface = Interface::new(network.clone(), ip, timeline.clone());
-        let host = SimHost::new(timeline, interface, disk, worker.clone(), *do_jobs_wait);
+        let host = SimHost::new(timeline, interface, disk, worker.clone(), *interleaves_jobs);
         self.hosts().insert(ip, host.clone());
         host
     }
 
     fn ip(&self, name: &str) -> IpAddr {
-        self.0.network.look_up(name).expect("the machine has been started before")
+        self.0.network.resolve(name).expect("the machine has been started before")
     }
 
     fn hosts(&self) -> MutexGuard<'_, BTreeMap<IpAddr, SimHost>> {

@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt as _, Interest as TokioInterest};
 use tokio::net::TcpSocket;
 
 use crate::out_queue::{OutPart, OutQueue};
-use crate::transport::{CONNECT_MS_MAX, Interest, Listener, Sent, Transport};
+use crate::transport::{CONNECT_MS_MAX, Interest, Listener, SendOutcome, Transport};
 
 /// The maximum number of in-memory parts that one system call sends.
 const IO_SLICES_MAX: usize = 64;
@@ -42,13 +42,13 @@ impl TcpListener {
     const BACKLOG: u32 = 1_024;
 
     /// Binds to all interfaces, on both IPv6 and IPv4 if the machine supports both.
-    pub(super) fn bind_everywhere(port: u16) -> io::Result<Self> {
-        let both = bound((Ipv6Addr::UNSPECIFIED, port).into());
-        let socket = match both {
-            Err(error) if !is_taken(&error) => bound((Ipv4Addr::UNSPECIFIED, port).into())?,
-            both => both?,
+    pub(super) fn bind_all_interfaces(port: u16) -> io::Result<Self> {
+        let dual_stack = bind_exclusive((Ipv6Addr::UNSPECIFIED, port).into());
+        let socket = match dual_stack {
+            Err(error) if !is_address_in_use(&error) => bind_exclusive((Ipv4Addr::UNSPECIFIED, port).into())?,
+            dual_stack => dual_stack?,
         };
-        Self::of(vec![socket])
+        Self::from_sockets(vec![socket])
     }
 
     /// Binds to each of `addresses` that is local to this machine, because clients may try any of them first.
@@ -61,21 +61,21 @@ impl TcpListener {
         addresses.dedup();
         let is_any_port = port == 0;
         for ip in addresses {
-            match bound((ip, port).into()) {
+            match bind_exclusive((ip, port).into()) {
                 Ok(socket) => {
                     port = socket.local_addr()?.port();
                     sockets.push(socket);
                 }
                 // The ephemeral port assigned for the first address is in use on this one.
-                Err(error) if is_taken(&error) && is_any_port => {}
-                Err(error) if is_taken(&error) => return Err(error),
+                Err(error) if is_address_in_use(&error) && is_any_port => {}
+                Err(error) if is_address_in_use(&error) => return Err(error),
                 Err(error) => failure = error,
             }
         }
-        if sockets.is_empty() { Err(failure) } else { Self::of(sockets) }
+        if sockets.is_empty() { Err(failure) } else { Self::from_sockets(sockets) }
     }
 
-    fn of(bound: Vec<TcpSocket>) -> io::Result<Self> {
+    fn from_sockets(bound: Vec<TcpSocket>) -> io::Result<Self> {
         let address = bound[0].local_addr()?;
         Ok(Self { bound, listening: Vec::new(), address })
     }
@@ -90,16 +90,16 @@ fn socket_for(address: SocketAddr) -> io::Result<TcpSocket> {
 }
 
 /// Binds a socket exclusively, so that the address stays reserved even before the socket listens.
-fn bound(address: SocketAddr) -> io::Result<TcpSocket> {
-    match bound_with(address, false) {
+fn bind_exclusive(address: SocketAddr) -> io::Result<TcpSocket> {
+    match bind_socket(address, false) {
         // On Linux, recently closed connections block the address unless `SO_REUSEADDR` is set, so retry with
         // it.
-        Err(error) if is_taken(&error) => bound_with(address, true),
+        Err(error) if is_address_in_use(&error) => bind_socket(address, true),
         bound => bound,
     }
 }
 
-fn bound_with(address: SocketAddr, may_reuse: bool) -> io::Result<TcpSocket> {
+fn bind_socket(address: SocketAddr, may_reuse: bool) -> io::Result<TcpSocket> {
     let socket = socket_for(address)?;
     socket.set_reuseaddr(may_reuse)?;
     if address.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED) {
@@ -113,7 +113,7 @@ fn bound_with(address: SocketAddr, may_reuse: bool) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-fn is_taken(error: &io::Error) -> bool {
+fn is_address_in_use(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::AddrInUse
 }
 
@@ -140,7 +140,7 @@ impl Listener for TcpListener {
         .await?;
         // Report an IPv4 client of a dual-stack socket with its IPv4 address.
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
-        Ok((TcpTransport::of(stream), peer))
+        Ok((TcpTransport::from_stream(stream), peer))
     }
 }
 
@@ -162,9 +162,9 @@ impl TcpTransport {
     pub(super) async fn connect(addresses: &[IpAddr], port: u16) -> io::Result<Self> {
         let mut failure = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
         for ip in addresses {
-            let connecting = connected(SocketAddr::new(*ip, port));
+            let connecting = connect_stream(SocketAddr::new(*ip, port));
             match tokio::time::timeout(Duration::from_millis(CONNECT_MS_MAX), connecting).await {
-                Ok(Ok(stream)) => return Ok(Self::of(stream)),
+                Ok(Ok(stream)) => return Ok(Self::from_stream(stream)),
                 Ok(Err(error)) => failure = error,
                 Err(_) => failure = io::ErrorKind::TimedOut.into(),
             }
@@ -172,14 +172,14 @@ impl TcpTransport {
         Err(failure)
     }
 
-    fn of(stream: tokio::net::TcpStream) -> Self {
+    fn from_stream(stream: tokio::net::TcpStream) -> Self {
         // If the peer is already gone, the first read reports it.
         let _ = stream.set_nodelay(true);
         Self(stream)
     }
 }
 
-async fn connected(address: SocketAddr) -> io::Result<tokio::net::TcpStream> {
+async fn connect_stream(address: SocketAddr) -> io::Result<tokio::net::TcpStream> {
     let stream = socket_for(address)?.connect(address).await?;
     // If nothing listens on a local port, a socket that is assigned that same port connects to itself.
     if stream.local_addr()? == address {
@@ -200,8 +200,8 @@ impl Transport for TcpTransport {
         }
     }
 
-    fn try_send(&mut self, queue: &mut OutQueue, bytes_max: usize) -> io::Result<Sent> {
-        let mut sent = Sent::default();
+    fn try_send(&mut self, queue: &mut OutQueue, bytes_max: usize) -> io::Result<SendOutcome> {
+        let mut sent = SendOutcome::default();
         while !queue.is_empty() && sent.bytes < bytes_max {
             match self.0.try_io(TokioInterest::WRITABLE, || send_once(&self.0, queue, bytes_max - sent.bytes))
             {
@@ -254,15 +254,15 @@ fn send_once(stream: &tokio::net::TcpStream, queue: &OutQueue, bytes_max: usize)
         Some(OutPart::Bytes(_)) => {
             let mut slices = [IoSlice::new(&[]); IO_SLICES_MAX];
             let mut used = 0;
-            let mut room = bytes_max;
+            let mut bytes_left = bytes_max;
             let mut is_followed_by_file = false;
             for part in queue.parts() {
                 match part {
-                    OutPart::Bytes(bytes) if used < IO_SLICES_MAX && room > 0 => {
-                        let count = bytes.len().min(room);
+                    OutPart::Bytes(bytes) if used < IO_SLICES_MAX && bytes_left > 0 => {
+                        let count = bytes.len().min(bytes_left);
                         slices[used] = IoSlice::new(&bytes[..count]);
                         used += 1;
-                        room -= count;
+                        bytes_left -= count;
                     }
                     OutPart::Bytes(_) => break,
                     OutPart::File(_) => {
@@ -368,20 +368,23 @@ mod tests {
 
     #[tokio::test]
     async fn a_wildcard_listener_accepts_ipv4_and_ipv6_once_it_listens() {
-        let mut listener = TcpListener::bind_everywhere(0).unwrap();
+        let mut listener = TcpListener::bind_all_interfaces(0).unwrap();
         let port = listener.local_address().unwrap().port();
-        let here = |ip: IpAddr| SocketAddr::new(ip, port);
-        let refused = tokio::net::TcpStream::connect(here(Ipv4Addr::LOCALHOST.into())).await;
+        let on_port = |ip: IpAddr| SocketAddr::new(ip, port);
+        let refused = tokio::net::TcpStream::connect(on_port(Ipv4Addr::LOCALHOST.into())).await;
         assert_eq!(refused.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
         assert!(
-            is_taken(&TcpListener::bind_everywhere(port).err().unwrap()),
+            is_address_in_use(&TcpListener::bind_all_interfaces(port).err().unwrap()),
             "the port is reserved before the socket listens"
         );
         listener.listen().unwrap();
-        assert_eq!(peer_of(&mut listener, here(Ipv4Addr::LOCALHOST.into())).await, Ipv4Addr::LOCALHOST);
+        assert_eq!(peer_of(&mut listener, on_port(Ipv4Addr::LOCALHOST.into())).await, Ipv4Addr::LOCALHOST);
         // Not every machine has IPv6.
         if std::net::TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() {
-            assert_eq!(peer_of(&mut listener, here(Ipv6Addr::LOCALHOST.into())).await, Ipv6Addr::LOCALHOST);
+            assert_eq!(
+                peer_of(&mut listener, on_port(Ipv6Addr::LOCALHOST.into())).await,
+                Ipv6Addr::LOCALHOST
+            );
         }
     }
 

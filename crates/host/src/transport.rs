@@ -38,7 +38,7 @@ pub trait Transport: Send + 'static {
     ///
     /// # Errors
     /// Returns the socket's or the file's error. A full socket buffer is not an error.
-    fn try_send(&mut self, queue: &mut OutQueue, bytes_max: usize) -> io::Result<Sent>;
+    fn try_send(&mut self, queue: &mut OutQueue, bytes_max: usize) -> io::Result<SendOutcome>;
     /// Makes closing this end reset the connection, so that bytes which have not arrived yet never will. By default the
     /// kernel keeps retransmitting them for minutes after the socket is closed.
     ///
@@ -60,7 +60,7 @@ pub struct Interest {
 
 /// The result of one [`Transport::try_send`] call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sent {
+pub struct SendOutcome {
     /// The number of bytes removed from the queue.
     pub bytes: usize,
     /// True if the socket buffer is full.

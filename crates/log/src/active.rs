@@ -27,11 +27,11 @@ pub(crate) struct ActiveSegment {
     pub shape: SegmentShape,
     pub prefill: Prefill,
     bytes_since_entry: u32,
-    largest: TimeEntry,
+    largest_time_entry: TimeEntry,
     /// The number of index entries in memory. The `_written` fields count how many of them are in the files.
     offset_entries: usize,
     time_entries: usize,
-    last_time_entry: i64,
+    last_indexed_timestamp: i64,
     offset_entries_written: usize,
     time_entries_written: usize,
 }
@@ -65,12 +65,12 @@ impl SegmentShape {
         if self.size == 0 {
             return false;
         }
-        let waited_ms = match self.first_timestamp {
+        let age_ms = match self.first_timestamp {
             Some(first) if first >= 0 => max_timestamp.saturating_sub(first),
             _ => now.0.saturating_sub(self.created.0),
         };
         self.size > config.segment_bytes.saturating_sub(batch_bytes)
-            || waited_ms > config.segment_ms.saturating_sub(config.jitter_ms(self.base_offset))
+            || age_ms > config.segment_ms.saturating_sub(config.jitter_ms(self.base_offset))
             || self.is_index_full
             || last_offset.0 - self.base_offset.0 > i64::from(i32::MAX)
     }
@@ -96,7 +96,7 @@ impl ActiveSegment {
         let file = Arc::new(SegmentFile::growing(Arc::clone(disk), path, file, 0));
         let indexes = (OffsetIndex::in_memory(&[]), TimeIndex::in_memory(&[]));
         let segment = Segment::active(disk, dir, file, base, 0, indexes, -1);
-        segment.transactions.note_all_checked();
+        segment.transactions.mark_all_checked();
         let mut active = Self::new(Arc::new(segment), now, false);
         active.shape = SegmentShape::new(base, now);
         Ok(active)
@@ -104,7 +104,7 @@ impl ActiveSegment {
 
     /// Wraps a segment whose two indexes are in memory. `are_indexes_written` says whether the index files
     /// already contain all of their entries.
-    pub(crate) fn new(segment: Arc<Segment>, created: WallMs, written: bool) -> Self {
+    pub(crate) fn new(segment: Arc<Segment>, created: WallMs, are_indexes_written: bool) -> Self {
         let offset_entries = segment.offset_index.entries_from(0).len();
         let times = segment.time_index.entries_from(0);
         let base_offset = segment.base_offset();
@@ -113,25 +113,28 @@ impl ActiveSegment {
             shape: SegmentShape { size: segment.size_bytes(), ..SegmentShape::new(base_offset, created) },
             prefill: Prefill::new(segment.size_bytes(), 0),
             bytes_since_entry: 0,
-            largest: times.last().copied().unwrap_or(TimeEntry { timestamp: -1, relative_offset: 0 }),
+            largest_time_entry: times
+                .last()
+                .copied()
+                .unwrap_or(TimeEntry { timestamp: -1, relative_offset: 0 }),
             offset_entries,
             time_entries: times.len(),
-            last_time_entry: times.last().map_or(-1, |entry| entry.timestamp),
-            offset_entries_written: if written { offset_entries } else { 0 },
-            time_entries_written: if written { times.len() } else { 0 },
+            last_indexed_timestamp: times.last().map_or(-1, |entry| entry.timestamp),
+            offset_entries_written: if are_indexes_written { offset_entries } else { 0 },
+            time_entries_written: if are_indexes_written { times.len() } else { 0 },
             segment,
         }
     }
 
     /// Returns the largest timestamp in the segment, or -1 if there is none.
     pub(crate) fn max_timestamp(&self) -> i64 {
-        self.largest.timestamp
+        self.largest_time_entry.timestamp
     }
 
     /// Records a batch that was appended at `entry.position`, updating the size, the largest timestamp and
     /// the indexes.
     pub(crate) fn add(&mut self, config: &LogConfig, entry: &Entry) {
-        self.note(config, entry);
+        self.index_batch(config, entry);
         self.shape.add(entry.size_bytes, entry.max_timestamp);
         self.size = entry.end();
     }
@@ -144,10 +147,10 @@ impl ActiveSegment {
 
     /// Updates the largest timestamp and the indexes for a batch that is already in the file and counted in
     /// its size.
-    pub(crate) fn note(&mut self, config: &LogConfig, entry: &Entry) {
+    pub(crate) fn index_batch(&mut self, config: &LogConfig, entry: &Entry) {
         let relative_offset = self.relative(entry.last_offset);
-        if entry.max_timestamp > self.largest.timestamp {
-            self.largest = TimeEntry { timestamp: entry.max_timestamp, relative_offset };
+        if entry.max_timestamp > self.largest_time_entry.timestamp {
+            self.largest_time_entry = TimeEntry { timestamp: entry.max_timestamp, relative_offset };
         }
         if self.bytes_since_entry > config.index_interval_bytes {
             self.segment.offset_index.push(OffsetEntry { relative_offset, position: entry.position });
@@ -156,9 +159,10 @@ impl ActiveSegment {
             self.bytes_since_entry = 0;
         }
         self.bytes_since_entry = self.bytes_since_entry.saturating_add(entry.size_bytes);
-        let room = |entries: usize, bytes: usize| entries + 1 >= config.segment_index_bytes as usize / bytes;
+        let is_full =
+            |entries: usize, bytes: usize| entries + 1 >= config.segment_index_bytes as usize / bytes;
         self.shape.is_index_full =
-            room(self.offset_entries, OFFSET_ENTRY_BYTES) || room(self.time_entries, TIME_ENTRY_BYTES);
+            is_full(self.offset_entries, OFFSET_ENTRY_BYTES) || is_full(self.time_entries, TIME_ENTRY_BYTES);
     }
 
     /// Returns whether at least `count` offset index entries are unwritten, which makes a write worthwhile.
@@ -178,13 +182,14 @@ impl ActiveSegment {
     }
 
     /// Like [`Self::finish`], but for index files whose names end in `marker_suffix`.
-    pub(crate) fn finish_as(&mut self, disk: &dyn Disk, dir: &Path, mark: &str) -> io::Result<()> {
+    pub(crate) fn finish_as(&mut self, disk: &dyn Disk, dir: &Path, marker_suffix: &str) -> io::Result<()> {
         self.push_time_entry();
-        self.write_indexes_as(disk, dir, mark)
+        self.write_indexes_as(disk, dir, marker_suffix)
     }
 
-    fn write_indexes_as(&mut self, disk: &dyn Disk, dir: &Path, mark: &str) -> io::Result<()> {
-        let path = |suffix| files::segment_file(dir, self.shape.base_offset, &format!("{suffix}{mark}"));
+    fn write_indexes_as(&mut self, disk: &dyn Disk, dir: &Path, marker_suffix: &str) -> io::Result<()> {
+        let path =
+            |suffix| files::segment_file(dir, self.shape.base_offset, &format!("{suffix}{marker_suffix}"));
         let entries = self.segment.offset_index.entries_from(self.offset_entries_written);
         write_entries(disk, &path(INDEX), self.offset_entries_written, &entries)?;
         let times = self.segment.time_index.entries_from(self.time_entries_written);
@@ -195,10 +200,10 @@ impl ActiveSegment {
     }
 
     fn push_time_entry(&mut self) {
-        if self.largest.timestamp > self.last_time_entry {
-            self.segment.time_index.push(self.largest);
+        if self.largest_time_entry.timestamp > self.last_indexed_timestamp {
+            self.segment.time_index.push(self.largest_time_entry);
             self.time_entries += 1;
-            self.last_time_entry = self.largest.timestamp;
+            self.last_indexed_timestamp = self.largest_time_entry.timestamp;
         }
     }
 

@@ -22,7 +22,7 @@ use crate::directory::partition_metadata;
 use crate::disk::{Disk, DiskFile, OpenMode, write_all_at};
 use crate::error::LogError;
 use crate::files::{
-    self, INDEX, LEADER_EPOCH_CHECKPOINT, LOG, SNAPSHOT, TIME_INDEX, TXN_INDEX, remove_if_there,
+    self, INDEX, LEADER_EPOCH_CHECKPOINT, LOG, SNAPSHOT, TIME_INDEX, TXN_INDEX, remove_if_exists,
     remove_segment,
 };
 use crate::read::PartitionView;
@@ -36,27 +36,27 @@ pub struct LogCopy {
     disk: Arc<dyn Disk>,
     from: PathBuf,
     to: PathBuf,
-    segments: BTreeMap<Offset, Copied>,
+    segments: BTreeMap<Offset, SegmentCopy>,
 }
 
-struct Copied {
+struct SegmentCopy {
     source: Arc<SegmentFile>,
     target: Arc<dyn DiskFile>,
     bytes: u32,
     /// Whether the segment is closed and its copy is complete and durable.
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl LogCopy {
     /// Creates the directory `to` and begins copying the log in `from`.
     pub fn begin(disk: Arc<dyn Disk>, from: &Path, to: &Path, topic: TopicId) -> Result<Self, LogError> {
         disk.create_dir_all(to).map_err(LogError::io("create", to))?;
-        partition_metadata::begin(&*disk, to, topic)?;
+        partition_metadata::create(&*disk, to, topic)?;
         let copy = Self { disk, from: from.to_owned(), to: to.to_owned(), segments: BTreeMap::new() };
         // Corrupt tails are only saved at startup, so it is enough to copy them once.
         for entry in copy.disk.list_dir(from).map_err(LogError::io("list", from))? {
-            if !entry.is_dir && files::is_kept(&entry.name) {
-                copy.copy_whole(&entry.name)?;
+            if !entry.is_dir && files::is_saved_tail(&entry.name) {
+                copy.copy_file(&entry.name)?;
             }
         }
         Ok(copy)
@@ -66,9 +66,9 @@ impl LogCopy {
     /// copied.
     pub fn step(&mut self, view: &PartitionView, bytes_max: u64) -> Result<u64, LogError> {
         let (limits, segments) = view.load();
-        self.forget_gone(&segments)?;
+        self.remove_obsolete_segments(&segments)?;
         let mut budget = bytes_max;
-        let mut left = 0;
+        let mut remaining = 0;
         for segment in segments.iter() {
             let is_active = segment.base_offset() >= limits.end.segment_base;
             let size = match segment.base_offset() == limits.end.segment_base {
@@ -76,13 +76,13 @@ impl LogCopy {
                 false => segment.size_bytes(),
             };
             match self.copy_segment(segment, size, !is_active, &mut budget) {
-                Ok(still) => left += still,
+                Ok(segment_remaining) => remaining += segment_remaining,
                 // The segment was removed while it was being read. The next step handles that.
-                Err(_) if !is_in(view, segment) => left += 1,
+                Err(_) if !is_in_view(view, segment) => remaining += 1,
                 Err(error) => return Err(error),
             }
         }
-        Ok(left)
+        Ok(remaining)
     }
 
     /// Returns the number of log bytes that have been copied.
@@ -97,14 +97,14 @@ impl LogCopy {
         while self.step(view, u64::MAX)? > 0 {}
         let names = self.disk.list_dir(&self.from).map_err(LogError::io("list", &self.from))?;
         for (base, copied) in &self.segments {
-            if !copied.is_whole {
+            if !copied.is_complete {
                 self.copy_indexes(*base)?;
                 copied.target.sync_all().map_err(LogError::io("flush", &self.path_of(*base)))?;
             }
         }
         for entry in names.iter().filter(|entry| !entry.is_dir) {
             if entry.name == LEADER_EPOCH_CHECKPOINT || files::base_of(&entry.name, SNAPSHOT).is_some() {
-                self.copy_whole(&entry.name)?;
+                self.copy_file(&entry.name)?;
             }
         }
         self.disk.sync_dir(&self.to).map_err(LogError::io("sync", &self.to))
@@ -114,11 +114,12 @@ impl LogCopy {
         files::segment_file(&self.to, base, LOG)
     }
 
-    fn forget_gone(&mut self, segments: &[Arc<Segment>]) -> Result<(), LogError> {
-        let is_there = |copied: &Copied| segments.iter().any(|one| Arc::ptr_eq(one.file(), &copied.source));
-        let gone: Vec<Offset> =
-            self.segments.iter().filter(|(_, copied)| !is_there(copied)).map(|(base, _)| *base).collect();
-        for base in gone {
+    fn remove_obsolete_segments(&mut self, segments: &[Arc<Segment>]) -> Result<(), LogError> {
+        let is_in_log =
+            |copied: &SegmentCopy| segments.iter().any(|segment| Arc::ptr_eq(segment.file(), &copied.source));
+        let obsolete: Vec<Offset> =
+            self.segments.iter().filter(|(_, copied)| !is_in_log(copied)).map(|(base, _)| *base).collect();
+        for base in obsolete {
             self.segments.remove(&base);
             remove_segment(&*self.disk, &self.to, base)?;
         }
@@ -138,10 +139,10 @@ impl LogCopy {
         if !self.segments.contains_key(&base) {
             let target = self.disk.open(&path, OpenMode::Create).map_err(LogError::io("create", &path))?;
             let source = Arc::clone(segment.file());
-            self.segments.insert(base, Copied { source, target, bytes: 0, is_whole: false });
+            self.segments.insert(base, SegmentCopy { source, target, bytes: 0, is_complete: false });
         }
         let copied = self.segments.get_mut(&base).expect("the entry was inserted above");
-        if copied.is_whole {
+        if copied.is_complete {
             return Ok(0);
         }
         let bytes_before = copied.bytes;
@@ -163,27 +164,27 @@ impl LogCopy {
             copied.bytes += u32::try_from(count).expect("a read returns at most one chunk");
             *budget = budget.saturating_sub(count as u64);
         }
-        let left = u64::from(size - copied.bytes.min(size));
-        if left == 0 && is_closed {
+        let remaining = u64::from(size - copied.bytes.min(size));
+        if remaining == 0 && is_closed {
             copied.target.sync_all().map_err(LogError::io("flush", &path))?;
             self.copy_indexes(base)?;
-            self.segments.get_mut(&base).expect("the entry was inserted above").is_whole = true;
+            self.segments.get_mut(&base).expect("the entry was inserted above").is_complete = true;
         } else if copied.bytes > bytes_before {
             // Flush now. Otherwise `finish` would have to flush everything while producers wait for it.
             copied.target.sync_data().map_err(LogError::io("flush", &path))?;
         }
-        Ok(left)
+        Ok(remaining)
     }
 
     fn copy_indexes(&self, base: Offset) -> Result<(), LogError> {
         [INDEX, TIME_INDEX, TXN_INDEX].iter().try_for_each(|suffix| {
             let name = files::segment_file(Path::new(""), base, suffix);
-            self.copy_whole(&name.to_string_lossy())
+            self.copy_file(&name.to_string_lossy())
         })
     }
 
     /// Copies a small file and flushes the copy. Does nothing if the file does not exist.
-    fn copy_whole(&self, name: &str) -> Result<(), LogError> {
+    fn copy_file(&self, name: &str) -> Result<(), LogError> {
         let from = self.from.join(name);
         let to = self.to.join(name);
         let source = match self.disk.open(&from, OpenMode::Read) {
@@ -191,7 +192,7 @@ impl LogCopy {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(LogError::io("open", &from)(error)),
         };
-        remove_if_there(&*self.disk, &to)?;
+        remove_if_exists(&*self.disk, &to)?;
         let target = self.disk.open(&to, OpenMode::CreateNew).map_err(LogError::io("create", &to))?;
         let mut buffer = vec![0; CHUNK_BYTES];
         let mut position = 0;
@@ -206,6 +207,6 @@ impl LogCopy {
     }
 }
 
-fn is_in(view: &PartitionView, segment: &Arc<Segment>) -> bool {
-    view.load().1.iter().any(|one| Arc::ptr_eq(one.file(), segment.file()))
+fn is_in_view(view: &PartitionView, segment: &Arc<Segment>) -> bool {
+    view.load().1.iter().any(|current| Arc::ptr_eq(current.file(), segment.file()))
 }

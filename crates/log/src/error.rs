@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use klamm_protocol::ids::{Offset, TopicId};
 
-use crate::quarantine::Quarantined;
+use crate::quarantine::QuarantinedRange;
 
 /// An error in opening, writing or changing a log or a file in the log directory.
 #[derive(Debug, thiserror::Error)]
@@ -91,7 +91,7 @@ impl LogError {
     #[must_use]
     pub fn is_disk_failure(&self) -> bool {
         match self {
-            Self::Io { source, .. } => !may_pass(source),
+            Self::Io { source, .. } => !is_transient(source),
             Self::Poisoned { .. } => true,
             Self::Corrupt { .. }
             | Self::Malformed { .. }
@@ -120,7 +120,7 @@ impl LogError {
     }
 }
 
-fn may_pass(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::StorageFull
@@ -238,7 +238,7 @@ pub enum ReadError {
         /// The file.
         path: PathBuf,
         /// The corrupt range and its cause.
-        range: Quarantined,
+        range: QuarantinedRange,
     },
     /// The log was truncated during the read, and the offset no longer exists.
     #[error("the log was truncated below offset {offset} during the read")]
@@ -251,7 +251,7 @@ pub enum ReadError {
 impl ReadError {
     /// Returns whether a non-blocking read failed because it would have had to wait for the disk.
     #[must_use]
-    pub fn is_wait(&self) -> bool {
+    pub fn would_block(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::WouldBlock)
     }
 

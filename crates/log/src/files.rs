@@ -32,7 +32,7 @@ pub(crate) const CLEANED: &str = ".cleaned";
 /// The suffix of a finished segment that is about to replace others.
 pub(crate) const SWAP: &str = ".swap";
 /// Marks a corrupt tail that was saved. It is followed by the tail's start position in its segment.
-const KEPT: &str = ".corrupt-";
+const SAVED_TAIL: &str = ".corrupt-";
 /// The file that records the start offset of each leader epoch.
 pub(crate) const LEADER_EPOCH_CHECKPOINT: &str = "leader-epoch-checkpoint";
 
@@ -52,24 +52,24 @@ pub(crate) fn base_of(name: &str, suffix: &str) -> Option<Offset> {
 
 /// Returns an unused path for saving a corrupt tail of a segment, so that tails saved earlier are not
 /// overwritten.
-pub(crate) fn kept_file(
+pub(crate) fn saved_tail_path(
     disk: &dyn Disk,
     dir: &Path,
     base: Offset,
     position: u64,
 ) -> Result<PathBuf, LogError> {
-    let mut path = segment_file(dir, base, &format!("{LOG}{KEPT}{position}"));
-    let mut again = 1;
+    let mut path = segment_file(dir, base, &format!("{LOG}{SAVED_TAIL}{position}"));
+    let mut attempt = 1;
     while disk.exists(&path).map_err(LogError::io("stat", &path))? {
-        path = segment_file(dir, base, &format!("{LOG}{KEPT}{position}.{again}"));
-        again += 1;
+        path = segment_file(dir, base, &format!("{LOG}{SAVED_TAIL}{position}.{attempt}"));
+        attempt += 1;
     }
     Ok(path)
 }
 
 /// Returns whether `name` is the name of a saved corrupt tail.
-pub(crate) fn is_kept(name: &str) -> bool {
-    name.contains(KEPT)
+pub(crate) fn is_saved_tail(name: &str) -> bool {
+    name.contains(SAVED_TAIL)
 }
 
 /// Flushes those index files of a segment that exist.
@@ -89,13 +89,13 @@ pub(crate) fn sync_indexes(disk: &dyn Disk, dir: &Path, base: Offset) -> Result<
 /// transaction index. An index without a log file is deleted at the next startup.
 pub(crate) fn remove_segment(disk: &dyn Disk, dir: &Path, base: Offset) -> Result<(), LogError> {
     for suffix in [LOG, INDEX, TIME_INDEX, TXN_INDEX, SNAPSHOT] {
-        remove_if_there(disk, &segment_file(dir, base, suffix))?;
+        remove_if_exists(disk, &segment_file(dir, base, suffix))?;
     }
     Ok(())
 }
 
 /// Deletes a file if it exists.
-pub(crate) fn remove_if_there(disk: &dyn Disk, path: &Path) -> Result<(), LogError> {
+pub(crate) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> Result<(), LogError> {
     match disk.remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(LogError::io("remove", path)(error))

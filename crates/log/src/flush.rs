@@ -37,12 +37,12 @@ pub struct FlushJob {
     target: LogPosition,
     /// The position of the first byte that is not durable, or `None` if copying the bytes to the journal
     /// would not be enough to make them durable.
-    copied_from: Option<u32>,
+    journal_from: Option<u32>,
     /// The position of the first unflushed byte in the active segment.
-    flushed_from: u32,
+    unflushed_from: u32,
     generation: u64,
-    names: u64,
-    cuts: u64,
+    dir_changes: u64,
+    truncations: u64,
     files: Vec<Arc<SegmentFile>>,
     /// The closed segments whose indexes must be flushed, because recovery does not rebuild indexes below the
     /// recovery point.
@@ -56,21 +56,21 @@ impl PartitionView {
         let active = segments.active().base_offset();
         let first = segments.floor(limits.flushed.segment_base);
         // Read the counters after the limits, so that they include every file that the limits refer to.
-        let names = self.flush.names.count();
-        let cuts = self.flush.cuts.count();
+        let dir_changes = self.flush.dir_changes.count();
+        let truncations = self.flush.truncations.count();
         let is_in_active = limits.flushed.segment_base == limits.end.segment_base;
-        let flushed_from = if is_in_active { limits.flushed.position } else { 0 };
+        let unflushed_from = if is_in_active { limits.flushed.position } else { 0 };
         let mut job = FlushJob {
             view: Arc::clone(self),
             target: limits.end,
             // Once part of a segment has been flushed, its directory entry and all earlier segments are
             // durable.
-            copied_from: (flushed_from > 0 && self.flush.cuts.are_durable(cuts))
+            journal_from: (unflushed_from > 0 && self.flush.truncations.are_durable(truncations))
                 .then_some(limits.durable.position),
-            flushed_from,
+            unflushed_from,
             generation: limits.generation,
-            names,
-            cuts,
+            dir_changes,
+            truncations,
             files: Vec::new(),
             index_bases: Vec::new(),
         };
@@ -97,34 +97,34 @@ impl PartitionView {
     }
 
     /// Returns how many flushes have synced this log's files individually.
-    pub(crate) fn own_flushes(&self) -> u64 {
-        self.flush.own_flushes.load(Ordering::Relaxed)
+    pub(crate) fn individual_flush_count(&self) -> u64 {
+        self.flush.individual_flushes.load(Ordering::Relaxed)
     }
 
     /// Remembers the segments in `removed` that still have unflushed bytes. Call this before removing them
     /// from the head of the view.
-    pub(crate) fn note_released(&self, gone: &[Arc<Segment>]) {
+    pub(crate) fn record_released(&self, removed: &[Arc<Segment>]) {
         let flushed = self.limits().flushed;
         // Keep only dirty segments. An open file holds on to its disk space, and an idle log is not flushed
         // again to release it.
-        let dirty = gone.iter().filter(|segment| match segment.base_offset() == flushed.segment_base {
+        let dirty = removed.iter().filter(|segment| match segment.base_offset() == flushed.segment_base {
             true => segment.size_bytes() > flushed.position,
             false => segment.base_offset() > flushed.segment_base,
         });
         self.flush.released().extend(dirty.map(|segment| Arc::clone(segment.file())));
     }
 
-    pub(crate) fn note_new_names(&self) {
-        self.flush.names.note();
+    pub(crate) fn record_dir_change(&self) {
+        self.flush.dir_changes.increment();
     }
 
     /// Records that a failed write left bytes past the log end and that they were truncated.
-    pub(crate) fn note_cut(&self) {
-        self.flush.cuts.note();
+    pub(crate) fn record_truncation(&self) {
+        self.flush.truncations.increment();
     }
 
-    pub(crate) fn names_are_durable(&self) {
-        self.flush.names.note_durable(self.flush.names.count());
+    pub(crate) fn mark_dir_durable(&self) {
+        self.flush.dir_changes.mark_durable(self.flush.dir_changes.count());
     }
 }
 
@@ -138,13 +138,13 @@ impl FlushJob {
     /// Returns whether there is nothing to flush.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.files.is_empty() && !self.has_new_names()
+        self.files.is_empty() && !self.has_dir_changes()
     }
 
     /// Returns the number of sync calls that [`FlushJob::run`] makes.
     #[must_use]
     pub fn sync_count(&self) -> usize {
-        self.files.len() + files::INDEX_FILES * self.index_bases.len() + usize::from(self.has_new_names())
+        self.files.len() + files::INDEX_FILES * self.index_bases.len() + usize::from(self.has_dir_changes())
     }
 
     /// Writes the unflushed bytes of the active segment back to the device in chunks of `chunk_bytes`, if
@@ -155,19 +155,19 @@ impl FlushJob {
     ///
     /// # Errors
     /// See [`FlushJob::run`].
-    pub fn write_out(&self, piece_bytes: u32) -> Result<(), LogError> {
+    pub fn write_out(&self, chunk_bytes: u32) -> Result<(), LogError> {
         // If the file no longer exists, leave it to the flush to handle that.
         let Some((file, open)) = self.files.last().and_then(|file| Some((file, file.get().ok()?))) else {
             return Ok(());
         };
         let flush = &self.view.flush;
-        let _turn = flush.take_turn()?;
-        let mut left = self.flushed_from..self.target.position;
-        while left.len() > piece_bytes as usize {
-            open.write_out(u64::from(left.start), u64::from(piece_bytes))
+        let _guard = flush.lock()?;
+        let mut remaining = self.unflushed_from..self.target.position;
+        while remaining.len() > chunk_bytes as usize {
+            open.write_out(u64::from(remaining.start), u64::from(chunk_bytes))
                 .map_err(LogError::io("write back", file.path()))
-                .inspect_err(|error| drop(flush.failed(error.to_string())))?;
-            left.start += piece_bytes;
+                .inspect_err(|error| drop(flush.poison(error.to_string())))?;
+            remaining.start += chunk_bytes;
         }
         Ok(())
     }
@@ -180,13 +180,13 @@ impl FlushJob {
     /// the work.
     pub fn run(self) -> Result<LogPosition, LogError> {
         let flush = &self.view.flush;
-        let _turn = flush.take_turn()?;
+        let _guard = flush.lock()?;
         self.sync().inspect_err(|error| match error {
             // The log was deleted or moved. No data is lost, so the flush may be retried.
             LogError::Io { source, .. } if source.kind() == std::io::ErrorKind::NotFound => {}
-            _ => flush.note(error),
+            _ => flush.record_error(error),
         })?;
-        flush.own_flushes.fetch_add(1, Ordering::Relaxed);
+        flush.individual_flushes.fetch_add(1, Ordering::Relaxed);
         Ok(self.publish())
     }
 
@@ -195,12 +195,12 @@ impl FlushJob {
     ///
     /// # Errors
     /// See [`FlushJob::run`].
-    pub fn covered(self, outcome: &Result<(), LogError>) -> Result<LogPosition, LogError> {
+    pub fn finish_after_syncfs(self, outcome: &Result<(), LogError>) -> Result<LogPosition, LogError> {
         let flush = &self.view.flush;
-        let _turn = flush.take_turn()?;
+        let _guard = flush.lock()?;
         match outcome {
             Ok(()) => Ok(self.publish()),
-            Err(error) => Err(flush.failed(error.to_string())),
+            Err(error) => Err(flush.poison(error.to_string())),
         }
     }
 
@@ -208,13 +208,13 @@ impl FlushJob {
     /// make the target durable.
     #[must_use]
     pub fn copy_bytes(&self) -> Option<u32> {
-        Some(self.target.position.saturating_sub(self.copied_from?))
+        Some(self.target.position.saturating_sub(self.journal_from?))
     }
 
     /// Appends the batches that are not durable yet to `into`. Returns `false` if a copy would not make them
     /// durable.
     pub(crate) fn copy_new_batches(&self, into: &mut Vec<u8>) -> Result<bool, LogError> {
-        let Some(from) = self.copied_from else { return Ok(false) };
+        let Some(from) = self.journal_from else { return Ok(false) };
         let Some(file) = self.files.last().filter(|_| from < self.target.position) else { return Ok(true) };
         let start = into.len();
         into.resize(start + (self.target.position - from) as usize, 0);
@@ -232,13 +232,14 @@ impl FlushJob {
     ///
     /// # Errors
     /// See [`FlushJob::run`].
-    pub fn journaled(self) -> Result<LogPosition, LogError> {
+    pub fn finish_journaled(self) -> Result<LogPosition, LogError> {
         if let Some(reason) = self.view.flush.failure() {
-            return Err(self.view.flush.failed(reason.to_owned()));
+            return Err(self.view.flush.poison(reason.to_owned()));
         }
-        self.view.advance(|now| {
-            let rises = self.generation == now.generation && self.target.offset > now.durable.offset;
-            rises.then_some(Limits { durable: self.target, ..*now })
+        self.view.advance(|current| {
+            let advances =
+                self.generation == current.generation && self.target.offset > current.durable.offset;
+            advances.then_some(Limits { durable: self.target, ..*current })
         });
         Ok(self.target)
     }
@@ -249,22 +250,22 @@ impl FlushJob {
         let file = self.files.last()?;
         // Hold the log's flush lock, because the operating system reports a lost write only once.
         let flush = &self.view.flush;
-        let _turn = match flush.take_turn() {
-            Ok(turn) => turn,
+        let _guard = match flush.lock() {
+            Ok(guard) => guard,
             Err(error) => return Some(Err(error)),
         };
         let synced = file.get().and_then(|open| open.sync_data()).map_err(LogError::io("flush", file.path()));
-        Some(synced.inspect_err(|error| flush.note(error)))
+        Some(synced.inspect_err(|error| flush.record_error(error)))
     }
 
-    fn has_new_names(&self) -> bool {
-        !self.view.flush.names.are_durable(self.names)
+    fn has_dir_changes(&self) -> bool {
+        !self.view.flush.dir_changes.are_durable(self.dir_changes)
     }
 
     fn sync(&self) -> Result<(), LogError> {
         let FlushState { disk, dir, .. } = &self.view.flush;
         // Sync the directory first. Otherwise a file's content could be durable without its directory entry.
-        if self.has_new_names() {
+        if self.has_dir_changes() {
             disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
         }
         for base in &self.index_bases {
@@ -281,15 +282,19 @@ impl FlushJob {
     }
 
     fn publish(&self) -> LogPosition {
-        self.view.flush.names.note_durable(self.names);
+        self.view.flush.dir_changes.mark_durable(self.dir_changes);
         if !self.files.is_empty() {
-            self.view.flush.cuts.note_durable(self.cuts);
+            self.view.flush.truncations.mark_durable(self.truncations);
         }
-        self.view.flush.released().retain(|file| !self.files.iter().any(|done| Arc::ptr_eq(done, file)));
-        self.view.advance(|now| {
-            let is_current = self.generation == now.generation;
-            let rises = is_current && self.target.offset >= now.flushed.offset && now.flushed != self.target;
-            rises.then_some(Limits { flushed: self.target, ..*now })
+        self.view
+            .flush
+            .released()
+            .retain(|file| !self.files.iter().any(|flushed| Arc::ptr_eq(flushed, file)));
+        self.view.advance(|current| {
+            let is_current = self.generation == current.generation;
+            let advances =
+                is_current && self.target.offset >= current.flushed.offset && current.flushed != self.target;
+            advances.then_some(Limits { flushed: self.target, ..*current })
         });
         self.target
     }

@@ -17,35 +17,35 @@ pub(crate) struct FlushState {
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
     /// Counts new entries in the partition's directory.
-    pub names: Changes,
+    pub dir_changes: ChangeCounter,
     /// Counts truncations of the active segment after failed writes. Until a truncation is durable, the
     /// device may still hold the failed batches at positions that now belong to other batches.
-    pub cuts: Changes,
+    pub truncations: ChangeCounter,
     /// Segments that were removed from the head of the view while they had bytes that may not be durable. If
     /// their removal is not durable either, recovery finds them and they must be complete, because recovery
     /// discards everything after a gap.
     released: Mutex<Vec<Arc<SegmentFile>>>,
     /// The number of flushes that synced this log's files individually, whether or not a caller was waiting.
-    pub own_flushes: AtomicU64,
+    pub individual_flushes: AtomicU64,
     /// Held while a flush runs.
-    turn: DiskMutex<()>,
+    flush_lock: DiskMutex<()>,
     /// The reason for the first flush failure.
     failure: OnceLock<String>,
 }
 
 /// Counts changes and tracks up to which one they are durable. A flush covers only the changes that were
 /// counted before it read the counter.
-pub(crate) struct Changes {
+pub(crate) struct ChangeCounter {
     count: AtomicU64,
     durable: AtomicU64,
 }
 
-impl Changes {
+impl ChangeCounter {
     fn new(count: u64) -> Self {
         Self { count: AtomicU64::new(count), durable: AtomicU64::new(0) }
     }
 
-    pub(crate) fn note(&self) {
+    pub(crate) fn increment(&self) {
         self.count.fetch_add(1, Ordering::AcqRel);
     }
 
@@ -57,7 +57,7 @@ impl Changes {
         up_to <= self.durable.load(Ordering::Acquire)
     }
 
-    pub(crate) fn note_durable(&self, up_to: u64) {
+    pub(crate) fn mark_durable(&self, up_to: u64) {
         self.durable.fetch_max(up_to, Ordering::AcqRel);
     }
 }
@@ -66,21 +66,30 @@ impl FlushState {
     pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf) -> Self {
         // The directory entries that exist when a log is opened may date from just before a crash, so they
         // are not assumed to be durable.
-        let names = Changes::new(1);
-        let cuts = Changes::new(0);
+        let dir_changes = ChangeCounter::new(1);
+        let truncations = ChangeCounter::new(0);
         let released = Mutex::default();
-        let turn = DiskMutex::default();
-        let own_flushes = AtomicU64::new(0);
-        Self { disk, dir, names, cuts, released, own_flushes, turn, failure: OnceLock::new() }
+        let flush_lock = DiskMutex::default();
+        let individual_flushes = AtomicU64::new(0);
+        Self {
+            disk,
+            dir,
+            dir_changes,
+            truncations,
+            released,
+            individual_flushes,
+            flush_lock,
+            failure: OnceLock::new(),
+        }
     }
 
     /// Acquires the flush lock. Fails if an earlier flush has failed.
-    pub(crate) fn take_turn(&self) -> Result<MutexGuard<'_, ()>, LogError> {
+    pub(crate) fn lock(&self) -> Result<MutexGuard<'_, ()>, LogError> {
         // A flush that panicked counts as failed, because it is unknown how much it made durable.
-        let turn = self.turn.lock().map_err(|_| self.failed("a flush panicked".to_owned()))?;
+        let guard = self.flush_lock.lock().map_err(|_| self.poison("a flush panicked".to_owned()))?;
         match self.failure.get() {
-            None => Ok(turn),
-            Some(reason) => Err(self.failed(reason.clone())),
+            None => Ok(guard),
+            Some(reason) => Err(self.poison(reason.clone())),
         }
     }
 
@@ -90,13 +99,13 @@ impl FlushState {
 
     /// Records the error of a flush that may have started. Running out of file descriptors does not count as
     /// a failure.
-    pub(crate) fn note(&self, error: &LogError) {
+    pub(crate) fn record_error(&self, error: &LogError) {
         if !error.lacks_descriptors() {
-            drop(self.failed(error.to_string()));
+            drop(self.poison(error.to_string()));
         }
     }
 
-    pub(crate) fn failed(&self, reason: String) -> LogError {
+    pub(crate) fn poison(&self, reason: String) -> LogError {
         let reason = self.failure.get_or_init(|| reason).clone();
         LogError::Poisoned { path: self.dir.clone(), reason }
     }

@@ -25,7 +25,6 @@ mod limits;
 mod start;
 
 mod copy;
-mod cut;
 mod flush;
 mod flush_state;
 mod journal;
@@ -35,6 +34,7 @@ mod prefill;
 mod removal;
 mod reserve;
 mod retention;
+mod truncate;
 mod upkeep;
 mod verification;
 mod write;
@@ -60,16 +60,16 @@ pub use journal::{
 pub use leader_epochs::{EpochEnd, EpochStart, LeaderEpochs};
 pub use limits::{Limits, LogPosition};
 pub use log::Log;
-pub use plan::{AppendContext, BatchPlaced, Plan, trusted_batch};
+pub use plan::{AppendContext, AppendPlan, BatchAppendInfo, trusted_batch};
 pub use producer::{
     AppendOrigin, BatchMetadata, EndMarker, ProducerEntry, ProducerState, TransactionClaim,
     UnstableTransaction, VerificationTicket, end_marker,
 };
-pub use quarantine::Quarantined;
+pub use quarantine::QuarantinedRange;
 pub use read::{CheckedRead, Corruption, PartitionView, ReadBuffer, Segments, TimestampOffset};
 pub use removal::Removal;
 pub use reserve::Reserve;
-pub use retention::{HeadCut, RetentionLimits};
+pub use retention::{HeadTruncation, RetentionLimits};
 pub use segment::{AbortedTransaction, FileRegion, Segment, SegmentFile};
-pub use start::{CorruptPlace, OpenLog, RecoveryReport, Tail, Truncation};
+pub use start::{CorruptLocation, OpenLog, RecoveryReport, Tail, Truncation};
 pub use tail::{Kind as TailKind, examine as examine_tail};

@@ -84,9 +84,9 @@ impl LimitsCell {
 
     /// Updates the limits, which is the only way to change them. `compute` receives the current limits and
     /// returns the new ones, or `None` to leave them unchanged.
-    pub(crate) fn update(&self, by: impl FnOnce(&Limits) -> Option<Limits>) -> Option<Limits> {
+    pub(crate) fn update(&self, compute: impl FnOnce(&Limits) -> Option<Limits>) -> Option<Limits> {
         let mut current = self.writer.lock().expect("mutex poisoned");
-        let next = by(&current)?;
+        let next = compute(&current)?;
         *current = next;
         let sequence = self.sequence.load(Ordering::Relaxed);
         self.sequence.store(sequence + 1, Ordering::Relaxed);
@@ -102,29 +102,30 @@ impl LimitsCell {
 fn to_words(limits: &Limits) -> [u64; WORDS] {
     let mut words = [0; WORDS];
     words[0] = limits.log_start.0 as u64;
-    let places = [limits.end, limits.flushed, limits.durable, limits.high_watermark, limits.last_stable];
-    for (place, words) in places.iter().zip(words[1..].chunks_exact_mut(3)) {
-        words[0] = place.offset.0 as u64;
-        words[1] = place.segment_base.0 as u64;
-        words[2] = u64::from(place.position);
+    let log_positions =
+        [limits.end, limits.flushed, limits.durable, limits.high_watermark, limits.last_stable];
+    for (log_position, words) in log_positions.iter().zip(words[1..].chunks_exact_mut(3)) {
+        words[0] = log_position.offset.0 as u64;
+        words[1] = log_position.segment_base.0 as u64;
+        words[2] = u64::from(log_position.position);
     }
     words[16] = limits.generation;
     words
 }
 
 fn from_words(words: &[u64; WORDS]) -> Limits {
-    let place = |at: usize| LogPosition {
+    let log_position = |at: usize| LogPosition {
         offset: Offset(words[at] as i64),
         segment_base: Offset(words[at + 1] as i64),
         position: words[at + 2] as u32,
     };
     Limits {
         log_start: Offset(words[0] as i64),
-        end: place(1),
-        flushed: place(4),
-        durable: place(7),
-        high_watermark: place(10),
-        last_stable: place(13),
+        end: log_position(1),
+        flushed: log_position(4),
+        durable: log_position(7),
+        high_watermark: log_position(10),
+        last_stable: log_position(13),
         generation: words[16],
     }
 }
@@ -134,29 +135,30 @@ mod tests {
     use super::*;
 
     fn uniform(value: i64) -> Limits {
-        let place =
+        let log_position =
             LogPosition { offset: Offset(value), segment_base: Offset(value), position: value as u32 };
         Limits {
             log_start: Offset(value),
-            end: place,
-            flushed: place,
-            durable: place,
-            high_watermark: place,
-            last_stable: place,
+            end: log_position,
+            flushed: log_position,
+            durable: log_position,
+            high_watermark: log_position,
+            last_stable: log_position,
             generation: value as u64,
         }
     }
 
     #[test]
     fn every_field_round_trips() {
-        let place = |n: i64| LogPosition { offset: Offset(n), segment_base: Offset(-n), position: n as u32 };
+        let log_position =
+            |n: i64| LogPosition { offset: Offset(n), segment_base: Offset(-n), position: n as u32 };
         let limits = Limits {
             log_start: Offset(-1),
-            end: place(2),
-            flushed: place(3),
-            durable: place(4),
-            high_watermark: place(i64::from(u32::MAX)),
-            last_stable: place(6),
+            end: log_position(2),
+            flushed: log_position(3),
+            durable: log_position(4),
+            high_watermark: log_position(i64::from(u32::MAX)),
+            last_stable: log_position(6),
             generation: 14,
         };
         assert_eq!(LimitsCell::new(limits).load(), limits);
@@ -169,7 +171,7 @@ mod tests {
             for _ in 0..2 {
                 scope.spawn(|| {
                     for _ in 0..20_000 {
-                        cell.update(|now| Some(uniform(now.log_start.0 + 1)));
+                        cell.update(|current| Some(uniform(current.log_start.0 + 1)));
                     }
                 });
             }

@@ -17,18 +17,18 @@ use crate::active::ActiveSegment;
 use crate::config::LogConfig;
 use crate::disk::Disk;
 use crate::error::LogError;
-use crate::files::{self, INDEX, LOG, TIME_INDEX, remove_if_there};
+use crate::files::{self, INDEX, LOG, TIME_INDEX, remove_if_exists};
 use crate::flush::FlushJob;
 use crate::leader_epochs::LeaderEpochs;
 use crate::limits::{Limits, LogPosition};
 use crate::prefill::Prefill;
 use crate::producer::{ProducerState, Verifications, write_snapshot};
 use crate::read::{PartitionView, Segments};
-use crate::removal::Outgoing;
+use crate::removal::PendingRemovals;
 use crate::segment::Segment;
 
 /// A flush also writes the index files once this many entries are unwritten.
-const INDEX_ENTRIES_WAITING_MAX: usize = 256;
+const UNWRITTEN_INDEX_ENTRIES_MAX: usize = 256;
 
 /// The writer of one partition's log.
 pub struct Log {
@@ -52,12 +52,12 @@ pub struct Log {
     pub(crate) has_unstored_epochs: bool,
     pub(crate) poisoned: Option<String>,
     /// Segments that were removed from the head of the log but whose files have not been renamed yet.
-    pub(crate) outgoing: Arc<Outgoing>,
+    pub(crate) pending_removals: Arc<PendingRemovals>,
 }
 
 impl Drop for Log {
     fn drop(&mut self) {
-        self.outgoing.close();
+        self.pending_removals.close();
     }
 }
 
@@ -115,7 +115,7 @@ impl Log {
 
     /// Starts a new leader epoch at the log end offset. A new leader calls this first.
     pub fn assign_leader_epoch(&mut self, epoch: LeaderEpoch) -> Result<(), LogError> {
-        self.refuse_if_poisoned()?;
+        self.check_not_poisoned()?;
         let end = self.view.limits().end.offset;
         if self.epochs.latest().is_some_and(|latest| latest.leader_epoch >= epoch) {
             return Ok(());
@@ -135,7 +135,7 @@ impl Log {
         let end = self.view.limits().end.offset;
         let is_due = self.active.shape.must_roll(&self.config, 0, now.0, end, now);
         if is_due {
-            self.refuse_if_poisoned()?;
+            self.check_not_poisoned()?;
             self.roll(end, now)?;
         }
         Ok(is_due)
@@ -143,8 +143,8 @@ impl Log {
 
     /// Begins a flush of everything appended so far, including index entries.
     pub fn begin_flush(&mut self) -> Result<FlushJob, LogError> {
-        self.refuse_if_poisoned()?;
-        if self.active.has_many_unwritten(INDEX_ENTRIES_WAITING_MAX) {
+        self.check_not_poisoned()?;
+        if self.active.has_many_unwritten(UNWRITTEN_INDEX_ENTRIES_MAX) {
             self.write_indexes()?;
         }
         Ok(self.view.begin_flush())
@@ -166,16 +166,16 @@ impl Log {
     ///
     /// This does not write `.kafka_cleanshutdown`, which belongs to the log directory.
     pub fn close(mut self) -> Result<(), LogError> {
-        self.refuse_if_poisoned()?;
-        let is_cut = self.cut_room()?;
+        self.check_not_poisoned()?;
+        let was_trimmed = self.trim_prefill()?;
         self.view.begin_flush().run()?;
-        if is_cut {
+        if was_trimmed {
             // Sync explicitly, because the flush does nothing if there are no new batches.
             let file = self.active.segment.file();
             let synced = file.get().and_then(|open| open.sync_data());
             synced.map_err(LogError::io("flush", file.path()))?;
         }
-        self.write_last_words(true)?;
+        self.write_shutdown_files(true)?;
         files::sync_indexes(&*self.disk, &self.dir, self.active.segment.base_offset())?;
         self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))
     }
@@ -187,28 +187,28 @@ impl Log {
     /// # Errors
     /// See [`Log::close`].
     pub fn close_unsynced(mut self) -> Result<FlushJob, LogError> {
-        self.refuse_if_poisoned()?;
-        self.cut_room()?;
-        self.write_last_words(false)?;
+        self.check_not_poisoned()?;
+        self.trim_prefill()?;
+        self.write_shutdown_files(false)?;
         Ok(self.view.begin_flush())
     }
 
     /// Writes the indexes and the producer snapshot, which the next open trusts after a clean shutdown.
-    fn write_last_words(&mut self, is_durable: bool) -> Result<(), LogError> {
+    fn write_shutdown_files(&mut self, is_durable: bool) -> Result<(), LogError> {
         let base = self.active.segment.base_offset();
         if let Err(error) = self.active.finish(&*self.disk, &self.dir) {
             // Delete both indexes, because one may be ahead of the other and the next open would trust it.
             for suffix in [INDEX, TIME_INDEX] {
-                remove_if_there(&*self.disk, &files::segment_file(&self.dir, base, suffix))?;
+                remove_if_exists(&*self.disk, &files::segment_file(&self.dir, base, suffix))?;
             }
             let path = self.active.segment.file().path();
-            unless_full(Err(LogError::io("write the indexes of", path)(error)))?;
+            ignore_disk_full(Err(LogError::io("write the indexes of", path)(error)))?;
         }
         for segment in self.view.segments().iter() {
             let failed = LogError::io("write the .txnindex of", segment.file().path());
-            unless_full(segment.transactions.write_missing().map_err(failed))?;
+            ignore_disk_full(segment.transactions.write_missing().map_err(failed))?;
         }
-        unless_full(self.take_snapshot(self.view.limits().end.offset, is_durable))
+        ignore_disk_full(self.take_snapshot(self.view.limits().end.offset, is_durable))
     }
 
     /// Returns whether a failure has left the files in an unknown state.
@@ -221,7 +221,7 @@ impl Log {
         self.poisoned.get_or_insert(reason);
     }
 
-    pub(crate) fn refuse_if_poisoned(&self) -> Result<(), LogError> {
+    pub(crate) fn check_not_poisoned(&self) -> Result<(), LogError> {
         match self.poisoned.as_deref().or_else(|| self.view.flush_failure()) {
             None => Ok(()),
             Some(reason) => Err(LogError::Poisoned { path: self.dir.clone(), reason: reason.to_owned() }),
@@ -264,22 +264,22 @@ impl Log {
         write_snapshot(&*self.disk, &self.dir, offset, &self.producers, is_durable)
             .map_err(LogError::io("write a producer snapshot in", &self.dir))?;
         self.last_snapshot = offset;
-        self.view.note_new_names();
+        self.view.record_dir_change();
         Ok(())
     }
 
     /// Truncates the unused prefilled space, so that a closed segment ends with its last batch. Returns
     /// whether the file may have been shortened.
-    fn cut_room(&mut self) -> Result<bool, LogError> {
+    fn trim_prefill(&mut self) -> Result<bool, LogError> {
         let size = self.active.size;
-        let is_beyond = self.active.prefill.is_beyond(size);
-        if is_beyond {
+        let has_prefill = self.active.prefill.extends_past(size);
+        if has_prefill {
             let file = self.active.segment.file();
-            let cut = file.get().and_then(|open| open.set_len(u64::from(size)));
-            cut.map_err(LogError::io("truncate", file.path()))?;
-            self.active.prefill = Prefill::new(size, self.view.own_flushes());
+            let truncated = file.get().and_then(|open| open.set_len(u64::from(size)));
+            truncated.map_err(LogError::io("truncate", file.path()))?;
+            self.active.prefill = Prefill::new(size, self.view.individual_flush_count());
         }
-        Ok(is_beyond)
+        Ok(has_prefill)
     }
 
     /// Closes the active segment and starts a new one at `base`, which is the offset of the next batch.
@@ -288,26 +288,26 @@ impl Log {
             .finish(&*self.disk, &self.dir)
             .map_err(LogError::io("write the indexes of", self.active.segment.file().path()))?;
         self.take_snapshot(base, false)?;
-        self.cut_room()?;
+        self.trim_prefill()?;
         let next = match ActiveSegment::create(&self.disk, &self.dir, base, now) {
             Ok(next) => next,
             Err(error) => {
                 // If the empty file stayed, it would mark the end of the log at the next startup, even though
                 // smaller batches may still be appended to the previous segment.
                 let path = files::segment_file(&self.dir, base, LOG);
-                if let Err(repair) = remove_if_there(&*self.disk, &path) {
+                if let Err(repair) = remove_if_exists(&*self.disk, &path) {
                     self.poison(format!(
                         "a segment roll failed ({error}) and its new file could not be deleted ({repair})"
                     ));
                 }
                 // The next flush makes the deletion durable.
-                self.view.note_new_names();
+                self.view.record_dir_change();
                 return Err(error);
             }
         };
         // Record the new file before any limit points into it, so that a flush that reaches the segment also
         // makes its directory entry durable.
-        self.view.note_new_names();
+        self.view.record_dir_change();
         let (_, segments) = self.view.load();
         let mut list: Vec<Arc<Segment>> = segments.to_vec();
         let last = list.last_mut().expect("a log has an active segment");
@@ -315,15 +315,15 @@ impl Log {
         list.push(Arc::clone(&next.segment));
         self.view.publish_segments(Segments::new(list));
         self.active = next;
-        self.active.prefill = Prefill::new(0, self.view.own_flushes());
+        self.active.prefill = Prefill::new(0, self.view.individual_flush_count());
         self.version += 1;
         let end = LogPosition { segment_base: base, position: 0, ..self.view.limits().end };
-        self.view.advance(|now| Some(Limits { end, ..*now }));
+        self.view.advance(|current| Some(Limits { end, ..*current }));
         Ok(())
     }
 }
 
 /// Ignores a disk-full error. This is for files that the next open can do without.
-fn unless_full(written: Result<(), LogError>) -> Result<(), LogError> {
+fn ignore_disk_full(written: Result<(), LogError>) -> Result<(), LogError> {
     written.or_else(|error| if error.is_full() { Ok(()) } else { Err(error) })
 }

@@ -31,7 +31,7 @@ pub struct AppendContext {
 
 /// The result of appending a batch, or of finding that it is a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BatchPlaced {
+pub struct BatchAppendInfo {
     /// The offset of the batch's first record.
     pub base_offset: Offset,
     /// The offset of the batch's last record.
@@ -49,17 +49,17 @@ pub struct BatchPlaced {
 
 /// A planned append. It is only valid as long as the log does not change.
 #[must_use = "nothing is written until the plan is passed to `Log::write`"]
-pub struct Plan {
-    pub(crate) steps: Vec<Step>,
+pub struct AppendPlan {
+    pub(crate) steps: Vec<PlanStep>,
     /// The log end offset and the log version that must still be current when the plan is written.
     pub(crate) end: Offset,
     pub(crate) version: u64,
     pub(crate) now: WallMs,
 }
 
-pub(crate) enum Step {
+pub(crate) enum PlanStep {
     Append(PlannedBatch),
-    Done(Result<BatchPlaced, AppendError>),
+    Done(Result<BatchAppendInfo, AppendError>),
 }
 
 pub(crate) struct PlannedBatch {
@@ -68,7 +68,7 @@ pub(crate) struct PlannedBatch {
     pub header: BatchHeader,
     pub marker: Option<EndMarker>,
     pub rolls: bool,
-    pub placed: BatchPlaced,
+    pub append_info: BatchAppendInfo,
 }
 
 /// Wraps a batch that this process or the partition's leader created, for an append that does not come from a
@@ -103,26 +103,26 @@ struct Progress {
     log_start: Offset,
 }
 
-impl Plan {
+impl AppendPlan {
     /// Returns the error of the first batch that was rejected, if any.
     #[must_use]
-    pub fn refusal(&self) -> Option<&AppendError> {
+    pub fn first_error(&self) -> Option<&AppendError> {
         self.steps.iter().find_map(|step| match step {
-            Step::Done(Err(error)) => Some(error),
-            Step::Done(Ok(_)) | Step::Append(_) => None,
+            PlanStep::Done(Err(error)) => Some(error),
+            PlanStep::Done(Ok(_)) | PlanStep::Append(_) => None,
         })
     }
 
     /// Returns whether there is nothing to write, because every batch is a duplicate or was rejected.
     #[must_use]
     pub fn writes_nothing(&self) -> bool {
-        self.steps.iter().all(|step| matches!(step, Step::Done(_)))
+        self.steps.iter().all(|step| matches!(step, PlanStep::Done(_)))
     }
 }
 
 impl Log {
     /// Plans the append of `batches` to the log in its current state.
-    pub fn plan(&self, context: &AppendContext, batches: &[ValidatedBatch]) -> Plan {
+    pub fn plan(&self, context: &AppendContext, batches: &[ValidatedBatch]) -> AppendPlan {
         let limits = self.view.limits();
         let mut progress = Progress {
             next_offset: limits.end.offset,
@@ -135,10 +135,10 @@ impl Log {
             .iter()
             .map(|batch| match self.plan_batch(context, batch, &mut progress) {
                 Ok(step) => step,
-                Err(error) => Step::Done(Err(error)),
+                Err(error) => PlanStep::Done(Err(error)),
             })
             .collect();
-        Plan { steps, end: limits.end.offset, version: self.version, now: context.now }
+        AppendPlan { steps, end: limits.end.offset, version: self.version, now: context.now }
     }
 
     fn plan_batch(
@@ -146,7 +146,7 @@ impl Log {
         context: &AppendContext,
         batch: &ValidatedBatch,
         progress: &mut Progress,
-    ) -> Result<Step, AppendError> {
+    ) -> Result<PlanStep, AppendError> {
         let mut header = batch.header;
         let batch_bytes = header.batch_bytes;
         if batch_bytes as usize != batch.bytes.len() || batch.bytes.len() < BATCH_HEADER_BYTES {
@@ -190,7 +190,7 @@ impl Log {
         if header.has_producer_id()
             && let Some(duplicate) = self.check_producer(context, &header, marker.as_ref(), progress)?
         {
-            return Ok(Step::Done(Ok(duplicate)));
+            return Ok(PlanStep::Done(Ok(duplicate)));
         }
         let max_timestamp = header.max_timestamp;
         let last_offset = header.last_offset();
@@ -207,7 +207,7 @@ impl Log {
             TimestampType::LogAppendTime => max_timestamp,
             TimestampType::CreateTime => -1,
         };
-        let placed = BatchPlaced {
+        let append_info = BatchAppendInfo {
             base_offset: header.base_offset,
             last_offset,
             log_append_time_ms,
@@ -215,7 +215,14 @@ impl Log {
             is_duplicate: false,
             bytes: batch_bytes,
         };
-        Ok(Step::Append(PlannedBatch { head, bytes: batch.bytes.clone(), header, marker, rolls, placed }))
+        Ok(PlanStep::Append(PlannedBatch {
+            head,
+            bytes: batch.bytes.clone(),
+            header,
+            marker,
+            rolls,
+            append_info,
+        }))
     }
 
     /// Checks a batch that has a producer id and applies it to the provisional state. Returns the offsets of
@@ -226,13 +233,13 @@ impl Log {
         header: &BatchHeader,
         marker: Option<&EndMarker>,
         progress: &mut Progress,
-    ) -> Result<Option<BatchPlaced>, AppendError> {
+    ) -> Result<Option<BatchAppendInfo>, AppendError> {
         let id = header.producer_id;
         let known = progress.producers.get(id).or_else(|| self.producers.get(id));
         if let Some(entry) = known.filter(|_| context.origin == AppendOrigin::Client)
             && let Some(original) = entry.duplicate_of(header)
         {
-            return Ok(Some(BatchPlaced {
+            return Ok(Some(BatchAppendInfo {
                 base_offset: original.first_offset(),
                 last_offset: original.last_offset,
                 log_append_time_ms: original.timestamp,
@@ -248,9 +255,9 @@ impl Log {
             progress.ended.push(id);
         } else if attributes.is_transactional() && context.origin != AppendOrigin::Replication {
             let epoch = header.producer_epoch;
-            let is_asked = !entry.has_open_transaction(epoch) && !progress.ended.contains(&id);
-            verification = self.verifications.get(id, epoch).filter(|_| is_asked);
-            self.check_begun(&entry, id, epoch, verification)?;
+            let needs_verification = !entry.has_open_transaction(epoch) && !progress.ended.contains(&id);
+            verification = self.verifications.get(id, epoch).filter(|_| needs_verification);
+            self.check_transaction_started(&entry, id, epoch, verification)?;
         }
         let check = AppendCheck {
             origin: context.origin,

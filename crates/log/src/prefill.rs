@@ -34,7 +34,7 @@ pub(crate) struct Prefill {
     /// retried until the log reaches this position.
     end: u32,
     /// The position up to which the zeros have actually been written.
-    made_end: u32,
+    written_end: u32,
     /// The segment size and the flush count at the time when the last window was chosen.
     decided_at: u32,
     flushes: u64,
@@ -43,7 +43,7 @@ pub(crate) struct Prefill {
 impl Prefill {
     /// Creates the state for a file that ends with its last batch. `flushes` is the current flush count.
     pub(crate) fn new(size: u32, flushes: u64) -> Self {
-        Self { end: size, made_end: size, decided_at: size, flushes }
+        Self { end: size, written_end: size, decided_at: size, flushes }
     }
 
     /// Returns the number of zeros to write after batches that end at `size`. `flushes` is the current flush
@@ -63,25 +63,25 @@ impl Prefill {
         if u64::from(bytes) / since > FLUSH_BYTES_MAX {
             return 0;
         }
-        let room = segment_bytes.saturating_sub(size);
-        let window = bytes.saturating_mul(2).min(WINDOW_BYTES_MAX).min(room);
+        let capacity_left = segment_bytes.saturating_sub(size);
+        let window = bytes.saturating_mul(2).min(WINDOW_BYTES_MAX).min(capacity_left);
         self.end = size + window;
         window
     }
 
     /// Records that the last window has been written to the file.
-    pub(crate) fn is_made(&mut self) {
-        self.made_end = self.end;
+    pub(crate) fn mark_written(&mut self) {
+        self.written_end = self.end;
     }
 
     /// Returns whether [`END_MARK`] fits into the prefilled space after batches that end at `size`. The mark
     /// must not need additional disk space, because the disk may be full.
-    pub(crate) fn has_room_for_mark(&self, size: u32) -> bool {
-        self.made_end.saturating_sub(size) as usize >= END_MARK.len()
+    pub(crate) fn fits_end_mark(&self, size: u32) -> bool {
+        self.written_end.saturating_sub(size) as usize >= END_MARK.len()
     }
 
     /// Returns whether the file may extend past its batches, which end at `size`.
-    pub(crate) fn is_beyond(&self, size: u32) -> bool {
+    pub(crate) fn extends_past(&self, size: u32) -> bool {
         self.end > size
     }
 }
@@ -113,7 +113,7 @@ mod tests {
         assert!(windows(40 * KIB, 100, u32::MAX).is_empty());
         let mut prefill = Prefill::new(0, 7);
         assert!((1..100).all(|index| prefill.window(index * KIB, 7, u32::MAX) == 0), "there were no flushes");
-        assert!(!prefill.is_beyond(99 * KIB));
+        assert!(!prefill.extends_past(99 * KIB));
     }
 
     #[test]
@@ -121,9 +121,9 @@ mod tests {
         let mut prefill = Prefill::new(0, 0);
         assert_eq!(prefill.window(2 * KIB, 2, 5 * KIB), 3 * KIB);
         assert_eq!(prefill.window(4 * KIB, 9, 5 * KIB), 0, "prefilled space remains");
-        assert!(prefill.is_beyond(4 * KIB));
+        assert!(prefill.extends_past(4 * KIB));
         assert_eq!(prefill.window(5 * KIB, 10, 5 * KIB), 0, "the segment is full");
-        assert!(!prefill.is_beyond(5 * KIB));
+        assert!(!prefill.extends_past(5 * KIB));
         assert_eq!(prefill.window(6 * KIB, 20, 5 * KIB), 0, "one batch may be larger than a segment");
     }
 }

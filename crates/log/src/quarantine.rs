@@ -13,7 +13,7 @@ use klamm_protocol::ids::Offset;
 
 /// A corrupt range of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Quarantined {
+pub struct QuarantinedRange {
     /// The position of the corrupt batch in the file.
     pub position: u32,
     /// The position of the next valid batch.
@@ -26,7 +26,7 @@ pub struct Quarantined {
     pub cause: String,
 }
 
-impl Quarantined {
+impl QuarantinedRange {
     /// Returns the size of the range.
     #[must_use]
     pub fn len_bytes(&self) -> u32 {
@@ -35,7 +35,7 @@ impl Quarantined {
 }
 
 /// The quarantined ranges of one file.
-pub(crate) type Ranges = Arc<[Quarantined]>;
+pub(crate) type Ranges = Arc<[QuarantinedRange]>;
 
 #[derive(Default)]
 pub(crate) struct Quarantine(OnceLock<Box<Mutex<Ranges>>>);
@@ -47,27 +47,27 @@ impl Quarantine {
     }
 
     /// Adds a range unless it overlaps a known one. Returns whether it was added.
-    pub(crate) fn add(&self, found: Quarantined) -> bool {
+    pub(crate) fn add(&self, range: QuarantinedRange) -> bool {
         let slot = self.0.get_or_init(|| Box::new(Mutex::new(Ranges::default())));
         let mut ranges = slot.lock().expect("mutex poisoned");
-        let at = ranges.partition_point(|known| known.end_position <= found.position);
-        if ranges.get(at).is_some_and(|known| known.position < found.end_position) {
+        let at = ranges.partition_point(|known| known.end_position <= range.position);
+        if ranges.get(at).is_some_and(|known| known.position < range.end_position) {
             return false;
         }
         let mut list = ranges.to_vec();
-        list.insert(at, found);
+        list.insert(at, range);
         *ranges = list.into();
         true
     }
 
     /// Returns the range that contains `offset`.
-    pub(crate) fn at_offset(&self, offset: Offset) -> Option<Quarantined> {
+    pub(crate) fn at_offset(&self, offset: Offset) -> Option<QuarantinedRange> {
         let ranges = self.ranges()?;
         ranges.iter().find(|range| range.offset <= offset && offset < range.end_offset).cloned()
     }
 
     /// Returns the start position of the first range that starts after `position`.
-    pub(crate) fn behind(&self, position: u32) -> Option<u32> {
+    pub(crate) fn next_start_after(&self, position: u32) -> Option<u32> {
         let ranges = self.ranges()?;
         ranges.iter().map(|range| range.position).find(|start| *start > position)
     }
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn ranges_are_sorted_and_overlapping_ranges_are_rejected() {
         let quarantine = Quarantine::default();
-        let range = |position: u32| Quarantined {
+        let range = |position: u32| QuarantinedRange {
             position,
             end_position: position + 10,
             offset: Offset(i64::from(position)),
@@ -94,7 +94,11 @@ mod tests {
         assert_eq!(quarantine.at_offset(Offset(59)), Some(range(50)));
         assert_eq!(quarantine.at_offset(Offset(60)), None);
         assert_eq!(
-            (quarantine.behind(9), quarantine.behind(10), quarantine.behind(50)),
+            (
+                quarantine.next_start_after(9),
+                quarantine.next_start_after(10),
+                quarantine.next_start_after(50)
+            ),
             (Some(10), Some(50), None)
         );
     }

@@ -23,7 +23,7 @@ use klamm_protocol::ids::Offset;
 
 use crate::disk::{Disk, DiskMutex, with_suffix};
 use crate::error::LogError;
-use crate::files::{self, DELETED, INDEX, LOG, SNAPSHOT, TIME_INDEX, TXN_INDEX, remove_if_there};
+use crate::files::{self, DELETED, INDEX, LOG, SNAPSHOT, TIME_INDEX, TXN_INDEX, remove_if_exists};
 
 /// The log file comes first, because an index without a log file is deleted at the next startup.
 const SUFFIXES: [&str; 5] = [LOG, INDEX, TIME_INDEX, TXN_INDEX, SNAPSHOT];
@@ -31,13 +31,13 @@ const SUFFIXES: [&str; 5] = [LOG, INDEX, TIME_INDEX, TXN_INDEX, SNAPSHOT];
 /// Segments that have been removed from the view but whose files still exist.
 #[must_use = "the files remain until they are marked as deleted and unlinked"]
 pub struct Removal {
-    outgoing: Arc<Outgoing>,
+    pending_removals: Arc<PendingRemovals>,
     bases: Vec<Offset>,
     size_bytes: u64,
 }
 
 /// The segments of one log that have been removed from the view but whose files have not been renamed yet.
-pub(crate) struct Outgoing {
+pub(crate) struct PendingRemovals {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     /// Held while files are renamed. It is locked before `waiting`.
@@ -48,9 +48,9 @@ pub(crate) struct Outgoing {
 }
 
 impl Removal {
-    pub(crate) fn new(outgoing: Arc<Outgoing>, bases: Vec<Offset>, size_bytes: u64) -> Self {
-        outgoing.waiting().extend(&bases);
-        Self { outgoing, bases, size_bytes }
+    pub(crate) fn new(pending_removals: Arc<PendingRemovals>, bases: Vec<Offset>, size_bytes: u64) -> Self {
+        pending_removals.waiting().extend(&bases);
+        Self { pending_removals, bases, size_bytes }
     }
 
     /// Returns whether no segment is removed.
@@ -77,10 +77,10 @@ impl Removal {
     /// # Errors
     /// On failure, the remaining files keep their names, and the next startup finds them below the log start
     /// offset.
-    pub fn mark(&self, is_start_durable: bool) -> Result<(), LogError> {
+    pub fn mark_deleted(&self, is_start_durable: bool) -> Result<(), LogError> {
         let Some(last) = self.bases.last() else { return Ok(()) };
-        let bases: Vec<Offset> = self.outgoing.waiting().range(..=*last).copied().collect();
-        self.outgoing.rename(bases, is_start_durable)
+        let bases: Vec<Offset> = self.pending_removals.waiting().range(..=*last).copied().collect();
+        self.pending_removals.rename(bases, is_start_durable)
     }
 
     /// Deletes the renamed files.
@@ -88,35 +88,35 @@ impl Removal {
     /// # Errors
     /// On failure, the remaining files are deleted at the next startup.
     pub fn unlink(self) -> Result<(), LogError> {
-        let Outgoing { disk, dir, .. } = &*self.outgoing;
+        let PendingRemovals { disk, dir, .. } = &*self.pending_removals;
         for base in &self.bases {
             for suffix in SUFFIXES {
-                remove_if_there(&**disk, &with_suffix(&files::segment_file(dir, *base, suffix), DELETED))?;
+                remove_if_exists(&**disk, &with_suffix(&files::segment_file(dir, *base, suffix), DELETED))?;
             }
         }
         Ok(())
     }
 }
 
-impl Outgoing {
+impl PendingRemovals {
     pub(crate) fn new(disk: Arc<dyn Disk>, dir: PathBuf) -> Arc<Self> {
         Arc::new(Self { disk, dir, renaming: DiskMutex::default(), waiting: Mutex::default() })
     }
 
     /// Renames all pending segments. Call this before the log reuses their file names.
-    pub(crate) fn finish(&self) -> Result<(), LogError> {
+    pub(crate) fn rename_all(&self) -> Result<(), LogError> {
         let all = self.waiting().clone();
         self.rename(all, false)
     }
 
     /// Drops all pending renames when the log is closed, because its path may soon belong to another log.
     pub(crate) fn close(&self) {
-        let _turn = self.turn();
+        let _guard = self.lock_renaming();
         self.waiting().clear();
     }
 
     fn rename(&self, bases: impl IntoIterator<Item = Offset>, is_durable: bool) -> Result<(), LogError> {
-        let _turn = self.turn();
+        let _guard = self.lock_renaming();
         let mut has_renamed = false;
         for base in bases {
             if !self.waiting().contains(&base) {
@@ -140,7 +140,7 @@ impl Outgoing {
         Ok(())
     }
 
-    fn turn(&self) -> MutexGuard<'_, ()> {
+    fn lock_renaming(&self) -> MutexGuard<'_, ()> {
         self.renaming.lock().expect("mutex poisoned")
     }
 

@@ -11,7 +11,7 @@
 //!
 //! **Invariants:** the content of the file is meaningless, so it is never flushed. It is refilled after each
 //! use, because the next append would otherwise take the space that is left. A disk with no free bytes can be
-//! cleared, both immediately and after the process is killed (see `broker/src/simulation/emptying.rs`).
+//! cleared, both immediately and after the process is killed (see `broker/src/simulation/reclaiming_space.rs`).
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -32,18 +32,18 @@ const PROBE: &str = "klamm-probe";
 const RESERVE_BYTES: u64 = 8 << 20;
 
 /// Elastic file systems report at least this capacity, and they are never full.
-const ENDLESS_BYTES: u64 = 1 << 60;
+const ELASTIC_CAPACITY_BYTES: u64 = 1 << 60;
 
 /// The amount that is released at a time. A new segment with its indexes and snapshot takes four blocks. A
 /// concurrent append may take any space that is not used.
-const PIECE_BYTES: u64 = 64 << 10;
+const CHUNK_BYTES: u64 = 64 << 10;
 
 /// The reserve file of one log directory.
 pub struct Reserve {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     /// The target size of the file.
-    wanted_bytes: u64,
+    target_bytes: u64,
     /// The last known size of the file. The lock is held while the size changes.
     held_bytes: DiskMutex<u64>,
 }
@@ -51,28 +51,28 @@ pub struct Reserve {
 impl Reserve {
     /// Returns the reserve of the log directory `dir` in its current state on disk.
     #[must_use]
-    pub fn find(disk: Arc<dyn Disk>, dir: &Path) -> Self {
-        let held_bytes = disk.metadata(&dir.join(RESERVE)).map_or(0, |found| found.len_bytes);
-        let is_endless = disk.total_bytes(dir).is_ok_and(|total| total >= ENDLESS_BYTES);
-        let wanted_bytes = if is_endless { 0 } else { RESERVE_BYTES };
-        Self { disk, dir: dir.to_owned(), wanted_bytes, held_bytes: DiskMutex::new(held_bytes) }
+    pub fn load(disk: Arc<dyn Disk>, dir: &Path) -> Self {
+        let held_bytes = disk.metadata(&dir.join(RESERVE)).map_or(0, |metadata| metadata.len_bytes);
+        let is_elastic = disk.total_bytes(dir).is_ok_and(|total| total >= ELASTIC_CAPACITY_BYTES);
+        let target_bytes = if is_elastic { 0 } else { RESERVE_BYTES };
+        Self { disk, dir: dir.to_owned(), target_bytes, held_bytes: DiskMutex::new(held_bytes) }
     }
 
     /// Runs `job`. As long as it fails with an error for which `is_full` is true and the reserve is not
     /// empty, this releases one chunk and retries. The reserve is refilled afterwards.
-    pub fn with_room<T, E>(
+    pub fn with_space<T, E>(
         &self,
         is_full: impl Fn(&E) -> bool,
         mut job: impl FnMut() -> Result<T, E>,
     ) -> Result<T, E> {
-        let mut has_given = false;
+        let mut has_released = false;
         let result = loop {
             match job() {
-                Err(error) if is_full(&error) && self.give(PIECE_BYTES) => has_given = true,
-                done => break done,
+                Err(error) if is_full(&error) && self.release(CHUNK_BYTES) => has_released = true,
+                result => break result,
             }
         };
-        if has_given {
+        if has_released {
             self.fill();
         }
         result
@@ -80,21 +80,21 @@ impl Reserve {
 
     /// Releases the whole reserve, unless at least as much space is free anyway. This is for startup and
     /// shutdown, which write many files while there are no appends. Call [`Reserve::fill`] afterwards.
-    pub fn open(&self) {
+    pub fn release_if_low(&self) {
         // A killed process may have left the probe file behind.
         let probe = self.dir.join(PROBE);
         if self.disk.exists(&probe).unwrap_or(false) {
             let _ = self.disk.remove_file(&probe);
         }
         if self.disk.available_bytes(&self.dir).is_ok_and(|free| free < RESERVE_BYTES) {
-            self.give(RESERVE_BYTES);
+            self.release(RESERVE_BYTES);
         }
     }
 
     /// Grows the reserve to its target size, or as far as the free space allows.
     pub fn fill(&self) {
-        let mut held_bytes = self.locked();
-        if *held_bytes < self.wanted_bytes {
+        let mut held_bytes = self.lock_size();
+        if *held_bytes < self.target_bytes {
             // Ignore errors. The reserve stays smaller, and the next attempt comes soon.
             let _ = self.grow(&mut held_bytes);
         }
@@ -102,8 +102,8 @@ impl Reserve {
 
     /// Returns whether the reserve has its target size.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
-        *self.locked() >= self.wanted_bytes
+    pub fn is_filled(&self) -> bool {
+        *self.lock_size() >= self.target_bytes
     }
 
     /// Returns whether the disk has space for the reserve and for the same amount again. This is tested by
@@ -117,8 +117,8 @@ impl Reserve {
         let path = self.dir.join(PROBE);
         let write = || {
             let file = self.disk.open(&path, OpenMode::Create)?;
-            let mut positions = (0..self.wanted_bytes).step_by(PIECE_BYTES as usize);
-            positions.try_for_each(|position| write_all_at(&*file, &noise(position, PIECE_BYTES), position))
+            let mut positions = (0..self.target_bytes).step_by(CHUNK_BYTES as usize);
+            positions.try_for_each(|position| write_all_at(&*file, &noise(position, CHUNK_BYTES), position))
         };
         let is_full = write().is_err_and(|source| LogError::io("write", &path)(source).is_full());
         let _ = self.disk.remove_file(&path);
@@ -128,35 +128,35 @@ impl Reserve {
     fn grow(&self, held_bytes: &mut u64) -> io::Result<()> {
         let file = self.disk.open(&self.dir.join(RESERVE), OpenMode::Create)?;
         *held_bytes = file.len()?;
-        let mut piece_bytes = PIECE_BYTES;
-        while *held_bytes < self.wanted_bytes {
-            let piece = noise(*held_bytes, (self.wanted_bytes - *held_bytes).min(piece_bytes));
-            match file.write_vectored_at(&[IoSlice::new(&piece)], *held_bytes) {
+        let mut chunk_bytes = CHUNK_BYTES;
+        while *held_bytes < self.target_bytes {
+            let chunk = noise(*held_bytes, (self.target_bytes - *held_bytes).min(chunk_bytes));
+            match file.write_vectored_at(&[IoSlice::new(&chunk)], *held_bytes) {
                 Ok(count) if count > 0 => *held_bytes += count as u64,
                 // Some file systems reject a write that does not fit completely, and a smaller one may still
                 // fit.
-                Err(error) if error.kind() == io::ErrorKind::StorageFull && piece_bytes > 1 => {
-                    piece_bytes /= 2
+                Err(error) if error.kind() == io::ErrorKind::StorageFull && chunk_bytes > 1 => {
+                    chunk_bytes /= 2
                 }
-                refused => return refused.map(drop),
+                result => return result.map(drop),
             }
         }
         Ok(())
     }
 
     /// Shrinks the reserve by `bytes`. Returns `false` if nothing could be released.
-    fn give(&self, bytes: u64) -> bool {
-        let mut held_bytes = self.locked();
-        let left = held_bytes.saturating_sub(bytes);
-        let cut = || self.disk.open(&self.dir.join(RESERVE), OpenMode::Write)?.set_len(left);
-        let is_given = *held_bytes > 0 && cut().is_ok();
-        if is_given {
-            *held_bytes = left;
+    fn release(&self, bytes: u64) -> bool {
+        let mut held_bytes = self.lock_size();
+        let remaining = held_bytes.saturating_sub(bytes);
+        let truncate = || self.disk.open(&self.dir.join(RESERVE), OpenMode::Write)?.set_len(remaining);
+        let is_released = *held_bytes > 0 && truncate().is_ok();
+        if is_released {
+            *held_bytes = remaining;
         }
-        is_given
+        is_released
     }
 
-    fn locked(&self) -> MutexGuard<'_, u64> {
+    fn lock_size(&self) -> MutexGuard<'_, u64> {
         self.held_bytes.lock().expect("mutex poisoned")
     }
 }
@@ -183,8 +183,8 @@ mod tests {
 
     const DIR: &str = "/d";
 
-    fn full(kind: &io::Error) -> bool {
-        kind.kind() == io::ErrorKind::StorageFull
+    fn is_storage_full(error: &io::Error) -> bool {
+        error.kind() == io::ErrorKind::StorageFull
     }
 
     /// Returns a disk that has a reserve and only `free_bytes` of free space.
@@ -192,10 +192,10 @@ mod tests {
         let disk = MemoryDisk::new();
         disk.set_capacity_bytes(Some(1 << 30));
         disk.create_dir_all(Path::new(DIR)).unwrap();
-        let reserve = Reserve::find(Arc::new(disk.clone()), Path::new(DIR));
-        assert!(!reserve.is_whole());
+        let reserve = Reserve::load(Arc::new(disk.clone()), Path::new(DIR));
+        assert!(!reserve.is_filled());
         reserve.fill();
-        assert!(reserve.is_whole());
+        assert!(reserve.is_filled());
         disk.set_capacity_bytes(Some(disk.used_bytes() + free_bytes));
         (disk, reserve)
     }
@@ -208,9 +208,9 @@ mod tests {
     fn job_that_needs_space_borrows_from_the_reserve_which_takes_back_the_rest() {
         let (disk, reserve) = full_disk(0);
         let file = disk.open(Path::new("/d/f"), OpenMode::Create).unwrap();
-        let written = vec![1; 3 * PIECE_BYTES as usize];
-        assert!(full(&write_all_at(&*file, &written, 0).unwrap_err()));
-        reserve.with_room(full, || write_all_at(&*file, &written, 0)).unwrap();
+        let written = vec![1; 3 * CHUNK_BYTES as usize];
+        assert!(is_storage_full(&write_all_at(&*file, &written, 0).unwrap_err()));
+        reserve.with_space(is_storage_full, || write_all_at(&*file, &written, 0)).unwrap();
         assert_eq!(
             (file.len().unwrap(), free(&disk)),
             (written.len() as u64, 0),
@@ -218,7 +218,7 @@ mod tests {
         );
         file.set_len(0).unwrap();
         reserve.fill();
-        assert!(reserve.is_whole());
+        assert!(reserve.is_filled());
     }
 
     #[test]
@@ -229,10 +229,10 @@ mod tests {
             calls += 1;
             Err::<(), _>(io::Error::from(kind))
         };
-        reserve.with_room(full, || fail(io::ErrorKind::NotFound)).unwrap_err();
-        reserve.with_room(full, || fail(io::ErrorKind::StorageFull)).unwrap_err();
-        assert_eq!(calls, 1 + 1 + RESERVE_BYTES / PIECE_BYTES);
-        assert!(reserve.is_whole() && free(&disk) == 10);
+        reserve.with_space(is_storage_full, || fail(io::ErrorKind::NotFound)).unwrap_err();
+        reserve.with_space(is_storage_full, || fail(io::ErrorKind::StorageFull)).unwrap_err();
+        assert_eq!(calls, 1 + 1 + RESERVE_BYTES / CHUNK_BYTES);
+        assert!(reserve.is_filled() && free(&disk) == 10);
     }
 
     #[test]
@@ -248,14 +248,14 @@ mod tests {
     #[test]
     fn startup_releases_the_whole_reserve_only_when_space_is_low() {
         let (disk, reserve) = full_disk(RESERVE_BYTES);
-        reserve.open();
-        assert!(reserve.is_whole(), "there is enough free space");
+        reserve.release_if_low();
+        assert!(reserve.is_filled(), "there is enough free space");
         let disk_again = disk.clone();
         disk.set_capacity_bytes(Some(disk.used_bytes() + 7));
-        let found = Reserve::find(Arc::new(disk_again), Path::new(DIR));
-        found.open();
+        let reloaded = Reserve::load(Arc::new(disk_again), Path::new(DIR));
+        reloaded.release_if_low();
         assert_eq!(free(&disk), RESERVE_BYTES + 7);
-        found.fill();
-        assert!(found.is_whole() && free(&disk) == 7);
+        reloaded.fill();
+        assert!(reloaded.is_filled() && free(&disk) == 7);
     }
 }

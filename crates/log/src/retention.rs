@@ -25,7 +25,7 @@ pub struct RetentionLimits {
 
 /// The segments to delete from the head of a log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HeadCut {
+pub struct HeadTruncation {
     /// The log start offset after the deletion.
     pub log_start: Offset,
     /// The number of segments that are already below the log start offset.
@@ -44,20 +44,20 @@ pub struct HeadCut {
 
 /// The segment metadata that retention needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SegmentFacts {
+pub(crate) struct SegmentMetadata {
     pub base_offset: Offset,
     pub size_bytes: u32,
 }
 
 /// The offsets that limit which segments can be deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Bounds {
+pub(crate) struct OffsetBounds {
     pub log_start: Offset,
     pub high_watermark: Offset,
     pub end: Offset,
 }
 
-impl HeadCut {
+impl HeadTruncation {
     /// Returns the total number of segments to delete.
     #[must_use]
     pub fn segment_count(&self) -> usize {
@@ -72,53 +72,53 @@ impl HeadCut {
 /// returns `None` if the timestamp is unknown.
 pub(crate) fn decide<E>(
     limits: &RetentionLimits,
-    bounds: &Bounds,
-    segments: &[SegmentFacts],
+    bounds: &OffsetBounds,
+    segments: &[SegmentMetadata],
     now: WallMs,
     mut largest_timestamp: impl FnMut(usize) -> Result<Option<i64>, E>,
-) -> Result<HeadCut, E> {
+) -> Result<HeadTruncation, E> {
     let next_base = |index: usize| segments.get(index + 1).map(|next| next.base_offset);
-    let may_go = |index: usize| match segments.get(index) {
+    let is_deletable = |index: usize| match segments.get(index) {
         None => false,
         Some(segment) => match next_base(index) {
             Some(next) => next <= bounds.high_watermark,
             None => segment.size_bytes > 0 && bounds.end <= bounds.high_watermark,
         },
     };
-    let mut cut = HeadCut::default();
+    let mut decision = HeadTruncation::default();
     let mut count = 0;
-    while may_go(count) && next_base(count).is_some_and(|next| next <= bounds.log_start) {
+    while is_deletable(count) && next_base(count).is_some_and(|next| next <= bounds.log_start) {
         count += 1;
     }
-    cut.below_start = count;
+    decision.below_start = count;
 
     let size_bytes: u64 = segments[count..].iter().map(|segment| u64::from(segment.size_bytes)).sum();
     let mut excess_bytes = limits.bytes_max.and_then(|max| size_bytes.checked_sub(max));
-    while may_go(count) {
+    while is_deletable(count) {
         excess_bytes = excess_bytes.and_then(|excess| excess.checked_sub(segments[count].size_bytes.into()));
         if excess_bytes.is_none() {
             break;
         }
         count += 1;
     }
-    cut.by_size = count - cut.below_start;
+    decision.by_size = count - decision.below_start;
 
     while let Some(age_ms_max) = limits.age_ms_max
-        && may_go(count)
+        && is_deletable(count)
         && let Some(timestamp) = largest_timestamp(count)?
     {
-        cut.future_timestamp = (timestamp > now.0).then_some(timestamp);
+        decision.future_timestamp = (timestamp > now.0).then_some(timestamp);
         if now.0.saturating_sub(timestamp) <= age_ms_max {
             break;
         }
         count += 1;
     }
-    cut.by_age = count - cut.below_start - cut.by_size;
+    decision.by_age = count - decision.below_start - decision.by_size;
 
-    cut.rolls_active = count > 0 && count == segments.len();
+    decision.rolls_active = count > 0 && count == segments.len();
     let first_kept = segments.get(count).map_or(bounds.end, |segment| segment.base_offset);
-    cut.log_start = if count > 0 { first_kept.max(bounds.log_start) } else { bounds.log_start };
-    Ok(cut)
+    decision.log_start = if count > 0 { first_kept.max(bounds.log_start) } else { bounds.log_start };
+    Ok(decision)
 }
 
 #[cfg(test)]
@@ -127,22 +127,22 @@ mod tests {
     use proptest::prelude::*;
 
     #[derive(Clone, Copy, Debug)]
-    struct Drawn {
+    struct TestSegment {
         offsets: u8,
         size_bytes: u32,
         timestamp: Option<i64>,
     }
 
-    fn drawn() -> impl Strategy<Value = Drawn> {
+    fn any_segment() -> impl Strategy<Value = TestSegment> {
         let timestamp = proptest::option::weighted(0.9, -100i64..1100);
         (1u8..5, prop_oneof![1 => Just(0u32), 6 => 1u32..50], timestamp)
-            .prop_map(|(offsets, size_bytes, timestamp)| Drawn { offsets, size_bytes, timestamp })
+            .prop_map(|(offsets, size_bytes, timestamp)| TestSegment { offsets, size_bytes, timestamp })
     }
 
     /// A reference model that runs Kafka's retention passes in sequence and actually removes segments from a
     /// list.
-    struct Naive {
-        segments: Vec<(i64, Drawn)>,
+    struct Model {
+        segments: Vec<(i64, TestSegment)>,
         log_start: i64,
         high_watermark: i64,
         end: i64,
@@ -150,18 +150,18 @@ mod tests {
         rolled: bool,
     }
 
-    impl Naive {
-        fn pass(&mut self, goes: impl Fn(&Self, &(i64, Drawn), Option<i64>) -> bool) -> usize {
+    impl Model {
+        fn pass(&mut self, should_delete: impl Fn(&Self, &(i64, TestSegment), Option<i64>) -> bool) -> usize {
             let mut count = 0;
             while let Some(first) = self.segments.first() {
                 let next = self.segments.get(1).map(|(base, _)| *base);
                 let is_empty_active = next.is_none() && first.1.size_bytes == 0;
                 let is_below = next.unwrap_or(self.end) <= self.high_watermark;
-                if !is_below || is_empty_active || !goes(self, first, next) {
+                if !is_below || is_empty_active || !should_delete(self, first, next) {
                     break;
                 }
                 if next.is_none() {
-                    let empty = Drawn { offsets: 0, size_bytes: 0, timestamp: None };
+                    let empty = TestSegment { offsets: 0, size_bytes: 0, timestamp: None };
                     self.segments.push((self.end, empty));
                     self.rolled = true;
                 }
@@ -177,7 +177,7 @@ mod tests {
     proptest! {
         #[test]
         fn deletes_the_same_segments_as_kafkas_retention_passes(
-            generated in proptest::collection::vec(drawn(), 1..8),
+            generated in proptest::collection::vec(any_segment(), 1..8),
             start in 0i64..20,
             watermark_lag in 0i64..6,
             bytes_max in proptest::option::of(0u64..200),
@@ -185,7 +185,7 @@ mod tests {
         ) {
             let now = 1000;
             let mut end = 10;
-            let segments: Vec<(i64, Drawn)> = generated.iter().enumerate().map(|(index, segment)| {
+            let segments: Vec<(i64, TestSegment)> = generated.iter().enumerate().map(|(index, segment)| {
                 let base = end;
                 let is_empty_active = index + 1 == generated.len() && segment.size_bytes == 0;
                 end += if is_empty_active { 0 } else { i64::from(segment.offsets) };
@@ -193,10 +193,10 @@ mod tests {
             }).collect();
             let high_watermark = (end - watermark_lag).max(10);
             let log_start = (10 + start).min(high_watermark);
-            let facts: Vec<SegmentFacts> = segments.iter()
-                .map(|(base, s)| SegmentFacts { base_offset: Offset(*base), size_bytes: s.size_bytes })
+            let facts: Vec<SegmentMetadata> = segments.iter()
+                .map(|(base, s)| SegmentMetadata { base_offset: Offset(*base), size_bytes: s.size_bytes })
                 .collect();
-            let bounds = Bounds {
+            let bounds = OffsetBounds {
                 log_start: Offset(log_start),
                 high_watermark: Offset(high_watermark),
                 end: Offset(end),
@@ -206,7 +206,7 @@ mod tests {
             let cut = decide(&limits, &bounds, &facts, WallMs(now), lookup).unwrap();
 
             let mut naive =
-                Naive { segments: segments.clone(), log_start, high_watermark, end, removed: 0, rolled: false };
+                Model { segments: segments.clone(), log_start, high_watermark, end, removed: 0, rolled: false };
             let below_start = naive.pass(|log, _, next| next.is_some_and(|next| next <= log.log_start));
             let by_size = naive.pass(|log, (_, first), _| {
                 let size: u64 = log.segments.iter().map(|(_, s)| u64::from(s.size_bytes)).sum();
@@ -223,14 +223,17 @@ mod tests {
         }
     }
 
-    fn cut(limits: RetentionLimits, segments: &[(i64, u32, i64)], end: i64) -> HeadCut {
-        let facts: Vec<_> = segments
+    fn run_retention(limits: RetentionLimits, segments: &[(i64, u32, i64)], end: i64) -> HeadTruncation {
+        let metadata: Vec<_> = segments
             .iter()
-            .map(|(base, size_bytes, _)| SegmentFacts { base_offset: Offset(*base), size_bytes: *size_bytes })
+            .map(|(base, size_bytes, _)| SegmentMetadata {
+                base_offset: Offset(*base),
+                size_bytes: *size_bytes,
+            })
             .collect();
-        let bounds = Bounds { log_start: Offset(0), high_watermark: Offset(end), end: Offset(end) };
+        let bounds = OffsetBounds { log_start: Offset(0), high_watermark: Offset(end), end: Offset(end) };
         let lookup = |index: usize| Ok::<_, ()>(Some(segments[index].2));
-        decide(&limits, &bounds, &facts, WallMs(1000), lookup).unwrap()
+        decide(&limits, &bounds, &metadata, WallMs(1000), lookup).unwrap()
     }
 
     fn by_age(age_ms_max: i64) -> RetentionLimits {
@@ -239,20 +242,20 @@ mod tests {
 
     #[test]
     fn segment_at_the_age_limit_is_retained_and_future_timestamps_are_reported() {
-        assert_eq!(cut(by_age(100), &[(0, 9, 900), (5, 9, 1000)], 9).segment_count(), 0);
-        let one = cut(by_age(99), &[(0, 9, 900), (5, 9, 1001)], 9);
+        assert_eq!(run_retention(by_age(100), &[(0, 9, 900), (5, 9, 1000)], 9).segment_count(), 0);
+        let one = run_retention(by_age(99), &[(0, 9, 900), (5, 9, 1001)], 9);
         assert_eq!((one.by_age, one.log_start, one.future_timestamp), (1, Offset(5), Some(1001)));
-        assert!(cut(by_age(0), &[(0, 9, i64::MAX)], 9).future_timestamp.is_some());
-        assert_eq!(cut(by_age(0), &[(0, 9, i64::MIN)], 9).segment_count(), 1);
+        assert!(run_retention(by_age(0), &[(0, 9, i64::MAX)], 9).future_timestamp.is_some());
+        assert_eq!(run_retention(by_age(0), &[(0, 9, i64::MIN)], 9).segment_count(), 1);
     }
 
     #[test]
     fn size_retention_never_shrinks_the_log_below_the_limit() {
         let by_size = |max| RetentionLimits { bytes_max: Some(max), ..RetentionLimits::default() };
         let segments = [(0, 10, 0), (5, 10, 0), (9, 5, 0)];
-        assert_eq!(cut(by_size(16), &segments, 12).by_size, 0);
-        assert_eq!(cut(by_size(15), &segments, 12).by_size, 1);
-        let all = cut(by_size(0), &segments, 12);
+        assert_eq!(run_retention(by_size(16), &segments, 12).by_size, 0);
+        assert_eq!(run_retention(by_size(15), &segments, 12).by_size, 1);
+        let all = run_retention(by_size(0), &segments, 12);
         assert_eq!((all.by_size, all.rolls_active, all.log_start), (3, true, Offset(12)));
     }
 }

@@ -29,22 +29,22 @@ pub enum Kind {
     /// An incomplete write.
     NothingValid,
     /// Corruption: a valid batch follows the invalid bytes.
-    ValidBehind,
+    ValidBatchFollows,
 }
 
 /// Classifies the bytes from `position` to `len`. A batch with an offset of at least `expected` should start
 /// at `position`, but does not.
 pub fn examine(file: &dyn ReadAt, position: u64, len: u64, expected: Offset) -> io::Result<Kind> {
-    let (is_zero, found) = look_through(file, position, len, expected)?;
-    Ok(match found {
-        Some(_) => Kind::ValidBehind,
+    let (is_zero, valid_batch) = scan(file, position, len, expected)?;
+    Ok(match valid_batch {
+        Some(_) => Kind::ValidBatchFollows,
         None if is_zero => Kind::Zeros,
         None => Kind::NothingValid,
     })
 }
 
 /// Returns whether the bytes from `position` to `len` are all prefilled space.
-pub(crate) fn is_room(file: &dyn ReadAt, position: u64, len: u64) -> io::Result<bool> {
+pub(crate) fn is_prefill(file: &dyn ReadAt, position: u64, len: u64) -> io::Result<bool> {
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut at = position;
     while at < len {
@@ -60,9 +60,9 @@ pub(crate) fn is_room(file: &dyn ReadAt, position: u64, len: u64) -> io::Result<
 
 /// Returns whether `bytes` are all zeros, ignoring an end mark at the start of the prefilled space. The mark
 /// is optional because older releases did not write it.
-pub(crate) fn is_blank(bytes: &[u8], is_beginning: bool) -> bool {
-    let marked = bytes.strip_prefix(&END_MARK).filter(|_| is_beginning);
-    marked.unwrap_or(bytes).iter().all(|byte| *byte == 0)
+pub(crate) fn is_blank(bytes: &[u8], is_at_start: bool) -> bool {
+    let after_mark = bytes.strip_prefix(&END_MARK).filter(|_| is_at_start);
+    after_mark.unwrap_or(bytes).iter().all(|byte| *byte == 0)
 }
 
 /// Returns the first valid batch after `position` whose offset is at least `expected`.
@@ -72,16 +72,11 @@ pub(crate) fn next_valid(
     len: u64,
     expected: Offset,
 ) -> io::Result<Option<Entry>> {
-    Ok(look_through(file, position, len, expected)?.1)
+    Ok(scan(file, position, len, expected)?.1)
 }
 
 /// Searches for a valid batch. Returns whether all bytes scanned were blank, and the batch if there is one.
-fn look_through(
-    file: &dyn ReadAt,
-    position: u64,
-    len: u64,
-    expected: Offset,
-) -> io::Result<(bool, Option<Entry>)> {
+fn scan(file: &dyn ReadAt, position: u64, len: u64, expected: Offset) -> io::Result<(bool, Option<Entry>)> {
     let mut is_zero = true;
     let mut at = position;
     let mut chunk = vec![0; CHUNK_BYTES + BATCH_HEADER_BYTES];
@@ -96,7 +91,7 @@ fn look_through(
             for start in 0..bytes.len().min(CHUNK_BYTES) {
                 // Skip `position` itself, where the invalid batch starts.
                 if at + start as u64 > position
-                    && begins_batch(&bytes[start..])
+                    && looks_like_batch(&bytes[start..])
                     && let Some(entry) = valid_at(file, at + start as u64, len, expected)?
                 {
                     return Ok((is_zero, Some(entry)));
@@ -127,7 +122,7 @@ pub(crate) fn copy(disk: &dyn Disk, file: &dyn ReadAt, position: u64, len: u64, 
 
 /// A cheap filter that rejects almost all positions. It requires magic 2, a base offset below 2^48 and a
 /// non-negative length.
-fn begins_batch(bytes: &[u8]) -> bool {
+fn looks_like_batch(bytes: &[u8]) -> bool {
     bytes.len() >= BATCH_HEADER_BYTES
         && bytes[16] == 2
         && bytes[0] == 0

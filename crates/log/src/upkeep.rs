@@ -5,7 +5,7 @@
 use klamm_protocol::ids::Offset;
 
 use crate::error::LogError;
-use crate::files::remove_if_there;
+use crate::files::remove_if_exists;
 use crate::log::Log;
 use crate::producer::snapshot_path;
 
@@ -36,13 +36,13 @@ impl Log {
     /// Returns a [`LogError`] if a disk operation fails. The log remains usable, but its recovery takes
     /// longer.
     pub fn prepare_recovery_point(&mut self) -> Result<(), LogError> {
-        self.refuse_if_poisoned()?;
+        self.check_not_poisoned()?;
         if self.active.has_many_unwritten(1) {
             self.write_indexes()?;
         }
         let end = self.view.limits().end;
-        let behind = u64::from(end.position).saturating_sub(self.last_snapshot_position());
-        if behind < SNAPSHOT_BYTES {
+        let bytes_since_snapshot = u64::from(end.position).saturating_sub(self.last_snapshot_position());
+        if bytes_since_snapshot < SNAPSHOT_BYTES {
             return Ok(());
         }
         let previous = self.last_snapshot;
@@ -50,7 +50,7 @@ impl Log {
         self.snapshot_position = (end.segment_base, end.position);
         // Once there is a newer snapshot, an older one is useful only at a segment's base offset.
         if previous != self.last_snapshot && !self.is_segment_base(previous) {
-            remove_if_there(&*self.disk, &snapshot_path(&self.dir, previous))?;
+            remove_if_exists(&*self.disk, &snapshot_path(&self.dir, previous))?;
         }
         Ok(())
     }

@@ -24,9 +24,9 @@ impl Log {
     ) -> Result<Option<VerificationTicket>, AppendError> {
         let id = claim.producer_id;
         let epoch = claim.producer_epoch;
-        let known = self.producers.get(id);
-        known.map_or(Ok(()), |entry| refuse_stale(entry, id, epoch))?;
-        if known.is_some_and(|entry| entry.has_open_transaction(epoch)) {
+        let producer = self.producers.get(id);
+        producer.map_or(Ok(()), |entry| check_producer_epoch(entry, id, epoch))?;
+        if producer.is_some_and(|entry| entry.has_open_transaction(epoch)) {
             return Ok(None);
         }
         Ok(Some(self.verifications.begin(claim, now.0)))
@@ -42,8 +42,8 @@ impl Log {
     ///
     /// Do not call this for a retriable response, because later batches must not overtake this one until the
     /// result is final.
-    pub fn refuse_verification(&mut self, id: ProducerId, epoch: ProducerEpoch, ticket: VerificationTicket) {
-        self.verifications.refuse(id, epoch, ticket);
+    pub fn reject_verification(&mut self, id: ProducerId, epoch: ProducerEpoch, ticket: VerificationTicket) {
+        self.verifications.reject(id, epoch, ticket);
     }
 
     /// Checks whether a coordinator could currently append records in this producer's transaction.
@@ -54,22 +54,22 @@ impl Log {
     pub fn check_transaction(&self, id: ProducerId, epoch: ProducerEpoch) -> Result<(), AppendError> {
         let unknown = ProducerEntry::default();
         let entry = self.producers.get(id).unwrap_or(&unknown);
-        self.check_begun(entry, id, epoch, self.verifications.get(id, epoch))
+        self.check_transaction_started(entry, id, epoch, self.verifications.get(id, epoch))
     }
 
     /// Checks that a transactional batch either continues an open transaction or starts a verified one.
-    pub(crate) fn check_begun(
+    pub(crate) fn check_transaction_started(
         &self,
         entry: &ProducerEntry,
         id: ProducerId,
         epoch: ProducerEpoch,
         verification: Option<&Verification>,
     ) -> Result<(), AppendError> {
-        refuse_stale(entry, id, epoch)?;
-        let is_begun = entry.has_open_transaction(epoch)
-            || verification.is_some_and(|asked| asked.is_verified)
+        check_producer_epoch(entry, id, epoch)?;
+        let is_started = entry.has_open_transaction(epoch)
+            || verification.is_some_and(|verification| verification.is_verified)
             || !self.config.verifies_transactions;
-        if is_begun {
+        if is_started {
             return Ok(());
         }
         Err(AppendError::InvalidTxnState(format!(
@@ -79,7 +79,11 @@ impl Log {
     }
 }
 
-fn refuse_stale(entry: &ProducerEntry, id: ProducerId, epoch: ProducerEpoch) -> Result<(), AppendError> {
+fn check_producer_epoch(
+    entry: &ProducerEntry,
+    id: ProducerId,
+    epoch: ProducerEpoch,
+) -> Result<(), AppendError> {
     if epoch >= entry.producer_epoch {
         return Ok(());
     }

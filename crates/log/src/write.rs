@@ -18,13 +18,13 @@ use crate::disk::{DiskFile, ZEROS, write_all_vectored_at};
 use crate::error::{AppendError, LogError};
 use crate::limits::{Limits, LogPosition};
 use crate::log::Log;
-use crate::plan::{BatchPlaced, Plan, PlannedBatch, Step};
+use crate::plan::{AppendPlan, BatchAppendInfo, PlanStep, PlannedBatch};
 use crate::prefill::{END_MARK, Prefill};
 use crate::segment::{AbortedTransaction, Entry};
 
 impl Log {
     /// Performs the append described by `plan`, and returns one result per batch, in order.
-    pub fn write(&mut self, plan: Plan) -> Vec<Result<BatchPlaced, AppendError>> {
+    pub fn write(&mut self, plan: AppendPlan) -> Vec<Result<BatchAppendInfo, AppendError>> {
         if plan.version != self.version || plan.end != self.view.limits().end.offset {
             let stale = || Err(AppendError::StalePlan(self.name.clone()));
             return plan.steps.iter().map(|_| stale()).collect();
@@ -33,10 +33,11 @@ impl Log {
         let steps = &plan.steps;
         let mut index = 0;
         while index < steps.len() && failure.is_none() {
-            let ends_run = |step: &Step| matches!(step, Step::Append(batch) if batch.rolls);
+            let ends_run = |step: &PlanStep| matches!(step, PlanStep::Append(batch) if batch.rolls);
             let run_end =
                 steps[index + 1..].iter().position(ends_run).map_or(steps.len(), |at| index + 1 + at);
-            let run: Vec<&PlannedBatch> = steps[index..run_end].iter().filter_map(Step::planned).collect();
+            let run: Vec<&PlannedBatch> =
+                steps[index..run_end].iter().filter_map(PlanStep::planned).collect();
             if let Err(error) = self.write_run(&run, &plan) {
                 failure = Some(AppendError::Storage(Arc::new(error)));
             }
@@ -46,22 +47,26 @@ impl Log {
         plan.steps
             .into_iter()
             .map(|step| match (step, &failure) {
-                (Step::Append(batch), Some(error)) if batch.placed.base_offset >= end => Err(error.clone()),
-                (Step::Append(batch), _) => Ok(batch.placed),
+                (PlanStep::Append(batch), Some(error)) if batch.append_info.base_offset >= end => {
+                    Err(error.clone())
+                }
+                (PlanStep::Append(batch), _) => Ok(batch.append_info),
                 // This is a duplicate of a batch in the same group whose write failed.
-                (Step::Done(Ok(placed)), Some(error)) if placed.base_offset >= end => Err(error.clone()),
-                (Step::Done(result), _) => result,
+                (PlanStep::Done(Ok(append_info)), Some(error)) if append_info.base_offset >= end => {
+                    Err(error.clone())
+                }
+                (PlanStep::Done(result), _) => result,
             })
             .collect()
     }
 
-    fn write_run(&mut self, run: &[&PlannedBatch], plan: &Plan) -> Result<(), LogError> {
+    fn write_run(&mut self, run: &[&PlannedBatch], plan: &AppendPlan) -> Result<(), LogError> {
         let Some(first) = run.first() else { return Ok(()) };
-        self.refuse_if_poisoned()?;
+        self.check_not_poisoned()?;
         if first.rolls {
             self.roll(first.header.base_offset, plan.now)?;
         }
-        self.note_epochs(run)?;
+        self.record_leader_epochs(run)?;
         let segment = &self.active.segment;
         if run.iter().any(|batch| batch.marker.is_some_and(|marker| !marker.is_commit)) {
             // Load the transaction index first, so that a read error cannot occur after the abort marker is
@@ -72,7 +77,7 @@ impl Log {
                 .map_err(LogError::io("read the .txnindex of", segment.file().path()))?;
         }
         let file = Arc::clone(segment.file());
-        let open = file.get().map_err(LogError::io("open", file.path()))?;
+        let handle = file.get().map_err(LogError::io("open", file.path()))?;
         let position = self.active.size;
         let size = run.iter().fold(position, |at, batch| at + batch.header.batch_bytes);
         let mut slices = Vec::with_capacity(run.len() * 2 + 1);
@@ -80,58 +85,58 @@ impl Log {
             slices.push(IoSlice::new(&batch.head));
             slices.push(IoSlice::new(&batch.bytes[BATCH_HEADER_BYTES..]));
         }
-        if self.active.prefill.has_room_for_mark(size) {
+        if self.active.prefill.fits_end_mark(size) {
             slices.push(IoSlice::new(&END_MARK));
         }
-        if let Err(error) = write_all_vectored_at(&*open, &mut slices, u64::from(position)) {
-            match open.set_len(u64::from(position)) {
+        if let Err(error) = write_all_vectored_at(&*handle, &mut slices, u64::from(position)) {
+            match handle.set_len(u64::from(position)) {
                 Ok(()) => {
-                    self.active.prefill = Prefill::new(position, self.view.own_flushes());
-                    self.view.note_cut();
+                    self.active.prefill = Prefill::new(position, self.view.individual_flush_count());
+                    self.view.record_truncation();
                 }
-                Err(repair) => {
+                Err(truncate_error) => {
                     self.poison(format!(
-                        "a failed write ({error}) whose partial data could not be truncated ({repair})"
+                        "a failed write ({error}) whose partial data could not be truncated ({truncate_error})"
                     ));
                 }
             }
             return Err(LogError::io("append to", file.path())(error));
         }
-        self.make_room(&*open, size);
+        self.extend_prefill(&*handle, size);
         self.publish_run(run, plan.now);
         Ok(())
     }
 
     /// Prefills the file with zeros after the batches that end at `size`, if that speeds up later flushes.
     /// The next flush includes the zeros.
-    fn make_room(&mut self, file: &dyn DiskFile, size: u32) {
+    fn extend_prefill(&mut self, file: &dyn DiskFile, size: u32) {
         if !self.config.is_prefilled {
             return;
         }
-        let flushes = self.view.own_flushes();
-        let mut left = self.active.prefill.window(size, flushes, self.config.segment_bytes) as usize;
-        if left == 0 {
+        let flushes = self.view.individual_flush_count();
+        let mut remaining = self.active.prefill.window(size, flushes, self.config.segment_bytes) as usize;
+        if remaining == 0 {
             return;
         }
-        let mut slices = Vec::with_capacity(left.div_ceil(ZEROS.len()) + 1);
-        if left >= END_MARK.len() {
+        let mut slices = Vec::with_capacity(remaining.div_ceil(ZEROS.len()) + 1);
+        if remaining >= END_MARK.len() {
             slices.push(IoSlice::new(&END_MARK));
-            left -= END_MARK.len();
+            remaining -= END_MARK.len();
         }
-        while left > 0 {
-            let len = left.min(ZEROS.len());
+        while remaining > 0 {
+            let len = remaining.min(ZEROS.len());
             slices.push(IoSlice::new(&ZEROS[..len]));
-            left -= len;
+            remaining -= len;
         }
         // Ignore errors, because the batches are already written. A disk without space for the zeros may
         // still have space for the next batch, and a failing disk will fail that write too.
         if write_all_vectored_at(file, &mut slices, u64::from(size)).is_ok() {
-            self.active.prefill.is_made();
+            self.active.prefill.mark_written();
         }
     }
 
     /// Records new leader epochs in the checkpoint before their first batches are written to the log.
-    fn note_epochs(&mut self, run: &[&PlannedBatch]) -> Result<(), LogError> {
+    fn record_leader_epochs(&mut self, run: &[&PlannedBatch]) -> Result<(), LogError> {
         let latest = self.epochs.latest().map_or(-1, |entry| entry.leader_epoch.0);
         let mut is_changed = self.has_unstored_epochs;
         for batch in run.iter().filter(|batch| batch.header.leader_epoch.0 > latest) {
@@ -158,7 +163,7 @@ impl Log {
                 header: Some(*header),
             };
             self.active.add(&self.config, &entry);
-            self.verifications.note_batch(header);
+            self.verifications.on_append(header);
             let completed = self.producers.apply(header, first, batch.marker.as_ref(), now);
             is_unstable_changed |= header.attributes.is_transactional();
             if let Some(completed) = completed.filter(|completed| completed.is_aborted) {
@@ -174,15 +179,15 @@ impl Log {
         }
         segment.grow_to(self.active.size, self.active.max_timestamp());
         self.version += 1;
-        is_unstable_changed |= self.producers.forget_stable(self.view.limits().high_watermark.offset);
+        is_unstable_changed |= self.producers.remove_stable(self.view.limits().high_watermark.offset);
         if is_unstable_changed {
             self.publish_unstable();
         }
-        self.view.advance(|now| Some(Limits { end, ..*now }));
+        self.view.advance(|current| Some(Limits { end, ..*current }));
     }
 }
 
-impl Step {
+impl PlanStep {
     fn planned(&self) -> Option<&PlannedBatch> {
         match self {
             Self::Append(batch) => Some(batch),

@@ -13,7 +13,7 @@ fn config() -> LogConfig {
 
 /// Creates a log with the transactions of two producers, some of which span segments. Returns the disk and
 /// the segments' base offsets.
-fn filled() -> (MemoryDisk, Vec<i64>) {
+fn populated_disk() -> (MemoryDisk, Vec<i64>) {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     let mut sequences = [0; 2];
@@ -43,42 +43,46 @@ fn filled() -> (MemoryDisk, Vec<i64>) {
 type Damage = fn(&mut Vec<u8>);
 
 /// The aborted transactions returned for one read, each as producer ID, first offset and marker offset.
-type Listed = Vec<(i64, i64, i64)>;
+type AbortedList = Vec<(i64, i64, i64)>;
 
 /// Returns the aborted transactions for a small read at each offset, and the number of indexes that had to be
 /// rebuilt.
-fn listed(log: &Log) -> (Vec<Listed>, usize) {
+fn aborted_per_offset(log: &Log) -> (Vec<AbortedList>, usize) {
     let view = log.view();
     let end = view.limits().end;
     let mut repaired = Vec::new();
     let mut all = Vec::new();
     for from in 0..end.offset.0 {
         let region = view.read(Offset(from), end, 150, true).unwrap().unwrap();
-        if !view.knows_aborted(&region) {
+        if !view.has_checked_aborted(&region) {
             view.check_aborted(&region, None, &mut repaired).unwrap();
         }
-        assert!(view.knows_aborted(&region));
-        let told = view.aborted_transactions(Offset(from), &region, end).unwrap();
-        let mut told: Listed =
-            told.iter().map(|one| (one.producer_id.0, one.first_offset.0, one.last_offset.0)).collect();
-        told.sort_unstable();
-        all.push(told);
+        assert!(view.has_checked_aborted(&region));
+        let aborted = view.aborted_transactions(Offset(from), &region, end).unwrap();
+        let mut aborted: AbortedList = aborted
+            .iter()
+            .map(|transaction| {
+                (transaction.producer_id.0, transaction.first_offset.0, transaction.last_offset.0)
+            })
+            .collect();
+        aborted.sort_unstable();
+        all.push(aborted);
     }
     (all, repaired.len())
 }
 
 fn open(disk: &MemoryDisk, was_clean: bool, point: i64) -> Log {
     let recovery_point = Offset(point);
-    Log::open(OpenLog { was_clean, recovery_point, ..open_with(disk, config()) }).unwrap().0
+    Log::open(OpenLog { was_clean, recovery_point, ..open_params(disk, config()) }).unwrap().0
 }
 
 #[test]
 fn damaged_or_missing_index_hides_no_aborted_transaction() {
-    let (origin, bases) = filled();
+    let (origin, bases) = populated_disk();
     let end = 40;
-    let (right, repaired) = listed(&open(&origin.fork(), true, end));
+    let (expected, repaired) = aborted_per_offset(&open(&origin.fork(), true, end));
     assert_eq!(repaired, 0);
-    assert!(right.iter().any(|told| !told.is_empty()), "{right:?}");
+    assert!(expected.iter().any(|aborted| !aborted.is_empty()), "{expected:?}");
     let damages: [(&str, Damage); 5] = [
         ("empty", Vec::clear),
         ("truncated", |bytes| bytes.truncate(bytes.len().saturating_sub(20))),
@@ -88,12 +92,12 @@ fn damaged_or_missing_index_hides_no_aborted_transaction() {
     ];
     let mut damaged = 0;
     for base in &bases {
-        let path = file(*base, ".txnindex");
+        let path = segment_path(*base, ".txnindex");
         if !origin.exists(&path).unwrap() {
             continue;
         }
-        for (what, damage) in
-            damages.iter().map(|(what, damage)| (*what, Some(*damage))).chain([("lost", None)])
+        for (case, damage) in
+            damages.iter().map(|(case, damage)| (*case, Some(*damage))).chain([("lost", None)])
         {
             // Test a clean shutdown, and a kill with all data below the recovery point.
             for was_clean in [true, false] {
@@ -104,13 +108,13 @@ fn damaged_or_missing_index_hides_no_aborted_transaction() {
                 }
                 damaged += 1;
                 let log = open(&disk, was_clean, end);
-                let (told, repaired) = listed(&log);
-                assert_eq!(told, right, "{what} {}", path.display());
-                assert_eq!(repaired, 1, "{what} {}", path.display());
+                let (aborted, repaired) = aborted_per_offset(&log);
+                assert_eq!(aborted, expected, "{case} {}", path.display());
+                assert_eq!(repaired, 1, "{case} {}", path.display());
                 // The next shutdown persists the rebuilt index.
                 log.close().unwrap();
-                let (told, repaired) = listed(&open(&disk, true, end));
-                assert_eq!((told, repaired), (right.clone(), 0), "{what} {}", path.display());
+                let (aborted, repaired) = aborted_per_offset(&open(&disk, true, end));
+                assert_eq!((aborted, repaired), (expected.clone(), 0), "{case} {}", path.display());
             }
         }
     }
@@ -119,14 +123,14 @@ fn damaged_or_missing_index_hides_no_aborted_transaction() {
 
 #[test]
 fn aborted_transactions_are_rebuilt_when_all_indexes_and_snapshots_are_missing() {
-    let (disk, bases) = filled();
-    let (right, _) = listed(&open(&disk.fork(), true, 40));
+    let (disk, bases) = populated_disk();
+    let (expected, _) = aborted_per_offset(&open(&disk.fork(), true, 40));
     for base in bases {
         for suffix in [".txnindex", ".snapshot"] {
-            drop(disk.remove_file(&file(base, suffix)));
+            drop(disk.remove_file(&segment_path(base, suffix)));
         }
     }
-    let (told, repaired) = listed(&open(&disk, true, 40));
-    assert_eq!(told, right);
+    let (aborted, repaired) = aborted_per_offset(&open(&disk, true, 40));
+    assert_eq!(aborted, expected);
     assert!(repaired > 1, "{repaired}");
 }

@@ -36,9 +36,9 @@ fn append(log: &mut Log, batches: &[ValidatedBatch]) -> Vec<i64> {
     let context =
         AppendContext { now: WallMs(1000), leader_epoch: LeaderEpoch(3), origin: AppendOrigin::Client };
     let plan = log.plan(&context, batches);
-    let placed = log.write(plan);
+    let results = log.write(plan);
     log.view().raise_high_watermark_to_end();
-    placed.into_iter().map(|result| result.unwrap().base_offset.0).collect()
+    results.into_iter().map(|result| result.unwrap().base_offset.0).collect()
 }
 
 fn exercise(disk: Arc<dyn Disk>, dir: &Path) {

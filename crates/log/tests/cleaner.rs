@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::support::cleaning::*;
 use crate::support::*;
 use bytes::Bytes;
-use klamm_log::cleaner::{CleanableRange, Lags};
+use klamm_log::cleaner::{CleanableRange, CompactionLags};
 use klamm_log::disk::{Disk, MemoryDisk, RealDisk};
 use klamm_log::{AppendOrigin, Log, LogConfig, OpenLog, trusted_batch};
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
@@ -28,25 +28,25 @@ fn key(n: u8) -> Vec<u8> {
 #[derive(Clone, Debug)]
 struct Appended {
     header: BatchHeader,
-    records: Vec<Read>,
+    records: Vec<DecodedRecord>,
     is_aborted: bool,
     marker_is_commit: Option<bool>,
 }
 
 /// The log under test and a model of everything that was appended to it.
-struct World {
+struct Fixture {
     disk: MemoryDisk,
     log: Option<Log>,
     appended: Vec<Appended>,
     sequences: BTreeMap<i64, i32>,
-    open: BTreeSet<i64>,
+    open_transactions: BTreeSet<i64>,
     checkpoint: Option<i64>,
     /// Delete horizons by base offset. One is set when a batch with a tombstone, or the marker of an empty
     /// transaction, is first cleaned.
     horizons: BTreeMap<i64, i64>,
     /// The offsets that the model's compaction has removed.
-    gone: BTreeSet<i64>,
-    gone_batches: BTreeSet<i64>,
+    removed: BTreeSet<i64>,
+    removed_batches: BTreeSet<i64>,
     now_ms: i64,
 }
 
@@ -57,7 +57,7 @@ enum Op {
     Append { records: Vec<(u8, Option<u8>)>, producer: u8, is_transactional: bool, codec: u8 },
     End { producer: u8, is_commit: bool },
     Clean { map_keys: u8 },
-    Pass(u8),
+    AdvanceTime(u8),
     Reopen,
 }
 
@@ -69,12 +69,12 @@ fn op() -> impl Strategy<Value = Op> {
         }),
         4 => (1u8..4, any::<bool>()).prop_map(|(producer, is_commit)| Op::End { producer, is_commit }),
         3 => (1u8..16).prop_map(|map_keys| Op::Clean { map_keys }),
-        1 => any::<u8>().prop_map(Op::Pass),
+        1 => any::<u8>().prop_map(Op::AdvanceTime),
         1 => Just(Op::Reopen),
     ]
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let disk = MemoryDisk::new();
         let log = Some(create(&disk, config()));
@@ -83,11 +83,11 @@ impl World {
             log,
             appended: Vec::new(),
             sequences: BTreeMap::new(),
-            open: BTreeSet::new(),
+            open_transactions: BTreeSet::new(),
             checkpoint: None,
             horizons: BTreeMap::new(),
-            gone: BTreeSet::new(),
-            gone_batches: BTreeSet::new(),
+            removed: BTreeSet::new(),
+            removed_batches: BTreeSet::new(),
             now_ms: 10_000,
         }
     }
@@ -96,12 +96,13 @@ impl World {
         self.log.as_mut().unwrap()
     }
 
-    fn put(&mut self, batch: ValidatedBatch, origin: AppendOrigin, marker_is_commit: Option<bool>) {
+    fn append_batch(&mut self, batch: ValidatedBatch, origin: AppendOrigin, marker_is_commit: Option<bool>) {
         let log = self.log.as_mut().unwrap();
         let plan = log.plan(&context(origin), std::slice::from_ref(&batch));
-        let placed = log.write(plan).remove(0).unwrap();
+        let append_info = log.write(plan).remove(0).unwrap();
         log.view().raise_high_watermark_to_end();
-        let header = BatchHeader { base_offset: placed.base_offset, leader_epoch: EPOCH, ..batch.header };
+        let header =
+            BatchHeader { base_offset: append_info.base_offset, leader_epoch: EPOCH, ..batch.header };
         let records = records_of(&header, &batch.bytes);
         self.appended.push(Appended { header, records, is_aborted: false, marker_is_commit });
     }
@@ -116,40 +117,44 @@ impl World {
                     builder = builder.producer(ProducerId(id), ProducerEpoch(0), *sequence);
                     *sequence += records.len() as i32;
                     // A producer with an open transaction can write only transactional batches.
-                    if *is_transactional || self.open.contains(&id) {
+                    if *is_transactional || self.open_transactions.contains(&id) {
                         builder = builder.transactional();
-                        self.open.insert(id);
+                        self.open_transactions.insert(id);
                     }
                 }
                 for (n, value) in records {
                     let value = value.map(|v| vec![v; 40]);
                     builder.push(1000 + i64::from(*n), Some(&key(*n)), value.as_deref(), &[]);
                 }
-                self.put(trusted_batch(builder.build()).unwrap(), AppendOrigin::Client, None);
+                self.append_batch(trusted_batch(builder.build()).unwrap(), AppendOrigin::Client, None);
             }
             Op::End { producer, is_commit } => {
                 let id = i64::from(*producer);
-                if !self.open.remove(&id) {
+                if !self.open_transactions.remove(&id) {
                     return;
                 }
                 let id = ProducerId(id);
                 let epoch = ProducerEpoch(0);
                 let marker = BatchBuilder::end_transaction_marker(*is_commit, 0, id, epoch, 1000).build();
                 if !is_commit {
-                    let mine = |a: &&mut Appended| a.header.producer_id == id;
-                    let since = self.appended.iter_mut().rev().filter(mine);
-                    let in_it = since.take_while(|a| {
+                    let is_from_producer = |a: &&mut Appended| a.header.producer_id == id;
+                    let newest_first = self.appended.iter_mut().rev().filter(is_from_producer);
+                    let in_transaction = newest_first.take_while(|a| {
                         a.marker_is_commit.is_none() && a.header.attributes.is_transactional()
                     });
-                    in_it.for_each(|appended| appended.is_aborted = true);
+                    in_transaction.for_each(|appended| appended.is_aborted = true);
                 }
-                self.put(trusted_batch(marker).unwrap(), AppendOrigin::Coordinator, Some(*is_commit));
+                self.append_batch(
+                    trusted_batch(marker).unwrap(),
+                    AppendOrigin::Coordinator,
+                    Some(*is_commit),
+                );
             }
             Op::Clean { map_keys } => self.clean(*map_keys),
-            Op::Pass(ms) => self.now_ms += i64::from(*ms),
+            Op::AdvanceTime(ms) => self.now_ms += i64::from(*ms),
             Op::Reopen => {
                 self.log.take().unwrap().close().unwrap();
-                let mut log = Log::open(open_with(&self.disk, config())).unwrap().0;
+                let mut log = Log::open(open_params(&self.disk, config())).unwrap().0;
                 log.assign_leader_epoch(EPOCH).unwrap();
                 self.log = Some(log);
             }
@@ -159,8 +164,8 @@ impl World {
     fn clean(&mut self, map_keys: u8) {
         let now_ms = self.now_ms;
         let checkpoint = self.checkpoint;
-        let found = range(self.log(), checkpoint, now_ms);
-        if found.cleanable_bytes == 0 {
+        let cleanable = cleanable_range(self.log(), checkpoint, now_ms);
+        if cleanable.cleanable_bytes == 0 {
             return;
         }
         let settings = klamm_log::cleaner::CleanSettings {
@@ -168,8 +173,8 @@ impl World {
             ..settings(now_ms, RETENTION_MS)
         };
         let (end, _) = clean(self.log(), checkpoint, settings).unwrap();
-        assert!(end > found.first_dirty.0 && end <= found.first_uncleanable.0, "{end} {found:?}");
-        self.clean_model(found.first_dirty.0, end, found.first_uncleanable.0);
+        assert!(end > cleanable.first_dirty.0 && end <= cleanable.first_uncleanable.0, "{end} {cleanable:?}");
+        self.clean_model(cleanable.first_dirty.0, end, cleanable.first_uncleanable.0);
         self.checkpoint = Some(end);
     }
 
@@ -177,19 +182,19 @@ impl World {
     fn clean_model(&mut self, first_dirty: i64, end: i64, first_uncleanable: i64) {
         let segments = self.log.as_ref().unwrap().view().load().1;
         // Entire segments are filtered, up to and including the one in which the key map ended.
-        let behind = segments.iter().map(|s| s.base_offset().0).find(|base| *base >= end);
-        let filtered_below = behind.unwrap_or(first_uncleanable).min(first_uncleanable);
+        let next_base = segments.iter().map(|s| s.base_offset().0).find(|base| *base >= end);
+        let filtered_below = next_base.unwrap_or(first_uncleanable).min(first_uncleanable);
         let mut last: BTreeMap<Vec<u8>, i64> = BTreeMap::new();
         for appended in self.appended.iter().filter(|a| !a.is_aborted && a.marker_is_commit.is_none()) {
             for record in &appended.records {
-                let is_there = !self.gone.contains(&record.offset);
-                if is_there && record.offset >= first_dirty && record.offset < end {
+                let is_present = !self.removed.contains(&record.offset);
+                if is_present && record.offset >= first_dirty && record.offset < end {
                     last.insert(record.key.clone().unwrap(), record.offset);
                 }
             }
         }
         let log = self.log.as_ref().unwrap();
-        let last_of = |id: i64| {
+        let producer_last_batch = |id: i64| {
             let entry = log.producers().get(ProducerId(id))?;
             Some((entry.batches().last().map(|b| b.last_offset.0), entry.producer_epoch))
         };
@@ -198,44 +203,46 @@ impl World {
         for appended in &self.appended {
             let header = &appended.header;
             let base = header.base_offset.0;
-            if base >= filtered_below || self.gone_batches.contains(&base) {
+            if base >= filtered_below || self.removed_batches.contains(&base) {
                 continue;
             }
             let horizon = self.horizons.get(&base).copied();
-            let must_stay = header.next_offset() == watermark
+            let must_retain = header.next_offset() == watermark
                 || header.has_producer_id()
-                    && last_of(header.producer_id.0).is_some_and(|(offset, epoch)| match offset {
-                        Some(offset) => header.last_offset().0 == offset,
-                        None => appended.marker_is_commit.is_some() && header.producer_epoch == epoch,
-                    });
-            let kept: Vec<&Read> = if appended.marker_is_commit.is_some() {
+                    && producer_last_batch(header.producer_id.0).is_some_and(
+                        |(offset, epoch)| match offset {
+                            Some(offset) => header.last_offset().0 == offset,
+                            None => appended.marker_is_commit.is_some() && header.producer_epoch == epoch,
+                        },
+                    );
+            let kept: Vec<&DecodedRecord> = if appended.marker_is_commit.is_some() {
                 let is_empty = !has_batches.remove(&header.producer_id.0);
-                let stays = !is_empty || horizon.is_none_or(|horizon| horizon > self.now_ms);
-                if is_empty && horizon.is_none() && !self.gone.contains(&base) {
+                let is_retained = !is_empty || horizon.is_none_or(|horizon| horizon > self.now_ms);
+                if is_empty && horizon.is_none() && !self.removed.contains(&base) {
                     self.horizons.insert(base, self.now_ms + RETENTION_MS);
                 }
-                appended.records.iter().filter(|r| stays && !self.gone.contains(&r.offset)).collect()
+                appended.records.iter().filter(|r| is_retained && !self.removed.contains(&r.offset)).collect()
             } else {
                 if header.attributes.is_transactional() {
                     has_batches.insert(header.producer_id.0);
                 }
-                let stays = |r: &&Read| {
-                    !self.gone.contains(&r.offset)
+                let is_retained = |r: &&DecodedRecord| {
+                    !self.removed.contains(&r.offset)
                         && !appended.is_aborted
                         && (r.offset >= end
                             || last.get(r.key.as_ref().unwrap()).is_none_or(|last| r.offset >= *last)
                                 && (r.value.is_some() || horizon.is_none_or(|h| self.now_ms < h)))
                 };
-                appended.records.iter().filter(stays).collect()
+                appended.records.iter().filter(is_retained).collect()
             };
-            let is_tombstone = |r: &&Read| r.value.is_none();
+            let is_tombstone = |r: &&DecodedRecord| r.value.is_none();
             if appended.marker_is_commit.is_none() && horizon.is_none() && kept.iter().any(is_tombstone) {
                 self.horizons.insert(base, self.now_ms + RETENTION_MS);
             }
             let kept: BTreeSet<i64> = kept.iter().map(|r| r.offset).collect();
-            self.gone.extend(appended.records.iter().map(|r| r.offset).filter(|o| !kept.contains(o)));
-            if kept.is_empty() && !must_stay {
-                self.gone_batches.insert(base);
+            self.removed.extend(appended.records.iter().map(|r| r.offset).filter(|o| !kept.contains(o)));
+            if kept.is_empty() && !must_retain {
+                self.removed_batches.insert(base);
             }
         }
     }
@@ -243,17 +250,20 @@ impl World {
     fn check(&self) {
         let log = self.log.as_ref().unwrap();
         let (headers, records) = read_all(log);
-        let expected: Vec<&Read> = self
+        let expected: Vec<&DecodedRecord> = self
             .appended
             .iter()
             .flat_map(|a| &a.records)
-            .filter(|r| !self.gone.contains(&r.offset))
+            .filter(|r| !self.removed.contains(&r.offset))
             .collect();
         assert_eq!(records.iter().collect::<Vec<_>>(), expected);
-        let there: Vec<&Appended> =
-            self.appended.iter().filter(|a| !self.gone_batches.contains(&a.header.base_offset.0)).collect();
-        assert_eq!(headers.len(), there.len(), "batch count");
-        for (header, appended) in headers.iter().zip(there) {
+        let remaining: Vec<&Appended> = self
+            .appended
+            .iter()
+            .filter(|a| !self.removed_batches.contains(&a.header.base_offset.0))
+            .collect();
+        assert_eq!(headers.len(), remaining.len(), "batch count");
+        for (header, appended) in headers.iter().zip(remaining) {
             let before = &appended.header;
             assert_eq!(header.base_offset, before.base_offset);
             assert_eq!(header.last_offset(), before.last_offset());
@@ -262,12 +272,12 @@ impl World {
             assert_eq!(header.leader_epoch, before.leader_epoch);
             let horizon = header.attributes.has_delete_horizon().then_some(header.base_timestamp);
             if header.record_count > 0 {
-                let known = self.horizons.get(&header.base_offset.0).copied();
-                assert_eq!(horizon, known, "horizon of {}", header.base_offset);
+                let expected_horizon = self.horizons.get(&header.base_offset.0).copied();
+                assert_eq!(horizon, expected_horizon, "horizon of {}", header.base_offset);
                 assert_eq!(header.attributes.compression(), before.attributes.compression());
             }
-            let is_whole = appended.records.iter().all(|r| !self.gone.contains(&r.offset));
-            if is_whole && horizon.is_none() {
+            let is_unmodified = appended.records.iter().all(|r| !self.removed.contains(&r.offset));
+            if is_unmodified && horizon.is_none() {
                 assert_eq!(header.crc, before.crc, "an unmodified batch should keep its bytes");
             }
         }
@@ -294,7 +304,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
     #[test]
     fn compaction_matches_the_model(ops in proptest::collection::vec(op(), 1..70)) {
-        let mut fixture = World::new();
+        let mut fixture = Fixture::new();
         for op in &ops {
             fixture.apply(op);
             fixture.check();
@@ -311,16 +321,16 @@ proptest! {
     }
 }
 
-fn keyed(log: &mut Log, key: &[u8], value: Option<&[u8]>) {
+fn append_keyed(log: &mut Log, key: &[u8], value: Option<&[u8]>) {
     let mut builder = BatchBuilder::new();
     builder.push(1000, Some(key), value, &[]);
     append(log, &[trusted_batch(builder.build()).unwrap()]).remove(0).unwrap();
 }
 
-fn filled(disk: &MemoryDisk) -> Log {
+fn populated_log(disk: &MemoryDisk) -> Log {
     let mut log = create(disk, config());
     for n in 0..60 {
-        keyed(&mut log, &key(n % 7), Some(&[n; 60]));
+        append_keyed(&mut log, &key(n % 7), Some(&[n; 60]));
     }
     log
 }
@@ -331,9 +341,9 @@ fn segments_are_merged_and_existing_readers_are_unaffected() {
     let mut log = create(&disk, config());
     let view = log.view();
     // This key is never overwritten, so the first segment retains it.
-    keyed(&mut log, b"once", Some(b"v"));
+    append_keyed(&mut log, b"once", Some(b"v"));
     for n in 0..60 {
-        keyed(&mut log, &key(n % 7), Some(&[n; 60]));
+        append_keyed(&mut log, &key(n % 7), Some(&[n; 60]));
     }
     let before = view.load().1.len();
     let limits = view.limits();
@@ -350,7 +360,7 @@ fn segments_are_merged_and_existing_readers_are_unaffected() {
     assert!(view.read(Offset(0), old, 1 << 20, true).unwrap().unwrap().read().is_ok());
     assert_eq!(committed_view(&log).len(), 8);
     // Nothing is dirty. The next cleaning merges the segments that the first one shrank.
-    let ratio = range(&log, Some(end), 5000).dirty_ratio();
+    let ratio = cleanable_range(&log, Some(end), 5000).dirty_ratio();
     assert!(ratio < f64::EPSILON, "{ratio}");
     let (_, stats) = clean(&mut log, Some(end), settings(5000, 100)).unwrap();
     assert_eq!(stats.written_bytes, stats.read_bytes);
@@ -365,8 +375,8 @@ fn segments_are_merged_and_existing_readers_are_unaffected() {
 #[test]
 fn swap_is_skipped_if_the_log_changed_during_cleaning() {
     let disk = MemoryDisk::new();
-    let mut log = filled(&disk);
-    let cleanable = range(&log, None, 5000);
+    let mut log = populated_log(&disk);
+    let cleanable = cleanable_range(&log, None, 5000);
     let mut cleaning = log.begin_cleaning(cleanable, settings(5000, 100)).unwrap();
     let group = loop {
         match cleaning.step().unwrap() {
@@ -386,15 +396,15 @@ fn swap_is_skipped_if_the_log_changed_during_cleaning() {
 #[test]
 fn deleting_segments_during_cleaning_invalidates_it_without_an_error() {
     let disk = MemoryDisk::new();
-    let mut log = filled(&disk);
+    let mut log = populated_log(&disk);
     log.flush().unwrap();
-    let cleanable = range(&log, None, 5000);
+    let cleanable = cleanable_range(&log, None, 5000);
     let mut cleaning = log.begin_cleaning(cleanable, settings(5000, 100)).unwrap();
     cleaning.step().unwrap();
     // Close the idle files, so that they must be reopened by name.
     (0..3).for_each(|_| log.close_idle_files());
     let removal = log.advance_log_start(Offset(30)).unwrap();
-    removal.mark(true).unwrap();
+    removal.mark_deleted(true).unwrap();
     removal.unlink().unwrap();
     let last = loop {
         match cleaning.step().unwrap() {
@@ -402,17 +412,17 @@ fn deleting_segments_during_cleaning_invalidates_it_without_an_error() {
             last => break last,
         }
     };
-    assert!(matches!(last, klamm_log::cleaner::Step::Overtaken));
+    assert!(matches!(last, klamm_log::cleaner::Step::Invalidated));
     cleaning.abandon().unwrap();
 }
 
 #[test]
 fn corruption_fails_the_cleaning_without_poisoning_the_log() {
     let disk = MemoryDisk::new();
-    let mut log = filled(&disk);
+    let mut log = populated_log(&disk);
     log.flush().unwrap();
     let size = log.view().load().1[0].size_bytes();
-    disk.tamper(&file(0, ".log"), |bytes| bytes[size as usize - 5] ^= 1).unwrap();
+    disk.tamper(&segment_path(0, ".log"), |bytes| bytes[size as usize - 5] ^= 1).unwrap();
     let error = clean(&mut log, None, settings(5000, 100)).unwrap_err().to_string();
     assert!(error.contains("00000000000000000000.log is corrupt at byte"), "{error}");
     assert!(error.contains("a wrong CRC"), "{error}");
@@ -422,7 +432,7 @@ fn corruption_fails_the_cleaning_without_poisoning_the_log() {
 #[test]
 fn entries_in_older_formats_are_retained_unchanged() {
     let disk = MemoryDisk::new();
-    let mut log = filled(&disk);
+    let mut log = populated_log(&disk);
     log.flush().unwrap();
     drop(log);
     // Replace the first batch with a magic 1 entry: offset 0, key "k\0", value "old".
@@ -438,17 +448,17 @@ fn entries_in_older_formats_are_retained_unchanged() {
     entry.extend(b"old");
     let crc = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32IsoHdlc, &entry[16..]) as u32;
     entry[12..16].copy_from_slice(&crc.to_be_bytes());
-    disk.tamper(&file(0, ".log"), |bytes| {
+    disk.tamper(&segment_path(0, ".log"), |bytes| {
         let first = BatchHeader::parse(bytes).unwrap().batch_bytes as usize;
         bytes.splice(..first, entry.iter().copied());
     })
     .unwrap();
     for suffix in [".index", ".timeindex"] {
-        disk.remove_file(&file(0, suffix)).unwrap();
+        disk.remove_file(&segment_path(0, suffix)).unwrap();
     }
-    let (mut log, _) = Log::open(open_with(&disk, config())).unwrap();
+    let (mut log, _) = Log::open(open_params(&disk, config())).unwrap();
     clean(&mut log, None, settings(5000, 100)).unwrap();
-    let bytes = disk.read_file(&file(0, ".log"), 1 << 20).unwrap();
+    let bytes = disk.read_file(&segment_path(0, ".log"), 1 << 20).unwrap();
     assert_eq!(bytes, entry, "all other records in the segment are superseded");
 }
 
@@ -456,7 +466,7 @@ fn entries_in_older_formats_are_retained_unchanged() {
 fn missing_transaction_index_does_not_let_aborted_records_supersede_committed_ones() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
-    keyed(&mut log, b"a", Some(b"committed"));
+    append_keyed(&mut log, b"a", Some(b"committed"));
     let id = ProducerId(3);
     let epoch = ProducerEpoch(0);
     let mut data = BatchBuilder::new().producer(id, epoch, 0).transactional();
@@ -466,13 +476,13 @@ fn missing_transaction_index_does_not_let_aborted_records_supersede_committed_on
     let plan = log.plan(&context(AppendOrigin::Coordinator), &[trusted_batch(marker).unwrap()]);
     log.write(plan).remove(0).unwrap();
     for n in 0..20u8 {
-        keyed(&mut log, &key(n % 3), Some(&[n; 60]));
+        append_keyed(&mut log, &key(n % 3), Some(&[n; 60]));
     }
     let before = committed_view(&log);
     assert_eq!(before[&b"a"[..]], b"committed");
     log.close().unwrap();
-    disk.remove_file(&file(0, ".txnindex")).unwrap();
-    let (mut log, _) = Log::open(open_with(&disk, config())).unwrap();
+    disk.remove_file(&segment_path(0, ".txnindex")).unwrap();
+    let (mut log, _) = Log::open(open_params(&disk, config())).unwrap();
     log.expire_producers(WallMs(i64::MAX));
     for now_ms in [5000, 6000, 7000] {
         clean(&mut log, None, settings(now_ms, 100)).unwrap();
@@ -486,17 +496,17 @@ fn records_without_a_timestamp_use_the_file_modification_time() {
     let on_disk = OpenLog {
         disk: Arc::new(RealDisk),
         dir: dir.path().join("t-0"),
-        ..open_with(&MemoryDisk::new(), config())
+        ..open_params(&MemoryDisk::new(), config())
     };
     let mut log = Log::create(on_disk).unwrap();
     log.assign_leader_epoch(EPOCH).unwrap();
-    append(&mut log, &[plain(&[-1])]).remove(0).unwrap();
+    append(&mut log, &[plain_batch(&[-1])]).remove(0).unwrap();
     assert!(log.roll_if_due(WallMs(i64::MAX)).unwrap());
     let path = dir.path().join("t-0/00000000000000000000.log");
     let written_ms = RealDisk.metadata(&path).unwrap().modified_ms;
     let cleanable_bytes = |later_ms| {
-        let lags = Lags { min_ms: 1_000, max_ms: i64::MAX, now: WallMs(written_ms + later_ms) };
-        CleanableRange::of(&log.view(), None, &lags).unwrap().cleanable_bytes
+        let lags = CompactionLags { min_ms: 1_000, max_ms: i64::MAX, now: WallMs(written_ms + later_ms) };
+        CleanableRange::compute(&log.view(), None, &lags).unwrap().cleanable_bytes
     };
     assert_eq!(cleanable_bytes(999), 0);
     assert!(cleanable_bytes(1_000) > 0);

@@ -16,7 +16,7 @@ fn config() -> LogConfig {
 }
 
 /// Creates a log of several segments with updates, tombstones, and aborted and committed transactions.
-fn filled() -> MemoryDisk {
+fn populated_disk() -> MemoryDisk {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     disk.sync_dir(Path::new("/")).unwrap();
@@ -42,34 +42,34 @@ fn filled() -> MemoryDisk {
 }
 
 fn open(disk: &MemoryDisk, was_clean: bool) -> Log {
-    let open = OpenLog { was_clean, ..open_with(disk, config()) };
+    let open = OpenLog { was_clean, ..open_params(disk, config()) };
     let (mut log, report) = Log::open(open).unwrap();
     assert!(report.truncations.is_empty(), "{report:?}");
     log.assign_leader_epoch(EPOCH).unwrap();
     log
 }
 
-type State = BTreeMap<Vec<u8>, Vec<u8>>;
+type LatestValues = BTreeMap<Vec<u8>, Vec<u8>>;
 
 struct Expected {
-    state: State,
-    before: Vec<Read>,
-    after: Vec<Read>,
+    state: LatestValues,
+    before: Vec<DecodedRecord>,
+    after: Vec<DecodedRecord>,
     end: i64,
     last_sequence: i32,
 }
 
-fn check(log: &Log, expected: &Expected, what: &str) {
-    assert_eq!(log.view().limits().end.offset.0, expected.end, "{what}: log end offset");
-    assert_eq!(committed_view(log), expected.state, "{what}: latest values");
+fn check(log: &Log, expected: &Expected, case: &str) {
+    assert_eq!(log.view().limits().end.offset.0, expected.end, "{case}: log end offset");
+    assert_eq!(committed_view(log), expected.state, "{case}: latest values");
     let sequence = log.producers().get(ProducerId(3)).unwrap().last_sequence();
-    assert_eq!(sequence, expected.last_sequence, "{what}: producer sequence");
+    assert_eq!(sequence, expected.last_sequence, "{case}: producer sequence");
     let (_, records) = read_all(log);
-    let was_there = |record: &Read| expected.before.iter().any(|other| other == record);
-    assert!(records.iter().all(was_there), "{what}: found a record that was never written");
-    assert!(records.is_sorted_by(|a, b| a.offset < b.offset), "{what}: found a duplicate record");
-    let is_left = |record: &Read| records.iter().any(|other| other == record);
-    assert!(expected.after.iter().all(is_left), "{what}: a record that must be retained is missing");
+    let existed_before = |record: &DecodedRecord| expected.before.iter().any(|other| other == record);
+    assert!(records.iter().all(existed_before), "{case}: found a record that was never written");
+    assert!(records.is_sorted_by(|a, b| a.offset < b.offset), "{case}: found a duplicate record");
+    let is_present = |record: &DecodedRecord| records.iter().any(|other| other == record);
+    assert!(expected.after.iter().all(is_present), "{case}: a record that must be retained is missing");
 }
 
 fn clean_all(log: &mut Log, now_ms: i64) -> Result<(), klamm_log::LogError> {
@@ -78,7 +78,7 @@ fn clean_all(log: &mut Log, now_ms: i64) -> Result<(), klamm_log::LogError> {
 
 #[test]
 fn power_cut_at_any_cleaning_step_is_invisible_to_readers() {
-    let disk = filled();
+    let disk = populated_disk();
     let mut log = open(&disk, true);
     let before = read_all(&log).1;
     let sequence = log.producers().get(ProducerId(3)).unwrap().last_sequence();
@@ -96,7 +96,7 @@ fn power_cut_at_any_cleaning_step_is_invisible_to_readers() {
     assert!(segments < 4, "{segments}");
     let expected = Expected { state, before, after, end, last_sequence: sequence };
     check(&log, &expected, "without a power cut");
-    let origin = filled();
+    let origin = populated_disk();
     for step in 0..steps {
         let disk = origin.fork();
         let mut log = open(&disk, true);
@@ -104,24 +104,24 @@ fn power_cut_at_any_cleaning_step_is_invisible_to_readers() {
         let result = [2000, 2050, 3000].into_iter().try_for_each(|now_ms| clean_all(&mut log, now_ms));
         assert!(result.is_err() && disk.is_off(), "step {step} of {steps}");
         drop(log);
-        for draw in 0..8 {
-            let seed = step * 8 + draw;
-            let what = format!("step {step}, seed {seed}");
-            let mut found = disk.after_power_cut(seed);
-            if draw % 2 == 1 {
+        for variant in 0..8 {
+            let seed = step * 8 + variant;
+            let case = format!("step {step}, seed {seed}");
+            let mut rebooted = disk.after_power_cut(seed);
+            if variant % 2 == 1 {
                 // Cut the power again during one of the recovery steps.
-                found.cut_power_after(step % 11);
-                drop(Log::open(OpenLog { was_clean: false, ..open_with(&found, config()) }));
-                found = found.after_power_cut(seed);
+                rebooted.cut_power_after(step % 11);
+                drop(Log::open(OpenLog { was_clean: false, ..open_params(&rebooted, config()) }));
+                rebooted = rebooted.after_power_cut(seed);
             }
-            let mut log = open(&found, false);
-            check(&log, &expected, &what);
-            let names = found.list_dir(&dir()).unwrap();
+            let mut log = open(&rebooted, false);
+            check(&log, &expected, &case);
+            let names = rebooted.list_dir(&dir()).unwrap();
             let is_leftover = |name: &str| name.ends_with(".cleaned") || name.ends_with(".swap");
-            assert!(!names.iter().any(|entry| is_leftover(&entry.name)), "{what}: {names:?}");
-            if draw == 0 {
+            assert!(!names.iter().any(|entry| is_leftover(&entry.name)), "{case}: {names:?}");
+            if variant == 0 {
                 [2000, 2050, 3000].into_iter().try_for_each(|now_ms| clean_all(&mut log, now_ms)).unwrap();
-                check(&log, &expected, &what);
+                check(&log, &expected, &case);
             }
         }
     }
@@ -129,7 +129,7 @@ fn power_cut_at_any_cleaning_step_is_invisible_to_readers() {
 
 #[test]
 fn failed_swap_poisons_the_log_but_failed_rewrite_does_not() {
-    let origin = filled();
+    let origin = populated_disk();
     let disk = origin.fork();
     let mut log = open(&disk, true);
     disk.inject(klamm_log::disk::Fault::Rename(std::io::ErrorKind::Other));
@@ -163,7 +163,7 @@ fn recovery_point_in_a_compaction_gap_is_not_reported_as_corruption() {
     drop(log);
     for point in 0..=end.offset.0 {
         let recovery_point = Offset(point);
-        let open = OpenLog { was_clean: false, recovery_point, ..open_with(&disk.fork(), config()) };
+        let open = OpenLog { was_clean: false, recovery_point, ..open_params(&disk.fork(), config()) };
         let (log, report) = Log::open(open).unwrap();
         assert!(report.corrupt.is_empty() && report.truncations.is_empty(), "{point}: {report:?}");
         assert_eq!(read_all(&log).1.iter().map(|record| record.offset).collect::<Vec<_>>(), offsets);

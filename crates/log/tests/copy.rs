@@ -12,7 +12,7 @@ use klamm_protocol::ids::{TopicId, Uuid};
 fn copied_data_is_flushed_during_the_copy() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
-    append(&mut log, &[plain(&[1, 2, 3])]);
+    append(&mut log, &[plain_batch(&[1, 2, 3])]);
     let to = Path::new("/logs/t-0.future");
     let mut copy = LogCopy::begin(Arc::new(disk.clone()), &dir(), to, TopicId(Uuid(5000))).unwrap();
     let _ = disk.take_journal();

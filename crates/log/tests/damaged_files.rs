@@ -25,20 +25,20 @@ fn config() -> LogConfig {
 
 /// A log with idempotent batches in several segments, after a clean shutdown or a kill. `earlier` holds the
 /// stale version of each file, from before the last batches were appended.
-struct Stored {
+struct StoredLog {
     disk: MemoryDisk,
     earlier: MemoryDisk,
     model: Model,
     bases: Vec<i64>,
 }
 
-fn stored(is_killed: bool) -> Stored {
+fn stored(is_killed: bool) -> StoredLog {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
     let mut model = Model::default();
     let mut earlier = None;
     for n in 0..34 {
-        let batch = idempotent(7, 0, n, &[i64::from(n)]);
+        let batch = idempotent_batch(7, 0, n, &[i64::from(n)]);
         append(&mut log, std::slice::from_ref(&batch))[0].as_ref().unwrap();
         model.append(&batch, &[i64::from(n)]).unwrap();
         if n == 31 {
@@ -56,18 +56,18 @@ fn stored(is_killed: bool) -> Stored {
     } else {
         log.close().unwrap();
     }
-    Stored { disk, earlier: earlier.unwrap(), model, bases }
+    StoredLog { disk, earlier: earlier.unwrap(), model, bases }
 }
 
-fn damage(stored: &Stored, disk: &MemoryDisk, name: &std::path::Path, how: &str) {
-    match how {
+fn damage(stored: &StoredLog, disk: &MemoryDisk, name: &std::path::Path, damage_kind: &str) {
+    match damage_kind {
         "missing" => disk.remove_file(name).unwrap(),
         "stale" => {
             let before = stored.earlier.read_file(name, 1 << 20).unwrap_or_default();
             disk.write_file_atomically(name, &before).unwrap();
         }
         _ => disk
-            .tamper(name, |bytes| match how {
+            .tamper(name, |bytes| match damage_kind {
                 "empty" => bytes.clear(),
                 "truncated" => bytes.truncate((bytes.len() * 2 / 3).max(1)),
                 _ => {
@@ -82,69 +82,69 @@ fn damage(stored: &Stored, disk: &MemoryDisk, name: &std::path::Path, how: &str)
     }
 }
 
-fn reopened(stored: &Stored, disk: &MemoryDisk, is_killed: bool) -> (Log, RecoveryReport) {
+fn reopen(stored: &StoredLog, disk: &MemoryDisk, is_killed: bool) -> (Log, RecoveryReport) {
     let open = OpenLog {
         was_clean: !is_killed,
         recovery_point: Offset(stored.model.end),
-        ..open_with(disk, config())
+        ..open_params(disk, config())
     };
     Log::open(open).unwrap()
 }
 
 /// Checks that every batch is served, by offset and by timestamp. This must hold whichever other file is
 /// damaged.
-fn check(what: &str, log: &Log, stored: &Stored, report: &RecoveryReport) {
-    println!("{what}: {report:?}");
-    assert_eq!((&report.truncations[..], &report.corrupt[..]), (&[][..], &[][..]), "{what}");
+fn check(case: &str, log: &Log, stored: &StoredLog, report: &RecoveryReport) {
+    println!("{case}: {report:?}");
+    assert_eq!((&report.truncations[..], &report.corrupt[..]), (&[][..], &[][..]), "{case}");
     check_reads(log, &stored.model, 300);
-    for asked in [0, 5, 17, 33, 34] {
-        check_timestamps(log, &stored.model, asked);
+    for timestamp in [0, 5, 17, 33, 34] {
+        check_timestamps(log, &stored.model, timestamp);
     }
     check_producers(log, &stored.model);
     let view = log.view();
-    let mut found = Vec::new();
+    let mut corruptions = Vec::new();
     for offset in 0..stored.model.end {
-        view.read_checked(Offset(offset), view.limits().end, 1, true, &mut found).unwrap().unwrap();
+        view.read_checked(Offset(offset), view.limits().end, 1, true, &mut corruptions).unwrap().unwrap();
     }
-    assert_eq!(found, [], "{what}");
+    assert_eq!(corruptions, [], "{case}");
 }
 
 /// Damages one file in every way, after both a clean shutdown and a kill.
-fn every_damage(
-    name: impl Fn(&Stored) -> std::path::PathBuf,
-    is_told: impl Fn(&RecoveryReport, &str) -> bool,
+fn check_every_damage(
+    name: impl Fn(&StoredLog) -> std::path::PathBuf,
+    is_reported: impl Fn(&RecoveryReport, &str) -> bool,
 ) {
     for is_killed in [false, true] {
         let stored = stored(is_killed);
         let name = name(&stored);
         assert!(stored.disk.exists(&name).unwrap(), "{}", name.display());
-        for how in DAMAGES {
+        for damage_kind in DAMAGES {
             let disk = stored.disk.fork();
-            damage(&stored, &disk, &name, how);
-            let what = format!("{} {how}, killed: {is_killed}", name.display());
-            let (mut log, report) = reopened(&stored, &disk, is_killed);
-            check(&what, &log, &stored, &report);
-            assert!(is_told(&report, how), "{what}: {report:?}");
+            damage(&stored, &disk, &name, damage_kind);
+            let case = format!("{} {damage_kind}, killed: {is_killed}", name.display());
+            let (mut log, report) = reopen(&stored, &disk, is_killed);
+            check(&case, &log, &stored, &report);
+            assert!(is_reported(&report, damage_kind), "{case}: {report:?}");
             let next = stored.model.end;
-            let placed = append(&mut log, &[idempotent(7, 0, next as i32, &[99])]);
-            assert_eq!(placed[0].as_ref().unwrap().base_offset.0, next, "{what}");
+            let results = append(&mut log, &[idempotent_batch(7, 0, next as i32, &[99])]);
+            assert_eq!(results[0].as_ref().unwrap().base_offset.0, next, "{case}");
             log.close().unwrap();
             let mut second =
-                Stored { disk: disk.clone(), earlier: stored.earlier.fork(), ..stored_like(&stored) };
-            second.model.append(&idempotent(7, 0, next as i32, &[99]), &[99]).unwrap();
-            let (log, report) = reopened(&second, &disk, false);
+                StoredLog { disk: disk.clone(), earlier: stored.earlier.fork(), ..clone_stored(&stored) };
+            second.model.append(&idempotent_batch(7, 0, next as i32, &[99]), &[99]).unwrap();
+            let (log, report) = reopen(&second, &disk, false);
             check_reads(&log, &second.model, 300);
             assert_eq!(
                 report.rebuilt_indexes,
                 [] as [std::path::PathBuf; 0],
-                "indexes should not need another rebuild: {what}"
+                "indexes should not need another rebuild: {case}"
             );
         }
     }
 }
 
-fn stored_like(stored: &Stored) -> Stored {
-    Stored {
+fn clone_stored(stored: &StoredLog) -> StoredLog {
+    StoredLog {
         disk: stored.disk.clone(),
         earlier: stored.earlier.clone(),
         model: stored.model.clone(),
@@ -154,43 +154,43 @@ fn stored_like(stored: &Stored) -> Stored {
 
 #[test]
 fn tolerates_damaged_offset_index_of_a_closed_segment() {
-    every_damage(
-        |s| file(s.bases[1], ".index"),
-        |report, how| (how == "missing") != report.rebuilt_indexes.is_empty(),
+    check_every_damage(
+        |s| segment_path(s.bases[1], ".index"),
+        |report, damage_kind| (damage_kind == "missing") != report.rebuilt_indexes.is_empty(),
     );
 }
 
 #[test]
 fn tolerates_damaged_time_index_of_a_closed_segment() {
-    every_damage(
-        |s| file(s.bases[1], ".timeindex"),
-        |report, how| (how == "missing") != report.rebuilt_indexes.is_empty(),
+    check_every_damage(
+        |s| segment_path(s.bases[1], ".timeindex"),
+        |report, damage_kind| (damage_kind == "missing") != report.rebuilt_indexes.is_empty(),
     );
 }
 
 #[test]
 fn tolerates_damaged_indexes_of_the_active_segment() {
     for suffix in [".index", ".timeindex"] {
-        every_damage(|s| file(*s.bases.last().unwrap(), suffix), |_, _| true);
+        check_every_damage(|s| segment_path(*s.bases.last().unwrap(), suffix), |_, _| true);
     }
 }
 
 #[test]
 fn tolerates_damaged_newest_producer_snapshot() {
-    let newest = |s: &Stored| {
+    let newest = |s: &StoredLog| {
         let names = s.disk.list_dir(&dir()).unwrap();
         dir().join(&names.iter().rfind(|entry| entry.name.ends_with(".snapshot")).unwrap().name)
     };
-    every_damage(newest, |report, how| {
-        ["missing", "stale"].contains(&how) || !report.bad_snapshots.is_empty()
+    check_every_damage(newest, |report, damage_kind| {
+        ["missing", "stale"].contains(&damage_kind) || !report.bad_snapshots.is_empty()
     });
 }
 
 #[test]
 fn tolerates_damaged_leader_epoch_checkpoint() {
-    every_damage(
+    check_every_damage(
         |_| dir().join("leader-epoch-checkpoint"),
-        |report, how| (["truncated", "garbage"].contains(&how)) != report.ignored.is_empty(),
+        |report, damage_kind| (["truncated", "garbage"].contains(&damage_kind)) != report.ignored.is_empty(),
     );
 }
 
@@ -199,7 +199,7 @@ fn leader_epoch_checkpoint_that_contradicts_the_batches_is_ignored() {
     let stored = stored(false);
     let disk = stored.disk.fork();
     disk.write_file_atomically(&dir().join("leader-epoch-checkpoint"), b"0\n2\n0 0\n5 3\n").unwrap();
-    let (log, report) = reopened(&stored, &disk, false);
+    let (log, report) = reopen(&stored, &disk, false);
     assert_eq!(report.ignored, [dir().join("leader-epoch-checkpoint")]);
     check("wrong epochs", &log, &stored, &report);
 }
@@ -210,15 +210,15 @@ fn tolerates_preallocated_index_files_from_a_killed_kafka() {
         let stored = stored(is_killed);
         for base in &stored.bases {
             for suffix in [".index", ".timeindex"] {
-                stored.disk.tamper(&file(*base, suffix), |bytes| bytes.resize(10 << 20, 0)).unwrap();
+                stored.disk.tamper(&segment_path(*base, suffix), |bytes| bytes.resize(10 << 20, 0)).unwrap();
             }
         }
-        let (log, report) = reopened(&stored, &stored.disk, is_killed);
+        let (log, report) = reopen(&stored, &stored.disk, is_killed);
         check("10 MiB of zeros", &log, &stored, &report);
         assert_eq!(report.rebuilt_indexes.len(), 0);
         let last = *stored.bases.last().unwrap();
         log.close().unwrap();
-        let len = stored.disk.metadata(&file(last, ".index")).unwrap().len_bytes;
+        let len = stored.disk.metadata(&segment_path(last, ".index")).unwrap().len_bytes;
         assert!(len < 1000, "the index should be trimmed to its entries: {len}");
     }
 }
@@ -231,7 +231,7 @@ fn corrupt_batch_at_the_end_of_a_cleanly_closed_log_is_not_truncated() {
             let stored = stored(false);
             let last = *stored.bases.last().unwrap();
             let batch_bytes = stored.model.batches[0].bytes.len();
-            let path = file(last, ".log");
+            let path = segment_path(last, ".log");
             stored
                 .disk
                 .tamper(&path, |bytes| {
@@ -242,21 +242,24 @@ fn corrupt_batch_at_the_end_of_a_cleanly_closed_log_is_not_truncated() {
             let len = stored.disk.metadata(&path).unwrap().len_bytes;
             for is_killed in [false, true] {
                 let disk = stored.disk.fork();
-                let (mut log, report) = reopened(&stored, &disk, is_killed);
-                let what = format!("byte {byte}, {back} back, killed: {is_killed}: {report:?}");
-                assert_eq!(report.truncations, [], "{what}");
-                assert_eq!(disk.metadata(&path).unwrap().len_bytes, len, "{what}");
-                assert_eq!(log.view().limits().end.offset.0, stored.model.end, "{what}");
-                append(&mut log, &[idempotent(7, 0, stored.model.end as i32, &[9])])[0].as_ref().unwrap();
+                let (mut log, report) = reopen(&stored, &disk, is_killed);
+                let case = format!("byte {byte}, {back} back, killed: {is_killed}: {report:?}");
+                assert_eq!(report.truncations, [], "{case}");
+                assert_eq!(disk.metadata(&path).unwrap().len_bytes, len, "{case}");
+                assert_eq!(log.view().limits().end.offset.0, stored.model.end, "{case}");
+                append(&mut log, &[idempotent_batch(7, 0, stored.model.end as i32, &[9])])[0]
+                    .as_ref()
+                    .unwrap();
                 let view = log.view();
-                let mut found = Vec::new();
+                let mut corruptions = Vec::new();
                 for offset in 0..=stored.model.end {
-                    let read = view.read_checked(Offset(offset), view.limits().end, 1, true, &mut found);
+                    let read =
+                        view.read_checked(Offset(offset), view.limits().end, 1, true, &mut corruptions);
                     match read {
                         Err(ReadError::Quarantined { .. }) => {
-                            assert_eq!(offset, stored.model.end - back as i64, "{what}");
+                            assert_eq!(offset, stored.model.end - back as i64, "{case}");
                         }
-                        read => assert_eq!(read.unwrap().unwrap().base_offset.0, offset, "{what}"),
+                        read => assert_eq!(read.unwrap().unwrap().base_offset.0, offset, "{case}"),
                     }
                 }
                 assert!(
@@ -265,7 +268,7 @@ fn corrupt_batch_at_the_end_of_a_cleanly_closed_log_is_not_truncated() {
                         view.limits().end,
                         1,
                         true,
-                        &mut found
+                        &mut corruptions
                     )
                     .is_err()
                 );
@@ -281,16 +284,16 @@ fn loss_of_flushed_records_is_reported() {
     let batch_bytes = stored.model.batches[0].bytes.len();
     for zeros in [0, 5000] {
         let disk = stored.disk.fork();
-        disk.tamper(&file(last, ".log"), |bytes| {
+        disk.tamper(&segment_path(last, ".log"), |bytes| {
             bytes.truncate(bytes.len() - 2 * batch_bytes);
             bytes.resize(bytes.len() + zeros, 0);
         })
         .unwrap();
-        let (log, report) = reopened(&stored, &disk, true);
+        let (log, report) = reopen(&stored, &disk, true);
         assert_eq!(log.view().limits().end.offset.0, stored.model.end - 2);
-        let [place] = &report.corrupt[..] else { panic!("{report:?}") };
-        assert!(place.reason.contains("had been flushed"), "{place:?}");
-        assert!(report.truncations.iter().all(|cut| cut.tail == Tail::Zeros), "{report:?}");
+        let [location] = &report.corrupt[..] else { panic!("{report:?}") };
+        assert!(location.reason.contains("had been flushed"), "{location:?}");
+        assert!(report.truncations.iter().all(|truncation| truncation.tail == Tail::Zeros), "{report:?}");
     }
 }
 
@@ -298,9 +301,10 @@ fn loss_of_flushed_records_is_reported() {
 fn corrupt_offset_past_the_log_end_does_not_move_the_high_watermark() {
     let stored = stored(false);
     let disk = stored.disk.fork();
-    disk.tamper(&file(0, ".log"), |bytes| bytes[..8].copy_from_slice(&(1i64 << 40).to_be_bytes())).unwrap();
+    disk.tamper(&segment_path(0, ".log"), |bytes| bytes[..8].copy_from_slice(&(1i64 << 40).to_be_bytes()))
+        .unwrap();
     for high_watermark in (0..stored.model.end).map(Offset) {
-        let open = OpenLog { high_watermark: Some(high_watermark), ..open_with(&disk.fork(), config()) };
+        let open = OpenLog { high_watermark: Some(high_watermark), ..open_params(&disk.fork(), config()) };
         let (log, report) = Log::open(open).unwrap();
         // Only the first batch has a wrong offset.
         let expected = if high_watermark == Offset(0) { Offset(0) } else { high_watermark };

@@ -5,7 +5,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::support::{append, create, file, plain, reopen_unclean, small_config};
+use crate::support::{append, create, plain_batch, reopen_unclean, segment_path, small_config};
 use klamm_log::disk::{Disk, DiskOperation, Fault, MemoryDisk};
 use klamm_log::{CommitJournal, JournalRound, Log, LogConfig};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId, Uuid};
@@ -15,59 +15,59 @@ fn config() -> LogConfig {
 }
 
 /// Creates a log with one durable record, so its recovery point is offset 1.
-fn begun(disk: &MemoryDisk) -> Log {
+fn flushed_log(disk: &MemoryDisk) -> Log {
     let mut log = create(disk, config());
-    append(&mut log, &[plain(&[1])]);
+    append(&mut log, &[plain_batch(&[1])]);
     log.flush().unwrap();
     disk.sync_dir(Path::new("/logs")).unwrap();
     disk.sync_dir(Path::new("/")).unwrap();
     log
 }
 
-fn end_of(log: &Log) -> i64 {
+fn log_end_offset(log: &Log) -> i64 {
     log.view().limits().end.offset.0
 }
 
 #[test]
 fn data_recovered_after_a_failed_flush_survives_the_next_reboot() {
     let disk = MemoryDisk::new();
-    let mut log = begun(&disk);
+    let mut log = flushed_log(&disk);
     // Fill several pages with batches of one record each.
-    append(&mut log, &(2..100).map(|timestamp| plain(&[timestamp])).collect::<Vec<_>>());
+    append(&mut log, &(2..100).map(|timestamp| plain_batch(&[timestamp])).collect::<Vec<_>>());
     disk.inject(Fault::Sync(ErrorKind::Other));
     assert!(log.flush().is_err());
     drop(log);
     let (mut log, report) = reopen_unclean(&disk, config(), Offset(1));
     assert_eq!(
-        (end_of(&log), report.truncations.len()),
+        (log_end_offset(&log), report.truncations.len()),
         (99, 0),
         "the records should still be in the page cache"
     );
-    append(&mut log, &[plain(&[100])]);
+    append(&mut log, &[plain_batch(&[100])]);
     log.flush().unwrap();
     for seed in 0..20 {
         let (log, report) = reopen_unclean(&disk.after_power_cut(seed), config(), Offset(1));
-        assert_eq!((end_of(&log), report.corrupt), (100, vec![]), "seed {seed}");
+        assert_eq!((log_end_offset(&log), report.corrupt), (100, vec![]), "seed {seed}");
     }
 }
 
 #[test]
 fn unreported_write_back_failure_does_not_fail_startup() {
     let disk = MemoryDisk::new();
-    let mut log = begun(&disk);
-    append(&mut log, &[plain(&[2])]);
-    disk.fail_write_back(&file(0, ".log")).unwrap();
+    let mut log = flushed_log(&disk);
+    append(&mut log, &[plain_batch(&[2])]);
+    disk.fail_write_back(&segment_path(0, ".log")).unwrap();
     drop(log);
     let (log, _) = reopen_unclean(&disk, config(), Offset(1));
-    assert_eq!(end_of(&log), 2);
-    assert_eq!(end_of(&reopen_unclean(&disk.after_power_cut(0), config(), Offset(1)).0), 2);
+    assert_eq!(log_end_offset(&log), 2);
+    assert_eq!(log_end_offset(&reopen_unclean(&disk.after_power_cut(0), config(), Offset(1)).0), 2);
 }
 
 #[test]
 fn durable_data_is_not_rewritten() {
     let disk = MemoryDisk::new();
-    let mut log = begun(&disk);
-    let batches: Vec<_> = (0..2_000).map(|timestamp| plain(&[timestamp])).collect();
+    let mut log = flushed_log(&disk);
+    let batches: Vec<_> = (0..2_000).map(|timestamp| plain_batch(&[timestamp])).collect();
     append(&mut log, &batches);
     log.flush().unwrap();
     let durable = log.view().limits().end;
@@ -75,11 +75,11 @@ fn durable_data_is_not_rewritten() {
     drop(disk.take_journal());
     let (mut log, _) = reopen_unclean(&disk, config(), durable.offset);
     let written = |operation: &DiskOperation| match operation {
-        DiskOperation::Write { path, position, .. } if *path == file(0, ".log") => Some(*position),
+        DiskOperation::Write { path, position, .. } if *path == segment_path(0, ".log") => Some(*position),
         _ => None,
     };
     assert_eq!(disk.take_journal().iter().find_map(written), None);
-    append(&mut log, &[plain(&[3])]);
+    append(&mut log, &[plain_batch(&[3])]);
     drop(log);
     drop(disk.take_journal());
     let _ = reopen_unclean(&disk, config(), durable.offset);
@@ -91,19 +91,19 @@ fn durable_data_is_not_rewritten() {
 #[test]
 fn journal_clear_and_journal_write_both_report_a_write_back_failure() {
     let disk = MemoryDisk::new();
-    let mut log = begun(&disk);
+    let mut log = flushed_log(&disk);
     let journal = CommitJournal::create(&disk, Path::new("/logs"), 4_096).unwrap();
     let mut round = |timestamp| {
-        append(&mut log, &[plain(&[timestamp])]);
+        append(&mut log, &[plain_batch(&[timestamp])]);
         let mut round = JournalRound::new();
         let job = log.begin_flush().unwrap();
         assert!(round.add(TopicId(Uuid(5000)), PartitionIndex(0), &job).unwrap());
         round
     };
     assert!(journal.write(round(2)).unwrap());
-    let full = journal.turn();
+    let full = journal.switch_half();
     let next = round(3);
     disk.fail_write_back(Path::new("/logs/klamm-commit-journal")).unwrap();
-    assert!(journal.empty(full).is_err());
+    assert!(journal.clear(full).is_err());
     assert!(journal.write(next).is_err());
 }

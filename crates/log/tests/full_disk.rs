@@ -10,7 +10,7 @@ use klamm_log::{Log, LogConfig};
 #[test]
 fn log_opens_without_the_files_that_did_not_fit_at_close() {
     let config = LogConfig { segment_bytes: 6_000, ..small_config() };
-    let mut without = 0;
+    let mut empty_snapshots = 0;
     for slack_bytes in 0..300 {
         let disk = MemoryDisk::new();
         let mut log = create(&disk, config.clone());
@@ -19,7 +19,7 @@ fn log_opens_without_the_files_that_did_not_fit_at_close() {
         for n in 0..40 {
             // The last timestamps are older than the last index entries.
             let timestamps = [n % 37, n % 37 + 1];
-            let batch = idempotent(7, 0, (n * 2) as i32, &timestamps);
+            let batch = idempotent_batch(7, 0, (n * 2) as i32, &timestamps);
             append(&mut log, std::slice::from_ref(&batch))[0].as_ref().unwrap();
             model.append(&batch, &timestamps).unwrap();
             if n == 30 {
@@ -28,16 +28,16 @@ fn log_opens_without_the_files_that_did_not_fit_at_close() {
         }
         disk.set_capacity_bytes(Some(disk.used_bytes() + slack_bytes));
         log.close().unwrap();
-        let snapshot = disk.metadata(&file(model.end, ".snapshot")).unwrap();
-        without += u32::from(snapshot.len_bytes == 0);
+        let snapshot = disk.metadata(&segment_path(model.end, ".snapshot")).unwrap();
+        empty_snapshots += u32::from(snapshot.len_bytes == 0);
         disk.set_capacity_bytes(None);
-        let found = disk.after_power_cut(slack_bytes);
-        let (log, _) = Log::open(open_with(&found, config.clone())).unwrap();
+        let rebooted = disk.after_power_cut(slack_bytes);
+        let (log, _) = Log::open(open_params(&rebooted, config.clone())).unwrap();
         check_reads(&log, &model, 300);
         check_producers(&log, &model);
-        (0..40).for_each(|asked| check_timestamps(&log, &model, asked));
+        (0..40).for_each(|timestamp| check_timestamps(&log, &model, timestamp));
     }
-    assert!((10..290).contains(&without), "{without}");
+    assert!((10..290).contains(&empty_snapshots), "{empty_snapshots}");
 }
 
 #[test]

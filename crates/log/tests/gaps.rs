@@ -9,32 +9,37 @@ use crate::support::*;
 
 #[test]
 fn log_truncated_inside_a_gap_continues_at_that_offset() {
-    let of_one_batch = 200;
-    let of_all = 1 << 20;
-    for segment_bytes in [of_one_batch, of_all] {
-        for cut in [5, 10, 15, 20, 25] {
+    let fits_one_batch = 200;
+    let fits_all_batches = 1 << 20;
+    for segment_bytes in [fits_one_batch, fits_all_batches] {
+        for truncate_at in [5, 10, 15, 20, 25] {
             let config = LogConfig { is_compacted: true, segment_bytes, ..small_config() };
             let disk = MemoryDisk::new();
             let mut log = create(&disk, config.clone());
             for base in [0, 10, 20] {
-                let mut batch = plain(&[1]);
+                let mut batch = plain_batch(&[1]);
                 batch.header.base_offset = Offset(base);
                 batch.header.leader_epoch = EPOCH;
                 let plan = log.plan(&context(AppendOrigin::Replication), &[batch]);
                 log.write(plan)[0].as_ref().unwrap();
             }
-            log.truncate_to(Offset(cut), NOW).unwrap();
-            let end = cut.min(21);
-            assert_eq!(log.view().limits().end.offset, Offset(end), "{segment_bytes}, {cut}");
-            assert_eq!(append(&mut log, &[plain(&[2])])[0].as_ref().unwrap().base_offset, Offset(end));
+            log.truncate_to(Offset(truncate_at), NOW).unwrap();
+            let end = truncate_at.min(21);
+            assert_eq!(log.view().limits().end.offset, Offset(end), "{segment_bytes}, {truncate_at}");
+            assert_eq!(append(&mut log, &[plain_batch(&[2])])[0].as_ref().unwrap().base_offset, Offset(end));
             let bases = |log: &Log| -> Vec<i64> {
                 cleaning::read_all(log).0.iter().map(|header| header.base_offset.0).collect()
             };
-            let left: Vec<i64> = [0, 10, 20].into_iter().filter(|base| *base < cut).chain([end]).collect();
-            assert_eq!(bases(&log), left, "{segment_bytes}, {cut}");
+            let expected: Vec<i64> =
+                [0, 10, 20].into_iter().filter(|base| *base < truncate_at).chain([end]).collect();
+            assert_eq!(bases(&log), expected, "{segment_bytes}, {truncate_at}");
             log.flush().unwrap();
             drop(log);
-            assert_eq!(bases(&reopen_unclean(&disk, config, Offset(0)).0), left, "{segment_bytes}, {cut}");
+            assert_eq!(
+                bases(&reopen_unclean(&disk, config, Offset(0)).0),
+                expected,
+                "{segment_bytes}, {truncate_at}"
+            );
         }
     }
 }
@@ -42,8 +47,8 @@ fn log_truncated_inside_a_gap_continues_at_that_offset() {
 #[test]
 fn follower_accepts_oversized_batches_and_full_truncation_clears_epochs() {
     let mut log = create(&MemoryDisk::new(), LogConfig { segment_bytes: 200, ..small_config() });
-    append(&mut log, &[plain(&[1])]);
-    let mut large = plain(&[1, 2, 3]);
+    append(&mut log, &[plain_batch(&[1])]);
+    let mut large = plain_batch(&[1, 2, 3]);
     large.header.base_offset = Offset(1);
     large.header.leader_epoch = EPOCH;
     let plan = log.plan(&context(AppendOrigin::Replication), &[large]);

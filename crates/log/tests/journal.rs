@@ -5,7 +5,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use crate::support::{EPOCH, NOW, append, create, open_with, plain, small_config};
+use crate::support::{EPOCH, NOW, append, create, open_params, plain_batch, small_config};
 use klamm_log::disk::{Disk, DiskFile, Fault, MemoryDisk, OpenMode, write_all_at};
 use klamm_log::{
     AppendContext, AppendOrigin, CommitJournal, JournalRound, JournaledBatches, Log, LogConfig, OpenLog,
@@ -18,7 +18,7 @@ const TOPIC: TopicId = TopicId(Uuid(5000));
 const PARTITION: PartitionIndex = PartitionIndex(0);
 const HALF_BYTES: u32 = 4_096;
 
-fn logs() -> &'static Path {
+fn log_dir() -> &'static Path {
     Path::new("/logs")
 }
 
@@ -27,12 +27,12 @@ fn config() -> LogConfig {
 }
 
 /// Creates a log with one flushed record, and a journal in its log directory.
-fn begun(disk: &MemoryDisk) -> (Log, CommitJournal) {
+fn log_with_journal(disk: &MemoryDisk) -> (Log, CommitJournal) {
     let mut log = create(disk, config());
-    append(&mut log, &[plain(&[1])]);
+    append(&mut log, &[plain_batch(&[1])]);
     log.flush().unwrap();
     disk.sync_dir(Path::new("/")).unwrap();
-    (log, CommitJournal::create(disk, logs(), HALF_BYTES).unwrap())
+    (log, CommitJournal::create(disk, log_dir(), HALF_BYTES).unwrap())
 }
 
 /// Commits through the journal. Returns `false` if the log needs a real flush or the journal is full.
@@ -41,135 +41,135 @@ fn commit(log: &mut Log, journal: &CommitJournal) -> bool {
     let mut round = JournalRound::new();
     let is_written = round.add(TOPIC, PARTITION, &job).unwrap() && journal.write(round).unwrap();
     if is_written {
-        job.journaled().unwrap();
+        job.finish_journaled().unwrap();
     }
     is_written
 }
 
-fn copies(disk: &MemoryDisk) -> JournaledBatches {
-    read_journal(disk, logs()).unwrap().remove(&(TOPIC, PARTITION)).unwrap_or_default()
+fn journaled_batches(disk: &MemoryDisk) -> JournaledBatches {
+    read_journal(disk, log_dir()).unwrap().remove(&(TOPIC, PARTITION)).unwrap_or_default()
 }
 
 /// Recovers the log, and returns its end offset and the number of batches restored from the journal.
-fn end_after_start(disk: &MemoryDisk, recovery_point: Offset) -> (i64, u64) {
-    let journaled = copies(disk);
-    let open = OpenLog { was_clean: false, recovery_point, journaled, ..open_with(disk, config()) };
+fn recover(disk: &MemoryDisk, recovery_point: Offset) -> (i64, u64) {
+    let journaled = journaled_batches(disk);
+    let open = OpenLog { was_clean: false, recovery_point, journaled, ..open_params(disk, config()) };
     let (log, report) = Log::open(open).unwrap();
     assert!(report.corrupt.is_empty(), "{report:?}");
-    (log.view().limits().end.offset.0, report.put_back)
+    (log.view().limits().end.offset.0, report.restored_batches)
 }
 
 #[test]
 fn journaled_batches_survive_any_loss_in_the_segment() {
     let disk = MemoryDisk::new();
-    let (mut log, journal) = begun(&disk);
+    let (mut log, journal) = log_with_journal(&disk);
     for timestamp in 2..12 {
-        append(&mut log, &[plain(&[timestamp, timestamp])]);
+        append(&mut log, &[plain_batch(&[timestamp, timestamp])]);
         assert!(commit(&mut log, &journal));
     }
     let limits = log.view().limits();
     assert_eq!((limits.flushed.offset, limits.durable.offset), (Offset(1), Offset(21)));
     // These two are never committed, so they may be lost.
-    append(&mut log, &[plain(&[12]), plain(&[13])]);
-    let mut put_back = 0;
+    append(&mut log, &[plain_batch(&[12]), plain_batch(&[13])]);
+    let mut restored = 0;
     for seed in 0..200 {
-        let (end, count) = end_after_start(&disk.after_power_cut(seed), Offset(1));
+        let (end, count) = recover(&disk.after_power_cut(seed), Offset(1));
         assert!((21..=23).contains(&end), "seed {seed}: the log ends at {end}");
-        put_back += count;
+        restored += count;
     }
-    assert!(put_back > 200, "the power cuts lost too few batches to test recovery: {put_back}");
+    assert!(restored > 200, "the power cuts lost too few batches to test recovery: {restored}");
 }
 
 #[test]
 fn recovery_restores_nothing_if_the_segment_is_complete() {
     let disk = MemoryDisk::new();
-    let (mut log, journal) = begun(&disk);
-    append(&mut log, &[plain(&[2])]);
+    let (mut log, journal) = log_with_journal(&disk);
+    append(&mut log, &[plain_batch(&[2])]);
     assert!(commit(&mut log, &journal));
-    append(&mut log, &[plain(&[3])]);
+    append(&mut log, &[plain_batch(&[3])]);
     drop(log);
-    assert_eq!(end_after_start(&disk, Offset(1)), (3, 0), "a kill should lose no data");
+    assert_eq!(recover(&disk, Offset(1)), (3, 0), "a kill should lose no data");
 }
 
 /// After a failed flush, the page cache still serves the unwritten data and treats it as clean.
 #[test]
 fn journaled_batches_survive_a_failed_segment_flush_and_a_restart() {
     let disk = MemoryDisk::new();
-    let (mut log, journal) = begun(&disk);
-    append(&mut log, &[plain(&[2]), plain(&[3])]);
+    let (mut log, journal) = log_with_journal(&disk);
+    append(&mut log, &[plain_batch(&[2]), plain_batch(&[3])]);
     assert!(commit(&mut log, &journal));
     disk.inject(Fault::Sync(ErrorKind::Other));
     assert!(log.flush().is_err());
     drop(log);
-    assert_eq!(end_after_start(&disk, Offset(1)), (3, 0));
-    remove_journal(&disk, logs()).unwrap();
+    assert_eq!(recover(&disk, Offset(1)), (3, 0));
+    remove_journal(&disk, log_dir()).unwrap();
     for seed in 0..20 {
-        assert_eq!(end_after_start(&disk.after_power_cut(seed), Offset(1)), (3, 0));
+        assert_eq!(recover(&disk.after_power_cut(seed), Offset(1)), (3, 0));
     }
 }
 
 #[test]
 fn journal_half_has_a_fixed_capacity_and_is_ignored_once_cleared() {
     let disk = MemoryDisk::new();
-    let (mut log, journal) = begun(&disk);
+    let (mut log, journal) = log_with_journal(&disk);
     let mut count = 0;
     loop {
-        append(&mut log, &[plain(&[2])]);
+        append(&mut log, &[plain_batch(&[2])]);
         if !commit(&mut log, &journal) {
             break;
         }
         count += 1;
     }
     assert!(journal.is_nearly_full() && count > 10, "{count}");
-    let full = journal.turn();
+    let full = journal.switch_half();
     assert!(commit(&mut log, &journal), "the other half should be empty");
     log.flush().unwrap();
-    let of_both = read_journal(&disk, logs()).unwrap();
-    assert_eq!(of_both.len(), 1);
-    journal.empty(full).unwrap();
-    journal.empty(journal.turn()).unwrap();
-    assert!(read_journal(&disk, logs()).unwrap().is_empty());
+    let both_halves = read_journal(&disk, log_dir()).unwrap();
+    assert_eq!(both_halves.len(), 1);
+    journal.clear(full).unwrap();
+    journal.clear(journal.switch_half()).unwrap();
+    assert!(read_journal(&disk, log_dir()).unwrap().is_empty());
     // Reusing a half must not revive the remains of its previous contents.
-    append(&mut log, &[plain(&[3])]);
+    append(&mut log, &[plain_batch(&[3])]);
     assert!(commit(&mut log, &journal));
     let limits = log.view().limits();
     let lost = disk.after_power_cut(0);
-    assert_eq!(end_after_start(&lost, limits.flushed.offset).0, limits.durable.offset.0);
-    remove_journal(&disk, logs()).unwrap();
-    remove_journal(&disk, logs()).unwrap();
-    assert!(read_journal(&disk, logs()).unwrap().is_empty());
+    assert_eq!(recover(&lost, limits.flushed.offset).0, limits.durable.offset.0);
+    remove_journal(&disk, log_dir()).unwrap();
+    remove_journal(&disk, log_dir()).unwrap();
+    assert!(read_journal(&disk, log_dir()).unwrap().is_empty());
 }
 
 #[test]
 fn journal_cannot_replace_a_flush_after_a_roll_or_a_failed_write() {
     let disk = MemoryDisk::new();
-    let (mut log, journal) = begun(&disk);
-    append(&mut log, &[plain(&[2])]);
+    let (mut log, journal) = log_with_journal(&disk);
+    append(&mut log, &[plain_batch(&[2])]);
     assert!(commit(&mut log, &journal));
     // Only one of the next two batches fits. It is truncated again, but may already be on the device.
-    let two = [plain(&[3]), plain(&[4])];
+    let two = [plain_batch(&[3]), plain_batch(&[4])];
     disk.set_capacity_bytes(Some(disk.used_bytes() + two[0].bytes.len() as u64 + 20));
     assert!(append(&mut log, &two).iter().all(Result::is_err));
     disk.set_capacity_bytes(None);
-    append(&mut log, &[plain(&[5, 5, 5])]);
+    append(&mut log, &[plain_batch(&[5, 5, 5])]);
     assert!(!commit(&mut log, &journal), "recovery could find the truncated batch instead");
     log.flush().unwrap();
-    append(&mut log, &[plain(&[6])]);
+    append(&mut log, &[plain_batch(&[6])]);
     assert!(commit(&mut log, &journal));
     assert!(log.roll_if_due(klamm_protocol::time::WallMs(i64::MAX)).unwrap());
-    append(&mut log, &[plain(&[7])]);
+    append(&mut log, &[plain_batch(&[7])]);
     assert!(!commit(&mut log, &journal), "the new segment's directory entry has not been flushed");
     log.flush().unwrap();
-    append(&mut log, &[plain(&[8])]);
+    append(&mut log, &[plain_batch(&[8])]);
     assert!(commit(&mut log, &journal));
 }
 
 #[test]
 fn journaled_batches_of_an_older_epoch_are_not_restored_after_a_newer_epoch() {
     let disk = MemoryDisk::new();
-    let (mut log, journal) = begun(&disk);
+    let (mut log, journal) = log_with_journal(&disk);
     for timestamp in 2..6 {
-        append(&mut log, &[plain(&[timestamp])]);
+        append(&mut log, &[plain_batch(&[timestamp])]);
     }
     assert!(commit(&mut log, &journal));
     // Simulate a broker without journal support that started after a power cut and lost those batches.
@@ -177,11 +177,11 @@ fn journaled_batches_of_an_older_epoch_are_not_restored_after_a_newer_epoch() {
     let later = LeaderEpoch(EPOCH.0 + 1);
     log.assign_leader_epoch(later).unwrap();
     let context = AppendContext { now: NOW, leader_epoch: later, origin: AppendOrigin::Client };
-    let plan = log.plan(&context, &[plain(&[9])]);
+    let plan = log.plan(&context, &[plain_batch(&[9])]);
     assert!(log.write(plan)[0].is_ok());
     log.flush().unwrap();
     drop(log);
-    assert_eq!(end_after_start(&disk, Offset(1)), (3, 0));
+    assert_eq!(recover(&disk, Offset(1)), (3, 0));
 }
 
 proptest! {
@@ -192,13 +192,13 @@ proptest! {
         half_len in 0..=2 * HALF_BYTES,
     ) {
         let disk = MemoryDisk::new();
-        let (mut log, journal) = begun(&disk);
+        let (mut log, journal) = log_with_journal(&disk);
         for timestamp in 2..8 {
-            append(&mut log, &[plain(&[timestamp])]);
+            append(&mut log, &[plain_batch(&[timestamp])]);
             prop_assert!(commit(&mut log, &journal));
         }
-        let original = format!("{:?}", copies(&disk));
-        let file = disk.open(&logs().join("klamm-commit-journal"), OpenMode::Write).unwrap();
+        let original = format!("{:?}", journaled_batches(&disk));
+        let file = disk.open(&log_dir().join("klamm-commit-journal"), OpenMode::Write).unwrap();
         for (position, mask) in flips {
             let mut byte = [0];
             klamm_log::disk::read_full_at(&*file, &mut byte, u64::from(position)).unwrap();
@@ -208,7 +208,7 @@ proptest! {
         if half_len < HALF_BYTES {
             DiskFile::set_len(&*file, u64::from(half_len) * 2).unwrap();
         }
-        let damaged = format!("{:?}", copies(&disk));
+        let damaged = format!("{:?}", journaled_batches(&disk));
         let prefix = damaged.trim_end_matches(['}', ')']);
         prop_assert!(original.starts_with(prefix), "{damaged} is not a prefix of {original}");
     }

@@ -10,39 +10,39 @@ use proptest::prelude::*;
 
 #[derive(Clone, Debug)]
 enum Op {
-    Append(Vec<Draw>),
+    Append(Vec<BatchSpec>),
     Truncate(u8),
-    AdvanceStart(u8, Fate),
-    Retain { bytes_max: Option<u64>, age_ms_max: Option<i64>, fate: Fate },
+    AdvanceStart(u8, RemovalStage),
+    Retain { bytes_max: Option<u64>, age_ms_max: Option<i64>, stage: RemovalStage },
     Flush,
     Roll,
     Restart,
-    Kill { cut: u16, garbage: Vec<u8>, lost_index: bool },
+    Kill { lost_bytes: u16, garbage: Vec<u8>, lost_index: bool },
 }
 
 /// How far the deletion of removed segment files progresses.
 #[derive(Clone, Copy, Debug)]
-enum Fate {
-    Named,
+enum RemovalStage {
+    Untouched,
     Marked,
     Unlinked,
 }
 
 #[derive(Clone, Debug)]
-struct Draw {
+struct BatchSpec {
     timestamps: Vec<i64>,
     producer: u8,
     /// 0 to 5 use the next sequence number. 6 is a duplicate, 7 a gap, 8 a new epoch and 9 an old epoch.
     kind: u8,
 }
 
-fn draw() -> impl Strategy<Value = Draw> {
+fn any_batch_spec() -> impl Strategy<Value = BatchSpec> {
     (proptest::collection::vec(0i64..200, 1..4), 0u8..4, 0u8..10)
-        .prop_map(|(timestamps, producer, kind)| Draw { timestamps, producer, kind })
+        .prop_map(|(timestamps, producer, kind)| BatchSpec { timestamps, producer, kind })
 }
 
-fn fate() -> impl Strategy<Value = Fate> {
-    prop_oneof![Just(Fate::Named), Just(Fate::Marked), Just(Fate::Unlinked)]
+fn any_removal_stage() -> impl Strategy<Value = RemovalStage> {
+    prop_oneof![Just(RemovalStage::Untouched), Just(RemovalStage::Marked), Just(RemovalStage::Unlinked)]
 }
 
 fn op() -> impl Strategy<Value = Op> {
@@ -51,40 +51,40 @@ fn op() -> impl Strategy<Value = Op> {
         (0usize..300).prop_map(|zeros| vec![0; zeros]),
     ];
     prop_oneof![
-        12 => proptest::collection::vec(draw(), 1..5).prop_map(Op::Append),
+        12 => proptest::collection::vec(any_batch_spec(), 1..5).prop_map(Op::Append),
         1 => any::<u8>().prop_map(Op::Truncate),
-        1 => (any::<u8>(), fate()).prop_map(|(share, fate)| Op::AdvanceStart(share, fate)),
-        1 => (proptest::option::of(0u64..6000), proptest::option::of(800i64..1000), fate())
-            .prop_map(|(bytes_max, age_ms_max, fate)| Op::Retain { bytes_max, age_ms_max, fate }),
+        1 => (any::<u8>(), any_removal_stage()).prop_map(|(share, fate)| Op::AdvanceStart(share, fate)),
+        1 => (proptest::option::of(0u64..6000), proptest::option::of(800i64..1000), any_removal_stage())
+            .prop_map(|(bytes_max, age_ms_max, fate)| Op::Retain { bytes_max, age_ms_max, stage: fate }),
         1 => Just(Op::Flush),
         1 => Just(Op::Roll),
         1 => Just(Op::Restart),
         2 => (any::<u16>(), garbage, any::<bool>())
-            .prop_map(|(cut, garbage, lost_index)| Op::Kill { cut, garbage, lost_index }),
+            .prop_map(|(cut, garbage, lost_index)| Op::Kill { lost_bytes: cut, garbage, lost_index }),
     ]
 }
 
 /// Builds the batch for `spec`, given what its producer has already written.
-fn batch_for(draw: &Draw, model: &Model) -> ValidatedBatch {
-    if draw.producer == 0 {
-        return plain(&draw.timestamps);
+fn batch_for(spec: &BatchSpec, model: &Model) -> ValidatedBatch {
+    if spec.producer == 0 {
+        return plain_batch(&spec.timestamps);
     }
-    let id = i64::from(draw.producer);
+    let id = i64::from(spec.producer);
     let producers = model.producers();
     let Some((epoch, batches)) = producers.get(&id) else {
-        return idempotent(id, 0, 0, &draw.timestamps);
+        return idempotent_batch(id, 0, 0, &spec.timestamps);
     };
     let last = batches.last().unwrap();
-    match draw.kind {
+    match spec.kind {
         6 => {
-            let again = batches[usize::from(draw.producer) % batches.len()];
-            let len = (again.1 - again.0 + 1) as usize;
-            idempotent(id, *epoch, again.0, &vec![1; len])
+            let duplicate = batches[usize::from(spec.producer) % batches.len()];
+            let len = (duplicate.1 - duplicate.0 + 1) as usize;
+            idempotent_batch(id, *epoch, duplicate.0, &vec![1; len])
         }
-        7 => idempotent(id, *epoch, last.1 + 2, &draw.timestamps),
-        8 => idempotent(id, epoch + 1, 0, &draw.timestamps),
-        9 => idempotent(id, epoch - 1, last.1 + 1, &draw.timestamps),
-        _ => idempotent(id, *epoch, last.1 + 1, &draw.timestamps),
+        7 => idempotent_batch(id, *epoch, last.1 + 2, &spec.timestamps),
+        8 => idempotent_batch(id, epoch + 1, 0, &spec.timestamps),
+        9 => idempotent_batch(id, epoch - 1, last.1 + 1, &spec.timestamps),
+        _ => idempotent_batch(id, *epoch, last.1 + 1, &spec.timestamps),
     }
 }
 
@@ -92,7 +92,7 @@ fn timestamps_of(batch: &ValidatedBatch) -> Vec<i64> {
     RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..]).map(|r| r.unwrap().timestamp).collect()
 }
 
-struct World {
+struct Fixture {
     disk: MemoryDisk,
     log: Option<Log>,
     model: Model,
@@ -101,30 +101,31 @@ struct World {
     has_producers: bool,
 }
 
-impl World {
+impl Fixture {
     fn log(&mut self) -> &mut Log {
         self.log.as_mut().unwrap()
     }
 
     fn reopen(&mut self, was_clean: bool, recovery_point: Offset) {
         let log_start = Offset(self.model.log_start);
-        let open = OpenLog { was_clean, recovery_point, log_start, ..open_with(&self.disk, small_config()) };
+        let open =
+            OpenLog { was_clean, recovery_point, log_start, ..open_params(&self.disk, small_config()) };
         let (mut log, report) = Log::open(open).unwrap();
         log.assign_leader_epoch(EPOCH).unwrap();
         // No tail may be saved as corrupt, except when lost data leaves the log start offset past the end.
         // Those segments are always set aside.
-        let is_kept = |t: &klamm_log::Truncation| matches!(&t.tail, klamm_log::Tail::Corrupt { reason, .. } if !reason.starts_with("the log start"));
-        assert!(!report.truncations.iter().any(is_kept), "{report:?}");
+        let is_corrupt = |t: &klamm_log::Truncation| matches!(&t.tail, klamm_log::Tail::Corrupt { reason, .. } if !reason.starts_with("the log start"));
+        assert!(!report.truncations.iter().any(is_corrupt), "{report:?}");
         assert!(!was_clean || report.truncations.is_empty(), "{report:?}");
         self.log = Some(log);
     }
 
     fn apply(&mut self, op: &Op) {
         match op {
-            Op::Append(draws) => self.append(draws),
-            Op::Truncate(share) => {
+            Op::Append(specs) => self.append(specs),
+            Op::Truncate(fraction) => {
                 let span = self.model.end - self.model.log_start;
-                let to = self.model.log_start + span * i64::from(*share) / 255;
+                let to = self.model.log_start + span * i64::from(*fraction) / 255;
                 let starts_inside =
                     self.model.batches.first().is_some_and(|b| b.header.base_offset.0 < self.model.log_start);
                 if to <= self.model.log_start || starts_inside {
@@ -135,19 +136,19 @@ impl World {
                 self.model.end = self.model.end.max(self.model.log_start);
                 self.log().assign_leader_epoch(EPOCH).unwrap();
             }
-            Op::AdvanceStart(share, fate) => {
+            Op::AdvanceStart(fraction, stage) => {
                 let span = self.model.end - self.model.log_start;
-                let to = self.model.log_start + span * i64::from(*share) / 255;
+                let to = self.model.log_start + span * i64::from(*fraction) / 255;
                 if self.has_producers {
                     return;
                 }
                 let removal = self.log().advance_log_start(Offset(to)).unwrap();
                 self.model.log_start = to;
-                self.follow(removal, *fate);
+                self.apply_removal(removal, *stage);
             }
-            Op::Retain { bytes_max, age_ms_max, fate } => {
+            Op::Retain { bytes_max, age_ms_max, stage } => {
                 if !self.has_producers {
-                    self.retain(RetentionLimits { bytes_max: *bytes_max, age_ms_max: *age_ms_max }, *fate);
+                    self.retain(RetentionLimits { bytes_max: *bytes_max, age_ms_max: *age_ms_max }, *stage);
                 }
             }
             Op::Flush => self.log().flush().unwrap(),
@@ -158,18 +159,18 @@ impl World {
                 self.log.take().unwrap().close().unwrap();
                 self.reopen(true, Offset(0));
             }
-            Op::Kill { cut, garbage, lost_index } => self.kill(*cut, garbage, *lost_index),
+            Op::Kill { lost_bytes, garbage, lost_index } => self.kill(*lost_bytes, garbage, *lost_index),
         }
     }
 
     /// The model follows the log's choice of segments to delete. The unit tests check that choice.
-    fn retain(&mut self, limits: RetentionLimits, fate: Fate) {
-        let cut = self.log().view().decide_retention(&limits, NOW).unwrap();
-        let removal = self.log().cut_head(&cut, NOW).unwrap();
-        assert_eq!(removal.segment_count(), cut.segment_count());
-        assert_eq!(self.log().view().limits().log_start, cut.log_start);
-        self.model.log_start = cut.log_start.0;
-        self.follow(removal, fate);
+    fn retain(&mut self, limits: RetentionLimits, stage: RemovalStage) {
+        let decision = self.log().view().decide_retention(&limits, NOW).unwrap();
+        let removal = self.log().truncate_head(&decision, NOW).unwrap();
+        assert_eq!(removal.segment_count(), decision.segment_count());
+        assert_eq!(self.log().view().limits().log_start, decision.log_start);
+        self.model.log_start = decision.log_start.0;
+        self.apply_removal(removal, stage);
         let view = self.log().view();
         assert!(limits.bytes_max.is_none_or(|max| self.log().size_bytes() < max + 1500));
         let age = |segment: &klamm_log::Segment| segment.max_timestamp().unwrap();
@@ -181,36 +182,34 @@ impl World {
         );
     }
 
-    fn follow(&mut self, removal: Removal, fate: Fate) {
+    fn apply_removal(&mut self, removal: Removal, stage: RemovalStage) {
         let first = self.log().view().load().1[0].base_offset();
         self.model.batches.retain(|batch| batch.header.base_offset >= first);
-        match fate {
-            Fate::Named => {}
-            Fate::Marked => removal.mark(true).unwrap(),
-            Fate::Unlinked => {
-                removal.mark(false).unwrap();
+        match stage {
+            RemovalStage::Untouched => {}
+            RemovalStage::Marked => removal.mark_deleted(true).unwrap(),
+            RemovalStage::Unlinked => {
+                removal.mark_deleted(false).unwrap();
                 removal.unlink().unwrap();
             }
         }
     }
 
-    fn append(&mut self, draws: &[Draw]) {
+    fn append(&mut self, specs: &[BatchSpec]) {
         // All batches are built from the state before the group, so some become duplicates within it.
-        let batches: Vec<_> = draws
+        let batches: Vec<_> = specs
             .iter()
-            .map(
-                |draw| {
-                    if self.has_producers { batch_for(draw, &self.model) } else { plain(&draw.timestamps) }
-                },
-            )
+            .map(|spec| {
+                if self.has_producers { batch_for(spec, &self.model) } else { plain_batch(&spec.timestamps) }
+            })
             .collect();
         let results = append(self.log(), &batches);
         for (batch, result) in batches.iter().zip(results) {
             let timestamps = timestamps_of(batch);
             let expected = self.model.append(batch, &timestamps);
             match (result, expected) {
-                (Ok(placed), Ok(expected)) => {
-                    assert_eq!((placed.base_offset.0, placed.is_duplicate), expected);
+                (Ok(append_info), Ok(expected)) => {
+                    assert_eq!((append_info.base_offset.0, append_info.is_duplicate), expected);
                 }
                 (Err(AppendError::InvalidProducerEpoch(_)), Err("epoch")) => {}
                 (Err(AppendError::OutOfOrderSequence(_)), Err("sequence")) => {}
@@ -219,14 +218,14 @@ impl World {
         }
     }
 
-    fn kill(&mut self, cut: u16, garbage: &[u8], lost_index: bool) {
+    fn kill(&mut self, lost_bytes: u16, garbage: &[u8], lost_index: bool) {
         let log = self.log.take().unwrap();
         let view = log.view();
         let limits = view.limits();
         let base = limits.end.segment_base;
         let durable = if limits.flushed.segment_base == base { limits.flushed.position } else { 0 };
         let size = limits.end.position;
-        let kept = size - (u32::from(cut) % (size - durable + 1));
+        let kept = size - (u32::from(lost_bytes) % (size - durable + 1));
         let mut position = 0;
         self.model.batches.retain(|batch| {
             let is_in_active = batch.header.base_offset >= base;
@@ -241,7 +240,7 @@ impl World {
         }
         drop(log);
         self.disk
-            .tamper(&file(base.0, ".log"), |bytes| {
+            .tamper(&segment_path(base.0, ".log"), |bytes| {
                 let lost = bytes.get(kept as usize).copied();
                 bytes.truncate(kept as usize);
                 // The garbage must not accidentally match the lost bytes.
@@ -251,7 +250,7 @@ impl World {
             })
             .unwrap();
         if lost_index {
-            let _ = self.disk.remove_file(&file(base.0, ".index"));
+            let _ = self.disk.remove_file(&segment_path(base.0, ".index"));
         }
         self.reopen(false, limits.flushed.offset);
     }
@@ -261,8 +260,8 @@ impl World {
         let model = &self.model;
         check_reads(log, model, 1);
         check_reads(log, model, 400);
-        for asked in [0, 1, 50, 120, 199, 200] {
-            check_timestamps(log, model, asked);
+        for timestamp in [0, 1, 50, 120, 199, 200] {
+            check_timestamps(log, model, timestamp);
         }
         let view = log.view();
         let found = view.max_timestamp(view.limits().end).unwrap().map(|f| (f.offset.0, f.timestamp));
@@ -279,7 +278,7 @@ proptest! {
     fn log_matches_the_model(has_producers: bool, ops in proptest::collection::vec(op(), 1..40)) {
         let disk = MemoryDisk::new();
         let log = create(&disk, small_config());
-        let mut fixture = World { disk, log: Some(log), model: Model::default(), has_producers };
+        let mut fixture = Fixture { disk, log: Some(log), model: Model::default(), has_producers };
         for op in &ops {
             fixture.apply(op);
             fixture.check();

@@ -10,19 +10,19 @@ use klamm_log::{Log, LogConfig, Tail};
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::WallMs;
 
-fn prefilled(segment_bytes: u32) -> LogConfig {
+fn prefill_config(segment_bytes: u32) -> LogConfig {
     LogConfig { segment_bytes, is_prefilled: true, ..small_config() }
 }
 
 /// Appends one batch and flushes it.
 fn append_flushed(log: &mut Log, model: &mut Model, n: i64) {
-    let batch = plain(&[n]);
+    let batch = plain_batch(&[n]);
     append(log, std::slice::from_ref(&batch))[0].as_ref().unwrap();
     log.flush().unwrap();
     model.append(&batch, &[n]).unwrap();
 }
 
-fn filled(disk: &MemoryDisk, config: LogConfig, batches: i64) -> (Log, Model) {
+fn populated_log(disk: &MemoryDisk, config: LogConfig, batches: i64) -> (Log, Model) {
     let mut log = create(disk, config);
     let mut model = Model::default();
     (0..batches).for_each(|n| append_flushed(&mut log, &mut model, n));
@@ -34,21 +34,21 @@ const END_MARK: [u8; 12] = [0, 0, 0, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xff, 0xff];
 
 /// Returns the number of bytes after the batches in a segment file, and checks that they are the end mark
 /// followed by zeros.
-fn room(disk: &MemoryDisk, log: &Log, index: usize) -> usize {
+fn prefill_bytes(disk: &MemoryDisk, log: &Log, index: usize) -> usize {
     let segments = log.view().load().1;
-    let bytes = disk.read_file(&file(segments[index].base_offset().0, ".log"), 1 << 20).unwrap();
-    let behind = &bytes[segments[index].size_bytes() as usize..];
-    let zeros = match behind.len() < END_MARK.len() {
-        true => behind,
-        false => behind.strip_prefix(&END_MARK).expect("prefilled space should start with the end mark"),
+    let bytes = disk.read_file(&segment_path(segments[index].base_offset().0, ".log"), 1 << 20).unwrap();
+    let tail = &bytes[segments[index].size_bytes() as usize..];
+    let zeros = match tail.len() < END_MARK.len() {
+        true => tail,
+        false => tail.strip_prefix(&END_MARK).expect("prefilled space should start with the end mark"),
     };
     assert!(zeros.iter().all(|byte| *byte == 0));
-    behind.len()
+    tail.len()
 }
 
 /// Appends until the last segment has prefilled space.
-fn append_until_room(disk: &MemoryDisk, log: &mut Log, model: &mut Model) {
-    while room(disk, log, log.view().load().1.len() - 1) == 0 {
+fn append_until_prefilled(disk: &MemoryDisk, log: &mut Log, model: &mut Model) {
+    while prefill_bytes(disk, log, log.view().load().1.len() - 1) == 0 {
         append_flushed(log, model, model.end);
     }
 }
@@ -56,39 +56,40 @@ fn append_until_room(disk: &MemoryDisk, log: &mut Log, model: &mut Model) {
 #[test]
 fn only_individually_flushed_logs_are_prefilled() {
     let disk = MemoryDisk::new();
-    let (mut log, mut model) = filled(&disk, prefilled(1 << 20), 50);
-    assert!(room(&disk, &log, 0) > 0);
-    let mut without = 0;
+    let (mut log, mut model) = populated_log(&disk, prefill_config(1 << 20), 50);
+    assert!(prefill_bytes(&disk, &log, 0) > 0);
+    let mut unprefilled_count = 0;
     for n in 50..500 {
         append_flushed(&mut log, &mut model, n);
-        without += usize::from(room(&disk, &log, 0) == 0);
+        unprefilled_count += usize::from(prefill_bytes(&disk, &log, 0) == 0);
     }
-    assert!(without < 10, "{without} of 450 flushes left no prefilled space");
+    assert!(unprefilled_count < 10, "{unprefilled_count} of 450 flushes left no prefilled space");
     check_reads(&log, &model, 1);
 
-    let not_asked_for = MemoryDisk::new();
-    let (log, _) = filled(&not_asked_for, LogConfig { is_prefilled: false, ..prefilled(1 << 20) }, 50);
-    assert_eq!(room(&not_asked_for, &log, 0), 0);
+    let prefill_disabled = MemoryDisk::new();
+    let (log, _) =
+        populated_log(&prefill_disabled, LogConfig { is_prefilled: false, ..prefill_config(1 << 20) }, 50);
+    assert_eq!(prefill_bytes(&prefill_disabled, &log, 0), 0);
 
-    let with_others = MemoryDisk::new();
-    let mut log = create(&with_others, prefilled(1 << 20));
+    let flushed_together = MemoryDisk::new();
+    let mut log = create(&flushed_together, prefill_config(1 << 20));
     for n in 0..50 {
-        append(&mut log, &[plain(&[n])]);
-        log.begin_flush().unwrap().covered(&Ok(())).unwrap();
+        append(&mut log, &[plain_batch(&[n])]);
+        log.begin_flush().unwrap().finish_after_syncfs(&Ok(())).unwrap();
     }
-    assert_eq!(room(&with_others, &log, 0), 0);
+    assert_eq!(prefill_bytes(&flushed_together, &log, 0), 0);
 }
 
 #[test]
 fn closed_segments_and_closed_logs_end_at_their_last_batch() {
     let disk = MemoryDisk::new();
-    let (mut log, mut model) = filled(&disk, prefilled(1500), 30);
+    let (mut log, mut model) = populated_log(&disk, prefill_config(1500), 30);
     let count = log.view().load().1.len();
     assert!(count >= 3);
     for index in 0..count - 1 {
-        assert_eq!(room(&disk, &log, index), 0, "segment {index}");
+        assert_eq!(prefill_bytes(&disk, &log, index), 0, "segment {index}");
     }
-    append_until_room(&disk, &mut log, &mut model);
+    append_until_prefilled(&disk, &mut log, &mut model);
     let sizes: Vec<(i64, u32)> =
         log.view().load().1.iter().map(|s| (s.base_offset().0, s.size_bytes())).collect();
     disk.sync_dir(Path::new("/")).unwrap();
@@ -96,10 +97,10 @@ fn closed_segments_and_closed_logs_end_at_their_last_batch() {
     for seed in 0..50 {
         let disk = disk.after_power_cut(seed);
         for (base, size) in &sizes {
-            assert_eq!(disk.metadata(&file(*base, ".log")).unwrap().len_bytes, u64::from(*size));
+            assert_eq!(disk.metadata(&segment_path(*base, ".log")).unwrap().len_bytes, u64::from(*size));
         }
     }
-    let (log, report) = Log::open(open_with(&disk, prefilled(1500))).unwrap();
+    let (log, report) = Log::open(open_params(&disk, prefill_config(1500))).unwrap();
     assert!(report.truncations.is_empty(), "{report:?}");
     check_reads(&log, &model, 1);
 }
@@ -107,13 +108,16 @@ fn closed_segments_and_closed_logs_end_at_their_last_batch() {
 #[test]
 fn prefill_left_by_a_kill_is_not_reported_as_corruption() {
     let disk = MemoryDisk::new();
-    let (log, mut model) = filled(&disk, prefilled(1 << 20), 20);
-    assert!(room(&disk, &log, 0) > 0);
+    let (log, mut model) = populated_log(&disk, prefill_config(1 << 20), 20);
+    assert!(prefill_bytes(&disk, &log, 0) > 0);
     drop(log);
-    let (mut log, report) = reopen_unclean(&disk, prefilled(1 << 20), Offset(20));
-    assert_eq!(report.truncations.iter().map(|cut| &cut.tail).collect::<Vec<_>>(), [&Tail::Zeros]);
+    let (mut log, report) = reopen_unclean(&disk, prefill_config(1 << 20), Offset(20));
+    assert_eq!(
+        report.truncations.iter().map(|truncation| &truncation.tail).collect::<Vec<_>>(),
+        [&Tail::Zeros]
+    );
     assert!(report.corrupt.is_empty(), "{report:?}");
-    assert_eq!(room(&disk, &log, 0), 0);
+    assert_eq!(prefill_bytes(&disk, &log, 0), 0);
     (20..40).for_each(|n| append_flushed(&mut log, &mut model, n));
     check_reads(&log, &model, 1);
 }
@@ -122,23 +126,24 @@ fn prefill_left_by_a_kill_is_not_reported_as_corruption() {
 #[test]
 fn prefill_in_a_rolled_segment_does_not_end_the_log_but_lost_batches_do() {
     for is_compacted in [false, true] {
-        let config = LogConfig { is_compacted, ..prefilled(1500) };
+        let config = LogConfig { is_compacted, ..prefill_config(1500) };
         let disk = MemoryDisk::new();
-        let (log, model) = filled(&disk, config.clone(), 30);
+        let (log, model) = populated_log(&disk, config.clone(), 30);
         let bases: Vec<i64> = log.view().load().1.iter().map(|s| s.base_offset().0).collect();
         assert!(bases.len() >= 3);
         drop(log);
-        disk.tamper(&file(bases[1], ".log"), |bytes| bytes.resize(1500, 0)).unwrap();
+        disk.tamper(&segment_path(bases[1], ".log"), |bytes| bytes.resize(1500, 0)).unwrap();
         let with_loss = disk.fork();
         let (log, report) = reopen_unclean(&disk, config.clone(), Offset(0));
-        assert!(report.truncations.iter().all(|cut| cut.tail == Tail::Zeros), "{report:?}");
+        assert!(report.truncations.iter().all(|truncation| truncation.tail == Tail::Zeros), "{report:?}");
         check_reads(&log, &model, 1);
 
-        with_loss.tamper(&file(bases[1], ".log"), |bytes| bytes[400..].fill(0)).unwrap();
+        with_loss.tamper(&segment_path(bases[1], ".log"), |bytes| bytes[400..].fill(0)).unwrap();
         let (log, report) = reopen_unclean(&with_loss, config, Offset(0));
         let end = log.view().limits().end.offset.0;
         assert!((bases[1]..bases[2]).contains(&end), "the log should end at the hole, but ends at {end}");
-        let is_set_aside = |cut: &&klamm_log::Truncation| matches!(cut.tail, Tail::Corrupt { .. });
+        let is_set_aside =
+            |truncation: &&klamm_log::Truncation| matches!(truncation.tail, Tail::Corrupt { .. });
         // The rest of the segment with the hole and all later segments are set aside.
         assert_eq!(report.truncations.iter().filter(is_set_aside).count(), bases.len() - 1);
     }
@@ -147,27 +152,27 @@ fn prefill_in_a_rolled_segment_does_not_end_the_log_but_lost_batches_do() {
 #[test]
 fn failed_write_or_truncation_also_removes_the_prefill() {
     let disk = MemoryDisk::new();
-    let (mut log, mut model) = filled(&disk, prefilled(1 << 20), 2);
-    append_until_room(&disk, &mut log, &mut model);
+    let (mut log, mut model) = populated_log(&disk, prefill_config(1 << 20), 2);
+    append_until_prefilled(&disk, &mut log, &mut model);
     disk.inject(Fault::ShortWrite(100));
     disk.inject(Fault::Write(ErrorKind::StorageFull));
-    assert!(append(&mut log, &[plain(&[20])])[0].is_err());
-    assert_eq!(room(&disk, &log, 0), 0);
-    append_until_room(&disk, &mut log, &mut model);
+    assert!(append(&mut log, &[plain_batch(&[20])])[0].is_err());
+    assert_eq!(prefill_bytes(&disk, &log, 0), 0);
+    append_until_prefilled(&disk, &mut log, &mut model);
     log.truncate_to(Offset(2), WallMs(1)).unwrap();
     model.truncate(2);
-    assert_eq!(room(&disk, &log, 0), 0);
-    append_until_room(&disk, &mut log, &mut model);
+    assert_eq!(prefill_bytes(&disk, &log, 0), 0);
+    append_until_prefilled(&disk, &mut log, &mut model);
     check_reads(&log, &model, 1);
 }
 
 #[test]
 fn append_succeeds_when_there_is_no_space_for_the_prefill() {
     let disk = MemoryDisk::new();
-    let (mut log, mut model) = filled(&disk, prefilled(1 << 20), 2);
-    let batch_bytes = plain(&[0]).header.batch_bytes;
+    let (mut log, mut model) = populated_log(&disk, prefill_config(1 << 20), 2);
+    let batch_bytes = plain_batch(&[0]).header.batch_bytes;
     for n in 2..100 {
-        if room(&disk, &log, 0) == 0 {
+        if prefill_bytes(&disk, &log, 0) == 0 {
             disk.set_capacity_bytes(Some(disk.used_bytes() + u64::from(batch_bytes) + 10));
         }
         append_flushed(&mut log, &mut model, n);
@@ -176,6 +181,6 @@ fn append_succeeds_when_there_is_no_space_for_the_prefill() {
     (100..140).for_each(|n| append_flushed(&mut log, &mut model, n));
     check_reads(&log, &model, 1);
     drop(log);
-    let (log, _) = reopen_unclean(&disk, prefilled(1 << 20), Offset(140));
+    let (log, _) = reopen_unclean(&disk, prefill_config(1 << 20), Offset(140));
     check_reads(&log, &model, 1);
 }

@@ -15,17 +15,17 @@ use klamm_protocol::time::WallMs;
 
 const BY_AGE: RetentionLimits = RetentionLimits { bytes_max: None, age_ms_max: Some(100) };
 
-fn filled(disk: &MemoryDisk, batches: i64) -> Log {
+fn populated_log(disk: &MemoryDisk, batches: i64) -> Log {
     let mut log = create(disk, small_config());
     for n in 0..batches {
-        append(&mut log, &[plain(&[n])])[0].as_ref().unwrap();
+        append(&mut log, &[plain_batch(&[n])])[0].as_ref().unwrap();
     }
     log
 }
 
-fn retain(log: &mut Log, limits: RetentionLimits, now: WallMs) -> Removal {
-    let cut = log.view().decide_retention(&limits, now).unwrap();
-    log.cut_head(&cut, now).unwrap()
+fn apply_retention(log: &mut Log, limits: RetentionLimits, now: WallMs) -> Removal {
+    let decision = log.view().decide_retention(&limits, now).unwrap();
+    log.truncate_head(&decision, now).unwrap()
 }
 
 fn is_out_of_range<T>(result: Result<T, ReadError>) -> bool {
@@ -40,13 +40,13 @@ fn names_of(disk: &MemoryDisk, suffix: &str) -> Vec<String> {
 #[test]
 fn idle_log_becomes_empty_and_continues_at_its_end_offset() {
     let disk = MemoryDisk::new();
-    let mut log = filled(&disk, 30);
+    let mut log = populated_log(&disk, 30);
     let segments = log.view().load().1.len();
     assert!(
-        retain(&mut log, BY_AGE, WallMs(100)).is_empty(),
+        apply_retention(&mut log, BY_AGE, WallMs(100)).is_empty(),
         "the first segment has a record with timestamp 1"
     );
-    let removal = retain(&mut log, BY_AGE, WallMs(1000));
+    let removal = apply_retention(&mut log, BY_AGE, WallMs(1000));
     assert_eq!(removal.segment_count(), segments);
     let view = log.view();
     let limits = view.limits();
@@ -55,10 +55,13 @@ fn idle_log_becomes_empty_and_continues_at_its_end_offset() {
     assert!(view.read(Offset(30), limits.end, 100, true).unwrap().is_none());
     assert!(is_out_of_range(view.read(Offset(29), limits.end, 100, true)));
     assert!(view.offset_for_timestamp(0, limits.end).unwrap().is_none());
-    assert!(retain(&mut log, BY_AGE, WallMs(9000)).is_empty(), "an empty segment should be retained");
-    assert_eq!(append(&mut log, &[plain(&[1000])])[0].as_ref().unwrap().base_offset.0, 30);
+    assert!(
+        apply_retention(&mut log, BY_AGE, WallMs(9000)).is_empty(),
+        "an empty segment should be retained"
+    );
+    assert_eq!(append(&mut log, &[plain_batch(&[1000])])[0].as_ref().unwrap().base_offset.0, 30);
 
-    removal.mark(true).unwrap();
+    removal.mark_deleted(true).unwrap();
     assert_eq!(names_of(&disk, ".log"), ["00000000000000000030.log"]);
     assert_eq!(names_of(&disk, ".log.deleted").len(), segments);
     drop(log);
@@ -72,12 +75,12 @@ fn idle_log_becomes_empty_and_continues_at_its_end_offset() {
 #[test]
 fn deleted_segment_is_closed_once_it_is_durable() {
     for is_flushed in [true, false] {
-        let mut log = filled(&MemoryDisk::new(), 3);
+        let mut log = populated_log(&MemoryDisk::new(), 3);
         if is_flushed {
             log.flush().unwrap();
         }
         let file = Arc::downgrade(log.view().load().1[0].file());
-        drop(retain(&mut log, BY_AGE, WallMs(1000)));
+        drop(apply_retention(&mut log, BY_AGE, WallMs(1000)));
         assert_eq!(file.upgrade().is_none(), is_flushed);
         log.flush().unwrap();
         assert!(file.upgrade().is_none());
@@ -90,9 +93,9 @@ fn large_active_segment_is_deleted_with_its_last_record() {
     let config = LogConfig { segment_bytes: 4 << 20, ..small_config() };
     let mut log = create(&disk, config);
     let timestamps = [7; 4_000];
-    for (batches, goes) in [(1, false), (3, true)] {
+    for (batches, is_deleted) in [(1, false), (3, true)] {
         for _ in 0..batches {
-            append(&mut log, &[plain(&timestamps)])[0].as_ref().unwrap();
+            append(&mut log, &[plain_batch(&timestamps)])[0].as_ref().unwrap();
         }
         let end = log.view().limits().end.offset;
         assert!(
@@ -100,7 +103,7 @@ fn large_active_segment_is_deleted_with_its_last_record() {
             "one record should remain"
         );
         let removal = log.delete_records(end, WallMs(9)).unwrap();
-        assert_eq!(removal.segment_count(), usize::from(goes));
+        assert_eq!(removal.segment_count(), usize::from(is_deleted));
         let limits = log.view().limits();
         assert_eq!((limits.log_start, limits.end.offset), (end, end));
         let beyond = log.delete_records(Offset(end.0 + 1), WallMs(9));
@@ -112,17 +115,17 @@ fn large_active_segment_is_deleted_with_its_last_record() {
 #[test]
 fn batch_appended_after_the_retention_decision_is_retained() {
     let disk = MemoryDisk::new();
-    let mut log = filled(&disk, 30);
+    let mut log = populated_log(&disk, 30);
     let active = log.view().limits().end.segment_base;
-    let cut = log.view().decide_retention(&BY_AGE, WallMs(1000)).unwrap();
-    assert!(cut.rolls_active);
-    append(&mut log, &[plain(&[1000])])[0].as_ref().unwrap();
-    let removal = log.cut_head(&cut, WallMs(1000)).unwrap();
-    assert_eq!(removal.segment_count() + 1, cut.segment_count());
+    let decision = log.view().decide_retention(&BY_AGE, WallMs(1000)).unwrap();
+    assert!(decision.rolls_active);
+    append(&mut log, &[plain_batch(&[1000])])[0].as_ref().unwrap();
+    let removal = log.truncate_head(&decision, WallMs(1000)).unwrap();
+    assert_eq!(removal.segment_count() + 1, decision.segment_count());
     assert_eq!(log.view().limits().log_start, active);
     drop(removal);
     let by_size = RetentionLimits { bytes_max: Some(0), ..RetentionLimits::default() };
-    let cut = log.view().decide_retention(&by_size, WallMs(1000)).unwrap();
+    let decision = log.view().decide_retention(&by_size, WallMs(1000)).unwrap();
     log.truncate_fully_and_start_at(Offset(0), NOW).unwrap();
     assert_eq!(
         names_of(&disk, ".log"),
@@ -130,10 +133,10 @@ fn batch_appended_after_the_retention_decision_is_retained() {
         "no old segment should keep its `.log` name"
     );
     for n in 0..40 {
-        append(&mut log, &[plain(&[n])])[0].as_ref().unwrap();
+        append(&mut log, &[plain_batch(&[n])])[0].as_ref().unwrap();
     }
     assert!(
-        log.cut_head(&cut, WallMs(1000)).unwrap().is_empty(),
+        log.truncate_head(&decision, WallMs(1000)).unwrap().is_empty(),
         "a decision from before the truncation should be ignored"
     );
     assert_eq!(log.view().limits().log_start, Offset(0));
@@ -143,27 +146,27 @@ fn batch_appended_after_the_retention_decision_is_retained() {
 fn segments_above_the_high_watermark_are_retained() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
-    let batches: Vec<_> = (0..30).map(|n| plain(&[n])).collect();
+    let batches: Vec<_> = (0..30).map(|n| plain_batch(&[n])).collect();
     let plan = log.plan(&context(AppendOrigin::Client), &batches);
     assert!(log.write(plan).iter().all(Result::is_ok));
-    assert!(retain(&mut log, BY_AGE, WallMs(1000)).is_empty());
+    assert!(apply_retention(&mut log, BY_AGE, WallMs(1000)).is_empty());
     let second = log.view().load().1[1].base_offset();
     let at = log.view().position_of(Offset(second.0 + 1)).unwrap();
     log.view().raise_high_watermark(at);
-    assert_eq!(retain(&mut log, BY_AGE, WallMs(1000)).segment_count(), 1);
+    assert_eq!(apply_retention(&mut log, BY_AGE, WallMs(1000)).segment_count(), 1);
     assert_eq!(log.view().limits().log_start, second);
 }
 
 #[test]
 fn removal_from_a_closed_log_does_not_touch_the_files_of_its_replacement() {
     let disk = MemoryDisk::new();
-    let mut log = filled(&disk, 30);
-    let removal = retain(&mut log, BY_AGE, WallMs(1000));
+    let mut log = populated_log(&disk, 30);
+    let removal = apply_retention(&mut log, BY_AGE, WallMs(1000));
     drop(log);
     disk.remove_dir_all(&dir()).unwrap();
-    let log = filled(&disk, 30);
+    let log = populated_log(&disk, 30);
     let before = disk.list_dir(&dir()).unwrap();
-    removal.mark(true).unwrap();
+    removal.mark_deleted(true).unwrap();
     removal.unlink().unwrap();
     assert_eq!(disk.list_dir(&dir()).unwrap(), before);
     assert!(log.view().limits().log_start.0 == 0);
@@ -172,16 +175,16 @@ fn removal_from_a_closed_log_does_not_touch_the_files_of_its_replacement() {
 #[test]
 fn segments_left_below_the_log_start_by_a_kill_are_deleted_at_startup() {
     let disk = MemoryDisk::new();
-    let mut log = filled(&disk, 30);
+    let mut log = populated_log(&disk, 30);
     let bases: Vec<_> = log.view().load().1.iter().map(|segment| segment.base_offset()).collect();
-    drop(retain(&mut log, BY_AGE, WallMs(1000)));
+    drop(apply_retention(&mut log, BY_AGE, WallMs(1000)));
     drop(log);
     // The log start offset was checkpointed, but no file has been renamed yet.
-    let open = OpenLog { log_start: bases[2], was_clean: false, ..open_with(&disk, small_config()) };
+    let open = OpenLog { log_start: bases[2], was_clean: false, ..open_params(&disk, small_config()) };
     let (log, report) = Log::open(open).unwrap();
     let end = log.view().limits().end;
     assert!(is_out_of_range(log.view().read(Offset(bases[2].0 - 1), end, 100, true)));
-    assert_eq!(report.leftovers, [file(bases[0].0, ".log"), file(bases[1].0, ".log")]);
+    assert_eq!(report.leftovers, [segment_path(bases[0].0, ".log"), segment_path(bases[1].0, ".log")]);
     assert_eq!(log.view().load().1[0].base_offset(), bases[2]);
 }
 
@@ -190,20 +193,20 @@ fn aborted_transactions_of_a_deleted_segment_are_out_of_range() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
     let transactional = BatchBuilder::new().producer(ProducerId(1), ProducerEpoch(0), 0).transactional();
-    append(&mut log, &[build(transactional, &[1])])[0].as_ref().unwrap();
+    append(&mut log, &[build_batch(transactional, &[1])])[0].as_ref().unwrap();
     let marker = BatchBuilder::end_transaction_marker(false, 0, ProducerId(1), ProducerEpoch(0), 1).build();
     let plan = log.plan(&context(AppendOrigin::Coordinator), &[trusted_batch(marker).unwrap()]);
     log.write(plan)[0].as_ref().unwrap();
     for n in 0..20 {
-        append(&mut log, &[plain(&[n])])[0].as_ref().unwrap();
+        append(&mut log, &[plain_batch(&[n])])[0].as_ref().unwrap();
     }
     let view = log.view();
     let end = view.limits().end;
     let region = view.read(Offset(0), end, 100, true).unwrap().unwrap();
     assert_eq!(view.aborted_transactions(Offset(0), &region, end).unwrap().len(), 1);
-    let removal = retain(&mut log, BY_AGE, WallMs(1000));
+    let removal = apply_retention(&mut log, BY_AGE, WallMs(1000));
     assert!(is_out_of_range(view.aborted_transactions(Offset(0), &region, end)));
-    removal.mark(true).unwrap();
+    removal.mark_deleted(true).unwrap();
     assert!(is_out_of_range(view.aborted_transactions(Offset(0), &region, end)));
 }
 
@@ -214,18 +217,18 @@ fn retention_uses_the_file_modification_time_if_records_have_no_timestamp() {
     let open = OpenLog {
         disk: Arc::new(RealDisk),
         dir: dir.clone(),
-        ..open_with(&MemoryDisk::new(), LogConfig::default())
+        ..open_params(&MemoryDisk::new(), LogConfig::default())
     };
     let mut log = Log::create(open).unwrap();
-    append(&mut log, &[plain(&[-1])])[0].as_ref().unwrap();
+    append(&mut log, &[plain_batch(&[-1])])[0].as_ref().unwrap();
     let written = RealDisk.metadata(&dir.join("00000000000000000000.log")).unwrap().modified_ms;
-    assert!(retain(&mut log, BY_AGE, WallMs(written + 100)).is_empty());
-    assert_eq!(retain(&mut log, BY_AGE, WallMs(written + 101)).segment_count(), 1);
+    assert!(apply_retention(&mut log, BY_AGE, WallMs(written + 100)).is_empty());
+    assert_eq!(apply_retention(&mut log, BY_AGE, WallMs(written + 101)).segment_count(), 1);
     // A file with an unknown modification time never expires.
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
-    append(&mut log, &[plain(&[-1])])[0].as_ref().unwrap();
-    assert!(retain(&mut log, BY_AGE, WallMs(i64::MAX)).is_empty());
+    append(&mut log, &[plain_batch(&[-1])])[0].as_ref().unwrap();
+    assert!(apply_retention(&mut log, BY_AGE, WallMs(i64::MAX)).is_empty());
 }
 
 #[test]
@@ -235,7 +238,7 @@ fn segments_roll_after_segment_ms_minus_jitter() {
     let mut log = create(&disk, config);
     // With one record per millisecond, offsets equal timestamps.
     for timestamp in 0..2_000 {
-        append(&mut log, &[plain(&[timestamp])])[0].as_ref().unwrap();
+        append(&mut log, &[plain_batch(&[timestamp])])[0].as_ref().unwrap();
     }
     let bases: Vec<_> = log.view().load().1.iter().map(|segment| segment.base_offset().0).collect();
     let mut spans: Vec<_> = bases.windows(2).map(|pair| pair[1] - pair[0] - 1).collect();
@@ -250,12 +253,12 @@ fn power_cut_does_not_lower_the_log_end_when_the_log_start_is_not_durable() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, LogConfig::default());
     disk.sync_dir(Path::new("/")).unwrap();
-    append(&mut log, &[plain(&[1])])[0].as_ref().unwrap();
+    append(&mut log, &[plain_batch(&[1])])[0].as_ref().unwrap();
     log.flush().unwrap();
     // The only segment is deleted, and nothing has been appended to the new one yet.
-    let removal = retain(&mut log, BY_AGE, WallMs(1000));
+    let removal = apply_retention(&mut log, BY_AGE, WallMs(1000));
     assert_eq!(removal.segment_count(), 1);
-    removal.mark(false).unwrap();
+    removal.mark_deleted(false).unwrap();
     for seed in 0..64 {
         let (log, _) = reopen_unclean(&disk.after_power_cut(seed), LogConfig::default(), Offset(1));
         assert_eq!(log.view().limits().end.offset, Offset(1), "seed {seed}");
@@ -267,7 +270,7 @@ fn power_cut_does_not_lower_the_log_end_when_the_log_start_is_not_durable() {
 fn producer_whose_last_batches_were_deleted_can_continue_after_a_kill() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, small_config());
-    let batch = |sequence| idempotent(7, 0, sequence, &[1]);
+    let batch = |sequence| idempotent_batch(7, 0, sequence, &[1]);
     for sequence in 0..60 {
         append(&mut log, &[batch(sequence)])[0].as_ref().unwrap();
         if sequence == 29 {
@@ -275,7 +278,7 @@ fn producer_whose_last_batches_were_deleted_can_continue_after_a_kill() {
         }
     }
     log.flush().unwrap();
-    retain(&mut log, BY_AGE, WallMs(1000)).mark(true).unwrap();
+    apply_retention(&mut log, BY_AGE, WallMs(1000)).mark_deleted(true).unwrap();
     drop(log);
     let (mut log, _) = reopen_unclean(&disk, small_config(), Offset(30));
     assert_eq!(log.view().limits().log_start, Offset(60));

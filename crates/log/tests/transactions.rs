@@ -11,25 +11,25 @@ use klamm_protocol::time::WallMs;
 #[test]
 fn transaction_cannot_start_without_verification() {
     let mut log = create(&MemoryDisk::new(), config());
-    assert_eq!(code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()), "transaction");
-    let ticket = begin(&mut log, 1, 0, 0).unwrap();
+    assert_eq!(error_kind(&append_one(&mut log, data_batch(1, 0, 0, true)).unwrap_err()), "transaction");
+    let ticket = begin_verification(&mut log, 1, 0, 0).unwrap();
     assert_eq!(
-        code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()),
+        error_kind(&append_one(&mut log, data_batch(1, 0, 0, true)).unwrap_err()),
         "transaction",
         "the verification is not confirmed yet"
     );
     log.confirm_verification(ProducerId(1), ProducerEpoch(0), ticket);
-    put(&mut log, data(1, 0, 0, true)).unwrap();
-    assert_eq!(begin(&mut log, 1, 0, 1), None, "the transaction is already open");
-    put(&mut log, data(1, 0, 1, true)).unwrap();
-    end(&mut log, 1, 0, 1).unwrap();
+    append_one(&mut log, data_batch(1, 0, 0, true)).unwrap();
+    assert_eq!(begin_verification(&mut log, 1, 0, 1), None, "the transaction is already open");
+    append_one(&mut log, data_batch(1, 0, 1, true)).unwrap();
+    commit(&mut log, 1, 0, 1).unwrap();
     assert_eq!(
-        code(&put(&mut log, data(1, 0, 2, true)).unwrap_err()),
+        error_kind(&append_one(&mut log, data_batch(1, 0, 2, true)).unwrap_err()),
         "transaction",
         "each transaction needs its own verification"
     );
     log.set_config(LogConfig { verifies_transactions: false, ..config() });
-    put(&mut log, data(1, 0, 2, true)).unwrap();
+    append_one(&mut log, data_batch(1, 0, 2, true)).unwrap();
 }
 
 #[test]
@@ -37,19 +37,19 @@ fn coordinator_records_need_a_verified_transaction_and_can_be_checked_in_advance
     let mut log = create(&MemoryDisk::new(), config());
     let id = ProducerId(1);
     let epoch = ProducerEpoch(3);
-    let offsets = |log: &mut Log, epoch| {
-        let plan = log.plan(&context(AppendOrigin::Coordinator), &[data(1, epoch, -1, true)]);
+    let commit_offsets = |log: &mut Log, epoch| {
+        let plan = log.plan(&context(AppendOrigin::Coordinator), &[data_batch(1, epoch, -1, true)]);
         log.write(plan).remove(0)
     };
-    assert_eq!(code(&log.check_transaction(id, epoch).unwrap_err()), "transaction");
-    assert_eq!(code(&offsets(&mut log, 3).unwrap_err()), "transaction");
-    let ticket = begin(&mut log, 1, 3, -1).unwrap();
+    assert_eq!(error_kind(&log.check_transaction(id, epoch).unwrap_err()), "transaction");
+    assert_eq!(error_kind(&commit_offsets(&mut log, 3).unwrap_err()), "transaction");
+    let ticket = begin_verification(&mut log, 1, 3, -1).unwrap();
     log.confirm_verification(id, epoch, ticket);
     log.check_transaction(id, epoch).unwrap();
-    offsets(&mut log, 3).unwrap();
-    offsets(&mut log, 3).unwrap();
-    assert_eq!(code(&log.check_transaction(id, ProducerEpoch(2)).unwrap_err()), "epoch");
-    assert_eq!(code(&offsets(&mut log, 2).unwrap_err()), "epoch");
+    commit_offsets(&mut log, 3).unwrap();
+    commit_offsets(&mut log, 3).unwrap();
+    assert_eq!(error_kind(&log.check_transaction(id, ProducerEpoch(2)).unwrap_err()), "epoch");
+    assert_eq!(error_kind(&commit_offsets(&mut log, 2).unwrap_err()), "epoch");
 }
 
 #[test]
@@ -57,17 +57,17 @@ fn verification_started_before_a_marker_is_invalid() {
     let mut log = create(&MemoryDisk::new(), config());
     let id = ProducerId(1);
     let epoch = ProducerEpoch(0);
-    let late = begin(&mut log, 1, 0, 0).unwrap();
-    end(&mut log, 1, 0, 1).unwrap();
+    let late = begin_verification(&mut log, 1, 0, 0).unwrap();
+    commit(&mut log, 1, 0, 1).unwrap();
     log.confirm_verification(id, epoch, late);
-    assert_eq!(code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()), "transaction");
-    let next = begin(&mut log, 1, 0, 0).unwrap();
+    assert_eq!(error_kind(&append_one(&mut log, data_batch(1, 0, 0, true)).unwrap_err()), "transaction");
+    let next = begin_verification(&mut log, 1, 0, 0).unwrap();
     log.confirm_verification(id, epoch, late);
-    assert_eq!(code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()), "transaction");
+    assert_eq!(error_kind(&append_one(&mut log, data_batch(1, 0, 0, true)).unwrap_err()), "transaction");
     log.confirm_verification(id, epoch, next);
-    end(&mut log, 1, 0, 1).unwrap();
+    commit(&mut log, 1, 0, 1).unwrap();
     assert_eq!(
-        code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()),
+        error_kind(&append_one(&mut log, data_batch(1, 0, 0, true)).unwrap_err()),
         "transaction",
         "the verification was confirmed before the marker"
     );
@@ -76,26 +76,26 @@ fn verification_started_before_a_marker_is_invalid() {
 #[test]
 fn marker_does_not_affect_the_next_transaction_when_epochs_are_bumped() {
     let mut log = create(&MemoryDisk::new(), config());
-    put_verified(&mut log, 1, 4, 0).unwrap();
+    append_verified(&mut log, 1, 4, 0).unwrap();
     // The client knows its next epoch before the markers are written.
     let ticket = log.begin_verification(&claim(1, 5, 0, true), NOW).unwrap().unwrap();
-    end(&mut log, 1, 5, 2).unwrap();
-    end(&mut log, 1, 5, 2).unwrap();
+    commit(&mut log, 1, 5, 2).unwrap();
+    commit(&mut log, 1, 5, 2).unwrap();
     log.confirm_verification(ProducerId(1), ProducerEpoch(5), ticket);
-    put(&mut log, data(1, 5, 0, true)).unwrap();
+    append_one(&mut log, data_batch(1, 5, 0, true)).unwrap();
     assert_eq!(
-        code(&end(&mut log, 1, 5, 2).unwrap_err()),
+        error_kind(&commit(&mut log, 1, 5, 2).unwrap_err()),
         "epoch",
         "a late marker of the previous transaction should be rejected"
     );
-    end(&mut log, 1, 6, 2).unwrap();
+    commit(&mut log, 1, 6, 2).unwrap();
 }
 
 #[test]
 fn transaction_at_the_maximum_epoch_is_ended_by_a_marker_with_the_same_epoch() {
     let mut log = create(&MemoryDisk::new(), config());
-    put_verified(&mut log, 1, i16::MAX, 0).unwrap();
-    end(&mut log, 1, i16::MAX, 2).unwrap();
+    append_verified(&mut log, 1, i16::MAX, 0).unwrap();
+    commit(&mut log, 1, i16::MAX, 2).unwrap();
     assert_eq!(log.view().limits().last_stable.offset, Offset(2));
 }
 
@@ -104,8 +104,8 @@ fn first_sequence_must_be_zero_when_epochs_are_bumped() {
     let mut log = create(&MemoryDisk::new(), config());
     let ticket = log.begin_verification(&claim(1, 0, 3, true), NOW).unwrap().unwrap();
     log.confirm_verification(ProducerId(1), ProducerEpoch(0), ticket);
-    assert_eq!(code(&put(&mut log, data(1, 0, 3, true)).unwrap_err()), "sequence");
-    put_verified(&mut log, 2, 0, 3)
+    assert_eq!(error_kind(&append_one(&mut log, data_batch(1, 0, 3, true)).unwrap_err()), "sequence");
+    append_verified(&mut log, 2, 0, 3)
         .expect("without epoch bumps, the producer's earlier records may have been deleted");
 }
 
@@ -113,34 +113,34 @@ fn first_sequence_must_be_zero_when_epochs_are_bumped() {
 fn later_batch_cannot_overtake_one_awaiting_verification() {
     let mut log = create(&MemoryDisk::new(), config());
     // The first batch's verification is inconclusive, so the client will retry that batch.
-    begin(&mut log, 1, 0, 7).unwrap();
-    assert_eq!(code(&put_verified(&mut log, 1, 0, 8).unwrap_err()), "sequence");
-    put_verified(&mut log, 1, 0, 7).unwrap();
-    put_verified(&mut log, 1, 0, 8).unwrap();
+    begin_verification(&mut log, 1, 0, 7).unwrap();
+    assert_eq!(error_kind(&append_verified(&mut log, 1, 0, 8).unwrap_err()), "sequence");
+    append_verified(&mut log, 1, 0, 7).unwrap();
+    append_verified(&mut log, 1, 0, 8).unwrap();
 }
 
 #[test]
 fn verifications_expire_with_producers_and_do_not_survive_truncation_or_restart() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
-    put(&mut log, plain(&[1])).unwrap();
-    let verified = |log: &mut Log| {
-        let ticket = begin(log, 1, 0, 0).unwrap();
+    append_one(&mut log, plain_batch(&[1])).unwrap();
+    let verify = |log: &mut Log| {
+        let ticket = begin_verification(log, 1, 0, 0).unwrap();
         log.confirm_verification(ProducerId(1), ProducerEpoch(0), ticket);
         log.check_transaction(ProducerId(1), ProducerEpoch(0)).unwrap();
     };
-    let is_known = |log: &Log| log.check_transaction(ProducerId(1), ProducerEpoch(0)).is_ok();
-    verified(&mut log);
+    let is_verified = |log: &Log| log.check_transaction(ProducerId(1), ProducerEpoch(0)).is_ok();
+    verify(&mut log);
     log.expire_producers(WallMs(NOW.0 + config().producer_id_expiration_ms - 1));
-    assert!(is_known(&log));
+    assert!(is_verified(&log));
     log.expire_producers(WallMs(NOW.0 + config().producer_id_expiration_ms));
-    assert!(!is_known(&log));
-    verified(&mut log);
+    assert!(!is_verified(&log));
+    verify(&mut log);
     log.truncate_to(Offset(0), NOW).unwrap();
-    assert!(!is_known(&log));
-    verified(&mut log);
+    assert!(!is_verified(&log));
+    verify(&mut log);
     log.close().unwrap();
-    assert!(!is_known(&Log::open(open_with(&disk, config())).unwrap().0));
+    assert!(!is_verified(&Log::open(open_params(&disk, config())).unwrap().0));
 }
 
 #[test]
@@ -149,20 +149,20 @@ fn five_in_flight_batches_are_deduplicated_after_a_restart() {
         let disk = MemoryDisk::new();
         let mut log = create(&disk, config());
         for sequence in 0..7 {
-            put(&mut log, data(1, 0, sequence, false)).unwrap();
+            append_one(&mut log, data_batch(1, 0, sequence, false)).unwrap();
         }
         if was_clean {
             log.close().unwrap();
         } else {
             drop(log);
         }
-        let (mut log, _) = Log::open(OpenLog { was_clean, ..open_with(&disk, config()) }).unwrap();
-        assert_eq!(code(&put(&mut log, data(1, 0, 1, false)).unwrap_err()), "sequence");
+        let (mut log, _) = Log::open(OpenLog { was_clean, ..open_params(&disk, config()) }).unwrap();
+        assert_eq!(error_kind(&append_one(&mut log, data_batch(1, 0, 1, false)).unwrap_err()), "sequence");
         for sequence in 2..7 {
-            let placed = put(&mut log, data(1, 0, sequence, false)).unwrap();
-            assert_eq!((placed.base_offset.0, placed.is_duplicate), (i64::from(sequence), true));
+            let append_info = append_one(&mut log, data_batch(1, 0, sequence, false)).unwrap();
+            assert_eq!((append_info.base_offset.0, append_info.is_duplicate), (i64::from(sequence), true));
         }
-        assert!(!put(&mut log, data(1, 0, 7, false)).unwrap().is_duplicate);
+        assert!(!append_one(&mut log, data_batch(1, 0, 7, false)).unwrap().is_duplicate);
     }
 }
 
@@ -170,41 +170,41 @@ fn five_in_flight_batches_are_deduplicated_after_a_restart() {
 fn verification_started_before_a_restart_is_invalid() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
-    let late = begin(&mut log, 1, 0, 0).unwrap();
+    let late = begin_verification(&mut log, 1, 0, 0).unwrap();
     log.close().unwrap();
-    let (mut log, _) = Log::open(open_with(&disk, config())).unwrap();
+    let (mut log, _) = Log::open(open_params(&disk, config())).unwrap();
     log.assign_leader_epoch(EPOCH).unwrap();
-    begin(&mut log, 1, 0, 0).unwrap();
+    begin_verification(&mut log, 1, 0, 0).unwrap();
     log.confirm_verification(ProducerId(1), ProducerEpoch(0), late);
-    assert_eq!(code(&put(&mut log, data(1, 0, 0, true)).unwrap_err()), "transaction");
+    assert_eq!(error_kind(&append_one(&mut log, data_batch(1, 0, 0, true)).unwrap_err()), "transaction");
 }
 
 /// An event that makes the log rebuild its producer state.
 #[derive(Clone, Copy, Debug)]
-enum Anew {
-    Stop,
+enum RebuildTrigger {
+    CleanShutdown,
     Kill,
     Truncation,
 }
 
-fn anew(log: Log, disk: &MemoryDisk, how: Anew, recovery_point: i64) -> Log {
+fn trigger_rebuild(log: Log, disk: &MemoryDisk, trigger: RebuildTrigger, recovery_point: i64) -> Log {
     let log_start = log.view().limits().log_start;
     let mut log = log;
-    match how {
-        Anew::Truncation => {
-            put(&mut log, plain(&[1])).unwrap();
+    match trigger {
+        RebuildTrigger::Truncation => {
+            append_one(&mut log, plain_batch(&[1])).unwrap();
             let end = log.view().limits().end.offset;
             log.truncate_to(Offset(end.0 - 1), NOW).unwrap();
         }
-        Anew::Stop | Anew::Kill => {
-            let was_clean = matches!(how, Anew::Stop);
+        RebuildTrigger::CleanShutdown | RebuildTrigger::Kill => {
+            let was_clean = matches!(trigger, RebuildTrigger::CleanShutdown);
             if was_clean {
                 log.close().unwrap();
             } else {
                 drop(log);
             }
             let recovery_point = Offset(recovery_point);
-            let open = OpenLog { log_start, was_clean, recovery_point, ..open_with(disk, config()) };
+            let open = OpenLog { log_start, was_clean, recovery_point, ..open_params(disk, config()) };
             log = Log::open(open).unwrap().0;
         }
     }
@@ -219,56 +219,68 @@ fn aborted_from(log: &Log, from: i64) -> Vec<i64> {
     let view = log.view();
     let up_to = view.limits().last_stable;
     let region = view.read(Offset(from), up_to, 1 << 20, true).unwrap().unwrap();
-    if !view.knows_aborted(&region) {
+    if !view.has_checked_aborted(&region) {
         view.check_aborted(&region, None, &mut Vec::new()).unwrap();
     }
     let aborted = view.aborted_transactions(Offset(from), &region, up_to).unwrap();
-    aborted.iter().map(|one| one.first_offset.0).collect()
+    aborted.iter().map(|transaction| transaction.first_offset.0).collect()
 }
 
-fn stable(log: &Log) -> i64 {
+fn last_stable_offset(log: &Log) -> i64 {
     log.view().limits().last_stable.offset.0
 }
 
 /// DeleteRecords or retention can delete the first records of an open transaction.
 #[test]
 fn transaction_whose_first_records_were_deleted_stays_open_after_a_restart() {
-    for how in [Anew::Stop, Anew::Kill, Anew::Truncation] {
+    for trigger in [RebuildTrigger::CleanShutdown, RebuildTrigger::Kill, RebuildTrigger::Truncation] {
         let disk = MemoryDisk::new();
         let mut log = create(&disk, config());
-        put_verified(&mut log, 1, 0, 0).unwrap(); // offset 0
-        put(&mut log, plain(&[1])).unwrap(); // 1
-        put(&mut log, plain(&[1])).unwrap(); // 2
-        put(&mut log, data(1, 0, 1, true)).unwrap(); // 3, same transaction
+        append_verified(&mut log, 1, 0, 0).unwrap(); // offset 0
+        append_one(&mut log, plain_batch(&[1])).unwrap(); // 1
+        append_one(&mut log, plain_batch(&[1])).unwrap(); // 2
+        append_one(&mut log, data_batch(1, 0, 1, true)).unwrap(); // 3, same transaction
         drop(log.advance_log_start(Offset(1)).unwrap());
-        assert_eq!(stable(&log), 1, "the last stable offset should be held back before {how:?}");
-        let mut log = anew(log, &disk, how, 0);
-        assert_eq!(begin(&mut log, 1, 0, 2), None, "the transaction should be open after {how:?}");
-        assert_eq!(log.view().unstable_transactions()[0].first.offset, Offset(0), "{how:?}");
-        assert_eq!(stable(&log), 1, "{how:?}");
+        assert_eq!(
+            last_stable_offset(&log),
+            1,
+            "the last stable offset should be held back before {trigger:?}"
+        );
+        let mut log = trigger_rebuild(log, &disk, trigger, 0);
+        assert_eq!(
+            begin_verification(&mut log, 1, 0, 2),
+            None,
+            "the transaction should be open after {trigger:?}"
+        );
+        assert_eq!(log.view().unstable_transactions()[0].first.offset, Offset(0), "{trigger:?}");
+        assert_eq!(last_stable_offset(&log), 1, "{trigger:?}");
         drop(log.advance_log_start(Offset(2)).unwrap());
-        assert_eq!(stable(&log), 2, "{how:?}");
+        assert_eq!(last_stable_offset(&log), 2, "{trigger:?}");
         let marker = Marker { id: 1, epoch: 0, coordinator_epoch: 0, version: 1, is_commit: false };
         write_marker(&mut log, marker).unwrap(); // 4
-        assert_eq!((stable(&log), aborted_from(&log, 2)), (5, vec![0]), "{how:?}");
-        let log = anew(log, &disk, how, 0);
-        assert_eq!((stable(&log), aborted_from(&log, 2)), (5, vec![0]), "{how:?}");
+        assert_eq!((last_stable_offset(&log), aborted_from(&log, 2)), (5, vec![0]), "{trigger:?}");
+        let log = trigger_rebuild(log, &disk, trigger, 0);
+        assert_eq!((last_stable_offset(&log), aborted_from(&log, 2)), (5, vec![0]), "{trigger:?}");
     }
 }
 
 #[test]
 fn a_transaction_whose_records_are_all_deleted_is_open_until_its_marker() {
-    for how in [Anew::Stop, Anew::Kill, Anew::Truncation] {
+    for trigger in [RebuildTrigger::CleanShutdown, RebuildTrigger::Kill, RebuildTrigger::Truncation] {
         let disk = MemoryDisk::new();
         let mut log = create(&disk, config());
-        put_verified(&mut log, 1, 0, 0).unwrap();
-        put(&mut log, plain(&[1])).unwrap();
+        append_verified(&mut log, 1, 0, 0).unwrap();
+        append_one(&mut log, plain_batch(&[1])).unwrap();
         drop(log.advance_log_start(Offset(2)).unwrap());
-        let mut log = anew(log, &disk, how, 0);
-        put(&mut log, plain(&[1])).unwrap();
-        assert_eq!((stable(&log), begin(&mut log, 1, 0, 1)), (2, None), "{how:?}");
-        end(&mut log, 1, 0, 1).unwrap();
-        assert_eq!(stable(&log), 4, "{how:?}");
+        let mut log = trigger_rebuild(log, &disk, trigger, 0);
+        append_one(&mut log, plain_batch(&[1])).unwrap();
+        assert_eq!(
+            (last_stable_offset(&log), begin_verification(&mut log, 1, 0, 1)),
+            (2, None),
+            "{trigger:?}"
+        );
+        commit(&mut log, 1, 0, 1).unwrap();
+        assert_eq!(last_stable_offset(&log), 4, "{trigger:?}");
     }
 }
 
@@ -277,45 +289,45 @@ fn deleted_marker_still_ends_its_transaction() {
     // The transaction is open in the newest snapshot.
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
-    put_verified(&mut log, 1, 0, 0).unwrap();
+    append_verified(&mut log, 1, 0, 0).unwrap();
     log.snapshot_producers().unwrap();
-    end(&mut log, 1, 0, 1).unwrap();
-    put(&mut log, plain(&[1])).unwrap();
+    commit(&mut log, 1, 0, 1).unwrap();
+    append_one(&mut log, plain_batch(&[1])).unwrap();
     drop(log.advance_log_start(Offset(2)).unwrap());
-    let log = anew(log, &disk, Anew::Kill, 1);
-    assert_eq!(stable(&log), 3);
+    let log = trigger_rebuild(log, &disk, RebuildTrigger::Kill, 1);
+    assert_eq!(last_stable_offset(&log), 3);
     // Repeat with the marker's segment file deleted as well.
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
-    put_verified(&mut log, 1, 0, 0).unwrap();
+    append_verified(&mut log, 1, 0, 0).unwrap();
     log.snapshot_producers().unwrap();
-    end(&mut log, 1, 0, 1).unwrap();
+    commit(&mut log, 1, 0, 1).unwrap();
     while log.view().load().1.len() < 2 {
-        put(&mut log, plain(&[1])).unwrap();
+        append_one(&mut log, plain_batch(&[1])).unwrap();
     }
     let log_end = log.view().limits().end.offset;
     let removal = log.advance_log_start(log_end).unwrap();
-    removal.mark(true).unwrap();
+    removal.mark_deleted(true).unwrap();
     removal.unlink().unwrap();
-    let mut log = anew(log, &disk, Anew::Kill, 1);
-    put(&mut log, plain(&[1])).unwrap();
-    assert_eq!(stable(&log), log_end.0 + 1);
+    let mut log = trigger_rebuild(log, &disk, RebuildTrigger::Kill, 1);
+    append_one(&mut log, plain_batch(&[1])).unwrap();
+    assert_eq!(last_stable_offset(&log), log_end.0 + 1);
 }
 
 #[test]
 fn unreadable_first_batch_of_a_transaction_does_not_prevent_startup() {
     let disk = MemoryDisk::new();
     let mut log = create(&disk, config());
-    put(&mut log, plain(&[1])).unwrap();
+    append_one(&mut log, plain_batch(&[1])).unwrap();
     let at = log.view().limits().end;
-    put_verified(&mut log, 1, 0, 0).unwrap();
+    append_verified(&mut log, 1, 0, 0).unwrap();
     while log.view().load().1.len() < 2 {
-        put(&mut log, plain(&[1])).unwrap();
+        append_one(&mut log, plain_batch(&[1])).unwrap();
     }
     log.close().unwrap();
     let path = dir().join("00000000000000000000.log");
     disk.tamper(&path, |bytes| bytes[at.position as usize + 16] = 9).unwrap();
-    let (log, _) = Log::open(open_with(&disk, config())).unwrap();
+    let (log, _) = Log::open(open_params(&disk, config())).unwrap();
     let limits = log.view().limits();
     assert_eq!(limits.last_stable, at);
 }

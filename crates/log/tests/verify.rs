@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::support::*;
-use klamm_log::disk::{Disk, DiskOperation, MemoryDisk, Patience};
+use klamm_log::disk::{BlockingMode, Disk, DiskOperation, MemoryDisk};
 use klamm_log::{
     AppendOrigin, Corruption, FileRegion, Log, LogConfig, PartitionView, ReadError, trusted_batch,
 };
@@ -12,12 +12,12 @@ use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{BatchBuilder, ValidatedBatch};
 
 /// Writes segments of five batches with two records each.
-fn filled(disk: &MemoryDisk) -> (Model, Vec<i64>) {
+fn populate(disk: &MemoryDisk) -> (Model, Vec<i64>) {
     let config = LogConfig { index_interval_bytes: 600, ..small_config() };
     let mut log = create(disk, config);
     let mut model = Model::default();
     for n in 0..33 {
-        let batch = plain(&[n, n]);
+        let batch = plain_batch(&[n, n]);
         append(&mut log, std::slice::from_ref(&batch))[0].as_ref().unwrap();
         model.append(&batch, &[n, n]).unwrap();
     }
@@ -29,24 +29,24 @@ fn filled(disk: &MemoryDisk) -> (Model, Vec<i64>) {
 
 fn open(disk: &MemoryDisk, recovery_point: i64) -> Log {
     let open =
-        klamm_log::OpenLog { recovery_point: Offset(recovery_point), ..open_with(disk, small_config()) };
+        klamm_log::OpenLog { recovery_point: Offset(recovery_point), ..open_params(disk, small_config()) };
     Log::open(open).unwrap().0
 }
 
 fn read_checked(
     view: &PartitionView,
     offset: i64,
-    found: &mut Vec<Corruption>,
+    corruptions: &mut Vec<Corruption>,
 ) -> Result<Option<FileRegion>, ReadError> {
-    view.read_checked(Offset(offset), view.limits().end, 1, true, found)
+    view.read_checked(Offset(offset), view.limits().end, 1, true, corruptions)
 }
 
 /// Reads every offset, checks the data that is served, and returns the offsets that are quarantined.
-fn readable(view: &PartitionView, model: &Model, found: &mut Vec<Corruption>) -> Vec<i64> {
-    let mut refused = Vec::new();
+fn quarantined_offsets(view: &PartitionView, model: &Model, corruptions: &mut Vec<Corruption>) -> Vec<i64> {
+    let mut quarantined = Vec::new();
     for batch in &model.batches {
         for offset in batch.header.base_offset.0..=batch.header.last_offset().0 {
-            match read_checked(view, offset, found) {
+            match read_checked(view, offset, corruptions) {
                 Ok(region) => {
                     let region = region.expect("the offset should be below the log end");
                     assert_eq!(region.read().unwrap(), batch.bytes, "offset {offset}");
@@ -54,13 +54,13 @@ fn readable(view: &PartitionView, model: &Model, found: &mut Vec<Corruption>) ->
                 }
                 Err(ReadError::Quarantined { range, .. }) => {
                     assert!((range.offset.0..range.end_offset.0).contains(&offset), "{range:?}");
-                    refused.push(offset);
+                    quarantined.push(offset);
                 }
                 Err(other) => panic!("offset {offset}: {other}"),
             }
         }
     }
-    refused
+    quarantined
 }
 
 /// Returns the model index, byte range and offsets of each batch in the given segment.
@@ -86,41 +86,43 @@ fn batches_at(
 #[test]
 fn flipped_bit_quarantines_only_its_own_batch() {
     let disk = MemoryDisk::new();
-    let (model, bases) = filled(&disk);
+    let (model, bases) = populate(&disk);
     let mut causes = BTreeMap::<String, usize>::new();
-    for (segment, place) in [(0, 0), (1, 2), (bases.len() - 2, 4)] {
+    for (segment, batch_index) in [(0, 0), (1, 2), (bases.len() - 2, 4)] {
         let batches = batches_at(&model, &bases, segment);
         assert_eq!(batches.len(), 5);
-        let (_, range, offsets) = &batches[place];
+        let (_, range, offsets) = &batches[batch_index];
         // Flip every bit that the CRC does not cover, every bit of the CRC, and a sample of the later bits.
         let header = (0..21 * 8).map(|bit| (bit / 8, bit % 8));
         let rest = (21..range.len()).step_by(7).map(|byte| (byte, byte % 8));
         for (byte, bit) in header.chain(rest) {
             let disk = disk.fork();
-            let path = file(bases[segment], ".log");
+            let path = segment_path(bases[segment], ".log");
             disk.tamper(&path, |bytes| bytes[range.start + byte] ^= 1 << bit).unwrap();
             let log = open(&disk, model.end);
-            let mut found = Vec::new();
-            let what = format!("segment {segment}, batch {place}, byte {byte}, bit {bit}");
-            assert_eq!(readable(&log.view(), &model, &mut found), *offsets, "{what}");
-            let [Corruption { path: where_, range: bad }] = &found[..] else { panic!("{what}: {found:?}") };
-            assert_eq!(*where_, path, "{what}");
+            let mut corruptions = Vec::new();
+            let case = format!("segment {segment}, batch {batch_index}, byte {byte}, bit {bit}");
+            assert_eq!(quarantined_offsets(&log.view(), &model, &mut corruptions), *offsets, "{case}");
+            let [Corruption { path: reported_path, range: bad }] = &corruptions[..] else {
+                panic!("{case}: {corruptions:?}")
+            };
+            assert_eq!(*reported_path, path, "{case}");
             assert_eq!(
                 (bad.position as usize, bad.end_position as usize),
                 (range.start, range.end),
-                "{what}"
+                "{case}"
             );
             assert_eq!(
                 (bad.offset.0, bad.end_offset.0 - 1),
                 (offsets[0], *offsets.last().unwrap()),
-                "{what}"
+                "{case}"
             );
             *causes.entry(bad.cause.clone()).or_default() += 1;
             // The corruption is already known, so it is not reported again. The file is not truncated.
-            assert!(read_checked(&log.view(), offsets[0], &mut found).is_err());
-            assert_eq!(found.len(), 1);
+            assert!(read_checked(&log.view(), offsets[0], &mut corruptions).is_err());
+            assert_eq!(corruptions.len(), 1);
             let len = disk.metadata(&path).unwrap().len_bytes as usize;
-            assert_eq!(len, batches.last().unwrap().1.end, "{what}");
+            assert_eq!(len, batches.last().unwrap().1.end, "{case}");
         }
     }
     for expected in ["a wrong CRC", "base offset", "leader epoch", "magic"] {
@@ -131,28 +133,28 @@ fn flipped_bit_quarantines_only_its_own_batch() {
 #[test]
 fn non_blocking_check_fails_and_leaves_quarantining_to_a_blocking_read() {
     let disk = MemoryDisk::new();
-    let (model, bases) = filled(&disk);
-    disk.tamper(&file(bases[1], ".log"), |bytes| bytes[100] ^= 4).unwrap();
+    let (model, bases) = populate(&disk);
+    disk.tamper(&segment_path(bases[1], ".log"), |bytes| bytes[100] ^= 4).unwrap();
     let log = open(&disk, model.end);
     let view = log.view();
     let end = view.limits().end;
     let good = view.read(Offset(0), end, 1 << 20, true).unwrap().unwrap();
     assert!(!good.is_checked(), "the data was written by another process");
-    assert!(view.check(&good) && good.is_checked());
+    assert!(view.check_in_memory(&good) && good.is_checked());
     let bad = view.read(Offset(bases[1]), end, 1 << 20, true).unwrap().unwrap();
-    assert!(!view.check(&bad) && !bad.is_checked());
+    assert!(!view.check_in_memory(&bad) && !bad.is_checked());
     assert!(bad.file.quarantined().is_empty());
-    let mut found = Vec::new();
-    assert!(read_checked(&view, bases[1], &mut found).is_err());
-    assert_eq!(bad.file.quarantined(), [found[0].range.clone()]);
+    let mut corruptions = Vec::new();
+    assert!(read_checked(&view, bases[1], &mut corruptions).is_err());
+    assert_eq!(bad.file.quarantined(), [corruptions[0].range.clone()]);
 }
 
 #[test]
 fn multiple_faults_in_a_segment_lose_only_the_affected_batches() {
     let disk = MemoryDisk::new();
-    let (model, bases) = filled(&disk);
+    let (model, bases) = populate(&disk);
     let batches = batches_at(&model, &bases, 1);
-    disk.tamper(&file(bases[1], ".log"), |bytes| {
+    disk.tamper(&segment_path(bases[1], ".log"), |bytes| {
         bytes[batches[0].1.start + 70] ^= 1;
         // Overwrite from inside the third batch into the fourth, destroying lengths and offsets.
         bytes[batches[2].1.start + 5..batches[3].1.start + 30].fill(0xA5);
@@ -161,12 +163,12 @@ fn multiple_faults_in_a_segment_lose_only_the_affected_batches() {
     })
     .unwrap();
     let log = open(&disk, model.end);
-    let mut found = Vec::new();
+    let mut corruptions = Vec::new();
     let lost: Vec<i64> = [0, 2, 3, batches.len() - 1].iter().flat_map(|n| batches[*n].2.clone()).collect();
-    assert_eq!(readable(&log.view(), &model, &mut found), lost);
+    assert_eq!(quarantined_offsets(&log.view(), &model, &mut corruptions), lost);
     // The garbage and the zeros after it form one range, because no valid batch is between them.
-    assert_eq!(found.len(), 2, "{found:?}");
-    assert!(readable(&log.view(), &model, &mut found) == lost && found.len() == 2);
+    assert_eq!(corruptions.len(), 2, "{corruptions:?}");
+    assert!(quarantined_offsets(&log.view(), &model, &mut corruptions) == lost && corruptions.len() == 2);
 }
 
 #[test]
@@ -175,7 +177,7 @@ fn compaction_gap_is_not_corruption() {
     let config = LogConfig { segment_bytes: 1 << 20, is_compacted: true, ..small_config() };
     let mut log = create(&disk, config.clone());
     for base in [0, 5, 6, 50, 51] {
-        let mut batch = plain(&[1]);
+        let mut batch = plain_batch(&[1]);
         batch.header.base_offset = Offset(base);
         batch.header.leader_epoch = EPOCH;
         let plan = log.plan(&context(AppendOrigin::Replication), &[batch]);
@@ -183,53 +185,58 @@ fn compaction_gap_is_not_corruption() {
     }
     log.view().raise_high_watermark_to_end();
     log.close().unwrap();
-    let (log, _) = Log::open(open_with(&disk, config)).unwrap();
-    let mut found = Vec::new();
-    for (asked, given) in [(0, 0), (1, 5), (7, 50), (51, 51)] {
-        let region = read_checked(&log.view(), asked, &mut found).unwrap().unwrap();
-        assert_eq!(region.base_offset.0, given);
+    let (log, _) = Log::open(open_params(&disk, config)).unwrap();
+    let mut corruptions = Vec::new();
+    for (requested, expected) in [(0, 0), (1, 5), (7, 50), (51, 51)] {
+        let region = read_checked(&log.view(), requested, &mut corruptions).unwrap().unwrap();
+        assert_eq!(region.base_offset.0, expected);
     }
-    assert_eq!(found, []);
+    assert_eq!(corruptions, []);
 }
 
 /// Builds a batch with one 10 KB record.
-fn big(timestamp: i64) -> ValidatedBatch {
+fn large_batch(timestamp: i64) -> ValidatedBatch {
     let mut builder = BatchBuilder::new();
     builder.push(timestamp, None, Some(&[7; 10_000]), &[]);
     trusted_batch(builder.build()).unwrap()
 }
 
 /// Performs a non-blocking read, which requires the data to be in memory.
-fn look(view: &PartitionView, offset: i64, bytes_max: u32) -> FileRegion {
+fn read_cached(view: &PartitionView, offset: i64, bytes_max: u32) -> FileRegion {
     let up_to = view.limits().end;
-    view.read_as(Patience::OnlyMemory, Offset(offset), up_to, bytes_max, true).unwrap().unwrap()
+    view.read_with_mode(BlockingMode::NonBlocking, Offset(offset), up_to, bytes_max, true).unwrap().unwrap()
 }
 
 #[test]
 fn data_loaded_by_readahead_is_verified_before_it_is_served() {
-    let looks: [fn(&PartitionView); 3] = [
+    let lookups: [fn(&PartitionView); 3] = [
         |view| assert!(view.read(Offset(20), view.limits().end, 1, true).is_ok()),
         // A non-blocking read that fails also starts device I/O.
-        |view| assert!(view.read_as(Patience::OnlyMemory, Offset(20), view.limits().end, 1, true).is_err()),
+        |view| {
+            assert!(
+                view.read_with_mode(BlockingMode::NonBlocking, Offset(20), view.limits().end, 1, true)
+                    .is_err()
+            )
+        },
         |view| assert!(view.offset_for_timestamp(20, view.limits().end).is_ok()),
     ];
-    for (number, look_at) in looks.into_iter().enumerate() {
+    for (number, lookup) in lookups.into_iter().enumerate() {
         let disk = MemoryDisk::new();
         let mut log = create(&disk, LogConfig { segment_bytes: 64 << 20, ..LogConfig::default() });
         for n in 0..40 {
-            append(&mut log, &[big(n)])[0].as_ref().unwrap();
+            append(&mut log, &[large_batch(n)])[0].as_ref().unwrap();
         }
         let view = log.view();
-        let first = look(&view, 0, 1);
-        let last = look(&view, 39, 1);
+        let first = read_cached(&view, 0, 1);
+        let last = read_cached(&view, 39, 1);
         assert!(first.is_checked() && last.is_checked(), "data appended by this process should be checked");
-        disk.evict(&file(0, ".log"));
-        disk.tamper(&file(0, ".log"), |bytes| bytes[last.position as usize + 90] ^= 1).unwrap();
-        look_at(&view);
+        disk.evict(&segment_path(0, ".log"));
+        disk.tamper(&segment_path(0, ".log"), |bytes| bytes[last.position as usize + 90] ^= 1).unwrap();
+        lookup(&view);
         // Simulate kernel readahead.
         last.read().unwrap();
         assert!(first.is_checked() && !last.is_checked(), "lookup {number}");
-        assert!(!view.check(&last));
+        assert!(!view.check_in_memory(&last));
     }
 }
 
@@ -239,59 +246,61 @@ fn checked_data_is_not_verified_again_until_found_cold() {
     let config = LogConfig { segment_bytes: 64 << 20, ..LogConfig::default() };
     let mut log = create(&disk, config.clone());
     for n in 0..40 {
-        append(&mut log, &[big(n)])[0].as_ref().unwrap();
+        append(&mut log, &[large_batch(n)])[0].as_ref().unwrap();
     }
     let view = log.view();
-    let all = look(&view, 0, u32::MAX);
+    let all = read_cached(&view, 0, u32::MAX);
     assert!(all.is_checked(), "data appended by this process should be checked");
     // Mark the middle as cold. Only that part needs to be verified again.
-    let middle = look(&view, 10, 20_000);
-    middle.forget_checked();
+    let middle = read_cached(&view, 10, 20_000);
+    middle.mark_unchecked();
     assert!(!middle.is_checked() && !all.is_checked());
-    assert!(look(&view, 0, 20_000).is_checked());
-    assert!(view.check(&all) && all.is_checked() && middle.is_checked());
+    assert!(read_cached(&view, 0, 20_000).is_checked());
+    assert!(view.check_in_memory(&all) && all.is_checked() && middle.is_checked());
     // New appends still count as checked.
-    append(&mut log, &[big(40)])[0].as_ref().unwrap();
-    assert!(look(&view, 40, u32::MAX).is_checked());
+    append(&mut log, &[large_batch(40)])[0].as_ref().unwrap();
+    assert!(read_cached(&view, 40, u32::MAX).is_checked());
     // After a restart nothing is checked, and a flipped bit in one batch does not affect reads of the others.
     log.close().unwrap();
-    disk.tamper(&file(0, ".log"), |bytes| bytes[300_000] ^= 1).unwrap();
-    let (log, _) = Log::open(open_with(&disk, config)).unwrap();
+    disk.tamper(&segment_path(0, ".log"), |bytes| bytes[300_000] ^= 1).unwrap();
+    let (log, _) = Log::open(open_params(&disk, config)).unwrap();
     let view = log.view();
-    let mut found = Vec::new();
+    let mut corruptions = Vec::new();
     for offset in (0..41).filter(|offset| *offset != 29) {
-        assert!(read_checked(&view, offset, &mut found).is_ok(), "offset {offset}");
+        assert!(read_checked(&view, offset, &mut corruptions).is_ok(), "offset {offset}");
     }
-    assert!(read_checked(&view, 29, &mut found).is_err());
-    assert_eq!(found.len(), 1);
+    assert!(read_checked(&view, 29, &mut corruptions).is_err());
+    assert_eq!(corruptions.len(), 1);
 }
 
 #[test]
 fn region_ends_where_the_corrupt_range_begins() {
     let disk = MemoryDisk::new();
-    let (model, bases) = filled(&disk);
+    let (model, bases) = populate(&disk);
     let batches = batches_at(&model, &bases, 0);
-    disk.tamper(&file(0, ".log"), |bytes| bytes[batches[3].1.start + 65] ^= 1).unwrap();
+    disk.tamper(&segment_path(0, ".log"), |bytes| bytes[batches[3].1.start + 65] ^= 1).unwrap();
     let log = open(&disk, model.end);
     let view = log.view();
-    let mut found = Vec::new();
-    let whole = view.read_checked(Offset(0), view.limits().end, u32::MAX, true, &mut found).unwrap().unwrap();
-    assert_eq!(u64::from(whole.len_bytes), batches[3].1.start as u64);
-    let behind = view.read_checked(Offset(batches[4].2[0]), view.limits().end, u32::MAX, true, &mut found);
-    let behind = behind.unwrap().unwrap();
-    assert_eq!(behind.position, batches[4].1.start as u64);
-    assert_eq!(behind.position + u64::from(behind.len_bytes), batches.last().unwrap().1.end as u64);
-    assert_eq!(found.len(), 1);
+    let mut corruptions = Vec::new();
+    let before =
+        view.read_checked(Offset(0), view.limits().end, u32::MAX, true, &mut corruptions).unwrap().unwrap();
+    assert_eq!(u64::from(before.len_bytes), batches[3].1.start as u64);
+    let after =
+        view.read_checked(Offset(batches[4].2[0]), view.limits().end, u32::MAX, true, &mut corruptions);
+    let after = after.unwrap().unwrap();
+    assert_eq!(after.position, batches[4].1.start as u64);
+    assert_eq!(after.position + u64::from(after.len_bytes), batches.last().unwrap().1.end as u64);
+    assert_eq!(corruptions.len(), 1);
 }
 
 #[test]
 fn timestamp_lookup_fails_in_corrupt_data() {
     let disk = MemoryDisk::new();
-    let (model, bases) = filled(&disk);
+    let (model, bases) = populate(&disk);
     let batches = batches_at(&model, &bases, 1);
     let (index, range, _) = &batches[1];
     let timestamp = model.batches[*index].timestamps[0];
-    disk.tamper(&file(bases[1], ".log"), |bytes| bytes[range.end - 1] ^= 1).unwrap();
+    disk.tamper(&segment_path(bases[1], ".log"), |bytes| bytes[range.end - 1] ^= 1).unwrap();
     let log = open(&disk, model.end);
     let view = log.view();
     assert!(matches!(
@@ -304,54 +313,52 @@ fn timestamp_lookup_fails_in_corrupt_data() {
 #[test]
 fn check_segment_verifies_an_entire_segment() {
     let disk = MemoryDisk::new();
-    let (model, bases) = filled(&disk);
+    let (model, bases) = populate(&disk);
     let batches = batches_at(&model, &bases, 2);
-    disk.tamper(&file(bases[2], ".log"), |bytes| bytes[batches[1].1.start + 90] ^= 1).unwrap();
+    disk.tamper(&segment_path(bases[2], ".log"), |bytes| bytes[batches[1].1.start + 90] ^= 1).unwrap();
     let log = open(&disk, model.end);
     let view = log.view();
     let (_, segments) = view.load();
-    let mut found = Vec::new();
-    assert_eq!(view.check_segment(&segments[1], &mut found).unwrap(), []);
-    let bad = view.check_segment(&segments[2], &mut found).unwrap();
+    let mut corruptions = Vec::new();
+    assert_eq!(view.check_segment(&segments[1], &mut corruptions).unwrap(), []);
+    let bad = view.check_segment(&segments[2], &mut corruptions).unwrap();
     assert_eq!(bad.len(), 1);
     assert_eq!(bad[0].position as usize, batches[1].1.start);
-    assert_eq!(view.check_segment(&segments[2], &mut found).unwrap(), bad);
-    assert_eq!(found.len(), 1, "the corruption should be reported once");
+    assert_eq!(view.check_segment(&segments[2], &mut corruptions).unwrap(), bad);
+    assert_eq!(corruptions.len(), 1, "the corruption should be reported once");
 }
 
 #[test]
 fn non_blocking_reads_of_cold_data_fail_without_disk_io() {
     let disk = MemoryDisk::new();
-    let (model, bases) = filled(&disk);
+    let (model, bases) = populate(&disk);
     let log = open(&disk, model.end);
     let view = log.view();
     let end = view.limits().end;
-    let look = |offset: i64| view.read_as(Patience::OnlyMemory, Offset(offset), end, 1, true);
+    let try_read = |offset: i64| view.read_with_mode(BlockingMode::NonBlocking, Offset(offset), end, 1, true);
     let offset = bases[1] + 3;
-    assert!(look(offset).is_err_and(|error| error.is_wait()), "the file has not been opened yet");
+    assert!(try_read(offset).is_err_and(|error| error.would_block()), "the file has not been opened yet");
     let region = read_checked(&view, offset, &mut Vec::new()).unwrap().unwrap();
-    let listed = |patience| view.aborted_transactions_as(patience, Offset(offset), &region, end);
+    let aborted =
+        |blocking_mode| view.aborted_transactions_with_mode(blocking_mode, Offset(offset), &region, end);
     assert!(
-        listed(Patience::OnlyMemory).is_err_and(|error| error.is_wait()),
+        aborted(BlockingMode::NonBlocking).is_err_and(|error| error.would_block()),
         "the transaction indexes have not been loaded yet"
     );
-    assert!(listed(Patience::Waits).unwrap().is_empty());
+    assert!(aborted(BlockingMode::Blocking).unwrap().is_empty());
     disk.forbid_waits(true);
-    assert!(listed(Patience::OnlyMemory).unwrap().is_empty());
+    assert!(aborted(BlockingMode::NonBlocking).unwrap().is_empty());
     for suffix in [".log", ".index"] {
-        assert_eq!(look(offset).unwrap().unwrap().position, region.position);
-        region.forget_checked();
-        assert!(view.check(&region) && region.is_checked());
-        disk.evict(&file(bases[1], suffix));
+        assert_eq!(try_read(offset).unwrap().unwrap().position, region.position);
+        region.mark_unchecked();
+        assert!(view.check_in_memory(&region) && region.is_checked());
+        disk.evict(&segment_path(bases[1], suffix));
         let _ = disk.take_journal();
-        assert!(look(offset).is_err_and(|error| error.is_wait()), "{suffix}");
-        let is_of_batches = |operation: &DiskOperation| matches!(operation, DiskOperation::Read { path, .. } if *path == file(bases[1], ".log"));
-        assert!(
-            !disk.take_journal().iter().any(is_of_batches),
-            "reading the log file would start device I/O"
-        );
-        region.forget_checked();
-        assert!(!view.check(&region) && !region.is_checked(), "{suffix}");
+        assert!(try_read(offset).is_err_and(|error| error.would_block()), "{suffix}");
+        let is_log_read = |operation: &DiskOperation| matches!(operation, DiskOperation::Read { path, .. } if *path == segment_path(bases[1], ".log"));
+        assert!(!disk.take_journal().iter().any(is_log_read), "reading the log file would start device I/O");
+        region.mark_unchecked();
+        assert!(!view.check_in_memory(&region) && !region.is_checked(), "{suffix}");
         disk.forbid_waits(false);
         read_checked(&view, offset, &mut Vec::new()).unwrap().unwrap();
         disk.forbid_waits(true);

@@ -11,15 +11,15 @@ use klamm_protocol::wire::{Decoder, Request, RequestHeader, decode_request_body,
 use std::fmt::Write as _;
 
 /// The node id of the Klamm broker.
-pub const KLAMM: i32 = 4;
+pub const KLAMM_NODE_ID: i32 = 4;
 
 /// A request and its response.
 #[derive(Clone, Debug)]
 pub struct Exchange {
     /// The time of the request, in microseconds since the recording started.
-    pub asked_us: u64,
+    pub request_time_us: u64,
     /// The time of the response, on the same clock.
-    pub answered_us: u64,
+    pub response_time_us: u64,
     /// The id of the node that received the request.
     pub node: i32,
     /// The port on which that node listens.
@@ -53,9 +53,9 @@ impl Exchange {
     }
 
     /// Returns true if the Klamm broker sent the request.
-    pub fn is_by_klamm(&self) -> bool {
+    pub fn is_from_klamm(&self) -> bool {
         let client = self.client();
-        client == "klamm" || client.split('-').any(|part| part == KLAMM.to_string())
+        client == "klamm" || client.split('-').any(|part| part == KLAMM_NODE_ID.to_string())
     }
 
     /// Decodes the request and the response, or returns `None` if the request is not an `R`.
@@ -71,9 +71,10 @@ impl Exchange {
         }
         let request = decode_request_body(&mut d, api_version).expect("the request should be valid");
         d.finish().expect("the request should have no trailing bytes");
-        let (answered, response) = decode_response(self.response.clone(), R::API_KEY, api_version)
-            .expect("the response should be valid");
-        assert_eq!(answered, correlation_id);
+        let (response_correlation_id, response) =
+            decode_response(self.response.clone(), R::API_KEY, api_version)
+                .expect("the response should be valid");
+        assert_eq!(response_correlation_id, correlation_id);
         Some((request, response))
     }
 }
@@ -87,41 +88,42 @@ fn decoder(frame: &Bytes) -> Decoder {
 ///
 /// # Panics
 /// Panics if the file is corrupt.
-pub fn joining() -> Vec<Exchange> {
-    include_str!("joining.txt").lines().filter(|line| !line.starts_with('#')).map(read).collect()
+pub fn join_transcript() -> Vec<Exchange> {
+    include_str!("joining.txt").lines().filter(|line| !line.starts_with('#')).map(parse_line).collect()
 }
 
 /// Formats `exchanges` as a transcript file, with `description` as the comment at the top.
-pub fn write(about: &str, exchanges: &[Exchange]) -> String {
-    let mut text: String = about.lines().map(|line| format!("# {line}\n")).collect();
+pub fn write(description: &str, exchanges: &[Exchange]) -> String {
+    let mut text: String = description.lines().map(|line| format!("# {line}\n")).collect();
     for exchange in exchanges {
-        let Exchange { asked_us, answered_us, node, port, request, response } = exchange;
+        let Exchange { request_time_us, response_time_us, node, port, request, response } = exchange;
         let api = exchange.api();
         let client = exchange.client();
-        let line =
-            format!("{asked_us} {answered_us} {api:?} {client} {node} {port} {request:x} {response:x}");
+        let line = format!(
+            "{request_time_us} {response_time_us} {api:?} {client} {node} {port} {request:x} {response:x}"
+        );
         writeln!(text, "{line}").expect("writing to a `String` cannot fail");
     }
     text
 }
 
-fn read(line: &str) -> Exchange {
-    let [asked, answered, _api, _client, node, port, request, response] =
+fn parse_line(line: &str) -> Exchange {
+    let [request_time, response_time, _api, _client, node, port, request, response] =
         line.split(' ').collect::<Vec<_>>()[..]
     else {
         panic!("malformed transcript line: {line}")
     };
     Exchange {
-        asked_us: asked.parse().expect("the request time should be a number"),
-        answered_us: answered.parse().expect("the response time should be a number"),
+        request_time_us: request_time.parse().expect("the request time should be a number"),
+        response_time_us: response_time.parse().expect("the response time should be a number"),
         node: node.parse().expect("the node id should be a number"),
         port: port.parse().expect("the port should be a number"),
-        request: bytes_of(request),
-        response: bytes_of(response),
+        request: decode_hex(request),
+        response: decode_hex(response),
     }
 }
 
-fn bytes_of(hex: &str) -> Bytes {
+fn decode_hex(hex: &str) -> Bytes {
     let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("each byte should be two hex digits");
     (0..hex.len()).step_by(2).map(byte).collect()
 }

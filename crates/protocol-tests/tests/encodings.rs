@@ -53,12 +53,13 @@ macro_rules! data {
 #[test]
 fn every_message_is_written_as_kafka_writes_it() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/encodings.txt");
-    let now = klamm_protocol::for_each_api!(apis) + &klamm_protocol::for_each_data!(data);
+    let actual = klamm_protocol::for_each_api!(apis) + &klamm_protocol::for_each_data!(data);
     if std::env::var_os("KLAMM_BLESS").is_some() {
-        std::fs::write(&path, &now).unwrap();
+        std::fs::write(&path, &actual).unwrap();
     }
-    let then = std::fs::read_to_string(&path).unwrap();
-    let changed: Vec<_> = then.lines().zip(now.lines()).filter(|(then, now)| then != now).collect();
+    let expected = std::fs::read_to_string(&path).unwrap();
+    let changed: Vec<_> =
+        expected.lines().zip(actual.lines()).filter(|(expected, actual)| expected != actual).collect();
     assert!(changed.is_empty(), "{changed:#?}");
-    assert_eq!(then.lines().count(), now.lines().count());
+    assert_eq!(expected.lines().count(), actual.lines().count());
 }

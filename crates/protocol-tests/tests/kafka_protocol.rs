@@ -17,46 +17,47 @@ const SEEDS: u64 = 24;
 
 /// The results of the comparison: the messages compared, the versions skipped and the mismatches found.
 #[derive(Default)]
-struct Gaps {
+struct Comparison {
     compared: BTreeSet<&'static str>,
-    versions: BTreeSet<String>,
-    mistakes: Vec<String>,
+    skipped_versions: BTreeSet<String>,
+    mismatches: Vec<String>,
 }
 
-fn compare<O: Message, T: TheirMessage + Encodable + Decodable>(gaps: &mut Gaps) {
-    gaps.compared.insert(O::NAME);
+fn compare<O: Message, T: TheirMessage + Encodable + Decodable>(comparison: &mut Comparison) {
+    comparison.compared.insert(O::NAME);
     let known = T::VERSIONS.min..=T::VERSIONS.max;
     for version in O::VERSIONS {
         if !known.contains(&version) {
-            gaps.versions.insert(format!("{} {version}", O::NAME));
+            comparison.skipped_versions.insert(format!("{} {version}", O::NAME));
             continue;
         }
         for seed in 0..SEEDS {
-            if let Err(mistake) = exchange::<O, T>(seed, version) {
-                gaps.mistakes.push(format!("{} version {version} seed {seed}: {mistake}", O::NAME));
+            if let Err(mismatch) = round_trip::<O, T>(seed, version) {
+                comparison.mismatches.push(format!("{} version {version} seed {seed}: {mismatch}", O::NAME));
                 break;
             }
         }
     }
 }
 
-fn exchange<O: Message, T: Encodable + Decodable>(seed: u64, version: i16) -> Result<(), String> {
+fn round_trip<O: Message, T: Encodable + Decodable>(seed: u64, version: i16) -> Result<(), String> {
     let message: O = arbitrary(seed, version);
     let bytes = encode_data(&message, version).map_err(|error| error.to_string())?;
     let mut rest = bytes.clone();
-    let read = T::decode(&mut rest, version)
+    let their_message = T::decode(&mut rest, version)
         .map_err(|error| format!("`kafka-protocol` failed to decode our bytes: {error}"))?;
     if !rest.is_empty() {
         return Err(format!("`kafka-protocol` left {} of our bytes unread", rest.len()));
     }
     let mut written = Vec::new();
-    read.encode(&mut written, version)
+    their_message
+        .encode(&mut written, version)
         .map_err(|error| format!("`kafka-protocol` failed to encode the message: {error}"))?;
     let written = Bytes::from(written);
-    let again: O = decode_data(written.clone(), version)
+    let decoded: O = decode_data(written.clone(), version)
         .map_err(|error| format!("failed to decode the bytes from `kafka-protocol`: {error}"))?;
-    if again != message {
-        return Err(format!("the round trip produced {again:?} instead of {message:?}"));
+    if decoded != message {
+        return Err(format!("the round trip produced {decoded:?} instead of {message:?}"));
     }
     if written != bytes {
         return Err(format!("the encodings differ\n  {bytes:02x?}\n  {written:02x?}"));
@@ -82,7 +83,7 @@ macro_rules! data_names {
 
 #[test]
 fn both_implementations_write_the_same_bytes() {
-    let mut comparison = Gaps::default();
+    let mut comparison = Comparison::default();
     compare_all! { comparison:
         add_offsets_to_txn::AddOffsetsToTxnRequest,
         add_offsets_to_txn::AddOffsetsToTxnResponse,
@@ -266,13 +267,13 @@ fn both_implementations_write_the_same_bytes() {
         write_txn_markers::WriteTxnMarkersRequest,
         write_txn_markers::WriteTxnMarkersResponse,
     }
-    assert!(comparison.mistakes.is_empty(), "{}", comparison.mistakes.join("\n"));
+    assert!(comparison.mismatches.is_empty(), "{}", comparison.mismatches.join("\n"));
 
     let mut all: BTreeSet<&str> = klamm_protocol::for_each_api!(api_names).into();
     all.extend(klamm_protocol::for_each_data!(data_names));
     let missing: Vec<&str> = all.difference(&comparison.compared).copied().collect();
     assert_eq!(missing, MESSAGES_THEY_LACK);
-    let versions: Vec<&str> = comparison.versions.iter().map(String::as_str).collect();
+    let versions: Vec<&str> = comparison.skipped_versions.iter().map(String::as_str).collect();
     assert_eq!(versions, VERSIONS_THEY_LACK);
 }
 

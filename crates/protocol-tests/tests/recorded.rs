@@ -4,7 +4,7 @@
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::messages::*;
 use klamm_protocol::wire::{Part, Request, encode_request, encode_response};
-use klamm_protocol_tests::transcript::{Exchange, joining};
+use klamm_protocol_tests::transcript::{Exchange, join_transcript};
 
 /// Checks that both messages of `exchange` re-encode byte for byte.
 fn assert_round_trip<R: Request>(exchange: &Exchange) {
@@ -35,9 +35,10 @@ macro_rules! dispatch {
 
 #[test]
 fn recorded_traffic_round_trips_byte_for_byte() {
-    let exchanges = joining();
+    let exchanges = join_transcript();
     exchanges.iter().for_each(klamm_protocol::for_each_api!(dispatch));
-    let is_there = |api| exchanges.iter().any(|exchange| exchange.is_by_klamm() && exchange.api() == api);
+    let is_recorded =
+        |api| exchanges.iter().any(|exchange| exchange.is_from_klamm() && exchange.api() == api);
     for api in [
         ApiKey::ApiVersions,
         ApiKey::DescribeCluster,
@@ -48,6 +49,6 @@ fn recorded_traffic_round_trips_byte_for_byte() {
         ApiKey::Fetch,
         ApiKey::FetchSnapshot,
     ] {
-        assert!(is_there(api), "the transcript has no {api:?} request from Klamm");
+        assert!(is_recorded(api), "the transcript has no {api:?} request from Klamm");
     }
 }

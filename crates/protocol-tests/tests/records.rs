@@ -14,7 +14,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 #[derive(Clone, Debug, PartialEq)]
-struct Plain {
+struct TestRecord {
     timestamp: i64,
     key: Option<Vec<u8>>,
     value: Option<Vec<u8>>,
@@ -22,7 +22,7 @@ struct Plain {
     headers: Vec<(String, Option<Vec<u8>>)>,
 }
 
-fn plain() -> impl Strategy<Value = Plain> {
+fn test_record() -> impl Strategy<Value = TestRecord> {
     let bytes = || proptest::option::of(vec(0u8..8, 0..300));
     (
         -2_000_000_000_000i64..2_000_000_000_000,
@@ -33,7 +33,7 @@ fn plain() -> impl Strategy<Value = Plain> {
         .prop_map(|(timestamp, key, value, headers)| {
             let headers =
                 headers.into_iter().enumerate().map(|(i, value)| (format!("h{i}"), value)).collect();
-            Plain { timestamp, key, value, headers }
+            TestRecord { timestamp, key, value, headers }
         })
 }
 
@@ -47,7 +47,7 @@ fn their_codec(codec: Codec) -> theirs::Compression {
     }
 }
 
-fn their_bytes(records: &[Plain], codec: Codec) -> Bytes {
+fn their_bytes(records: &[TestRecord], codec: Codec) -> Bytes {
     let records: Vec<theirs::Record> = records
         .iter()
         .enumerate()
@@ -77,7 +77,7 @@ fn their_bytes(records: &[Plain], codec: Codec) -> Bytes {
     bytes.freeze()
 }
 
-fn our_bytes(records: &[Plain], codec: Codec) -> Bytes {
+fn our_bytes(records: &[TestRecord], codec: Codec) -> Bytes {
     let mut builder = BatchBuilder::new()
         .base_offset(Offset(500))
         .leader_epoch(LeaderEpoch(6))
@@ -92,7 +92,7 @@ fn our_bytes(records: &[Plain], codec: Codec) -> Bytes {
     builder.build()
 }
 
-fn our_reading(batch: &Bytes) -> Vec<Plain> {
+fn our_records(batch: &Bytes) -> Vec<TestRecord> {
     let header = BatchHeader::parse(batch).unwrap();
     let codec = header.attributes.compression().unwrap();
     let body = batch.slice(BATCH_HEADER_BYTES..);
@@ -100,7 +100,7 @@ fn our_reading(batch: &Bytes) -> Vec<Plain> {
     RecordIter::new(&header, &payload)
         .map(|record| {
             let record = record.unwrap();
-            Plain {
+            TestRecord {
                 timestamp: record.timestamp,
                 key: record.key.map(<[u8]>::to_vec),
                 value: record.value.map(<[u8]>::to_vec),
@@ -130,11 +130,11 @@ fn rules(compression: TopicCompression) -> ProduceRules {
 
 proptest! {
     #[test]
-    fn batches_from_kafka_protocol_are_read(records in vec(plain(), 1..30), codec in 0u8..5, to in 0u8..5) {
+    fn batches_from_kafka_protocol_are_read(records in vec(test_record(), 1..30), codec in 0u8..5, to in 0u8..5) {
         let codec = Codec::from_id(codec).unwrap();
         let bytes = their_bytes(&records, codec);
         prop_assert!(check_crc(&bytes));
-        prop_assert_eq!(our_reading(&bytes), records.clone());
+        prop_assert_eq!(our_records(&bytes), records.clone());
         let header = BatchHeader::parse(&bytes).unwrap();
         prop_assert_eq!((header.producer_id, header.producer_epoch), (ProducerId(12), ProducerEpoch(3)));
         prop_assert_eq!((header.base_sequence, header.last_sequence()), (40, 39 + records.len() as i32));
@@ -143,30 +143,30 @@ proptest! {
         let to = Codec::from_id(to).unwrap();
         let recoded = TopicCompression::To(to, to.level_default());
         let validated = validate_produce(&bytes, &rules(recoded), &mut Scratch::new()).unwrap();
-        prop_assert_eq!(our_reading(&validated.bytes), records);
+        prop_assert_eq!(our_records(&validated.bytes), records);
     }
 
     #[test]
-    fn our_batches_are_read_by_kafka_protocol(records in vec(plain(), 1..30), codec in 0u8..5) {
+    fn our_batches_are_read_by_kafka_protocol(records in vec(test_record(), 1..30), codec in 0u8..5) {
         let codec = Codec::from_id(codec).unwrap();
         let mut bytes = our_bytes(&records, codec);
-        prop_assert_eq!(our_reading(&bytes), records.clone());
+        prop_assert_eq!(our_records(&bytes), records.clone());
         let set = theirs::RecordBatchDecoder::decode(&mut bytes).unwrap();
         prop_assert_eq!(set.compression, their_codec(codec));
         prop_assert_eq!(set.records.len(), records.len());
-        for (index, (found, expected)) in set.records.iter().zip(&records).enumerate() {
+        for (index, (decoded, expected)) in set.records.iter().zip(&records).enumerate() {
             let headers: Vec<_> =
-                found.headers.iter().map(|(k, v)| (k.to_string(), v.as_ref().map(|v| v.to_vec()))).collect();
-            let read = Plain {
-                timestamp: found.timestamp,
-                key: found.key.as_ref().map(|key| key.to_vec()),
-                value: found.value.as_ref().map(|value| value.to_vec()),
+                decoded.headers.iter().map(|(k, v)| (k.to_string(), v.as_ref().map(|v| v.to_vec()))).collect();
+            let actual = TestRecord {
+                timestamp: decoded.timestamp,
+                key: decoded.key.as_ref().map(|key| key.to_vec()),
+                value: decoded.value.as_ref().map(|value| value.to_vec()),
                 headers,
             };
-            prop_assert_eq!(&read, expected);
-            prop_assert_eq!((found.offset, found.sequence), (500 + index as i64, 40 + index as i32));
-            prop_assert_eq!((found.producer_id, found.partition_leader_epoch), (12, 6));
-            prop_assert!(found.transactional && !found.control);
+            prop_assert_eq!(&actual, expected);
+            prop_assert_eq!((decoded.offset, decoded.sequence), (500 + index as i64, 40 + index as i32));
+            prop_assert_eq!((decoded.producer_id, decoded.partition_leader_epoch), (12, 6));
+            prop_assert!(decoded.transactional && !decoded.control);
         }
     }
 }

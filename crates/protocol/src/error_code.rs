@@ -207,9 +207,9 @@ impl ErrorCode {
     /// Replaces `PRODUCER_FENCED` with `INVALID_PRODUCER_EPOCH` if `is_old_client` is true, because clients
     /// that predate KIP-588 do not know the former.
     #[must_use]
-    pub const fn or_before_fencing(self, is_before: bool) -> Self {
+    pub const fn downgrade_producer_fenced(self, is_old_client: bool) -> Self {
         match self {
-            Self::ProducerFenced if is_before => Self::InvalidProducerEpoch,
+            Self::ProducerFenced if is_old_client => Self::InvalidProducerEpoch,
             error => error,
         }
     }

@@ -5,19 +5,19 @@
 pub fn nearest_key<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     // Longer keys can contain more typos, but a name that differs in more than a quarter of its characters is
     // a different key.
-    let most = (name.len() / 4).clamp(1, 6);
+    let distance_max = (name.len() / 4).clamp(1, 6);
     known
-        .map(|key| (distance(name.as_bytes(), key.as_bytes(), most), key))
-        .filter(|(distance, _)| *distance <= most)
+        .map(|key| (distance(name.as_bytes(), key.as_bytes(), distance_max), key))
+        .filter(|(distance, _)| *distance <= distance_max)
         .min()
         .map(|(_, key)| key)
 }
 
 /// Returns the optimal string alignment distance. Any distance above `distance_max` may be reported as
 /// `distance_max + 1`.
-fn distance(a: &[u8], b: &[u8], most: usize) -> usize {
-    if a.len().abs_diff(b.len()) > most {
-        return most + 1;
+fn distance(a: &[u8], b: &[u8], distance_max: usize) -> usize {
+    if a.len().abs_diff(b.len()) > distance_max {
+        return distance_max + 1;
     }
     let mut before_previous: Vec<usize> = Vec::new();
     let mut previous: Vec<usize> = (0..=b.len()).collect();

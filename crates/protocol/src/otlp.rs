@@ -26,27 +26,31 @@ pub struct Malformed;
 /// # Errors
 /// Returns [`Malformed`] if `data` is invalid. `visit` has already been called for the points before the
 /// invalid bytes.
-pub fn read<'a>(data: &'a [u8], mut take: impl FnMut(Point<'a>)) -> Result<(), Malformed> {
+pub fn read<'a>(data: &'a [u8], mut visit: impl FnMut(Point<'a>)) -> Result<(), Malformed> {
     const RESOURCE_METRICS: u64 = 1;
     const SCOPE_METRICS: u64 = 2;
     const METRICS: u64 = 2;
-    each(data, RESOURCE_METRICS, |resource| {
-        each(resource, SCOPE_METRICS, |scope| each(scope, METRICS, |metric| read_metric(metric, &mut take)))
+    for_each_field(data, RESOURCE_METRICS, |resource| {
+        for_each_field(resource, SCOPE_METRICS, |scope| {
+            for_each_field(scope, METRICS, |metric| read_metric(metric, &mut visit))
+        })
     })
 }
 
-fn read_metric<'a>(metric: &'a [u8], take: &mut impl FnMut(Point<'a>)) -> Result<(), Malformed> {
+fn read_metric<'a>(metric: &'a [u8], visit: &mut impl FnMut(Point<'a>)) -> Result<(), Malformed> {
     const NAME: u64 = 1;
     const GAUGE_AND_SUM: [u64; 2] = [5, 7];
     const DELTA_TEMPORALITY: (u64, Field<'_>) = (2, Field::Varint(1));
     const DATA_POINTS: u64 = 1;
     let mut name = "";
-    each(metric, NAME, |text| std::str::from_utf8(text).map(|text| name = text).map_err(|_| Malformed))?;
+    for_each_field(metric, NAME, |text| {
+        std::str::from_utf8(text).map(|text| name = text).map_err(|_| Malformed)
+    })?;
     GAUGE_AND_SUM.into_iter().try_for_each(|kind| {
-        each(metric, kind, |data| {
+        for_each_field(metric, kind, |data| {
             let is_delta = fields(data).any(|field| field == Ok(DELTA_TEMPORALITY));
-            each(data, DATA_POINTS, |point| {
-                number(point)?.into_iter().for_each(|value| take(Point { name, is_delta, value }));
+            for_each_field(data, DATA_POINTS, |point| {
+                point_value(point)?.into_iter().for_each(|value| visit(Point { name, is_delta, value }));
                 Ok(())
             })
         })
@@ -55,14 +59,14 @@ fn read_metric<'a>(metric: &'a [u8], take: &mut impl FnMut(Point<'a>)) -> Result
 
 /// Returns the value of a data point, or `None` if it has no finite value. Java reports the average of no
 /// samples as NaN.
-fn number(point: &[u8]) -> Result<Option<f64>, Malformed> {
+fn point_value(point: &[u8]) -> Result<Option<f64>, Malformed> {
     const AS_DOUBLE: u64 = 4;
     const AS_INT: u64 = 6;
-    fields(point).try_fold(None, |found, field| {
+    fields(point).try_fold(None, |value, field| {
         Ok(match field? {
             (AS_DOUBLE, Field::Fixed64(bytes)) => Some(f64::from_le_bytes(bytes)).filter(|it| it.is_finite()),
             (AS_INT, Field::Fixed64(bytes)) => Some(i64::from_le_bytes(bytes) as f64),
-            _ => found,
+            _ => value,
         })
     })
 }
@@ -76,13 +80,13 @@ enum Field<'a> {
 }
 
 /// Calls `visit` with each nested message or string that has the given field number.
-fn each<'a>(
+fn for_each_field<'a>(
     message: &'a [u8],
-    wanted: u64,
-    mut take: impl FnMut(&'a [u8]) -> Result<(), Malformed>,
+    field_number: u64,
+    mut visit: impl FnMut(&'a [u8]) -> Result<(), Malformed>,
 ) -> Result<(), Malformed> {
     fields(message).try_for_each(|field| match field? {
-        (number, Field::Bytes(bytes)) if number == wanted => take(bytes),
+        (number, Field::Bytes(bytes)) if number == field_number => visit(bytes),
         _ => Ok(()),
     })
 }
@@ -124,16 +128,22 @@ mod tests {
 
     #[test]
     fn gauges_and_sums_are_read_in_any_field_order_and_truncated_input_is_rejected() {
-        let under = |number: u8, parts: &[&[u8]]| {
+        let encode_field = |number: u8, parts: &[&[u8]]| {
             [&[number << 3 | 2, parts.concat().len() as u8], &parts.concat()[..]].concat()
         };
-        let double = |value: f64| under(1, &[&[0x21], &value.to_le_bytes()]);
-        let gauge = under(2, &[&under(1, &[b"g"]), &under(5, &[&double(f64::NAN), &double(1.5)])]);
-        let sum = under(
+        let double = |value: f64| encode_field(1, &[&[0x21], &value.to_le_bytes()]);
+        let gauge = encode_field(
             2,
-            &[&under(7, &[&under(1, &[&[0x31], &7_i64.to_le_bytes()]), &[0x10, 1]]), &under(1, &[b"s"])],
+            &[&encode_field(1, &[b"g"]), &encode_field(5, &[&double(f64::NAN), &double(1.5)])],
         );
-        let data = under(1, &[&under(2, &[&gauge, &sum])]);
+        let sum = encode_field(
+            2,
+            &[
+                &encode_field(7, &[&encode_field(1, &[&[0x31], &7_i64.to_le_bytes()]), &[0x10, 1]]),
+                &encode_field(1, &[b"s"]),
+            ],
+        );
+        let data = encode_field(1, &[&encode_field(2, &[&gauge, &sum])]);
         let mut points = Vec::new();
         read(&data, |point| points.push((point.name, point.is_delta, point.value))).unwrap();
         assert_eq!(points, [("g", false, 1.5), ("s", true, 7.0)]);

@@ -49,12 +49,12 @@ pub fn decode_text(bytes: &[u8]) -> String {
 pub fn parse_properties(text: &str) -> Result<Vec<Property>, MalformedEscape> {
     let mut properties = Vec::new();
     let mut lines = natural_lines(text).enumerate();
-    while let Some((at, first)) = lines.next() {
-        let first = first.trim_start_matches(BLANKS);
+    while let Some((index, first)) = lines.next() {
+        let first = first.trim_start_matches(WHITESPACE);
         if first.is_empty() || first.starts_with(['#', '!']) {
             continue;
         }
-        let line = at + 1;
+        let line = index + 1;
         let mut logical = first.to_owned();
         while ends_in_continuation(&logical) {
             logical.pop();
@@ -63,19 +63,19 @@ pub fn parse_properties(text: &str) -> Result<Vec<Property>, MalformedEscape> {
                 break;
             }
             let Some((_, next)) = lines.next() else { break };
-            logical.push_str(next.trim_start_matches(BLANKS));
+            logical.push_str(next.trim_start_matches(WHITESPACE));
         }
         if logical.is_empty() {
             continue;
         }
-        let (key, value) = split(&logical);
+        let (key, value) = split_key_value(&logical);
         let unescape = |text| unescape(text).ok_or(MalformedEscape { line });
         properties.push(Property { line, key: unescape(key)?, value: unescape(value)? });
     }
     Ok(properties)
 }
 
-const BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
+const WHITESPACE: [char; 3] = [' ', '\t', '\u{c}'];
 
 /// Splits `text` into lines that end in LF, CR or CRLF.
 fn natural_lines(text: &str) -> impl Iterator<Item = &str> {
@@ -96,17 +96,17 @@ fn ends_in_continuation(line: &str) -> bool {
     line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1
 }
 
-fn split(line: &str) -> (&str, &str) {
+fn split_key_value(line: &str) -> (&str, &str) {
     let mut escaped = false;
     let end = line.find(|c: char| {
-        let ends = !escaped && (c == '=' || c == ':' || BLANKS.contains(&c));
+        let ends = !escaped && (c == '=' || c == ':' || WHITESPACE.contains(&c));
         escaped = c == '\\' && !escaped;
         ends
     });
     let (key, rest) = line.split_at(end.unwrap_or(line.len()));
-    let rest = rest.trim_start_matches(BLANKS);
+    let rest = rest.trim_start_matches(WHITESPACE);
     let rest = rest.strip_prefix(['=', ':']).unwrap_or(rest);
-    (key, rest.trim_start_matches(BLANKS))
+    (key, rest.trim_start_matches(WHITESPACE))
 }
 
 /// Resolves escapes, or returns `None` if a `\u` escape is malformed. A surrogate pair becomes one character,
@@ -230,8 +230,8 @@ mod tests {
             for (key, value) in &entries {
                 text.push_str(&format!("{}={}\n", escape(key), escape(value)));
             }
-            let found: Vec<_> = pairs(&text).into_iter().map(|(_, key, value)| (key, value)).collect();
-            prop_assert_eq!(found, entries);
+            let parsed: Vec<_> = pairs(&text).into_iter().map(|(_, key, value)| (key, value)).collect();
+            prop_assert_eq!(parsed, entries);
         }
     }
 }

@@ -38,7 +38,7 @@ pub struct Clocks {
     /// The current wall-clock time.
     pub wall: WallMs,
     /// The wall-clock time without any adjustments made since the process started.
-    pub unset_wall: WallMs,
+    pub unadjusted_wall: WallMs,
 }
 
 impl Clocks {
@@ -50,7 +50,7 @@ impl Clocks {
     /// unadjusted clock, and one recorded after it against the actual clock.
     #[must_use]
     pub fn ms_since(self, then: i64) -> Option<i64> {
-        let clocks = [self.wall, self.unset_wall].into_iter();
+        let clocks = [self.wall, self.unadjusted_wall].into_iter();
         clocks.map(|now| now.0.saturating_sub(then)).filter(|ms| *ms >= 0).min()
     }
 }
@@ -58,7 +58,7 @@ impl Clocks {
 /// Treats the clock as never having been adjusted.
 impl From<WallMs> for Clocks {
     fn from(wall: WallMs) -> Self {
-        Self { wall, unset_wall: wall }
+        Self { wall, unadjusted_wall: wall }
     }
 }
 
@@ -68,8 +68,8 @@ mod tests {
 
     #[test]
     fn adjusting_the_clock_neither_speeds_up_nor_stops_aging() {
-        let since = |wall, unset_wall, then| {
-            Clocks { wall: WallMs(wall), unset_wall: WallMs(unset_wall) }.ms_since(then)
+        let since = |wall, unadjusted_wall, then| {
+            Clocks { wall: WallMs(wall), unadjusted_wall: WallMs(unadjusted_wall) }.ms_since(then)
         };
         assert_eq!(since(100, 100, 90), Some(10));
         // The clock was set forward. One timestamp is from before the adjustment and one from after it.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::records::{
-    BATCH_HEADER_BYTES, BatchBuilder, BatchHeader, Codec, ProduceRules, RecordIter, Scanned, Scratch,
+    BATCH_HEADER_BYTES, BatchBuilder, BatchHeader, Codec, ProduceRules, RecordIter, ScannedEntry, Scratch,
     TimestampType, TopicCompression, check_crc, decompress, scan_batches, validate_produce,
 };
 use klamm_protocol::time::WallMs;
@@ -132,7 +132,9 @@ fn legacy_formats_are_recognized() {
         let entries: Vec<_> = scan_batches(&bytes).map(Result::unwrap).collect();
         assert_eq!(entries.len(), count, "{name}");
         for entry in entries {
-            let Scanned::Legacy(entry) = entry else { panic!("{name} should contain only legacy entries") };
+            let ScannedEntry::Legacy(entry) = entry else {
+                panic!("{name} should contain only legacy entries")
+            };
             assert_eq!(entry.magic, magic);
         }
     }

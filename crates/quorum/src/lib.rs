@@ -3,6 +3,6 @@
 //!
 //! An [`observer`] only follows the log, as brokers do. A [`member`] also votes and leads, as controllers do.
 
-pub mod log_facts;
+pub mod log_summary;
 pub mod member;
 pub mod observer;

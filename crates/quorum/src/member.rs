@@ -20,7 +20,7 @@
 
 mod candidacy;
 mod events;
-mod leading;
+mod leader;
 pub mod messages;
 mod reconfiguration;
 
@@ -30,33 +30,35 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
 
-use crate::log_facts::LogFacts;
-use crate::observer::{Address, Change, Observer, ObserverSettings, Question, Step, Told, Unfit};
-use candidacy::Poll;
-pub use events::{
-    Action, AskerId, Election, Event, Lost, MemberSettings, QuestionId, ReplicaKey, Request, Response, Start,
-    VoterChange,
+use crate::log_summary::LogSummary;
+use crate::observer::{
+    Address, FollowerRequest, InvalidResponse, LeaderHint, LogChange, Observer, ObserverSettings, Step,
 };
-use leading::Leading;
+use candidacy::CandidateState;
+pub use events::{
+    Action, CallerId, ElectionState, Event, InitialState, MemberSettings, ReplicaKey, Request,
+    RequestFailure, RequestId, Response, VoterChange,
+};
+use leader::LeaderState;
 use messages::{BeginEpoch, EndEpoch, Reply};
 
 /// How long the second preferred successor waits after an EndQuorumEpoch request. Each later successor waits
 /// twice as long as the one before it.
-const SUCCESSION_MS: u64 = 100;
+const SUCCESSOR_BACKOFF_MS: u64 = 100;
 
 /// When the leader refuses connections, its followers start an election within the election timeout divided
 /// by this.
-const GONE_SPREAD: u64 = 5;
+const LEADER_DOWN_JITTER_DIVISOR: u64 = 5;
 
 /// This node's role in the quorum.
 #[derive(Clone, Debug)]
 enum Role {
     /// Follows the leader, or is looking for one.
-    Following,
+    Follower,
     /// Requests votes or pre-votes.
-    Polling(Poll),
+    Candidate(CandidateState),
     /// Leads the current epoch.
-    Leading(Leading),
+    Leader(LeaderState),
     /// Led the current epoch and has resigned.
     Resigned,
 }
@@ -66,14 +68,14 @@ enum Next {
     /// The role has changed, or there is more to do.
     Again,
     /// There is nothing to do before this time.
-    At(MonoMs),
+    WaitUntil(MonoMs),
 }
 
 /// The time and the state of the log at which an event is handled.
 #[derive(Clone, Copy)]
-struct At<'a> {
+struct EventContext<'a> {
     now: MonoMs,
-    log: &'a LogFacts,
+    log: &'a LogSummary,
 }
 
 /// The KRaft state machine of one controller.
@@ -86,45 +88,51 @@ pub struct Member {
     /// The epoch in which this node took its role. Not meaningful for a follower.
     role_epoch: LeaderEpoch,
     voted: Option<(LeaderEpoch, ReplicaKey)>,
-    persisted: Election,
+    persisted: ElectionState,
     /// When this node next starts an election, gives up on the current one, or leaves the resigned role.
     election_at: MonoMs,
     deadline: MonoMs,
     has_joined: bool,
     is_stopping: bool,
     /// Whether this node was the most recent leader.
-    has_led_last: bool,
+    was_last_leader: bool,
     /// Whether a change to the log is pending. No fetch is sent until it has been applied.
-    is_changing: bool,
+    is_log_changing: bool,
     /// The fetch that is in flight while this node follows, and whether it was sent to the leader.
-    fetching: Option<(QuestionId, bool)>,
-    questions: u64,
+    in_flight_fetch: Option<(RequestId, bool)>,
+    requests_sent: u64,
     /// For each voter, how many of its possible addresses have been tried since it last responded to a vote
     /// request.
     addresses_tried: BTreeMap<NodeId, usize>,
     /// The node that this node last allowed to bootstrap a quorum, and when.
-    founder: Option<(NodeId, MonoMs)>,
+    bootstrapper: Option<(NodeId, MonoMs)>,
     /// Whether the log recorded a different address for this node at startup.
     has_moved: bool,
-    random: u64,
+    rng_state: u64,
     actions: Vec<Action>,
 }
 
 impl Member {
     /// Creates the state machine of a controller that is starting. `seed` can be any number.
     #[must_use]
-    pub fn new(settings: MemberSettings, start: Start, log: &LogFacts, now: MonoMs, seed: u64) -> Self {
-        let Start { election, committed, has_joined } = start;
+    pub fn new(
+        settings: MemberSettings,
+        start: InitialState,
+        log: &LogSummary,
+        now: MonoMs,
+        seed: u64,
+    ) -> Self {
+        let InitialState { election, committed, has_joined } = start;
         let own = settings.observer.node;
         let election = if log.last_epoch() > election.epoch {
-            Election { epoch: log.last_epoch(), leader: None, voted: None }
+            ElectionState { epoch: log.last_epoch(), leader: None, voted: None }
         } else {
             election
         };
         let mut this = Self {
             observer: Observer::new(settings.observer.clone(), election.epoch, committed, seed as usize),
             settings,
-            role: if election.leader == Some(own) { Role::Resigned } else { Role::Following },
+            role: if election.leader == Some(own) { Role::Resigned } else { Role::Follower },
             role_epoch: election.epoch,
             voted: election.voted.map(|voted| (election.epoch, voted)),
             persisted: election,
@@ -132,51 +140,51 @@ impl Member {
             deadline: now,
             has_joined,
             is_stopping: false,
-            has_led_last: false,
-            is_changing: false,
-            fetching: None,
-            questions: 0,
+            was_last_leader: false,
+            is_log_changing: false,
+            in_flight_fetch: None,
+            requests_sent: 0,
             addresses_tried: BTreeMap::new(),
-            founder: None,
+            bootstrapper: None,
             has_moved: false,
-            random: seed,
+            rng_state: seed,
             actions: Vec::new(),
         };
         this.has_moved = this.is_recorded_elsewhere(log);
         this.election_at = this.election_timeout(now);
         if let Some(leader) = election.leader.filter(|leader| *leader != own) {
             let address = this.address_of(leader, log);
-            let told = Told { epoch: election.epoch, leader, address };
-            let _ = this.observer.learn(now, told);
+            let hint = LeaderHint { epoch: election.epoch, leader, address };
+            let _ = this.observer.update_leader(now, hint);
         }
         this
     }
 
     /// Handles `event`, given the current state of the log, and returns the actions to perform. The caller
     /// must pass [`Event::Woken`] after each change to the log.
-    pub fn handle(&mut self, now: MonoMs, log: &LogFacts, event: Event) -> Vec<Action> {
-        let at = At { now, log };
+    pub fn handle(&mut self, now: MonoMs, log: &LogSummary, event: Event) -> Vec<Action> {
+        let cx = EventContext { now, log };
         let committed_before = self.committed();
-        self.is_changing = false;
+        self.is_log_changing = false;
         self.observer.log_changed(log.end);
         // Check this before handling the event, because the others may have elected a new leader while this
         // process was paused.
-        if self.leads_until(log).is_some_and(|until| now >= until) {
-            self.resign(at);
+        if self.check_quorum_deadline(log).is_some_and(|until| now >= until) {
+            self.resign(cx);
         }
         match event {
             Event::Woken => {}
-            Event::ChangeVoters(asker, change) => self.change_voters(at, asker, change),
-            Event::Asked(asker, request) => self.asked(at, asker, request),
-            Event::Answered(question, response) => self.answered(at, question, response),
-            Event::Resign => self.resign(at),
+            Event::ChangeVoters(caller, change) => self.change_voters(cx, caller, change),
+            Event::RequestReceived(caller, request) => self.handle_request(cx, caller, request),
+            Event::RequestCompleted(request_id, response) => self.handle_response(cx, request_id, response),
+            Event::Resign => self.resign(cx),
             Event::Stop => {
                 self.is_stopping = true;
-                self.resign(at);
+                self.resign(cx);
             }
         }
-        self.go_on(at);
-        self.has_led_last &= self.observer.leader().1.is_none();
+        self.advance(cx);
+        self.was_last_leader &= self.observer.leader().1.is_none();
         if !self.has_joined && (self.observer.is_caught_up() || self.vote().is_some()) {
             self.has_joined = true;
             self.actions.push(Action::Joined);
@@ -190,7 +198,7 @@ impl Member {
         std::mem::take(&mut self.actions)
     }
 
-    fn assert_invariants(&self, committed_before: Offset, election: Election) {
+    fn assert_invariants(&self, committed_before: Offset, election: ElectionState) {
         let committed = self.committed();
         assert!(
             committed >= committed_before,
@@ -201,7 +209,7 @@ impl Member {
         if election.epoch == before.epoch && before.voted.is_some() {
             assert_eq!(election.voted, before.voted, "a second vote in epoch {}", election.epoch);
         }
-        if self.leads().is_some() {
+        if self.leading_epoch().is_some() {
             assert_eq!(self.role_epoch, election.epoch, "this node leads an epoch that has ended");
             assert_eq!(election.voted, Some(self.key()), "this node leads without its own vote");
         }
@@ -223,25 +231,25 @@ impl Member {
     #[must_use]
     pub fn leader(&self) -> (LeaderEpoch, Option<NodeId>) {
         let (epoch, leader) = self.observer.leader();
-        (epoch, if self.leads().is_some() { Some(self.key().node) } else { leader })
+        (epoch, if self.leading_epoch().is_some() { Some(self.key().node) } else { leader })
     }
 
     /// Reports that an [`Action::ChangeLog`] could not be applied. Another node may be able to send valid
     /// data.
-    pub fn log_refused(&mut self, now: MonoMs) {
-        self.observer.log_refused(now);
+    pub fn log_change_failed(&mut self, now: MonoMs) {
+        self.observer.log_change_failed(now);
     }
 
     /// Whether this node's leadership has ended and no other node has become leader since.
     #[must_use]
     pub fn has_resigned(&self) -> bool {
-        self.has_led_last && self.observer.leader().1.is_none()
+        self.was_last_leader && self.observer.leader().1.is_none()
     }
 
     /// The epoch that this node leads, if it is the leader.
     #[must_use]
-    pub fn leads(&self) -> Option<LeaderEpoch> {
-        matches!(self.role, Role::Leading(_)).then_some(self.role_epoch)
+    pub fn leading_epoch(&self) -> Option<LeaderEpoch> {
+        matches!(self.role, Role::Leader(_)).then_some(self.role_epoch)
     }
 
     /// The observer through which this node follows the log while it is not the leader.
@@ -265,23 +273,27 @@ impl Member {
         self.voted.filter(|(epoch, _)| *epoch == self.epoch()).map(|(_, voted)| voted)
     }
 
-    fn election(&self) -> Election {
+    fn election(&self) -> ElectionState {
         let (epoch, leader) = self.observer.leader();
-        let has_led = matches!(self.role, Role::Leading(_) | Role::Resigned);
-        Election { epoch, leader: if has_led { Some(self.key().node) } else { leader }, voted: self.vote() }
+        let has_led = matches!(self.role, Role::Leader(_) | Role::Resigned);
+        ElectionState {
+            epoch,
+            leader: if has_led { Some(self.key().node) } else { leader },
+            voted: self.vote(),
+        }
     }
 
     /// The leader and its address, to be reported to other nodes. A leader that has resigned is not reported.
     #[must_use]
-    pub fn told(&self, log: &LogFacts) -> Told {
+    pub fn leader_hint(&self, log: &LogSummary) -> LeaderHint {
         let (epoch, leader) = self.leader();
         let address = leader.and_then(|leader| self.address_of(leader, log));
         // A Kafka node shuts down if it is given a leader without an address.
         let leader = leader.filter(|_| address.is_some());
-        Told { epoch, leader: leader.unwrap_or(NodeId(-1)), address }
+        LeaderHint { epoch, leader: leader.unwrap_or(NodeId(-1)), address }
     }
 
-    fn address_of(&self, node: NodeId, log: &LogFacts) -> Option<Address> {
+    fn address_of(&self, node: NodeId, log: &LogSummary) -> Option<Address> {
         let listener = self.listener();
         let address = |endpoints: &[(String, String, u16)]| {
             let (_, host, port) = endpoints.iter().find(|(name, ..)| name == listener)?;
@@ -301,8 +313,8 @@ impl Member {
     }
 
     /// Whether the address that the log records for this node differs from its current address.
-    fn is_recorded_elsewhere(&self, log: &LogFacts) -> bool {
-        let own = log.voters.all.iter().find(|voter| self.key().is(voter));
+    fn is_recorded_elsewhere(&self, log: &LogSummary) -> bool {
+        let own = log.voters.all.iter().find(|voter| self.key().matches(voter));
         log.voters.is_dynamic
             && own.is_some_and(|own| own.endpoints.first() != self.settings.endpoints.first())
     }
@@ -312,142 +324,148 @@ impl Member {
         self.settings.endpoints.first().map_or("", |(name, ..)| name)
     }
 
-    fn draw(&mut self) -> u64 {
-        let next = self.random.wrapping_mul(6_364_136_223_846_793_005);
-        self.random = next.wrapping_add(1_442_695_040_888_963_407);
-        self.random >> 33
+    fn next_random(&mut self) -> u64 {
+        let next = self.rng_state.wrapping_mul(6_364_136_223_846_793_005);
+        self.rng_state = next.wrapping_add(1_442_695_040_888_963_407);
+        self.rng_state >> 33
     }
 
     fn election_timeout(&mut self, now: MonoMs) -> MonoMs {
         let timeout = self.settings.election_timeout_ms;
-        now.plus_ms(timeout + self.draw() % (timeout + 1))
+        now.plus_ms(timeout + self.next_random() % (timeout + 1))
     }
 
     /// Whether this node may stand for election: it is a voter and is not stopping. A voter that is being
     /// removed may stand too, because it may be the only one whose log is complete enough to win.
-    fn may_stand(&self, at: At<'_>) -> bool {
-        let earlier = at.log.earlier_voters.iter().filter(|_| !self.are_voters_committed(at));
-        let own = at.log.voters.all.iter().chain(earlier).find(|voter| voter.node == self.key().node);
-        let own = own.filter(|own| self.key().is(own));
+    fn may_be_candidate(&self, cx: EventContext<'_>) -> bool {
+        let previous = cx.log.previous_voters.iter().filter(|_| !self.are_voters_committed(cx));
+        let own = cx.log.voters.all.iter().chain(previous).find(|voter| voter.node == self.key().node);
+        let own = own.filter(|own| self.key().matches(own));
         !self.is_stopping
-            && own.is_some_and(|own| at.log.end == Offset(0) || self.has_its_past(at, own.directory))
+            && own.is_some_and(|own| cx.log.end == Offset(0) || self.has_voter_history(cx, own.directory))
     }
 
     /// Whether this disk has everything that the voter with `directory` has ever stored. That holds if it has
     /// joined the quorum, or if the voter set names this very directory and the log is not empty.
-    fn has_its_past(&self, at: At<'_>, directory: DirectoryId) -> bool {
-        self.has_joined || directory == self.key().directory && at.log.end > Offset(0)
+    fn has_voter_history(&self, cx: EventContext<'_>, directory: DirectoryId) -> bool {
+        self.has_joined || directory == self.key().directory && cx.log.end > Offset(0)
     }
 
-    fn is_sole_voter(&self, log: &LogFacts) -> bool {
-        matches!(&log.voters.all[..], [voter] if self.key().is(voter))
+    fn is_sole_voter(&self, log: &LogSummary) -> bool {
+        matches!(&log.voters.all[..], [voter] if self.key().matches(voter))
     }
 
     /// Does all the work that is due, and sets the next deadline.
-    fn go_on(&mut self, at: At<'_>) {
+    fn advance(&mut self, cx: EventContext<'_>) {
         loop {
-            if self.role_epoch < self.epoch() && !matches!(self.role, Role::Following) {
-                self.follow(at);
+            if self.role_epoch < self.epoch() && !matches!(self.role, Role::Follower) {
+                self.become_follower(cx);
             }
             let next = match self.role {
-                Role::Following => self.following(at),
-                Role::Polling(_) => self.polling(at),
-                Role::Leading(_) => self.leading(at),
-                Role::Resigned if at.now >= self.election_at || self.is_sole_voter(at.log) => {
+                Role::Follower => self.poll_follower(cx),
+                Role::Candidate(_) => self.poll_candidate(cx),
+                Role::Leader(_) => self.poll_leader(cx),
+                Role::Resigned if cx.now >= self.election_at || self.is_sole_voter(cx.log) => {
                     if self.is_stopping {
-                        self.deadline = at.now.plus_ms(self.settings.election_timeout_ms);
+                        self.deadline = cx.now.plus_ms(self.settings.election_timeout_ms);
                         return;
                     }
                     // A node must never lead the same epoch twice.
                     self.observer.begin_epoch();
                     Next::Again
                 }
-                Role::Resigned => Next::At(self.election_at),
+                Role::Resigned => Next::WaitUntil(self.election_at),
             };
-            if let Next::At(deadline) = next {
-                self.deadline = if self.is_changing { at.now } else { deadline };
+            if let Next::WaitUntil(deadline) = next {
+                self.deadline = if self.is_log_changing { cx.now } else { deadline };
                 return;
             }
         }
     }
 
-    fn following(&mut self, at: At<'_>) -> Next {
-        let may_stand = self.may_stand(at);
-        let nobody_else = self.is_sole_voter(at.log) && self.observer.leader().1.is_none();
-        if may_stand && (nobody_else || at.now >= self.election_at) {
-            self.poll(at, true);
+    fn poll_follower(&mut self, cx: EventContext<'_>) -> Next {
+        let may_be_candidate = self.may_be_candidate(cx);
+        let is_alone = self.is_sole_voter(cx.log) && self.observer.leader().1.is_none();
+        if may_be_candidate && (is_alone || cx.now >= self.election_at) {
+            self.become_candidate(cx, true);
             return Next::Again;
         }
-        let mut next = if may_stand { self.election_at } else { MonoMs(u64::MAX) };
-        if self.fetching.is_none() && !self.is_changing {
-            match self.observer.next(at.now, at.log) {
-                Step::Ask(whom, question) => {
-                    let is_leader = self.observer.leader_address() == Some(&whom);
-                    self.fetching = Some((self.ask(whom, Request::Follow(question)), is_leader));
+        let mut next = if may_be_candidate { self.election_at } else { MonoMs(u64::MAX) };
+        if self.in_flight_fetch.is_none() && !self.is_log_changing {
+            match self.observer.next(cx.now, cx.log) {
+                Step::SendRequest(address, request) => {
+                    let is_leader = self.observer.leader_address() == Some(&address);
+                    self.in_flight_fetch =
+                        Some((self.send_request(address, Request::Follow(request)), is_leader));
                 }
                 Step::Wait(until) => next = next.min(until),
             }
         }
-        Next::At(next)
+        Next::WaitUntil(next)
     }
 
     /// Becomes a follower in the latest epoch.
-    fn follow(&mut self, at: At<'_>) {
-        if let Role::Leading(leading) = std::mem::replace(&mut self.role, Role::Following) {
-            self.dismiss(at, leading);
+    fn become_follower(&mut self, cx: EventContext<'_>) {
+        if let Role::Leader(leader_state) = std::mem::replace(&mut self.role, Role::Follower) {
+            self.fail_pending_requests(cx, leader_state);
         }
-        self.fetching = None;
+        self.in_flight_fetch = None;
         self.election_at = match self.observer.leader().1 {
-            Some(_) => at.now.plus_ms(self.settings.observer.fetch_timeout_ms),
-            None => self.election_timeout(at.now),
+            Some(_) => cx.now.plus_ms(self.settings.observer.fetch_timeout_ms),
+            None => self.election_timeout(cx.now),
         };
     }
 
     /// Updates the epoch and leader from another node's hint. A hint that names this node counts as naming no
     /// leader.
-    fn learn(&mut self, at: At<'_>, told: Told) -> Result<(), Unfit> {
-        let Told { epoch, leader, address } = told;
+    fn update_leader(&mut self, cx: EventContext<'_>, hint: LeaderHint) -> Result<(), InvalidResponse> {
+        let LeaderHint { epoch, leader, address } = hint;
         let own = self.key().node;
-        let is_own_epoch = epoch == self.role_epoch && matches!(self.role, Role::Leading(_) | Role::Resigned);
+        let is_own_epoch = epoch == self.role_epoch && matches!(self.role, Role::Leader(_) | Role::Resigned);
         if is_own_epoch && leader != own && leader.0 >= 0 {
-            return Err(Unfit::SecondLeader { epoch, known: own, named: leader });
+            return Err(InvalidResponse::SecondLeader { epoch, known: own, named: leader });
         }
         let leader = if leader == own { NodeId(-1) } else { leader };
-        if self.observer.learn(at.now, Told { epoch, leader, address })? {
+        if self.observer.update_leader(cx.now, LeaderHint { epoch, leader, address })? {
             // The response to an earlier fetch would belong to an epoch that has ended.
-            self.fetching = None;
+            self.in_flight_fetch = None;
             if leader.0 >= 0 {
-                self.follow(at);
+                self.become_follower(cx);
             }
         }
         Ok(())
     }
 
-    fn ask(&mut self, whom: Address, request: Request) -> QuestionId {
-        self.questions += 1;
-        let question = QuestionId(self.questions);
-        self.actions.push(Action::Ask(question, whom, request));
-        question
+    fn send_request(&mut self, address: Address, request: Request) -> RequestId {
+        self.requests_sent += 1;
+        let request_id = RequestId(self.requests_sent);
+        self.actions.push(Action::SendRequest(request_id, address, request));
+        request_id
     }
 
-    fn answered(&mut self, at: At<'_>, question: QuestionId, response: Result<Response, Lost>) {
-        let fetching = self.fetching.filter(|(fetching, _)| *fetching == question);
-        let taken = if let Some((_, is_leader)) = fetching {
-            self.fetching = None;
-            if is_leader && response == Err(Lost::Refused) {
-                self.miss_leader(at);
+    fn handle_response(
+        &mut self,
+        cx: EventContext<'_>,
+        request_id: RequestId,
+        response: Result<Response, RequestFailure>,
+    ) {
+        let in_flight = self.in_flight_fetch.filter(|(in_flight, _)| *in_flight == request_id);
+        let result = if let Some((_, is_leader)) = in_flight {
+            self.in_flight_fetch = None;
+            if is_leader && response == Err(RequestFailure::ConnectionRefused) {
+                self.handle_leader_down(cx);
             }
-            let answer = match response {
-                Ok(Response::Follow(answer)) => Some(answer),
+            let fetch_response = match response {
+                Ok(Response::Follow(fetch_response)) => Some(fetch_response),
                 _ => None,
             };
-            self.observer.answered(at.now, at.log, answer).map(|change| {
-                if change != Change::None {
-                    self.is_changing = true;
-                    self.actions.push(Action::Change(change));
+            self.observer.handle_response(cx.now, cx.log, fetch_response).map(|change| {
+                if change != LogChange::None {
+                    self.is_log_changing = true;
+                    self.actions.push(Action::ChangeLog(change));
                 }
-                if self.observer.heard_at() == at.now && self.observer.leader().1.is_some() {
-                    self.election_at = at.now.plus_ms(self.settings.observer.fetch_timeout_ms);
+                if self.observer.last_leader_contact() == cx.now && self.observer.leader().1.is_some() {
+                    self.election_at = cx.now.plus_ms(self.settings.observer.fetch_timeout_ms);
                 }
             })
         } else {
@@ -458,89 +476,95 @@ impl Member {
                 Ok(Response::Follow(_)) => return,
                 Err(_) => None,
             };
-            self.count_vote(at, question, reply.as_ref());
+            self.count_vote(cx, request_id, reply.as_ref());
             reply.map_or(Ok(()), |reply| match reply.error {
                 ErrorCode::InconsistentClusterId => {
-                    Err(Unfit::OtherCluster(self.settings.observer.cluster_id.clone()))
+                    Err(InvalidResponse::OtherCluster(self.settings.observer.cluster_id.clone()))
                 }
                 // In a dynamic quorum this error comes from a node with a new disk, which will replace the
                 // old one.
-                ErrorCode::InvalidVoterKey if !at.log.voters.is_dynamic => Err(Unfit::OtherVoter),
-                _ => self.learn(at, reply.leader),
+                ErrorCode::InvalidVoterKey if !cx.log.voters.is_dynamic => Err(InvalidResponse::OtherVoter),
+                _ => self.update_leader(cx, reply.leader),
             })
         };
         // Other nodes may still remember this node as the leader from before it lost its disk.
-        let is_remembered = matches!(taken, Err(Unfit::NamesThisNode(_))) && !self.has_joined;
-        if let Err(unfit) = taken
-            && !is_remembered
+        let is_stale_leadership =
+            matches!(result, Err(InvalidResponse::DuplicateNodeId(_))) && !self.has_joined;
+        if let Err(invalid) = result
+            && !is_stale_leadership
         {
-            self.actions.push(Action::Tell(question, unfit));
+            self.actions.push(Action::ReportInvalidResponse(request_id, invalid));
         }
     }
 
     /// Handles a leader whose process is gone. There is no need to wait for the fetch timeout, because a
     /// pre-vote checks whether the other voters have lost the leader too.
-    fn miss_leader(&mut self, at: At<'_>) {
-        self.observer.leader_goes();
-        let spread = self.settings.election_timeout_ms / GONE_SPREAD;
-        let soon = at.now.plus_ms(self.draw() % (spread + 1));
+    fn handle_leader_down(&mut self, cx: EventContext<'_>) {
+        self.observer.mark_leader_lost();
+        let jitter_ms = self.settings.election_timeout_ms / LEADER_DOWN_JITTER_DIVISOR;
+        let soon = cx.now.plus_ms(self.next_random() % (jitter_ms + 1));
         self.election_at = self.election_at.min(soon);
     }
 
-    fn asked(&mut self, at: At<'_>, asker: AskerId, request: Request) {
+    fn handle_request(&mut self, cx: EventContext<'_>, caller: CallerId, request: Request) {
         let (error, is_granted) = match request {
-            Request::Vote(vote) => self.judge_vote(at, &vote),
-            Request::BeginEpoch(begin) => (self.begin_epoch(at, begin), false),
-            Request::EndEpoch(end) => (self.end_epoch(at, &end), false),
-            Request::Follow(Question::Fetch(request)) => return self.serve_fetch(at, asker, &request),
-            Request::Follow(Question::FetchSnapshot(request)) => {
-                return self.serve_snapshot(at, asker, &request);
+            Request::Vote(vote) => self.handle_vote_request(cx, &vote),
+            Request::BeginEpoch(begin) => (self.handle_begin_epoch(cx, begin), false),
+            Request::EndEpoch(end) => (self.handle_end_epoch(cx, &end), false),
+            Request::Follow(FollowerRequest::Fetch(request)) => {
+                return self.serve_fetch(cx, caller, &request);
+            }
+            Request::Follow(FollowerRequest::FetchSnapshot(request)) => {
+                return self.serve_snapshot(cx, caller, &request);
             }
         };
-        let reply = Reply { error, is_granted, leader: self.told(at.log) };
-        self.actions.push(Action::Answer(asker, Response::Reply(reply)));
+        let reply = Reply { error, is_granted, leader: self.leader_hint(cx.log) };
+        self.actions.push(Action::Respond(caller, Response::Reply(reply)));
     }
 
-    fn begin_epoch(&mut self, at: At<'_>, begin: BeginEpoch) -> ErrorCode {
+    fn handle_begin_epoch(&mut self, cx: EventContext<'_>, begin: BeginEpoch) -> ErrorCode {
         let BeginEpoch { voter, leader, epoch, endpoints } = begin;
         if epoch < self.epoch() {
             return ErrorCode::FencedLeaderEpoch;
         }
         let endpoint = endpoints.into_iter().find(|(name, ..)| name == self.listener());
         let address = endpoint.map(|(_, host, port)| Address { host, port });
-        if leader.0 < 0 || self.learn(at, Told { epoch, leader, address }).is_err() {
+        if leader.0 < 0 || self.update_leader(cx, LeaderHint { epoch, leader, address }).is_err() {
             return ErrorCode::InvalidRequest;
         }
-        if self.is_meant(voter) { ErrorCode::None } else { ErrorCode::InvalidVoterKey }
+        if self.is_addressee(voter) { ErrorCode::None } else { ErrorCode::InvalidVoterKey }
     }
 
     /// Handles the leader's resignation. The first preferred successor stands for election immediately, and
     /// the others after a backoff.
-    fn end_epoch(&mut self, at: At<'_>, end: &EndEpoch) -> ErrorCode {
+    fn handle_end_epoch(&mut self, cx: EventContext<'_>, end: &EndEpoch) -> ErrorCode {
         let EndEpoch { leader, epoch, successors } = end;
         if *epoch < self.epoch() {
             return ErrorCode::FencedLeaderEpoch;
         }
-        if leader.0 < 0 || self.learn(at, Told { epoch: *epoch, leader: *leader, address: None }).is_err() {
+        if leader.0 < 0
+            || self.update_leader(cx, LeaderHint { epoch: *epoch, leader: *leader, address: None }).is_err()
+        {
             return ErrorCode::InvalidRequest;
         }
-        if matches!(self.role, Role::Following) {
-            self.observer.leader_goes();
-            let place = successors.iter().position(|successor| {
-                successor.node == self.key().node && self.key().is_meant(successor.node, successor.directory)
+        if matches!(self.role, Role::Follower) {
+            self.observer.mark_leader_lost();
+            let rank = successors.iter().position(|successor| {
+                successor.node == self.key().node
+                    && self.key().matches_ids(successor.node, successor.directory)
             });
-            let backoff_ms = match place {
+            let backoff_ms = match rank {
                 Some(0) => 0,
-                Some(place) => SUCCESSION_MS << (place - 1).min(16),
+                Some(rank) => SUCCESSOR_BACKOFF_MS << (rank - 1).min(16),
                 None => u64::MAX,
             };
-            self.election_at = at.now.plus_ms(backoff_ms.min(self.settings.election_backoff_ms_max));
+            self.election_at = cx.now.plus_ms(backoff_ms.min(self.settings.election_backoff_ms_max));
         }
         ErrorCode::None
     }
 
     /// Returns `true` unless the request is addressed to another voter.
-    fn is_meant(&self, voter: Option<ReplicaKey>) -> bool {
-        voter.is_none_or(|voter| self.key().is_meant(voter.node, voter.directory))
+    fn is_addressee(&self, voter: Option<ReplicaKey>) -> bool {
+        voter.is_none_or(|voter| self.key().matches_ids(voter.node, voter.directory))
     }
 }

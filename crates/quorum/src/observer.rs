@@ -13,8 +13,8 @@
 //! - A response that no controller of this cluster would send is an [`InvalidResponse`], and all of it is
 //!   ignored.
 
-mod answers;
 mod records;
+mod responses;
 
 use bytes::Bytes;
 use klamm_cluster::metadata_log::METADATA_TOPIC_ID;
@@ -30,14 +30,14 @@ use klamm_protocol::messages::fetch_snapshot::{
 };
 use klamm_protocol::time::MonoMs;
 
-use crate::log_facts::LogFacts;
+use crate::log_summary::LogSummary;
 
 /// The topic of the metadata log. It has only partition 0.
 pub(crate) const METADATA_TOPIC: &str = "__cluster_metadata";
 /// How long the leader may delay a fetch when it has nothing to send.
 const FETCH_WAIT_MS: i32 = 500;
 /// The backoff after an unusable response. The value matches Kafka's `reconnect.backoff.max.ms`.
-const UNFIT_BACKOFF_MS: u64 = 1_000;
+const ERROR_BACKOFF_MS: u64 = 1_000;
 
 /// The address of a controller.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -74,14 +74,14 @@ pub struct ObserverSettings {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// Send the request, and pass the response to [`Observer::handle_response`].
-    Ask(Address, Question),
+    SendRequest(Address, FollowerRequest),
     /// Wait until this time.
     Wait(MonoMs),
 }
 
 /// A request from a follower or observer to a controller.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Question {
+pub enum FollowerRequest {
     /// Fetches records.
     Fetch(FetchRequest),
     /// Fetches a chunk of a snapshot.
@@ -90,7 +90,7 @@ pub enum Question {
 
 /// The response to a [`FollowerRequest`].
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum FollowerResponse {
     /// The response to [`FollowerRequest::Fetch`].
     Fetch(FetchResponse),
     /// The response to [`FollowerRequest::FetchSnapshot`].
@@ -99,7 +99,7 @@ pub enum Answer {
 
 /// The change to the local log that a response requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum LogChange {
     /// No change.
     None,
     /// Append these batches.
@@ -123,7 +123,7 @@ pub enum Change {
 
 /// A response that no controller of this cluster would send. The messages refer to the peer as "it".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum InvalidResponse {
     /// The peer belongs to another cluster.
     #[error(
         "it belongs to another cluster (this node's cluster.id is {0}); configure the controllers of \
@@ -138,10 +138,10 @@ pub enum Unfit {
     OtherVoter,
     /// The peer rejected the request.
     #[error("it responded with {}", .0.name())]
-    Refuses(ErrorCode),
+    Rejected(ErrorCode),
     /// The response does not match the request.
     #[error("its response does not match the request")]
-    OffTopic,
+    Mismatched,
     /// Two nodes claim to lead the same epoch.
     #[error("it reports node {named} as the leader of epoch {epoch}, but node {known} leads that epoch")]
     SecondLeader {
@@ -157,13 +157,13 @@ pub enum Unfit {
         "it reports this node ({0}) as the leader, so a controller already uses this node.id; choose \
          another node.id"
     )]
-    NamesThisNode(NodeId),
+    DuplicateNodeId(NodeId),
     /// The response would remove committed records.
     #[error(
         "it requires truncating the log to offset {to}, but all records below offset {committed} are \
          committed"
     )]
-    CutsCommitted {
+    TruncatesCommitted {
         /// The offset that the log would be truncated to.
         to: Offset,
         /// The offset below which all records are committed.
@@ -188,7 +188,7 @@ struct Download {
 
 /// The epoch and leader, as reported by another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct LeaderHint {
     /// The latest epoch that the node knows.
     pub epoch: LeaderEpoch,
     /// The leader of that epoch, or -1 if there is none.
@@ -204,7 +204,7 @@ struct Leader {
     /// `None` if the node that reported the leader gave no address.
     address: Option<Address>,
     /// Whether the leader has responded to a fetch and has not been lost since.
-    has_answered: bool,
+    is_live: bool,
 }
 
 /// The state machine that follows the quorum's leader.
@@ -220,19 +220,24 @@ pub struct Observer {
     committed: Offset,
     download: Option<Download>,
     /// When the leader last responded.
-    heard_at: MonoMs,
+    last_leader_contact: MonoMs,
     retry_at: MonoMs,
     /// Selects the next bootstrap server.
-    turn: usize,
+    next_server: usize,
     /// The epoch in which the in-flight request was sent.
-    asked_epoch: LeaderEpoch,
+    request_epoch: LeaderEpoch,
 }
 
 impl Observer {
     /// Creates an observer that has seen `epoch` and knows that all records below `committed` are committed.
     /// `first_server` can be any number, and selects the bootstrap server to try first.
     #[must_use]
-    pub fn new(settings: ObserverSettings, epoch: LeaderEpoch, committed: Offset, turn: usize) -> Self {
+    pub fn new(
+        settings: ObserverSettings,
+        epoch: LeaderEpoch,
+        committed: Offset,
+        first_server: usize,
+    ) -> Self {
         Self {
             settings,
             epoch,
@@ -241,10 +246,10 @@ impl Observer {
             knows_watermark: false,
             committed,
             download: None,
-            heard_at: MonoMs(0),
+            last_leader_contact: MonoMs(0),
             retry_at: MonoMs(0),
-            turn,
-            asked_epoch: epoch,
+            next_server: first_server,
+            request_epoch: epoch,
         }
     }
 
@@ -279,20 +284,20 @@ impl Observer {
     }
 
     /// When the leader last responded, or was first reported by another node.
-    pub(crate) fn heard_at(&self) -> MonoMs {
-        self.heard_at
+    pub(crate) fn last_leader_contact(&self) -> MonoMs {
+        self.last_leader_contact
     }
 
     /// Whether the leader of this epoch has responded, and has not resigned or become unreachable since.
     #[must_use]
-    pub fn has_leaders_answer(&self) -> bool {
-        self.leader.as_ref().is_some_and(|leader| leader.has_answered)
+    pub fn has_live_leader(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.is_live)
     }
 
     /// Records that the leader has resigned or does not respond.
-    pub(crate) fn leader_goes(&mut self) {
+    pub(crate) fn mark_leader_lost(&mut self) {
         if let Some(leader) = &mut self.leader {
-            leader.has_answered = false;
+            leader.is_live = false;
         }
     }
 
@@ -311,17 +316,17 @@ impl Observer {
     }
 
     /// Returns what to do next, given the current state of the log.
-    pub fn next(&mut self, now: MonoMs, log: &LogFacts) -> Step {
+    pub fn next(&mut self, now: MonoMs, log: &LogSummary) -> Step {
         if now < self.retry_at {
             return Step::Wait(self.retry_at);
         }
-        let Some(whom) = self.whom_to_ask(now) else { return Step::Wait(now.plus_ms(UNFIT_BACKOFF_MS)) };
-        self.asked_epoch = self.epoch;
-        let question = match self.download {
-            Some(download) => Question::FetchSnapshot(self.fetch_snapshot(download)),
-            None => Question::Fetch(self.fetch(log)),
+        let Some(address) = self.choose_target(now) else { return Step::Wait(now.plus_ms(ERROR_BACKOFF_MS)) };
+        self.request_epoch = self.epoch;
+        let request = match self.download {
+            Some(download) => FollowerRequest::FetchSnapshot(self.fetch_snapshot(download)),
+            None => FollowerRequest::Fetch(self.fetch(log)),
         };
-        Step::Ask(whom, question)
+        Step::SendRequest(address, request)
     }
 
     /// Handles the result of the in-flight request: its response, or `None` if the connection failed or timed
@@ -330,25 +335,32 @@ impl Observer {
     /// # Errors
     /// Returns [`InvalidResponse`] for a response that no controller would send. The observer then backs off
     /// before its next request.
-    pub fn answered(&mut self, now: MonoMs, log: &LogFacts, answer: Option<Answer>) -> Result<Change, Unfit> {
-        let change = match answer {
+    pub fn handle_response(
+        &mut self,
+        now: MonoMs,
+        log: &LogSummary,
+        result: Option<FollowerResponse>,
+    ) -> Result<LogChange, InvalidResponse> {
+        let change = match result {
             None => {
-                self.ask_elsewhere(now, self.settings.retry_backoff_ms);
-                Ok(Change::None)
+                self.back_off(now, self.settings.retry_backoff_ms);
+                Ok(LogChange::None)
             }
-            Some(Answer::Fetch(response)) if self.download.is_none() => self.take_fetch(now, log, response),
-            Some(Answer::FetchSnapshot(response)) if self.download.is_some() => {
-                self.take_snapshot(now, response)
+            Some(FollowerResponse::Fetch(response)) if self.download.is_none() => {
+                self.handle_fetch_response(now, log, response)
             }
-            Some(_) => Err(Unfit::OffTopic),
+            Some(FollowerResponse::FetchSnapshot(response)) if self.download.is_some() => {
+                self.handle_snapshot_response(now, response)
+            }
+            Some(_) => Err(InvalidResponse::Mismatched),
         };
         // Do this even on a node that is not a voter according to its own log. It may have been added as one,
         // and may then receive a pre-vote request.
-        if now.since_ms(self.heard_at) > self.settings.fetch_timeout_ms {
-            self.leader_goes();
+        if now.since_ms(self.last_leader_contact) > self.settings.fetch_timeout_ms {
+            self.mark_leader_lost();
         }
         if change.is_err() {
-            self.ask_elsewhere(now, UNFIT_BACKOFF_MS);
+            self.back_off(now, ERROR_BACKOFF_MS);
         }
         change
     }
@@ -359,32 +371,32 @@ impl Observer {
     }
 
     /// Reports that a [`LogChange`] could not be applied. Another node may be able to send valid data.
-    pub fn log_refused(&mut self, now: MonoMs) {
+    pub fn log_change_failed(&mut self, now: MonoMs) {
         self.download = None;
-        self.ask_elsewhere(now, UNFIT_BACKOFF_MS);
+        self.back_off(now, ERROR_BACKOFF_MS);
     }
 
     /// Chooses where to send the next request. That is the leader for as long as it responds. Otherwise the
     /// bootstrap servers and the leader are tried in turn, until one reports a leader. Returns `None` if
     /// there is no other node.
-    fn whom_to_ask(&self, now: MonoMs) -> Option<Address> {
+    fn choose_target(&self, now: MonoMs) -> Option<Address> {
         let leader = self.leader.as_ref().and_then(|leader| leader.address.as_ref());
-        let is_silent = now.since_ms(self.heard_at) > self.settings.fetch_timeout_ms;
+        let is_silent = now.since_ms(self.last_leader_contact) > self.settings.fetch_timeout_ms;
         if let Some(leader) = leader.filter(|_| !is_silent) {
             return Some(leader.clone());
         }
         let servers = &self.settings.bootstrap_servers;
-        let place = self.turn % (servers.len() + usize::from(leader.is_some())).max(1);
-        servers.get(place).or(leader).cloned()
+        let index = self.next_server % (servers.len() + usize::from(leader.is_some())).max(1);
+        servers.get(index).or(leader).cloned()
     }
 
     /// Backs off after a failed request, and moves on to the next bootstrap server.
-    fn ask_elsewhere(&mut self, now: MonoMs, backoff_ms: u64) {
-        self.turn = self.turn.wrapping_add(1);
+    fn back_off(&mut self, now: MonoMs, backoff_ms: u64) {
+        self.next_server = self.next_server.wrapping_add(1);
         self.retry_at = now.plus_ms(backoff_ms);
     }
 
-    fn fetch(&self, log: &LogFacts) -> FetchRequest {
+    fn fetch(&self, log: &LogSummary) -> FetchRequest {
         let partition = FetchPartition {
             partition: 0,
             current_leader_epoch: self.epoch.0,

@@ -14,9 +14,9 @@ use klamm_protocol::messages::fetch_snapshot::{
     self as snapshots, FetchSnapshotRequest, FetchSnapshotResponse, ResponsePartitionSnapshot,
     ResponseSnapshotId, ResponseTopicSnapshot,
 };
-use klamm_protocol::records::{BatchBuilder, Scanned, scan_batches};
-use klamm_quorum::log_facts::LogFacts;
-use klamm_quorum::observer::{Address, Answer, Change, Question};
+use klamm_protocol::records::{BatchBuilder, ScannedEntry, scan_batches};
+use klamm_quorum::log_summary::LogSummary;
+use klamm_quorum::observer::{Address, FollowerRequest, FollowerResponse, LogChange};
 
 /// A log record, consisting of its epoch and a unique value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,8 +26,8 @@ pub struct Record {
 }
 
 /// Encodes a record as its own batch, so that every offset is a batch boundary.
-pub fn encode(at: i64, record: Record) -> Bytes {
-    let mut batch = BatchBuilder::new().base_offset(Offset(at)).leader_epoch(LeaderEpoch(record.epoch));
+pub fn encode(offset: i64, record: Record) -> Bytes {
+    let mut batch = BatchBuilder::new().base_offset(Offset(offset)).leader_epoch(LeaderEpoch(record.epoch));
     batch.push(0, None, Some(&record.value.to_be_bytes()), &[]);
     batch.build()
 }
@@ -35,7 +35,7 @@ pub fn encode(at: i64, record: Record) -> Bytes {
 /// Decodes the records of a region.
 pub fn decode(region: &Bytes) -> Vec<Record> {
     let record = |scanned| {
-        let Ok(Scanned::Batch(batch)) = scanned else { panic!("{scanned:?}") };
+        let Ok(ScannedEntry::Batch(batch)) = scanned else { panic!("{scanned:?}") };
         // The batch header is followed by the length, attributes, two deltas, a null key, the value length,
         // the value and a header count of zero.
         let value = &batch.bytes[batch.bytes.len() - 9..batch.bytes.len() - 1];
@@ -64,35 +64,35 @@ impl Log {
         self.records.last().map_or(0, |record| record.epoch)
     }
 
-    pub fn facts(&self) -> LogFacts {
+    pub fn summary(&self) -> LogSummary {
         let mut epochs: Vec<(LeaderEpoch, Offset)> = Vec::new();
-        for (at, record) in self.records.iter().enumerate().skip(self.start() as usize) {
+        for (offset, record) in self.records.iter().enumerate().skip(self.start() as usize) {
             if epochs.last().is_none_or(|(last, _)| last.0 < record.epoch) {
-                epochs.push((LeaderEpoch(record.epoch), Offset(at as i64)));
+                epochs.push((LeaderEpoch(record.epoch), Offset(offset as i64)));
             }
         }
         let end = Offset(self.end());
-        LogFacts {
+        LogSummary {
             snapshot: self.snapshot,
             start: self.snapshot,
             epochs,
             end,
             durable_end: end,
-            ..LogFacts::default()
+            ..LogSummary::default()
         }
     }
 
     /// Applies a change from the observer. `download` holds the part of a snapshot file that has been
     /// received.
-    pub fn change(&mut self, change: Change, download: &mut Vec<u8>) {
+    pub fn change(&mut self, change: LogChange, download: &mut Vec<u8>) {
         match change {
-            Change::None => {}
-            Change::Append(batches) => self.records.extend(decode(&batches)),
-            Change::Truncate(to) => {
+            LogChange::None => {}
+            LogChange::Append(batches) => self.records.extend(decode(&batches)),
+            LogChange::Truncate(to) => {
                 assert!(to.0 >= self.start() && to.0 < self.end());
                 self.records.truncate(to.0 as usize);
             }
-            Change::Snapshot { id, position, bytes, is_last } => {
+            LogChange::Snapshot { id, position, bytes, is_last } => {
                 download.truncate(position as usize);
                 assert_eq!(download.len() as u64, position);
                 download.extend_from_slice(&bytes);
@@ -109,8 +109,8 @@ impl Log {
     /// first batch.
     pub fn region(&self, from: i64, bytes_max: i32) -> Bytes {
         let mut bytes = Vec::new();
-        for (at, record) in self.records.iter().enumerate().skip(from as usize) {
-            bytes.extend_from_slice(&encode(at as i64, *record));
+        for (offset, record) in self.records.iter().enumerate().skip(from as usize) {
+            bytes.extend_from_slice(&encode(offset as i64, *record));
         }
         bytes.truncate((bytes_max as usize).max(80));
         Bytes::from(bytes)
@@ -155,7 +155,7 @@ impl Quorum {
     }
 
     /// The index of the controller at this address. Its node id is the index plus 100.
-    pub fn at(&self, address: &Address) -> usize {
+    pub fn index_of(&self, address: &Address) -> usize {
         (0..self.logs.len()).find(|index| Self::address(*index) == *address).expect("a controller's address")
     }
 
@@ -220,17 +220,17 @@ impl Quorum {
     }
 
     /// Returns the response of controller `index`.
-    pub fn answer(&self, index: usize, question: &Question) -> Answer {
-        match question {
-            Question::Fetch(request) => Answer::Fetch(self.answer_fetch(index, request)),
-            Question::FetchSnapshot(request) => {
-                Answer::FetchSnapshot(self.answer_fetch_snapshot(index, request))
+    pub fn respond(&self, index: usize, request: &FollowerRequest) -> FollowerResponse {
+        match request {
+            FollowerRequest::Fetch(request) => FollowerResponse::Fetch(self.respond_to_fetch(index, request)),
+            FollowerRequest::FetchSnapshot(request) => {
+                FollowerResponse::FetchSnapshot(self.respond_to_fetch_snapshot(index, request))
             }
         }
     }
 
     /// The error with which `index` rejects a request to the leader of `epoch`, or `ErrorCode::None`.
-    fn refusal(&self, index: usize, epoch: i32) -> ErrorCode {
+    fn leader_request_error(&self, index: usize, epoch: i32) -> ErrorCode {
         let (known, leader) = self.known[index];
         if epoch < known {
             ErrorCode::FencedLeaderEpoch
@@ -248,10 +248,10 @@ impl Quorum {
         (leader.map_or(-1, |leader| 100 + leader as i32), epoch)
     }
 
-    fn answer_fetch(&self, index: usize, request: &FetchRequest) -> FetchResponse {
-        let asked = &request.topics[0].partitions[0];
+    fn respond_to_fetch(&self, index: usize, request: &FetchRequest) -> FetchResponse {
+        let requested = &request.topics[0].partitions[0];
         let (leader_id, leader_epoch) = self.leader_of(index);
-        let error = self.refusal(index, asked.current_leader_epoch);
+        let error = self.leader_request_error(index, requested.current_leader_epoch);
         let mut partition = PartitionData {
             error_code: error.code(),
             high_watermark: -1,
@@ -261,8 +261,8 @@ impl Quorum {
         if error == ErrorCode::None {
             partition.high_watermark = if self.leader == Some(index) { self.watermark } else { -1 };
             let log = &self.logs[index];
-            let from = asked.fetch_offset;
-            let last_epoch = asked.last_fetched_epoch;
+            let from = requested.fetch_offset;
+            let last_epoch = requested.last_fetched_epoch;
             let before = match from {
                 0 => 0,
                 from if from <= log.end() => log.records[from as usize - 1].epoch,
@@ -298,11 +298,15 @@ impl Quorum {
         }
     }
 
-    fn answer_fetch_snapshot(&self, index: usize, request: &FetchSnapshotRequest) -> FetchSnapshotResponse {
-        let asked = &request.topics[0].partitions[0];
+    fn respond_to_fetch_snapshot(
+        &self,
+        index: usize,
+        request: &FetchSnapshotRequest,
+    ) -> FetchSnapshotResponse {
+        let requested = &request.topics[0].partitions[0];
         let (leader_id, leader_epoch) = self.leader_of(index);
-        let id = (asked.snapshot_id.end_offset, asked.snapshot_id.epoch);
-        let mut error = self.refusal(index, asked.current_leader_epoch);
+        let id = (requested.snapshot_id.end_offset, requested.snapshot_id.epoch);
+        let mut error = self.leader_request_error(index, requested.current_leader_epoch);
         let held = self.logs[index].snapshot.map(|snapshot| (snapshot.end_offset.0, snapshot.epoch.0));
         if error == ErrorCode::None && held != Some(id) {
             error = ErrorCode::SnapshotNotFound;
@@ -315,10 +319,10 @@ impl Quorum {
         };
         if error == ErrorCode::None {
             let file = snapshot_file(&self.logs[index].records[..id.0 as usize]);
-            let from = asked.position as usize;
+            let from = requested.position as usize;
             let to = file.len().min(from + request.max_bytes as usize);
             partition.size = file.len() as i64;
-            partition.position = asked.position;
+            partition.position = requested.position;
             partition.unaligned_records = Some(file.slice(from..to).into());
         }
         let topic = ResponseTopicSnapshot { name: "__cluster_metadata".into(), partitions: vec![partition] };
@@ -328,5 +332,5 @@ impl Quorum {
 
 /// Builds a snapshot file, which in this model is just the records in order.
 pub fn snapshot_file(records: &[Record]) -> Bytes {
-    records.iter().enumerate().flat_map(|(at, record)| encode(at as i64, *record)).collect()
+    records.iter().enumerate().flat_map(|(offset, record)| encode(offset as i64, *record)).collect()
 }

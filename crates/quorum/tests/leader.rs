@@ -6,14 +6,14 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
 use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use klamm_protocol::time::MonoMs;
-use klamm_quorum::log_facts::{LogFacts, Voters};
+use klamm_quorum::log_summary::{LogSummary, Voters};
 use klamm_quorum::member::messages::Reply;
 use klamm_quorum::member::{
-    Action, AskerId, Election, Event, Member, ReplicaKey, Request, Response, VoterChange,
+    Action, CallerId, ElectionState, Event, Member, ReplicaKey, Request, Response, VoterChange,
 };
-use klamm_quorum::observer::{Question, Told};
+use klamm_quorum::observer::{FollowerRequest, LeaderHint};
 
-use crate::member::{key, log, started};
+use crate::member::{initial_state, key, log};
 use crate::member_simulation::settings;
 
 const EPOCH: LeaderEpoch = LeaderEpoch(6);
@@ -21,13 +21,13 @@ const EPOCH: LeaderEpoch = LeaderEpoch(6);
 /// Controller 0 of three, with a log whose writes are durable immediately.
 struct Node {
     member: Member,
-    log: LogFacts,
+    log: LogSummary,
     now: MonoMs,
 }
 
 impl Node {
     /// Creates a node whose election timeout has expired, and returns the actions that it takes.
-    fn waking(is_dynamic: bool) -> (Self, Vec<Action>) {
+    fn timed_out(is_dynamic: bool) -> (Self, Vec<Action>) {
         let mut log = log();
         log.voters.all = (0..3).map(voter).collect();
         if !is_dynamic {
@@ -35,27 +35,29 @@ impl Node {
             log.voters.end = None;
             log.voters.is_dynamic = false;
         }
-        let election = Election { epoch: LeaderEpoch(5), leader: None, voted: None };
+        let election = ElectionState { epoch: LeaderEpoch(5), leader: None, voted: None };
         let now = MonoMs(0);
         let mut node =
-            Self { member: Member::new(settings(0, 3), started(election), &log, now, 1), log, now };
+            Self { member: Member::new(settings(0, 3), initial_state(election), &log, now, 1), log, now };
         let actions = node.after(2_000);
         (node, actions)
     }
 
     fn elected(is_dynamic: bool) -> Self {
-        let (mut node, pre_votes) = Self::waking(is_dynamic);
+        let (mut node, pre_votes) = Self::timed_out(is_dynamic);
         let votes = node.grant(&pre_votes);
         node.grant(&votes);
-        assert_eq!(node.member.leads(), Some(EPOCH));
+        assert_eq!(node.member.leading_epoch(), Some(EPOCH));
         node
     }
 
-    fn grant(&mut self, asked: &[Action]) -> Vec<Action> {
-        let Some(Action::Ask(question, _, Request::Vote(vote))) = asked.last() else { panic!("{asked:?}") };
-        let leader = Told { epoch: vote.epoch, leader: NodeId(-1), address: None };
+    fn grant(&mut self, requests: &[Action]) -> Vec<Action> {
+        let Some(Action::SendRequest(request_id, _, Request::Vote(vote))) = requests.last() else {
+            panic!("{requests:?}")
+        };
+        let leader = LeaderHint { epoch: vote.epoch, leader: NodeId(-1), address: None };
         let reply = Reply { error: ErrorCode::None, is_granted: true, leader };
-        self.handle(Event::Answered(*question, Ok(Response::Reply(reply))))
+        self.handle(Event::RequestCompleted(*request_id, Ok(Response::Reply(reply))))
     }
 
     fn handle(&mut self, event: Event) -> Vec<Action> {
@@ -96,18 +98,20 @@ impl Node {
             ..Default::default()
         }];
         let request = FetchRequest { replica_id: node, max_wait_ms: 500, topics, ..Default::default() };
-        self.handle(Event::Asked(AskerId(1), Request::Follow(Question::Fetch(request))))
+        self.handle(Event::RequestReceived(CallerId(1), Request::Follow(FollowerRequest::Fetch(request))))
     }
 
     fn change(&mut self, change: VoterChange) -> Option<ErrorCode> {
-        outcome(self.handle(Event::ChangeVoters(AskerId(2), change)))
+        outcome(self.handle(Event::ChangeVoters(CallerId(2), change)))
     }
 }
 
 /// The result of a voter change, if the actions include its response.
 fn outcome(actions: Vec<Action>) -> Option<ErrorCode> {
     actions.into_iter().find_map(|action| match action {
-        Action::AnswerChange(_, result) => Some(result.map_or_else(|error| error.code, |()| ErrorCode::None)),
+        Action::RespondToVoterChange(_, result) => {
+            Some(result.map_or_else(|error| error.code, |()| ErrorCode::None))
+        }
         _ => None,
     })
 }
@@ -121,17 +125,19 @@ fn voter(node: i32) -> Voter {
 }
 
 fn add(node: i32) -> VoterChange {
-    VoterChange::Add { voter: voter(node), waits: true }
+    VoterChange::Add { voter: voter(node), ack_when_committed: true }
 }
 
 #[test]
 fn new_epoch_starts_only_after_a_majority_grants_the_pre_vote() {
-    let (mut node, asked) = Node::waking(true);
+    let (mut node, requests) = Node::timed_out(true);
     assert!(
-        asked.iter().all(|action| matches!(action, Action::Ask(_, _, Request::Vote(vote)) if vote.is_pre))
+        requests.iter().all(
+            |action| matches!(action, Action::SendRequest(_, _, Request::Vote(vote)) if vote.is_pre_vote)
+        )
     );
-    let election = Election { epoch: EPOCH, leader: None, voted: Some(key(0)) };
-    assert_eq!(node.grant(&asked)[0], Action::Persist(election));
+    let election = ElectionState { epoch: EPOCH, leader: None, voted: Some(key(0)) };
+    assert_eq!(node.grant(&requests)[0], Action::Persist(election));
 }
 
 #[test]
@@ -140,8 +146,8 @@ fn leader_without_fetches_resigns_before_handling_a_late_fetch() {
     node.fetch(2);
     node.now = node.now.plus_ms(60_000);
     let actions = node.fetch(1);
-    assert_eq!(node.member.leads(), None);
-    let Action::Ask(_, _, Request::EndEpoch(end)) = &actions[0] else { panic!("{actions:?}") };
+    assert_eq!(node.member.leading_epoch(), None);
+    let Action::SendRequest(_, _, Request::EndEpoch(end)) = &actions[0] else { panic!("{actions:?}") };
     assert_eq!(end.successors, [key(2), key(1)]);
 }
 
@@ -151,16 +157,16 @@ fn begin_epoch_is_resent_to_a_voter_that_does_not_fetch() {
     node.after(900);
     node.fetch(1);
     let actions = node.after(100);
-    let [Action::Ask(_, _, Request::BeginEpoch(begin))] = &actions[..] else { panic!("{actions:?}") };
+    let [Action::SendRequest(_, _, Request::BeginEpoch(begin))] = &actions[..] else { panic!("{actions:?}") };
     assert_eq!(begin.voter, Some(key(2)));
 }
 
 #[test]
 fn fetch_is_delayed_only_while_there_is_nothing_to_send() {
     let mut node = Node::elected(true);
-    assert!(matches!(node.fetch(1)[..], [Action::AnswerRecords(..)]), "the high watermark has advanced");
+    assert!(matches!(node.fetch(1)[..], [Action::RespondWithRecords(..)]), "the high watermark has advanced");
     assert_eq!(node.fetch(1), []);
-    assert!(matches!(node.after(500)[..], [Action::AnswerRecords(..)]));
+    assert!(matches!(node.after(500)[..], [Action::RespondWithRecords(..)]));
 }
 
 #[test]
@@ -189,8 +195,8 @@ fn removed_leader_does_not_count_and_resigns_on_commit() {
     let other_disk = ReplicaKey { node: NodeId(1), ..key(7) };
     assert_eq!(node.change(VoterChange::Remove(other_disk)), Some(ErrorCode::VoterNotFound));
     assert_eq!(node.change(VoterChange::Remove(key(0))), None);
-    assert_eq!((outcome(node.fetch(1)), node.member.leads()), (None, Some(EPOCH)));
-    assert_eq!((outcome(node.fetch(2)), node.member.leads()), (Some(ErrorCode::None), None));
+    assert_eq!((outcome(node.fetch(1)), node.member.leading_epoch()), (None, Some(EPOCH)));
+    assert_eq!((outcome(node.fetch(2)), node.member.leading_epoch()), (Some(ErrorCode::None), None));
 }
 
 #[test]
@@ -216,6 +222,6 @@ fn static_quorum_becomes_dynamic_once_all_voters_report_their_directories() {
     node.change(VoterChange::Update(voter(2), EPOCH));
     let records =
         vec![ControlRecord::KraftVersion(1), ControlRecord::KraftVoters((0..3).map(voter).collect())];
-    assert_eq!(node.handle(Event::ChangeVoters(AskerId(2), upgrade())), [Action::Write(EPOCH, records)]);
+    assert_eq!(node.handle(Event::ChangeVoters(CallerId(2), upgrade())), [Action::Write(EPOCH, records)]);
     assert_eq!(outcome(node.fetch(1)), Some(ErrorCode::None));
 }

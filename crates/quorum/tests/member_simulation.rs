@@ -19,14 +19,15 @@ use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset, Uuid};
 use klamm_protocol::time::MonoMs;
-use klamm_quorum::log_facts::{LogFacts, Voters};
+use klamm_quorum::log_summary::{LogSummary, Voters};
 use klamm_quorum::member::{
-    Action, AskerId, Election, Event, Lost, Member, MemberSettings, QuestionId, Request, Response, Start,
+    Action, CallerId, ElectionState, Event, InitialState, Member, MemberSettings, Request, RequestFailure,
+    RequestId, Response,
 };
-use klamm_quorum::observer::{Address, Answer, ObserverSettings, Unfit};
+use klamm_quorum::observer::{Address, FollowerResponse, InvalidResponse, ObserverSettings};
 
 use crate::controllers::{Log, Record, snapshot_file};
-use crate::observer_simulation::Random;
+use crate::observer_simulation::Rng;
 
 /// How long faults are injected, in virtual time.
 const FAULTS_MS: u64 = 60_000;
@@ -41,64 +42,64 @@ struct Node {
     log: Log,
     /// The log that would remain after a power loss.
     durable: Log,
-    election: Election,
+    election: ElectionState,
     has_joined: bool,
     directory: DirectoryId,
     download: Vec<u8>,
     /// Increases with each restart. Events for an earlier incarnation are dropped.
-    life: u64,
+    incarnation: u64,
     is_up: bool,
     /// The node is paused until this time.
-    stands_until: u64,
+    paused_until: u64,
     committed: i64,
 }
 
 /// A scheduled event and the node that it is for.
-enum Due {
+enum Scheduled {
     /// The node wakes up.
     Wake(usize, u64),
     /// The node's log is flushed up to this length.
     Flushed(usize, u64, usize),
-    Arrives(usize, Envelope),
-    Answered(usize, u64, QuestionId, Result<Response, Lost>),
+    RequestArrives(usize, Envelope),
+    RequestCompletes(usize, u64, RequestId, Result<Response, RequestFailure>),
 }
 
 /// A request in transit, with what is needed to route its response.
 struct Envelope {
     from: usize,
-    life: u64,
-    question: QuestionId,
+    incarnation: u64,
+    request_id: RequestId,
     request: Request,
 }
 
 /// A bug that is injected on purpose, to check that the simulation detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sabotage {
+enum InjectedBug {
     /// A restart loses the vote.
     VoteNotPersisted,
     /// A leader counts its own log before it is flushed.
     CountsBeforeFlush,
     /// The voter set changes while the previous change is uncommitted.
-    ChangesAtOnce,
+    OverlappingVoterChanges,
     /// A node with an empty disk votes without restrictions.
     EmptyDiskVotes,
 }
 
-struct World {
+struct Simulation {
     nodes: Vec<Node>,
     /// The voter set that applies before any voters record.
-    first_voters: Voters,
+    initial_voters: Voters,
     /// The voter set of each voters record, keyed by the record's value.
     voter_records: BTreeMap<u64, Vec<Voter>>,
-    sabotage: Option<Sabotage>,
+    bug: Option<InjectedBug>,
     now: u64,
-    agenda: BTreeMap<(u64, u64), Due>,
+    events: BTreeMap<(u64, u64), Scheduled>,
     sequence: u64,
-    random: Random,
+    rng: Rng,
     /// For each request that a node has not responded to yet, where the response goes.
-    askers: BTreeMap<(usize, AskerId), (usize, u64, QuestionId)>,
+    callers: BTreeMap<(usize, CallerId), (usize, u64, RequestId)>,
     /// The broken links, as pairs of sender and receiver.
-    cut: Vec<(usize, usize)>,
+    broken_links: Vec<(usize, usize)>,
     is_quiet: bool,
     leaders: BTreeMap<i32, usize>,
     committed: Vec<Record>,
@@ -128,89 +129,89 @@ pub fn settings(index: usize, count: usize) -> MemberSettings {
     }
 }
 
-impl World {
-    fn new(seed: u64, sabotage: Option<Sabotage>) -> Self {
-        let mut random = Random(seed);
-        let voters = 1 + random.below(5);
+impl Simulation {
+    fn new(seed: u64, bug: Option<InjectedBug>) -> Self {
+        let mut rng = Rng(seed);
+        let voters = 1 + rng.below(5);
         // Some nodes only observe, as brokers do.
-        let count = voters + random.below(3);
-        let first_voters = voters::first(voters, random.below(2) == 0);
-        let election = Election { epoch: LeaderEpoch(0), leader: None, voted: None };
-        let start = Start { election, committed: Offset(0), has_joined: false };
-        let facts = LogFacts::default();
+        let count = voters + rng.below(3);
+        let first_voters = voters::initial(voters, rng.below(2) == 0);
+        let election = ElectionState { epoch: LeaderEpoch(0), leader: None, voted: None };
+        let start = InitialState { election, committed: Offset(0), has_joined: false };
+        let summary = LogSummary::default();
         let node = |index| Node {
-            member: Member::new(settings(index, count), start, &facts, MonoMs(0), seed + index as u64),
+            member: Member::new(settings(index, count), start, &summary, MonoMs(0), seed + index as u64),
             log: Log::default(),
             durable: Log::default(),
             election,
             directory: settings(index, 0).observer.directory,
             has_joined: false,
             download: Vec::new(),
-            life: 0,
+            incarnation: 0,
             is_up: true,
-            stands_until: 0,
+            paused_until: 0,
             committed: 0,
         };
-        let mut world = Self {
+        let mut sim = Self {
             nodes: (0..count).map(node).collect(),
-            first_voters,
+            initial_voters: first_voters,
             voter_records: BTreeMap::new(),
-            sabotage,
+            bug,
             now: 0,
-            agenda: BTreeMap::new(),
+            events: BTreeMap::new(),
             sequence: 0,
-            random,
-            askers: BTreeMap::new(),
-            cut: Vec::new(),
+            rng,
+            callers: BTreeMap::new(),
+            broken_links: Vec::new(),
             is_quiet: false,
             leaders: BTreeMap::new(),
             committed: Vec::new(),
             next_value: 0,
         };
-        (0..count).for_each(|index| world.plan(0, Due::Wake(index, 0)));
-        world
+        (0..count).for_each(|index| sim.schedule(0, Scheduled::Wake(index, 0)));
+        sim
     }
 
-    fn plan(&mut self, after_ms: u64, due: Due) {
+    fn schedule(&mut self, after_ms: u64, event: Scheduled) {
         self.sequence += 1;
-        self.agenda.insert((self.now + after_ms, self.sequence), due);
+        self.events.insert((self.now + after_ms, self.sequence), event);
     }
 
-    fn facts(&self, index: usize) -> LogFacts {
+    fn summary(&self, index: usize) -> LogSummary {
         let node = &self.nodes[index];
         let (mut voters, earlier_voters) = self.voters_of(&node.log.records);
         let mut durable_end = Offset(node.durable.end());
-        match self.sabotage {
-            Some(Sabotage::CountsBeforeFlush) => durable_end = Offset(node.log.end()),
-            Some(Sabotage::ChangesAtOnce) => voters.end = voters.end.and(Some(Offset(0))),
+        match self.bug {
+            Some(InjectedBug::CountsBeforeFlush) => durable_end = Offset(node.log.end()),
+            Some(InjectedBug::OverlappingVoterChanges) => voters.end = voters.end.and(Some(Offset(0))),
             _ => {}
         }
-        LogFacts { voters, earlier_voters, durable_end, ..node.log.facts() }
+        LogSummary { voters, previous_voters: earlier_voters, durable_end, ..node.log.summary() }
     }
 
     /// Passes an event to a node and performs the resulting actions.
     fn handle(&mut self, index: usize, event: Event) {
         let mut event = Some(event);
         while let Some(next) = event.take() {
-            let facts = self.facts(index);
-            let actions = self.nodes[index].member.handle(MonoMs(self.now), &facts, next);
+            let summary = self.summary(index);
+            let actions = self.nodes[index].member.handle(MonoMs(self.now), &summary, next);
             for action in actions {
-                if matches!(action, Action::Change(_) | Action::Lead(..) | Action::Write(..)) {
+                if matches!(action, Action::ChangeLog(_) | Action::Lead(..) | Action::Write(..)) {
                     event = Some(Event::Woken);
                 }
-                self.act(index, action);
+                self.perform(index, action);
             }
             self.check(index);
         }
         let node = &self.nodes[index];
-        let life = node.life;
+        let incarnation = node.incarnation;
         let wait_ms = node.member.deadline().0.saturating_sub(self.now);
         if wait_ms < 1 << 40 {
-            self.plan(wait_ms.max(1), Due::Wake(index, life));
+            self.schedule(wait_ms.max(1), Scheduled::Wake(index, incarnation));
         }
     }
 
-    fn act(&mut self, index: usize, action: Action) {
+    fn perform(&mut self, index: usize, action: Action) {
         let node = &mut self.nodes[index];
         match action {
             Action::Persist(election) => {
@@ -221,7 +222,7 @@ impl World {
                 node.election = election;
             }
             Action::Joined => node.has_joined = true,
-            Action::Change(change) => {
+            Action::ChangeLog(change) => {
                 node.log.change(change, &mut node.download);
                 // A controller flushes before it fetches again.
                 node.durable = node.log.clone();
@@ -233,21 +234,21 @@ impl World {
                 self.append_control(index, epoch, records);
             }
             Action::Write(epoch, records) => self.append_control(index, epoch, records),
-            Action::AnswerChange(..) => {}
-            Action::Ask(question, whom, request) => {
-                let envelope = Envelope { from: index, life: node.life, question, request };
+            Action::RespondToVoterChange(..) => {}
+            Action::SendRequest(request_id, target, request) => {
+                let envelope = Envelope { from: index, incarnation: node.incarnation, request_id, request };
                 let to =
-                    (0..self.nodes.len()).find(|to| address(*to) == whom).expect("the address of a node");
+                    (0..self.nodes.len()).find(|to| address(*to) == target).expect("the address of a node");
                 assert_ne!(to, index, "the node sent a request to itself");
                 self.send(index, to, envelope);
             }
-            Action::Answer(asker, response) => self.answer(index, asker, response),
-            Action::AnswerRecords(asker, mut response, from, bytes_max) => {
+            Action::Respond(caller, response) => self.respond(index, caller, response),
+            Action::RespondWithRecords(caller, mut response, from, bytes_max) => {
                 let records = node.log.region(from.0, bytes_max);
                 response.responses[0].partitions[0].records = Some(records.into());
-                self.answer(index, asker, Response::Follow(Answer::Fetch(response)));
+                self.respond(index, caller, Response::Follow(FollowerResponse::Fetch(response)));
             }
-            Action::AnswerSnapshot(asker, mut response, bytes_max) => {
+            Action::RespondWithSnapshot(caller, mut response, bytes_max) => {
                 let partition = &mut response.topics[0].partitions[0];
                 let end = partition.snapshot_id.end_offset;
                 let from = partition.position as usize;
@@ -259,12 +260,15 @@ impl World {
                 } else {
                     partition.error_code = ErrorCode::SnapshotNotFound.code();
                 }
-                self.answer(index, asker, Response::Follow(Answer::FetchSnapshot(response)));
+                self.respond(index, caller, Response::Follow(FollowerResponse::FetchSnapshot(response)));
             }
             // A late response about a lost disk can reach a node that has since truncated the record that
             // listed that disk.
-            Action::Tell(_, Unfit::OtherVoter) if !self.voter_records.is_empty() => {}
-            Action::Tell(_, unfit) => panic!("node {index} received an invalid response: {unfit}"),
+            Action::ReportInvalidResponse(_, InvalidResponse::OtherVoter)
+                if !self.voter_records.is_empty() => {}
+            Action::ReportInvalidResponse(_, invalid) => {
+                panic!("node {index} received an invalid response: {invalid}")
+            }
         }
     }
 
@@ -273,11 +277,11 @@ impl World {
         self.next_value += 1;
         let node = &mut self.nodes[index];
         node.log.records.push(Record { epoch: epoch.0, value: self.next_value });
-        let life = node.life;
+        let incarnation = node.incarnation;
         let length = node.log.records.len();
-        let slow = if self.random.below(50) == 0 { 3_000 } else { 3 };
-        let after_ms = self.random.below(slow) as u64;
-        self.plan(after_ms, Due::Flushed(index, life, length));
+        let flush_ms_max = if self.rng.below(50) == 0 { 3_000 } else { 3 };
+        let after_ms = self.rng.below(flush_ms_max) as u64;
+        self.schedule(after_ms, Scheduled::Flushed(index, incarnation, length));
     }
 
     fn append_control(&mut self, index: usize, epoch: LeaderEpoch, mut records: Vec<ControlRecord>) {
@@ -288,112 +292,115 @@ impl World {
     }
 
     fn delay(&mut self) -> u64 {
-        match self.random.below(if self.is_quiet { 30 } else { 40 }) {
-            0..30 => self.random.below(4) as u64,
-            30..39 => self.random.below(100) as u64,
-            _ => self.random.below(5_000) as u64,
+        match self.rng.below(if self.is_quiet { 30 } else { 40 }) {
+            0..30 => self.rng.below(4) as u64,
+            30..39 => self.rng.below(100) as u64,
+            _ => self.rng.below(5_000) as u64,
         }
     }
 
     fn send(&mut self, from: usize, to: usize, envelope: Envelope) {
-        let life = envelope.life;
-        let question = envelope.question;
-        if self.nodes[to].is_up && !self.cut.contains(&(from, to)) {
+        let incarnation = envelope.incarnation;
+        let request_id = envelope.request_id;
+        if self.nodes[to].is_up && !self.broken_links.contains(&(from, to)) {
             let delay = self.delay();
-            self.plan(delay, Due::Arrives(to, envelope));
-            self.plan(REQUEST_MS_MAX, Due::Answered(from, life, question, Err(Lost::Silent)));
+            self.schedule(delay, Scheduled::RequestArrives(to, envelope));
+            self.schedule(
+                REQUEST_MS_MAX,
+                Scheduled::RequestCompletes(from, incarnation, request_id, Err(RequestFailure::NoResponse)),
+            );
         } else {
-            let (after_ms, lost) = match self.nodes[to].is_up {
-                true => (REQUEST_MS_MAX, Lost::Silent),
-                false => (1, Lost::Refused),
+            let (after_ms, failure) = match self.nodes[to].is_up {
+                true => (REQUEST_MS_MAX, RequestFailure::NoResponse),
+                false => (1, RequestFailure::ConnectionRefused),
             };
-            self.plan(after_ms, Due::Answered(from, life, question, Err(lost)));
+            self.schedule(after_ms, Scheduled::RequestCompletes(from, incarnation, request_id, Err(failure)));
         }
     }
 
-    fn answer(&mut self, index: usize, asker: AskerId, response: Response) {
-        let (to, life, question) =
-            self.askers.remove(&(index, asker)).expect("each request gets only one response");
-        check_answer(&response);
-        if !self.cut.contains(&(index, to)) {
+    fn respond(&mut self, index: usize, caller: CallerId, response: Response) {
+        let (to, incarnation, request_id) =
+            self.callers.remove(&(index, caller)).expect("each request gets only one response");
+        check_response(&response);
+        if !self.broken_links.contains(&(index, to)) {
             let delay = self.delay();
-            self.plan(delay, Due::Answered(to, life, question, Ok(response)));
+            self.schedule(delay, Scheduled::RequestCompletes(to, incarnation, request_id, Ok(response)));
         }
     }
 
     fn start(&mut self, index: usize) {
         let count = self.nodes.len();
-        let facts = self.facts(index);
+        let summary = self.summary(index);
         let now = MonoMs(self.now);
         let node = &mut self.nodes[index];
         node.is_up = true;
         node.download.clear();
         // After a restart, only the records in the snapshot are known to be committed.
         let committed = Offset(node.log.start());
-        let seed = self.random.below(1 << 30) as u64;
-        let mut start = Start { election: node.election, committed, has_joined: node.has_joined };
-        start.has_joined |= self.sabotage == Some(Sabotage::EmptyDiskVotes);
-        if self.sabotage == Some(Sabotage::VoteNotPersisted) {
+        let seed = self.rng.below(1 << 30) as u64;
+        let mut start = InitialState { election: node.election, committed, has_joined: node.has_joined };
+        start.has_joined |= self.bug == Some(InjectedBug::EmptyDiskVotes);
+        if self.bug == Some(InjectedBug::VoteNotPersisted) {
             start.election.voted = None;
         }
         let mut settings = settings(index, count);
         settings.observer.directory = node.directory;
-        node.member = Member::new(settings, start, &facts, now, seed);
+        node.member = Member::new(settings, start, &summary, now, seed);
         node.committed = committed.0;
-        let life = node.life;
-        self.plan(0, Due::Wake(index, life));
+        let incarnation = node.incarnation;
+        self.schedule(0, Scheduled::Wake(index, incarnation));
     }
 
     fn kill(&mut self, index: usize, is_power_cut: bool) {
         let node = &mut self.nodes[index];
         node.is_up = false;
-        node.life += 1;
+        node.incarnation += 1;
         if is_power_cut {
             node.log = node.durable.clone();
         } else {
             node.durable = node.log.clone();
         }
-        self.askers.retain(|(of, _), _| *of != index);
+        self.callers.retain(|(owner, _), _| *owner != index);
     }
 
     /// Wipes the node's disk but keeps its node id, provided that the other voters form a majority with
     /// non-empty logs.
     fn lose_disk(&mut self, index: usize) {
-        if !self.can_do_without(index) {
+        if !self.has_majority_without(index) {
             return;
         }
         let node = &mut self.nodes[index];
         node.log = Log::default();
         node.durable = Log::default();
-        node.election = Election { epoch: LeaderEpoch(0), leader: None, voted: None };
+        node.election = ElectionState { epoch: LeaderEpoch(0), leader: None, voted: None };
         node.has_joined = false;
         self.sequence += 1;
         node.directory = DirectoryId(Uuid(1_000 + u128::from(self.sequence)));
     }
 
-    fn disturb(&mut self) {
+    fn inject_fault(&mut self) {
         let count = self.nodes.len();
-        let index = self.random.below(count);
-        match self.random.below(14) {
+        let index = self.rng.below(count);
+        match self.rng.below(14) {
             0 if self.nodes[index].is_up => {
-                let is_power_cut = self.random.below(2) == 0;
+                let is_power_cut = self.rng.below(2) == 0;
                 self.kill(index, is_power_cut);
             }
             1..=3 if !self.nodes[index].is_up => {
-                if self.random.below(4) == 0 {
+                if self.rng.below(4) == 0 {
                     self.lose_disk(index);
                 }
                 self.start(index);
             }
-            4 => self.cut.push((index, self.random.below(count))),
+            4 => self.broken_links.push((index, self.rng.below(count))),
             5 => {
-                let other = self.random.below(count);
-                self.cut.extend([(index, other), (other, index)]);
+                let other = self.rng.below(count);
+                self.broken_links.extend([(index, other), (other, index)]);
             }
-            6..=7 => self.cut.clear(),
-            8 => self.nodes[index].stands_until = self.now + self.random.below(10_000) as u64,
+            6..=7 => self.broken_links.clear(),
+            8 => self.nodes[index].paused_until = self.now + self.rng.below(10_000) as u64,
             9 => self.snapshot(index),
-            10 if self.nodes[index].is_up && self.random.below(4) == 0 => self.handle(index, Event::Resign),
+            10 if self.nodes[index].is_up && self.rng.below(4) == 0 => self.handle(index, Event::Resign),
             11 | 12 => self.change_voters(index),
             _ => {}
         }
@@ -428,7 +435,7 @@ impl World {
             let holds = |voter: &&Voter| {
                 self.disk_of(voter).is_none_or(|node| node.durable.records.starts_with(&self.committed))
             };
-            let voters = self.facts(index).voters.all;
+            let voters = self.summary(index).voters.all;
             let holders = voters.iter().filter(holds).count();
             assert!(
                 holders > voters.len() / 2,
@@ -439,33 +446,33 @@ impl World {
     }
 
     fn step(&mut self) {
-        let Some(((at, _), due)) = self.agenda.pop_first() else {
+        let Some(((time, _), event)) = self.events.pop_first() else {
             self.now += 100;
             return;
         };
-        self.now = at;
-        let (index, life) = match &due {
-            Due::Wake(index, life) | Due::Flushed(index, life, _) | Due::Answered(index, life, ..) => {
-                (*index, Some(*life))
-            }
-            Due::Arrives(index, _) => (*index, None),
+        self.now = time;
+        let (index, incarnation) = match &event {
+            Scheduled::Wake(index, incarnation)
+            | Scheduled::Flushed(index, incarnation, _)
+            | Scheduled::RequestCompletes(index, incarnation, ..) => (*index, Some(*incarnation)),
+            Scheduled::RequestArrives(index, _) => (*index, None),
         };
         let node = &self.nodes[index];
-        if !node.is_up || life.is_some_and(|life| life != node.life) {
+        if !node.is_up || incarnation.is_some_and(|incarnation| incarnation != node.incarnation) {
             return;
         }
-        if node.stands_until > self.now {
-            let after_ms = node.stands_until - self.now;
-            return self.plan(after_ms, due);
+        if node.paused_until > self.now {
+            let after_ms = node.paused_until - self.now;
+            return self.schedule(after_ms, event);
         }
-        match due {
-            Due::Wake(..) => {
+        match event {
+            Scheduled::Wake(..) => {
                 // A timer that was set before the latest deadline is stale.
                 if self.nodes[index].member.deadline().0 <= self.now {
                     self.handle(index, Event::Woken);
                 }
             }
-            Due::Flushed(_, _, length) => {
+            Scheduled::Flushed(_, _, length) => {
                 let node = &mut self.nodes[index];
                 if node.log.records.len() >= length && node.durable.records.len() < length {
                     node.durable.records = node.log.records[..length].to_vec();
@@ -473,14 +480,14 @@ impl World {
                 }
                 self.handle(index, Event::Woken);
             }
-            Due::Arrives(_, Envelope { from, life, question, request }) => {
+            Scheduled::RequestArrives(_, Envelope { from, incarnation, request_id, request }) => {
                 self.sequence += 1;
-                let asker = AskerId(self.sequence);
-                self.askers.insert((index, asker), (from, life, question));
-                self.handle(index, Event::Asked(asker, request));
+                let caller = CallerId(self.sequence);
+                self.callers.insert((index, caller), (from, incarnation, request_id));
+                self.handle(index, Event::RequestReceived(caller, request));
             }
-            Due::Answered(_, _, question, response) => {
-                self.handle(index, Event::Answered(question, response));
+            Scheduled::RequestCompletes(_, _, request_id, response) => {
+                self.handle(index, Event::RequestCompleted(request_id, response));
             }
         }
     }
@@ -490,8 +497,8 @@ impl World {
         for index in 0..self.nodes.len() {
             let node = &self.nodes[index];
             if node.is_up
-                && node.stands_until <= self.now
-                && let Some(epoch) = node.member.leads()
+                && node.paused_until <= self.now
+                && let Some(epoch) = node.member.leading_epoch()
             {
                 self.append(index, epoch);
                 self.handle(index, Event::Woken);
@@ -499,12 +506,12 @@ impl World {
         }
     }
 
-    fn run(&mut self, until: u64, mut each: impl FnMut(&mut Self)) {
+    fn run(&mut self, until: u64, mut on_tick: impl FnMut(&mut Self)) {
         let mut next = self.now;
         while self.now < until {
             if self.now >= next {
-                each(self);
-                next = self.now + 1 + self.random.below(400) as u64;
+                on_tick(self);
+                next = self.now + 1 + self.rng.below(400) as u64;
             }
             self.step();
         }
@@ -513,10 +520,10 @@ impl World {
 
 /// Checks for responses that Klamm's nodes tolerate but that would shut a Kafka node down. The nodes report
 /// all other invalid responses themselves.
-fn check_answer(response: &Response) {
+fn check_response(response: &Response) {
     match response {
         Response::Reply(reply) => assert_ne!(reply.error, ErrorCode::InvalidRequest),
-        Response::Follow(Answer::Fetch(response)) => {
+        Response::Follow(FollowerResponse::Fetch(response)) => {
             let partition = &response.responses[0].partitions[0];
             let has_leader = partition.current_leader.leader_id >= 0;
             assert!(has_leader || partition.error_code != 0, "a successful response has no leader");
@@ -526,41 +533,41 @@ fn check_answer(response: &Response) {
                 "a leader must come with its endpoint"
             );
         }
-        Response::Follow(Answer::FetchSnapshot(_)) => {}
+        Response::Follow(FollowerResponse::FetchSnapshot(_)) => {}
     }
 }
 
-fn run(seed: u64, sabotage: Option<Sabotage>) {
-    let mut world = World::new(seed, sabotage);
-    world.run(FAULTS_MS, |world| {
-        world.disturb();
-        world.propose();
+fn run(seed: u64, bug: Option<InjectedBug>) {
+    let mut sim = Simulation::new(seed, bug);
+    sim.run(FAULTS_MS, |sim| {
+        sim.inject_fault();
+        sim.propose();
     });
-    world.cut.clear();
-    world.is_quiet = true;
-    for index in 0..world.nodes.len() {
-        world.nodes[index].stands_until = 0;
-        if !world.nodes[index].is_up {
-            world.start(index);
+    sim.broken_links.clear();
+    sim.is_quiet = true;
+    for index in 0..sim.nodes.len() {
+        sim.nodes[index].paused_until = 0;
+        if !sim.nodes[index].is_up {
+            sim.start(index);
         }
     }
-    let until = world.now + QUIET_MS;
-    world.run(until, |_| {});
-    let epoch = world.nodes[0].member.leader().0;
-    for (index, node) in world.nodes.iter().enumerate() {
+    let until = sim.now + QUIET_MS;
+    sim.run(until, |_| {});
+    let epoch = sim.nodes[0].member.leader().0;
+    for (index, node) in sim.nodes.iter().enumerate() {
         let (known, leader) = node.member.leader();
         assert_eq!(known, epoch, "node {index} is in a different epoch");
         assert!(leader.is_some(), "node {index} knows no leader");
         assert_eq!(node.committed, node.log.end(), "node {index} has not caught up");
-        assert_eq!(node.committed as usize, world.committed.len(), "node {index} has not caught up");
+        assert_eq!(node.committed as usize, sim.committed.len(), "node {index} has not caught up");
     }
 }
 
 #[test]
 fn each_epoch_has_one_leader_and_committed_records_survive() {
-    let asked = std::env::var("KLAMM_QUORUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
+    let seed_count = std::env::var("KLAMM_QUORUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
     let first = std::env::var("KLAMM_QUORUM_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(0);
-    for seed in first..first + asked.unwrap_or(400) {
+    for seed in first..first + seed_count.unwrap_or(400) {
         let result = std::panic::catch_unwind(|| run(seed, None));
         assert!(result.is_ok(), "seed {seed}");
     }
@@ -568,11 +575,10 @@ fn each_epoch_has_one_leader_and_committed_records_survive() {
 
 #[test]
 fn simulation_detects_each_injected_bug() {
-    use Sabotage::{ChangesAtOnce, CountsBeforeFlush, EmptyDiskVotes, VoteNotPersisted};
-    for sabotage in [VoteNotPersisted, CountsBeforeFlush, ChangesAtOnce, EmptyDiskVotes] {
-        let noticed =
-            (0..5_000).find(|seed| std::panic::catch_unwind(|| run(*seed, Some(sabotage))).is_err());
-        println!("{sabotage:?}: seed {noticed:?}");
-        assert!(noticed.is_some(), "{sabotage:?} was not detected");
+    use InjectedBug::{CountsBeforeFlush, EmptyDiskVotes, OverlappingVoterChanges, VoteNotPersisted};
+    for bug in [VoteNotPersisted, CountsBeforeFlush, OverlappingVoterChanges, EmptyDiskVotes] {
+        let detected = (0..5_000).find(|seed| std::panic::catch_unwind(|| run(*seed, Some(bug))).is_err());
+        println!("{bug:?}: seed {detected:?}");
+        assert!(detected.is_some(), "{bug:?} was not detected");
     }
 }

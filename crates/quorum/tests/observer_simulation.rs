@@ -6,7 +6,7 @@
 
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset, Uuid};
 use klamm_protocol::time::MonoMs;
-use klamm_quorum::observer::{Address, Change, Observer, ObserverSettings, Question, Step};
+use klamm_quorum::observer::{Address, FollowerRequest, LogChange, Observer, ObserverSettings, Step};
 
 use crate::controllers::{Log, Quorum};
 
@@ -42,15 +42,15 @@ impl Node {
     }
 
     /// After a restart, only the records in the snapshot are known to be committed.
-    fn restart(&mut self, turn: usize) {
+    fn restart(&mut self, first_server: usize) {
         let epoch = LeaderEpoch(self.log.last_epoch());
         let committed = Offset(self.log.start());
-        self.observer = Observer::new(settings(self.controllers), epoch, committed, turn);
+        self.observer = Observer::new(settings(self.controllers), epoch, committed, first_server);
         self.committed = committed.0;
     }
 
-    fn change(&mut self, change: Change) {
-        if let Change::Truncate(to) = change {
+    fn change(&mut self, change: LogChange) {
+        if let LogChange::Truncate(to) = change {
             assert!(to.0 >= self.committed);
         }
         self.log.change(change, &mut self.download);
@@ -67,9 +67,9 @@ impl Node {
     }
 }
 
-pub struct Random(pub u64);
+pub struct Rng(pub u64);
 
-impl Random {
+impl Rng {
     pub fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         ((self.0 >> 33) as usize) % bound
@@ -78,16 +78,16 @@ impl Random {
 
 /// Sends one request if it is due. The response may be lost.
 fn step(node: &mut Node, quorum: &Quorum, now: &mut u64, is_lost: impl FnOnce(&Address) -> bool) {
-    let facts = node.log.facts();
-    match node.observer.next(MonoMs(*now), &facts) {
-        Step::Wait(at) => *now = at.0,
-        Step::Ask(to, question) => {
-            let answer = (!is_lost(&to)).then(|| quorum.answer(quorum.at(&to), &question));
-            if let Question::Fetch(fetch) = &question {
+    let summary = node.log.summary();
+    match node.observer.next(MonoMs(*now), &summary) {
+        Step::Wait(time) => *now = time.0,
+        Step::SendRequest(to, request) => {
+            let response = (!is_lost(&to)).then(|| quorum.respond(quorum.index_of(&to), &request));
+            if let FollowerRequest::Fetch(fetch) = &request {
                 assert_eq!(fetch.topics[0].partitions[0].fetch_offset, node.log.end());
             }
-            *now += if answer.is_some() { 5 } else { 2_000 };
-            let change = node.observer.answered(MonoMs(*now), &facts, answer);
+            *now += if response.is_some() { 5 } else { 2_000 };
+            let change = node.observer.handle_response(MonoMs(*now), &summary, response);
             node.change(change.expect("the model controllers send only valid responses"));
         }
     }
@@ -95,28 +95,28 @@ fn step(node: &mut Node, quorum: &Quorum, now: &mut u64, is_lost: impl FnOnce(&A
 }
 
 fn run(seed: u64) {
-    let mut random = Random(seed);
-    let count = [1, 3, 5][random.below(3)];
+    let mut rng = Rng(seed);
+    let count = [1, 3, 5][rng.below(3)];
     let mut quorum = Quorum::new(count);
     let mut node = Node::new(count);
     let mut now = 1;
     for _ in 0..STEPS {
-        let index = random.below(count);
-        match random.below(20) {
+        let index = rng.below(count);
+        match rng.below(20) {
             0 => quorum.elect(index),
             1..=4 => quorum.append(),
             5..=9 => {
-                let records = 1 + random.below(4);
+                let records = 1 + rng.below(4);
                 quorum.replicate(index, records);
             }
             10 => quorum.snapshot(index),
-            11 if random.below(4) == 0 => node.restart(index),
-            _ => step(&mut node, &quorum, &mut now, |_| random.below(8) == 0),
+            11 if rng.below(4) == 0 => node.restart(index),
+            _ => step(&mut node, &quorum, &mut now, |_| rng.below(8) == 0),
         }
     }
     // The faults stop: there is a leader, all others follow it, and no response is lost.
     while quorum.leader.is_none() {
-        quorum.elect(random.below(count));
+        quorum.elect(rng.below(count));
     }
     quorum.append();
     (0..count).for_each(|index| quorum.replicate(index, usize::MAX));
@@ -130,8 +130,8 @@ fn run(seed: u64) {
 
 #[test]
 fn observer_commits_only_committed_records_and_catches_up() {
-    let asked = std::env::var("KLAMM_QUORUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
-    for seed in 0..asked.unwrap_or(400) {
+    let seed_count = std::env::var("KLAMM_QUORUM_SEEDS").ok().and_then(|seeds| seeds.parse().ok());
+    for seed in 0..seed_count.unwrap_or(400) {
         let result = std::panic::catch_unwind(|| run(seed));
         assert!(result.is_ok(), "seed {seed}");
     }

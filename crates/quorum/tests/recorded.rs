@@ -13,9 +13,11 @@ use klamm_protocol::messages::fetch::FetchRequest;
 use klamm_protocol::messages::fetch_snapshot::FetchSnapshotRequest;
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::encode_request;
-use klamm_protocol_tests::transcript::{Exchange, KLAMM, joining};
-use klamm_quorum::log_facts::LogFacts;
-use klamm_quorum::observer::{Address, Answer, Change, Observer, ObserverSettings, Question, Step};
+use klamm_protocol_tests::transcript::{Exchange, KLAMM_NODE_ID, join_transcript};
+use klamm_quorum::log_summary::LogSummary;
+use klamm_quorum::observer::{
+    Address, FollowerRequest, FollowerResponse, LogChange, Observer, ObserverSettings, Step,
+};
 
 fn address(exchange: &Exchange) -> Address {
     Address { host: "127.0.0.1".to_owned(), port: exchange.port }
@@ -39,7 +41,7 @@ fn settings(first: &Exchange, fetch: &FetchRequest) -> ObserverSettings {
 /// The node's log, stored only as the image that it replays to.
 #[derive(Default)]
 struct Log {
-    facts: LogFacts,
+    summary: LogSummary,
     snapshot: Vec<u8>,
     replay: Replay,
     /// The image after each change.
@@ -47,23 +49,23 @@ struct Log {
 }
 
 impl Log {
-    fn change(&mut self, change: Change) {
+    fn change(&mut self, change: LogChange) {
         match change {
-            Change::None => return,
-            Change::Truncate(to) => panic!("unexpected truncation to offset {to}"),
-            Change::Append(batches) => {
+            LogChange::None => return,
+            LogChange::Truncate(to) => panic!("unexpected truncation to offset {to}"),
+            LogChange::Append(batches) => {
                 for batch in decode_batches(&batches).map(|batch| batch.expect("a batch of metadata")) {
-                    if self.facts.last_epoch() < batch.epoch || self.facts.epochs.is_empty() {
-                        self.facts.epochs.push((batch.epoch, batch.base_offset));
+                    if self.summary.last_epoch() < batch.epoch || self.summary.epochs.is_empty() {
+                        self.summary.epochs.push((batch.epoch, batch.base_offset));
                     }
                     if let BatchContent::Records(records) = batch.content {
-                        records.iter().for_each(|(at, record)| self.replay.apply(*at, record));
+                        records.iter().for_each(|(offset, record)| self.replay.apply(*offset, record));
                     }
                     self.replay.advance_to(batch.end_offset);
-                    self.facts.end = batch.end_offset;
+                    self.summary.end = batch.end_offset;
                 }
             }
-            Change::Snapshot { id, position, bytes, is_last } => {
+            LogChange::Snapshot { id, position, bytes, is_last } => {
                 assert_eq!(position, self.snapshot.len() as u64);
                 self.snapshot.extend_from_slice(&bytes);
                 if !is_last {
@@ -71,7 +73,7 @@ impl Log {
                 }
                 let checkpoint = Checkpoint::decode(&self.snapshot.clone().into()).expect("a snapshot");
                 self.replay = Replay::from_image(image_of(id.end_offset, &checkpoint.records));
-                self.facts = LogFacts { snapshot: Some(id), end: id.end_offset, ..LogFacts::default() };
+                self.summary = LogSummary { snapshot: Some(id), end: id.end_offset, ..LogSummary::default() };
             }
         }
         self.images.push(self.replay.image().clone());
@@ -80,36 +82,37 @@ impl Log {
 
 /// The images that an observer goes through as it handles the recorded responses.
 fn observe(exchanges: &[Exchange]) -> Vec<MetadataImage> {
-    let client = format!("raft-client-{KLAMM}");
-    let asked = || exchanges.iter().filter(|exchange| exchange.client() == client);
-    let (first, fetch) = asked().find_map(|first| Some((first, first.decode()?.0))).expect("a fetch");
+    let client = format!("raft-client-{KLAMM_NODE_ID}");
+    let raft_exchanges = || exchanges.iter().filter(|exchange| exchange.client() == client);
+    let (first, fetch) =
+        raft_exchanges().find_map(|first| Some((first, first.decode()?.0))).expect("a fetch");
     let mut observer = Observer::new(settings(first, &fetch), LeaderEpoch(0), Offset(0), 0);
     let mut log = Log::default();
     let mut now = MonoMs(1);
-    for exchange in asked() {
-        let answer = match (exchange.decode::<FetchRequest>(), exchange.decode::<FetchSnapshotRequest>()) {
-            (Some((_, answer)), _) => Answer::Fetch(answer),
-            (_, Some((_, answer))) => Answer::FetchSnapshot(answer),
+    for exchange in raft_exchanges() {
+        let response = match (exchange.decode::<FetchRequest>(), exchange.decode::<FetchSnapshotRequest>()) {
+            (Some((_, response)), _) => FollowerResponse::Fetch(response),
+            (_, Some((_, response))) => FollowerResponse::FetchSnapshot(response),
             _ => continue,
         };
-        let (to, question) = loop {
-            match observer.next(now, &log.facts) {
-                Step::Ask(to, question) => break (to, question),
-                Step::Wait(at) => now = at,
+        let (to, request) = loop {
+            match observer.next(now, &log.summary) {
+                Step::SendRequest(to, request) => break (to, request),
+                Step::Wait(time) => now = time,
             }
         };
         assert_eq!(to, address(exchange));
         let header = exchange.header();
         let version = header.api_version;
         let id = header.correlation_id;
-        let frame = match &question {
-            Question::Fetch(request) => encode_request(request, version, id, Some(&client)),
-            Question::FetchSnapshot(request) => encode_request(request, version, id, Some(&client)),
+        let frame = match &request {
+            FollowerRequest::Fetch(request) => encode_request(request, version, id, Some(&client)),
+            FollowerRequest::FetchSnapshot(request) => encode_request(request, version, id, Some(&client)),
         };
-        assert_eq!(frame.expect("a frame")[4..], exchange.request, "{question:?}");
-        let change = observer.answered(now, &log.facts, Some(answer)).expect("a valid response");
+        assert_eq!(frame.expect("a frame")[4..], exchange.request, "{request:?}");
+        let change = observer.handle_response(now, &log.summary, Some(response)).expect("a valid response");
         log.change(change);
-        observer.log_changed(log.facts.end);
+        observer.log_changed(log.summary.end);
     }
     assert!(observer.is_caught_up());
     log.images
@@ -117,26 +120,27 @@ fn observe(exchanges: &[Exchange]) -> Vec<MetadataImage> {
 
 #[test]
 fn observer_metadata_matches_recorded_kafka_responses() {
-    let exchanges = joining();
+    let exchanges = join_transcript();
     let images = observe(&exchanges);
-    let registered = exchanges.iter().filter(|exchange| exchange.is_by_klamm());
+    let registered = exchanges.iter().filter(|exchange| exchange.is_from_klamm());
     let registered = registered.filter_map(|exchange| exchange.decode::<BrokerRegistrationRequest>());
     let (_, registered) = registered.last().expect("a registration");
-    let own = |image: &MetadataImage| image.broker(NodeId(KLAMM)).cloned();
+    let own = |image: &MetadataImage| image.broker(NodeId(KLAMM_NODE_ID)).cloned();
     let own: Vec<_> = images.iter().filter_map(own).collect();
     assert!(own.iter().all(|own| own.epoch == BrokerEpoch(registered.broker_epoch)));
     assert!(own.iter().any(|own| own.is_fenced) && own.iter().any(|own| !own.is_fenced));
 
-    let changes = exchanges.iter().filter(|exchange| exchange.is_by_klamm());
+    let changes = exchanges.iter().filter(|exchange| exchange.is_from_klamm());
     let changes = changes.filter_map(|exchange| exchange.decode::<AlterPartitionRequest>());
-    let changes: Vec<_> = changes.map(|(_, answer)| answer.topics[0].clone()).collect();
+    let changes: Vec<_> = changes.map(|(_, response)| response.topics[0].clone()).collect();
     assert_eq!(changes.len(), 2, "expected one ISR shrink and one expansion");
     for change in changes {
-        let told = &change.partitions[0];
-        let key = (TopicId(change.topic_id), PartitionIndex(told.partition_index));
-        let isr: Vec<NodeId> = told.isr.iter().copied().map(NodeId).collect();
+        let altered = &change.partitions[0];
+        let key = (TopicId(change.topic_id), PartitionIndex(altered.partition_index));
+        let isr: Vec<NodeId> = altered.isr.iter().copied().map(NodeId).collect();
         let mut known = images.iter().filter_map(|image| image.partition(key.0, key.1));
-        let is_told = known.any(|known| known.partition_epoch == told.partition_epoch && known.isr == isr);
-        assert!(is_told, "{told:?} is not in the metadata");
+        let is_in_image =
+            known.any(|known| known.partition_epoch == altered.partition_epoch && known.isr == isr);
+        assert!(is_in_image, "{altered:?} is not in the metadata");
     }
 }

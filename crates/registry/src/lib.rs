@@ -6,8 +6,8 @@
 //! Any number of registries can serve the same topic. There is no leader election and no forwarding, because
 //! the partition accepts only one decision for each state (ADR 0023).
 
+mod client;
 mod registry;
-mod remote;
 
 mod http;
 mod state;
@@ -16,10 +16,10 @@ mod store;
 mod error;
 mod names;
 
+pub use crate::client::RegistryClient;
 #[doc(hidden)]
-pub use crate::http::Rehearsal;
+pub use crate::http::InMemoryRegistry;
 pub use crate::names::topic_of;
 pub use crate::registry::{NotReady, Registry, Settings};
-pub use crate::remote::Remote;
 pub use klamm_client::schema_registry::{Decoded, RegistryError};
 pub use klamm_schema::{KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER};

@@ -12,14 +12,14 @@ pub const SUBJECT_BYTES_MAX: usize = 4096;
 pub const GLOBAL: &str = ":.__GLOBAL:";
 
 /// Formats a GUID as a UUID.
-pub fn guid_text(guid: [u8; 16]) -> String {
+pub fn format_guid(guid: [u8; 16]) -> String {
     klamm_schema::SchemaId::Guid(guid).to_string()
 }
 
 /// Parses a GUID. This is the inverse of [`format_guid`].
-pub fn guid_of(text: &str) -> Option<[u8; 16]> {
+pub fn parse_guid(text: &str) -> Option<[u8; 16]> {
     let guid = u128::from_str_radix(&text.replace('-', ""), 16).ok()?.to_be_bytes();
-    guid_text(guid).eq_ignore_ascii_case(text).then_some(guid)
+    format_guid(guid).eq_ignore_ascii_case(text).then_some(guid)
 }
 
 /// Returns whether `subject` names a whole context. The empty name stands for the default context.
@@ -40,8 +40,9 @@ pub fn topic_of(subject: &str) -> &str {
 /// if it starts with `:*:`.
 pub fn has_prefix(subject: &str, prefix: &str) -> bool {
     let (context, name) = split(subject);
-    let (wanted, beginning) = prefix.strip_prefix(":*:").map_or(split(prefix), |rest| (context, rest));
-    context == wanted && name.starts_with(beginning)
+    let (prefix_context, name_prefix) =
+        prefix.strip_prefix(":*:").map_or(split(prefix), |rest| (context, rest));
+    context == prefix_context && name.starts_with(name_prefix)
 }
 
 /// Returns whether `subject` is `scope` itself, or is in the context that `scope` names.

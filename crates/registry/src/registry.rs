@@ -6,8 +6,8 @@ use std::sync::Arc;
 use axum::Router;
 use klamm_client::Bootstrap;
 use klamm_client::wire::BoxFuture;
-use klamm_client::wire::Tokio;
-use klamm_gate::{Door, Port};
+use klamm_client::wire::TokioRuntime;
+use klamm_gate::{Authenticator, Port};
 
 use crate::http::Server;
 use crate::store::Topic;
@@ -35,7 +35,7 @@ pub struct Registry(Arc<Server>);
 pub struct NotReady {
     message: String,
     /// Whether the problem can go away without an operator's intervention.
-    pub can_pass: bool,
+    pub is_transient: bool,
 }
 
 impl Settings {
@@ -46,12 +46,13 @@ impl Settings {
     ///
     /// # Errors
     /// Returns a message that names the invalid key and says what is wrong with it.
-    pub fn of(given: &BTreeMap<String, String>) -> Result<Self, String> {
+    pub fn from_properties(properties: &BTreeMap<String, String>) -> Result<Self, String> {
         let [topic_key, group_key] = Self::KEYS;
-        let get = |key, default| given.get(key).map_or(default, |value| value.trim()).to_owned();
+        let get = |key, default| properties.get(key).map_or(default, |value| value.trim()).to_owned();
         let topic = get(topic_key, "_schemas");
         let group = get(group_key, "schema-registry");
-        let is_legal = topic.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-".contains(letter));
+        let is_legal =
+            topic.chars().all(|character| character.is_ascii_alphanumeric() || "._-".contains(character));
         if !is_legal || topic.len() > TOPIC_BYTES_MAX || matches!(&*topic, "" | "." | "..") {
             return Err(format!("{topic_key}: {topic:?} is not a valid topic name"));
         }
@@ -69,14 +70,14 @@ impl Registry {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     #[must_use]
-    pub fn new(settings: Settings, cluster: Bootstrap, door: Door) -> Self {
+    pub fn new(settings: Settings, cluster: Bootstrap, authenticator: Authenticator) -> Self {
         let topic = Topic {
             name: settings.topic,
             group: settings.group,
             cluster,
-            runtime: Arc::new(Tokio::current()),
+            runtime: Arc::new(TokioRuntime::current()),
         };
-        Self(Arc::new(Server::new(topic, door, settings.has_authorizer)))
+        Self(Arc::new(Server::new(topic, authenticator, settings.has_authorizer)))
     }
 
     /// Reads the topic immediately instead of at the first request. Logs what the topic contains, and warns
@@ -92,12 +93,14 @@ impl Registry {
     fn load_boxed(&self) -> BoxFuture<'_, Result<(), NotReady>> {
         Box::pin(async move {
             let view = self.0.reader.round().await;
-            let view =
-                view.map_err(|fault| NotReady { message: fault.to_string(), can_pass: fault.can_pass() })?;
+            let view = view.map_err(|fault| NotReady {
+                message: fault.to_string(),
+                is_transient: fault.is_transient(),
+            })?;
             if view.topic_id.is_some()
-                && let Some(why) = self.0.writer.rival().await
+                && let Some(warning) = self.0.writer.other_registry_warning().await
             {
-                tracing::warn!("{why}");
+                tracing::warn!("{warning}");
             }
             Ok(())
         })

@@ -1,6 +1,6 @@
 //! Black-box tests of the registry, on an in-memory topic and on a broker in this process.
 
-mod remote;
+mod client;
 mod routes;
 mod serializers;
 mod served;

@@ -1,6 +1,6 @@
 //! Tests of routes and error codes, driven by the transcripts in `routes.txt`.
 
-use klamm_registry::Rehearsal;
+use klamm_registry::InMemoryRegistry;
 use serde_json::{Value, json};
 
 pub fn schema(name: &str) -> String {
@@ -32,7 +32,7 @@ pub fn schema(name: &str) -> String {
 }
 
 /// Replaces each `<NAME>` with the test schema of that name.
-pub fn filled(text: &str) -> String {
+pub fn expand_schemas(text: &str) -> String {
     let part = |(index, part): (usize, &str)| {
         if index % 2 == 0 { part.to_owned() } else { json!(schema(part)).to_string() }
     };
@@ -53,38 +53,43 @@ impl Line<'_> {
             let mut words = request.splitn(3, ' ');
             let method = words.next().unwrap();
             let target = words.next().unwrap();
-            Line { method, target, body: words.next().map(|body| filled(body).parse().unwrap()), expected }
+            Line {
+                method,
+                target,
+                body: words.next().map(|body| expand_schemas(body).parse().unwrap()),
+                expected,
+            }
         })
     }
 
-    pub fn check(&self, answer: &Value) {
+    pub fn check(&self, response: &Value) {
         let Self { method, target, body, expected } = self;
-        let fits = match expected.strip_prefix('!').map(|error| error.split_once(' ').unwrap_or((error, "")))
-        {
-            Some((code, words)) => {
-                answer["error_code"].as_u64() == code.parse().ok()
-                    && answer["message"].as_str().unwrap().contains(words)
-            }
-            None => *answer == filled(expected).parse::<Value>().unwrap(),
-        };
-        assert!(fits, "{method} {target} {}: expected {expected}, got {answer}", json!(body));
+        let is_match =
+            match expected.strip_prefix('!').map(|error| error.split_once(' ').unwrap_or((error, ""))) {
+                Some((code, fragment)) => {
+                    response["error_code"].as_u64() == code.parse().ok()
+                        && response["message"].as_str().unwrap().contains(fragment)
+                }
+                None => *response == expand_schemas(expected).parse::<Value>().unwrap(),
+            };
+        assert!(is_match, "{method} {target} {}: expected {expected}, got {response}", json!(body));
     }
 
-    pub fn rehearse(&self, registry: &mut Rehearsal) {
+    pub fn run_on(&self, registry: &mut InMemoryRegistry) {
         let method = self.method.trim_start_matches('+');
-        let takes_all = self.method.starts_with('+');
-        self.check(&registry.call(method, self.target, json!(self.body), takes_all));
+        let accepts_unknown_properties = self.method.starts_with('+');
+        self.check(&registry.call(method, self.target, json!(self.body), accepts_unknown_properties));
     }
 }
 
 #[test]
 fn transcripts_pass_with_and_without_compaction_and_restart_before_each_request() {
     for script in include_str!("routes.txt").split("\n\n") {
-        let mut steady = Rehearsal::default();
-        let mut restarted = Rehearsal::default();
+        let mut steady = InMemoryRegistry::default();
+        let mut restarted = InMemoryRegistry::default();
         for line in Line::all(script) {
-            line.rehearse(&mut steady);
-            line.rehearse(&mut restarted);
+            line.run_on(&mut steady);
+            line.run_on(&mut restarted);
             restarted = restarted.compacted();
         }
     }
@@ -96,22 +101,22 @@ fn references_that_are_too_deep_or_circular_are_rejected() {
         let references = json!([{ "name": format!("F{to}"), "subject": format!("s{to}"), "version": 1 }]);
         json!({ "schema": format!(r#"{{"type":"fixed","name":"F{number}","size":1}}"#), "references": (to > 0).then_some(references) })
     };
-    let mut registry = Rehearsal::default();
+    let mut registry = InMemoryRegistry::default();
     for (number, to) in (1..=101).map(|number| (number, number - 1)).chain([(201, 202), (202, 201)]) {
         let key = json!({ "keytype": "SCHEMA", "subject": format!("s{number}"), "version": 1 });
         let mut value = body(number, to);
         value["id"] = number.into();
         registry.append(key.to_string().as_bytes(), Some(value.to_string().as_bytes()));
     }
-    for (to, words) in [(101, "100 levels"), (201, "is circular"), (100, r#"{"id":203}"#)] {
-        let answer = registry.call("POST", "/subjects/new/versions", body(0, to), false).to_string();
-        assert!(answer.contains(words), "{answer}");
+    for (to, fragment) in [(101, "100 levels"), (201, "is circular"), (100, r#"{"id":203}"#)] {
+        let response = registry.call("POST", "/subjects/new/versions", body(0, to), false).to_string();
+        assert!(response.contains(fragment), "{response}");
     }
 }
 
 #[test]
 fn a_schema_list_has_a_size_limit_and_the_error_suggests_a_limit_that_fits() {
-    let mut registry = Rehearsal::default();
+    let mut registry = InMemoryRegistry::default();
     let mut call = |method, target: &str, body| registry.call(method, target, body, false);
     let large = json!({ "type": "record", "name": "R", "doc": "x".repeat(900_000), "fields": [] });
     call("POST", "/subjects/large/versions", json!({ "schema": large.to_string() }));
@@ -120,11 +125,11 @@ fn a_schema_list_has_a_size_limit_and_the_error_suggests_a_limit_that_fits() {
         let body = json!({ "schema": schema("USER"), "references": references });
         assert!(call("POST", &format!("/subjects/s{index}/versions"), body)["id"].is_number());
     }
-    let refusal = call("GET", "/schemas?format=resolved", Value::Null);
+    let error = call("GET", "/schemas?format=resolved", Value::Null);
     assert!(
-        refusal["message"].as_str().is_some_and(|it| it.contains("limit=37")),
+        error["message"].as_str().is_some_and(|it| it.contains("limit=37")),
         "{:.200}",
-        refusal.to_string()
+        error.to_string()
     );
     assert_eq!(call("GET", "/schemas?format=resolved&limit=37", Value::Null).as_array().unwrap().len(), 37);
 }

@@ -2,17 +2,17 @@
 
 use klamm_client::schema_registry::{RegistryError, SchemaRegistry, SubjectNameStrategy};
 use klamm_client::{Consumer, Producer, Record};
-use klamm_registry::Remote;
+use klamm_registry::RegistryClient;
 use klamm_testing::Cluster;
 use serde_json::{Value, json};
 
 use crate::routes::schema;
-use crate::served::{converse, registry};
+use crate::served::{registry, run_transcript};
 
 #[tokio::test]
 async fn keys_and_values_round_trip_and_null_becomes_none() {
     let cluster = Cluster::start().await;
-    let registry: &SchemaRegistry = &Remote::within(registry(&cluster).router());
+    let registry: &SchemaRegistry = &RegistryClient::in_process(registry(&cluster).router());
     let proto = r#"syntax = "proto3"; package shop; message First {} message Key { string order_name = 1; }"#;
     let keys = registry.serializer().protobuf(proto).message("Key").for_keys("t").await.unwrap();
     let values = registry.serializer().avro(schema("B")).for_values("t").await.unwrap();
@@ -40,13 +40,16 @@ async fn keys_and_values_round_trip_and_null_becomes_none() {
 async fn serializer_options_select_the_schema() {
     let cluster = Cluster::start().await;
     let router = registry(&cluster).router();
-    let registry: &SchemaRegistry = &Remote::within(router.clone());
-    let given = || registry.serializer().avro(schema("A"));
-    assert_eq!(given().auto_register(false).for_values("t").await.unwrap_err().code(), Some(40401));
+    let registry: &SchemaRegistry = &RegistryClient::in_process(router.clone());
+    let with_schema = || registry.serializer().avro(schema("A"));
+    assert_eq!(with_schema().auto_register(false).for_values("t").await.unwrap_err().code(), Some(40401));
     for strategy in
         [SubjectNameStrategy::Topic, SubjectNameStrategy::Record, SubjectNameStrategy::TopicRecord]
     {
-        assert_eq!(given().subject_name_strategy(strategy).for_values("t").await.unwrap().schema_id(), 1);
+        assert_eq!(
+            with_schema().subject_name_strategy(strategy).for_values("t").await.unwrap().schema_id(),
+            1
+        );
     }
     let user =
         registry.serializer().avro(schema("USER")).reference("R", "R", 1).for_values("u").await.unwrap();
@@ -56,12 +59,12 @@ async fn serializer_options_select_the_schema() {
         POST /subjects/t-value/versions {"schema":<B>} => {"id":3}
         POST /subjects/secret-value/versions {"schema":<A>,"ruleSet":{"domainRules":[{"name":"hide","type":"ENCRYPT"}]}} => {"id":4}
     "#;
-    converse(&router, script).await;
+    run_transcript(&router, script).await;
     assert_eq!(registry.serializer().for_values("t").await.unwrap().schema_id(), 3);
-    assert_eq!(given().auto_register(false).for_values("t").await.unwrap().schema_id(), 1);
+    assert_eq!(with_schema().auto_register(false).for_values("t").await.unwrap().schema_id(), 1);
     assert_eq!(registry.serializer().schema_id(1).for_values("t").await.unwrap().schema_id(), 1);
-    assert!(matches!(given().message("M").for_values("t").await, Err(RegistryError::Config(_))));
-    let refusal = given().for_values("secret").await.unwrap_err().to_string();
-    assert_eq!(registry.schema_for_writing("secret-value", None).await.unwrap_err().to_string(), refusal);
-    assert!(refusal.contains("the rule \"hide\" for writing"), "{refusal}");
+    assert!(matches!(with_schema().message("M").for_values("t").await, Err(RegistryError::Config(_))));
+    let error = with_schema().for_values("secret").await.unwrap_err().to_string();
+    assert_eq!(registry.schema_for_writing("secret-value", None).await.unwrap_err().to_string(), error);
+    assert!(error.contains("the rule \"hide\" for writing"), "{error}");
 }

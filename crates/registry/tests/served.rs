@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 use klamm_client::wire::Connection;
 use klamm_client::{NewTopic, Properties};
-use klamm_gate::{Door, Port, Rules};
+use klamm_gate::{Authenticator, Port, PortSettings};
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
 use klamm_protocol::messages::leave_group::LeaveGroupRequest;
 use klamm_registry::{Registry, Settings};
@@ -23,25 +23,29 @@ use crate::routes::Line;
 const FIRST: &str = r#"POST /subjects/s/versions {"schema":<A>} => {"id":1}"#;
 
 pub fn registry(cluster: &Cluster) -> Registry {
-    let mut settings = Settings::of(&BTreeMap::new()).unwrap();
+    let mut settings = Settings::from_properties(&BTreeMap::new()).unwrap();
     settings.has_authorizer = false;
     Registry::new(
         settings,
         cluster.into(),
-        Door::to(&Properties::new().set("bootstrap.servers", cluster.address())).unwrap(),
+        Authenticator::from_properties(&Properties::new().set("bootstrap.servers", cluster.address()))
+            .unwrap(),
     )
 }
 
-pub async fn converse(router: &Router, script: &str) {
+pub async fn run_transcript(router: &Router, script: &str) {
     for line in Line::all(script) {
         line.check(&send(router, line.method, line.target, &[], json!(line.body).to_string()).await);
     }
 }
 
-pub async fn soon(mut condition: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
+pub async fn eventually(mut condition: impl AsyncFnMut() -> bool) {
+    let started_at = Instant::now();
     while !condition().await {
-        assert!(began.elapsed() < Duration::from_secs(60), "the condition was not met within 60 seconds");
+        assert!(
+            started_at.elapsed() < Duration::from_secs(60),
+            "the condition was not met within 60 seconds"
+        );
     }
 }
 
@@ -50,37 +54,38 @@ async fn send(router: &Router, method: &str, target: &str, headers: &[(&str, &st
         headers.iter().fold(Request::builder().method(method).uri(target), |all, it| all.header(it.0, it.1));
     let (head, body) =
         router.clone().call(request.body(Body::from(body)).unwrap()).await.unwrap().into_parts();
-    let answer: Value = serde_json::from_slice(&to_bytes(body, usize::MAX).await.unwrap()).unwrap();
+    let response: Value = serde_json::from_slice(&to_bytes(body, usize::MAX).await.unwrap()).unwrap();
     assert_eq!(head.headers["content-type"], "application/vnd.schemaregistry.v1+json");
-    assert!(answer["error_code"].as_u64().unwrap_or(200).to_string().starts_with(head.status.as_str()));
-    answer
+    assert!(response["error_code"].as_u64().unwrap_or(200).to_string().starts_with(head.status.as_str()));
+    response
 }
 
 #[tokio::test]
 async fn the_first_change_creates_the_topic_and_all_registries_see_changes_immediately() {
     let cluster = Cluster::start().await;
     let routers = [(); 3].map(|()| registry(&cluster).router());
-    converse(&routers[0], "GET /subjects => []\nPOST /subjects/s/versions {} => !42201").await;
+    run_transcript(&routers[0], "GET /subjects => []\nPOST /subjects/s/versions {} => !42201").await;
     assert!(cluster.admin().list_topics().await.unwrap().is_empty());
     let register = async |number: usize| {
         let body = json!({ "schema": format!(r#"{{"type":"fixed","name":"F","size":{number}}}"#) });
         let id = send(&routers[number % 3], "POST", "/subjects/s/versions?force", &[], body.to_string())
             .await["id"]
             .to_string();
-        converse(&routers[(number + 1) % 3], &format!("GET /schemas/ids/{id} => {body}")).await;
+        run_transcript(&routers[(number + 1) % 3], &format!("GET /schemas/ids/{id} => {body}")).await;
         id
     };
     assert_eq!(BTreeSet::from_iter(join_all((1..=30).map(register)).await).len(), 30);
     assert_eq!(Vec::from_iter(cluster.admin().list_topics().await.unwrap().into_keys()), ["_schemas"]);
 
-    converse(&routers[0], r#"POST /subjects/:.c:t/versions {"schema":<A>} => {"id":1}"#).await;
-    converse(&routers[1], r#"GET /schemas/ids/1?subject=t => {"schema":<A>}"#).await;
+    run_transcript(&routers[0], r#"POST /subjects/:.c:t/versions {"schema":<A>} => {"id":1}"#).await;
+    run_transcript(&routers[1], r#"GET /schemas/ids/1?subject=t => {"schema":<A>}"#).await;
 
     cluster.admin().delete_topics(["_schemas"]).await.unwrap().one().unwrap();
-    converse(&routers[0], FIRST).await;
-    converse(&routers[1], "GET /subjects/s/versions => [1]").await;
+    run_transcript(&routers[0], FIRST).await;
+    run_transcript(&routers[1], "GET /subjects/s/versions => [1]").await;
     cluster.kill(1);
-    converse(&routers[1], &format!("{FIRST}\nGET /schemas/ids/1?subject=other => {{\"schema\":<A>}}")).await;
+    run_transcript(&routers[1], &format!("{FIRST}\nGET /schemas/ids/1?subject=other => {{\"schema\":<A>}}"))
+        .await;
 }
 
 #[tokio::test]
@@ -90,16 +95,15 @@ async fn a_topic_that_would_lose_schemas_is_not_used_until_it_is_fixed() {
     let registry = registry(&cluster);
     admin.create_topics([NewTopic::new("_schemas").partitions(2)]).await.unwrap().one().unwrap();
     assert!(
-        registry
-            .load()
-            .await
-            .is_err_and(|why| !why.can_pass && why.to_string().contains("klamm topic delete _schemas"))
+        registry.load().await.is_err_and(
+            |error| !error.is_transient && error.to_string().contains("klamm topic delete _schemas")
+        )
     );
     admin.delete_topics(["_schemas"]).await.unwrap().one().unwrap();
     admin.create_topics([NewTopic::new("_schemas")]).await.unwrap().one().unwrap();
-    let refusal = "PUT /config {\"compatibility\":\"FULL\"} => !50001 klamm config set topic _schemas cleanup.policy=compact";
-    converse(&registry.router(), refusal).await;
-    for (policy, script) in [("compact", FIRST), ("compact,delete", refusal)] {
+    let rejected = "PUT /config {\"compatibility\":\"FULL\"} => !50001 klamm config set topic _schemas cleanup.policy=compact";
+    run_transcript(&registry.router(), rejected).await;
+    for (policy, script) in [("compact", FIRST), ("compact,delete", rejected)] {
         let change = [("cleanup.policy".to_owned(), ConfigChange::Set(policy.to_owned()))];
         admin
             .alter_configs([(ConfigResource::new(ConfigKind::Topic, "_schemas"), change.into())].into())
@@ -107,7 +111,7 @@ async fn a_topic_that_would_lose_schemas_is_not_used_until_it_is_fixed() {
             .unwrap()
             .one()
             .unwrap();
-        converse(&registry.router(), script).await;
+        run_transcript(&registry.router(), script).await;
     }
 }
 
@@ -116,7 +120,7 @@ async fn the_registry_is_read_only_while_another_implementation_is_running() {
     let cluster = Cluster::start().await;
     let router = registry(&cluster).router();
     let other = Connection::open(&cluster).await.unwrap();
-    converse(&router, FIRST).await;
+    run_transcript(&router, FIRST).await;
     cluster.admin().group_offsets(["schema-registry"]).await.unwrap().one().unwrap();
     for (protocol_type, outcome) in [("sr", "!42205 is read-only"), ("consumer", r#"{"id":2}"#)] {
         let join = JoinGroupRequest {
@@ -128,8 +132,11 @@ async fn the_registry_is_read_only_while_another_implementation_is_running() {
             ..Default::default()
         };
         let member_id = other.call(&join, 3).await.unwrap().member_id;
-        converse(&router, &format!("{FIRST}\nPOST /subjects/s/versions {{\"schema\":<B>}} => {outcome}"))
-            .await;
+        run_transcript(
+            &router,
+            &format!("{FIRST}\nPOST /subjects/s/versions {{\"schema\":<B>}} => {outcome}"),
+        )
+        .await;
         other
             .call(&LeaveGroupRequest { group_id: join.group_id, member_id, ..Default::default() }, 2)
             .await
@@ -141,22 +148,28 @@ async fn the_registry_is_read_only_while_another_implementation_is_running() {
 async fn a_port_rejects_anonymous_remote_callers_and_cross_site_requests() {
     let cluster = Cluster::start().await;
     let registry = registry(&cluster);
-    let here = ("host", "localhost");
+    let localhost = ("host", "localhost");
     for (address, anonymous, headers, codes) in [
-        ("127.0.0.1:1", "none", &[here][..], [0, 0]),
+        ("127.0.0.1:1", "none", &[localhost][..], [0, 0]),
         ("127.0.0.1:1", "none", &[("host", "rebound.example")], [40301, 40301]),
-        ("127.0.0.1:1", "none", &[here, ("origin", "http://site.example")], [40301, 40301]),
-        ("0.0.0.0:1", "none", &[here], [40301, 40301]),
-        ("0.0.0.0:1", "read", &[here], [0, 40301]),
-        ("0.0.0.0:1", "full", &[here], [0, 0]),
+        ("127.0.0.1:1", "none", &[localhost, ("origin", "http://site.example")], [40301, 40301]),
+        ("0.0.0.0:1", "none", &[localhost], [40301, 40301]),
+        ("0.0.0.0:1", "read", &[localhost], [0, 40301]),
+        ("0.0.0.0:1", "full", &[localhost], [0, 0]),
     ] {
-        let rules =
-            Rules::of(&[("klamm.console.anonymous".to_owned(), anonymous.to_owned())].into()).unwrap();
-        let router = registry.router_at(Port { address: address.parse().unwrap(), rules });
+        let settings = PortSettings::from_properties(
+            &[("klamm.console.anonymous".to_owned(), anonymous.to_owned())].into(),
+        )
+        .unwrap();
+        let router = registry.router_at(Port { address: address.parse().unwrap(), settings });
         for (method, code) in ["GET", "PUT"].into_iter().zip(codes) {
-            let answer =
+            let response =
                 send(&router, method, "/config", headers, r#"{"compatibility":"FULL"}"#.to_owned()).await;
-            assert_eq!(answer["error_code"].as_u64().unwrap_or(0), code, "{address} {anonymous} {headers:?}");
+            assert_eq!(
+                response["error_code"].as_u64().unwrap_or(0),
+                code,
+                "{address} {anonymous} {headers:?}"
+            );
         }
     }
 }
@@ -165,7 +178,8 @@ async fn a_port_rejects_anonymous_remote_callers_and_cross_site_requests() {
 async fn malformed_input_gets_an_error_response() {
     let cluster = Cluster::start().await;
     let router = registry(&cluster).router();
-    let of = |schema_type, schema: String| json!({ "schemaType": schema_type, "schema": schema }).to_string();
+    let body_for =
+        |schema_type, schema: String| json!({ "schemaType": schema_type, "schema": schema }).to_string();
     let branches = |key: &str| {
         json!({ "oneOf": Value::from_iter((0..40_000).map(|it| json!({ key: it }))) }).to_string()
     };
@@ -173,21 +187,21 @@ async fn malformed_input_gets_an_error_response() {
         (String::new(), 400),
         ("[]".to_owned(), 400),
         ("{\"a\":".repeat(100_000), 400),
-        (of("AVRO", " ".repeat(2 << 20)), 42209),
-        (of("JSON", format!(r#"{{"title":"{}"}}"#, "x".repeat((1 << 20) - 60))), 42209),
-        (of("AVRO", "[".repeat(500_000)), 42201),
-        (of("JSON", "{\"not\":".repeat(100_000)), 42201),
-        (of("PROTOBUF", "message M {".repeat(50_000)), 42201),
-        (of("JSON", r#"{"$ref":"http://127.0.0.1:0/schema"}"#.to_owned()), 42201),
-        (of("JSON", branches("minimum")), 0),
-        (of("JSON", branches("maximum")), 42201),
+        (body_for("AVRO", " ".repeat(2 << 20)), 42209),
+        (body_for("JSON", format!(r#"{{"title":"{}"}}"#, "x".repeat((1 << 20) - 60))), 42209),
+        (body_for("AVRO", "[".repeat(500_000)), 42201),
+        (body_for("JSON", "{\"not\":".repeat(100_000)), 42201),
+        (body_for("PROTOBUF", "message M {".repeat(50_000)), 42201),
+        (body_for("JSON", r#"{"$ref":"http://127.0.0.1:0/schema"}"#.to_owned()), 42201),
+        (body_for("JSON", branches("minimum")), 0),
+        (body_for("JSON", branches("maximum")), 42201),
     ] {
-        let answer = send(&router, "POST", "/subjects/s/versions", &[], body.clone()).await;
+        let response = send(&router, "POST", "/subjects/s/versions", &[], body.clone()).await;
         assert_eq!(
-            answer["error_code"].as_u64().unwrap_or(0),
+            response["error_code"].as_u64().unwrap_or(0),
             code,
             "{body:.60}: {:.200}",
-            answer.to_string()
+            response.to_string()
         );
     }
 }

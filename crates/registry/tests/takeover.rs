@@ -2,13 +2,13 @@
 //! broker, and read again.
 
 use klamm_client::{NewTopic, Producer, Record, TopicPartition};
-use klamm_registry::Rehearsal;
+use klamm_registry::InMemoryRegistry;
 use klamm_testing::Cluster;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use crate::routes::{Line, filled, schema};
-use crate::served::{converse, registry, soon};
+use crate::routes::{Line, expand_schemas, schema};
+use crate::served::{eventually, registry, run_transcript};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Release {
@@ -38,8 +38,10 @@ fn key(release: Release, keytype: &str, subject: Option<&str>, version: Option<i
 /// Returns the records of a topic that one release started and another continued.
 fn fixture(first: Release, second: Release) -> Vec<(String, Option<String>)> {
     let version = |release, subject, number, id: i32, rest: &str| {
-        let value =
-            format!(r#"{{"subject":"{subject}","version":{number},"id":{id},"schema":{}}}"#, filled(rest));
+        let value = format!(
+            r#"{{"subject":"{subject}","version":{number},"id":{id},"schema":{}}}"#,
+            expand_schemas(rest)
+        );
         (key(release, "SCHEMA", Some(subject), Some(number)), Some(value))
     };
     let other = |release, keytype, subject, value: &str| {
@@ -106,8 +108,8 @@ const READ_AGAIN: &str = r#"
     DELETE /subjects/f => [1]
 "#;
 
-fn rehearsal(first: Release, second: Release) -> Rehearsal {
-    let mut registry = Rehearsal::default();
+fn registry_with_fixture(first: Release, second: Release) -> InMemoryRegistry {
+    let mut registry = InMemoryRegistry::default();
     for (key, value) in fixture(first, second) {
         registry.append(key.as_bytes(), value.as_deref().map(str::as_bytes));
     }
@@ -116,11 +118,13 @@ fn rehearsal(first: Release, second: Release) -> Rehearsal {
 
 #[test]
 fn every_key_format_is_taken_over_with_and_without_compaction() {
-    for whole in RELEASES.into_iter().flat_map(|first| RELEASES.map(|second| rehearsal(first, second))) {
-        for mut registry in [whole.compacted(), whole] {
-            Line::all(READ_AND_CHANGED).for_each(|line| line.rehearse(&mut registry));
+    for uncompacted in
+        RELEASES.into_iter().flat_map(|first| RELEASES.map(|second| registry_with_fixture(first, second)))
+    {
+        for mut registry in [uncompacted.compacted(), uncompacted] {
+            Line::all(READ_AND_CHANGED).for_each(|line| line.run_on(&mut registry));
             registry = registry.compacted();
-            Line::all(READ_AGAIN).for_each(|line| line.rehearse(&mut registry));
+            Line::all(READ_AGAIN).for_each(|line| line.run_on(&mut registry));
         }
     }
 }
@@ -145,26 +149,26 @@ async fn a_topic_compacted_by_the_broker_is_reread_and_can_be_handed_back() {
         }
         // This registry gets no further requests until the tombstones have been written and removed.
         let idle = registry(&cluster).router();
-        converse(&idle, "GET /schemas/ids/41 => {\"schema\":<C>}").await;
-        converse(&registry(&cluster).router(), READ_AND_CHANGED).await;
-        soon(async || {
+        run_transcript(&idle, "GET /schemas/ids/41 => {\"schema\":<C>}").await;
+        run_transcript(&registry(&cluster).router(), READ_AND_CHANGED).await;
+        eventually(async || {
             producer.send(Record::to("_schemas").key(r#"{"keytype":"NOOP"}"#).value("{}")).await.unwrap();
             records(&cluster).await.iter().all(|(_, value)| value.is_some())
         })
         .await;
         for router in [idle, registry(&cluster).router()] {
-            converse(&router, READ_AGAIN.split("POST").next().unwrap()).await;
+            run_transcript(&router, READ_AGAIN.split("POST").next().unwrap()).await;
         }
-        converse(&registry(&cluster).router(), READ_AGAIN).await;
+        run_transcript(&registry(&cluster).router(), READ_AGAIN).await;
 
-        let left = records(&cluster).await;
+        let remaining = records(&cluster).await;
         let value_of = |key: String| {
-            left.iter().rfind(|it| it.0 == key).and_then(|it| it.1.as_ref()?.parse::<Value>().ok())
+            remaining.iter().rfind(|it| it.0 == key).and_then(|it| it.1.as_ref()?.parse::<Value>().ok())
         };
         assert_eq!(
-            left.iter().flat_map(|it| &it.1).filter(|value| value.contains("\"kept\"")).count(),
+            remaining.iter().flat_map(|it| &it.1).filter(|value| value.contains("\"kept\"")).count(),
             5,
-            "{left:#?}"
+            "{remaining:#?}"
         );
         for (key, expected) in [
             (
@@ -203,7 +207,7 @@ proptest! {
 
     #[test]
     fn compaction_does_not_change_any_response(first in 0..3_usize, steps in prop::collection::vec((0..10, 0..4_usize, 1..4_usize), 1..40)) {
-        let mut steady = rehearsal(RELEASES[first], Release::Confluent);
+        let mut steady = registry_with_fixture(RELEASES[first], Release::Confluent);
         let mut restarted = steady.compacted();
         for (kind, subject, number) in steps {
             let subject = ["a", "b", "d", ":.c:a"][subject];

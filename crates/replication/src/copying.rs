@@ -3,21 +3,21 @@
 
 use bytes::Bytes;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
-use klamm_protocol::records::{BatchHeader, ScanError, Scanned, check_crc, scan_batches};
+use klamm_protocol::records::{BatchHeader, ScanError, ScannedEntry, check_crc, scan_batches};
 
 /// Returns the offset to truncate a log to. `epochs` lists the log's epochs with their start offsets, and
 /// `end` is its log end offset. `diverging` is the epoch that the leader reported, with its end offset in the
 /// leader's log.
 #[must_use]
-pub fn common_end(epochs: &[(LeaderEpoch, Offset)], end: Offset, theirs: (LeaderEpoch, Offset)) -> Offset {
-    let (epoch, their_end) = theirs;
+pub fn common_end(epochs: &[(LeaderEpoch, Offset)], end: Offset, diverging: (LeaderEpoch, Offset)) -> Offset {
+    let (epoch, leader_end) = diverging;
     let above = epochs.partition_point(|(known, _)| *known <= epoch);
     let own_end = epochs.get(above).map_or(end, |(_, start)| *start);
     let is_known = above > 0 && epochs[above - 1].0 == epoch;
     // If every local epoch is later than the leader's, the logs diverge before the local log starts. That
     // happens after an unclean election, when the log start offset had moved past the new leader's log end
     // offset.
-    if is_known || above == 0 { own_end.min(their_end) } else { own_end }
+    if is_known || above == 0 { own_end.min(leader_end) } else { own_end }
 }
 
 /// Returns the complete batches at the start of `region` whose epoch is at most `request_epoch`. A leader may
@@ -26,23 +26,23 @@ pub fn common_end(epochs: &[(LeaderEpoch, Offset)], end: Offset, theirs: (Leader
 ///
 /// # Errors
 /// Returns a description of the first invalid batch.
-pub fn whole_batches(
+pub fn complete_batches(
     region: &Bytes,
-    asked_epoch: LeaderEpoch,
+    request_epoch: LeaderEpoch,
     mut check: impl FnMut(&BatchHeader) -> Result<(), String>,
 ) -> Result<Bytes, String> {
-    let mut taken = 0;
+    let mut valid_len = 0;
     for scanned in scan_batches(region) {
         let batch = match scanned {
-            Ok(Scanned::Batch(batch)) => batch,
-            Ok(Scanned::Legacy(entry)) => {
+            Ok(ScannedEntry::Batch(batch)) => batch,
+            Ok(ScannedEntry::Legacy(entry)) => {
                 return Err(format!("a batch has the unsupported magic {}", entry.magic));
             }
             Err(ScanError::Torn { .. }) => break,
             Err(error) => return Err(error.to_string()),
         };
         let header = &batch.header;
-        if header.leader_epoch > asked_epoch {
+        if header.leader_epoch > request_epoch {
             break;
         }
         if header.last_offset_delta < 0 {
@@ -55,9 +55,9 @@ pub fn whole_batches(
         if !check_crc(batch.bytes) {
             return Err(format!("the batch at offset {} does not match its checksum", header.base_offset));
         }
-        taken = batch.range.end;
+        valid_len = batch.range.end;
     }
-    Ok(region.slice(..taken))
+    Ok(region.slice(..valid_len))
 }
 
 #[cfg(test)]
@@ -67,13 +67,17 @@ mod tests {
     #[test]
     fn log_is_truncated_where_it_diverged_from_the_leader() {
         let epochs = [(1, 0), (3, 10), (4, 20)].map(|(epoch, start)| (LeaderEpoch(epoch), Offset(start)));
-        let cut = |epoch, end| common_end(&epochs, Offset(25), (LeaderEpoch(epoch), Offset(end))).0;
-        assert_eq!(cut(3, 15), 15, "the epoch ends earlier on the leader");
-        assert_eq!(cut(3, 22), 20, "the epoch ends earlier locally");
-        assert_eq!(cut(2, 12), 10, "the epoch is unknown locally, so the end of the previous one counts");
-        assert_eq!(cut(2, 8), 10, "the leader's end offset says nothing about the previous epoch");
-        assert_eq!(cut(0, 5), 0, "there is no previous epoch");
-        assert_eq!(cut(4, 30), 25);
+        let truncation = |epoch, end| common_end(&epochs, Offset(25), (LeaderEpoch(epoch), Offset(end))).0;
+        assert_eq!(truncation(3, 15), 15, "the epoch ends earlier on the leader");
+        assert_eq!(truncation(3, 22), 20, "the epoch ends earlier locally");
+        assert_eq!(
+            truncation(2, 12),
+            10,
+            "the epoch is unknown locally, so the end of the previous one counts"
+        );
+        assert_eq!(truncation(2, 8), 10, "the leader's end offset says nothing about the previous epoch");
+        assert_eq!(truncation(0, 5), 0, "there is no previous epoch");
+        assert_eq!(truncation(4, 30), 25);
     }
 
     #[test]

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 
-use crate::copying::{common_end, whole_batches};
+use crate::copying::{common_end, complete_batches};
 
 /// The position that a fetch requested. The response is valid only for this position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct FetchPosition {
     /// The leader epoch.
     pub leader_epoch: LeaderEpoch,
     /// The follower's log end offset.
@@ -20,7 +20,7 @@ pub struct Asked {
 
 /// The state of the follower's log.
 #[derive(Clone, Copy, Debug)]
-pub struct OwnLog<'a> {
+pub struct FollowerLog<'a> {
     /// The start offset of each epoch, in ascending order.
     pub epochs: &'a [(LeaderEpoch, Offset)],
     /// The log start offset.
@@ -31,7 +31,7 @@ pub struct OwnLog<'a> {
 
 /// The leader's response for one partition.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct LeaderResponse {
     /// The partition's error code.
     pub error: ErrorCode,
     /// If the logs diverge, an epoch and its end offset in the leader's log.
@@ -54,7 +54,7 @@ pub enum Step {
     Truncate(Offset),
     /// The fetch offset is out of range. Request the leader's log start and end offsets, and pass them to
     /// [`out_of_range`].
-    AskForRange,
+    ListOffsets,
     /// The leader or its epoch has changed. Wait for the metadata to catch up.
     Wait,
     /// The leader returned an error that may be transient.
@@ -65,10 +65,14 @@ pub enum Step {
 ///
 /// # Errors
 /// Returns a description of the problem if no correct leader would send this response.
-pub fn follow(asked: Asked, own: OwnLog<'_>, answer: &Answer) -> Result<Step, String> {
-    match answer.error {
+pub fn next_step(
+    position: FetchPosition,
+    log: FollowerLog<'_>,
+    response: &LeaderResponse,
+) -> Result<Step, String> {
+    match response.error {
         ErrorCode::None => {}
-        ErrorCode::OffsetOutOfRange => return Ok(Step::AskForRange),
+        ErrorCode::OffsetOutOfRange => return Ok(Step::ListOffsets),
         ErrorCode::FencedLeaderEpoch
         | ErrorCode::UnknownLeaderEpoch
         | ErrorCode::NotLeaderOrFollower
@@ -77,22 +81,22 @@ pub fn follow(asked: Asked, own: OwnLog<'_>, answer: &Answer) -> Result<Step, St
         | ErrorCode::InconsistentTopicId => return Ok(Step::Wait),
         error => return Ok(Step::Retry(error)),
     }
-    if let Some(theirs) = answer.diverging {
-        let to = common_end(own.epochs, own.end, theirs);
+    if let Some(diverging) = response.diverging {
+        let to = common_end(log.epochs, log.end, diverging);
         // An epoch that starts at the log end offset has no records. Truncating to that offset removes the
         // epoch.
-        let has_idle_epoch = own.epochs.last().is_some_and(|(_, start)| *start >= own.end);
-        return match to < own.end || has_idle_epoch {
+        let has_empty_epoch = log.epochs.last().is_some_and(|(_, start)| *start >= log.end);
+        return match to < log.end || has_empty_epoch {
             true => Ok(Step::Truncate(to)),
             false => Err("the leader reports a diverging epoch, but the logs do not diverge".to_owned()),
         };
     }
     // A batch may start before the log end offset only if the log holds nothing that the leader still has.
-    let may_reset = own.start == own.end || answer.log_start >= own.end;
-    let mut next = asked.offset;
+    let may_reset = log.start == log.end || response.log_start >= log.end;
+    let mut next = position.offset;
     let mut reset_to = None;
-    let batches = whole_batches(&answer.records, asked.leader_epoch, |header| {
-        let is_first = next == asked.offset;
+    let batches = complete_batches(&response.records, position.leader_epoch, |header| {
+        let is_first = next == position.offset;
         if is_first && may_reset && (header.base_offset..header.next_offset()).contains(&next) {
             reset_to = Some(header.base_offset).filter(|base| *base < next);
         } else if header.base_offset < next {
@@ -118,19 +122,19 @@ pub enum OutOfRange {
     Truncate(Offset),
     /// The leader's log starts after the follower's ends. Delete all records and restart at the leader's log
     /// start offset.
-    BeginAnew(Offset),
+    Reset(Offset),
     /// The leader's log has grown since the fetch. Keep fetching from the same offset.
-    GoOn,
+    Continue,
 }
 
 /// Compares the follower's log end offset with the start and end offsets of the leader's log.
 #[must_use]
-pub fn out_of_range(own_end: Offset, leader_start: Offset, leader_end: Offset) -> OutOfRange {
-    if leader_end < own_end {
+pub fn out_of_range(follower_end: Offset, leader_start: Offset, leader_end: Offset) -> OutOfRange {
+    if leader_end < follower_end {
         OutOfRange::Truncate(leader_end)
-    } else if leader_start > own_end {
-        OutOfRange::BeginAnew(leader_start)
+    } else if leader_start > follower_end {
+        OutOfRange::Reset(leader_start)
     } else {
-        OutOfRange::GoOn
+        OutOfRange::Continue
     }
 }

@@ -37,7 +37,7 @@ pub struct ReplicaFetch {
     /// The follower's log start offset.
     pub log_start: Offset,
     /// Whether the metadata lists this broker epoch as registered, unfenced and not shutting down.
-    pub may_join: bool,
+    pub is_isr_eligible: bool,
 }
 
 /// An ISR change to request from the controller.
@@ -57,11 +57,11 @@ struct Follower {
     end: Option<Offset>,
     log_start: Offset,
     broker_epoch: Option<BrokerEpoch>,
-    may_join: bool,
+    is_isr_eligible: bool,
     /// When the follower was last caught up.
     caught_up_at: Option<MonoMs>,
     /// The time of the last fetch, and the leader's log end offset at that time.
-    fetched: Option<(MonoMs, Offset)>,
+    last_fetch: Option<(MonoMs, Offset)>,
     /// When the previous fetch arrived. The last fetch was sent after that time, however long it then waited
     /// in a socket.
     followed_at: Option<MonoMs>,
@@ -119,11 +119,11 @@ impl Leader {
             proposal: None,
             end: epoch_start,
         };
-        this.follow_replicas(now);
+        this.sync_followers(now);
         this
     }
 
-    fn follow_replicas(&mut self, now: MonoMs) {
+    fn sync_followers(&mut self, now: MonoMs) {
         let Assignment { replicas, isr, .. } = &self.assignment;
         self.followers.retain(|node, _| replicas.contains(node));
         for node in replicas.iter().filter(|node| **node != self.node) {
@@ -136,7 +136,7 @@ impl Leader {
 
     /// Applies a metadata update within the same leader epoch. An update that is not newer than the current
     /// state is ignored.
-    pub fn follow(&mut self, assignment: Assignment, now: MonoMs) {
+    pub fn update_assignment(&mut self, assignment: Assignment, now: MonoMs) {
         if assignment.leader_epoch != self.assignment.leader_epoch
             || assignment.partition_epoch <= self.assignment.partition_epoch
         {
@@ -155,7 +155,7 @@ impl Leader {
         }
         self.assignment = assignment;
         self.proposal = None;
-        self.follow_replicas(now);
+        self.sync_followers(now);
     }
 
     /// Takes over the state of `previous`, which led the same log until the log was reopened in another
@@ -166,7 +166,7 @@ impl Leader {
             return;
         }
         let assignment = std::mem::replace(self, previous).assignment;
-        self.follow(assignment, now);
+        self.update_assignment(assignment, now);
         // The response to an in-flight request would go to the closed partition.
         if let Some(proposal) = &mut self.proposal {
             proposal.is_unsent = true;
@@ -226,12 +226,12 @@ impl Leader {
     }
 
     /// Records a follower's fetch. Returns `false` if the node is not a replica.
-    pub fn fetched(&mut self, now: MonoMs, fetch: ReplicaFetch, log_end: Offset) -> bool {
+    pub fn record_fetch(&mut self, now: MonoMs, fetch: ReplicaFetch, log_end: Offset) -> bool {
         self.end = log_end;
         let Some(follower) = self.followers.get_mut(&fetch.node) else { return false };
         if fetch.offset >= log_end {
             follower.caught_up_at = Some(now);
-        } else if let Some((at, end)) = follower.fetched
+        } else if let Some((at, end)) = follower.last_fetch
             && fetch.offset >= end
         {
             // The follower now has everything that the leader had at the time of its previous fetch.
@@ -239,58 +239,66 @@ impl Leader {
         }
         follower.end = Some(fetch.offset);
         follower.log_start = fetch.log_start;
-        follower.followed_at = follower.fetched.map(|(at, _)| at);
-        follower.fetched = Some((now, log_end));
+        follower.followed_at = follower.last_fetch.map(|(at, _)| at);
+        follower.last_fetch = Some((now, log_end));
         follower.broker_epoch = Some(fetch.broker_epoch);
-        follower.may_join = fetch.may_join;
+        follower.is_isr_eligible = fetch.is_isr_eligible;
         true
     }
 
     /// Updates whether a follower may be in the ISR. The closure receives the follower's broker epoch and
     /// checks it against the metadata.
-    pub fn set_may_join(&mut self, node: NodeId, may_join: impl FnOnce(Option<BrokerEpoch>) -> bool) {
+    pub fn set_isr_eligible(
+        &mut self,
+        node: NodeId,
+        is_isr_eligible: impl FnOnce(Option<BrokerEpoch>) -> bool,
+    ) {
         if let Some(follower) = self.followers.get_mut(&node) {
-            follower.may_join = may_join(follower.broker_epoch);
+            follower.is_isr_eligible = is_isr_eligible(follower.broker_epoch);
         }
     }
 
     /// Advances the high watermark, and returns the new value if it increased. `local_end` is the offset up
     /// to which the leader's own log counts, which is either its written end or its flushed end.
-    pub fn advance(
+    pub fn advance_watermark(
         &mut self,
         now: MonoMs,
         log_end: Offset,
-        counted: Offset,
+        local_end: Offset,
         min_isr: usize,
         lag_ms_max: u64,
     ) -> Option<Offset> {
-        assert!(counted <= log_end, "the counted offset {counted} is past the log end offset {log_end}");
+        assert!(local_end <= log_end, "the counted offset {local_end} is past the log end offset {log_end}");
         self.end = log_end;
         if !self.has_enough_in_sync(min_isr) {
             return None;
         }
-        let mut to = counted;
+        let mut new_watermark = local_end;
         for (node, follower) in &self.followers {
             let is_member = self.is_in_maximal_isr(*node);
             // Also wait for a follower that is about to join. Otherwise it could never catch up with a fast
             // producer.
             let is_waited_for =
-                is_member || follower.may_join && follower.is_caught_up(now, log_end, lag_ms_max);
+                is_member || follower.is_isr_eligible && follower.is_caught_up(now, log_end, lag_ms_max);
             match follower.end {
-                Some(end) if is_waited_for => to = to.min(end),
+                Some(end) if is_waited_for => new_watermark = new_watermark.min(end),
                 None if is_member => return None,
                 _ => {}
             }
         }
-        if to <= self.watermark {
+        if new_watermark <= self.watermark {
             return None;
         }
         for (node, follower) in &self.followers {
-            let has_all = follower.end >= Some(to) || !self.is_in_maximal_isr(*node);
-            assert!(has_all, "offset {to} would be committed, but replica {node} is at {:?}", follower.end);
+            let has_all = follower.end >= Some(new_watermark) || !self.is_in_maximal_isr(*node);
+            assert!(
+                has_all,
+                "offset {new_watermark} would be committed, but replica {node} is at {:?}",
+                follower.end
+            );
         }
-        self.watermark = to;
-        Some(to)
+        self.watermark = new_watermark;
+        Some(new_watermark)
     }
 
     /// Whether `node` is in the committed ISR or in the proposed one.
@@ -303,22 +311,22 @@ impl Leader {
     }
 
     /// A follower that is in sync and eligible, but not yet in the ISR.
-    fn joining(&self) -> Option<NodeId> {
-        let may_join = |(node, follower): &(&NodeId, &Follower)| {
-            let end = follower.end.filter(|_| follower.may_join);
+    fn follower_to_add(&self) -> Option<NodeId> {
+        let can_join = |(node, follower): &(&NodeId, &Follower)| {
+            let end = follower.end.filter(|_| follower.is_isr_eligible);
             !self.assignment.isr.contains(node)
                 && end.is_some_and(|end| end >= self.watermark && end >= self.epoch_start)
         };
-        self.followers.iter().find(may_join).map(|(node, _)| *node)
+        self.followers.iter().find(can_join).map(|(node, _)| *node)
     }
 
     /// The lowest log start offset among the followers that are in the ISR or have fetched within `lag_ms_max`, or `None`
     /// if there is no such follower.
     #[must_use]
-    pub fn lowest_start(&self, now: MonoMs, lag_ms_max: u64) -> Option<Offset> {
+    pub fn lowest_follower_start(&self, now: MonoMs, lag_ms_max: u64) -> Option<Offset> {
         let is_live = |(node, follower): &(&NodeId, &Follower)| {
-            let is_fetching = follower.fetched.is_some_and(|(at, _)| now.since_ms(at) <= lag_ms_max);
-            is_fetching && follower.may_join || self.assignment.isr.contains(node)
+            let is_fetching = follower.last_fetch.is_some_and(|(at, _)| now.since_ms(at) <= lag_ms_max);
+            is_fetching && follower.is_isr_eligible || self.assignment.isr.contains(node)
         };
         self.followers.iter().filter(is_live).map(|(_, follower)| follower.log_start).min()
     }
@@ -328,7 +336,7 @@ impl Leader {
     pub fn is_change_due(&self) -> bool {
         match &self.proposal {
             Some(proposal) => proposal.is_unsent,
-            None => self.joining().is_some(),
+            None => self.follower_to_add().is_some(),
         }
     }
 
@@ -337,25 +345,25 @@ impl Leader {
     pub fn isr_change(&mut self, now: MonoMs, lag_ms_max: u64, may_shrink: bool) -> Option<IsrChange> {
         if self.proposal.is_none() {
             let isr = &self.assignment.isr;
-            let is_behind = |node: &NodeId| {
+            let is_lagging = |node: &NodeId| {
                 let follower = self.followers.get(node);
                 follower.is_some_and(|follower| !follower.is_caught_up(now, self.end, lag_ms_max))
             };
-            let joining = self.joining();
-            let wanted: Vec<NodeId> = match joining {
+            let joining = self.follower_to_add();
+            let new_isr: Vec<NodeId> = match joining {
                 Some(joining) => isr.iter().copied().chain([joining]).collect(),
-                None => isr.iter().copied().filter(|node| !may_shrink || !is_behind(node)).collect(),
+                None => isr.iter().copied().filter(|node| !may_shrink || !is_lagging(node)).collect(),
             };
-            if wanted == *isr {
+            if new_isr == *isr {
                 return None;
             }
             assert!(
-                wanted.contains(&self.node) || !isr.contains(&self.node),
+                new_isr.contains(&self.node) || !isr.contains(&self.node),
                 "a leader never removes itself"
             );
             let broker_epoch =
                 |node: &NodeId| self.followers.get(node).and_then(|follower| follower.broker_epoch);
-            let isr = wanted.iter().map(|node| (*node, broker_epoch(node))).collect();
+            let isr = new_isr.iter().map(|node| (*node, broker_epoch(node))).collect();
             self.proposal = Some(Proposal { isr, is_unsent: true });
         }
         let proposal = self.proposal.as_mut().filter(|proposal| proposal.is_unsent)?;
@@ -369,17 +377,17 @@ impl Leader {
 
     /// Handles the controller's response to the ISR change that was sent with `request_epochs` (the leader
     /// epoch and partition epoch). Returns `true` if the request should be retried soon.
-    pub fn isr_answered(
+    pub fn handle_isr_response(
         &mut self,
-        asked: (LeaderEpoch, i32),
-        answer: Result<Assignment, ErrorCode>,
+        request_epochs: (LeaderEpoch, i32),
+        response: Result<Assignment, ErrorCode>,
         now: MonoMs,
     ) -> bool {
-        if asked != (self.assignment.leader_epoch, self.assignment.partition_epoch) {
+        if request_epochs != (self.assignment.leader_epoch, self.assignment.partition_epoch) {
             // A metadata update arrived before the response.
             return false;
         }
-        match answer {
+        match response {
             Ok(state) => {
                 // An unchanged partition epoch means that the controller had nothing to change.
                 if state.leader_epoch == self.assignment.leader_epoch

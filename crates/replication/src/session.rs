@@ -14,7 +14,7 @@ pub struct SessionRequest<K, W> {
     /// The session epoch, which increases with each request.
     pub epoch: i32,
     /// The partitions that are new or have changed.
-    pub wanted: Vec<(K, W)>,
+    pub to_send: Vec<(K, W)>,
     /// The partitions to remove from the session.
     pub forgotten: Vec<K>,
 }
@@ -25,27 +25,27 @@ pub struct SessionRequest<K, W> {
 pub struct Session<K, W> {
     id: i32,
     epoch: i32,
-    told: BTreeMap<K, W>,
+    sent: BTreeMap<K, W>,
 }
 
 impl<K: Ord + Clone, W: PartialEq + Clone> Default for Session<K, W> {
     fn default() -> Self {
-        Self { id: 0, epoch: FIRST_EPOCH, told: BTreeMap::new() }
+        Self { id: 0, epoch: FIRST_EPOCH, sent: BTreeMap::new() }
     }
 }
 
 impl<K: Ord + Clone, W: PartialEq + Clone> Session<K, W> {
     /// Builds the request that makes the session fetch exactly `partitions`.
-    pub fn request(&mut self, wanted: BTreeMap<K, W>) -> SessionRequest<K, W> {
-        let changed = wanted.iter().filter(|(key, want)| self.told.get(key) != Some(want));
-        let changed = changed.map(|(key, want)| (key.clone(), want.clone())).collect();
-        let forgotten = self.told.keys().filter(|key| !wanted.contains_key(key)).cloned().collect();
-        self.told = wanted;
-        SessionRequest { session_id: self.id, epoch: self.epoch, wanted: changed, forgotten }
+    pub fn request(&mut self, partitions: BTreeMap<K, W>) -> SessionRequest<K, W> {
+        let changed = partitions.iter().filter(|(key, position)| self.sent.get(key) != Some(position));
+        let changed = changed.map(|(key, position)| (key.clone(), position.clone())).collect();
+        let forgotten = self.sent.keys().filter(|key| !partitions.contains_key(key)).cloned().collect();
+        self.sent = partitions;
+        SessionRequest { session_id: self.id, epoch: self.epoch, to_send: changed, forgotten }
     }
 
     /// Handles a response with the given session id, which is 0 if the leader keeps no session.
-    pub fn answered(&mut self, session_id: i32) {
+    pub fn handle_response(&mut self, session_id: i32) {
         if session_id == 0 {
             return self.reset();
         }
@@ -63,29 +63,29 @@ impl<K: Ord + Clone, W: PartialEq + Clone> Session<K, W> {
 mod tests {
     use super::*;
 
-    fn wanted(all: &[(&'static str, i64)]) -> BTreeMap<&'static str, i64> {
+    fn positions(all: &[(&'static str, i64)]) -> BTreeMap<&'static str, i64> {
         all.iter().copied().collect()
     }
 
     #[test]
     fn incremental_request_lists_only_changed_partitions() {
         let mut session = Session::default();
-        let first = session.request(wanted(&[("a", 1), ("b", 1)]));
-        assert_eq!((first.session_id, first.epoch, first.wanted.len()), (0, 0, 2));
-        session.answered(7);
-        let second = session.request(wanted(&[("a", 2), ("c", 0)]));
+        let first = session.request(positions(&[("a", 1), ("b", 1)]));
+        assert_eq!((first.session_id, first.epoch, first.to_send.len()), (0, 0, 2));
+        session.handle_response(7);
+        let second = session.request(positions(&[("a", 2), ("c", 0)]));
         let expected = SessionRequest {
             session_id: 7,
             epoch: 1,
-            wanted: vec![("a", 2), ("c", 0)],
+            to_send: vec![("a", 2), ("c", 0)],
             forgotten: vec!["b"],
         };
         assert_eq!(second, expected);
-        session.answered(7);
-        let idle = session.request(wanted(&[("a", 2), ("c", 0)]));
-        assert_eq!((idle.epoch, idle.wanted.len(), idle.forgotten.len()), (2, 0, 0));
+        session.handle_response(7);
+        let idle = session.request(positions(&[("a", 2), ("c", 0)]));
+        assert_eq!((idle.epoch, idle.to_send.len(), idle.forgotten.len()), (2, 0, 0));
         // Without a session, every request lists all partitions.
-        session.answered(0);
-        assert_eq!(session.request(wanted(&[("a", 2)])).wanted.len(), 1);
+        session.handle_response(0);
+        assert_eq!(session.request(positions(&[("a", 2)])).to_send.len(), 1);
     }
 }

@@ -4,7 +4,9 @@ use bytes::{Bytes, BytesMut};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::records::{BatchBuilder, BatchHeader};
-use klamm_replication::follower::{Answer, Asked, OutOfRange, OwnLog, Step, follow, out_of_range};
+use klamm_replication::follower::{
+    FetchPosition, FollowerLog, LeaderResponse, OutOfRange, Step, next_step, out_of_range,
+};
 
 /// A batch of one record at `offset`, written in `epoch`.
 pub(crate) fn batch(offset: i64, epoch: i32) -> Bytes {
@@ -20,20 +22,26 @@ pub(crate) fn batch(offset: i64, epoch: i32) -> Bytes {
     bytes.freeze()
 }
 
-fn answer(records: &[Bytes]) -> Answer {
-    Answer { error: ErrorCode::None, diverging: None, log_start: Offset(0), records: records.concat().into() }
+fn response(records: &[Bytes]) -> LeaderResponse {
+    LeaderResponse {
+        error: ErrorCode::None,
+        diverging: None,
+        log_start: Offset(0),
+        records: records.concat().into(),
+    }
 }
 
 const EPOCHS: &[(LeaderEpoch, Offset)] = &[(LeaderEpoch(1), Offset(0)), (LeaderEpoch(3), Offset(5))];
-const ASKED: Asked = Asked { leader_epoch: LeaderEpoch(4), offset: Offset(10) };
+const POSITION: FetchPosition = FetchPosition { leader_epoch: LeaderEpoch(4), offset: Offset(10) };
 
-fn step(answer: &Answer) -> Result<Step, String> {
-    follow(ASKED, OwnLog { epochs: EPOCHS, start: Offset(0), end: Offset(10) }, answer)
+fn step(response: &LeaderResponse) -> Result<Step, String> {
+    next_step(POSITION, FollowerLog { epochs: EPOCHS, start: Offset(0), end: Offset(10) }, response)
 }
 
 #[test]
 fn log_is_truncated_where_it_diverges_from_the_leader() {
-    let diverging = |epoch, end| Answer { diverging: Some((LeaderEpoch(epoch), Offset(end))), ..answer(&[]) };
+    let diverging =
+        |epoch, end| LeaderResponse { diverging: Some((LeaderEpoch(epoch), Offset(end))), ..response(&[]) };
     assert_eq!(step(&diverging(3, 7)), Ok(Step::Truncate(Offset(7))));
     assert_eq!(step(&diverging(2, 4)), Ok(Step::Truncate(Offset(5))));
     // Truncating nothing and repeating the same fetch would loop forever.
@@ -43,9 +51,9 @@ fn log_is_truncated_where_it_diverges_from_the_leader() {
 #[test]
 fn diverging_epoch_without_records_is_removed() {
     let epochs = [EPOCHS, &[(LeaderEpoch(4), Offset(10))]].concat();
-    let answer = Answer { diverging: Some((LeaderEpoch(3), Offset(12))), ..answer(&[]) };
-    let own = OwnLog { epochs: &epochs, start: Offset(0), end: Offset(10) };
-    assert_eq!(follow(ASKED, own, &answer), Ok(Step::Truncate(Offset(10))));
+    let response = LeaderResponse { diverging: Some((LeaderEpoch(3), Offset(12))), ..response(&[]) };
+    let log = FollowerLog { epochs: &epochs, start: Offset(0), end: Offset(10) };
+    assert_eq!(next_step(POSITION, log, &response), Ok(Step::Truncate(Offset(10))));
 }
 
 #[test]
@@ -54,33 +62,33 @@ fn only_complete_valid_batches_up_to_the_request_epoch_are_appended() {
     let second = batch(13, 4);
     let newer = batch(14, 5);
     let expected: Bytes = [first.clone(), second.clone()].concat().into();
-    assert_eq!(step(&answer(&[first.clone(), second.clone(), newer])), Ok(Step::Append(expected.clone())));
-    let cut = second.slice(..second.len() - 3);
-    assert_eq!(step(&answer(&[first.clone(), cut])), Ok(Step::Append(first.clone())));
+    assert_eq!(step(&response(&[first.clone(), second.clone(), newer])), Ok(Step::Append(expected.clone())));
+    let partial = second.slice(..second.len() - 3);
+    assert_eq!(step(&response(&[first.clone(), partial])), Ok(Step::Append(first.clone())));
     let mut flipped = BytesMut::from(&second[..]);
     *flipped.last_mut().expect("bytes") ^= 1;
-    assert!(step(&answer(&[first.clone(), flipped.freeze()])).is_err());
-    assert!(step(&answer(&[second, first])).is_err(), "the offsets go backwards");
-    assert_eq!(step(&answer(&[])), Ok(Step::Append(Bytes::new())));
+    assert!(step(&response(&[first.clone(), flipped.freeze()])).is_err());
+    assert!(step(&response(&[second, first])).is_err(), "the offsets go backwards");
+    assert_eq!(step(&response(&[])), Ok(Step::Append(Bytes::new())));
 }
 
 #[test]
 fn out_of_range_is_resolved_with_the_leaders_offsets() {
-    let error = |error| step(&Answer { error, ..answer(&[]) });
-    assert_eq!(error(ErrorCode::OffsetOutOfRange), Ok(Step::AskForRange));
+    let error = |error| step(&LeaderResponse { error, ..response(&[]) });
+    assert_eq!(error(ErrorCode::OffsetOutOfRange), Ok(Step::ListOffsets));
     assert_eq!(out_of_range(Offset(10), Offset(0), Offset(7)), OutOfRange::Truncate(Offset(7)));
-    assert_eq!(out_of_range(Offset(10), Offset(12), Offset(20)), OutOfRange::BeginAnew(Offset(12)));
-    assert_eq!(out_of_range(Offset(10), Offset(10), Offset(20)), OutOfRange::GoOn);
+    assert_eq!(out_of_range(Offset(10), Offset(12), Offset(20)), OutOfRange::Reset(Offset(12)));
+    assert_eq!(out_of_range(Offset(10), Offset(10), Offset(20)), OutOfRange::Continue);
 }
 
 #[test]
 fn leadership_errors_wait_for_new_metadata() {
     for error in [ErrorCode::FencedLeaderEpoch, ErrorCode::UnknownLeaderEpoch, ErrorCode::NotLeaderOrFollower]
     {
-        assert_eq!(step(&Answer { error, ..answer(&[]) }), Ok(Step::Wait));
+        assert_eq!(step(&LeaderResponse { error, ..response(&[]) }), Ok(Step::Wait));
     }
     let error = ErrorCode::KafkaStorageError;
-    assert_eq!(step(&Answer { error, ..answer(&[]) }), Ok(Step::Retry(error)));
+    assert_eq!(step(&LeaderResponse { error, ..response(&[]) }), Ok(Step::Retry(error)));
 }
 
 #[test]
@@ -89,10 +97,10 @@ fn a_log_is_reset_when_the_leader_starts_inside_a_batch_at_its_end() {
     (0..20).for_each(|_| builder.push(1, None, Some(b"value"), &[]));
     let straddling = builder.build();
     let starting_at =
-        |start| Answer { log_start: Offset(start), ..answer(std::slice::from_ref(&straddling)) };
+        |start| LeaderResponse { log_start: Offset(start), ..response(std::slice::from_ref(&straddling)) };
     let reset = Ok(Step::ResetAndAppend(Offset(0), straddling.clone()));
     assert_eq!(step(&starting_at(10)), reset);
     assert!(step(&starting_at(9)).is_err(), "the log holds a record that the leader still has");
-    let empty = OwnLog { epochs: &[], start: Offset(10), end: Offset(10) };
-    assert_eq!(follow(ASKED, empty, &starting_at(9)), reset);
+    let empty = FollowerLog { epochs: &[], start: Offset(10), end: Offset(10) };
+    assert_eq!(next_step(POSITION, empty, &starting_at(9)), reset);
 }

@@ -22,23 +22,23 @@ fn leader(isr: &[i32]) -> Leader {
     Leader::new(NodeId(1), assignment(0, isr), Offset(10), Offset(8), MonoMs(0))
 }
 
-fn fetched(leader: &mut Leader, now: u64, node: i32, offset: i64, end: i64) -> bool {
+fn fetch_at(leader: &mut Leader, now: u64, node: i32, offset: i64, end: i64) -> bool {
     let fetch = ReplicaFetch {
         node: NodeId(node),
         broker_epoch: BrokerEpoch(70),
         offset: Offset(offset),
         log_start: Offset(0),
-        may_join: true,
+        is_isr_eligible: true,
     };
-    leader.fetched(MonoMs(now), fetch, Offset(end))
+    leader.record_fetch(MonoMs(now), fetch, Offset(end))
 }
 
 fn advance(leader: &mut Leader, now: u64, end: i64) -> Option<i64> {
-    leader.advance(MonoMs(now), Offset(end), Offset(end), MIN_ISR, LAG_MS).map(|to| to.0)
+    leader.advance_watermark(MonoMs(now), Offset(end), Offset(end), MIN_ISR, LAG_MS).map(|to| to.0)
 }
 
 /// The members of the ISR that the leader proposes, if it proposes one.
-fn asked(leader: &mut Leader, now: u64, may_shrink: bool) -> Option<Vec<i32>> {
+fn proposed_isr(leader: &mut Leader, now: u64, may_shrink: bool) -> Option<Vec<i32>> {
     let change = leader.isr_change(MonoMs(now), LAG_MS, may_shrink)?;
     Some(change.isr.iter().map(|(node, _)| node.0).collect())
 }
@@ -47,9 +47,9 @@ fn asked(leader: &mut Leader, now: u64, may_shrink: bool) -> Option<Vec<i32>> {
 fn watermark_waits_until_every_isr_member_has_fetched_in_this_epoch() {
     let mut leader = leader(&[1, 2, 3]);
     assert_eq!(advance(&mut leader, 0, 12), None);
-    fetched(&mut leader, 1, 2, 12, 12);
+    fetch_at(&mut leader, 1, 2, 12, 12);
     assert_eq!(advance(&mut leader, 1, 12), None);
-    fetched(&mut leader, 1, 3, 11, 12);
+    fetch_at(&mut leader, 1, 3, 11, 12);
     assert_eq!(advance(&mut leader, 1, 12), Some(11));
     assert!(leader.is_watermark_current());
 }
@@ -57,13 +57,13 @@ fn watermark_waits_until_every_isr_member_has_fetched_in_this_epoch() {
 #[test]
 fn watermark_waits_for_a_joining_follower_only_if_it_is_eligible() {
     let mut leader = leader(&[1, 2]);
-    fetched(&mut leader, 1, 2, 20, 20);
-    fetched(&mut leader, 1, 3, 20, 20);
+    fetch_at(&mut leader, 1, 2, 20, 20);
+    fetch_at(&mut leader, 1, 3, 20, 20);
     assert_eq!(advance(&mut leader, 1, 20), Some(20));
-    fetched(&mut leader, 2, 2, 30, 30);
+    fetch_at(&mut leader, 2, 2, 30, 30);
     // Node 3 was caught up recently, but is not in the ISR yet.
     assert_eq!(advance(&mut leader, 2, 30), None);
-    leader.set_may_join(NodeId(3), |epoch| epoch != Some(BrokerEpoch(70)));
+    leader.set_isr_eligible(NodeId(3), |epoch| epoch != Some(BrokerEpoch(70)));
     assert_eq!(advance(&mut leader, 2, 30), Some(30));
 }
 
@@ -81,68 +81,72 @@ fn watermark_does_not_advance_below_min_isr() {
 fn watermark_is_current_once_it_reaches_the_epoch_start() {
     let mut leader = leader(&[1, 2]);
     assert!(!leader.is_watermark_current());
-    fetched(&mut leader, 1, 2, 9, 10);
+    fetch_at(&mut leader, 1, 2, 9, 10);
     assert_eq!(advance(&mut leader, 1, 10), Some(9));
     assert!(!leader.is_watermark_current());
-    fetched(&mut leader, 1, 2, 10, 10);
+    fetch_at(&mut leader, 1, 2, 10, 10);
     assert_eq!(advance(&mut leader, 1, 10), Some(10));
     assert!(leader.is_watermark_current());
-    fetched(&mut leader, 2, 2, 9, 10);
+    fetch_at(&mut leader, 2, 2, 9, 10);
     assert_eq!(advance(&mut leader, 2, 10), None, "the high watermark never decreases");
 }
 
 #[test]
 fn follower_joins_the_isr_once_it_reaches_the_watermark() {
     let mut leader = leader(&[1, 2]);
-    fetched(&mut leader, 1, 2, 20, 20);
+    fetch_at(&mut leader, 1, 2, 20, 20);
     advance(&mut leader, 1, 20);
-    assert_eq!(asked(&mut leader, 1, false), None, "node 3 has never fetched");
-    fetched(&mut leader, 1, 3, 19, 20);
-    assert_eq!(asked(&mut leader, 1, false), None, "node 3 is below the high watermark");
-    fetched(&mut leader, 2, 3, 20, 20);
-    leader.set_may_join(NodeId(3), |_| false);
-    assert_eq!(asked(&mut leader, 2, false), None, "node 3 is fenced");
-    leader.set_may_join(NodeId(3), |_| true);
+    assert_eq!(proposed_isr(&mut leader, 1, false), None, "node 3 has never fetched");
+    fetch_at(&mut leader, 1, 3, 19, 20);
+    assert_eq!(proposed_isr(&mut leader, 1, false), None, "node 3 is below the high watermark");
+    fetch_at(&mut leader, 2, 3, 20, 20);
+    leader.set_isr_eligible(NodeId(3), |_| false);
+    assert_eq!(proposed_isr(&mut leader, 2, false), None, "node 3 is fenced");
+    leader.set_isr_eligible(NodeId(3), |_| true);
     assert!(leader.is_change_due());
-    assert_eq!(asked(&mut leader, 2, false), Some(vec![1, 2, 3]));
-    assert_eq!(asked(&mut leader, 2, false), None, "only one change at a time");
-    assert!(!fetched(&mut leader, 2, 9, 20, 20), "node 9 is not a replica");
+    assert_eq!(proposed_isr(&mut leader, 2, false), Some(vec![1, 2, 3]));
+    assert_eq!(proposed_isr(&mut leader, 2, false), None, "only one change at a time");
+    assert!(!fetch_at(&mut leader, 2, 9, 20, 20), "node 9 is not a replica");
 }
 
 #[test]
 fn follower_does_not_join_the_isr_before_reaching_the_epoch_start() {
     // The high watermark is 8, but an earlier leader may have committed up to 10.
     let mut leader = leader(&[1]);
-    fetched(&mut leader, 1, 3, 9, 12);
-    assert_eq!(asked(&mut leader, 1, false), None);
-    fetched(&mut leader, 1, 3, 10, 12);
-    assert_eq!(asked(&mut leader, 1, false), Some(vec![1, 3]));
+    fetch_at(&mut leader, 1, 3, 9, 12);
+    assert_eq!(proposed_isr(&mut leader, 1, false), None);
+    fetch_at(&mut leader, 1, 3, 10, 12);
+    assert_eq!(proposed_isr(&mut leader, 1, false), Some(vec![1, 3]));
 }
 
 #[test]
 fn lagging_follower_is_removed_from_the_isr() {
     let mut leader = leader(&[1, 2, 3]);
-    fetched(&mut leader, 50, 2, 12, 12);
-    fetched(&mut leader, 50, 3, 11, 12);
-    assert_eq!(asked(&mut leader, 100, true), None, "the lag is measured from the start of the leadership");
+    fetch_at(&mut leader, 50, 2, 12, 12);
+    fetch_at(&mut leader, 50, 3, 11, 12);
+    assert_eq!(
+        proposed_isr(&mut leader, 100, true),
+        None,
+        "the lag is measured from the start of the leadership"
+    );
     // Node 2 never reaches the log end, but always has what the leader had at its previous fetch.
-    fetched(&mut leader, 90, 2, 12, 20);
-    fetched(&mut leader, 140, 2, 20, 30);
-    assert_eq!(asked(&mut leader, 150, false), None, "the ISR shrinks only in the periodic check");
-    assert_eq!(asked(&mut leader, 150, true), Some(vec![1, 2]));
+    fetch_at(&mut leader, 90, 2, 12, 20);
+    fetch_at(&mut leader, 140, 2, 20, 30);
+    assert_eq!(proposed_isr(&mut leader, 150, false), None, "the ISR shrinks only in the periodic check");
+    assert_eq!(proposed_isr(&mut leader, 150, true), Some(vec![1, 2]));
 }
 
 #[test]
 fn watermark_waits_for_a_proposed_member_until_the_change_is_resolved() {
     let mut leader = leader(&[1, 2]);
-    fetched(&mut leader, 1, 2, 20, 20);
-    fetched(&mut leader, 1, 3, 20, 20);
+    fetch_at(&mut leader, 1, 2, 20, 20);
+    fetch_at(&mut leader, 1, 3, 20, 20);
     advance(&mut leader, 1, 20);
-    assert_eq!(asked(&mut leader, 1, false), Some(vec![1, 2, 3]));
-    leader.set_may_join(NodeId(3), |_| false);
-    fetched(&mut leader, 500, 2, 30, 30);
+    assert_eq!(proposed_isr(&mut leader, 1, false), Some(vec![1, 2, 3]));
+    leader.set_isr_eligible(NodeId(3), |_| false);
+    fetch_at(&mut leader, 500, 2, 30, 30);
     assert_eq!(advance(&mut leader, 500, 30), None, "node 3 may already be in the ISR");
-    leader.follow(assignment(1, &[1, 2]), MonoMs(500));
+    leader.update_assignment(assignment(1, &[1, 2]), MonoMs(500));
     assert_eq!(advance(&mut leader, 500, 30), Some(30));
 }
 
@@ -151,66 +155,66 @@ fn isr_response_applies_only_to_the_state_that_was_sent() {
     let change = |leader: &mut Leader| leader.isr_change(MonoMs(2), LAG_MS, false).expect("a change is due");
     let joining = || {
         let mut leader = leader(&[1, 2]);
-        fetched(&mut leader, 1, 2, 20, 20);
-        fetched(&mut leader, 1, 3, 20, 20);
+        fetch_at(&mut leader, 1, 2, 20, 20);
+        fetch_at(&mut leader, 1, 3, 20, 20);
         leader
     };
-    let asked = (LeaderEpoch(5), 0);
+    let request_epochs = (LeaderEpoch(5), 0);
     // The change is accepted.
     let mut leader = joining();
     change(&mut leader);
     let done = Assignment { replicas: Vec::new(), ..assignment(1, &[1, 2, 3]) };
-    assert!(!leader.isr_answered(asked, Ok(done), MonoMs(2)));
+    assert!(!leader.handle_isr_response(request_epochs, Ok(done), MonoMs(2)));
     assert_eq!(leader.isr(), nodes(&[1, 2, 3]));
     // The change is rejected. The leader returns to the committed ISR and may propose the change again.
     let mut leader = joining();
     change(&mut leader);
-    assert!(!leader.isr_answered(asked, Err(ErrorCode::IneligibleReplica), MonoMs(2)));
+    assert!(!leader.handle_isr_response(request_epochs, Err(ErrorCode::IneligibleReplica), MonoMs(2)));
     assert_eq!(change(&mut leader).isr.len(), 3);
     // After this error, the leader waits for new metadata.
-    assert!(!leader.isr_answered(asked, Err(ErrorCode::FencedLeaderEpoch), MonoMs(2)));
+    assert!(!leader.handle_isr_response(request_epochs, Err(ErrorCode::FencedLeaderEpoch), MonoMs(2)));
     assert_eq!(leader.isr_change(MonoMs(2), LAG_MS, false), None);
     // A transient error is retried with the original broker epochs, because a restarted follower is not the
     // process that was in sync.
     let mut leader = joining();
     let first = change(&mut leader);
-    assert!(leader.isr_answered(asked, Err(ErrorCode::RequestTimedOut), MonoMs(2)));
+    assert!(leader.handle_isr_response(request_epochs, Err(ErrorCode::RequestTimedOut), MonoMs(2)));
     let restarted = ReplicaFetch {
         node: NodeId(3),
         broker_epoch: BrokerEpoch(71),
         offset: Offset(0),
         log_start: Offset(0),
-        may_join: true,
+        is_isr_eligible: true,
     };
-    assert!(leader.fetched(MonoMs(2), restarted, Offset(20)));
+    assert!(leader.record_fetch(MonoMs(2), restarted, Offset(20)));
     assert_eq!(change(&mut leader), first);
     // A late response is ignored.
-    leader.follow(assignment(4, &[1]), MonoMs(3));
-    leader.isr_answered(asked, Ok(assignment(1, &[1, 2, 3])), MonoMs(3));
+    leader.update_assignment(assignment(4, &[1]), MonoMs(3));
+    leader.handle_isr_response(request_epochs, Ok(assignment(1, &[1, 2, 3])), MonoMs(3));
     assert_eq!(leader.isr(), nodes(&[1]));
 }
 
 #[test]
 fn a_follower_that_left_the_isr_rejoins_only_by_fetching() {
     let mut leader = leader(&[1, 2, 3]);
-    fetched(&mut leader, 1, 2, 20, 20);
-    fetched(&mut leader, 1, 3, 20, 20);
+    fetch_at(&mut leader, 1, 2, 20, 20);
+    fetch_at(&mut leader, 1, 3, 20, 20);
     advance(&mut leader, 1, 20);
-    leader.follow(assignment(1, &[1]), MonoMs(500));
-    leader.set_may_join(NodeId(2), |_| true);
-    assert_eq!(asked(&mut leader, 500, false), None);
-    fetched(&mut leader, 501, 3, 20, 21);
-    assert_eq!(asked(&mut leader, 501, false), Some(vec![1, 3]));
+    leader.update_assignment(assignment(1, &[1]), MonoMs(500));
+    leader.set_isr_eligible(NodeId(2), |_| true);
+    assert_eq!(proposed_isr(&mut leader, 500, false), None);
+    fetch_at(&mut leader, 501, 3, 20, 21);
+    assert_eq!(proposed_isr(&mut leader, 501, false), Some(vec![1, 3]));
 }
 
 #[test]
 fn a_reopened_leader_still_waits_for_the_replica_that_it_proposed() {
     let mut closed = leader(&[1, 2]);
-    fetched(&mut closed, 1, 3, 20, 20);
-    assert_eq!(asked(&mut closed, 1, false), Some(vec![1, 2, 3]));
+    fetch_at(&mut closed, 1, 3, 20, 20);
+    assert_eq!(proposed_isr(&mut closed, 1, false), Some(vec![1, 2, 3]));
     let mut reopened = leader(&[1, 2]);
     reopened.continue_from(closed, MonoMs(1_000));
-    fetched(&mut reopened, 1_000, 2, 30, 30);
+    fetch_at(&mut reopened, 1_000, 2, 30, 30);
     assert_eq!(advance(&mut reopened, 1_000, 30), Some(20));
     assert!(reopened.is_change_due());
 }
@@ -218,9 +222,9 @@ fn a_reopened_leader_still_waits_for_the_replica_that_it_proposed() {
 #[test]
 fn a_fetch_that_waited_in_a_socket_does_not_confirm_the_leader() {
     let mut leader = leader(&[1, 2, 3]);
-    fetched(&mut leader, 100, 2, 10, 10);
+    fetch_at(&mut leader, 100, 2, 10, 10);
     assert_eq!(leader.followed_at(), None);
-    fetched(&mut leader, 60_000, 2, 10, 10);
+    fetch_at(&mut leader, 60_000, 2, 10, 10);
     assert_eq!(leader.followed_at(), Some(MonoMs(100)));
 }
 
@@ -229,7 +233,7 @@ fn leadership_is_confirmed_once_every_in_sync_follower_has_fetched_again() {
     let mut leader = leader(&[1, 2, 3]);
     let mut confirmations = Vec::new();
     for (now, follower) in [(100, 2), (600, 2), (700, 3), (1_200, 3)] {
-        fetched(&mut leader, now, follower, 10, 10);
+        fetch_at(&mut leader, now, follower, 10, 10);
         confirmations.push(leader.is_confirmed_since(MonoMs(50), 2));
     }
     assert_eq!(confirmations, [false, false, false, true]);

@@ -9,10 +9,10 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
 use klamm_protocol::messages::alter_partition::{AlterPartitionRequest, AlterPartitionResponse};
 use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, PartitionData};
-use klamm_protocol::records::{Scanned, scan_batches};
+use klamm_protocol::records::{ScannedEntry, scan_batches};
 use klamm_protocol::time::MonoMs;
-use klamm_protocol_tests::transcript::{Exchange, KLAMM, joining};
-use klamm_replication::follower::{Answer, Asked, OwnLog, Step, follow};
+use klamm_protocol_tests::transcript::{Exchange, KLAMM_NODE_ID, join_transcript};
+use klamm_replication::follower::{FetchPosition, FollowerLog, LeaderResponse, Step, next_step};
 use klamm_replication::leader::{Assignment, Leader, ReplicaFetch};
 use klamm_replication::session::{Session, SessionRequest};
 
@@ -23,26 +23,26 @@ const RECORDS: Offset = Offset(6);
 
 type Key = (TopicId, PartitionIndex);
 /// The leader epoch, the log end offset and the last fetched epoch.
-type Want = (i32, i64, i32);
+type Position = (i32, i64, i32);
 
 /// The recorded fetches of ordinary partitions, with their responses.
 fn fetches() -> impl Iterator<Item = (Exchange, FetchRequest, FetchResponse)> {
     let fetch =
         |exchange: Exchange| exchange.decode().map(|(request, response)| (exchange, request, response));
-    let fetches = joining().into_iter().filter_map(fetch);
+    let fetches = join_transcript().into_iter().filter_map(fetch);
     fetches.filter(|(_, request, _): &(_, FetchRequest, _)| {
         request.topics.iter().all(|topic| topic.topic_id != METADATA_TOPIC_ID.0)
     })
 }
 
-fn asked(request: &FetchRequest) -> impl Iterator<Item = (Key, &FetchPartition)> {
+fn requested_partitions(request: &FetchRequest) -> impl Iterator<Item = (Key, &FetchPartition)> {
     request.topics.iter().flat_map(|topic| {
         let key = |partition: &FetchPartition| (TopicId(topic.topic_id), PartitionIndex(partition.partition));
         topic.partitions.iter().map(move |partition| (key(partition), partition))
     })
 }
 
-fn answered(response: &FetchResponse) -> impl Iterator<Item = (Key, &PartitionData)> {
+fn response_partitions(response: &FetchResponse) -> impl Iterator<Item = (Key, &PartitionData)> {
     response.responses.iter().flat_map(|topic| {
         let key = |data: &PartitionData| (TopicId(topic.topic_id), PartitionIndex(data.partition_index));
         topic.partitions.iter().map(move |data| (key(data), data))
@@ -51,76 +51,80 @@ fn answered(response: &FetchResponse) -> impl Iterator<Item = (Key, &PartitionDa
 
 #[test]
 fn follower_replays_recorded_fetches_from_kafka_leaders() {
-    let mut sessions: BTreeMap<u16, Session<Key, Want>> = BTreeMap::new();
+    let mut sessions: BTreeMap<u16, Session<Key, Position>> = BTreeMap::new();
     // For each leader, the partitions that are replicated from it.
-    let mut copies: BTreeMap<u16, BTreeMap<Key, Want>> = BTreeMap::new();
-    for (exchange, request, response) in fetches().filter(|(exchange, ..)| exchange.is_by_klamm()) {
+    let mut positions_by_leader: BTreeMap<u16, BTreeMap<Key, Position>> = BTreeMap::new();
+    for (exchange, request, response) in fetches().filter(|(exchange, ..)| exchange.is_from_klamm()) {
         let session = sessions.entry(exchange.port).or_default();
-        let copied = copies.entry(exchange.port).or_default();
-        let want = |partition: &FetchPartition| {
+        let positions = positions_by_leader.entry(exchange.port).or_default();
+        let position = |partition: &FetchPartition| {
             (partition.current_leader_epoch, partition.fetch_offset, partition.last_fetched_epoch)
         };
-        let told: Vec<_> = asked(&request).map(|(key, partition)| (key, want(partition))).collect();
-        for (key, want) in &told {
+        let sent: Vec<_> =
+            requested_partitions(&request).map(|(key, partition)| (key, position(partition))).collect();
+        for (key, position) in &sent {
             // The position starts at the first recorded fetch. The leader epoch comes from the metadata.
-            copied.entry(*key).or_insert(*want).0 = want.0;
+            positions.entry(*key).or_insert(*position).0 = position.0;
         }
         assert!(request.forgotten_topics_data.is_empty(), "no partition leaves the session");
         let session_id = request.session_id;
         let epoch = request.session_epoch;
-        let expected = SessionRequest { session_id, epoch, wanted: told, forgotten: Vec::new() };
-        assert_eq!(session.request(copied.clone()), expected);
-        session.answered(response.session_id);
-        for (key, data) in answered(&response) {
-            let (leader_epoch, end, last_epoch) = copied.get_mut(&key).expect("a requested partition");
+        let expected = SessionRequest { session_id, epoch, to_send: sent, forgotten: Vec::new() };
+        assert_eq!(session.request(positions.clone()), expected);
+        session.handle_response(response.session_id);
+        for (key, data) in response_partitions(&response) {
+            let (leader_epoch, end, last_epoch) = positions.get_mut(&key).expect("a requested partition");
             let records = data.records.as_ref().and_then(|records| records.as_inline()).cloned();
             let records = records.unwrap_or_default();
-            let answer = Answer {
+            let leader_response = LeaderResponse {
                 error: ErrorCode::of(data.error_code),
                 diverging: None,
                 log_start: Offset(0),
                 records,
             };
-            let asked = Asked { leader_epoch: LeaderEpoch(*leader_epoch), offset: Offset(*end) };
-            let batches =
-                match follow(asked, OwnLog { epochs: &[], start: Offset(0), end: Offset(*end) }, &answer) {
-                    Ok(Step::Append(batches)) => batches,
-                    // The broker does not know yet that it is the leader.
-                    Ok(Step::Wait) => continue,
-                    other => panic!("{other:?}"),
-                };
+            let position = FetchPosition { leader_epoch: LeaderEpoch(*leader_epoch), offset: Offset(*end) };
+            let batches = match next_step(
+                position,
+                FollowerLog { epochs: &[], start: Offset(0), end: Offset(*end) },
+                &leader_response,
+            ) {
+                Ok(Step::Append(batches)) => batches,
+                // The broker does not know yet that it is the leader.
+                Ok(Step::Wait) => continue,
+                other => panic!("{other:?}"),
+            };
             for scanned in scan_batches(&batches) {
-                let Ok(Scanned::Batch(batch)) = scanned else { panic!("{scanned:?}") };
+                let Ok(ScannedEntry::Batch(batch)) = scanned else { panic!("{scanned:?}") };
                 *end = batch.header.next_offset().0;
                 *last_epoch = batch.header.leader_epoch.0;
             }
         }
     }
-    let ends: Vec<i64> = copies.values().flatten().map(|(_, (_, end, _))| *end).collect();
+    let ends: Vec<i64> = positions_by_leader.values().flatten().map(|(_, (_, end, _))| *end).collect();
     assert!(!ends.is_empty() && ends.iter().all(|end| *end == RECORDS.0), "{ends:?}");
 }
 
 /// A message on one of the leader's connections.
 enum Event {
     Fetch(FetchRequest),
-    Fetched(FetchResponse),
-    Change(AlterPartitionRequest),
-    Changed(AlterPartitionResponse),
+    FetchResponse(FetchResponse),
+    AlterPartition(AlterPartitionRequest),
+    AlterPartitionResponse(AlterPartitionResponse),
 }
 
 fn events() -> Vec<(u64, Event)> {
     let mut events = Vec::new();
-    for (exchange, request, response) in fetches().filter(|(exchange, ..)| exchange.node == KLAMM) {
-        events.push((exchange.asked_us, Event::Fetch(request)));
-        events.push((exchange.answered_us, Event::Fetched(response)));
+    for (exchange, request, response) in fetches().filter(|(exchange, ..)| exchange.node == KLAMM_NODE_ID) {
+        events.push((exchange.request_time_us, Event::Fetch(request)));
+        events.push((exchange.response_time_us, Event::FetchResponse(response)));
     }
-    for exchange in joining().iter().filter(|exchange| exchange.is_by_klamm()) {
+    for exchange in join_transcript().iter().filter(|exchange| exchange.is_from_klamm()) {
         if let Some((request, response)) = exchange.decode() {
-            events.push((exchange.asked_us, Event::Change(request)));
-            events.push((exchange.answered_us, Event::Changed(response)));
+            events.push((exchange.request_time_us, Event::AlterPartition(request)));
+            events.push((exchange.response_time_us, Event::AlterPartitionResponse(response)));
         }
     }
-    events.sort_by_key(|(at, _)| *at);
+    events.sort_by_key(|(time_us, _)| *time_us);
     events
 }
 
@@ -138,59 +142,65 @@ fn leader_proposes_the_recorded_isr_changes_for_kafka_followers() {
     };
     let events = events();
     // All replicas were in sync before the first change.
-    let mut of_fetches = BTreeSet::from([KLAMM]);
+    let mut replicas = BTreeSet::from([KLAMM_NODE_ID]);
     let mut epochs = Vec::new();
     for (_, event) in &events {
         match event {
-            Event::Fetch(request) => drop(of_fetches.insert(request.replica_state.replica_id)),
-            Event::Change(request) => epochs.push(request.topics[0].partitions[0].partition_epoch),
+            Event::Fetch(request) => drop(replicas.insert(request.replica_state.replica_id)),
+            Event::AlterPartition(request) => epochs.push(request.topics[0].partitions[0].partition_epoch),
             _ => {}
         }
     }
-    let all: Vec<i32> = of_fetches.into_iter().collect();
+    let all: Vec<i32> = replicas.into_iter().collect();
     let first = Assignment { replicas: nodes(&all), ..state(epochs[0], &all) };
-    let mut leader = Leader::new(NodeId(KLAMM), first, Offset(0), Offset(0), MonoMs(events[0].0 / 1_000));
+    let mut leader =
+        Leader::new(NodeId(KLAMM_NODE_ID), first, Offset(0), Offset(0), MonoMs(events[0].0 / 1_000));
     let mut end = Offset(0);
     let mut watermark = Offset(0);
     let mut positions: BTreeMap<i32, (Offset, Offset)> = BTreeMap::new();
-    for (at, event) in events {
-        let now = MonoMs(at / 1_000);
+    for (time_us, event) in events {
+        let now = MonoMs(time_us / 1_000);
         match event {
             Event::Fetch(request) => {
                 let node = request.replica_state.replica_id;
                 let epoch = request.replica_state.replica_epoch;
                 // A partition that an incremental fetch does not list keeps its position.
-                let named = asked(&request).map(|(_, asked)| (asked.fetch_offset, asked.log_start_offset));
-                positions.extend(named.map(|(at, start)| (node, (Offset(at), Offset(start)))));
+                let listed = requested_partitions(&request)
+                    .map(|(_, partition)| (partition.fetch_offset, partition.log_start_offset));
+                positions.extend(listed.map(|(offset, start)| (node, (Offset(offset), Offset(start)))));
                 let (offset, log_start) = positions[&node];
                 let node = NodeId(node);
                 let broker_epoch = BrokerEpoch(epoch);
                 end = end.max(offset);
-                let fetch = ReplicaFetch { node, broker_epoch, offset, log_start, may_join: true };
-                assert!(leader.fetched(now, fetch, end));
+                let fetch = ReplicaFetch { node, broker_epoch, offset, log_start, is_isr_eligible: true };
+                assert!(leader.record_fetch(now, fetch, end));
             }
-            Event::Fetched(response) => {
-                let told = answered(&response).map(|(_, data)| data.high_watermark);
-                assert!(told.max() <= Some(watermark.0), "not committed yet: {response:?}");
+            Event::FetchResponse(response) => {
+                let watermarks = response_partitions(&response).map(|(_, data)| data.high_watermark);
+                assert!(watermarks.max() <= Some(watermark.0), "not committed yet: {response:?}");
             }
-            Event::Change(request) => {
+            Event::AlterPartition(request) => {
                 let change = leader.isr_change(now, LAG_MS, true).expect("a change is due");
                 let own = BrokerEpoch(request.broker_epoch);
                 let isr = change.isr.iter().map(|(node, epoch)| (node.0, epoch.unwrap_or(own).0));
-                let told = &request.topics[0].partitions[0];
+                let recorded = &request.topics[0].partitions[0];
                 let members =
-                    told.new_isr_with_epochs.iter().map(|state| (state.broker_id, state.broker_epoch));
-                assert_eq!(change.partition_epoch, told.partition_epoch);
+                    recorded.new_isr_with_epochs.iter().map(|state| (state.broker_id, state.broker_epoch));
+                assert_eq!(change.partition_epoch, recorded.partition_epoch);
                 assert_eq!(isr.collect::<BTreeSet<_>>(), members.collect());
             }
-            Event::Changed(response) => {
-                let told = &response.topics[0].partitions[0];
-                let asked = (LeaderEpoch(0), told.partition_epoch - 1);
-                leader.isr_answered(asked, Ok(state(told.partition_epoch, &told.isr)), now);
-                assert_eq!(leader.isr(), nodes(&told.isr));
+            Event::AlterPartitionResponse(response) => {
+                let recorded = &response.topics[0].partitions[0];
+                let request_epochs = (LeaderEpoch(0), recorded.partition_epoch - 1);
+                leader.handle_isr_response(
+                    request_epochs,
+                    Ok(state(recorded.partition_epoch, &recorded.isr)),
+                    now,
+                );
+                assert_eq!(leader.isr(), nodes(&recorded.isr));
             }
         }
-        watermark = leader.advance(now, end, end, 1, LAG_MS).unwrap_or(watermark);
+        watermark = leader.advance_watermark(now, end, end, 1, LAG_MS).unwrap_or(watermark);
     }
     assert_eq!((watermark, epochs.len()), (RECORDS, 2), "expected one ISR shrink and one expansion");
 }

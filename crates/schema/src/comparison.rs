@@ -5,7 +5,7 @@
 //! not to be, every pair found compatible in the meantime is removed from the cache, because that verdict may
 //! depend on the assumption.
 
-use crate::error::{TooComplex, path, shortened};
+use crate::error::{TooComplex, format_path, truncated};
 use crate::limits::{BYTES_PER_STEP, COMPARISONS_MAX, INCOMPATIBILITIES_MAX, WALK_DEPTH_MAX};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -43,21 +43,21 @@ impl fmt::Display for Incompatibility {
 const STEPS_MAX: usize = 50 * COMPARISONS_MAX;
 
 /// `Ok` if the walk ran to completion. The incompatibilities that it found are in the [`Comparison`].
-pub(crate) type Walked = Result<(), TooComplex>;
+pub(crate) type WalkResult = Result<(), TooComplex>;
 
 /// A cache key: the reader's type, the writer's type, whether their roles are swapped, and the policy.
-type Pair = (usize, usize, bool, Policy);
+type PairKey = (usize, usize, bool, Policy);
 
 pub(crate) struct Comparison<'a, Language> {
     pub(crate) reader: &'a Language,
     pub(crate) writer: &'a Language,
     pub(crate) policy: Policy,
-    verdicts: BTreeMap<Pair, Verdict>,
-    compatible_in_order: Vec<Pair>,
+    verdicts: BTreeMap<PairKey, Verdict>,
+    compatible_in_order: Vec<PairKey>,
     path: Vec<Cow<'a, str>>,
-    found: Vec<Incompatibility>,
+    incompatibilities: Vec<Incompatibility>,
     failure_count: usize,
-    is_trying: bool,
+    is_probing: bool,
     is_swapped: bool,
     depth: usize,
     comparison_count: usize,
@@ -66,7 +66,7 @@ pub(crate) struct Comparison<'a, Language> {
 
 #[derive(Clone, Copy, PartialEq)]
 enum Verdict {
-    Open,
+    InProgress,
     Assumed,
     Compatible,
     Failed,
@@ -78,7 +78,7 @@ impl<'a, Language> Comparison<'a, Language> {
         reader: &'a Language,
         writer: &'a Language,
         policy: Policy,
-        walk: impl FnOnce(&mut Self) -> Walked,
+        walk: impl FnOnce(&mut Self) -> WalkResult,
     ) -> Result<Vec<Incompatibility>, TooComplex> {
         let mut comparison = Self {
             reader,
@@ -87,27 +87,27 @@ impl<'a, Language> Comparison<'a, Language> {
             verdicts: BTreeMap::new(),
             compatible_in_order: Vec::new(),
             path: Vec::new(),
-            found: Vec::new(),
+            incompatibilities: Vec::new(),
             failure_count: 0,
-            is_trying: false,
+            is_probing: false,
             is_swapped: false,
             depth: 0,
             comparison_count: 0,
             step_count: 0,
         };
         walk(&mut comparison)?;
-        Ok(comparison.found)
+        Ok(comparison.incompatibilities)
     }
 
     /// Runs `compare` on a reader type and a writer type, unless the verdict for the pair is cached.
-    pub(crate) fn pair(
+    pub(crate) fn compare_pair(
         &mut self,
         (reader, writer): (usize, usize),
-        compare: impl FnOnce(&mut Self) -> Walked,
-    ) -> Walked {
+        compare: impl FnOnce(&mut Self) -> WalkResult,
+    ) -> WalkResult {
         self.spend(1)?;
         let pair = (reader, writer, self.is_swapped, self.policy);
-        if self.recall(pair) {
+        if self.apply_cached_verdict(pair) {
             return Ok(());
         }
         self.comparison_count += 1;
@@ -116,13 +116,13 @@ impl<'a, Language> Comparison<'a, Language> {
         }
         let failure_count = self.failure_count;
         let compatible_count = self.compatible_in_order.len();
-        self.verdicts.insert(pair, Verdict::Open);
-        self.deeper(compare)?;
-        self.remember(pair, self.failure_count == failure_count, compatible_count);
+        self.verdicts.insert(pair, Verdict::InProgress);
+        self.descend(compare)?;
+        self.cache_verdict(pair, self.failure_count == failure_count, compatible_count);
         Ok(())
     }
 
-    pub(crate) fn deeper(&mut self, walk: impl FnOnce(&mut Self) -> Walked) -> Walked {
+    pub(crate) fn descend(&mut self, walk: impl FnOnce(&mut Self) -> WalkResult) -> WalkResult {
         if self.depth >= WALK_DEPTH_MAX {
             return Err(TooComplex);
         }
@@ -133,7 +133,7 @@ impl<'a, Language> Comparison<'a, Language> {
     }
 
     /// Runs `walk` with the roles of reader and writer swapped.
-    pub(crate) fn swapped<T>(&mut self, walk: impl FnOnce(&mut Self) -> T) -> T {
+    pub(crate) fn with_roles_swapped<T>(&mut self, walk: impl FnOnce(&mut Self) -> T) -> T {
         std::mem::swap(&mut self.reader, &mut self.writer);
         self.is_swapped = !self.is_swapped;
         let outcome = walk(self);
@@ -144,7 +144,7 @@ impl<'a, Language> Comparison<'a, Language> {
 
     /// Runs `walk` under the strict policy. Used where the lenient policy would hide a change instead of
     /// allowing one.
-    pub(crate) fn strictly<T>(&mut self, walk: impl FnOnce(&mut Self) -> T) -> T {
+    pub(crate) fn with_strict_policy<T>(&mut self, walk: impl FnOnce(&mut Self) -> T) -> T {
         let policy = std::mem::replace(&mut self.policy, Policy::Strict);
         let outcome = walk(self);
         self.policy = policy;
@@ -152,13 +152,13 @@ impl<'a, Language> Comparison<'a, Language> {
     }
 
     /// Records a failure. Unless this is a probe, also repeats the failed `walk` to report the reasons.
-    pub(crate) fn explain(&mut self, walk: impl FnOnce(&mut Self) -> Walked) -> Walked {
+    pub(crate) fn explain_failure(&mut self, walk: impl FnOnce(&mut Self) -> WalkResult) -> WalkResult {
         self.failure_count += 1;
-        if !self.is_trying {
+        if !self.is_probing {
             walk(self)?;
             // In a recursive schema, the second walk may assume something that the first walk disproved, and
             // so find nothing.
-            if self.found.is_empty() {
+            if self.incompatibilities.is_empty() {
                 self.report(
                     "TYPE_CHANGED",
                     "the reader does not accept every value that the writer may write",
@@ -169,20 +169,20 @@ impl<'a, Language> Comparison<'a, Language> {
     }
 
     /// Returns whether `walk` finds no incompatibility. Any that it finds are not reported.
-    pub(crate) fn holds(&mut self, walk: impl FnOnce(&mut Self) -> Walked) -> Result<bool, TooComplex> {
-        let was_trying = self.is_trying;
+    pub(crate) fn probe(&mut self, walk: impl FnOnce(&mut Self) -> WalkResult) -> Result<bool, TooComplex> {
+        let was_probing = self.is_probing;
         let failure_count = self.failure_count;
-        self.is_trying = true;
+        self.is_probing = true;
         walk(self)?;
-        self.is_trying = was_trying;
+        self.is_probing = was_probing;
         Ok(std::mem::replace(&mut self.failure_count, failure_count) == failure_count)
     }
 
-    pub(crate) fn below(
+    pub(crate) fn within(
         &mut self,
         step: impl Into<Cow<'a, str>>,
-        walk: impl FnOnce(&mut Self) -> Walked,
-    ) -> Walked {
+        walk: impl FnOnce(&mut Self) -> WalkResult,
+    ) -> WalkResult {
         let step = step.into();
         self.spend_on(&step)?;
         self.path.push(step);
@@ -193,48 +193,53 @@ impl<'a, Language> Comparison<'a, Language> {
 
     pub(crate) fn report(&mut self, rule: &'static str, description: impl fmt::Display) {
         self.failure_count += 1;
-        if !self.is_trying && self.found.len() < INCOMPATIBILITIES_MAX {
-            self.found.push(Incompatibility {
-                path: path(self.path.iter()),
+        if !self.is_probing && self.incompatibilities.len() < INCOMPATIBILITIES_MAX {
+            self.incompatibilities.push(Incompatibility {
+                path: format_path(self.path.iter()),
                 rule,
-                description: shortened(description),
+                description: truncated(description),
             });
         }
     }
 
-    pub(crate) fn report_below(&mut self, step: &'a str, rule: &'static str, description: impl fmt::Display) {
+    pub(crate) fn report_within(
+        &mut self,
+        step: &'a str,
+        rule: &'static str,
+        description: impl fmt::Display,
+    ) {
         self.path.push(step.into());
         self.report(rule, description);
         self.path.pop();
     }
 
-    pub(crate) fn spend(&mut self, step_count: usize) -> Walked {
+    pub(crate) fn spend(&mut self, step_count: usize) -> WalkResult {
         self.step_count = self.step_count.saturating_add(step_count);
         if self.step_count > STEPS_MAX { Err(TooComplex) } else { Ok(()) }
     }
 
-    pub(crate) fn spend_on(&mut self, text: &str) -> Walked {
+    pub(crate) fn spend_on(&mut self, text: &str) -> WalkResult {
         self.spend(1 + text.len() / BYTES_PER_STEP)
     }
 
-    fn recall(&mut self, pair: Pair) -> bool {
+    fn apply_cached_verdict(&mut self, pair: PairKey) -> bool {
         match self.verdicts.get_mut(&pair) {
             None => return false,
-            Some(Verdict::Failed) if !self.is_trying => return false,
+            Some(Verdict::Failed) if !self.is_probing => return false,
             Some(Verdict::Failed | Verdict::Reported) => self.failure_count += 1,
-            Some(verdict @ Verdict::Open) => *verdict = Verdict::Assumed,
+            Some(verdict @ Verdict::InProgress) => *verdict = Verdict::Assumed,
             Some(Verdict::Assumed | Verdict::Compatible) => {}
         }
         true
     }
 
-    fn remember(&mut self, pair: Pair, is_compatible: bool, compatible_count_before: usize) {
+    fn cache_verdict(&mut self, pair: PairKey, is_compatible: bool, compatible_count_before: usize) {
         if is_compatible {
             self.verdicts.insert(pair, Verdict::Compatible);
             self.compatible_in_order.push(pair);
             return;
         }
-        let verdict = if self.is_trying { Verdict::Failed } else { Verdict::Reported };
+        let verdict = if self.is_probing { Verdict::Failed } else { Verdict::Reported };
         if self.verdicts.insert(pair, verdict) == Some(Verdict::Assumed) {
             for concluded in self.compatible_in_order.drain(compatible_count_before..) {
                 self.verdicts.remove(&concluded);

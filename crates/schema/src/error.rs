@@ -5,31 +5,31 @@ use std::fmt;
 
 /// The text is not a valid schema.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("at {place}: {reason}")]
+#[error("at {location}: {reason}")]
 pub struct InvalidSchema {
     /// A line and column, or a path. Includes the name of the reference if the error is in a referenced
     /// schema.
-    pub place: String,
+    pub location: String,
     /// A description of the problem.
     pub reason: String,
 }
 
 /// The bytes are not a valid record of the schema, or the record exceeds the limits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("at {place}: {reason}")]
+#[error("at {location}: {reason}")]
 pub struct DecodeError {
     /// The path to the value, or a line and column if the record is JSON.
-    pub place: String,
+    pub location: String,
     /// A description of the problem.
     pub reason: String,
 }
 
 /// The JSON is not a valid record of the schema, or the record exceeds the limits.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("at {place}: {reason}")]
+#[error("at {location}: {reason}")]
 pub struct EncodeError {
     /// The path to the value, or a line and column.
-    pub place: String,
+    pub location: String,
     /// A description of the problem.
     pub reason: String,
 }
@@ -47,15 +47,15 @@ const REASON_BYTES_MAX: usize = 600;
 /// The crate's internal error, which collects its path as it propagates. It is boxed to keep recursive stack
 /// frames small.
 #[derive(Debug)]
-pub(crate) struct Fault(Box<Details>);
+pub(crate) struct Fault(Box<FaultDetails>);
 
 #[derive(Debug, Default)]
-struct Details {
+struct FaultDetails {
     reason: String,
-    steps_upwards: Vec<String>,
+    reversed_path: Vec<String>,
     line_and_column: Option<(usize, usize)>,
     reference: Option<String>,
-    is_final: bool,
+    is_fatal: bool,
 }
 
 /// Evaluates to an `Err` that holds a [`Fault`] with a formatted reason.
@@ -66,29 +66,29 @@ pub(crate) use fail;
 
 impl Fault {
     pub(crate) fn new(reason: impl fmt::Display) -> Self {
-        Self(Box::new(Details { reason: shortened(reason), ..Details::default() }))
+        Self(Box::new(FaultDetails { reason: truncated(reason), ..FaultDetails::default() }))
     }
 
     /// Creates an error that trying another union branch cannot fix, because a limit was reached or the
     /// result cannot be determined.
-    pub(crate) fn giving_up(reason: impl fmt::Display) -> Self {
+    pub(crate) fn fatal(reason: impl fmt::Display) -> Self {
         let mut fault = Self::new(reason);
-        fault.0.is_final = true;
+        fault.0.is_fatal = true;
         fault
     }
 
-    pub(crate) fn is_final(&self) -> bool {
-        self.0.is_final
+    pub(crate) fn is_fatal(&self) -> bool {
+        self.0.is_fatal
     }
 
     /// Returns the length of the path. When several branches fail, the one with the deepest error is probably
     /// the intended one.
     pub(crate) fn depth(&self) -> usize {
-        self.0.steps_upwards.len()
+        self.0.reversed_path.len()
     }
 
-    pub(crate) fn below(mut self, step: impl fmt::Display) -> Self {
-        self.0.steps_upwards.push(format!("{step:.STEP_CHARACTERS_MAX$}"));
+    pub(crate) fn within(mut self, step: impl fmt::Display) -> Self {
+        self.0.reversed_path.push(format!("{step:.STEP_CHARACTERS_MAX$}"));
         self
     }
 
@@ -100,25 +100,25 @@ impl Fault {
     }
 
     pub(crate) fn in_reference(mut self, name: &str) -> Self {
-        self.0.reference.get_or_insert_with(|| shortened(name));
+        self.0.reference.get_or_insert_with(|| truncated(name));
         self
     }
 
-    fn place(&self) -> String {
-        let place = match self.0.line_and_column {
+    fn location(&self) -> String {
+        let location = match self.0.line_and_column {
             Some((line, column)) => format!("line {line}, column {column}"),
-            None => path(self.0.steps_upwards.iter().rev()),
+            None => format_path(self.0.reversed_path.iter().rev()),
         };
         match &self.0.reference {
-            Some(name) => format!("{place} of the reference `{name}`"),
-            None => place,
+            Some(name) => format!("{location} of the reference `{name}`"),
+            None => location,
         }
     }
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "at {}: {}", self.place(), self.0.reason)
+        write!(formatter, "at {}: {}", self.location(), self.0.reason)
     }
 }
 
@@ -138,48 +138,48 @@ impl serde::de::Error for Fault {
 
 impl From<Fault> for InvalidSchema {
     fn from(fault: Fault) -> Self {
-        Self { place: fault.place(), reason: fault.0.reason }
+        Self { location: fault.location(), reason: fault.0.reason }
     }
 }
 
 impl From<Fault> for DecodeError {
     fn from(fault: Fault) -> Self {
-        Self { place: fault.place(), reason: fault.0.reason }
+        Self { location: fault.location(), reason: fault.0.reason }
     }
 }
 
 impl From<Fault> for EncodeError {
     fn from(fault: Fault) -> Self {
-        Self { place: fault.place(), reason: fault.0.reason }
+        Self { location: fault.location(), reason: fault.0.reason }
     }
 }
 
 /// Prepends a segment to the path of an error.
-pub(crate) trait Below {
-    fn below(self, step: impl fmt::Display) -> Self;
+pub(crate) trait PathContext {
+    fn within(self, step: impl fmt::Display) -> Self;
 }
 
-impl<T> Below for Result<T, Fault> {
-    fn below(self, step: impl fmt::Display) -> Self {
-        self.map_err(|fault| fault.below(step))
+impl<T> PathContext for Result<T, Fault> {
+    fn within(self, step: impl fmt::Display) -> Self {
+        self.map_err(|fault| fault.within(step))
     }
 }
 
 /// Formats a path such as `/a/b`. The root is `/`.
-pub(crate) fn path(steps: impl Iterator<Item = impl fmt::Display>) -> String {
+pub(crate) fn format_path(steps: impl Iterator<Item = impl fmt::Display>) -> String {
     let path: String = steps.map(|step| format!("/{step:.STEP_CHARACTERS_MAX$}")).collect();
-    if path.is_empty() { "/".to_owned() } else { shortened(path) }
+    if path.is_empty() { "/".to_owned() } else { truncated(path) }
 }
 
 /// Formats `text` up to `REASON_BYTES_MAX` bytes. Formatting stops at the limit, so a huge value costs no
 /// more than a small one.
-pub(crate) fn shortened(text: impl fmt::Display) -> String {
+pub(crate) fn truncated(text: impl fmt::Display) -> String {
     struct Bounded(String);
     impl fmt::Write for Bounded {
         fn write_str(&mut self, part: &str) -> fmt::Result {
-            let room = REASON_BYTES_MAX - self.0.len();
-            self.0.push_str(&part[..part.floor_char_boundary(room)]);
-            if part.len() > room { Err(fmt::Error) } else { Ok(()) }
+            let remaining = REASON_BYTES_MAX - self.0.len();
+            self.0.push_str(&part[..part.floor_char_boundary(remaining)]);
+            if part.len() > remaining { Err(fmt::Error) } else { Ok(()) }
         }
     }
     let mut bounded = Bounded(String::new());

@@ -69,12 +69,12 @@ mod tests {
         assert_eq!(SchemaId::Id(258).prefix(), [0, 0, 0, 1, 2]);
         for id in [SchemaId::Id(258), guid] {
             let expected = Some((id, Cow::Borrowed(&[0, 9][..])));
-            let whole = [id.prefix(), vec![0, 9]].concat();
-            assert_eq!(split_record(None, &whole), expected);
-            assert_eq!(split_record(Some(b"no id"), &whole), expected);
+            let framed = [id.prefix(), vec![0, 9]].concat();
+            assert_eq!(split_record(None, &framed), expected);
+            assert_eq!(split_record(Some(b"no id"), &framed), expected);
             assert_eq!(split_record(Some(&id.prefix()), &[0, 9]), expected);
-            assert_eq!(split_record(Some(&whole[..whole.len() - 1]), &[9]), expected);
-            assert_eq!(split_record(None, &whole[..whole.len() - 3]), None);
+            assert_eq!(split_record(Some(&framed[..framed.len() - 1]), &[9]), expected);
+            assert_eq!(split_record(None, &framed[..framed.len() - 3]), None);
         }
         assert_eq!(split_record(None, b""), None);
         assert_eq!(split_record(None, b"plain text, and long enough"), None);

@@ -46,21 +46,21 @@ impl Budget {
 
     pub(crate) fn spend(&mut self, step_count: usize) -> Result<(), Fault> {
         self.0 = self.0.saturating_sub(step_count);
-        if self.0 == 0 { Err(Fault::giving_up("too complex to check")) } else { Ok(()) }
+        if self.0 == 0 { Err(Fault::fatal("too complex to check")) } else { Ok(()) }
     }
 }
 
 /// Returns `depth + 1`, or an error if that exceeds `depth_max`.
-pub(crate) fn deeper(depth: usize, depth_max: usize) -> Result<usize, Fault> {
+pub(crate) fn next_depth(depth: usize, depth_max: usize) -> Result<usize, Fault> {
     if depth >= depth_max {
-        return Err(Fault::giving_up(format_args!("nested deeper than {depth_max} levels")));
+        return Err(Fault::fatal(format_args!("nested deeper than {depth_max} levels")));
     }
     Ok(depth + 1)
 }
 
 pub(crate) fn check_record_size(bytes: usize, bytes_max: usize) -> Result<(), Fault> {
     if bytes > bytes_max {
-        return Err(Fault::giving_up(format_args!("the record exceeds the limit of {bytes_max} bytes")));
+        return Err(Fault::fatal(format_args!("the record exceeds the limit of {bytes_max} bytes")));
     }
     Ok(())
 }

@@ -59,8 +59,8 @@ pub(crate) fn print_decimal(unscaled: &[u8], scale: i64) -> Option<String> {
         ..=0 if digits.is_empty() => "0".to_owned(),
         ..=0 => format!("{sign}{digits}{}", "0".repeat(places)),
         _ => {
-            let (whole, fraction) = digits.split_at(digits.len().saturating_sub(places));
-            format!("{sign}{whole:0>1}.{fraction:0>places$}")
+            let (integer_part, fraction) = digits.split_at(digits.len().saturating_sub(places));
+            format!("{sign}{integer_part:0>1}.{fraction:0>places$}")
         }
     })
 }

@@ -144,11 +144,11 @@ impl Schema {
     ///
     /// # Errors
     /// Fails if the check needs more work than the limits allow.
-    pub fn reads(&self, writer: &Self, policy: Policy) -> Result<Vec<Incompatibility>, TooComplex> {
+    pub fn check_can_read(&self, writer: &Self, policy: Policy) -> Result<Vec<Incompatibility>, TooComplex> {
         match (&self.language, &writer.language) {
             _ if self.is_same_as(writer) => Ok(Vec::new()),
-            (Language::Avro(reader), Language::Avro(writer)) => reader.reads(writer),
-            (Language::Json(reader), Language::Json(writer)) => reader.reads(writer, policy),
+            (Language::Avro(reader), Language::Avro(writer)) => reader.check_can_read(writer),
+            (Language::Json(reader), Language::Json(writer)) => reader.check_can_read(writer, policy),
             (Language::Protobuf(reader), Language::Protobuf(writer)) => reader.reads(writer),
             _ => Ok(vec![Incompatibility {
                 path: "/".to_owned(),
@@ -264,10 +264,10 @@ impl Schema {
         input_bytes: usize,
         message: Option<&str>,
         form: JsonForm,
-        is_printed: bool,
+        is_decoder_output: bool,
     ) -> Result<Vec<u8>, Fault> {
         match &self.language {
-            Language::Avro(avro) => avro.encode(value, input_bytes, form, is_printed),
+            Language::Avro(avro) => avro.encode(value, input_bytes, form, is_decoder_output),
             Language::Json(schema) => schema.encode(value, input_bytes),
             Language::Protobuf(protobuf) => protobuf.encode(value, input_bytes, message),
         }
@@ -294,11 +294,11 @@ impl Schema {
     /// # Errors
     /// Fails if the path of a record or a field exceeds the length limit for names.
     pub fn tags(&self) -> Result<Vec<(Entity, Vec<String>)>, InvalidSchema> {
-        let mut found = Vec::new();
+        let mut tagged = Vec::new();
         self.visit_entities(&mut |names, tags| {
-            found.extend((!tags.is_empty()).then(|| (names[0].clone(), tags.clone())));
+            tagged.extend((!tags.is_empty()).then(|| (names[0].clone(), tags.clone())));
         })?;
-        Ok(found)
+        Ok(tagged)
     }
 
     /// Returns the schema's text with the tag changes applied.

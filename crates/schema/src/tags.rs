@@ -54,8 +54,8 @@ impl Entity {
 
 /// Calls `visitor` for an entity whose tags are an attribute of `object`.
 pub(crate) fn visit_attribute(object: &mut Object, names: &[Entity], visitor: &mut EntityVisitor<'_>) {
-    let written = object.get(TAGS_ATTRIBUTE).and_then(Json::as_array).unwrap_or_default();
-    let before: Vec<String> = written.iter().filter_map(Json::as_str).map(str::to_owned).collect();
+    let stored = object.get(TAGS_ATTRIBUTE).and_then(Json::as_array).unwrap_or_default();
+    let before: Vec<String> = stored.iter().filter_map(Json::as_str).map(str::to_owned).collect();
     let mut tags = before.clone();
     visitor(names, &mut tags);
     if tags != before {
@@ -81,7 +81,7 @@ pub(crate) fn apply(
         let path = &name.path;
         let kind = if name.kind == EntityKind::Record { "record" } else { "field" };
         let entity = match matches.get(name).map_or(&[][..], Vec::as_slice) {
-            all if all.contains(name) => name,
+            candidates if candidates.contains(name) => name,
             [first, others @ ..] if others.iter().all(|other| other == first) => first,
             _ if !change.is_required => continue,
             [] => return fail!("the schema has no {kind} `{path:.200}` to tag"),
@@ -94,9 +94,11 @@ pub(crate) fn apply(
         by_entity.entry(entity).or_default().push(change);
     }
     visit_all(&mut |names, tags| {
-        let Some(own) = by_entity.get(&names[0]) else { return };
-        tags.extend(own.iter().flat_map(|change| change.added.iter().cloned()));
+        let Some(entity_changes) = by_entity.get(&names[0]) else { return };
+        tags.extend(entity_changes.iter().flat_map(|change| change.added.iter().cloned()));
         let mut seen = BTreeSet::new();
-        tags.retain(|tag| seen.insert(tag.clone()) && !own.iter().any(|change| change.removed.contains(tag)));
+        tags.retain(|tag| {
+            seen.insert(tag.clone()) && !entity_changes.iter().any(|change| change.removed.contains(tag))
+        });
     })
 }

@@ -23,16 +23,16 @@ type Bucket = OrdMap<Arc<str>, Vec<Arc<AclEntry>>>;
 
 /// The principal and address of the client that made a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Asker {
+pub struct ClientIdentity {
     /// The principal, in the form `TYPE:NAME`.
     pub principal: String,
     /// Whether the client authenticated with a delegation token.
-    pub is_delegate: bool,
+    pub is_token_authenticated: bool,
     ip: IpAddr,
     host: String,
 }
 
-impl Asker {
+impl ClientIdentity {
     /// The principal of an unauthenticated client.
     pub const ANONYMOUS: &str = "User:ANONYMOUS";
     /// The principal of the broker's in-process lag monitor, which may read and describe everything but
@@ -50,7 +50,7 @@ impl Asker {
             IpAddr::V4(ip) => ip.to_string(),
             IpAddr::V6(ip) => ip.segments().map(|part| format!("{part:x}")).join(":"),
         };
-        Self { principal, is_delegate: false, ip, host }
+        Self { principal, is_token_authenticated: false, ip, host }
     }
 
     /// Returns the principal without its type.
@@ -71,9 +71,10 @@ impl Asker {
         &self.host
     }
 
-    fn rules<'a>(&'a self, bucket: &'a Bucket) -> impl Iterator<Item = &'a AclEntry> {
-        let own = [&*self.principal, "User:*"].into_iter().filter_map(|principal| bucket.get(principal));
-        own.flatten().map(|acl| &**acl).filter(|acl| {
+    fn applicable_acls<'a>(&'a self, bucket: &'a Bucket) -> impl Iterator<Item = &'a AclEntry> {
+        let for_principal =
+            [&*self.principal, "User:*"].into_iter().filter_map(|principal| bucket.get(principal));
+        for_principal.flatten().map(|acl| &**acl).filter(|acl| {
             &*acl.host == "*"
                 || *acl.host == self.host
                 || acl.host.parse().is_ok_and(|range: IpNet| range.contains(&self.ip))
@@ -108,14 +109,14 @@ impl Authorizer {
     /// Returns whether the authorizer uses exactly this map of ACLs. The comparison is by identity, so an
     /// equal but separately built map counts as different.
     #[must_use]
-    pub fn follows(&self, acls: &Acls) -> bool {
+    pub fn uses_acls(&self, acls: &Acls) -> bool {
         self.acls.ptr_eq(acls) || self.acls.is_empty() && acls.is_empty()
     }
 
     /// Returns an authorizer with the same settings for `acls`. The cost is proportional to the difference
     /// between the old and new ACLs.
     #[must_use]
-    pub fn following(&self, acls: &Acls) -> Self {
+    pub fn with_acls(&self, acls: &Acls) -> Self {
         let mut next = Self { acls: acls.clone(), ..self.clone() };
         for item in self.acls.diff(acls) {
             let (old, new) = match item {
@@ -124,12 +125,12 @@ impl Authorizer {
                 DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
             };
             if let Some(old) = old {
-                next.update_index(old, |all| {
-                    drop(all.iter().position(|acl| acl == old).map(|at| all.remove(at)))
+                next.update_index(old, |entries| {
+                    drop(entries.iter().position(|acl| acl == old).map(|index| entries.remove(index)))
                 });
             }
             if let Some(new) = new {
-                next.update_index(new, |all| all.push(new.clone()));
+                next.update_index(new, |entries| entries.push(new.clone()));
             }
         }
         next
@@ -151,34 +152,34 @@ impl Authorizer {
     /// Returns the ACL that denies the operation, or `None` if no ACL allows it.
     pub fn check<'a>(
         &'a self,
-        asker: &'a Asker,
+        client: &'a ClientIdentity,
         operation: Operation,
         kind: ResourceType,
         name: &str,
     ) -> Result<(), Option<&'a AclEntry>> {
-        if asker.principal == Asker::MONITOR {
+        if client.principal == ClientIdentity::MONITOR {
             return matches!(operation, Operation::Describe | Operation::DescribeConfigs | Operation::Read)
                 .then_some(())
                 .ok_or(None);
         }
-        if asker.principal == Asker::REGISTRY {
+        if client.principal == ClientIdentity::REGISTRY {
             use Operation::{Create, Describe, DescribeConfigs, Read, Write};
             let is_needed = operation == Describe
                 || kind == ResourceType::Topic && matches!(operation, DescribeConfigs | Read | Write)
                 || operation == Create;
             return is_needed.then_some(()).ok_or(None);
         }
-        if self.is_super_user(&asker.principal) {
+        if self.is_super_user(&client.principal) {
             return Ok(());
         }
         let mut is_covered = false;
         let mut is_allowed = false;
-        for bucket in self.covering(kind, name) {
+        for bucket in self.matching_buckets(kind, name) {
             is_covered = true;
-            for acl in asker.rules(bucket) {
+            for acl in client.applicable_acls(bucket) {
                 if acl.permission_type == ALLOW {
-                    is_allowed |= names(acl, operation) || implies(acl.operation, operation);
-                } else if names(acl, operation) {
+                    is_allowed |= covers_operation(acl, operation) || implies(acl.operation, operation);
+                } else if covers_operation(acl, operation) {
                     return Err(Some(acl));
                 }
             }
@@ -189,25 +190,28 @@ impl Authorizer {
     /// Returns whether `client` may be able to write to at least one topic, which requires an ALLOW that no
     /// DENY dominates.
     #[must_use]
-    pub fn may_write_some_topic(&self, asker: &Asker) -> bool {
+    pub fn may_write_some_topic(&self, client: &ClientIdentity) -> bool {
         let kind = ResourceType::Topic;
         let write = Operation::Write;
         let is_dominated = |allow: &AclEntry| {
-            let rules = self.covering(kind, &allow.resource_name).flat_map(|bucket| asker.rules(bucket));
-            rules.filter(|acl| acl.permission_type != ALLOW && names(acl, write)).any(|deny| {
+            let rules = self
+                .matching_buckets(kind, &allow.resource_name)
+                .flat_map(|bucket| client.applicable_acls(bucket));
+            rules.filter(|acl| acl.permission_type != ALLOW && covers_operation(acl, write)).any(|deny| {
                 allow.pattern_type == LITERAL || deny.pattern_type == PREFIXED || &*deny.resource_name == "*"
             })
         };
-        let mut own = self
-            .of_kind(kind)
+        let mut applicable = self
+            .buckets_for_type(kind)
             .flat_map(|(_, buckets)| buckets.values())
-            .flat_map(|bucket| asker.rules(bucket));
+            .flat_map(|bucket| client.applicable_acls(bucket));
         // Kafka checks this topic name first. That handles super users and resources without an ACL.
-        self.check(asker, write, kind, "hardcode").is_ok()
-            || own.any(|acl| acl.permission_type == ALLOW && names(acl, write) && !is_dominated(acl))
+        self.check(client, write, kind, "hardcode").is_ok()
+            || applicable
+                .any(|acl| acl.permission_type == ALLOW && covers_operation(acl, write) && !is_dominated(acl))
     }
 
-    fn of_kind(
+    fn buckets_for_type(
         &self,
         kind: ResourceType,
     ) -> impl Iterator<Item = (Option<usize>, &OrdMap<Arc<str>, Bucket>)> {
@@ -216,8 +220,8 @@ impl Authorizer {
             .map(|((_, length), buckets)| (*length, buckets))
     }
 
-    fn covering(&self, kind: ResourceType, name: &str) -> impl Iterator<Item = &Bucket> {
-        let found = self.of_kind(kind).flat_map(move |(length, buckets)| match length {
+    fn matching_buckets(&self, kind: ResourceType, name: &str) -> impl Iterator<Item = &Bucket> {
+        let found = self.buckets_for_type(kind).flat_map(move |(length, buckets)| match length {
             None => [buckets.get(name), buckets.get("*")],
             Some(length) => [name.get(..length).and_then(|prefix| buckets.get(prefix)), None],
         });
@@ -230,9 +234,9 @@ impl Authorizer {
         let key = (acl.resource_type, (acl.pattern_type == PREFIXED).then_some(acl.resource_name.len()));
         let buckets = self.index.entry(key).or_default();
         let bucket = buckets.entry(acl.resource_name.clone()).or_default();
-        let all = bucket.entry(acl.principal.clone()).or_default();
-        change(all);
-        if all.is_empty() {
+        let entries = bucket.entry(acl.principal.clone()).or_default();
+        change(entries);
+        if entries.is_empty() {
             bucket.remove(&acl.principal);
         }
         if bucket.is_empty() {
@@ -244,14 +248,14 @@ impl Authorizer {
     }
 }
 
-fn names(acl: &AclEntry, operation: Operation) -> bool {
+fn covers_operation(acl: &AclEntry, operation: Operation) -> bool {
     acl.operation == operation as i8 || acl.operation == Operation::All as i8
 }
 
-fn implies(allowed: i8, asked: Operation) -> bool {
+fn implies(allowed: i8, requested: Operation) -> bool {
     use Operation::{Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
-    match asked {
-        Describe => [Read, Write, Delete, Alter].iter().any(|more| *more as i8 == allowed),
+    match requested {
+        Describe => [Read, Write, Delete, Alter].iter().any(|stronger| *stronger as i8 == allowed),
         DescribeConfigs => allowed == AlterConfigs as i8,
         _ => false,
     }
@@ -288,7 +292,7 @@ mod tests {
     }
 
     /// The reference decision for `User:a` at 10.0.0.2, computed by a linear scan.
-    fn by_a_plain_list(acls: &Acls, by_default: bool, operation: i8, name: &str) -> bool {
+    fn linear_scan_allows(acls: &Acls, allow_by_default: bool, operation: i8, name: &str) -> bool {
         let covering = || {
             acls.values().filter(|acl| acl.resource_type == 2).filter(|acl| match acl.pattern_type {
                 LITERAL => [name, "*"].contains(&&*acl.resource_name),
@@ -296,13 +300,13 @@ mod tests {
             })
         };
         let has = |permission, operations: &[i8]| {
-            let mut own = covering()
+            let mut applicable = covering()
                 .filter(|acl| &*acl.principal != "User:b" && ["*", "10.0.0.9/24"].contains(&&*acl.host));
-            own.any(|acl| acl.permission_type == permission && operations.contains(&acl.operation))
+            applicable.any(|acl| acl.permission_type == permission && operations.contains(&acl.operation))
         };
         let is_implied = operation == 8 && has(ALLOW, &[3, 4, 6, 7]) || operation == 10 && has(ALLOW, &[11]);
         !has(DENY, &[2, operation])
-            && (has(ALLOW, &[2, operation]) || is_implied || by_default && covering().count() == 0)
+            && (has(ALLOW, &[2, operation]) || is_implied || allow_by_default && covering().count() == 0)
     }
 
     proptest! {
@@ -310,22 +314,22 @@ mod tests {
         #[test]
         fn the_index_agrees_with_a_linear_scan_cve_2024_27309(
             changes in prop::collection::vec((0..12u128, prop::option::weighted(0.7, acl()), "[aä*]{0,4}"), 0..80),
-            by_default: bool,
+            allow_by_default: bool,
             other in acl(),
         ) {
-            let asker = Asker::new("User:a".to_owned(), "::ffff:10.0.0.2".parse().unwrap());
+            let client = ClientIdentity::new("User:a".to_owned(), "::ffff:10.0.0.2".parse().unwrap());
             let mut acls = Acls::new();
-            let mut authorizer = Authorizer::new("User:root", by_default);
+            let mut authorizer = Authorizer::new("User:root", allow_by_default);
             // Interleave unrelated ACLs so that the trees have several levels.
             for id in 0..600 {
                 acls.insert(Uuid(2 * id + 1), Arc::new(AclEntry { resource_type: 5, ..AclEntry::clone(&other) }));
             }
             for (id, acl, name) in changes {
                 acls = acls.alter(|_| acl, Uuid(100 * id));
-                authorizer = authorizer.following(&acls);
+                authorizer = authorizer.with_acls(&acls);
                 for operation in ResourceType::Topic.operations() {
-                    let decided = authorizer.check(&asker, *operation, ResourceType::Topic, &name).is_ok();
-                    prop_assert_eq!(decided, by_a_plain_list(&acls, by_default, *operation as i8, &name));
+                    let decided = authorizer.check(&client, *operation, ResourceType::Topic, &name).is_ok();
+                    prop_assert_eq!(decided, linear_scan_allows(&acls, allow_by_default, *operation as i8, &name));
                 }
             }
         }
@@ -338,6 +342,6 @@ mod tests {
             ["User:CN=a,O=b", "User:c", "User:C", ""].map(|user| authorizer.is_super_user(user)),
             [true, true, false, false]
         );
-        assert_eq!(Asker::new(String::new(), "::1".parse().unwrap()).host(), "0:0:0:0:0:0:0:1");
+        assert_eq!(ClientIdentity::new(String::new(), "::1".parse().unwrap()).host(), "0:0:0:0:0:0:0:1");
     }
 }

@@ -13,9 +13,9 @@ const CERTIFICATE_DAYS: u64 = 365;
 ///
 /// # Errors
 /// Returns an error if the key cannot be generated.
-pub fn found(now: WallMs) -> Result<(String, String), Error> {
+pub fn create(now: WallMs) -> Result<(String, String), Error> {
     let key = KeyPair::generate()?;
-    Ok((key.serialize_pem(), of_authority(now)?.self_signed(&key)?.pem()))
+    Ok((key.serialize_pem(), authority_parameters(now)?.self_signed(&key)?.pem()))
 }
 
 /// Generates a key and a certificate for the given host names and addresses, and returns both in one PEM
@@ -29,14 +29,14 @@ pub fn issue(
     names: Vec<String>,
     now: WallMs,
 ) -> Result<String, Error> {
-    let issuer = Issuer::new(of_authority(now)?, KeyPair::from_pem(authority_key)?);
+    let issuer = Issuer::new(authority_parameters(now)?, KeyPair::from_pem(authority_key)?);
     let key = KeyPair::generate()?;
     let mut parameters = parameters(common_name, names, now, CERTIFICATE_DAYS)?;
     parameters.use_authority_key_identifier_extension = true;
     Ok(key.serialize_pem() + &parameters.signed_by(&key, &issuer)?.pem())
 }
 
-fn of_authority(now: WallMs) -> Result<CertificateParams, Error> {
+fn authority_parameters(now: WallMs) -> Result<CertificateParams, Error> {
     let mut parameters = parameters("Klamm CA", Vec::new(), now, AUTHORITY_DAYS)?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign];

@@ -36,17 +36,17 @@ impl Certificate {
             alternatives.iter().flat_map(|it| &it.value.general_names).filter_map(|name| match name {
                 GeneralName::DNSName(name) => Some((*name).to_owned()),
                 GeneralName::IPAddress(bytes) => match <[u8; 4]>::try_from(*bytes) {
-                    Ok(short) => Some(core::net::IpAddr::from(short).to_string()),
+                    Ok(octets) => Some(core::net::IpAddr::from(octets).to_string()),
                     Err(_) => Some(core::net::IpAddr::from(<[u8; 16]>::try_from(*bytes).ok()?).to_string()),
                 },
                 _ => None,
             });
         Some(Self {
-            subject: distinguished(parsed.subject()),
+            subject: format_distinguished_name(parsed.subject()),
             common_name: parsed.subject().iter_common_name().last().and_then(text_of),
             names: names.collect_ordered(),
             is_version_3: parsed.version() == X509Version::V3,
-            issuer: distinguished(parsed.issuer()),
+            issuer: format_distinguished_name(parsed.issuer()),
             public_key: parsed.public_key().raw.to_vec(),
             not_before: parsed.validity().not_before,
             not_after: parsed.validity().not_after,
@@ -55,7 +55,7 @@ impl Certificate {
 
     /// Returns the time at which the certificate expires.
     #[must_use]
-    pub fn end(&self) -> WallMs {
+    pub fn expires_at(&self) -> WallMs {
         WallMs(self.not_after.timestamp().saturating_mul(1_000))
     }
 
@@ -77,7 +77,7 @@ impl Certificate {
     }
 }
 
-fn distinguished(name: &X509Name<'_>) -> String {
+fn format_distinguished_name(name: &X509Name<'_>) -> String {
     let mut parts: Vec<String> =
         name.iter().map(|part| part.iter().map(format_attribute).collect::<Vec<_>>().join("+")).collect();
     parts.reverse();
@@ -98,26 +98,26 @@ fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
         "0.9.2342.19200300.100.1.25" => "DC",
         other => other,
     };
-    let mut written = format!("{keyword}=");
+    let mut formatted = format!("{keyword}=");
     let Some(text) = text_of(attribute).filter(|_| keyword != id) else {
-        written.push('#');
-        written.extend(
+        formatted.push('#');
+        formatted.extend(
             attribute.attr_value().to_der_vec().unwrap_or_default().iter().map(|byte| format!("{byte:02x}")),
         );
-        return written;
+        return formatted;
     };
     let inner =
         text.len() - text.trim_start_matches([' ', '\r']).len()..text.trim_end_matches([' ', '\r']).len();
-    for (at, character) in text.char_indices() {
+    for (index, character) in text.char_indices() {
         match character {
-            '\0' => written.push_str("\\00"),
-            _ if ",=+<>#;\"\\".contains(character) || !inner.contains(&at) => {
-                written.extend(['\\', character])
+            '\0' => formatted.push_str("\\00"),
+            _ if ",=+<>#;\"\\".contains(character) || !inner.contains(&index) => {
+                formatted.extend(['\\', character])
             }
-            _ => written.push(character),
+            _ => formatted.push(character),
         }
     }
-    written
+    formatted
 }
 
 fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {

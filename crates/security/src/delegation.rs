@@ -35,8 +35,8 @@ impl TokenKey {
 
     /// Returns whether `candidate` is the HMAC of the token `id`. The comparison takes constant time.
     #[must_use]
-    pub fn is_hmac_of(&self, id: &str, given: &[u8]) -> bool {
-        hmac::verify(&self.key, id.as_bytes(), given).is_ok()
+    pub fn is_hmac_of(&self, id: &str, candidate: &[u8]) -> bool {
+        hmac::verify(&self.key, id.as_bytes(), candidate).is_ok()
     }
 
     pub(crate) fn credential(&self, hash: Hash, id: &Arc<str>, salt: &[u8]) -> ScramCredential {
@@ -47,7 +47,8 @@ impl TokenKey {
         }
         let password = BASE64_STANDARD.encode(self.hmac(id));
         let iterations = *ITERATIONS.start();
-        let credential = hash.credential(salt, &hash.salted(&password, salt, iterations), iterations);
+        let credential =
+            hash.credential(salt, &hash.salted_password(&password, salt, iterations), iterations);
         let mut cache = lock_cache();
         if cache.len() == CREDENTIALS_MAX {
             cache.clear();

@@ -18,7 +18,7 @@ pub const OAUTHBEARER_MODULE: &str = "org.apache.kafka.common.security.oauthbear
 
 /// A login module entry of the form `MODULE required key="value" …;`.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Module {
+pub struct LoginModule {
     /// The module's class name.
     pub class: String,
     /// The module's options.
@@ -28,7 +28,7 @@ pub struct Module {
 /// The error for text that is not valid JAAS configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot be parsed; the format is MODULE required key=\"value\" …; including the final semicolon")]
-pub struct Malformed;
+pub struct MalformedJaas;
 
 /// The error for a placeholder that has no value. The error does not name the placeholder, because it may
 /// really be part of a password.
@@ -40,7 +40,7 @@ pub struct UnsetProperty;
 ///
 /// # Errors
 /// Returns [`MalformedJaas`] if the syntax is invalid.
-pub fn parse(text: &str) -> Result<Vec<Module>, Malformed> {
+pub fn parse(text: &str) -> Result<Vec<LoginModule>, MalformedJaas> {
     modules(&tokens(text))
 }
 
@@ -48,16 +48,16 @@ pub fn parse(text: &str) -> Result<Vec<Module>, Malformed> {
 ///
 /// # Errors
 /// Returns [`MalformedJaas`] if the syntax is invalid.
-pub fn parse_file(text: &str) -> Result<BTreeMap<String, Vec<Module>>, Malformed> {
+pub fn parse_file(text: &str) -> Result<BTreeMap<String, Vec<LoginModule>>, MalformedJaas> {
     let tokens = tokens(text);
     let mut rest = &tokens[..];
     let mut sections = BTreeMap::new();
     while let [name, "{", inner @ ..] = rest {
-        let end = inner.iter().position(|token| *token == "}").ok_or(Malformed)?;
+        let end = inner.iter().position(|token| *token == "}").ok_or(MalformedJaas)?;
         sections.insert(value(name)?, modules(&inner[..end])?);
-        rest = inner[end + 1..].strip_prefix(&[";"]).ok_or(Malformed)?;
+        rest = inner[end + 1..].strip_prefix(&[";"]).ok_or(MalformedJaas)?;
     }
-    if rest.is_empty() { Ok(sections) } else { Err(Malformed) }
+    if rest.is_empty() { Ok(sections) } else { Err(MalformedJaas) }
 }
 
 /// Replaces each `${name}` in an option of a JAAS file with that system property, as Java does.
@@ -87,28 +87,28 @@ fn tokens(text: &str) -> Vec<&str> {
         Regex::new(r#"//.*|/\*(?s:.*?)\*/|("(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[^\s=;{}"']+|\S)"#)
             .expect("the pattern is valid")
     });
-    TOKEN.captures_iter(text).filter_map(|found| Some(found.get(1)?.as_str())).collect()
+    TOKEN.captures_iter(text).filter_map(|captures| Some(captures.get(1)?.as_str())).collect()
 }
 
-fn modules(tokens: &[&str]) -> Result<Vec<Module>, Malformed> {
+fn modules(tokens: &[&str]) -> Result<Vec<LoginModule>, MalformedJaas> {
     let module = |tokens: &[&str]| {
-        let [class, flag, options @ .., ";"] = tokens else { return Err(Malformed) };
+        let [class, flag, options @ .., ";"] = tokens else { return Err(MalformedJaas) };
         if !["required", "requisite", "sufficient", "optional"].contains(&flag.to_lowercase().as_str()) {
-            return Err(Malformed);
+            return Err(MalformedJaas);
         }
         let options = options.chunks(3).map(|option| match option {
             [key, "=", text] => Ok((value(key)?, value(text)?)),
-            _ => Err(Malformed),
+            _ => Err(MalformedJaas),
         });
-        Ok(Module { class: value(class)?, options: options.try_collect_ordered()? })
+        Ok(LoginModule { class: value(class)?, options: options.try_collect_ordered()? })
     };
     tokens.split_inclusive(|token| *token == ";").map(module).collect()
 }
 
 /// Returns the value of a token, which is either a bare word or a quoted string.
-fn value(token: &str) -> Result<String, Malformed> {
+fn value(token: &str) -> Result<String, MalformedJaas> {
     let Some(quoted) = token.strip_prefix(['"', '\'']) else { return Ok(token.to_owned()) };
-    let mut characters = quoted.strip_suffix(['"', '\'']).ok_or(Malformed)?.chars();
+    let mut characters = quoted.strip_suffix(['"', '\'']).ok_or(MalformedJaas)?.chars();
     let unescaped = std::iter::from_fn(|| {
         Some(match characters.next()? {
             '\\' => match characters.next()? {
@@ -140,7 +140,7 @@ mod tests {
         let options = &parse_file(file).unwrap()["inside.KafkaServer"][0].options;
         assert_eq!(options.values().collect::<Vec<_>>(), ["d-1", "p;\"//}", "x"]);
         for text in ["a.B required", "a.B;", "a.B required a=;", "a.B required a=\"b;", "a.B a=b;"] {
-            assert_eq!(parse(text).err(), Some(Malformed), "{text}");
+            assert_eq!(parse(text).err(), Some(MalformedJaas), "{text}");
         }
     }
 }

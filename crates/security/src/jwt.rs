@@ -29,11 +29,11 @@ pub enum Rejection {
     #[error("the token's signature is invalid")]
     Signature,
     #[error("the token has no exp or no iat claim")]
-    Undated,
+    MissingTimestamps,
     #[error("the token has expired")]
     Expired,
     #[error("the token is not valid yet; see sasl.oauthbearer.clock.skew.seconds")]
-    Early,
+    NotYetValid,
     #[error("the token's iss does not match sasl.oauthbearer.expected.issuer")]
     Issuer,
     #[error("the token's aud is not listed in sasl.oauthbearer.expected.audience")]
@@ -54,13 +54,13 @@ pub struct KeySet(Vec<Key>);
 struct Key {
     id: Value,
     algorithm: Value,
-    public: Public,
+    public: PublicKey,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Public {
+enum PublicKey {
     Rsa { n: Vec<u8>, e: Vec<u8> },
-    OnCurve { curve: String, point: Vec<u8> },
+    EllipticCurve { curve: String, point: Vec<u8> },
 }
 
 impl KeySet {
@@ -73,7 +73,7 @@ impl KeySet {
         if set["jwks_uri"].is_string() {
             return Err("it is a discovery document; use the jwks_uri that it contains");
         }
-        let keys: Vec<_> = set["keys"].as_array().into_iter().flatten().filter_map(Key::of).collect();
+        let keys: Vec<_> = set["keys"].as_array().into_iter().flatten().filter_map(Key::from_jwk).collect();
         if keys.is_empty() {
             Err("it has no RSA, EC or Ed25519 signing key under \"keys\"")
         } else {
@@ -81,7 +81,7 @@ impl KeySet {
         }
     }
 
-    fn claims(&self, token: &str) -> Result<Value, Rejection> {
+    fn verified_claims(&self, token: &str) -> Result<Value, Rejection> {
         let json = |part| serde_json::from_slice::<Value>(&decode(part)?).ok();
         let split = || {
             let (signed, signature) = token.rsplit_once('.')?;
@@ -100,7 +100,7 @@ impl KeySet {
         let mut keys =
             self.0.iter().filter(|key| header["kid"].is_null() || key.id == header["kid"]).peekable();
         keys.peek().ok_or(Rejection::UnknownKey)?;
-        if !keys.take(CANDIDATES_MAX).any(|key| key.has_signed(algorithm, signed.as_bytes(), &signature)) {
+        if !keys.take(CANDIDATES_MAX).any(|key| key.verifies(algorithm, signed.as_bytes(), &signature)) {
             return Err(Rejection::Signature);
         }
         json(claims).ok_or(Rejection::Malformed)
@@ -108,24 +108,24 @@ impl KeySet {
 }
 
 impl Key {
-    fn of(key: &Value) -> Option<Self> {
+    fn from_jwk(key: &Value) -> Option<Self> {
         let part = |name: &str| decode(key[name].as_str()?);
         // Java prepends a sign byte.
         let number = |name| Some(part(name)?.into_iter().skip_while(|byte| *byte == 0).collect());
         let curve = key["crv"].as_str().unwrap_or_default().to_owned();
         let public = match key["kty"].as_str().filter(|_| key["use"] != "enc")? {
-            "RSA" => Public::Rsa { n: number("n")?, e: number("e")? },
-            "EC" => Public::OnCurve { curve, point: [vec![4], part("x")?, part("y")?].concat() },
-            "OKP" => Public::OnCurve { curve, point: part("x")? },
+            "RSA" => PublicKey::Rsa { n: number("n")?, e: number("e")? },
+            "EC" => PublicKey::EllipticCurve { curve, point: [vec![4], part("x")?, part("y")?].concat() },
+            "OKP" => PublicKey::EllipticCurve { curve, point: part("x")? },
             _ => return None,
         };
         Some(Self { id: key["kid"].clone(), algorithm: key["alg"].clone(), public })
     }
 
-    fn has_signed(&self, algorithm: &str, text: &[u8], given: &[u8]) -> bool {
+    fn verifies(&self, algorithm: &str, message: &[u8], signature_bytes: &[u8]) -> bool {
         match &self.public {
             _ if !self.algorithm.is_null() && self.algorithm != algorithm => false,
-            Public::Rsa { n, e } => {
+            PublicKey::Rsa { n, e } => {
                 let parameters = match algorithm {
                     "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
                     "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
@@ -135,9 +135,9 @@ impl Key {
                     "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
                     _ => return false,
                 };
-                RsaPublicKeyComponents { n, e }.verify(parameters, text, given).is_ok()
+                RsaPublicKeyComponents { n, e }.verify(parameters, message, signature_bytes).is_ok()
             }
-            Public::OnCurve { curve, point } => {
+            PublicKey::EllipticCurve { curve, point } => {
                 let verifier: &dyn VerificationAlgorithm = match (curve.as_str(), algorithm) {
                     ("P-256", "ES256") => &signature::ECDSA_P256_SHA256_FIXED,
                     ("P-384", "ES384") => &signature::ECDSA_P384_SHA384_FIXED,
@@ -145,7 +145,7 @@ impl Key {
                     ("Ed25519", "EdDSA" | "Ed25519") => &signature::ED25519,
                     _ => return false,
                 };
-                UnparsedPublicKey::new(verifier, point).verify(text, given).is_ok()
+                UnparsedPublicKey::new(verifier, point).verify(message, signature_bytes).is_ok()
             }
         }
     }
@@ -153,7 +153,7 @@ impl Key {
 
 /// The claims that a token must have.
 #[derive(Clone, Debug, Default)]
-pub struct Expected {
+pub struct ExpectedClaims {
     /// The required issuer, or `None` to accept any.
     pub issuer: Option<String>,
     /// The accepted audiences. If this is empty, any audience is accepted.
@@ -166,33 +166,39 @@ pub struct Expected {
     pub skew_ms: u64,
 }
 
-impl Expected {
+impl ExpectedClaims {
     /// Validates `token` and returns its user and the time at which the session expires.
     ///
     /// # Errors
     /// Returns a [`Rejection`] if the signature or a claim is invalid.
     pub fn check(&self, keys: &KeySet, token: &str, now: WallMs) -> Result<(String, WallMs), Rejection> {
-        let claims = keys.claims(token)?;
+        let claims = keys.verified_claims(token)?;
         let time = |name: &str| claims[name].as_f64().map(|seconds| WallMs((seconds * 1e3) as i64));
-        let each = |name: &str| {
+        let values_of = |name: &str| {
             claims[name].as_array().map_or(std::slice::from_ref(&claims[name]), Vec::as_slice).iter()
         };
-        let end = time("iat").and(time("exp")).ok_or(Rejection::Undated)?;
+        let expiry = time("iat").and(time("exp")).ok_or(Rejection::MissingTimestamps)?;
         // Add the skew to an expiry time in the past, because a session that is already over would be
         // useless.
-        let end = if end > now { end } else { end.plus_ms(self.skew_ms) };
-        let is_meant =
-            self.audiences.is_empty() || each("aud").any(|it| self.audiences.iter().any(|own| it == own));
+        let expiry = if expiry > now { expiry } else { expiry.plus_ms(self.skew_ms) };
+        let audience_matches = self.audiences.is_empty()
+            || values_of("aud").any(|it| self.audiences.iter().any(|audience| it == audience));
         let checks = [
-            (end > now, Rejection::Expired),
-            (time("nbf").is_none_or(|begin| begin <= now.plus_ms(self.skew_ms)), Rejection::Early),
+            (expiry > now, Rejection::Expired),
+            (
+                time("nbf").is_none_or(|not_before| not_before <= now.plus_ms(self.skew_ms)),
+                Rejection::NotYetValid,
+            ),
             (self.issuer.as_ref().is_none_or(|issuer| claims["iss"] == *issuer), Rejection::Issuer),
-            (is_meant, Rejection::Audience),
-            (each(&self.scope_claim).all(|scope| scope.is_null() || scope.is_string()), Rejection::Scope),
+            (audience_matches, Rejection::Audience),
+            (
+                values_of(&self.scope_claim).all(|scope| scope.is_null() || scope.is_string()),
+                Rejection::Scope,
+            ),
         ];
-        checks.into_iter().try_for_each(|(holds, rejection)| holds.then_some(()).ok_or(rejection))?;
+        checks.into_iter().try_for_each(|(passed, rejection)| passed.then_some(()).ok_or(rejection))?;
         let user = claims[&self.subject_claim].as_str().map(str::trim_ascii).filter(|user| !user.is_empty());
-        Ok((user.ok_or(Rejection::Subject)?.to_owned(), end))
+        Ok((user.ok_or(Rejection::Subject)?.to_owned(), expiry))
     }
 }
 
@@ -219,7 +225,7 @@ mod tests {
 
     /// Validates, at second 100, a token that is valid apart from the given claim. Returns its expiry time in
     /// seconds.
-    fn verdict(
+    fn validate(
         header: Value,
         (name, value): (&str, Value),
         sign: impl Fn(&[u8]) -> Vec<u8>,
@@ -231,14 +237,14 @@ mod tests {
         claims[name] = value;
         let signed = [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
         let token = format!("{signed}.{}", BASE64_URL_SAFE_NO_PAD.encode(sign(signed.as_bytes())));
-        let expected = Expected {
+        let expected = ExpectedClaims {
             issuer: Some("us".into()),
             audiences: vec!["kafka".into()],
             subject_claim: "sub".into(),
             scope_claim: "scope".into(),
             skew_ms: 30_000,
         };
-        expected.check(&keys, &token, WallMs(100_000)).map(|(_, end)| end.0 / 1_000)
+        expected.check(&keys, &token, WallMs(100_000)).map(|(_, expiry)| expiry.0 / 1_000)
     }
 
     #[test]
@@ -250,28 +256,38 @@ mod tests {
             ("iss", json!(null), Err(Rejection::Issuer)),
             ("exp", json!(71), Ok(101)),
             ("exp", json!(70), Err(Rejection::Expired)),
-            ("exp", json!("200"), Err(Rejection::Undated)),
-            ("iat", json!(null), Err(Rejection::Undated)),
+            ("exp", json!("200"), Err(Rejection::MissingTimestamps)),
+            ("iat", json!(null), Err(Rejection::MissingTimestamps)),
             ("nbf", json!(130), Ok(200)),
-            ("nbf", json!(131), Err(Rejection::Early)),
+            ("nbf", json!(131), Err(Rejection::NotYetValid)),
             ("sub", json!(" "), Err(Rejection::Subject)),
             ("scope", json!([1]), Err(Rejection::Scope)),
         ] {
-            assert_eq!(verdict(json!({"alg": "EdDSA"}), (name, value), signer(1)), expected, "{name}");
+            assert_eq!(validate(json!({"alg": "EdDSA"}), (name, value), signer(1)), expected, "{name}");
         }
     }
 
     #[test]
     fn only_the_issuers_private_key_yields_a_valid_signature_cve_2026_33557() {
-        let by = |header, sign: &dyn Fn(&[u8]) -> Vec<u8>| verdict(header, ("jti", json!(1)), sign);
+        let validate_signed =
+            |header, sign: &dyn Fn(&[u8]) -> Vec<u8>| validate(header, ("jti", json!(1)), sign);
         let public = hmac::Key::new(hmac::HMAC_SHA256, pair(1).public_key().as_ref());
         assert_eq!(
-            by(json!({"alg": "HS256"}), &|text| hmac::sign(&public, text).as_ref().to_vec()),
+            validate_signed(json!({"alg": "HS256"}), &|text| hmac::sign(&public, text).as_ref().to_vec()),
             Err(Rejection::Signature)
         );
-        assert_eq!(by(json!({"alg": "none"}), &|_| Vec::new()), Err(Rejection::Malformed));
-        assert_eq!(by(json!({"alg": "EdDSA", "kid": "k"}), &signer(2)), Err(Rejection::Signature));
-        assert_eq!(by(json!({"alg": "EdDSA", "kid": "l"}), &signer(1)), Err(Rejection::UnknownKey));
-        assert_eq!(by(json!({"alg": "EdDSA", "crit": ["x"]}), &signer(1)), Err(Rejection::Malformed));
+        assert_eq!(validate_signed(json!({"alg": "none"}), &|_| Vec::new()), Err(Rejection::Malformed));
+        assert_eq!(
+            validate_signed(json!({"alg": "EdDSA", "kid": "k"}), &signer(2)),
+            Err(Rejection::Signature)
+        );
+        assert_eq!(
+            validate_signed(json!({"alg": "EdDSA", "kid": "l"}), &signer(1)),
+            Err(Rejection::UnknownKey)
+        );
+        assert_eq!(
+            validate_signed(json!({"alg": "EdDSA", "crit": ["x"]}), &signer(1)),
+            Err(Rejection::Malformed)
+        );
     }
 }

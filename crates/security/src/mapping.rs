@@ -12,8 +12,8 @@ pub struct MappingRules(Vec<Option<Rule>>);
 
 #[derive(Clone, Debug)]
 struct Rule {
-    whole: Regex,
-    part: Regex,
+    anchored: Regex,
+    unanchored: Regex,
     replacement: String,
     case: fn(&str) -> String,
 }
@@ -24,18 +24,22 @@ impl MappingRules {
     /// # Errors
     /// Returns a message that identifies the invalid rule and the problem with it.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let form = Regex::new(r"^(?:DEFAULT|RULE:((?:\\.|[^\\/])*)/((?:\\.|[^\\/])*)/([LU]?))\s*(?:,\s*|$)")
-            .expect("the pattern is valid");
+        let syntax =
+            Regex::new(r"^(?:DEFAULT|RULE:((?:\\.|[^\\/])*)/((?:\\.|[^\\/])*)/([LU]?))\s*(?:,\s*|$)")
+                .expect("the pattern is valid");
         let mut rest = text.trim();
         let mut rules = Vec::new();
         while !rest.is_empty() {
-            let found = form.captures(rest).ok_or_else(|| {
+            let captures = syntax.captures(rest).ok_or_else(|| {
                 format!("cannot parse {rest:?}; expected RULE:pattern/replacement/[LU] or DEFAULT")
             })?;
             rules.push(
-                found.get(1).map(|pattern| Rule::new(pattern.as_str(), &found[2], &found[3])).transpose()?,
+                captures
+                    .get(1)
+                    .map(|pattern| Rule::new(pattern.as_str(), &captures[2], &captures[3]))
+                    .transpose()?,
             );
-            rest = &rest[found[0].len()..];
+            rest = &rest[captures[0].len()..];
         }
         Ok(Self(rules))
     }
@@ -45,7 +49,7 @@ impl MappingRules {
     pub fn name_of(&self, subject: &str) -> Option<String> {
         self.0.iter().find_map(|rule| match rule {
             None => Some(subject.to_owned()),
-            Some(rule) => rule.whole.is_match(subject).then(|| (rule.case)(&rule.replace_all(subject))),
+            Some(rule) => rule.anchored.is_match(subject).then(|| (rule.case)(&rule.replace_all(subject))),
         })
     }
 }
@@ -63,8 +67,8 @@ impl Rule {
             _ => str::to_owned,
         };
         Ok(Self {
-            part: compile(pattern)?,
-            whole: compile(&format!("^(?:{pattern})$"))?,
+            unanchored: compile(pattern)?,
+            anchored: compile(&format!("^(?:{pattern})$"))?,
             replacement: replacement.to_owned(),
             case,
         })
@@ -77,14 +81,14 @@ impl Rule {
         let mut copied = 0;
         let mut from = 0;
         while from <= subject.len()
-            && let Some(found) = self.part.captures_at(subject, from)
+            && let Some(captures) = self.unanchored.captures_at(subject, from)
         {
-            let whole = found.get_match();
-            name.push_str(&subject[copied..whole.start()]);
-            self.expand(&found, &mut name);
-            copied = whole.end();
+            let matched = captures.get_match();
+            name.push_str(&subject[copied..matched.start()]);
+            self.expand(&captures, &mut name);
+            copied = matched.end();
             from = copied
-                + if whole.is_empty() {
+                + if matched.is_empty() {
                     subject[copied..].chars().next().map_or(1, char::len_utf8)
                 } else {
                     0
@@ -93,21 +97,22 @@ impl Rule {
         name + &subject[copied..]
     }
 
-    fn expand(&self, found: &Captures<'_>, name: &mut String) {
+    fn expand(&self, captures: &Captures<'_>, name: &mut String) {
         let mut rest = self.replacement.chars();
         while let Some(character) = rest.next() {
             let text = rest.as_str();
             let by_number = |length| {
-                let number = text.get(..length)?.parse().ok().filter(|number| *number < found.len())?;
-                Some((found.get(number), &text[length..]))
+                let number = text.get(..length)?.parse().ok().filter(|number| *number < captures.len())?;
+                Some((captures.get(number), &text[length..]))
             };
-            let by_name =
-                || text.strip_prefix('{')?.split_once('}').map(|(group, behind)| (found.name(group), behind));
+            let by_name = || {
+                text.strip_prefix('{')?.split_once('}').map(|(group, after)| (captures.name(group), after))
+            };
             match (character, by_number(2).or_else(|| by_number(1)).or_else(by_name)) {
                 ('\\', _) => name.extend(rest.next()),
-                ('$', Some((group, behind))) => {
+                ('$', Some((group, after))) => {
                     name.push_str(group.map_or("", |group| group.as_str()));
-                    rest = behind.chars();
+                    rest = after.chars();
                 }
                 _ => name.push(character),
             }

@@ -53,23 +53,23 @@ impl Bucket {
     /// cap has forgiven must not also be refunded, so this keeps half of the cap free.
     #[must_use]
     pub fn is_refundable(&self, amount: f64, now: MonoMs) -> bool {
-        self.missing_ms(now) + amount / self.rate_per_ms - self.burst_ms <= self.debt_ms_max / 2.0
+        self.time_until_full_ms(now) + amount / self.rate_per_ms - self.burst_ms <= self.debt_ms_max / 2.0
     }
 
     /// Returns the bucket's balance at time `at`, which is negative while it is in debt.
     #[must_use]
     pub fn credit(&self, at: MonoMs) -> f64 {
-        (self.burst_ms - self.missing_ms(at)) * self.rate_per_ms
+        (self.burst_ms - self.time_until_full_ms(at)) * self.rate_per_ms
     }
 
-    fn missing_ms(&self, at: MonoMs) -> f64 {
+    fn time_until_full_ms(&self, at: MonoMs) -> f64 {
         (f64::from_bits(self.full_at_ms.load(Ordering::Relaxed)) - at.0 as f64).max(0.0)
     }
 }
 
 /// The key of a bucket: the quota, its rate, and the names of the clients that share it. The rate is part of
 /// the key, so a new rate starts without debt.
-type Share = (Quota, u64, [Option<String>; 2]);
+type BucketKey = (Quota, u64, [Option<String>; 2]);
 
 /// The quota buckets of one node.
 pub struct Quotas {
@@ -78,7 +78,7 @@ pub struct Quotas {
     burst_ms: f64,
     mutations_burst_ms: f64,
     /// The buckets, and the time at which they were last swept.
-    buckets: Mutex<(BTreeMap<Share, Arc<Bucket>>, MonoMs)>,
+    buckets: Mutex<(BTreeMap<BucketKey, Arc<Bucket>>, MonoMs)>,
 }
 
 impl Quotas {
@@ -99,7 +99,7 @@ impl Quotas {
 
     /// Returns the bucket of the first entity, in Kafka's order of precedence, that has this quota. The
     /// request quota's bucket counts microseconds.
-    pub fn of_client(
+    pub fn client_bucket(
         &self,
         image: &MetadataImage,
         quota: Quota,
@@ -111,17 +111,17 @@ impl Quotas {
             return None;
         }
         // For each entity type, try the specific name, then the default, then omitting the type.
-        let ways = |kind: &str, name: &str| {
+        let variants = |kind: &str, name: &str| {
             [Some((kind.into(), Some(name.into()))), Some((kind.into(), None)), None]
         };
-        for of_user in ways(USER, user) {
-            for of_client in ways(CLIENT_ID, client_id) {
-                let entity: QuotaEntity = of_client.iter().chain(&of_user).cloned().collect();
+        for user_part in variants(USER, user) {
+            for client_part in variants(CLIENT_ID, client_id) {
+                let entity: QuotaEntity = client_part.iter().chain(&user_part).cloned().collect();
                 if let Some(rate) = image.quotas().get(&entity).and_then(|rates| rates.get(quota.key())) {
                     return Some(self.bucket(
                         quota,
                         *rate,
-                        [of_user.map(|_| user), of_client.map(|_| client_id)],
+                        [user_part.map(|_| user), client_part.map(|_| client_id)],
                         now,
                     ));
                 }
@@ -131,14 +131,15 @@ impl Quotas {
     }
 
     /// Returns the bucket for new connections from `ip`.
-    pub fn of_ip(&self, image: &MetadataImage, ip: IpAddr, now: MonoMs) -> Option<Arc<Bucket>> {
+    pub fn ip_bucket(&self, image: &MetadataImage, ip: IpAddr, now: MonoMs) -> Option<Arc<Bucket>> {
         let ip = ip.to_canonical();
         let default: QuotaEntity = vec![(IP.into(), None)];
         // An address can be written in many ways, so scan all IP entities. The default sorts first, so the
         // last match is the most specific.
-        let all = image.quotas().range(default..).take_while(|(entity, _)| &*entity[0].0 == IP);
-        let is_it = |name: &str| name.parse().is_ok_and(|it: IpAddr| it.to_canonical() == ip);
-        let (_, rates) = all.filter(|(entity, _)| entity[0].1.as_deref().is_none_or(is_it)).last()?;
+        let ip_quotas = image.quotas().range(default..).take_while(|(entity, _)| &*entity[0].0 == IP);
+        let matches_ip = |name: &str| name.parse().is_ok_and(|it: IpAddr| it.to_canonical() == ip);
+        let (_, rates) =
+            ip_quotas.filter(|(entity, _)| entity[0].1.as_deref().is_none_or(matches_ip)).last()?;
         Some(self.bucket(
             Quota::Connection,
             *rates.get(Quota::Connection.key())?,
@@ -151,13 +152,13 @@ impl Quotas {
         let (buckets, swept) = &mut *self.buckets.lock().expect("no code panics while holding this lock");
         if now.since_ms(*swept) >= SWEEP_INTERVAL_MS {
             // A full bucket is equivalent to a new one, so it can be dropped.
-            buckets.retain(|_, bucket| Arc::strong_count(bucket) > 1 || bucket.missing_ms(now) > 0.0);
+            buckets.retain(|_, bucket| Arc::strong_count(bucket) > 1 || bucket.time_until_full_ms(now) > 0.0);
             *swept = now;
         }
-        let mut share =
+        let mut key =
             (quota, rate.to_bits(), names.map(|name| Some(name?.chars().take(NAME_CHARS_MAX).collect())));
-        if buckets.len() >= BUCKETS_MAX && !buckets.contains_key(&share) {
-            share.2 = [None, None];
+        if buckets.len() >= BUCKETS_MAX && !buckets.contains_key(&key) {
+            key.2 = [None, None];
         }
         let (rate_per_ms, burst_ms, debt_ms_max) = match quota {
             Quota::Request => (rate * 10.0, self.burst_ms, self.burst_ms),
@@ -166,7 +167,7 @@ impl Quotas {
             _ => (rate / 1e3, self.burst_ms, DEBT_MS_MAX),
         };
         let new = || Arc::new(Bucket { rate_per_ms, burst_ms, debt_ms_max, full_at_ms: AtomicU64::new(0) });
-        buckets.entry(share).or_insert_with(new).clone()
+        buckets.entry(key).or_insert_with(new).clone()
     }
 }
 
@@ -212,13 +213,22 @@ mod tests {
             "client-id",
         ];
         let quotas = Quotas::new(&ConfigLayers::default());
-        for (place, entity) in order.iter().enumerate() {
-            let image = image(Quota::Fetch, &order[place..]);
-            let of = |user, client| quotas.of_client(&image, Quota::Fetch, user, client, NOW).unwrap();
-            assert_eq!(of("u", "c").rate_per_ms, (8 - place) as f64, "{entity}");
-            assert_eq!(Arc::ptr_eq(&of("u", "c"), &of("u", "d")), !entity.contains("client"), "{entity}");
-            assert_eq!(Arc::ptr_eq(&of("u", "c"), &of("v", "c")), !entity.contains("user"), "{entity}");
-            assert!(quotas.of_client(&image, Quota::Produce, "u", "c", NOW).is_none());
+        for (index, entity) in order.iter().enumerate() {
+            let image = image(Quota::Fetch, &order[index..]);
+            let bucket =
+                |user, client| quotas.client_bucket(&image, Quota::Fetch, user, client, NOW).unwrap();
+            assert_eq!(bucket("u", "c").rate_per_ms, (8 - index) as f64, "{entity}");
+            assert_eq!(
+                Arc::ptr_eq(&bucket("u", "c"), &bucket("u", "d")),
+                !entity.contains("client"),
+                "{entity}"
+            );
+            assert_eq!(
+                Arc::ptr_eq(&bucket("u", "c"), &bucket("v", "c")),
+                !entity.contains("user"),
+                "{entity}"
+            );
+            assert!(quotas.client_bucket(&image, Quota::Produce, "u", "c", NOW).is_none());
         }
     }
 
@@ -226,7 +236,10 @@ mod tests {
     fn an_ip_quota_matches_any_spelling_and_overrides_the_default() {
         let image = image(Quota::Connection, &["ip=0:0::1", "ip=10.0.0.1", "ip"]);
         let rate = |ip: &str| {
-            Quotas::new(&ConfigLayers::default()).of_ip(&image, ip.parse().unwrap(), NOW).unwrap().rate_per_ms
+            Quotas::new(&ConfigLayers::default())
+                .ip_bucket(&image, ip.parse().unwrap(), NOW)
+                .unwrap()
+                .rate_per_ms
         };
         assert_eq!(["::1", "::ffff:10.0.0.1", "10.0.0.2"].map(rate), [3.0, 2.0, 1.0]);
     }
@@ -234,11 +247,12 @@ mod tests {
     #[test]
     fn debt_outlives_its_connection_and_the_bucket_count_is_bounded() {
         let quotas = Quotas::new(&ConfigLayers::default());
-        let of = |name: usize, now| quotas.bucket(Quota::Produce, 1e3, [None, Some(&name.to_string())], now);
-        assert_eq!(of(0, NOW).spend(30e3, NOW), 20_000);
-        (1..BUCKETS_MAX + 9).for_each(|name| drop(of(name, NOW)));
+        let bucket =
+            |name: usize, now| quotas.bucket(Quota::Produce, 1e3, [None, Some(&name.to_string())], now);
+        assert_eq!(bucket(0, NOW).spend(30e3, NOW), 20_000);
+        (1..BUCKETS_MAX + 9).for_each(|name| drop(bucket(name, NOW)));
         assert_eq!(quotas.buckets.lock().unwrap().0.len(), BUCKETS_MAX + 1);
-        assert_eq!(of(0, MonoMs(15_000)).credit(MonoMs(15_000)), -5e3);
+        assert_eq!(bucket(0, MonoMs(15_000)).credit(MonoMs(15_000)), -5e3);
         assert_eq!(quotas.buckets.lock().unwrap().0.len(), 1);
     }
 

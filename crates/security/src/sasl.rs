@@ -6,7 +6,7 @@
 mod server;
 
 #[cfg(feature = "server")]
-pub use self::server::{Server, Step, Tokens, Users};
+pub use self::server::{KnownUsers, SaslServer, SaslStep, TokenSettings};
 use crate::scram::{self, Hash};
 
 /// A SASL mechanism.
@@ -23,7 +23,7 @@ pub enum Mechanism {
 impl Mechanism {
     /// Returns the mechanism with this name, if it is supported.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Hash::ALL
             .into_iter()
             .map(Self::Scram)
@@ -43,7 +43,7 @@ impl Mechanism {
 
     /// Returns the message that Kafka sends when authentication fails, whatever the reason.
     #[must_use]
-    pub fn failure(self) -> String {
+    pub fn failure_message(self) -> String {
         match self {
             Self::Plain => "Authentication failed: Invalid username or password".to_owned(),
             Self::OAuthBearer => r#"{"status":"invalid_token"}"#.to_owned(),
@@ -57,7 +57,7 @@ impl Mechanism {
 
 /// The credentials with which a client authenticates.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Login {
+pub struct SaslCredentials {
     /// The mechanism to use.
     pub mechanism: Mechanism,
     /// The user name.
@@ -66,10 +66,10 @@ pub struct Login {
     pub password: String,
 }
 
-impl Login {
+impl SaslCredentials {
     /// Returns the client's first token. `random` must be unpredictable.
     #[must_use]
-    pub fn first(&self, random: u128) -> String {
+    pub fn first_token(&self, random: u128) -> String {
         match self.mechanism {
             Mechanism::Plain => format!("\0{}\0{}", self.user, self.password),
             Mechanism::OAuthBearer => format!("n,,\x01auth=Bearer {}\x01\x01", self.password),
@@ -80,8 +80,8 @@ impl Login {
     /// Returns the client's second SCRAM token, which takes milliseconds to compute, and the response that
     /// the server must send to it. Returns `None` if `server_first` is not a valid response to `first`.
     #[must_use]
-    pub fn second(&self, first: &str, answer: &[u8]) -> Option<(String, String)> {
+    pub fn second_token(&self, first: &str, server_first: &[u8]) -> Option<(String, String)> {
         let Mechanism::Scram(hash) = self.mechanism else { return None };
-        scram::final_message(hash, &self.password, first, answer)
+        scram::final_message(hash, &self.password, first, server_first)
     }
 }

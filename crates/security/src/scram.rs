@@ -47,7 +47,7 @@ impl Hash {
 
     /// Computes the SaltedPassword of RFC 5802, which an admin client sends instead of the password.
     #[must_use]
-    pub fn salted(self, password: &str, salt: &[u8], iterations: i32) -> Vec<u8> {
+    pub fn salted_password(self, password: &str, salt: &[u8], iterations: i32) -> Vec<u8> {
         let (mac, derivation) = self.algorithms();
         let mut salted = vec![0; mac.digest_algorithm().output_len()];
         let iterations = NonZeroU32::new(iterations.unsigned_abs()).unwrap_or(NonZeroU32::MIN);
@@ -69,12 +69,12 @@ fn base_36(high: u8, low: u128) -> String {
     let mut number = [&[high][..], &low.to_be_bytes()].concat();
     let mut digits = Vec::new();
     while digits.is_empty() || number.iter().any(|byte| *byte > 0) {
-        let rest = number.iter_mut().fold(0, |rest, byte| {
-            let value = rest << 8 | u32::from(*byte);
+        let remainder = number.iter_mut().fold(0, |remainder, byte| {
+            let value = remainder << 8 | u32::from(*byte);
             *byte = (value / 36) as u8;
             value % 36
         });
-        digits.extend(char::from_digit(rest, 36));
+        digits.extend(char::from_digit(remainder, 36));
     }
     digits.into_iter().rev().collect()
 }
@@ -86,8 +86,8 @@ pub fn salt(random: u128) -> String {
     base_36(0, random)
 }
 
-fn xor(one: &[u8], other: &[u8]) -> Vec<u8> {
-    one.iter().zip(other).map(|(one, other)| one ^ other).collect()
+fn xor(left: &[u8], right: &[u8]) -> Vec<u8> {
+    left.iter().zip(right).map(|(left, right)| left ^ right).collect()
 }
 
 /// Returns the client-first message.
@@ -101,10 +101,10 @@ pub(crate) fn final_message(
     hash: Hash,
     password: &str,
     first: &str,
-    answer: &[u8],
+    server_first: &[u8],
 ) -> Option<(String, String)> {
-    let answer = std::str::from_utf8(answer).ok()?;
-    let mut fields = answer.split(',');
+    let server_first = std::str::from_utf8(server_first).ok()?;
+    let mut fields = server_first.split(',');
     let mut next = |name| fields.next()?.strip_prefix(name);
     let nonce = next("r=")?;
     let salt = BASE64.decode(next("s=")?).ok()?;
@@ -113,11 +113,11 @@ pub(crate) fn final_message(
     {
         return None;
     }
-    let salted = hash.salted(password, &salt, iterations);
+    let salted = hash.salted_password(password, &salt, iterations);
     let client_key = hash.mac(&salted, b"Client Key");
-    let unproven = format!("c=biws,r={nonce}");
-    let said = format!("{},{answer},{unproven}", first.strip_prefix("n,,")?);
-    let proof = xor(&client_key, &hash.mac(&hash.digest(&client_key), said.as_bytes()));
-    let signature = hash.mac(&hash.mac(&salted, b"Server Key"), said.as_bytes());
-    Some((format!("{unproven},p={}", BASE64.encode(proof)), format!("v={}", BASE64.encode(signature))))
+    let without_proof = format!("c=biws,r={nonce}");
+    let auth_message = format!("{},{server_first},{without_proof}", first.strip_prefix("n,,")?);
+    let proof = xor(&client_key, &hash.mac(&hash.digest(&client_key), auth_message.as_bytes()));
+    let signature = hash.mac(&hash.mac(&salted, b"Server Key"), auth_message.as_bytes());
+    Some((format!("{without_proof},p={}", BASE64.encode(proof)), format!("v={}", BASE64.encode(signature))))
 }

@@ -44,21 +44,21 @@ impl Store {
         match bytes {
             [0xfe, 0xed, 0xfe, 0xed, ..] => {
                 let (keys, certificates) = jks::read(bytes, password, key_password)?;
-                Self::of(keys, certificates)
+                Self::from_der(keys, certificates)
             }
             [0x30, 0x80..=0x84, ..] => {
                 let archive = Pkcs12Archive::from_pkcs12(bytes, password.unwrap_or_default())
                     .map_err(|_| StoreError::Password)?;
                 let keys = archive.keys.iter().map(|bag| bag.key.as_der().to_vec()).collect();
-                Self::of(keys, archive.certs.iter().map(|bag| bag.cert.as_der().to_vec()).collect())
+                Self::from_der(keys, archive.certs.iter().map(|bag| bag.cert.as_der().to_vec()).collect())
             }
-            _ => Self::of_pem(&String::from_utf8_lossy(bytes), key_password),
+            _ => Self::from_pem(&String::from_utf8_lossy(bytes), key_password),
         }
     }
 
     /// Parses PEM text. Line breaks may have been replaced by spaces or by `\n`, as happens in properties
     /// files and environment variables.
-    fn of_pem(text: &str, key_password: Option<&str>) -> Result<Self, StoreError> {
+    fn from_pem(text: &str, key_password: Option<&str>) -> Result<Self, StoreError> {
         let mut keys = Vec::new();
         let mut certificates = Vec::new();
         for block in text.replace("\\n", " ").split("-----BEGIN ").skip(1) {
@@ -84,10 +84,10 @@ impl Store {
                 _ => {}
             }
         }
-        Self::of(keys, certificates)
+        Self::from_der(keys, certificates)
     }
 
-    fn of(keys: Vec<Vec<u8>>, certificates: Vec<Vec<u8>>) -> Result<Self, StoreError> {
+    fn from_der(keys: Vec<Vec<u8>>, certificates: Vec<Vec<u8>>) -> Result<Self, StoreError> {
         if certificates.is_empty() {
             return Err(malformed("it contains no certificate"));
         }
@@ -97,8 +97,8 @@ impl Store {
     }
 }
 
-fn malformed(why: &str) -> StoreError {
-    StoreError::Malformed(why.to_owned())
+fn malformed(reason: &str) -> StoreError {
+    StoreError::Malformed(reason.to_owned())
 }
 
 /// Decrypts an encrypted PKCS#8 key. Java accepts keys encrypted with the PKCS12 ciphers, which only the
@@ -113,7 +113,7 @@ fn decrypt(encrypted: &[u8], password: &str) -> Option<Vec<u8>> {
         [head, &length, content].concat()
     };
     let typed = |id: &[u8], content: &[u8]| element(0x30, &[id, &element(0xa0, content)].concat());
-    let data_of = |one: &[u8]| typed(DATA, &element(0x04, &element(0x30, one)));
+    let data_of = |content: &[u8]| typed(DATA, &element(0x04, &element(0x30, content)));
     let store = element(0x30, &[VERSION_3, &data_of(&data_of(&typed(SHROUDED_KEY, encrypted)))].concat());
     Some(Pkcs12Archive::from_pkcs12(&store, password).ok()?.keys.first()?.key.as_der().to_vec())
 }

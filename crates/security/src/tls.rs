@@ -36,48 +36,50 @@ impl Identity {
     ///
     /// # Errors
     /// Returns a message that says why there is no such key.
-    pub fn of(store: &Store, now: WallMs) -> Result<Self, String> {
-        let all: Vec<_> =
+    pub fn from_store(store: &Store, now: WallMs) -> Result<Self, String> {
+        let certificates: Vec<_> =
             store.certificates.iter().filter_map(|der| Some((der, Certificate::parse(der)?))).collect();
-        let mut why = "it contains no private key".to_owned();
+        let mut reason = "it contains no private key".to_owned();
         for key in &store.keys {
             let Ok(key) = aws_lc_rs::sign::any_supported_type(key) else {
-                "its key is not RSA with at least 2048 bits, ECDSA or Ed25519".clone_into(&mut why);
+                "its key is not RSA with at least 2048 bits, ECDSA or Ed25519".clone_into(&mut reason);
                 continue;
             };
-            "its key does not match any of its certificates".clone_into(&mut why);
-            for own in
-                all.iter().filter(|(_, it)| key.public_key().is_some_and(|public| *public == *it.public_key))
+            "its key does not match any of its certificates".clone_into(&mut reason);
+            for leaf in certificates
+                .iter()
+                .filter(|(_, it)| key.public_key().is_some_and(|public| *public == *it.public_key))
             {
-                if let Err(dates) = own.1.check_dates(now) {
-                    why = dates;
+                if let Err(date_error) = leaf.1.check_dates(now) {
+                    reason = date_error;
                     continue;
                 }
-                let chain = std::iter::successors(Some(own), |(_, last)| {
-                    let issuers =
-                        all.iter().filter(|(_, it)| it.subject == last.issuer && last.subject != last.issuer);
+                let chain = std::iter::successors(Some(leaf), |(_, last)| {
+                    let issuers = certificates
+                        .iter()
+                        .filter(|(_, it)| it.subject == last.issuer && last.subject != last.issuer);
                     issuers.min_by_key(|(_, it)| it.check_dates(now).is_err())
                 });
-                let chain = chain.take(all.len()).map(|(der, _)| (*der).clone()).collect();
+                let chain = chain.take(certificates.len()).map(|(der, _)| (*der).clone()).collect();
                 return Ok(Self {
                     key: Arc::new(CertifiedKey::new(chain, key.clone())),
-                    certificate: own.1.clone(),
+                    certificate: leaf.1.clone(),
                 });
             }
         }
-        Err(why)
+        Err(reason)
     }
 
     /// Returns whether signing is slow, which is the case for RSA keys, at about a millisecond per signature.
     #[must_use]
-    pub fn is_slow(&self) -> bool {
+    pub fn is_signing_slow(&self) -> bool {
         self.key.key.algorithm() == SignatureAlgorithm::RSA
     }
 }
 
 /// The roles in which a node presents its certificate to other nodes.
 #[derive(Clone, Copy, Debug)]
-pub struct Roles<'a> {
+pub struct CertificateRoles<'a> {
     /// Whether other nodes connect to this node.
     pub is_server: bool,
     /// The name that they verify when they connect.
@@ -170,7 +172,9 @@ impl Ciphers {
         let builder = ServerConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&self.versions)?;
         let builder = match trust {
-            Some((store, is_required)) => builder.with_client_cert_verifier(self.trust(store, is_required)?),
+            Some((store, is_required)) => {
+                builder.with_client_cert_verifier(self.verifier(store, is_required)?)
+            }
             None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.key.clone())));
@@ -192,7 +196,8 @@ impl Ciphers {
     ) -> Result<Arc<ClientConfig>, Error> {
         let builder = ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&self.versions)?;
-        let builder = builder.dangerous().with_custom_certificate_verifier(self.trust(trust, checks_name)?);
+        let builder =
+            builder.dangerous().with_custom_certificate_verifier(self.verifier(trust, checks_name)?);
         let mut config = match identity {
             Some(identity) => {
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.key.clone())))
@@ -209,23 +214,24 @@ impl Ciphers {
     /// Returns an [`OwnCertificateError`] if such a node would reject the certificate.
     pub fn verify_own(
         &self,
-        own: &Identity,
+        identity: &Identity,
         store: &Store,
-        roles: Roles<'_>,
+        roles: CertificateRoles<'_>,
         now: WallMs,
     ) -> Result<(), OwnCertificateError> {
         use rustls::CertificateError as Invalid;
         let other = |error: Error| OwnCertificateError::Other(error.to_string());
-        let (leaf, chain) = own.key.cert.split_first().expect("an identity has a certificate");
-        if (roles.is_server || roles.is_client) && !own.certificate.is_version_3 {
+        let (leaf, chain) = identity.key.cert.split_first().expect("an identity has a certificate");
+        if (roles.is_server || roles.is_client) && !identity.certificate.is_version_3 {
             return Err(OwnCertificateError::Version);
         }
         let name = roles.server_name.and_then(|name| ServerName::try_from(name).ok());
-        let trust = self.trust(store, name.is_some()).map_err(other)?;
+        let trust = self.verifier(store, name.is_some()).map_err(other)?;
         let name = name.unwrap_or(ServerName::IpAddress(core::net::Ipv4Addr::UNSPECIFIED.into()));
         let now = UnixTime::since_unix_epoch(core::time::Duration::from_millis(now.0.unsigned_abs()));
-        let is_unlisted = own.certificate.subject == own.certificate.issuer && !trust.is_listed(leaf, now);
-        let explained = |error: Error, usage: &'static str| match error {
+        let is_unlisted =
+            identity.certificate.subject == identity.certificate.issuer && !trust.is_listed(leaf, now);
+        let explain = |error: Error, usage: &'static str| match error {
             _ if is_unlisted => OwnCertificateError::SelfSigned,
             Error::InvalidCertificate(Invalid::UnknownIssuer | Invalid::BadSignature) => {
                 OwnCertificateError::Authority
@@ -241,22 +247,22 @@ impl Ciphers {
         if roles.is_server {
             trust
                 .verify_server_cert(leaf, chain, &name, &[], now)
-                .map_err(|error| explained(error, "serverAuth"))?;
+                .map_err(|error| explain(error, "serverAuth"))?;
         }
         if roles.is_client {
-            trust.verify_client_cert(leaf, chain, now).map_err(|error| explained(error, "clientAuth"))?;
+            trust.verify_client_cert(leaf, chain, now).map_err(|error| explain(error, "clientAuth"))?;
         }
         Ok(())
     }
 
-    fn trust(&self, store: &Store, is_strict: bool) -> Result<Arc<Trust>, Error> {
+    fn verifier(&self, store: &Store, is_strict: bool) -> Result<Arc<CertificateVerifier>, Error> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(store.certificates.iter().cloned());
         let roots = Arc::new(roots);
-        let of_clients =
+        let client_verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), self.provider.clone()).build();
-        Ok(Arc::new(Trust {
-            of_clients: of_clients.map_err(|error| Error::General(error.to_string()))?,
+        Ok(Arc::new(CertificateVerifier {
+            client_verifier: client_verifier.map_err(|error| Error::General(error.to_string()))?,
             roots,
             listed: store.certificates.clone(),
             algorithms: self.provider.signature_verification_algorithms,
@@ -269,8 +275,8 @@ impl Ciphers {
 /// itself in the trust store needs no authority, and a certificate without alternative names is valid for its
 /// common name.
 #[derive(Debug)]
-struct Trust {
-    of_clients: Arc<dyn ClientCertVerifier>,
+struct CertificateVerifier {
+    client_verifier: Arc<dyn ClientCertVerifier>,
     roots: Arc<RootCertStore>,
     listed: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -279,7 +285,7 @@ struct Trust {
     is_strict: bool,
 }
 
-impl Trust {
+impl CertificateVerifier {
     fn is_listed(&self, der: &CertificateDer<'_>, now: UnixTime) -> bool {
         let now = WallMs(now.as_secs().cast_signed() * 1_000);
         self.listed.iter().any(|listed| listed == der)
@@ -315,48 +321,48 @@ macro_rules! verify_signatures {
     };
 }
 
-impl ClientCertVerifier for Trust {
+impl ClientCertVerifier for CertificateVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.is_strict
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.of_clients.root_hint_subjects()
+        self.client_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if self.is_listed(own, now) {
+        if self.is_listed(leaf, now) {
             Ok(ClientCertVerified::assertion())
         } else {
-            self.of_clients.verify_client_cert(own, chain, now)
+            self.client_verifier.verify_client_cert(leaf, chain, now)
         }
     }
 
     verify_signatures!();
 }
 
-impl ServerCertVerifier for Trust {
+impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        leaf: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let parsed = ParsedCertificate::try_from(own)?;
-        if !self.is_listed(own, now) {
+        let parsed = ParsedCertificate::try_from(leaf)?;
+        if !self.is_listed(leaf, now) {
             verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, chain, now, self.algorithms.all)?;
         }
         let common_name =
-            Certificate::parse(own).filter(|it| it.names.is_empty()).and_then(|it| it.common_name);
-        let is_named = matches!((name, common_name), (ServerName::DnsName(name), Some(own)) if own.eq_ignore_ascii_case(name.as_ref()));
-        if self.is_strict && !is_named {
+            Certificate::parse(leaf).filter(|it| it.names.is_empty()).and_then(|it| it.common_name);
+        let matches_common_name = matches!((name, common_name), (ServerName::DnsName(name), Some(common_name)) if common_name.eq_ignore_ascii_case(name.as_ref()));
+        if self.is_strict && !matches_common_name {
             verify_server_name(&parsed, name)?;
         }
         Ok(ServerCertVerified::assertion())
@@ -374,13 +380,13 @@ mod tests {
     fn a_node_detects_that_other_nodes_would_reject_its_certificate() {
         let read = |pem: &str| Store::read(pem.as_bytes(), None, Some("")).unwrap();
         let now = WallMs(1_800_000_000_000);
-        let (key, ours) = authority::found(now).unwrap();
-        let (_, other) = authority::found(now).unwrap();
+        let (key, ours) = authority::create(now).unwrap();
+        let (_, other) = authority::create(now).unwrap();
         let issued = authority::issue(&key, "b", vec!["a".to_owned()], now).unwrap();
         let verified = |own: &str, trusted: &str, server_name| {
-            let roles = Roles { is_server: true, server_name, is_client: false };
+            let roles = CertificateRoles { is_server: true, server_name, is_client: false };
             Ciphers::new(&[], &[]).unwrap().verify_own(
-                &Identity::of(&read(own), now).unwrap(),
+                &Identity::from_store(&read(own), now).unwrap(),
                 &read(trusted),
                 roles,
                 now,
@@ -397,11 +403,11 @@ mod tests {
     fn a_server_certificate_needs_a_trusted_authority_a_matching_name_and_valid_dates() {
         let read = |pem: &str| Store::read(pem.as_bytes(), None, None).unwrap();
         let issued_at = WallMs(1_800_000_000_000);
-        let (key, ours) = authority::found(issued_at).unwrap();
-        let (_, other) = authority::found(issued_at).unwrap();
+        let (key, ours) = authority::create(issued_at).unwrap();
+        let (_, other) = authority::create(issued_at).unwrap();
         let node = authority::issue(&key, "b", vec!["a".to_owned()], issued_at).unwrap();
         let passes = |trusted: &str, name: &str, checks_name, days: u64| {
-            let trust = Ciphers::new(&[], &[]).unwrap().trust(&read(trusted), checks_name).unwrap();
+            let trust = Ciphers::new(&[], &[]).unwrap().verifier(&read(trusted), checks_name).unwrap();
             let now =
                 UnixTime::since_unix_epoch(core::time::Duration::from_secs(1_800_000_000 + days * 86_400));
             trust

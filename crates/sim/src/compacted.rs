@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 
 use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchHeader, RecordIter};
 
-use crate::history::Batch;
+use crate::model::Batch;
 
 /// The offset ranges in which batches may be missing.
 #[derive(Clone, Copy, Debug)]
-pub struct Missing {
+pub struct AllowedGaps {
     /// Batches below this offset may have been compacted.
     pub below: i64,
     /// Batches at or after this offset may be lost because they were not flushed.
@@ -25,32 +25,32 @@ pub struct Missing {
 ///
 /// # Errors
 /// Describes the first batch that differs in a way that is not allowed.
-pub fn fits(found: &[Batch], written: &[&Batch], missing: Missing) -> Result<Vec<Batch>, String> {
+pub fn check_matches(found: &[Batch], written: &[&Batch], gaps: AllowedGaps) -> Result<Vec<Batch>, String> {
     let mut found = found.iter().peekable();
-    let mut left = Vec::new();
+    let mut surviving = Vec::new();
     for batch in written {
-        let is_cleaned = batch.next() <= missing.below;
+        let is_cleaned = batch.next_offset() <= gaps.below;
         match found.next_if(|found| found.base() == batch.base()) {
             Some(found) if found == *batch => {}
-            Some(found) if is_cleaned => check_thinned(found, batch)?,
+            Some(found) if is_cleaned => check_rewritten(found, batch)?,
             Some(found) => return Err(format!("found {found:?}, expected {batch:?}")),
             None if is_cleaned => {}
-            None if batch.base() >= missing.from => continue,
+            None if batch.base() >= gaps.from => continue,
             None => return Err(format!("{batch:?} is missing")),
         }
-        left.push((*batch).clone());
+        surviving.push((*batch).clone());
     }
-    found.next().map_or(Ok(left), |extra| Err(format!("{extra:?} was not written")))
+    found.next().map_or(Ok(surviving), |extra| Err(format!("{extra:?} was not written")))
 }
 
 /// Checks that a rewritten batch has the original's header fields and a subset of its records.
-fn check_thinned(found: &Batch, written: &Batch) -> Result<(), String> {
-    let says = |header: &BatchHeader| {
+fn check_rewritten(found: &Batch, written: &Batch) -> Result<(), String> {
+    let identity = |header: &BatchHeader| {
         let kind = (header.attributes.is_transactional(), header.attributes.is_control());
         let producer = (header.producer_id, header.producer_epoch, header.base_sequence);
         (header.base_offset, header.next_offset(), header.leader_epoch, producer, kind)
     };
-    if says(&found.header) != says(&written.header) {
+    if identity(&found.header) != identity(&written.header) {
         return Err(format!("the header of {found:?} does not match the original {written:?}"));
     }
     let all = records(written);

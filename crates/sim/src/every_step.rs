@@ -5,7 +5,7 @@
 
 use crate::minimise::transcript;
 use crate::sabotage::Sabotage;
-use crate::step::{Case, Planned, PowerCut, Step};
+use crate::step::{Case, PlannedStep, PowerCut, Step};
 use crate::world::{Stats, run};
 
 /// An upper bound on the I/O steps of any mutation.
@@ -67,7 +67,7 @@ pub struct Thoroughness {
 
 /// The result of testing one mutation.
 #[derive(Clone, Debug, Default)]
-pub struct Found {
+pub struct MutationReport {
     /// The highest number of I/O steps that the mutation took in any scenario.
     pub steps: u64,
     /// The totals of all runs.
@@ -78,15 +78,15 @@ pub struct Found {
 ///
 /// # Errors
 /// Returns the transcript of the first failing run.
-pub fn cut_at_every_step(mutation: Mutation, thoroughness: Thoroughness) -> Result<Found, String> {
-    let mut found = Found::default();
+pub fn cut_at_every_step(mutation: Mutation, thoroughness: Thoroughness) -> Result<MutationReport, String> {
+    let mut report = MutationReport::default();
     for (seed, scenario) in (1..).zip(scenarios(mutation)) {
         for is_flushed_mode in [false, true] {
-            let steps = scenario.cut_at_every_step(seed, is_flushed_mode, thoroughness, &mut found.stats)?;
-            found.steps = found.steps.max(steps);
+            let steps = scenario.cut_at_every_step(seed, is_flushed_mode, thoroughness, &mut report.stats)?;
+            report.steps = report.steps.max(steps);
         }
     }
-    Ok(found)
+    Ok(report)
 }
 
 struct Scenario {
@@ -102,8 +102,8 @@ fn scenarios(mutation: Mutation) -> Vec<Scenario> {
     const PRODUCERS: (bool, bool) = (true, false);
     const COMPACTED: (bool, bool) = (false, true);
     const BOTH: (bool, bool) = (true, true);
-    let of = |steps: &[Step], before: &[Step], kinds: &[(bool, bool)]| {
-        let of_kind = |&(has_producers, is_compacted): &(bool, bool)| {
+    let build = |steps: &[Step], before: &[Step], kinds: &[(bool, bool)]| {
+        let for_kind = |&(has_producers, is_compacted): &(bool, bool)| {
             let scenario = move |step: &Step| Scenario {
                 step: *step,
                 before: before.to_vec(),
@@ -112,50 +112,52 @@ fn scenarios(mutation: Mutation) -> Vec<Scenario> {
             };
             steps.iter().map(scenario).collect::<Vec<_>>()
         };
-        kinds.iter().flat_map(of_kind).collect()
+        kinds.iter().flat_map(for_kind).collect()
     };
     let flushed = [Step::Flush];
     let cleaned = [Step::Compact { ms: 0, seed: 3 }, append(9, 9), Step::Compact { ms: 150, seed: 5 }];
     match mutation {
-        Mutation::AppendAndRoll => of(&[append(12, 1)], &[], &[PLAIN, PRODUCERS, COMPACTED, BOTH]),
+        Mutation::AppendAndRoll => build(&[append(12, 1)], &[], &[PLAIN, PRODUCERS, COMPACTED, BOTH]),
         Mutation::EndOfTransaction => {
             let open = [append(5, 7), append(5, 8)];
-            of(&[end(0, false), end(1, true)], &open, &[PRODUCERS, BOTH])
+            build(&[end(0, false), end(1, true)], &open, &[PRODUCERS, BOTH])
         }
-        Mutation::Flush => of(&[Step::Flush, Step::FlushBesideAppend { seed: 4 }], &[], &[PLAIN, BOTH]),
+        Mutation::Flush => build(&[Step::Flush, Step::FlushBesideAppend { seed: 4 }], &[], &[PLAIN, BOTH]),
         // Covers committing through the journal, writing the segments back afterwards, and changing a log
         // whose journal holds more than its segments.
         Mutation::Commit => {
-            let copied = [Step::Flush, append(2, 5), Step::Commit];
+            let journaled = [Step::Flush, append(2, 5), Step::Commit];
             let steps = [append(12, 1), Step::WriteBack { seed: 4 }, Step::Truncate(200)];
-            of(&steps, &copied, &[PLAIN])
+            build(&steps, &journaled, &[PLAIN])
         }
-        Mutation::Roll => of(&[Step::Roll], &[], &[PLAIN, PRODUCERS]),
-        Mutation::Truncation => of(&[Step::Truncate(200), Step::Truncate(90)], &[], &[PLAIN, PRODUCERS]),
-        Mutation::StartAnew => of(&[Step::StartAnew], &[], &[PLAIN, COMPACTED]),
+        Mutation::Roll => build(&[Step::Roll], &[], &[PLAIN, PRODUCERS]),
+        Mutation::Truncation => build(&[Step::Truncate(200), Step::Truncate(90)], &[], &[PLAIN, PRODUCERS]),
+        Mutation::StartAnew => build(&[Step::StartAnew], &[], &[PLAIN, COMPACTED]),
         // Once with a checkpoint before the renames, and once without.
         Mutation::DeleteRecords => {
-            of(&[Step::AdvanceStart(200), Step::AdvanceStart(201)], &flushed, &[PLAIN, COMPACTED])
+            build(&[Step::AdvanceStart(200), Step::AdvanceStart(201)], &flushed, &[PLAIN, COMPACTED])
         }
         // By size and by age, deleting some segments or all of them.
         Mutation::Retention => {
-            of(&[Step::Retain(0), Step::Retain(100), Step::Retain(1)], &flushed, &[PLAIN, COMPACTED])
+            build(&[Step::Retain(0), Step::Retain(100), Step::Retain(1)], &flushed, &[PLAIN, COMPACTED])
         }
-        Mutation::Checkpoint => of(&[Step::Checkpoint], &flushed, &[PLAIN]),
-        Mutation::Snapshot => of(&[Step::Snapshot], &[], &[PRODUCERS]),
-        Mutation::CleanStop => of(&[Step::CleanStop], &[], &[PLAIN, BOTH]),
-        Mutation::Compaction => of(&[Step::Compact { ms: 0, seed: 1 }], &[], &[COMPACTED, BOTH]),
+        Mutation::Checkpoint => build(&[Step::Checkpoint], &flushed, &[PLAIN]),
+        Mutation::Snapshot => build(&[Step::Snapshot], &[], &[PRODUCERS]),
+        Mutation::CleanStop => build(&[Step::CleanStop], &[], &[PLAIN, BOTH]),
+        Mutation::Compaction => build(&[Step::Compact { ms: 0, seed: 1 }], &[], &[COMPACTED, BOTH]),
         // Tombstones and markers are removed, and segments are merged.
-        Mutation::SecondCompaction => of(&[Step::Compact { ms: 250, seed: 1 }], &cleaned, &[COMPACTED, BOTH]),
+        Mutation::SecondCompaction => {
+            build(&[Step::Compact { ms: 250, seed: 1 }], &cleaned, &[COMPACTED, BOTH])
+        }
         Mutation::Move => {
-            let mut scenarios: Vec<Scenario> = of(&[Step::Move { seed: 1 }], &[], &[PLAIN, PRODUCERS]);
-            scenarios.extend(of(&[Step::Move { seed: 2 }], &cleaned[..1], &[BOTH]));
+            let mut scenarios: Vec<Scenario> = build(&[Step::Move { seed: 1 }], &[], &[PLAIN, PRODUCERS]);
+            scenarios.extend(build(&[Step::Move { seed: 2 }], &cleaned[..1], &[BOTH]));
             scenarios
         }
         // Covers corrupting a log, and every change to a log that has two corrupt batches.
         Mutation::Quarantine => {
             let corrupt = [corrupt(1, true), corrupt(2, true)];
-            let mut scenarios: Vec<Scenario> = of(&corrupt, &flushed, &[PLAIN]);
+            let mut scenarios: Vec<Scenario> = build(&corrupt, &flushed, &[PLAIN]);
             let before = [&flushed[..], &corrupt].concat();
             let changes = [
                 append(12, 1),
@@ -164,16 +166,16 @@ fn scenarios(mutation: Mutation) -> Vec<Scenario> {
                 Step::CleanStop,
                 Step::Move { seed: 1 },
             ];
-            scenarios.extend(of(&changes, &before, &[PLAIN]));
+            scenarios.extend(build(&changes, &before, &[PLAIN]));
             scenarios
         }
         // Recovery finds a corrupt batch after the recovery point, at several positions.
         Mutation::SettingAside => {
-            let found = |seed| of(&[Step::Kill], &[Step::Flush, corrupt(seed, false)], &[PLAIN]);
-            let mut scenarios: Vec<Scenario> = (1..=4).flat_map(found).collect();
+            let with_corruption = |seed| build(&[Step::Kill], &[Step::Flush, corrupt(seed, false)], &[PLAIN]);
+            let mut scenarios: Vec<Scenario> = (1..=4).flat_map(with_corruption).collect();
             // A saved tail must move with its log.
             let before = [Step::Flush, corrupt(1, false), Step::Kill];
-            scenarios.extend(of(&[Step::Move { seed: 1 }], &before, &[PLAIN]));
+            scenarios.extend(build(&[Step::Move { seed: 1 }], &before, &[PLAIN]));
             scenarios
         }
     }
@@ -193,7 +195,7 @@ fn end(producer: u8, is_commit: bool) -> Step {
 
 /// The initial steps, which write a few segments and flush only some of the data. In flushed mode, they flush
 /// often enough to trigger prefilling.
-fn beginning(has_producers: bool, is_flushed_mode: bool, seed: u64) -> Vec<Step> {
+fn initial_steps(has_producers: bool, is_flushed_mode: bool, seed: u64) -> Vec<Step> {
     let mut steps = Vec::new();
     for n in 0..10 {
         steps.push(append(1 + (n % 4) as u8, seed * 100 + n));
@@ -214,11 +216,11 @@ fn beginning(has_producers: bool, is_flushed_mode: bool, seed: u64) -> Vec<Step>
 impl Scenario {
     fn case(&self, seed: u64, is_flushed_mode: bool, cut: PowerCut) -> Case {
         let &Self { step, has_producers, is_compacted, .. } = self;
-        let planned = |step: &Step| Planned { step: *step, cut: None };
-        let mut steps: Vec<Planned> =
-            beginning(has_producers, is_flushed_mode, seed).iter().map(planned).collect();
+        let planned = |step: &Step| PlannedStep { step: *step, cut: None };
+        let mut steps: Vec<PlannedStep> =
+            initial_steps(has_producers, is_flushed_mode, seed).iter().map(planned).collect();
         steps.extend(self.before.iter().map(planned));
-        steps.push(Planned { step, cut: Some(cut) });
+        steps.push(PlannedStep { step, cut: Some(cut) });
         // Check that the log keeps working, and that it recovers from later shutdowns.
         let after = [append(2, seed + 50), Step::Flush, append(2, seed + 51), Step::Kill, Step::CleanStop];
         steps.extend(after.iter().map(planned));
@@ -234,7 +236,7 @@ impl Scenario {
         total: &mut Stats,
     ) -> Result<u64, String> {
         let Thoroughness { draws, start_stride } = thoroughness;
-        let at = self.before.len() + beginning(self.has_producers, is_flushed_mode, seed).len();
+        let at = self.before.len() + initial_steps(self.has_producers, is_flushed_mode, seed).len();
         // Returns `None` if the mutation finished before the power was cut.
         let mut cut = |cut: PowerCut| {
             let case = self.case(seed, is_flushed_mode, cut);

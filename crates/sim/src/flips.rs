@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use klamm_log::disk::{Disk, Draw, MemoryDisk};
+use klamm_log::disk::{Disk, MemoryDisk, SeededRng};
 use klamm_log::{
     AppendContext, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLog, ReadError, RecoveryReport,
     trusted_batch,
@@ -18,7 +18,7 @@ use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicI
 use klamm_protocol::records::BatchBuilder;
 use klamm_protocol::time::WallMs;
 
-use crate::history::{Batch, Contents};
+use crate::model::{Batch, Contents};
 
 const DIR: &str = "/logs/t-0";
 const NOW: WallMs = WallMs(1_000);
@@ -44,20 +44,20 @@ pub struct Flips {
 /// # Errors
 /// Describes the first incorrect result.
 pub fn flip(seed: u64, count: u64) -> Result<Flips, String> {
-    let mut draw = Draw::new(seed);
-    let stopped = Stopped::write(&mut draw)?;
-    let points = stopped.recovery_points();
+    let mut rng = SeededRng::new(seed);
+    let closed = ClosedLog::write(&mut rng)?;
+    let points = closed.recovery_points();
     let mut flips = Flips::default();
     for _ in 0..count {
-        let bit = draw.below(stopped.bits);
+        let bit = rng.below(closed.bits);
         // Choose a clean start, or a recovery that scans all, part or none of the log.
-        let recovery_point = match draw.below(4) {
+        let recovery_point = match rng.below(4) {
             0 => None,
             1 => Some(0),
-            2 => points[draw.below(points.len() as u64) as usize],
-            _ => Some(stopped.written.end),
+            2 => points[rng.below(points.len() as u64) as usize],
+            _ => Some(closed.written.end),
         };
-        stopped.flip(bit, recovery_point, &mut flips)?;
+        closed.flip(bit, recovery_point, &mut flips)?;
     }
     Ok(flips)
 }
@@ -67,22 +67,22 @@ pub fn flip(seed: u64, count: u64) -> Result<Flips, String> {
 /// # Errors
 /// Describes up to 100 incorrect results.
 pub fn flip_every_bit(seed: u64) -> Result<Flips, String> {
-    let stopped = Stopped::write(&mut Draw::new(seed))?;
+    let closed = ClosedLog::write(&mut SeededRng::new(seed))?;
     let mut flips = Flips::default();
-    let mut wrong = Vec::new();
-    for recovery_point in stopped.recovery_points() {
-        for bit in 0..stopped.bits {
-            wrong.extend(stopped.flip(bit, recovery_point, &mut flips).err());
-            if wrong.len() == 100 {
-                return Err(wrong.join("\n"));
+    let mut errors = Vec::new();
+    for recovery_point in closed.recovery_points() {
+        for bit in 0..closed.bits {
+            errors.extend(closed.flip(bit, recovery_point, &mut flips).err());
+            if errors.len() == 100 {
+                return Err(errors.join("\n"));
             }
         }
     }
-    if wrong.is_empty() { Ok(flips) } else { Err(wrong.join("\n")) }
+    if errors.is_empty() { Ok(flips) } else { Err(errors.join("\n")) }
 }
 
 /// A closed log and the contents that were written to it.
-struct Stopped {
+struct ClosedLog {
     disk: MemoryDisk,
     written: Contents,
     /// The log's files and their sizes.
@@ -91,10 +91,10 @@ struct Stopped {
     bits: u64,
 }
 
-impl Stopped {
-    fn write(draw: &mut Draw) -> Result<Self, String> {
+impl ClosedLog {
+    fn write(rng: &mut SeededRng) -> Result<Self, String> {
         let disk = MemoryDisk::new();
-        let written = write(&disk, draw)?;
+        let written = write(&disk, rng)?;
         let files = files(&disk)?;
         let bits = files.iter().map(|(_, len)| len * 8).sum();
         Ok(Self { disk, written, files, bits })
@@ -102,7 +102,7 @@ impl Stopped {
 
     /// Lists the possible recovery points: `None` for a clean shutdown, and otherwise a batch boundary.
     fn recovery_points(&self) -> Vec<Option<i64>> {
-        let ends = self.written.batches.iter().map(|batch| Some(batch.next()));
+        let ends = self.written.batches.iter().map(|batch| Some(batch.next_offset()));
         [None, Some(0)].into_iter().chain(ends).collect()
     }
 
@@ -116,15 +116,15 @@ impl Stopped {
         let (path, _) = found.ok_or("the bit is outside every file")?;
         let copy = self.disk.fork();
         copy.tamper(path, |bytes| bytes[(bit_in_file / 8) as usize] ^= 1 << (bit_in_file % 8))
-            .map_err(text)?;
+            .map_err(error_text)?;
         flips.count += 1;
-        judge(&copy, &self.written, recovery_point, path, flips).map_err(|error| {
+        check_recovery(&copy, &self.written, recovery_point, path, flips).map_err(|error| {
             format!("bit {bit_in_file} of {}, recovery point {recovery_point:?}: {error}", path.display())
         })
     }
 }
 
-fn text(error: impl std::fmt::Display) -> String {
+fn error_text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
@@ -149,14 +149,14 @@ fn open(disk: &MemoryDisk, recovery_point: Option<i64>) -> OpenLog {
 }
 
 /// Writes a log of a few segments in three leader epochs, with producers and aborted transactions.
-fn write(disk: &MemoryDisk, draw: &mut Draw) -> Result<Contents, String> {
-    let mut log = Log::create(open(disk, None)).map_err(text)?;
+fn write(disk: &MemoryDisk, rng: &mut SeededRng) -> Result<Contents, String> {
+    let mut log = Log::create(open(disk, None)).map_err(error_text)?;
     let mut written = Contents::default();
     let mut sequences = [0; 3];
     for n in 0..24 {
         let epoch = n / 8;
-        log.assign_leader_epoch(LeaderEpoch(epoch)).map_err(text)?;
-        let producer = draw.below(3) as usize;
+        log.assign_leader_epoch(LeaderEpoch(epoch)).map_err(error_text)?;
+        let producer = rng.below(3) as usize;
         let id = ProducerId(producer as i64 + 1);
         let bytes = if n % 6 == 5 {
             BatchBuilder::end_transaction_marker(n % 12 == 5, 0, ProducerId(3), ProducerEpoch(0), 1).build()
@@ -165,36 +165,36 @@ fn write(disk: &MemoryDisk, draw: &mut Draw) -> Result<Contents, String> {
             if producer == 2 {
                 batch = batch.transactional();
             }
-            let count = 1 + draw.below(3);
+            let count = 1 + rng.below(3);
             sequences[producer] += count as i32;
             for _ in 0..count {
-                let value = vec![draw.below(256) as u8; draw.below(120) as usize];
-                batch.push(draw.below(200) as i64, Some(b"k"), Some(&value), &[]);
+                let value = vec![rng.below(256) as u8; rng.below(120) as usize];
+                batch.push(rng.below(200) as i64, Some(b"k"), Some(&value), &[]);
             }
             batch.build()
         };
         let context =
             AppendContext { now: NOW, leader_epoch: LeaderEpoch(epoch), origin: AppendOrigin::Coordinator };
-        let plan = log.plan(&context, &[trusted_batch(bytes.clone()).map_err(text)?]);
-        log.write(plan).remove(0).map_err(text)?;
+        let plan = log.plan(&context, &[trusted_batch(bytes.clone()).map_err(error_text)?]);
+        log.write(plan).remove(0).map_err(error_text)?;
         log.view().raise_high_watermark_to_end();
-        written.append(Batch::placed(&bytes, written.end, epoch));
+        written.append(Batch::appended_at(&bytes, written.end, epoch));
     }
-    log.close().map_err(text)?;
+    log.close().map_err(error_text)?;
     Ok(written)
 }
 
 fn files(disk: &MemoryDisk) -> Result<Vec<(PathBuf, u64)>, String> {
     let mut files = Vec::new();
-    for entry in disk.list_dir(Path::new(DIR)).map_err(text)? {
+    for entry in disk.list_dir(Path::new(DIR)).map_err(error_text)? {
         let path = Path::new(DIR).join(entry.name);
-        let len = disk.metadata(&path).map_err(text)?.len_bytes;
+        let len = disk.metadata(&path).map_err(error_text)?.len_bytes;
         files.push((path, len));
     }
     Ok(files)
 }
 
-fn judge(
+fn check_recovery(
     disk: &MemoryDisk,
     written: &Contents,
     recovery_point: Option<i64>,
@@ -218,13 +218,13 @@ fn judge(
             return Ok(());
         }
     };
-    let is_whole = check_reads(&log, written, &report, recovery_point, flips)?;
+    let is_intact = check_reads(&log, written, &report, recovery_point, flips)?;
     check_timestamps(&log, written, recovery_point, flips)?;
     // Nothing validates a transaction index below the newest producer snapshot.
-    if is_whole && path.extension().is_none_or(|extension| extension != "txnindex") {
+    if is_intact && path.extension().is_none_or(|extension| extension != "txnindex") {
         check_transactions(&log, written)?;
     }
-    match is_whole {
+    match is_intact {
         true => flips.harmless += 1,
         false => flips.noticed += 1,
     }
@@ -251,12 +251,12 @@ fn check_reads(
     if limits.log_start.0 != 0 {
         return Err(format!("the log starts at {}", limits.log_start));
     }
-    let mut is_whole = end == written.end;
-    let mut found = Vec::new();
+    let mut is_intact = end == written.end;
+    let mut corruptions = Vec::new();
     for batch in written.batches.iter().filter(|batch| batch.base() < end) {
-        match view.read_checked(Offset(batch.base()), limits.end, 1, true, &mut found) {
+        match view.read_checked(Offset(batch.base()), limits.end, 1, true, &mut corruptions) {
             Ok(Some(region)) => {
-                let bytes = region.read().map_err(text)?;
+                let bytes = region.read().map_err(error_text)?;
                 if bytes == batch.bytes {
                     continue;
                 }
@@ -271,11 +271,11 @@ fn check_reads(
                 flips.mistaken_headers += 1;
             }
             Ok(None) => return Err(format!("nothing is served at {}", batch.base())),
-            Err(ReadError::Quarantined { .. } | ReadError::Corrupt { .. }) => is_whole = false,
+            Err(ReadError::Quarantined { .. } | ReadError::Corrupt { .. }) => is_intact = false,
             Err(other) => return Err(format!("a read at {} fails: {other}", batch.base())),
         }
     }
-    Ok(is_whole)
+    Ok(is_intact)
 }
 
 /// Checks timestamp lookups. A lookup may return a later record than it should, or none. It must not return a
@@ -289,15 +289,15 @@ fn check_timestamps(
 ) -> Result<(), String> {
     let view = log.view();
     let end = view.limits().end;
-    for asked in [0, 60, 130, 199] {
-        let Ok(Some(found)) = view.offset_for_timestamp(asked, end) else { continue };
+    for target in [0, 60, 130, 199] {
+        let Ok(Some(found)) = view.offset_for_timestamp(target, end) else { continue };
         if !written.has_record(found.offset.0, found.timestamp) {
             let is_durable = recovery_point.is_none_or(|point| found.offset.0 < point);
             if is_durable && written.has_timestamp(found.timestamp) {
                 flips.mistaken_headers += 1;
                 continue;
             }
-            return Err(format!("looking up timestamp {asked} returned {found:?}, which was never written"));
+            return Err(format!("looking up timestamp {target} returned {found:?}, which was never written"));
         }
     }
     Ok(())
@@ -308,11 +308,13 @@ fn check_transactions(log: &Log, written: &Contents) -> Result<(), String> {
     let end = view.limits().end;
     let last = written.batches.last().ok_or("the log is empty")?.base();
     let region =
-        view.read(Offset(last), end, 1, true).map_err(text)?.ok_or("the last batch cannot be read")?;
-    let listed = view.aborted_transactions(Offset(0), &region, end).map_err(text)?;
-    let mut listed: Vec<_> =
-        listed.iter().map(|one| (one.producer_id.0, one.first_offset.0, one.last_offset.0)).collect();
-    listed.sort_unstable_by_key(|one| one.2);
+        view.read(Offset(last), end, 1, true).map_err(error_text)?.ok_or("the last batch cannot be read")?;
+    let listed = view.aborted_transactions(Offset(0), &region, end).map_err(error_text)?;
+    let mut listed: Vec<_> = listed
+        .iter()
+        .map(|transaction| (transaction.producer_id.0, transaction.first_offset.0, transaction.last_offset.0))
+        .collect();
+    listed.sort_unstable_by_key(|transaction| transaction.2);
     if listed == written.aborted() {
         return Ok(());
     }

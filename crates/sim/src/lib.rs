@@ -12,7 +12,7 @@
 pub mod compacted;
 pub mod every_step;
 pub mod flips;
-pub mod history;
+pub mod model;
 pub mod sabotage;
 
 mod minimise;
@@ -21,5 +21,5 @@ mod world;
 
 pub use minimise::{minimise, transcript};
 pub use sabotage::Sabotage;
-pub use step::{Case, Planned, PowerCut, Step};
+pub use step::{Case, PlannedStep, PowerCut, Step};
 pub use world::{Stats, Violation, run};

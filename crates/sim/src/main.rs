@@ -36,16 +36,16 @@ fn main() -> ExitCode {
         return cut_every_mutation(Thoroughness { draws: every_step, start_stride: 1 });
     }
     if sabotage {
-        return notice_every_sabotage(first, seeds);
+        return detect_every_sabotage(first, seeds);
     }
     if flips > 0 {
         return match klamm_sim::flips::flip(first, flips) {
-            Ok(found) => {
-                println!("{found:?}");
+            Ok(report) => {
+                println!("{report:?}");
                 ExitCode::SUCCESS
             }
-            Err(wrong) => {
-                println!("seed {first}: {wrong}");
+            Err(error) => {
+                println!("seed {first}: {error}");
                 ExitCode::FAILURE
             }
         };
@@ -55,13 +55,13 @@ fn main() -> ExitCode {
     }
     let mut total = Stats::default();
     for seed in first..first.saturating_add(seeds) {
-        let case = Case::draw(seed);
+        let case = Case::generate(seed);
         let outcome = std::panic::catch_unwind(|| run(&case, Sabotage::None));
         match outcome {
             Ok(Ok(stats)) => total.add(stats),
             _ => {
-                let small = minimise(&case, Sabotage::None);
-                println!("seed {seed} fails; minimised case:\n{}", transcript(&small, Sabotage::None));
+                let minimised = minimise(&case, Sabotage::None);
+                println!("seed {seed} fails; minimised case:\n{}", transcript(&minimised, Sabotage::None));
                 return ExitCode::FAILURE;
             }
         }
@@ -71,29 +71,29 @@ fn main() -> ExitCode {
 }
 
 fn flip_every_bit(first: u64, seeds: u64) -> ExitCode {
-    let mut is_right = true;
+    let mut all_passed = true;
     for seed in first..first.saturating_add(seeds) {
         match klamm_sim::flips::flip_every_bit(seed) {
-            Ok(found) => println!("seed {seed}: {found:?}"),
-            Err(wrong) => {
-                println!("seed {seed}: {wrong}");
-                is_right = false;
+            Ok(report) => println!("seed {seed}: {report:?}"),
+            Err(error) => {
+                println!("seed {seed}: {error}");
+                all_passed = false;
             }
         }
     }
-    if is_right { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if all_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn cut_every_mutation(thoroughness: Thoroughness) -> ExitCode {
     let mut total = Stats::default();
     for mutation in MUTATIONS {
         match cut_at_every_step(mutation, thoroughness) {
-            Ok(found) => {
-                println!("{mutation:?}: {} steps, {} power cuts", found.steps, found.stats.power_cuts);
-                total.add(found.stats);
+            Ok(report) => {
+                println!("{mutation:?}: {} steps, {} power cuts", report.steps, report.stats.power_cuts);
+                total.add(report.stats);
             }
-            Err(wrong) => {
-                println!("{mutation:?}: {wrong}");
+            Err(error) => {
+                println!("{mutation:?}: {error}");
                 return ExitCode::FAILURE;
             }
         }
@@ -102,19 +102,23 @@ fn cut_every_mutation(thoroughness: Thoroughness) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn notice_every_sabotage(first: u64, seeds: u64) -> ExitCode {
+fn detect_every_sabotage(first: u64, seeds: u64) -> ExitCode {
     std::panic::set_hook(Box::new(|_| {}));
     for sabotage in Sabotage::ALL {
-        let is_noticed = |case: &Case| {
+        let is_detected = |case: &Case| {
             let outcome = std::panic::catch_unwind(|| run(case, sabotage));
             !matches!(outcome, Ok(Ok(_)))
         };
-        let Some(case) = (first..first.saturating_add(seeds)).map(Case::draw).find(is_noticed) else {
+        let Some(case) = (first..first.saturating_add(seeds)).map(Case::generate).find(is_detected) else {
             println!("{sabotage:?} was not detected in {seeds} seeds from {first}");
             return ExitCode::FAILURE;
         };
-        let small = minimise(&case, sabotage);
-        println!("{sabotage:?} was detected with seed {}:\n{}\n", case.seed, transcript(&small, sabotage));
+        let minimised = minimise(&case, sabotage);
+        println!(
+            "{sabotage:?} was detected with seed {}:\n{}\n",
+            case.seed,
+            transcript(&minimised, sabotage)
+        );
     }
     ExitCode::SUCCESS
 }

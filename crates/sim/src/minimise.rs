@@ -28,10 +28,10 @@ fn quietly<T>(work: impl FnOnce() -> T) -> T {
     }
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let tell = std::panic::take_hook();
+        let previous_hook = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             if !IS_QUIET.get() {
-                tell(panic);
+                previous_hook(panic);
             }
         }));
     });
@@ -54,10 +54,10 @@ fn smallest(case: &Case, sabotage: Sabotage) -> Case {
         let mut at = 0;
         let mut has_shrunk = false;
         while at < small.steps.len() {
-            let mut tried = small.clone();
-            tried.steps.drain(at..(at + chunk).min(small.steps.len()));
-            if fails(&tried, sabotage) {
-                small = tried;
+            let mut candidate = small.clone();
+            candidate.steps.drain(at..(at + chunk).min(small.steps.len()));
+            if fails(&candidate, sabotage) {
+                small = candidate;
                 has_shrunk = true;
             } else {
                 at += chunk;
@@ -70,10 +70,10 @@ fn smallest(case: &Case, sabotage: Sabotage) -> Case {
     for at in 0..small.steps.len() {
         let Some(cut) = small.steps[at].cut else { continue };
         for simpler in [None, Some(PowerCut { again_after: None, ..cut })] {
-            let mut tried = small.clone();
-            tried.steps[at].cut = simpler;
-            if fails(&tried, sabotage) {
-                small = tried;
+            let mut candidate = small.clone();
+            candidate.steps[at].cut = simpler;
+            if fails(&candidate, sabotage) {
+                small = candidate;
                 break;
             }
         }
@@ -84,7 +84,7 @@ fn smallest(case: &Case, sabotage: Sabotage) -> Case {
 /// Describes a case step by step, including the changes that each step made to the disk.
 #[must_use]
 pub fn transcript(case: &Case, sabotage: Sabotage) -> String {
-    let mut told = format!(
+    let mut output = format!(
         "seed {}, acknowledged after {}, {}{}\n",
         case.seed,
         if case.is_flushed_mode { "the flush" } else { "the write" },
@@ -93,7 +93,7 @@ pub fn transcript(case: &Case, sabotage: Sabotage) -> String {
     );
     for planned in &case.steps {
         if let Some(cut) = planned.cut {
-            let _ = writeln!(told, "plan: {:?} with {cut:?}", planned.step);
+            let _ = writeln!(output, "plan: {:?} with {cut:?}", planned.step);
         }
     }
     let outcome = std::panic::catch_unwind(|| {
@@ -110,12 +110,12 @@ pub fn transcript(case: &Case, sabotage: Sabotage) -> String {
     });
     match outcome {
         Ok((lines, Err(Violation { step, message }))) => {
-            let _ = write!(told, "{lines}violation in step {step}: {message}");
+            let _ = write!(output, "{lines}violation in step {step}: {message}");
         }
         Ok((lines, Ok(_))) => {
-            let _ = write!(told, "{lines}no violation");
+            let _ = write!(output, "{lines}no violation");
         }
-        Err(_) => told.push_str("the run panicked; see the message above"),
+        Err(_) => output.push_str("the run panicked; see the message above"),
     }
-    told
+    output
 }

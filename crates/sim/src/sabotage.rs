@@ -138,12 +138,12 @@ impl ReadAt for SaboteurFile {
 }
 
 impl DiskFile for SaboteurFile {
-    fn read_at_now(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
-        self.file.read_at_now(buf, position)
+    fn read_at_nonblocking(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
+        self.file.read_at_nonblocking(buf, position)
     }
 
-    fn read_past_cache(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
-        self.file.read_past_cache(buf, position)
+    fn read_direct(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
+        self.file.read_direct(buf, position)
     }
 
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
@@ -188,14 +188,14 @@ impl DiskFile for SaboteurFile {
         self.file.residency(position, len_bytes)
     }
 
-    fn is_on_device_alone(&self, position: u64, len_bytes: u64) -> bool {
-        self.file.is_on_device_alone(position, len_bytes)
+    fn is_uncached(&self, position: u64, len_bytes: u64) -> bool {
+        self.file.is_uncached(position, len_bytes)
     }
 
-    fn forget_clean(&self, position: u64, len_bytes: u64) -> io::Result<()> {
+    fn evict_clean_pages(&self, position: u64, len_bytes: u64) -> io::Result<()> {
         match self.sabotage {
             Sabotage::KeepLostPages => Ok(()),
-            _ => self.file.forget_clean(position, len_bytes),
+            _ => self.file.evict_clean_pages(position, len_bytes),
         }
     }
 }

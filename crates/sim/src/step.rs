@@ -3,7 +3,7 @@
 //! A step is defined relative to the state of the log when it runs, so that a case stays meaningful when
 //! other steps are removed from it.
 
-use klamm_log::disk::Draw;
+use klamm_log::disk::SeededRng;
 
 /// The description of one simulation run.
 #[derive(Clone, Debug)]
@@ -19,12 +19,12 @@ pub struct Case {
     /// True if the log is compacted occasionally.
     pub is_compacted: bool,
     /// The steps to run.
-    pub steps: Vec<Planned>,
+    pub steps: Vec<PlannedStep>,
 }
 
 /// A step, and an optional power cut that happens during or after it.
 #[derive(Clone, Copy, Debug)]
-pub struct Planned {
+pub struct PlannedStep {
     /// The step to run.
     pub step: Step,
     /// The power cut that is armed before the step.
@@ -173,64 +173,64 @@ impl Step {
 impl Case {
     /// Generates the case for a seed.
     #[must_use]
-    pub fn draw(seed: u64) -> Self {
-        let mut draw = Draw::new(seed);
-        let has_producers = draw.below(2) == 0;
-        let is_flushed_mode = draw.below(2) == 0;
-        let is_compacted = draw.below(3) == 0;
-        let count = 8 + draw.below(32);
-        let steps = (0..count).map(|_| planned(&mut draw, has_producers, is_compacted)).collect();
+    pub fn generate(seed: u64) -> Self {
+        let mut rng = SeededRng::new(seed);
+        let has_producers = rng.below(2) == 0;
+        let is_flushed_mode = rng.below(2) == 0;
+        let is_compacted = rng.below(3) == 0;
+        let count = 8 + rng.below(32);
+        let steps = (0..count).map(|_| random_planned_step(&mut rng, has_producers, is_compacted)).collect();
         Self { seed, is_flushed_mode, has_producers, is_compacted, steps }
     }
 }
 
-fn planned(draw: &mut Draw, has_producers: bool, is_compacted: bool) -> Planned {
-    let step = step(draw, has_producers, is_compacted);
+fn random_planned_step(rng: &mut SeededRng, has_producers: bool, is_compacted: bool) -> PlannedStep {
+    let step = random_step(rng, has_producers, is_compacted);
     // One step in four has a power cut. Most happen in the step itself, and some in a later one.
-    let cut = (draw.below(4) == 0).then(|| {
-        let calls_max = if draw.below(4) == 0 { 40 } else { 8 };
+    let cut = (rng.below(4) == 0).then(|| {
+        let calls_max = if rng.below(4) == 0 { 40 } else { 8 };
         PowerCut {
-            after: draw.below(calls_max),
-            seed: draw.next_u64(),
-            again_after: (draw.below(4) == 0).then(|| draw.below(24)),
+            after: rng.below(calls_max),
+            seed: rng.next_u64(),
+            again_after: (rng.below(4) == 0).then(|| rng.below(24)),
         }
     });
-    Planned { step, cut }
+    PlannedStep { step, cut }
 }
 
-fn step(draw: &mut Draw, has_producers: bool, is_compacted: bool) -> Step {
+fn random_step(rng: &mut SeededRng, has_producers: bool, is_compacted: bool) -> Step {
     loop {
-        return match draw.below(82) {
-            0..30 => Step::Append { batches: 1 + draw.below(5) as u8, seed: draw.next_u64() },
+        return match rng.below(82) {
+            0..30 => Step::Append { batches: 1 + rng.below(5) as u8, seed: rng.next_u64() },
             30..34 if has_producers => {
-                Step::EndTransaction { producer: draw.below(2) as u8, is_commit: draw.below(2) == 0 }
+                Step::EndTransaction { producer: rng.below(2) as u8, is_commit: rng.below(2) == 0 }
             }
-            30..34 if !has_producers => Step::AdvanceStart(draw.below(256) as u8),
+            30..34 if !has_producers => Step::AdvanceStart(rng.below(256) as u8),
             34..41 => Step::Flush,
-            41..43 => Step::FlushBesideAppend { seed: draw.next_u64() },
+            41..43 => Step::FlushBesideAppend { seed: rng.next_u64() },
             43..45 => Step::Roll,
-            45..48 => Step::Truncate(draw.below(256) as u8),
+            45..48 => Step::Truncate(rng.below(256) as u8),
             48 if !has_producers => Step::StartAnew,
             49..53 => Step::Checkpoint,
             53 => Step::Snapshot,
             54..56 => Step::Kill,
             56..58 => Step::CleanStop,
-            58..62 => Step::Fault { kind: fault(draw), after: draw.below(6) as u8 },
-            62 => Step::Room(draw.below(2000) as u16),
+            58..62 => Step::Fault { kind: random_fault(rng), after: rng.below(6) as u8 },
+            62 => Step::Room(rng.below(2000) as u16),
             63 => Step::Room(u16::MAX),
-            64 => Step::Move { seed: draw.next_u64() },
-            65 if !has_producers => Step::Retain(draw.below(256) as u8),
-            66..72 if is_compacted => Step::Compact { ms: draw.below(256) as u8, seed: draw.next_u64() },
+            64 => Step::Move { seed: rng.next_u64() },
+            65 if !has_producers => Step::Retain(rng.below(256) as u8),
+            66..72 if is_compacted => Step::Compact { ms: rng.below(256) as u8, seed: rng.next_u64() },
             72..79 => Step::Commit,
-            79..82 => Step::WriteBack { seed: draw.next_u64() },
+            79..82 => Step::WriteBack { seed: rng.next_u64() },
             _ => continue,
         };
     }
 }
 
-fn fault(draw: &mut Draw) -> FaultKind {
-    match draw.below(8) {
-        0..2 => FaultKind::ShortWrite(draw.below(300) as u16),
+fn random_fault(rng: &mut SeededRng) -> FaultKind {
+    match rng.below(8) {
+        0..2 => FaultKind::ShortWrite(rng.below(300) as u16),
         2 => FaultKind::Full,
         3 => FaultKind::Write,
         4 => FaultKind::Sync,

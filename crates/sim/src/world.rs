@@ -12,10 +12,10 @@ mod appends;
 mod checks;
 mod compaction;
 mod corruption;
-mod cuts;
 mod journal;
 mod moving;
-mod starts;
+mod restarts;
+mod truncation;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,10 +26,10 @@ use klamm_log::{CommitJournal, Log, LogConfig};
 use klamm_protocol::time::WallMs;
 
 use self::corruption::Damage;
-use self::starts::Start;
-use crate::history::History;
+use self::restarts::ShutdownKind;
+use crate::model::LogModel;
 use crate::sabotage::Sabotage;
-use crate::step::{Case, FaultKind, Planned, PowerCut, Step};
+use crate::step::{Case, FaultKind, PlannedStep, PowerCut, Step};
 
 /// The time at which a run begins, which is later than every record's timestamp.
 const BEGIN_MS: i64 = 1_000;
@@ -87,21 +87,21 @@ pub(crate) struct World {
     moved_to: Option<PathBuf>,
     moves: u128,
     now: WallMs,
-    history: History,
+    model: LogModel,
     epoch: i32,
     /// The highest log start offset that was ever requested.
-    log_start_asked: i64,
+    max_requested_log_start: i64,
     damage: Damage,
     /// True if a truncation failed partway, so that only a restart shows what remains.
     is_torn: bool,
     /// True if a fault was armed or the disk space was limited since the last startup.
-    is_troubled: bool,
+    expects_errors: bool,
     stats: Stats,
 }
 
 type Outcome = Result<(), String>;
 
-fn text(error: impl std::fmt::Display) -> String {
+fn error_text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
@@ -125,12 +125,12 @@ impl World {
             moved_to: None,
             moves: 0,
             now: WallMs(BEGIN_MS),
-            history: History::new(case.is_compacted),
+            model: LogModel::new(case.is_compacted),
             epoch: 0,
-            log_start_asked: 0,
+            max_requested_log_start: 0,
             damage: Damage::default(),
             is_torn: false,
-            is_troubled: false,
+            expects_errors: false,
             stats: Stats::default(),
         }
     }
@@ -139,7 +139,7 @@ impl World {
     pub(crate) fn run(
         mut self,
         case: &Case,
-        tell: &mut dyn FnMut(&MemoryDisk, String),
+        report: &mut dyn FnMut(&MemoryDisk, String),
     ) -> Result<Stats, Violation> {
         let mut cut: Option<PowerCut> = None;
         for (index, planned) in case.steps.iter().enumerate() {
@@ -150,39 +150,39 @@ impl World {
             }
             let outcome = self.do_step(planned);
             let is_off = self.disk.is_off();
-            let told = match &outcome {
+            let summary = match &outcome {
                 _ if is_off => "power was cut".to_owned(),
                 Ok(()) => format!("log {}", self.describe()),
                 Err(error) => format!("failed: {error}"),
             };
-            tell(&self.disk, format!("{:?} -> {told}", planned.step));
+            report(&self.disk, format!("{:?} -> {summary}", planned.step));
             match outcome {
                 _ if is_off => {
                     *self.stats.struck.entry(planned.step.name()).or_default() += 1;
                     self.stats.first_struck.get_or_insert(index);
                     let cut = cut.take().expect("the power is cut only when a cut was planned");
                     let started = self.restart_after_power_cut(cut);
-                    tell(&self.disk, format!("power cut, start -> log {}", self.describe()));
+                    report(&self.disk, format!("power cut, start -> log {}", self.describe()));
                     started.map_err(violation)?;
                 }
-                Err(error) if !self.is_troubled => return Err(violation(error)),
+                Err(error) if !self.expects_errors => return Err(violation(error)),
                 Err(_) | Ok(()) => {
                     let is_dead = self.log.as_ref().is_none_or(Log::is_poisoned);
                     if is_dead {
                         self.disk.clear_faults();
                         self.disk.set_capacity_bytes(None);
-                        match self.restart(Start::Kill) {
+                        match self.restart(ShutdownKind::Kill) {
                             Err(_) if self.disk.is_off() => {
                                 let cut = cut.take().expect("the power is cut only when a cut was planned");
                                 self.restart_after_power_cut(cut).map_err(violation)?;
                             }
                             other => other.map_err(violation)?,
                         }
-                        tell(&self.disk, format!("start -> log {}", self.describe()));
+                        report(&self.disk, format!("start -> log {}", self.describe()));
                     }
                 }
             }
-            self.note_promise().map_err(violation)?;
+            self.record_durable_end().map_err(violation)?;
         }
         let violation = |message| Violation { step: case.steps.len(), message };
         self.disk.clear_faults();
@@ -191,7 +191,7 @@ impl World {
             self.disk.cut_power_after(0);
             let _ = self.checkpoint();
             self.restart_after_power_cut(cut).map_err(violation)?;
-            tell(&self.disk, format!("power cut at the end, start -> log {}", self.describe()));
+            report(&self.disk, format!("power cut at the end, start -> log {}", self.describe()));
         }
         if self.log.is_some() {
             self.check().map_err(violation)?;
@@ -206,41 +206,41 @@ impl World {
         })
     }
 
-    fn do_step(&mut self, planned: &Planned) -> Outcome {
+    fn do_step(&mut self, planned: &PlannedStep) -> Outcome {
         if self.log.is_none() {
-            self.restart(Start::Kill)?;
+            self.restart(ShutdownKind::Kill)?;
         }
         match planned.step {
             Step::Append { batches, seed } => self.append(batches, seed),
             Step::EndTransaction { producer, is_commit } => self.end_transaction(producer, is_commit),
             Step::Flush => {
-                self.log().flush().map_err(text)?;
+                self.log().flush().map_err(error_text)?;
                 self.flushed()
             }
             Step::Commit => self.commit(),
             Step::WriteBack { seed } => self.write_back(seed),
             Step::FlushBesideAppend { seed } => {
-                let job = self.log().begin_flush().map_err(text)?;
+                let job = self.log().begin_flush().map_err(error_text)?;
                 let appended = self.append(2, seed);
-                job.run().map_err(text)?;
+                job.run().map_err(error_text)?;
                 // The flush does not cover a failed append that came after its target offset.
                 appended?;
                 self.flushed()
             }
-            Step::Roll => self.log().roll_if_due(WallMs(i64::MAX)).map(drop).map_err(text),
+            Step::Roll => self.log().roll_if_due(WallMs(i64::MAX)).map(drop).map_err(error_text),
             Step::AdvanceStart(share) => self.advance_start(share),
             Step::Retain(share) => self.retain(share),
             Step::Truncate(share) => self.truncate(share),
-            Step::StartAnew => self.start_anew(),
+            Step::StartAnew => self.reset(),
             Step::Compact { ms, seed } => self.compact(ms, seed),
             Step::Move { seed } => self.move_log(seed),
             Step::Checkpoint => self.checkpoint(),
-            Step::Snapshot => self.log().snapshot_producers().map_err(text),
+            Step::Snapshot => self.log().snapshot_producers().map_err(error_text),
             Step::Corrupt { seed, is_below_point } => self.corrupt(seed, is_below_point),
-            Step::Kill => self.restart(Start::Kill),
+            Step::Kill => self.restart(ShutdownKind::Kill),
             Step::CleanStop => {
                 self.stop_cleanly()?;
-                self.restart(Start::Clean)
+                self.restart(ShutdownKind::Clean)
             }
             Step::Fault { kind, after } => {
                 self.arm(kind, after);
@@ -248,7 +248,7 @@ impl World {
             }
             Step::Room(bytes) => {
                 let limit = (bytes != u16::MAX).then(|| self.disk.used_bytes() + u64::from(bytes));
-                self.is_troubled |= limit.is_some();
+                self.expects_errors |= limit.is_some();
                 self.disk.set_capacity_bytes(limit);
                 Ok(())
             }
@@ -260,7 +260,7 @@ impl World {
     }
 
     fn arm(&mut self, kind: FaultKind, after: u8) {
-        self.is_troubled = true;
+        self.expects_errors = true;
         self.stats.faults += 1;
         let error = std::io::ErrorKind::Other;
         let fault = match kind {

@@ -6,9 +6,9 @@ use klamm_sim::every_step::{Mutation, Thoroughness, cut_at_every_step};
 const THOROUGHNESS: Thoroughness = Thoroughness { draws: 3, start_stride: 5 };
 
 fn check(mutation: Mutation, steps_min: u64) {
-    let found = cut_at_every_step(mutation, THOROUGHNESS).unwrap_or_else(|wrong| panic!("{wrong}"));
-    println!("{mutation:?}: {found:?}");
-    assert!(found.steps >= steps_min, "{mutation:?} takes only {} steps", found.steps);
+    let report = cut_at_every_step(mutation, THOROUGHNESS).unwrap_or_else(|error| panic!("{error}"));
+    println!("{mutation:?}: {report:?}");
+    assert!(report.steps >= steps_min, "{mutation:?} takes only {} steps", report.steps);
 }
 
 #[test]

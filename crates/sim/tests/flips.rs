@@ -6,7 +6,7 @@ use klamm_sim::flips::flip;
 const FLIPS_PER_LOG: u64 = 50_000;
 
 fn check(seed: u64) {
-    let flips = flip(seed, FLIPS_PER_LOG).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+    let flips = flip(seed, FLIPS_PER_LOG).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     assert_eq!(flips.count, FLIPS_PER_LOG);
     assert!(
         flips.noticed > FLIPS_PER_LOG / 2,

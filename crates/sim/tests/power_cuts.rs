@@ -16,10 +16,10 @@ fn stats_of(case: &Case, sabotage: Sabotage) -> Option<Stats> {
 fn acknowledged_data_survives_ten_thousand_power_cuts() {
     let mut total = Stats::default();
     for seed in 0..SEEDS {
-        let case = Case::draw(seed);
+        let case = Case::generate(seed);
         let Some(stats) = stats_of(&case, Sabotage::None) else {
-            let small = minimise(&case, Sabotage::None);
-            panic!("seed {seed} fails; minimised case:\n{}", transcript(&small, Sabotage::None));
+            let minimised = minimise(&case, Sabotage::None);
+            panic!("seed {seed} fails; minimised case:\n{}", transcript(&minimised, Sabotage::None));
         };
         total.add(stats);
     }
@@ -30,8 +30,8 @@ fn acknowledged_data_survives_ten_thousand_power_cuts() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     for seed in 0..20 {
-        let case = Case::draw(seed);
-        assert_eq!(transcript(&case, Sabotage::None), transcript(&Case::draw(seed), Sabotage::None));
+        let case = Case::generate(seed);
+        assert_eq!(transcript(&case, Sabotage::None), transcript(&Case::generate(seed), Sabotage::None));
         assert_eq!(run(&case, Sabotage::None), run(&case, Sabotage::None));
     }
 }
@@ -39,9 +39,9 @@ fn the_same_seed_gives_the_same_run() {
 #[test]
 fn every_sabotage_is_detected_and_minimised_to_a_few_steps() {
     for sabotage in Sabotage::ALL {
-        let found = (0..SABOTAGE_SEEDS).map(Case::draw).find(|case| stats_of(case, sabotage).is_none());
+        let found = (0..SABOTAGE_SEEDS).map(Case::generate).find(|case| stats_of(case, sabotage).is_none());
         let case = found.unwrap_or_else(|| panic!("{sabotage:?} was not detected"));
-        let small = minimise(&case, sabotage);
-        assert!(small.steps.len() <= 12, "{sabotage:?}: {}", transcript(&small, sabotage));
+        let minimised = minimise(&case, sabotage);
+        assert!(minimised.steps.len() <= 12, "{sabotage:?}: {}", transcript(&minimised, sabotage));
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use klamm_protocol::time::Clocks;
 use tokio::sync::watch;
 
-use crate::partition::Complaints;
+use crate::partition::ErrorThrottle;
 use crate::storage::Storage;
 use klamm_host::{Host, Pool};
 
@@ -23,7 +23,7 @@ const INTERVAL_MS_MIN: u64 = 100;
 const EXPIRATION_INTERVAL_MS: u64 = 600_000;
 
 /// Prepares the logs that have grown, so that recovery can start quickly at the checkpointed offsets.
-async fn prepare_recovery_points<H: Host>(storage: &Storage<H>, complaints: &Arc<Complaints>) {
+async fn prepare_recovery_points<H: Host>(storage: &Storage<H>, error_throttle: &Arc<ErrorThrottle>) {
     let topics = storage.topics.load_full();
     let partitions = topics.topics().flat_map(|topic| topic.partitions.load().to_vec()).flatten();
     let grown: Vec<_> = partitions.filter(|partition| partition.has_grown_since_prepared()).collect();
@@ -31,16 +31,16 @@ async fn prepare_recovery_points<H: Host>(storage: &Storage<H>, complaints: &Arc
         return;
     }
     let host = storage.host.clone();
-    let complaints = complaints.clone();
+    let error_throttle = error_throttle.clone();
     // This writes files, so it must not run on a network worker.
     let prepare = move || {
         for partition in grown {
-            let of_job = host.clone();
-            let complaints = complaints.clone();
-            partition.in_turn(&host, move |log| {
+            let job_host = host.clone();
+            let error_throttle = error_throttle.clone();
+            partition.submit(&host, move |log| {
                 // Throttle the warning, because the same error is likely to affect thousands of partitions.
                 if let Err(error) = log.prepare_recovery_point()
-                    && complaints.refused(of_job.mono())
+                    && error_throttle.should_log_error(job_host.mono())
                 {
                     tracing::warn!(%error, "cannot prepare a recovery point; recovery after an unclean shutdown will take \
                          longer");
@@ -61,7 +61,7 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
     let interval_ms = interval_ms.clamp(INTERVAL_MS_MIN, INTERVAL_MS_MAX);
     let expiration_ms = configured_ms("producer.id.expiration.check.interval.ms", EXPIRATION_INTERVAL_MS);
     let started = (storage.host.mono(), storage.host.wall());
-    let complaints = Arc::default();
+    let error_throttle = Arc::default();
     let mut next_expiration = storage.host.mono().plus_ms(expiration_ms);
     loop {
         let next = storage.host.mono().plus_ms(interval_ms);
@@ -73,13 +73,14 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
         if storage.host.mono() >= next_expiration {
             next_expiration = storage.host.mono().plus_ms(expiration_ms);
             let unset_wall = started.1.plus_ms(storage.host.mono().since_ms(started.0));
-            let clocks = Clocks { wall: storage.host.wall(), unset_wall };
+            let clocks = Clocks { wall: storage.host.wall(), unadjusted_wall: unset_wall };
             let partitions: Vec<_> = topics.topics().map(|topic| topic.partitions.load_full()).collect();
-            for partition in partitions.iter().flat_map(|of| of.iter().flatten()) {
+            for partition in partitions.iter().flat_map(|topic_partitions| topic_partitions.iter().flatten())
+            {
                 partition.with_log(&storage.host, move |log| log.expire_producers(clocks)).await;
             }
         }
-        prepare_recovery_points(&storage, &complaints).await;
+        prepare_recovery_points(&storage, &error_throttle).await;
         let dirs = storage.dirs.clone();
         if let Err(error) = storage.host.offload(Pool::Flush, move || dirs.checkpoint_flushed(&topics)).await
         {

@@ -10,24 +10,24 @@ use crate::partition::Partition;
 /// The queue of partitions with a pending ISR change.
 #[derive(Default)]
 pub struct IsrChanges {
-    due: Mutex<Vec<Arc<Partition>>>,
-    arrived: Notify,
+    pending: Mutex<Vec<Arc<Partition>>>,
+    notify: Notify,
 }
 
 impl IsrChanges {
     /// Queues `partition` for an ISR change.
-    pub fn leave(&self, partition: Arc<Partition>) {
-        self.due.lock().expect("mutex poisoned").push(partition);
-        self.arrived.notify_one();
+    pub fn push(&self, partition: Arc<Partition>) {
+        self.pending.lock().expect("mutex poisoned").push(partition);
+        self.notify.notify_one();
     }
 
     /// Removes and returns all queued partitions.
     pub fn take(&self) -> Vec<Arc<Partition>> {
-        std::mem::take(&mut *self.due.lock().expect("mutex poisoned"))
+        std::mem::take(&mut *self.pending.lock().expect("mutex poisoned"))
     }
 
     /// Waits until a partition has been queued.
-    pub async fn arrived(&self) {
-        self.arrived.notified().await;
+    pub async fn notified(&self) {
+        self.notify.notified().await;
     }
 }

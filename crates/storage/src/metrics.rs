@@ -51,8 +51,8 @@ pub struct CleanerMetrics {
 impl CleanerMetrics {
     fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
-        let all = registry.sub_registry_with_prefix("cleaner");
-        let mut gauge = |name: &str, help: &str, gauge: &Gauge| all.register(name, help, gauge.clone());
+        let cleaner = registry.sub_registry_with_prefix("cleaner");
+        let mut gauge = |name: &str, help: &str, gauge: &Gauge| cleaner.register(name, help, gauge.clone());
         gauge("max_dirty_percent", "Highest dirty ratio of any compacted log", &metrics.max_dirty_percent);
         gauge(
             "max_compaction_delay_ms",
@@ -76,7 +76,7 @@ impl CleanerMetrics {
             &metrics.ms_since_last_run,
         );
         let mut counter =
-            |name: &str, help: &str, counter: &Counter| all.register(name, help, counter.clone());
+            |name: &str, help: &str, counter: &Counter| cleaner.register(name, help, counter.clone());
         counter("cleanings", "Log compactions that completed successfully", &metrics.cleanings);
         counter("cleaned_bytes", "Bytes of segments read by compaction", &metrics.read_bytes);
         counter("removed_bytes", "Bytes that compaction removed", &metrics.removed_bytes);
@@ -84,12 +84,12 @@ impl CleanerMetrics {
     }
 
     /// Records that the cleaner is checking for a log to compact.
-    pub(crate) fn note_run(&self, now: MonoMs) {
+    pub(crate) fn record_run(&self, now: MonoMs) {
         self.last_run_ms.store(now.0, Ordering::Relaxed);
     }
 
     /// Records a completed compaction.
-    pub(crate) fn note_cleaning(&self, stats: &CleanStats) {
+    pub(crate) fn record_cleaning(&self, stats: &CleanStats) {
         self.cleanings.inc();
         self.read_bytes.inc_by(stats.read_bytes);
         self.removed_bytes.inc_by(stats.read_bytes.saturating_sub(stats.written_bytes));

@@ -10,12 +10,12 @@ use crate::partition::Partition;
 /// The segments whose files are waiting to be deleted. The queue is bounded by what the logs held.
 #[derive(Default)]
 pub struct Removals {
-    left: Mutex<Vec<Leaving>>,
+    pending: Mutex<Vec<QueuedRemoval>>,
     arrived: Notify,
 }
 
 /// Segments of one partition that have been removed from its view.
-pub(crate) struct Leaving {
+pub(crate) struct QueuedRemoval {
     pub(crate) partition: Arc<Partition>,
     pub(crate) removal: Removal,
     pub(crate) delay_ms: u64,
@@ -24,16 +24,16 @@ pub(crate) struct Leaving {
 impl Removals {
     /// Queues segments that were removed from `partition`'s view. Their files are deleted `delay_ms` after
     /// they are renamed.
-    pub fn leave(&self, partition: Arc<Partition>, removal: Removal, delay_ms: u64) {
+    pub fn push(&self, partition: Arc<Partition>, removal: Removal, delay_ms: u64) {
         if !removal.is_empty() {
-            self.left().push(Leaving { partition, removal, delay_ms });
+            self.lock_pending().push(QueuedRemoval { partition, removal, delay_ms });
             self.arrived.notify_one();
         }
     }
 
     /// Takes everything that was queued since the last call.
-    pub(crate) fn take(&self) -> Vec<Leaving> {
-        std::mem::take(&mut *self.left())
+    pub(crate) fn take(&self) -> Vec<QueuedRemoval> {
+        std::mem::take(&mut *self.lock_pending())
     }
 
     /// Waits until something has been queued.
@@ -41,7 +41,7 @@ impl Removals {
         self.arrived.notified().await;
     }
 
-    fn left(&self) -> MutexGuard<'_, Vec<Leaving>> {
-        self.left.lock().expect("the lock is not poisoned")
+    fn lock_pending(&self) -> MutexGuard<'_, Vec<QueuedRemoval>> {
+        self.pending.lock().expect("the lock is not poisoned")
     }
 }

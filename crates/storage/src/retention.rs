@@ -19,13 +19,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use klamm_cluster::config::{ConfigLayers, TopicConfig};
-use klamm_log::{HeadCut, LogError, Removal, RetentionLimits};
+use klamm_log::{HeadTruncation, LogError, Removal, RetentionLimits};
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::time::{MonoMs, WallMs};
 use tokio::sync::watch;
 
 use crate::partition::Partition;
-use crate::removals::Leaving;
+use crate::removals::QueuedRemoval;
 use crate::storage::Storage;
 use klamm_host::{Host, Pool};
 
@@ -33,7 +33,7 @@ use klamm_host::{Host, Pool};
 const PARTITIONS_PER_JOB: usize = 256;
 /// A timestamp this far in the future delays its segment's deletion enough to deserve a warning. This is the
 /// default of `message.timestamp.after.max.ms`.
-const FUTURE_MS_WORTH_TELLING: i64 = 3_600_000;
+const FUTURE_TIMESTAMP_WARNING_MS: i64 = 3_600_000;
 
 /// A partition to check, with its topic's retention settings.
 struct Candidate {
@@ -45,10 +45,10 @@ struct Candidate {
 struct LogManager<H: Host> {
     storage: Arc<Storage<H>>,
     /// Renamed files, keyed by their deletion time and a number that makes the key unique.
-    waiting: BTreeMap<(MonoMs, u64), Removal>,
+    pending_unlinks: BTreeMap<(MonoMs, u64), Removal>,
     next_number: u64,
     /// The future timestamps that have already been reported.
-    told: BTreeMap<(TopicId, PartitionIndex), i64>,
+    reported_timestamps: BTreeMap<(TopicId, PartitionIndex), i64>,
 }
 
 /// `file.delete.delay.ms`.
@@ -84,18 +84,23 @@ pub async fn run<H: Host>(
     let removals = storage.removals.clone();
     let mut next_check = storage.host.mono().plus_ms(initial_delay_ms);
     let mut next_compacted_check = next_check;
-    let mut manager = LogManager { storage, waiting: BTreeMap::new(), next_number: 0, told: BTreeMap::new() };
+    let mut manager = LogManager {
+        storage,
+        pending_unlinks: BTreeMap::new(),
+        next_number: 0,
+        reported_timestamps: BTreeMap::new(),
+    };
     loop {
         let next = next_check.min(next_compacted_check);
-        let due = manager.waiting.keys().next().map_or(next, |(due, _)| next.min(*due));
+        let due = manager.pending_unlinks.keys().next().map_or(next, |(due, _)| next.min(*due));
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = removals.arrived() => {}
             () = manager.storage.host.sleep_until(due) => {}
         }
-        let left = removals.take();
-        if !left.is_empty() {
-            manager.mark(left).await;
+        let queued = removals.take();
+        if !queued.is_empty() {
+            manager.mark_deleted(queued).await;
         }
         manager.unlink_due().await;
         let now = manager.storage.host.mono();
@@ -113,59 +118,61 @@ pub async fn run<H: Host>(
 
 impl<H: Host> LogManager<H> {
     /// Applies retention to all topics, or only to those that are also compacted.
-    async fn check(&mut self, is_of_all: bool, stop: &watch::Receiver<bool>) {
+    async fn check(&mut self, includes_all_topics: bool, stop: &watch::Receiver<bool>) {
         let mut candidates = Vec::new();
         for topic in self.storage.topics.load().topics() {
             let config = topic.config.load();
-            let is_both = config.cleanup_policy.delete && config.cleanup_policy.compact;
-            if !is_of_all && !is_both {
+            let is_compact_and_delete = config.cleanup_policy.delete && config.cleanup_policy.compact;
+            if !includes_all_topics && !is_compact_and_delete {
                 continue;
             }
             let limits = limits_of(&config);
             let delay_ms = delete_delay_ms(&config);
             let partitions = topic.partitions.load();
-            let of =
+            let to_candidate =
                 |partition: &Arc<Partition>| Candidate { partition: partition.clone(), limits, delay_ms };
-            candidates.extend(partitions.iter().flatten().filter(|one| !one.is_offline()).map(of));
+            candidates.extend(
+                partitions.iter().flatten().filter(|partition| !partition.is_offline()).map(to_candidate),
+            );
         }
-        let mut told = BTreeMap::new();
+        let mut reported = BTreeMap::new();
         while !candidates.is_empty() && !*stop.borrow() {
             let rest = candidates.split_off(candidates.len().min(PARTITIONS_PER_JOB));
             let job = std::mem::replace(&mut candidates, rest);
             let now = self.storage.host.wall();
             let decided = self.storage.host.offload(Pool::ColdRead, move || decide(job, now)).await;
-            for (candidate, cut) in decided {
-                if let Some(timestamp) = cut.future_timestamp {
+            for (candidate, truncation) in decided {
+                if let Some(timestamp) = truncation.future_timestamp {
                     let key = (candidate.partition.topic_id, candidate.partition.index);
-                    if self.told.get(&key) != Some(&timestamp) {
-                        tell_of_future(&candidate.partition, timestamp, now);
+                    if self.reported_timestamps.get(&key) != Some(&timestamp) {
+                        warn_about_future_timestamp(&candidate.partition, timestamp, now);
                     }
-                    told.insert(key, timestamp);
+                    reported.insert(key, timestamp);
                 }
-                if cut.segment_count() > 0 {
-                    self.cut(candidate, cut, now).await;
+                if truncation.segment_count() > 0 {
+                    self.delete_segments(candidate, truncation, now).await;
                 }
             }
         }
-        if is_of_all {
-            self.told = told;
+        if includes_all_topics {
+            self.reported_timestamps = reported;
         } else {
-            self.told.extend(told);
+            self.reported_timestamps.extend(reported);
         }
     }
 
-    async fn cut(&self, candidate: Candidate, truncation: HeadCut, now: WallMs) {
+    async fn delete_segments(&self, candidate: Candidate, truncation: HeadTruncation, now: WallMs) {
         let Candidate { partition, delay_ms, .. } = candidate;
-        let of = partition.clone();
+        let job_partition = partition.clone();
         let removals = self.storage.removals.clone();
         let job = move |log: &mut klamm_log::Log| {
             // This may need disk space, because a new active segment is created before the old one is
             // deleted.
-            let reserve = &of.dir().reserve;
-            let removal = reserve.with_room(LogError::is_full, || log.cut_head(&truncation, now))?;
-            let gone = (removal.segment_count(), removal.size_bytes());
-            removals.leave(of, removal, delay_ms);
-            Ok::<_, LogError>(gone)
+            let reserve = &job_partition.dir().reserve;
+            let removal = reserve.with_space(LogError::is_full, || log.truncate_head(&truncation, now))?;
+            let removed = (removal.segment_count(), removal.size_bytes());
+            removals.push(job_partition, removal, delay_ms);
+            Ok::<_, LogError>(removed)
         };
         match partition.with_log_offloaded(&self.storage.host, job).await {
             None => {}
@@ -175,35 +182,36 @@ impl<H: Host> LogManager<H> {
                 "retention is deleting segments"
             ),
             Some(Err(error)) => {
-                partition.dir().note(&error);
+                partition.dir().record_error(&error);
                 tracing::error!(topic = %partition.topic, partition = %partition.index, %error, "retention failed");
             }
         }
     }
 
     /// Checkpoints the log start offsets, then renames the segment files for deletion.
-    async fn mark(&mut self, all: Vec<Leaving>) {
-        for one in &all {
-            self.storage.metrics.deleted_segments.inc_by(one.removal.segment_count() as u64);
-            self.storage.metrics.deleted_bytes.inc_by(one.removal.size_bytes());
+    async fn mark_deleted(&mut self, removals: Vec<QueuedRemoval>) {
+        for queued in &removals {
+            self.storage.metrics.deleted_segments.inc_by(queued.removal.segment_count() as u64);
+            self.storage.metrics.deleted_bytes.inc_by(queued.removal.size_bytes());
         }
         let dirs = self.storage.dirs.clone();
         let job = move || {
-            let moved: Vec<_> = all.iter().map(|one| one.partition.clone()).collect();
+            let moved: Vec<_> = removals.iter().map(|queued| queued.partition.clone()).collect();
             let is_durable = dirs.checkpoint_log_starts(&moved);
-            let marked = all.into_iter().zip(is_durable).filter_map(|(one, is_durable)| {
-                match one.removal.mark(is_durable) {
-                    Ok(()) => Some((one.removal, one.delay_ms)),
-                    Err(error) => {
-                        one.partition.dir().note(&error);
-                        let topic = &one.partition.topic;
-                        let partition = one.partition.index;
-                        tracing::error!(
-                            %topic, %partition, %error,
-                            "cannot rename deleted segments; the next startup will remove them"
-                        );
-                        None
-                    }
+            let marked = removals.into_iter().zip(is_durable).filter_map(|(queued, is_durable)| match queued
+                .removal
+                .mark_deleted(is_durable)
+            {
+                Ok(()) => Some((queued.removal, queued.delay_ms)),
+                Err(error) => {
+                    queued.partition.dir().record_error(&error);
+                    let topic = &queued.partition.topic;
+                    let partition = queued.partition.index;
+                    tracing::error!(
+                        %topic, %partition, %error,
+                        "cannot rename deleted segments; the next startup will remove them"
+                    );
+                    None
                 }
             });
             marked.collect::<Vec<_>>()
@@ -211,14 +219,14 @@ impl<H: Host> LogManager<H> {
         let marked = self.storage.host.offload(Pool::Flush, job).await;
         let now = self.storage.host.mono();
         for (removal, delay_ms) in marked {
-            self.waiting.insert((now.plus_ms(delay_ms), self.next_number), removal);
+            self.pending_unlinks.insert((now.plus_ms(delay_ms), self.next_number), removal);
             self.next_number += 1;
         }
     }
 
     async fn unlink_due(&mut self) {
-        let later = self.waiting.split_off(&(self.storage.host.mono().plus_ms(1), 0));
-        let due = std::mem::replace(&mut self.waiting, later);
+        let later = self.pending_unlinks.split_off(&(self.storage.host.mono().plus_ms(1), 0));
+        let due = std::mem::replace(&mut self.pending_unlinks, later);
         if due.is_empty() {
             return;
         }
@@ -233,10 +241,10 @@ impl<H: Host> LogManager<H> {
     }
 }
 
-fn decide(job: Vec<Candidate>, now: WallMs) -> Vec<(Candidate, HeadCut)> {
+fn decide(job: Vec<Candidate>, now: WallMs) -> Vec<(Candidate, HeadTruncation)> {
     let decided = job.into_iter().filter_map(|candidate| {
         match candidate.partition.view.decide_retention(&candidate.limits, now) {
-            Ok(cut) => Some((candidate, cut)),
+            Ok(truncation) => Some((candidate, truncation)),
             Err(error) => {
                 let topic = &candidate.partition.topic;
                 let partition = candidate.partition.index;
@@ -245,11 +253,13 @@ fn decide(job: Vec<Candidate>, now: WallMs) -> Vec<(Candidate, HeadCut)> {
             }
         }
     });
-    decided.filter(|(_, cut)| cut.segment_count() > 0 || cut.future_timestamp.is_some()).collect()
+    decided
+        .filter(|(_, truncation)| truncation.segment_count() > 0 || truncation.future_timestamp.is_some())
+        .collect()
 }
 
-fn tell_of_future(partition: &Partition, timestamp: i64, now: WallMs) {
-    if timestamp.saturating_sub(now.0) > FUTURE_MS_WORTH_TELLING {
+fn warn_about_future_timestamp(partition: &Partition, timestamp: i64, now: WallMs) {
+    if timestamp.saturating_sub(now.0) > FUTURE_TIMESTAMP_WARNING_MS {
         tracing::warn!(
             topic = %partition.topic, partition = %partition.index, timestamp_ms = timestamp,
             "a record's timestamp is in the future, so its segment and all later ones are kept until \

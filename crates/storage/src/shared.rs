@@ -8,7 +8,7 @@ use imbl::OrdMap;
 use klamm_protocol::ids::{NodeId, PartitionIndex, TopicId};
 use tokio::sync::Notify;
 
-use crate::partition::{Part, Partition};
+use crate::partition::{Partition, ReplicationRole};
 
 /// A topic id and a partition index.
 pub type Key = (TopicId, PartitionIndex);
@@ -17,64 +17,69 @@ pub type Partitions = OrdMap<Key, Arc<Partition>>;
 
 /// The replicated partitions on this node, grouped by role.
 #[derive(Default)]
-pub struct SharedPartitions {
-    all: Mutex<All>,
+pub struct ReplicatedPartitions {
+    state: Mutex<State>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct All {
-    parts: BTreeMap<Key, Part>,
+struct State {
+    roles: BTreeMap<Key, ReplicationRole>,
     led: Partitions,
     by_leader: BTreeMap<NodeId, Partitions>,
 }
 
-impl All {
-    fn of(&mut self, part: Part) -> Option<&mut Partitions> {
-        match part {
-            Part::None => None,
-            Part::Leader => Some(&mut self.led),
-            Part::Follower(leader) => Some(self.by_leader.entry(leader).or_default()),
+impl State {
+    fn partitions_for(&mut self, role: ReplicationRole) -> Option<&mut Partitions> {
+        match role {
+            ReplicationRole::None => None,
+            ReplicationRole::Leader => Some(&mut self.led),
+            ReplicationRole::Follower(leader) => Some(self.by_leader.entry(leader).or_default()),
         }
     }
 }
 
-impl SharedPartitions {
+impl ReplicatedPartitions {
     /// Sets this node's replication role for `partition`.
-    pub fn set(&self, partition: &Arc<Partition>, part: Part) {
+    pub fn set(&self, partition: &Arc<Partition>, role: ReplicationRole) {
         let key = (partition.topic_id, partition.index);
-        let mut all = self.all();
-        let before = match part {
-            Part::None => all.parts.remove(&key),
-            _ => all.parts.insert(key, part),
+        let mut state = self.state();
+        let before = match role {
+            ReplicationRole::None => state.roles.remove(&key),
+            _ => state.roles.insert(key, role),
         };
-        if before.is_none() && part == Part::None {
+        if before.is_none() && role == ReplicationRole::None {
             return;
         }
-        if let Some(before) = before.and_then(|before| all.of(before)) {
+        if let Some(before) = before.and_then(|before| state.partitions_for(before)) {
             before.remove(&key);
         }
-        if let Some(now) = all.of(part) {
-            now.insert(key, partition.clone());
+        if let Some(partitions) = state.partitions_for(role) {
+            partitions.insert(key, partition.clone());
         }
-        drop(all);
+        drop(state);
         self.changed.notify_waiters();
     }
 
     /// The partitions that this node leads and that have followers.
     pub fn led(&self) -> Partitions {
-        self.all().led.clone()
+        self.state().led.clone()
     }
 
     /// The brokers that lead a partition that this node follows.
     pub fn leaders(&self) -> Vec<NodeId> {
-        let all = self.all();
-        all.by_leader.iter().filter(|(_, of)| !of.is_empty()).map(|(leader, _)| *leader).collect()
+        let state = self.state();
+        state
+            .by_leader
+            .iter()
+            .filter(|(_, partitions)| !partitions.is_empty())
+            .map(|(leader, _)| *leader)
+            .collect()
     }
 
     /// The partitions that this node fetches from `leader`.
-    pub fn copied_from(&self, leader: NodeId) -> Partitions {
-        self.all().by_leader.get(&leader).cloned().unwrap_or_default()
+    pub fn followed_from(&self, leader: NodeId) -> Partitions {
+        self.state().by_leader.get(&leader).cloned().unwrap_or_default()
     }
 
     /// Resolves at the next change. Changes before this call are not reported.
@@ -82,7 +87,7 @@ impl SharedPartitions {
         self.changed.notified()
     }
 
-    fn all(&self) -> MutexGuard<'_, All> {
-        self.all.lock().expect("the lock is not poisoned")
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("the lock is not poisoned")
     }
 }

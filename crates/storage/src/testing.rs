@@ -16,19 +16,19 @@ use crate::log_dir::DirState;
 use crate::log_dir::flusher::DirFlusher;
 use crate::partition::acks::AppendOwner;
 use crate::partition::waker::ProduceWaker;
-use crate::partition::{Append, AppendGroup, FlushPolicy, Partition, Role, Ticket};
+use crate::partition::{AppendGroup, AppendOutcome, FlushPolicy, Partition, Role, Ticket};
 
 /// Marks the directory as slow for longer than any test runs.
 pub fn slow_down(dir: &DirState, host: &RealHost) {
     let now = host.mono();
-    dir.pressure.note_write(now, now.plus_ms(3_600_000), Some(true));
+    dir.pressure.record_write(now, now.plus_ms(3_600_000), Some(true));
     assert!(dir.is_slow(host));
 }
 
 /// Creates the log directory `/d`, which only [`slow_down`] can make slow.
 pub fn directory_on(disk: &MemoryDisk) -> Arc<DirState> {
     let path = Path::new("/d");
-    let reserve = Arc::new(Reserve::find(Arc::new(disk.clone()), path));
+    let reserve = Arc::new(Reserve::load(Arc::new(disk.clone()), path));
     let mut dir =
         DirState::new(path, DirectoryId(Uuid(1)), Arc::default(), DirFlusher::new(disk, path), reserve);
     Arc::get_mut(&mut dir).expect("the directory is not shared yet").pressure = DirPressure::never_watched();
@@ -57,7 +57,7 @@ pub fn partition_in(
     .expect("the log can be created");
     let policy = FlushPolicy::from(&TopicConfig { durability, ..TopicConfig::default() });
     let topic = TopicId(Uuid(7));
-    let role = Role::alone(LeaderEpoch(1));
+    let role = Role::sole_replica(LeaderEpoch(1));
     Partition::new("t".into(), topic, PartitionIndex(index), &role, log, policy, dir.clone())
 }
 
@@ -79,15 +79,15 @@ pub fn append_value(
         batches: vec![trusted_batch(batch.build()).expect("a batch")],
         tickets: vec![Ticket {
             slot: 0,
-            place: (0, 0),
+            response_index: (0, 0),
             waits_for_commit: true,
             deadline: Ticket::NO_DEADLINE,
         }],
         origin: AppendOrigin::Client,
     };
     let owner: Arc<dyn AppendOwner> = waker.clone();
-    match partition.append_here(host, group, &owner) {
-        Append::Done(results) => results.iter().any(Option::is_none),
-        Append::Queued => panic!("the append was queued, but no other thread should hold the log"),
+    match partition.append_blocking(host, group, &owner) {
+        AppendOutcome::Done(results) => results.iter().any(Option::is_none),
+        AppendOutcome::Queued => panic!("the append was queued, but no other thread should hold the log"),
     }
 }

@@ -16,37 +16,37 @@ use std::collections::VecDeque;
 use super::sync::{Mutex, MutexGuard};
 
 /// A lock around a `State`, with a queue of `Work` for the thread that holds it.
-pub struct Turn<State, Work>(Mutex<Inner<State, Work>>);
+pub struct CombiningLock<State, Work>(Mutex<Inner<State, Work>>);
 
 struct Inner<State, Work> {
     /// `None` while a thread holds the state.
     state: Option<State>,
     is_closed: bool,
-    left: VecDeque<Work>,
+    queue: VecDeque<Work>,
 }
 
 /// The result of [`CombiningLock::take`].
-pub enum Found<'a, State, Work> {
+pub enum TakeResult<'a, State, Work> {
     /// The caller now holds the state, and must finish with [`CombiningLock::release`] or
     /// [`CombiningLock::close`].
     Free(State),
     /// Another thread holds the state and will do the work that is queued here.
-    Taken(Left<'a, State, Work>),
+    Taken(QueueGuard<'a, State, Work>),
     /// Another thread holds or held the state, and accepts no work.
     Closed,
 }
 
 /// Access to the holder's work queue. The holder cannot release the state while this guard exists.
-pub struct Left<'a, State, Work>(MutexGuard<'a, Inner<State, Work>>);
+pub struct QueueGuard<'a, State, Work>(MutexGuard<'a, Inner<State, Work>>);
 
-impl<State, Work> Left<'_, State, Work> {
+impl<State, Work> QueueGuard<'_, State, Work> {
     /// Adds `work` to the back of the queue.
     pub fn push(mut self, work: Work) {
-        self.0.left.push_back(work);
+        self.0.queue.push_back(work);
     }
 }
 
-impl<State, Work> Turn<State, Work> {
+impl<State, Work> CombiningLock<State, Work> {
     /// Creates a lock whose `state` is free.
     pub fn new(state: State) -> Self {
         Self::with(Some(state))
@@ -58,26 +58,26 @@ impl<State, Work> Turn<State, Work> {
     }
 
     fn with(state: Option<State>) -> Self {
-        Self(Mutex::new(Inner { is_closed: state.is_none(), state, left: VecDeque::new() }))
+        Self(Mutex::new(Inner { is_closed: state.is_none(), state, queue: VecDeque::new() }))
     }
 
     /// Takes the state if it is free.
-    pub fn take(&self) -> Found<'_, State, Work> {
-        let mut inner = self.locked();
+    pub fn take(&self) -> TakeResult<'_, State, Work> {
+        let mut inner = self.lock_inner();
         match inner.state.take() {
-            Some(state) => Found::Free(state),
-            None if inner.is_closed => Found::Closed,
-            None => Found::Taken(Left(inner)),
+            Some(state) => TakeResult::Free(state),
+            None if inner.is_closed => TakeResult::Closed,
+            None => TakeResult::Taken(QueueGuard(inner)),
         }
     }
 
     /// Releases the state if the queue is empty. Otherwise returns the state with the queued work, which the
     /// caller must do before it tries again.
     #[must_use = "the caller must do the queued work"]
-    pub fn give_back(&self, state: State) -> Option<(State, VecDeque<Work>)> {
-        let mut inner = self.locked();
-        if !inner.left.is_empty() {
-            return Some((state, std::mem::take(&mut inner.left)));
+    pub fn release(&self, state: State) -> Option<(State, VecDeque<Work>)> {
+        let mut inner = self.lock_inner();
+        if !inner.queue.is_empty() {
+            return Some((state, std::mem::take(&mut inner.queue)));
         }
         inner.is_closed = false;
         let other = inner.state.replace(state);
@@ -87,27 +87,27 @@ impl<State, Work> Turn<State, Work> {
 
     /// Adds `work` to the front of the queue, for the next holder. This is for work that was taken but not
     /// done, or that came with the state. Only the holder may call this.
-    pub fn put_back(&self, mut work: VecDeque<Work>) {
-        let mut inner = self.locked();
-        work.append(&mut inner.left);
-        inner.left = work;
+    pub fn requeue(&self, mut work: VecDeque<Work>) {
+        let mut inner = self.lock_inner();
+        work.append(&mut inner.queue);
+        inner.queue = work;
     }
 
     /// Rejects new work until the state is released, and returns the queued work, which the caller must
     /// handle. Only the holder, or a thread that lost the state in a panic, may call this.
     #[must_use = "the caller must handle the queued work"]
     pub fn close(&self) -> VecDeque<Work> {
-        let mut inner = self.locked();
+        let mut inner = self.lock_inner();
         inner.is_closed = true;
-        std::mem::take(&mut inner.left)
+        std::mem::take(&mut inner.queue)
     }
 
     /// Returns true while no work can be queued.
     pub fn is_closed(&self) -> bool {
-        self.locked().is_closed
+        self.lock_inner().is_closed
     }
 
-    fn locked(&self) -> MutexGuard<'_, Inner<State, Work>> {
+    fn lock_inner(&self) -> MutexGuard<'_, Inner<State, Work>> {
         self.0.lock().expect("the lock is not poisoned")
     }
 }

@@ -5,7 +5,7 @@
 
 use loom::sync::{self, Arc};
 use loom::thread;
-use turn::{Found, Turn};
+use turn::{CombiningLock, TakeResult};
 
 #[path = "../src/turn.rs"]
 mod turn;
@@ -16,65 +16,69 @@ type Work = (usize, usize);
 /// The work items that have been done.
 type Done = Vec<Work>;
 
-type OfThreads = Arc<Turn<Done, Work>>;
+type SharedLock = Arc<CombiningLock<Done, Work>>;
 
 /// Does `work`, or queues it for the holder. Returns false if the lock is closed.
-fn do_or_leave(turn: &OfThreads, work: Work, end: fn(&OfThreads, Done)) -> bool {
-    match turn.take() {
-        Found::Free(mut done) => {
+fn do_or_enqueue(lock: &SharedLock, work: Work, end: fn(&SharedLock, Done)) -> bool {
+    match lock.take() {
+        TakeResult::Free(mut done) => {
             done.push(work);
-            end(turn, done);
+            end(lock, done);
         }
-        Found::Taken(left) => left.push(work),
-        Found::Closed => return false,
+        TakeResult::Taken(queued) => queued.push(work),
+        TakeResult::Closed => return false,
     }
     true
 }
 
 /// Does all queued work, then releases the state.
-fn give_back(turn: &OfThreads, mut done: Done) {
-    while let Some((state, left)) = turn.give_back(done) {
+fn drain_and_release(lock: &SharedLock, mut done: Done) {
+    while let Some((state, queued)) = lock.release(done) {
         done = state;
-        done.extend(left);
+        done.extend(queued);
     }
 }
 
 /// Like `drain_and_release`, but does one item at a time and requeues the rest.
-fn give_back_slowly(turn: &OfThreads, mut done: Done) {
-    while let Some((state, mut left)) = turn.give_back(done) {
+fn drain_one_at_a_time(lock: &SharedLock, mut done: Done) {
+    while let Some((state, mut queued)) = lock.release(done) {
         done = state;
-        done.extend(left.pop_front());
-        turn.put_back(left);
+        done.extend(queued.pop_front());
+        lock.requeue(queued);
     }
 }
 
 /// Closes the lock and reopens it.
-fn close_for_a_while(turn: &OfThreads, mut done: Done) {
-    done.extend(turn.close());
-    assert!(turn.is_closed());
-    assert!(turn.give_back(done).is_none(), "work was queued while the lock was closed");
+fn close_and_reopen(lock: &SharedLock, mut done: Done) {
+    done.extend(lock.close());
+    assert!(lock.is_closed());
+    assert!(lock.release(done).is_none(), "work was queued while the lock was closed");
 }
 
 /// Runs one thread for each entry of `counts`, which submits that many items. A thread that gets the state
 /// finishes with `end`. Returns the lock and the rejected items.
-fn contend(turn: Turn<Done, Work>, counts: &[usize], end: fn(&OfThreads, Done)) -> (OfThreads, Done) {
-    let turn = Arc::new(turn);
-    let of_thread = |(thread, count): (usize, &usize)| {
-        let turn = turn.clone();
+fn contend(
+    lock: CombiningLock<Done, Work>,
+    counts: &[usize],
+    end: fn(&SharedLock, Done),
+) -> (SharedLock, Done) {
+    let lock = Arc::new(lock);
+    let thread_body = |(thread, count): (usize, &usize)| {
+        let lock = lock.clone();
         let count = *count;
         move || {
-            let works = (0..count).map(|work| (thread, work));
-            works.filter(|work| !do_or_leave(&turn, *work, end)).collect::<Done>()
+            let items = (0..count).map(|work| (thread, work));
+            items.filter(|work| !do_or_enqueue(&lock, *work, end)).collect::<Done>()
         }
     };
-    let mut threads = counts.iter().enumerate().map(of_thread);
+    let mut threads = counts.iter().enumerate().map(thread_body);
     let first = threads.next().expect("a thread");
     let others: Vec<_> = threads.map(thread::spawn).collect();
-    let mut refused = first();
+    let mut rejected = first();
     for other in others {
-        refused.extend(other.join().expect("no panic"));
+        rejected.extend(other.join().expect("no panic"));
     }
-    (turn, refused)
+    (lock, rejected)
 }
 
 fn assert_all_once(counts: &[usize], mut done: Done) {
@@ -90,23 +94,25 @@ fn assert_in_order(done: &Done) {
     }
 }
 
-fn free(turn: &OfThreads) -> Done {
-    match turn.take() {
-        Found::Free(done) => done,
-        Found::Taken(_) | Found::Closed => panic!("the state should be free after all threads have finished"),
+fn take_free_state(lock: &SharedLock) -> Done {
+    match lock.take() {
+        TakeResult::Free(done) => done,
+        TakeResult::Taken(_) | TakeResult::Closed => {
+            panic!("the state should be free after all threads have finished")
+        }
     }
 }
 
 /// The items per thread: two threads with several items, and three threads that contend.
 const COUNTS: [&[usize]; 3] = [&[2, 2], &[1, 3], &[1, 1, 1]];
 
-fn explore(end: fn(&OfThreads, Done)) {
+fn explore(end: fn(&SharedLock, Done)) {
     for counts in COUNTS {
         loom::model(move || {
-            let (turn, refused) = contend(Turn::new(Done::new()), counts, end);
-            let mut done = free(&turn);
+            let (lock, rejected) = contend(CombiningLock::new(Done::new()), counts, end);
+            let mut done = take_free_state(&lock);
             assert_in_order(&done);
-            done.extend(refused);
+            done.extend(rejected);
             assert_all_once(counts, done);
         });
     }
@@ -114,29 +120,29 @@ fn explore(end: fn(&OfThreads, Done)) {
 
 #[test]
 fn no_queued_work_is_lost() {
-    explore(give_back);
+    explore(drain_and_release);
 }
 
 #[test]
 fn requeued_work_is_done_in_order() {
-    explore(give_back_slowly);
+    explore(drain_one_at_a_time);
 }
 
 #[test]
 fn a_closed_lock_rejects_work_until_the_state_is_released() {
-    explore(close_for_a_while);
+    explore(close_and_reopen);
 }
 
 #[test]
 fn work_is_rejected_until_there_is_a_state() {
     loom::model(|| {
-        let turn = Arc::new(Turn::closed());
+        let lock = Arc::new(CombiningLock::closed());
         let others = [0, 1].map(|thread| {
-            let turn = turn.clone();
-            thread::spawn(move || do_or_leave(&turn, (thread, 0), give_back))
+            let lock = lock.clone();
+            thread::spawn(move || do_or_enqueue(&lock, (thread, 0), drain_and_release))
         });
-        give_back(&turn, Done::new());
+        drain_and_release(&lock, Done::new());
         let taken = others.map(|other| other.join().expect("no panic"));
-        assert_eq!(free(&turn).len(), taken.iter().filter(|is_taken| **is_taken).count());
+        assert_eq!(take_free_state(&lock).len(), taken.iter().filter(|is_taken| **is_taken).count());
     });
 }

@@ -61,7 +61,7 @@ async fn copy(address: &str) -> Result<(), klamm_client::Error> {
             Ok(()) if records.iter().any(|record| record.value() == Some(b"bye")) => break,
             Ok(()) => {}
             // As in a rebalance: the consumer gives the same records again.
-            Err(CommitError::Aborted(why)) if why.root().class() == Class::Retriable => {}
+            Err(CommitError::Aborted(why)) if why.root_cause().class() == Class::Retriable => {}
             Err(error) => return Err(error.into()),
         }
     }

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use klamm_client::wire::{Runtime, Tokio};
+use klamm_client::wire::{Runtime, TokioRuntime};
 use klamm_client::{Admin, Bootstrap};
 use klamm_host::sim::{self, SimWorld};
 use klamm_host::{Host, RealHost};
 
-use crate::line::{Line, Simulated};
-use crate::node::{Life, Lifeline, Node, World};
+use crate::node::{Environment, Node, ProcessGuard, ProcessMain};
+use crate::proxy::{Proxy, SimulatedRuntime};
 
 /// The limit for a simulation's virtual time. A simulation that reaches it is waiting for something that will
 /// never happen.
@@ -66,10 +66,10 @@ impl Builder {
             1,
             &format!("listeners=PLAINTEXT://127.0.0.1:0 advertised.listeners=PLAINTEXT://{address}"),
         );
-        let line = Arc::<Line>::default();
+        let proxy = Arc::<Proxy>::default();
         let port = node.port.clone();
-        let own_line = line.clone();
-        let front = World::Real.begin(async move || {
+        let listener_proxy = proxy.clone();
+        let listener_process = Environment::Real.spawn(async move || {
             let host = RealHost::new();
             let listener =
                 tokio::net::TcpListener::from_std(listener).expect("the listener was created by tokio");
@@ -78,11 +78,18 @@ impl Builder {
                     && let Ok(broker) = host.connect("127.0.0.1", port).await
                     && client.set_nodelay(true).is_ok()
                 {
-                    tokio::spawn(own_line.clone().carry(host.clone(), client, broker));
+                    tokio::spawn(listener_proxy.clone().forward(host.clone(), client, broker));
                 }
             }
         });
-        Cluster::of(vec![node], (World::Real, Some(front)), Arc::new(Tokio::current()), line, address).await
+        Cluster::launch(
+            vec![node],
+            (Environment::Real, Some(listener_process)),
+            Arc::new(TokioRuntime::current()),
+            proxy,
+            address,
+        )
+        .await
     }
 
     /// Runs `test` against a cluster in virtual time, and returns the trace of the simulation.
@@ -94,58 +101,60 @@ impl Builder {
     ///
     /// Panics if the test has not finished after six hours of virtual time.
     pub fn simulate(self, seed: u64, test: impl AsyncFnOnce(Cluster)) -> Vec<String> {
-        let each = |text: fn(i32) -> String| (1..=self.broker_count).map(text).collect::<Vec<_>>().join(",");
+        let join_nodes =
+            |text: fn(i32) -> String| (1..=self.broker_count).map(text).collect::<Vec<_>>().join(",");
         let listeners = match self.broker_count {
             1 => "listeners=PLAINTEXT://:9092".to_owned(),
             _ => format!(
                 "listeners=PLAINTEXT://:9092,CONTROLLER://:9093 controller.listener.names=CONTROLLER controller.quorum.voters={}",
-                each(|id| format!("{id}@n{id}:9093"))
+                join_nodes(|id| format!("{id}@n{id}:9093"))
             ),
         };
         let nodes = (1..=self.broker_count)
             .map(|id| self.node(id, &format!("{listeners} advertised.listeners=PLAINTEXT://n{id}:9092")))
             .collect();
-        let run = async |world: SimWorld, lives| {
-            let line = Arc::<Line>::default();
-            let runtime = Arc::new(Simulated(world.start("client", Arc::default()), line.clone()));
-            let cluster = Cluster::of(
+        let run = async |world: SimWorld, process_sender| {
+            let proxy = Arc::<Proxy>::default();
+            let runtime = Arc::new(SimulatedRuntime(world.start("client", Arc::default()), proxy.clone()));
+            let cluster = Cluster::launch(
                 nodes,
-                (World::Simulated(world, lives), None),
+                (Environment::Simulated(world, process_sender), None),
                 runtime,
-                line,
-                each(|id| format!("n{id}:9092")),
+                proxy,
+                join_nodes(|id| format!("n{id}:9092")),
             )
             .await;
-            let ended = tokio::time::timeout(SIMULATED_TIME_MAX, Box::pin(test(cluster.clone()))).await;
-            assert!(ended.is_ok(), "the test did not finish within six hours of virtual time (seed {seed})");
+            let result = tokio::time::timeout(SIMULATED_TIME_MAX, Box::pin(test(cluster.clone()))).await;
+            assert!(result.is_ok(), "the test did not finish within six hours of virtual time (seed {seed})");
             (1..=self.broker_count).for_each(|id| cluster.kill(id));
         };
         let with_brokers = async |world| {
-            let (lives, mut begun) = tokio::sync::mpsc::unbounded_channel::<Life>();
-            let living = futures_util::stream::poll_fn(|context| begun.poll_recv(context))
-                .for_each_concurrent(None, |life| life());
+            let (process_sender, mut process_receiver) =
+                tokio::sync::mpsc::unbounded_channel::<ProcessMain>();
+            let processes = futures_util::stream::poll_fn(|context| process_receiver.poll_recv(context))
+                .for_each_concurrent(None, |process| process());
             tokio::select! {
                 biased;
-                () = run(world, lives) => {}
-                () = living => {}
+                () = run(world, process_sender) => {}
+                () = processes => {}
             }
         };
         sim::run_world(seed, with_brokers).1
     }
 
     fn node(&self, id: i32, listeners: &str) -> Node {
-        let copies = self.broker_count.min(3);
-        let in_sync = if self.broker_count < 3 { 1 } else { 2 };
-        let own = format!(
+        let replicas = self.broker_count.min(3);
+        let min_isr = if self.broker_count < 3 { 1 } else { 2 };
+        let defaults = format!(
             "node.id={id} log.dirs=/data {listeners} group.initial.rebalance.delay.ms=0 offsets.topic.num.partitions=1 \
-             transaction.state.log.num.partitions=1 default.replication.factor={copies} offsets.topic.replication.factor={copies} \
-             transaction.state.log.replication.factor={copies} min.insync.replicas={in_sync} transaction.state.log.min.isr={in_sync} \
-             share.coordinator.state.topic.num.partitions=1 share.coordinator.state.topic.replication.factor={copies} \
-             share.coordinator.state.topic.min.isr={in_sync}"
+             transaction.state.log.num.partitions=1 default.replication.factor={replicas} offsets.topic.replication.factor={replicas} \
+             transaction.state.log.replication.factor={replicas} min.insync.replicas={min_isr} transaction.state.log.min.isr={min_isr} \
+             share.coordinator.state.topic.num.partitions=1 share.coordinator.state.topic.replication.factor={replicas} \
+             share.coordinator.state.topic.min.isr={min_isr}"
         );
         Node::new(
             format!("n{id}"),
-            own.split(' ').map(str::to_owned).chain(self.settings.iter().cloned()).collect(),
+            defaults.split(' ').map(str::to_owned).chain(self.settings.iter().cloned()).collect(),
         )
     }
 }
@@ -159,11 +168,11 @@ pub struct Cluster(Arc<Shared>);
 
 struct Shared {
     nodes: Vec<Mutex<Node>>,
-    world: World,
+    world: Environment,
     /// In real time, keeps the listener at `address` running.
-    _front: Option<Lifeline>,
+    _listener: Option<ProcessGuard>,
     runtime: Arc<dyn Runtime>,
-    line: Arc<Line>,
+    proxy: Arc<Proxy>,
     address: String,
     admin: Admin,
 }
@@ -179,11 +188,11 @@ impl Cluster {
         Builder { broker_count: 1, settings: Vec::new() }
     }
 
-    async fn of(
+    async fn launch(
         mut nodes: Vec<Node>,
-        (world, _front): (World, Option<Lifeline>),
+        (world, _listener): (Environment, Option<ProcessGuard>),
         runtime: Arc<dyn Runtime>,
-        line: Arc<Line>,
+        proxy: Arc<Proxy>,
         address: String,
     ) -> Self {
         let starts: Vec<_> = nodes.iter_mut().map(|node| node.start(&world)).collect();
@@ -194,9 +203,9 @@ impl Cluster {
         Self(Arc::new(Shared {
             nodes: nodes.into_iter().map(Mutex::new).collect(),
             world,
-            _front,
+            _listener,
             runtime,
-            line,
+            proxy,
             address,
             admin,
         }))
@@ -252,7 +261,7 @@ impl Cluster {
     /// Panics unless the cluster runs in virtual time.
     pub fn set_suspended(&self, id: i32, is_suspended: bool) {
         assert!(
-            matches!(self.0.world, World::Simulated(..)),
+            matches!(self.0.world, Environment::Simulated(..)),
             "a broker can be suspended only in virtual time; in real time, set_delay has a similar \
              effect"
         );
@@ -264,12 +273,12 @@ impl Cluster {
 
     /// Closes all client connections, including those with requests in flight.
     pub fn cut_connections(&self) {
-        self.0.line.cut.notify_waiters();
+        self.0.proxy.disconnect.notify_waiters();
     }
 
     /// Delays every response by `delay`. Later requests on the same connection wait too.
     pub fn set_delay(&self, delay: Duration) {
-        self.0.line.delay_ms.store(delay.as_millis() as u64, Relaxed);
+        self.0.proxy.delay_ms.store(delay.as_millis() as u64, Relaxed);
     }
 
     fn node(&self, id: i32) -> MutexGuard<'_, Node> {

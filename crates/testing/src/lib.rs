@@ -39,7 +39,7 @@
 #![deny(missing_docs)]
 
 mod cluster;
-mod line;
 mod node;
+mod proxy;
 
 pub use crate::cluster::{Builder, Cluster};

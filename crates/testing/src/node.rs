@@ -13,38 +13,39 @@ use klamm_log::disk::MemoryDisk;
 use tokio::sync::{mpsc, oneshot};
 
 /// The main function of a process. It returns a future that is not `Send`, because starting a broker is not.
-pub(crate) type Life = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
+pub(crate) type ProcessMain = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
 
 /// Where a test broker runs: real or simulated.
-pub(crate) enum World {
+pub(crate) enum Environment {
     /// Each process has its own tokio runtime, whose tasks end with the process.
     Real,
     /// The task that holds the receiver runs the processes.
-    Simulated(SimWorld, mpsc::UnboundedSender<Life>),
+    Simulated(SimWorld, mpsc::UnboundedSender<ProcessMain>),
 }
 
 /// Stops a process when it is dropped.
-pub(crate) type Lifeline = oneshot::Sender<()>;
+pub(crate) type ProcessGuard = oneshot::Sender<()>;
 
-impl World {
-    pub(crate) fn begin<F: Future<Output = ()> + 'static>(
+impl Environment {
+    pub(crate) fn spawn<F: Future<Output = ()> + 'static>(
         &self,
-        life: impl FnOnce() -> F + Send + 'static,
-    ) -> Lifeline {
-        let (lifeline, ended) = oneshot::channel();
-        let life: Life = Box::new(|| Box::pin(async { drop(select(ended, Box::pin(life())).await) }));
+        main: impl FnOnce() -> F + Send + 'static,
+    ) -> ProcessGuard {
+        let (guard, stopped) = oneshot::channel();
+        let main: ProcessMain =
+            Box::new(|| Box::pin(async { drop(select(stopped, Box::pin(main())).await) }));
         match self {
-            Self::Simulated(_, lives) => drop(lives.send(life)),
+            Self::Simulated(_, process_sender) => drop(process_sender.send(main)),
             Self::Real => drop(std::thread::spawn(|| {
                 tokio::runtime::Builder::new_multi_thread()
                     .worker_threads(1)
                     .enable_all()
                     .build()
                     .expect("failed to start a tokio runtime")
-                    .block_on(life());
+                    .block_on(main());
             })),
         }
-        lifeline
+        guard
     }
 }
 
@@ -52,7 +53,7 @@ pub(crate) struct Node {
     name: String,
     settings: Vec<String>,
     disk: Arc<MemoryDisk>,
-    process: Option<(Option<SimHost>, Lifeline)>,
+    process: Option<(Option<SimHost>, ProcessGuard)>,
     /// The port that the broker listens on, or 0 while it is not listening.
     pub(crate) port: Arc<AtomicU16>,
 }
@@ -64,8 +65,8 @@ impl Node {
 
     /// Starts the broker unless it is already running. The future completes when the broker is serving or has
     /// been killed.
-    pub(crate) fn start(&mut self, world: &World) -> impl Future<Output = ()> + use<> {
-        let (tell, told) = oneshot::channel();
+    pub(crate) fn start(&mut self, world: &Environment) -> impl Future<Output = ()> + use<> {
+        let (error_sender, error_receiver) = oneshot::channel();
         if self.process.is_none() {
             let loaded = config::load(
                 &Sources { set: self.settings.clone(), ..Default::default() },
@@ -76,30 +77,30 @@ impl Node {
             let disk = self.disk.clone();
             let port = self.port.clone();
             self.process = Some(match world {
-                World::Simulated(machines, _) => {
-                    let host = machines.start(&self.name, disk.clone());
+                Environment::Simulated(sim_world, _) => {
+                    let host = sim_world.start(&self.name, disk.clone());
                     let process = Some(host.clone());
-                    let life = async move || {
+                    let main = async move || {
                         let broker = SimulatedBroker::start(host.clone(), config).await;
                         let started = broker.map(|broker| (broker.addresses()[0].1.port(), broker));
-                        live(host, started, disk, port, tell).await;
+                        run_broker(host, started, disk, port, error_sender).await;
                     };
-                    (process, world.begin(life))
+                    (process, world.spawn(main))
                 }
-                World::Real => {
-                    let life = async move || {
-                        let host = RealHost::on(disk.clone());
+                Environment::Real => {
+                    let main = async move || {
+                        let host = RealHost::with_disk(disk.clone());
                         let broker = BrokerServer::start(host.clone(), config, &Progress::default()).await;
                         let started = broker.map(|broker| (broker.addresses()[0].1.port(), broker));
-                        live(host, started, disk, port, tell).await;
+                        run_broker(host, started, disk, port, error_sender).await;
                     };
-                    (None, world.begin(life))
+                    (None, world.spawn(main))
                 }
             });
         }
         async {
-            if let Ok(why) = told.await {
-                panic!("the broker failed to start: {why}")
+            if let Ok(error) = error_receiver.await {
+                panic!("the broker failed to start: {error}")
             }
         }
     }
@@ -127,7 +128,7 @@ impl Node {
 
 /// Publishes the port of a started broker and keeps the broker running. `failure` receives the start error,
 /// or is dropped once the broker is serving.
-async fn live<H: Host, B>(
+async fn run_broker<H: Host, B>(
     host: H,
     started: Result<(u16, B), StartError>,
     disk: Arc<MemoryDisk>,

@@ -3,12 +3,12 @@
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use crate::histories::{brokers_of, disturb, draw, patiently};
-use crate::stage::*;
+use crate::fault_injection::{broker_count_for, connect_with_retry, inject_faults, random_below};
+use crate::support::*;
 
 /// Runs `work` until it has returned `Pending` a random number of times, up to `polls_max`, and then drops it.
 async fn cancel_at_random<T>(cluster: &Cluster, polls_max: u64, work: impl Future<Output = T>) -> Option<T> {
-    let mut polls_left = draw(cluster, polls_max);
+    let mut polls_left = random_below(cluster, polls_max);
     let mut work = Box::pin(work);
     std::future::poll_fn(|context| match work.as_mut().poll(context) {
         std::task::Poll::Ready(output) => Some(output).into(),
@@ -24,11 +24,11 @@ async fn cancel_at_random<T>(cluster: &Cluster, polls_max: u64, work: impl Futur
 #[test]
 fn concurrent_sends_stay_in_order_when_some_are_cancelled() {
     for seed in seeds(8) {
-        simulate_seed(seed, brokers_of(seed), 3, async |cluster| {
+        simulate_seed(seed, broker_count_for(seed), 3, async |cluster| {
             let to = with(&cluster, "batch.size=200 buffer.memory=2048 request.timeout.ms=2000");
             let producer =
                 Producer::connect(with(to, "max.block.ms=600000 delivery.timeout.ms=600000")).await.unwrap();
-            let faults = tokio::spawn(disturb(cluster.clone(), brokers_of(seed)));
+            let faults = tokio::spawn(inject_faults(cluster.clone(), broker_count_for(seed)));
             let sends = stream::iter(0..3_000_i64).map(async |number| {
                 // The keys differ in size, so a small record would fit in the buffer while a large one has to
                 // wait.
@@ -37,16 +37,17 @@ fn concurrent_sends_stay_in_order_when_some_are_cancelled() {
                 let written = cancel_at_random(&cluster, 12, producer.send(record)).await;
                 written.map(|written| written.map(|_| number).unwrap())
             });
-            let acknowledged: Vec<_> = sends.buffered(1 + draw(&cluster, 300) as usize).collect().await;
+            let acknowledged: Vec<_> =
+                sends.buffered(1 + random_below(&cluster, 300) as usize).collect().await;
             faults.await.unwrap();
             producer.flush().await.unwrap();
 
             let mut last = BTreeMap::new();
             let mut written = BTreeSet::new();
-            for record in [contents(&cluster, "t").await, contents(&cluster, "out").await].concat() {
+            for record in [read_topic(&cluster, "t").await, read_topic(&cluster, "out").await].concat() {
                 let number: i64 = record.decode().unwrap();
-                let before = last.insert(record.get().topic_partition().clone(), number);
-                assert!(before < Some(number), "{number} follows {before:?}");
+                let previous = last.insert(record.get().topic_partition().clone(), number);
+                assert!(previous < Some(number), "{number} follows {previous:?}");
                 written.insert(number);
             }
             assert!(acknowledged.iter().flatten().all(|number| written.contains(number)));
@@ -62,13 +63,13 @@ fn a_cancelled_consumer_commits_only_handled_records() {
             fill(with(&cluster, "batch.size=300"), 0..300).await;
             let handled = Mutex::new(BTreeSet::new());
             let handle = async |record: ConsumedRecord<'_>| {
-                sleep(ms(1 + draw(&cluster, 100))).await;
+                sleep(ms(1 + random_below(&cluster, 100))).await;
                 handled.lock().unwrap().insert((record.topic_partition().clone(), record.offset()));
             };
             let to = with(&cluster, "max.poll.records=20 auto.commit.interval.ms=50");
             while committed(&cluster).await != [100; 3] {
                 let mut consumer =
-                    patiently(|| member(&to, KINDS_OF_GROUPS[seed as usize % 5]).connect()).await;
+                    connect_with_retry(|| member(&to, GROUP_KINDS[seed as usize % 5]).connect()).await;
                 match seed % 3 {
                     0 => {
                         let polling = async {

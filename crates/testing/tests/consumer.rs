@@ -3,17 +3,17 @@
 use klamm_protocol::wire::Records::Inline;
 
 use crate::peer::set;
-use crate::stage::*;
+use crate::support::*;
 
-async fn reader(to: impl Into<Bootstrap>, properties: &str) -> Consumer {
+async fn assigned_consumer(to: impl Into<Bootstrap>, properties: &str) -> Consumer {
     let mut consumer =
         Consumer::builder(with(with(to, "auto.offset.reset=earliest"), properties)).connect().await.unwrap();
     consumer.assign([at(0)]).unwrap();
     consumer
 }
 
-fn first(answer: &mut fetch::FetchResponse) -> Option<&mut fetch::PartitionData> {
-    answer.responses.first_mut()?.partitions.first_mut()
+fn first_partition(response: &mut fetch::FetchResponse) -> Option<&mut fetch::PartitionData> {
+    response.responses.first_mut()?.partitions.first_mut()
 }
 
 #[test]
@@ -25,15 +25,15 @@ fn the_reset_policy_applies_at_the_start_and_to_an_offset_out_of_range() {
         for (policy, expected) in
             [("by_duration:PT1M", 3), ("by_duration:PT0S", 5), ("earliest", 0), ("latest", 5)]
         {
-            let mut consumer = reader(&cluster, &format!("auto.offset.reset={policy}")).await;
+            let mut consumer = assigned_consumer(&cluster, &format!("auto.offset.reset={policy}")).await;
             assert_eq!(consumer.position(&at(0)).await, Ok(expected), "{policy}");
             consumer.seek(&at(0), Position::Offset(99)).unwrap();
             assert_eq!(
-                (numbers(&mut consumer).await, consumer.position(&at(0)).await),
+                (poll_numbers(&mut consumer).await, consumer.position(&at(0)).await),
                 (Vec::from_iter(expected..5), Ok(5))
             );
         }
-        let mut consumer = reader(&cluster, "auto.offset.reset=none").await;
+        let mut consumer = assigned_consumer(&cluster, "auto.offset.reset=none").await;
         assert_eq!(consumer.poll().await.unwrap_err(), Error::NoOffset(at(0)));
         consumer.seek(&at(0), Position::Offset(99)).unwrap();
         assert_eq!(consumer.poll().await.unwrap_err().to_string(), "t-0, offset 99: OFFSET_OUT_OF_RANGE");
@@ -46,23 +46,23 @@ fn prefetching_is_limited_and_pausing_keeps_buffered_records() {
         for start in [0, 4, 8, 12] {
             fill(&cluster, start..start + 4).await;
         }
-        let peer = Peer::of(&cluster);
-        let mut consumer = reader(&peer, "max.poll.records=2 max.partition.fetch.bytes=200").await;
+        let peer = Peer::new(&cluster);
+        let mut consumer = assigned_consumer(&peer, "max.poll.records=2 max.partition.fetch.bytes=200").await;
         consumer.seek(&at(0), Position::Offset(1)).unwrap();
-        assert_eq!(numbers(&mut consumer).await, [1, 2]);
+        assert_eq!(poll_numbers(&mut consumer).await, [1, 2]);
         sleep(ms(1_000)).await;
         consumer.pause(&at(0)).unwrap();
-        assert_eq!((numbers(&mut consumer).await, consumer.lag()[&at(0)]), (vec![], 13));
-        let asked = peer.asked::<fetch::FetchRequest>();
+        assert_eq!((poll_numbers(&mut consumer).await, consumer.lag()[&at(0)]), (vec![], 13));
+        let requests = peer.requests::<fetch::FetchRequest>();
         assert_eq!(
             Vec::from_iter(
-                asked.iter().map(|it| (it.session_epoch, it.topics[0].partitions[0].fetch_offset))
+                requests.iter().map(|it| (it.session_epoch, it.topics[0].partitions[0].fetch_offset))
             ),
             [(0, 1), (1, 4)]
         );
         cluster.kill(1);
         consumer.resume(&at(0)).unwrap();
-        assert_eq!(numbers(&mut consumer).await, [3, 4]);
+        assert_eq!(poll_numbers(&mut consumer).await, [3, 4]);
     });
 }
 
@@ -77,23 +77,23 @@ fn crc_errors_decompression_bombs_and_undecodable_values_report_their_offset_and
             .await
             .unwrap();
         fill(&cluster, 4..5).await;
-        let peer = Peer::of(&cluster);
-        peer.on::<fetch::FetchRequest>(1, |answer| {
-            let mut bytes = first(answer)?.records.take()?.as_inline()?.to_vec();
+        let peer = Peer::new(&cluster);
+        peer.on::<fetch::FetchRequest>(1, |response| {
+            let mut bytes = first_partition(response)?.records.take()?.as_inline()?.to_vec();
             bytes[70] ^= 1;
-            set(&mut first(answer)?.records, Inline(bytes.into()))
+            set(&mut first_partition(response)?.records, Inline(bytes.into()))
         });
-        let mut consumer = reader(&peer, "receive.message.max.bytes=100000").await;
+        let mut consumer = assigned_consumer(&peer, "receive.message.max.bytes=100000").await;
         for (words, next) in [
             (["t-0, offset 0", "CRC", "at offset 3"], 3),
             (["t-0, offset 3", "exceeds 100000 bytes", "at offset 4"], 4),
         ] {
-            assert_says(&consumer.poll().await.unwrap_err(), &words);
-            assert_eq!(numbers(&mut consumer).await, [0; 0]);
+            assert_error_contains(&consumer.poll().await.unwrap_err(), &words);
+            assert_eq!(poll_numbers(&mut consumer).await, [0; 0]);
             consumer.seek(&at(0), Position::Offset(next)).unwrap();
         }
         let records = consumer.poll().await.unwrap().unwrap();
-        assert_says(
+        assert_error_contains(
             &records.iter().next().unwrap().decode::<i32>().unwrap_err(),
             &["t-0, offset 4", "cannot decode 8 bytes as i32"],
         );
@@ -105,20 +105,20 @@ fn the_consumer_checks_for_log_truncation_after_a_leader_change() {
     for policy in ["none", "latest"] {
         simulate(1, async |cluster| {
             fill(&cluster, 0..5).await;
-            let peer = Peer::of(&cluster);
-            peer.on::<offset_for_leader_epoch::OffsetForLeaderEpochRequest>(1, |answer| {
-                set(&mut answer.topics[0].partitions[0].end_offset, 3)
+            let peer = Peer::new(&cluster);
+            peer.on::<offset_for_leader_epoch::OffsetForLeaderEpochRequest>(1, |response| {
+                set(&mut response.topics[0].partitions[0].end_offset, 3)
             });
-            let mut consumer = reader(&peer, &format!("auto.offset.reset={policy}")).await;
+            let mut consumer = assigned_consumer(&peer, &format!("auto.offset.reset={policy}")).await;
             consumer.seek(&at(0), Position::Beginning).unwrap();
-            assert_eq!(numbers(&mut consumer).await.len(), 5);
+            assert_eq!(poll_numbers(&mut consumer).await.len(), 5);
             cluster.restart(1).await;
             match policy {
                 "none" => assert_eq!(
                     consumer.poll().await.unwrap_err(),
                     Error::Truncated { partition: at(0), offset: 3 }
                 ),
-                _ => assert_eq!(numbers(&mut consumer).await, [3, 4]),
+                _ => assert_eq!(poll_numbers(&mut consumer).await, [3, 4]),
             }
         });
     }
@@ -138,10 +138,10 @@ fn the_consumer_reads_from_the_preferred_replica_and_falls_back_if_it_lacks_the_
             .partitions
             .remove(0)
             .replicas;
-        let peer = Peer::of(&cluster);
+        let peer = Peer::new(&cluster);
         let mut count = 0;
-        peer.on::<fetch::FetchRequest>(2, move |answer| {
-            let data = first(answer)?;
+        peer.on::<fetch::FetchRequest>(2, move |response| {
+            let data = first_partition(response)?;
             data.records = None;
             count += 1;
             if count == 1 {
@@ -150,12 +150,12 @@ fn the_consumer_reads_from_the_preferred_replica_and_falls_back_if_it_lacks_the_
                 set(&mut data.error_code, Code::OffsetOutOfRange)
             }
         });
-        let mut consumer = reader(&peer, "client.rack=east auto.offset.reset=none").await;
+        let mut consumer = assigned_consumer(&peer, "client.rack=east auto.offset.reset=none").await;
         consumer.seek(&at(0), Position::Offset(0)).unwrap();
-        assert_eq!(numbers(&mut consumer).await, [0, 1]);
-        let asked = peer.asked::<fetch::FetchRequest>();
+        assert_eq!(poll_numbers(&mut consumer).await, [0, 1]);
+        let requests = peer.requests::<fetch::FetchRequest>();
         assert_eq!(
-            (asked[0].rack_id.as_str(), [0, 1, 2].map(|index| asked[index].session_epoch)),
+            (requests[0].rack_id.as_str(), [0, 1, 2].map(|index| requests[index].session_epoch)),
             ("east", [0, 0, 1])
         );
     });
@@ -194,14 +194,14 @@ fn a_topic_that_is_created_again_is_read_from_its_beginning() {
             let to =
                 with(with(&cluster, "allow.auto.create.topics=false metadata.max.age.ms=1000"), properties);
             let mut consumer = Consumer::builder(to).subscribe(["t"]).connect().await.unwrap();
-            numbers(&mut consumer).await;
+            poll_numbers(&mut consumer).await;
             cluster.admin().delete_topics(["t"]).await.unwrap().all().unwrap();
             let _ = timeout(ms(8_000), async { while consumer.poll().await.is_err() {} }).await;
             cluster.admin().create_topics([NewTopic::new("t").partitions(3)]).await.unwrap().all().unwrap();
             fill(&cluster, 0..6).await;
             let mut read = BTreeSet::new();
             for _ in 0..6 {
-                read.extend(numbers(&mut consumer).await);
+                read.extend(poll_numbers(&mut consumer).await);
             }
             assert_eq!(read, BTreeSet::from_iter(0..6), "{properties}");
         });
@@ -214,7 +214,7 @@ fn closing_does_not_wait_for_the_commit_of_a_deleted_topic() {
         fill(&cluster, 0..3).await;
         let mut consumer =
             member(with(&cluster, "allow.auto.create.topics=false"), "range").connect().await.unwrap();
-        assert_eq!(numbers(&mut consumer).await, [0, 1, 2]);
+        assert_eq!(poll_numbers(&mut consumer).await, [0, 1, 2]);
         cluster.admin().delete_topics(["t"]).await.unwrap().all().unwrap();
         let closed = timeout(ms(1_000), consumer.close()).await.unwrap();
         assert_eq!(closed.unwrap_err().code(), Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));

@@ -3,27 +3,29 @@
 use futures_util::StreamExt;
 
 use crate::peer::set;
-use crate::stage::*;
+use crate::support::*;
 
 /// Describes the events that the consumer receives within twenty seconds, except for records and empty
 /// assignments.
 async fn events(consumer: &mut Consumer) -> String {
-    let until = Instant::now() + ms(20_000);
-    let mut told = Vec::new();
-    while let Ok(event) = tokio::time::timeout_at(until, consumer.next()).await {
+    let deadline = Instant::now() + ms(20_000);
+    let mut received = Vec::new();
+    while let Ok(event) = tokio::time::timeout_at(deadline, consumer.next()).await {
         match event.unwrap().unwrap() {
-            Event::Assigned(all) if !all.is_empty() => told.push(format!("+{}", all.len())),
-            Event::Revoking(all) => told.push(format!("-{}", all.len())),
-            Event::Lost(all) => told.push(format!("lost {}", all.len())),
+            Event::Assigned(partitions) if !partitions.is_empty() => {
+                received.push(format!("+{}", partitions.len()))
+            }
+            Event::Revoking(partitions) => received.push(format!("-{}", partitions.len())),
+            Event::Lost(partitions) => received.push(format!("lost {}", partitions.len())),
             _ => {}
         }
     }
-    told.join(" ")
+    received.join(" ")
 }
 
 #[test]
 fn eager_members_revoke_all_partitions_cooperative_members_only_those_that_move_and_both_commit_first() {
-    for kind in KINDS_OF_GROUPS.into_iter().chain(["range,cooperative-sticky"]) {
+    for kind in GROUP_KINDS.into_iter().chain(["range,cooperative-sticky"]) {
         simulate(4, async |cluster| {
             fill(&cluster, 0..8).await;
             let to = with(&cluster, "auto.commit.interval.ms=999999");
@@ -45,11 +47,14 @@ fn records_are_committed_by_the_next_poll_and_by_close_but_not_by_drop() {
         fill(&cluster, 0..9).await;
         let connect = || member(&cluster, "range").set("max.poll.records", 3).connect();
         let mut consumer = connect().await.unwrap();
-        assert_eq!([numbers(&mut consumer).await, numbers(&mut consumer).await], [[0, 1, 2], [3, 4, 5]]);
+        assert_eq!(
+            [poll_numbers(&mut consumer).await, poll_numbers(&mut consumer).await],
+            [[0, 1, 2], [3, 4, 5]]
+        );
         sleep(ms(20_000)).await;
         drop(consumer);
         let mut consumer = connect().await.unwrap();
-        assert_eq!(numbers(&mut consumer).await, [3, 4, 5]);
+        assert_eq!(poll_numbers(&mut consumer).await, [3, 4, 5]);
         consumer.stop();
         assert!(consumer.into_stream().next().await.is_none());
         assert_eq!(committed(&cluster).await, [6]);
@@ -60,7 +65,7 @@ fn records_are_committed_by_the_next_poll_and_by_close_but_not_by_drop() {
 fn a_late_poll_or_an_unresponsive_coordinator_loses_the_partitions_and_the_next_poll_rejoins() {
     for (kind, is_mute) in [("range", false), ("consumer", false), ("range", true), ("consumer", true)] {
         simulate(2, async |cluster| {
-            let peer = Peer::of(&cluster);
+            let peer = Peer::new(&cluster);
             let to = with(&peer, "request.timeout.ms=3000 socket.connection.setup.timeout.max.ms=3000");
             let mut consumer = member(to, kind)
                 .set("max.poll.interval.ms", if is_mute { 300_000 } else { 9_000 })
@@ -68,11 +73,11 @@ fn a_late_poll_or_an_unresponsive_coordinator_loses_the_partitions_and_the_next_
                 .await
                 .unwrap();
             assert_eq!(events(&mut consumer).await, "+2");
-            peer.set_mute(is_mute);
+            peer.set_unresponsive(is_mute);
             sleep(ms(if is_mute { 46_000 } else { 15_000 })).await;
             assert_eq!(cluster.admin().describe_groups(["g"]).await.unwrap().one().unwrap().state, "Empty");
             assert_eq!(consumer.commit().await.unwrap_err().class(), Class::Retriable);
-            peer.set_mute(false);
+            peer.set_unresponsive(false);
             assert_eq!(events(&mut consumer).await, "lost 2 +2");
         });
     }
@@ -89,11 +94,11 @@ fn a_static_member_rejoins_without_a_rebalance_and_a_duplicate_instance_id_is_fa
             tokio::join!(events(&mut one), events(&mut other));
             one.close().await.unwrap();
             let mut one = connect("a").await;
-            let mut twin = connect("a").await;
+            let mut duplicate = connect("a").await;
             assert_eq!(tokio::join!(events(&mut one), events(&mut other)), ("+1".to_owned(), String::new()));
-            let refused =
-                tokio::select! { biased; polled = one.poll() => polled, polled = twin.poll() => polled };
-            assert_eq!(refused.unwrap_err().class(), Class::Fatal);
+            let result =
+                tokio::select! { biased; polled = one.poll() => polled, polled = duplicate.poll() => polled };
+            assert_eq!(result.unwrap_err().class(), Class::Fatal);
         });
     }
 }
@@ -132,18 +137,18 @@ fn new_partitions_of_another_members_topic_and_new_topics_matching_a_pattern_are
 fn a_heartbeat_sends_only_changed_fields_except_after_a_failure() {
     use consumer_group_heartbeat::ConsumerGroupHeartbeatRequest as Heartbeat;
     simulate(1, async |cluster| {
-        let peer = Peer::of(&cluster);
+        let peer = Peer::new(&cluster);
         let mut consumer = member(&peer, "consumer").connect().await.unwrap();
-        for (code, told) in
+        for (code, expected) in
             [(Code::None, "+1"), (Code::NotCoordinator, ""), (Code::FencedMemberEpoch, "lost 1 +1")]
         {
-            peer.on::<Heartbeat>(1, move |answer| {
-                if code == Code::None { Some(()) } else { set(&mut answer.error_code, code) }
+            peer.on::<Heartbeat>(1, move |response| {
+                if code == Code::None { Some(()) } else { set(&mut response.error_code, code) }
             });
-            assert_eq!(events(&mut consumer).await, told);
+            assert_eq!(events(&mut consumer).await, expected);
         }
         consumer.close().await.unwrap();
-        let asked = peer.asked::<Heartbeat>();
+        let requests = peer.requests::<Heartbeat>();
         let line = |it: &Heartbeat| {
             format!(
                 "{}{}{}",
@@ -152,14 +157,14 @@ fn a_heartbeat_sends_only_changed_fields_except_after_a_failure() {
                 it.topic_partitions.as_ref().map_or("", |_| " owned")
             )
         };
-        let mut lines: Vec<_> = asked.iter().map(line).collect();
+        let mut lines: Vec<_> = requests.iter().map(line).collect();
         lines.dedup();
         assert_eq!(
             lines,
             ["0 topics owned", "1 owned", "1", "1 topics owned", "1", "0 topics owned", "1 owned", "1", "-1"]
         );
-        assert!(asked.iter().all(|it| it.member_id == asked[0].member_id));
-        assert_says(
+        assert!(requests.iter().all(|it| it.member_id == requests[0].member_id));
+        assert_error_contains(
             &member(&peer, "consumer").set("session.timeout.ms", 9_000).connect().await.err().unwrap(),
             &["session.timeout.ms", "group.protocol"],
         );
@@ -170,12 +175,12 @@ fn a_heartbeat_sends_only_changed_fields_except_after_a_failure() {
 fn commits_queued_after_a_retried_commit_are_merged_and_a_failed_commit_does_not_stop_the_consumer() {
     use offset_commit::OffsetCommitRequest as Request;
     simulate(1, async |cluster| {
-        let peer = Peer::of(&cluster);
+        let peer = Peer::new(&cluster);
         let mut consumer =
             member(&peer, "consumer").set("enable.auto.commit", false).connect().await.unwrap();
         events(&mut consumer).await;
-        peer.on::<Request>(1, |answer| {
-            set(&mut answer.topics[0].partitions[0].error_code, Code::StaleMemberEpoch)
+        peer.on::<Request>(1, |response| {
+            set(&mut response.topics[0].partitions[0].error_code, Code::StaleMemberEpoch)
         });
         cluster.set_delay(ms(10));
         let commit = |offset: i64| consumer.commit_offsets([(at(0), offset.into())].into());
@@ -184,7 +189,7 @@ fn commits_queued_after_a_retried_commit_are_merged_and_a_failed_commit_does_not
         tokio::try_join!(first, commit(2), commit(3)).unwrap();
         assert_eq!(
             Vec::from_iter(
-                peer.asked::<Request>().iter().map(|it| it.topics[0].partitions[0].committed_offset)
+                peer.requests::<Request>().iter().map(|it| it.topics[0].partitions[0].committed_offset)
             ),
             [1, 3]
         );
@@ -194,6 +199,6 @@ fn commits_queued_after_a_retried_commit_are_merged_and_a_failed_commit_does_not
             Some(ErrorCode::OFFSET_METADATA_TOO_LARGE)
         );
         fill(&cluster, 0..1).await;
-        assert_eq!(numbers(&mut consumer).await, [0]);
+        assert_eq!(poll_numbers(&mut consumer).await, [0]);
     });
 }

@@ -2,7 +2,7 @@
 
 use futures_util::{StreamExt, TryStreamExt};
 
-use crate::stage::*;
+use crate::support::*;
 
 #[test]
 fn a_program_that_takes_one_record_in_each_run_advances() {
@@ -61,7 +61,7 @@ fn a_replay_that_is_left_early_commits_only_what_it_has_handled() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..400).await;
         let mut consumer = member(&cluster, "consumer").connect().await.unwrap();
-        while !numbers(&mut consumer).await.is_empty() {}
+        while !poll_numbers(&mut consumer).await.is_empty() {}
         assert_eq!(committed(&cluster).await, [400]);
         consumer.seek(&at(0), Position::Offset(0)).unwrap();
         let records = consumer.poll().await.unwrap().unwrap();

@@ -2,18 +2,18 @@
 //! `KLAMM_CLIENT_SEEDS=0..2000` for a long run, which uses more seeds and tries every error code.
 
 mod cancellation;
+mod compatibility;
 mod consumer;
+mod fault_injection;
 mod groups;
 mod handled;
-mod histories;
-mod old_and_odd;
 mod parallel;
 mod peer;
 mod producer;
 mod quotas;
 mod real_time;
 mod share;
-mod stage;
+mod support;
 #[path = "../examples/tour.rs"]
 mod tour;
 mod transactions;

@@ -1,7 +1,7 @@
 //! Tests of the parallel consumer.
 
-use crate::histories::{brokers_of, disturb, draw, patiently};
-use crate::stage::*;
+use crate::fault_injection::{broker_count_for, connect_with_retry, inject_faults, random_below};
+use crate::support::*;
 
 /// The calls of a handler: each record's number and the time of the call.
 #[derive(Clone, Default)]
@@ -28,20 +28,20 @@ impl Calls {
         self.0.lock().unwrap().iter().map(|call| call.0).collect()
     }
 
-    fn times(&self, of: impl Fn(i64) -> bool) -> Vec<u128> {
+    fn times(&self, filter: impl Fn(i64) -> bool) -> Vec<u128> {
         let all = self.0.lock().unwrap();
-        all.iter().filter(|call| of(call.0)).map(|call| (call.1 - all[0].1).as_millis()).collect()
+        all.iter().filter(|call| filter(call.0)).map(|call| (call.1 - all[0].1).as_millis()).collect()
     }
 }
 
-async fn stopped_after(cluster: &Cluster, life_ms: u64) -> Parallel {
-    let consumer = patiently(|| {
+async fn parallel_stopping_after(cluster: &Cluster, lifetime_ms: u64) -> Parallel {
+    let consumer = connect_with_retry(|| {
         member(with(cluster, "max.poll.records=50 request.timeout.ms=3000"), "cooperative-sticky").connect()
     })
     .await;
     let handle = consumer.handle();
     tokio::spawn(async move {
-        sleep(ms(life_ms)).await;
+        sleep(ms(lifetime_ms)).await;
         handle.stop();
     });
     Parallel::new(consumer)
@@ -53,7 +53,7 @@ fn concurrency_is_as_high_as_the_order_allows() {
         simulate(1, async |cluster| {
             fill(&cluster, 0..448).await;
             let calls = Calls::default();
-            stopped_after(&cluster, 9_000)
+            parallel_stopping_after(&cluster, 9_000)
                 .await
                 .order(order)
                 .concurrency(64)
@@ -75,8 +75,9 @@ fn a_failing_record_goes_through_retries_retry_topics_and_the_dead_letter_topic_
         fill(&cluster, 0..14).await;
         let calls = Calls::default();
         let producer = Producer::connect(&cluster).await.unwrap();
-        let parallel =
-            stopped_after(&cluster, 100_000).await.retry(Retry::exponential(3).pauses(ms(1_000), ms(9_000)));
+        let parallel = parallel_stopping_after(&cluster, 100_000)
+            .await
+            .retry(Retry::exponential(3).backoff(ms(1_000), ms(9_000)));
         parallel
             .retry_topics(&producer, [ms(20_000), ms(60_000)])
             .dead_letter(&producer, "out")
@@ -84,20 +85,23 @@ fn a_failing_record_goes_through_retries_retry_topics_and_the_dead_letter_topic_
             .await
             .unwrap();
         let seconds =
-            |of| Vec::from_iter(calls.times(|number| number == of).into_iter().map(|ms| ms / 1_000));
+            |wanted| Vec::from_iter(calls.times(|number| number == wanted).into_iter().map(|ms| ms / 1_000));
         assert_eq!([3, 10, 11].map(seconds), [vec![0, 1, 3, 23, 24, 26, 86, 87, 89], vec![3], vec![0]]);
-        let [letter] = &contents(&cluster, "out").await[..] else {
+        let [forwarded] = &read_topic(&cluster, "out").await[..] else {
             panic!("expected exactly one dead-letter record")
         };
-        let told: Vec<_> = letter
+        let headers: Vec<_> = forwarded
             .get()
             .headers()
             .filter(|(name, _)| name.starts_with(b"__dlq.errors."))
             .map(|(name, value)| format!("{}={}", name[13..].escape_ascii(), value.unwrap().escape_ascii()))
             .collect();
-        assert_eq!(told.join(" "), "topic=t partition=0 offset=3 group=g delivery.count=9 message=no stock");
         assert_eq!(
-            (letter.decode(), letter.get().decode_key(), committed(&cluster).await),
+            headers.join(" "),
+            "topic=t partition=0 offset=3 group=g delivery.count=9 message=no stock"
+        );
+        assert_eq!(
+            (forwarded.decode(), forwarded.get().decode_key(), committed(&cluster).await),
             (Ok(3_i64), Ok(3_i64), vec![14, 1, 1])
         );
     });
@@ -105,12 +109,12 @@ fn a_failing_record_goes_through_retries_retry_topics_and_the_dead_letter_topic_
 
 #[test]
 fn completed_records_after_a_stuck_record_are_not_reprocessed_and_the_buffer_is_bounded() {
-    for (metadata_bytes, again) in [(4_096, 0..1), (40, 300..500)] {
+    for (metadata_bytes, reprocessed) in [(4_096, 0..1), (40, 300..500)] {
         Cluster::builder().set("offset.metadata.max.bytes", metadata_bytes).simulate(1, async |cluster| {
             fill(&cluster, 0..2_000).await;
             let calls = Calls::default();
-            let retry = Retry::exponential(2).pauses(ms(20_000), ms(20_000));
-            let stopped = stopped_after(&cluster, 90_000)
+            let retry = Retry::exponential(2).backoff(ms(20_000), ms(20_000));
+            let stopped = parallel_stopping_after(&cluster, 90_000)
                 .await
                 .buffer_records(70)
                 .retry(retry)
@@ -121,14 +125,14 @@ fn completed_records_after_a_stuck_record_are_not_reprocessed_and_the_buffer_is_
                 ("t-0, offset 3: no stock".to_owned(), vec![3])
             );
             assert!((400..500).contains(&calls.numbers().len()));
-            stopped_after(&cluster, 9_000)
+            parallel_stopping_after(&cluster, 9_000)
                 .await
                 .skip()
                 .run(calls.handler(|number| number == 3))
                 .await
                 .unwrap();
             assert!(
-                again.contains(&(calls.numbers().len() - 2_002))
+                reprocessed.contains(&(calls.numbers().len() - 2_002))
                     && BTreeSet::from_iter(calls.numbers()).len() == 2_000
             );
         });
@@ -139,10 +143,10 @@ fn completed_records_after_a_stuck_record_are_not_reprocessed_and_the_buffer_is_
 fn a_batch_that_fails_midway_is_retried_from_the_failed_record() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..6).await;
-        let (tell, told) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         let handler = move |records: Vec<OwnedRecord>| {
             let offsets: Vec<_> = records.iter().map(|it| it.get().offset()).collect();
-            tell.send(offsets.clone()).unwrap();
+            sender.send(offsets.clone()).unwrap();
             async move {
                 offsets.iter().position(|it| *it == 1).map_or(Ok(()), |index| {
                     Err(BatchFailure::at(
@@ -152,7 +156,7 @@ fn a_batch_that_fails_midway_is_retried_from_the_failed_record() {
                 })
             }
         };
-        stopped_after(&cluster, 9_000)
+        parallel_stopping_after(&cluster, 9_000)
             .await
             .order(Order::Partition)
             .retry(Retry::exponential(9))
@@ -160,40 +164,44 @@ fn a_batch_that_fails_midway_is_retried_from_the_failed_record() {
             .run_batches(4, handler)
             .await
             .unwrap();
-        assert_eq!(Vec::from_iter(told.try_iter()), [[0, 1, 2, 3], [1, 2, 3, 4], [2, 3, 4, 5]]);
+        assert_eq!(Vec::from_iter(receiver.try_iter()), [[0, 1, 2, 3], [1, 2, 3, 4], [2, 3, 4, 5]]);
     });
 }
 
 #[test]
 fn each_record_is_handled_once_through_clean_stops_and_at_least_once_through_kills() {
     for seed in seeds(6) {
-        simulate_seed(seed, brokers_of(seed), 3, async |cluster| {
+        simulate_seed(seed, broker_count_for(seed), 3, async |cluster| {
             fill(&cluster, 0..600).await;
-            let is_rough = seed % 2 == 1;
+            let has_faults = seed % 2 == 1;
             let handled = Arc::new(Mutex::new(Vec::<i64>::new()));
-            let faults = is_rough.then(|| tokio::spawn(disturb(cluster.clone(), brokers_of(seed))));
+            let faults =
+                has_faults.then(|| tokio::spawn(inject_faults(cluster.clone(), broker_count_for(seed))));
             let mut members = Vec::new();
             for is_last in [false, false, false, false, false, true] {
-                let own = handled.clone();
-                let dice = cluster.clone();
+                let shared_handled = handled.clone();
+                let rng_source = cluster.clone();
                 let handler = move |record: OwnedRecord| {
-                    let own = own.clone();
-                    let pause = draw(&dice, 1_000);
+                    let shared_handled = shared_handled.clone();
+                    let pause = random_below(&rng_source, 1_000);
                     async move {
                         sleep(ms(pause)).await;
                         (pause > 100)
-                            .then(|| own.lock().unwrap().push(record.decode().unwrap()))
+                            .then(|| shared_handled.lock().unwrap().push(record.decode().unwrap()))
                             .ok_or("not yet".into())
                     }
                 };
-                let parallel =
-                    stopped_after(&cluster, if is_last { 1 << 30 } else { draw(&cluster, 15_000) }).await;
+                let parallel = parallel_stopping_after(
+                    &cluster,
+                    if is_last { 1 << 30 } else { random_below(&cluster, 15_000) },
+                )
+                .await;
                 members
                     .push(tokio::spawn(parallel.concurrency(8).retry(Retry::exponential(99)).run(handler)));
-                sleep(ms(draw(&cluster, 8_000))).await;
+                sleep(ms(random_below(&cluster, 8_000))).await;
                 members
                     .last()
-                    .filter(|_| is_rough && !is_last && draw(&cluster, 2) == 0)
+                    .filter(|_| has_faults && !is_last && random_below(&cluster, 2) == 0)
                     .inspect(|member| member.abort());
             }
             while faults.as_ref().is_some_and(|faults| !faults.is_finished())
@@ -203,7 +211,7 @@ fn each_record_is_handled_once_through_clean_stops_and_at_least_once_through_kil
             }
             let handled = handled.lock().unwrap();
             assert!(
-                BTreeSet::from_iter(&*handled).len() == 600 && (is_rough || handled.len() == 600),
+                BTreeSet::from_iter(&*handled).len() == 600 && (has_faults || handled.len() == 600),
                 "{}",
                 handled.len()
             );
@@ -215,7 +223,7 @@ fn each_record_is_handled_once_through_clean_stops_and_at_least_once_through_kil
 fn a_panic_in_a_batch_fails_only_the_record_that_caused_it() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..6).await;
-        let parallel = stopped_after(&cluster, 9_000)
+        let parallel = parallel_stopping_after(&cluster, 9_000)
             .await
             .dead_letter(&Producer::connect(&cluster).await.unwrap(), "out");
         parallel
@@ -225,7 +233,7 @@ fn a_panic_in_a_batch_fails_only_the_record_that_caused_it() {
             })
             .await
             .unwrap();
-        assert_eq!(numbers_in(&cluster, "out").await, [4]);
+        assert_eq!(read_numbers(&cluster, "out").await, [4]);
     });
 }
 
@@ -233,17 +241,17 @@ fn a_panic_in_a_batch_fails_only_the_record_that_caused_it() {
 fn retries_and_dead_letters_carry_the_time_of_writing_and_keep_the_original_in_a_header() {
     simulate(1, async |cluster| {
         let producer = Producer::connect(&cluster).await.unwrap();
-        let began_ms = cluster.runtime().wall().0;
-        producer.send(Record::to("t").value(0_i64).timestamp(began_ms - 1_000_000)).await.unwrap();
-        let parallel = stopped_after(&cluster, 30_000).await.retry_topics(&producer, [ms(1_000)]);
+        let start_ms = cluster.runtime().wall().0;
+        producer.send(Record::to("t").value(0_i64).timestamp(start_ms - 1_000_000)).await.unwrap();
+        let parallel = parallel_stopping_after(&cluster, 30_000).await.retry_topics(&producer, [ms(1_000)]);
         parallel.dead_letter(&producer, "out").run(Calls::default().handler(|_| true)).await.unwrap();
-        let original = (began_ms - 1_000_000).to_string();
+        let original = (start_ms - 1_000_000).to_string();
         for topic in ["t-retry-0", "out"] {
-            let [letter] = &contents(&cluster, topic).await[..] else {
+            let [forwarded] = &read_topic(&cluster, topic).await[..] else {
                 panic!("expected exactly one record in {topic}")
             };
-            assert!(letter.get().timestamp() >= began_ms);
-            assert_eq!(letter.get().header("__klamm.original.timestamp"), Some(original.as_bytes()));
+            assert!(forwarded.get().timestamp() >= start_ms);
+            assert_eq!(forwarded.get().header("__klamm.original.timestamp"), Some(original.as_bytes()));
         }
     });
 }
@@ -253,14 +261,14 @@ fn cancelling_a_run_cancels_its_handlers_and_commits_completed_records() {
     simulate(1, async |cluster| {
         fill(&cluster, 0..9).await;
         let handled = Arc::new(Mutex::new(Vec::new()));
-        let own = handled.clone();
+        let shared_handled = handled.clone();
         let consumer =
             member(with(&cluster, "auto.commit.interval.ms=999999"), "range").connect().await.unwrap();
         let running = Parallel::new(consumer).order(Order::Partition).run(move |record| {
-            let own = own.clone();
+            let shared_handled = shared_handled.clone();
             async move {
                 sleep(ms(if record.get().offset() == 4 { 60_000 } else { 1 })).await;
-                own.lock().unwrap().push(record.get().offset());
+                shared_handled.lock().unwrap().push(record.get().offset());
                 Ok(())
             }
         });

@@ -26,12 +26,12 @@ pub struct Peer {
 #[derive(Default)]
 struct Script {
     rules: Vec<Rule>,
-    asked: Vec<(ApiKey, i16, Decoder)>,
-    is_mute: bool,
+    requests: Vec<(ApiKey, i16, Decoder)>,
+    is_unresponsive: bool,
 }
 
 impl Peer {
-    pub fn of(cluster: &Cluster) -> Self {
+    pub fn new(cluster: &Cluster) -> Self {
         Self { cluster: cluster.clone(), script: Arc::default() }
     }
 
@@ -47,9 +47,9 @@ impl Peer {
     ) {
         self.on_frames(move |api, version, frame| {
             if api == R::API_KEY {
-                let (id, mut answer) = decode_response(frame[4..].to_vec().into(), api, version).unwrap();
-                times -= usize::from(change(&mut answer).is_some());
-                let parts = encode_response(&answer, api, version, id).unwrap();
+                let (id, mut response) = decode_response(frame[4..].to_vec().into(), api, version).unwrap();
+                times -= usize::from(change(&mut response).is_some());
+                let parts = encode_response(&response, api, version, id).unwrap();
                 *frame = parts
                     .into_iter()
                     .flat_map(|part| if let Part::Bytes(bytes) = part { bytes } else { Bytes::new() })
@@ -60,22 +60,22 @@ impl Peer {
     }
 
     /// If `is_enabled`, makes the broker look like Kafka 3.9 as far as transactions are concerned.
-    pub fn with_transactions_v1(self, is_wanted: bool) -> Self {
-        self.on::<ApiVersionsRequest>(usize::MAX, move |answer| {
-            is_wanted.then(|| answer.finalized_features.clear())
+    pub fn with_transactions_v1(self, is_enabled: bool) -> Self {
+        self.on::<ApiVersionsRequest>(usize::MAX, move |response| {
+            is_enabled.then(|| response.finalized_features.clear())
         });
         self
     }
 
     /// Drops all requests, as if the client's machine were gone.
-    pub fn set_mute(&self, is_mute: bool) {
-        self.script.lock().unwrap().is_mute = is_mute;
+    pub fn set_unresponsive(&self, is_unresponsive: bool) {
+        self.script.lock().unwrap().is_unresponsive = is_unresponsive;
     }
 
-    pub fn asked<R: Request>(&self) -> Vec<R> {
+    pub fn requests<R: Request>(&self) -> Vec<R> {
         let script = self.script.lock().unwrap();
         script
-            .asked
+            .requests
             .iter()
             .filter(|it| it.0 == R::API_KEY)
             .map(|(_, version, body)| R::decode(&mut body.clone(), *version).unwrap())
@@ -85,8 +85,8 @@ impl Peer {
     /// Lists the names and versions of the requests since the last call whose name contains one of `words`.
     /// Consecutive duplicates are listed once.
     pub fn transcript(&self, words: &[&str]) -> String {
-        let asked = std::mem::take(&mut self.script.lock().unwrap().asked);
-        let mut all: Vec<_> = asked
+        let requests = std::mem::take(&mut self.script.lock().unwrap().requests);
+        let mut all: Vec<_> = requests
             .iter()
             .map(|it| format!("{} {}", it.0.name(), it.1))
             .filter(|it| words.iter().any(|word| it.contains(word)))
@@ -98,34 +98,37 @@ impl Peer {
     async fn serve(self, client: impl Stream, broker: impl Stream) -> io::Result<()> {
         let (mut from_client, mut to_client) = tokio::io::split(client);
         let (mut from_broker, mut to_broker) = tokio::io::split(broker);
-        let open = Mutex::new(std::collections::BTreeMap::new());
-        let up = async {
+        let in_flight = Mutex::new(std::collections::BTreeMap::new());
+        let forward_requests = async {
             loop {
-                let frame = frame(&mut from_client).await?;
+                let frame = read_frame(&mut from_client).await?;
                 let mut body = Decoder::new(frame[4..].to_vec().into(), 1 << 24);
                 let header = RequestHeader::decode(&mut body).unwrap();
                 let api = ApiKey::from_code(header.api_key).unwrap();
-                open.lock().unwrap().insert(header.correlation_id.to_be_bytes(), (api, header.api_version));
-                self.script.lock().unwrap().asked.push((api, header.api_version, body));
-                if self.script.lock().unwrap().is_mute {
+                in_flight
+                    .lock()
+                    .unwrap()
+                    .insert(header.correlation_id.to_be_bytes(), (api, header.api_version));
+                self.script.lock().unwrap().requests.push((api, header.api_version, body));
+                if self.script.lock().unwrap().is_unresponsive {
                     return tokio::io::copy(&mut from_client, &mut tokio::io::sink()).await.map(drop);
                 }
                 to_broker.write_all(&frame).await?;
             }
         };
-        let down = async {
+        let forward_responses = async {
             loop {
-                let mut frame = frame(&mut from_broker).await?;
-                let (api, version) = open.lock().unwrap().remove(&frame[4..8]).unwrap();
+                let mut frame = read_frame(&mut from_broker).await?;
+                let (api, version) = in_flight.lock().unwrap().remove(&frame[4..8]).unwrap();
                 self.script.lock().unwrap().rules.retain_mut(|rule| rule(api, version, &mut frame));
                 to_client.write_all(&frame).await?;
             }
         };
-        tokio::select! { biased; ended = up => ended, ended = down => ended }
+        tokio::select! { biased; result = forward_requests => result, result = forward_responses => result }
     }
 }
 
-async fn frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let length = from.read_u32().await?;
     let mut frame = [&length.to_be_bytes(), &vec![0; length as usize][..]].concat();
     from.read_exact(&mut frame[4..]).await.map(|_| frame)
@@ -166,9 +169,9 @@ impl Runtime for Peer {
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
             let broker = self.cluster.runtime().connect(host, port, buffers).await?;
-            let (near, far) = tokio::io::duplex(1 << 16);
-            tokio::spawn(self.clone().serve(far, broker));
-            Ok(Box::new(near) as Box<dyn Stream>)
+            let (client_end, peer_end) = tokio::io::duplex(1 << 16);
+            tokio::spawn(self.clone().serve(peer_end, broker));
+            Ok(Box::new(client_end) as Box<dyn Stream>)
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the producer's externally visible behaviour.
 
 use crate::peer::set;
-use crate::stage::*;
+use crate::support::*;
 
 #[test]
 fn awaiting_a_record_sends_its_batch_immediately_unless_linger_is_set() {
@@ -11,13 +11,17 @@ fn awaiting_a_record_sends_its_batch_immediately_unless_linger_is_set() {
         {
             let producer = Producer::connect(with(&cluster, properties).set("acks", 0)).await.unwrap();
             assert_eq!(producer.send(Record::to("t")).await.unwrap().offset, -1);
-            let began = Instant::now();
+            let started_at = Instant::now();
             let mut delivery = producer.enqueue(Record::to("t")).await.unwrap();
             while !is_awaited && !delivery.is_settled() {
                 sleep(ms(1)).await;
             }
             delivery.await.unwrap();
-            assert!(waits.contains(&began.elapsed().as_millis()), "{properties}: {:?}", began.elapsed());
+            assert!(
+                waits.contains(&started_at.elapsed().as_millis()),
+                "{properties}: {:?}",
+                started_at.elapsed()
+            );
         }
     });
 }
@@ -45,8 +49,8 @@ fn an_oversized_batch_is_split_and_only_an_oversized_record_fails() {
                         .unwrap(),
                 );
             }
-            let refusal = deliveries.remove(77).await.unwrap_err();
-            assert!(refusal.cause.code() == Some(ErrorCode::MESSAGE_TOO_LARGE) && !refusal.may_be_written);
+            let error = deliveries.remove(77).await.unwrap_err();
+            assert!(error.cause.code() == Some(ErrorCode::MESSAGE_TOO_LARGE) && !error.may_be_written);
             assert_eq!(producer.flush().await, Ok(()));
             assert!(
                 futures_util::future::join_all(deliveries)
@@ -55,8 +59,8 @@ fn an_oversized_batch_is_split_and_only_an_oversized_record_fails() {
                     .map(|it| it.unwrap().offset)
                     .eq(0..199)
             );
-            assert_eq!(numbers_in(&cluster, codec).await, Vec::from_iter((0..77).chain(78..200)));
-            assert_says(
+            assert_eq!(read_numbers(&cluster, codec).await, Vec::from_iter((0..77).chain(78..200)));
+            assert_error_contains(
                 &producer.send(Record::to(codec).value(vec![0; 1 << 20])).await.unwrap_err(),
                 &["1048673 bytes", "max.request.size allows at most 1048576"],
             );
@@ -76,7 +80,7 @@ fn a_rejected_record_reports_the_reason_and_flush_reports_unawaited_failures() {
             .unwrap();
         let producer = Producer::connect(&cluster).await.unwrap();
         producer.enqueue(Record::to("c").key("k")).await.unwrap();
-        assert_says(
+        assert_error_contains(
             &producer.send(Record::to("c")).await.unwrap_err(),
             &["c-0: INVALID_RECORD: a compacted"],
         );
@@ -84,7 +88,7 @@ fn a_rejected_record_reports_the_reason_and_flush_reports_unawaited_failures() {
             producer.clone().flush().await.is_err(),
             "a flush of one clone must not clear the failure for other clones"
         );
-        assert_says(
+        assert_error_contains(
             &producer.flush().await.unwrap_err(),
             &["1 of the records", "c-0", "another record in the same batch"],
         );
@@ -104,7 +108,7 @@ fn errors_name_the_missing_topic_or_partition() {
             producer.send(Record::to("none")).await.unwrap_err().to_string(),
             "topic none: UNKNOWN_TOPIC_OR_PARTITION"
         );
-        assert_says(
+        assert_error_contains(
             &producer.send(Record::to("t").partition(2)).await.unwrap_err(),
             &["t-2: UNKNOWN_TOPIC", "0 to 1"],
         );
@@ -118,7 +122,7 @@ fn errors_name_the_missing_topic_or_partition() {
                 0,
                 "a recreated topic starts at offset 0"
             );
-            assert_eq!(numbers(&mut consumer).await, [number]);
+            assert_eq!(poll_numbers(&mut consumer).await, [number]);
             cluster.admin().delete_topics(["none"]).await.unwrap().all().unwrap();
         }
     });
@@ -127,18 +131,18 @@ fn errors_name_the_missing_topic_or_partition() {
 #[test]
 fn a_wrong_advertised_address_is_reported_with_the_broker_that_advertised_it() {
     simulate(1, async |cluster| {
-        let peer = Peer::of(&cluster);
-        peer.on::<metadata::MetadataRequest>(usize::MAX, |answer| set(&mut answer.brokers[0].port, 7));
+        let peer = Peer::new(&cluster);
+        peer.on::<metadata::MetadataRequest>(usize::MAX, |response| set(&mut response.brokers[0].port, 7));
         let words = ["n1:7: cannot be reached", "n1:9092", "advertised.listeners"];
-        assert_says(
+        assert_error_contains(
             &Producer::connect(&peer).await.unwrap().send(Record::to("t")).await.unwrap_err(),
             &words,
         );
-        assert_says(
+        assert_error_contains(
             &Consumer::builder(&peer).subscribe(["t"]).connect().await.unwrap().poll().await.unwrap_err(),
             &words,
         );
-        assert_says(&Admin::connect(&peer).await.unwrap().list_groups().await.unwrap_err(), &words);
+        assert_error_contains(&Admin::connect(&peer).await.unwrap().list_groups().await.unwrap_err(), &words);
     });
 }
 
@@ -156,7 +160,7 @@ fn a_full_buffer_blocks_enqueue_fails_try_enqueue_and_close_fails_the_remaining_
             [(); 5].map(|()| producer.try_enqueue(record.clone()).err()),
             [None, None, None, None, Some(Error::BufferFull)]
         );
-        assert_says(
+        assert_error_contains(
             &producer.enqueue(record.clone()).await.unwrap_err(),
             &["700 ms (max.block.ms)", "buffer.memory"],
         );
@@ -168,19 +172,20 @@ fn a_full_buffer_blocks_enqueue_fails_try_enqueue_and_close_fails_the_remaining_
 #[test]
 fn hooks_see_each_record_and_each_batch_and_a_dropped_producer_still_sends() {
     simulate(3, async |cluster| {
-        let (tell, mut told) = tokio::sync::mpsc::channel(9);
+        let (sender, mut receiver) = tokio::sync::mpsc::channel(9);
         let builder = Producer::builder(&cluster).partitioner(|_, count| Some(count - 1));
-        let builder = builder.interceptor(|record, more| more.push(("to".to_owned(), record.topic.into())));
+        let builder = builder
+            .interceptor(|record, extra_headers| extra_headers.push(("to".to_owned(), record.topic.into())));
         let producer = builder
-            .on_delivery(move |it| tell.try_send((it.partition().clone(), it.record_count())).unwrap())
+            .on_delivery(move |it| sender.try_send((it.partition().clone(), it.record_count())).unwrap())
             .connect()
             .await
             .unwrap();
         producer.enqueue(Record::to("t").value(Json([1, 2])).timestamp(7).header("a", "b")).await.unwrap();
         producer.enqueue(Record::to("t")).await.unwrap();
         drop(producer);
-        assert_eq!((told.recv().await, told.recv().await), (Some((at(2), 2)), None));
-        let first = contents(&cluster, "t").await.remove(0);
+        assert_eq!((receiver.recv().await, receiver.recv().await), (Some((at(2), 2)), None));
+        let first = read_topic(&cluster, "t").await.remove(0);
         assert_eq!(
             (first.decode(), first.get().timestamp(), first.get().headers().len(), first.get().header("to")),
             (Ok(Json([1, 2])), 7, 2, Some(&b"t"[..]))
@@ -191,19 +196,19 @@ fn hooks_see_each_record_and_each_batch_and_a_dropped_producer_still_sends() {
 #[test]
 fn batch_size_adapts_to_the_compressed_size_and_throttling_is_respected() {
     simulate(1, async |cluster| {
-        let peer = Peer::of(&cluster);
-        peer.on::<produce::ProduceRequest>(1, |answer| set(&mut answer.throttle_time_ms, 40_000));
-        let began = Instant::now();
+        let peer = Peer::new(&cluster);
+        peer.on::<produce::ProduceRequest>(1, |response| set(&mut response.throttle_time_ms, 40_000));
+        let started_at = Instant::now();
         fill(with(&peer, "batch.size=1000 compression.type=zstd linger.ms=1000"), 0..16_000).await;
         let sizes: Vec<_> = peer
-            .asked::<produce::ProduceRequest>()
+            .requests::<produce::ProduceRequest>()
             .iter()
             .map(|it| it.topic_data[0].partition_data[0].records.as_ref().unwrap().len_bytes())
             .collect();
         assert!(
             sizes[0] < 400
                 && sizes[sizes.len() - 12..].iter().any(|size| (850..1_100).contains(size))
-                && began.elapsed() > ms(40_000),
+                && started_at.elapsed() > ms(40_000),
             "{sizes:?}"
         );
     });
@@ -233,7 +238,7 @@ fn a_waiting_record_blocks_only_its_own_topic_and_need_not_be_polled() {
         );
         assert_eq!(producer.try_enqueue(Record::to("t")).unwrap_err().class(), Class::Retriable);
         timeout(ms(1_000), producer.send(Record::to("t").value(1_i64))).await.unwrap().unwrap();
-        assert_eq!(numbers_in(&cluster, "t").await, [0, 1]);
+        assert_eq!(read_numbers(&cluster, "t").await, [0, 1]);
         assert_eq!(missing.await.unwrap_err().cause.code(), Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
     });
 }
@@ -245,7 +250,7 @@ fn a_sink_keeps_the_order_and_reports_a_failure_when_it_is_flushed() {
         let producer = Producer::connect(with(&cluster, "buffer.memory=4096 batch.size=512")).await.unwrap();
         let records = stream::iter(0..2_000_i64).map(|number| Ok(Record::to("t").value(number)));
         records.forward(producer.sink()).await.unwrap();
-        assert_eq!(numbers_in(&cluster, "t").await, Vec::from_iter(0..2_000));
+        assert_eq!(read_numbers(&cluster, "t").await, Vec::from_iter(0..2_000));
 
         let compacted = NewTopic::new("c").config("cleanup.policy", "compact");
         cluster.admin().create_topics([compacted]).await.unwrap().all().unwrap();
@@ -281,7 +286,7 @@ fn an_error_has_its_cause_as_source_and_debug_output_has_no_password() {
         cluster.kill(1);
         let error = producer.send(Record::to("t")).await.unwrap_err();
         let timed_out = error.source().unwrap().downcast_ref::<Error>().unwrap();
-        assert_eq!(timed_out.source().unwrap().downcast_ref(), Some(error.cause.root()));
+        assert_eq!(timed_out.source().unwrap().downcast_ref(), Some(error.cause.root_cause()));
     });
 }
 
@@ -298,14 +303,14 @@ fn a_rejected_password_is_retried_after_a_pause() {
             sleep(ms(1_000)).await;
         };
         set_password("secret").await;
-        let login = "bootstrap.servers=n1:9094 security.protocol=SASL_PLAINTEXT sasl.mechanism=SCRAM-SHA-256 \
+        let sasl_properties = "bootstrap.servers=n1:9094 security.protocol=SASL_PLAINTEXT sasl.mechanism=SCRAM-SHA-256 \
                      sasl.username=ann sasl.password=secret";
-        let producer = Producer::connect(with(&cluster, login)).await.unwrap();
+        let producer = Producer::connect(with(&cluster, sasl_properties)).await.unwrap();
         producer.send(Record::to("t")).await.unwrap();
 
         set_password("another").await;
         cluster.cut_connections();
-        assert_says(&producer.send(Record::to("t")).await.unwrap_err(), &["password"]);
+        assert_error_contains(&producer.send(Record::to("t")).await.unwrap_err(), &["password"]);
         set_password("secret").await;
         assert!(producer.send(Record::to("t")).await.is_err(), "quick retries would lock the user out");
         sleep(ms(30_000)).await;

@@ -5,7 +5,7 @@
 
 use klamm_client::admin::QuotaEntity;
 
-use crate::stage::*;
+use crate::support::*;
 
 const RECORD_BYTES: usize = 1_000;
 /// A quota's windows hold 11 seconds of its rate, which a new client may use at once.

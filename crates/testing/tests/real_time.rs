@@ -2,7 +2,7 @@
 
 use klamm_client::blocking::Wait;
 
-use crate::stage::*;
+use crate::support::*;
 
 #[test]
 fn acknowledged_records_survive_each_fault() {
@@ -19,7 +19,7 @@ fn acknowledged_records_survive_each_fault() {
         cluster.restart(1).wait();
     }
     cluster.cut_connections();
-    assert_eq!(numbers_in(&cluster, "t").wait_for(ms(60_000)), Some(vec![0, 1, 2]));
+    assert_eq!(read_numbers(&cluster, "t").wait_for(ms(60_000)), Some(vec![0, 1, 2]));
 }
 
 #[test]

@@ -2,13 +2,13 @@
 
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 
-use crate::histories::{brokers_of, disturb, draw, patiently};
+use crate::fault_injection::{broker_count_for, connect_with_retry, inject_faults, random_below};
 use crate::peer::set as put;
-use crate::stage::*;
+use crate::support::*;
 
 const EXPLICIT: &str = "share.acknowledgement.mode=explicit share.acquire.mode=record_limit";
 
-async fn set(cluster: &Cluster, key: &str, value: &str) {
+async fn set_group_config(cluster: &Cluster, key: &str, value: &str) {
     let change = (
         ConfigResource::new(ConfigKind::Group, "g"),
         [(key.to_owned(), ConfigChange::Set(value.to_owned()))].into(),
@@ -17,24 +17,28 @@ async fn set(cluster: &Cluster, key: &str, value: &str) {
 }
 
 /// Produces `count` records and makes the group start at the beginning.
-async fn queue(cluster: &Cluster, count: i64) {
-    set(cluster, "share.auto.offset.reset", "earliest").await;
+async fn fill_queue(cluster: &Cluster, count: i64) {
+    set_group_config(cluster, "share.auto.offset.reset", "earliest").await;
     fill(cluster, 0..count).await;
 }
 
 async fn worker(to: impl Into<Bootstrap>, properties: &str) -> ShareConsumer {
     let to = with(to, properties);
-    patiently(|| ShareConsumer::builder(&to).group("g").subscribe(["t"]).connect()).await
+    connect_with_retry(|| ShareConsumer::builder(&to).group("g").subscribe(["t"]).connect()).await
 }
 
 /// Returns the records of the next poll, or no records after ten seconds.
-async fn polled(consumer: &mut ShareConsumer) -> Records {
+async fn poll_records(consumer: &mut ShareConsumer) -> Records {
     timeout(ms(10_000), consumer.poll()).await.map_or(Records::default(), |polled| polled.unwrap().unwrap())
 }
 
 /// Polls, and returns each record's number with its delivery count.
-async fn taken(consumer: &mut ShareConsumer) -> Vec<(i64, u16)> {
-    polled(consumer).await.iter().map(|it| (it.decode().unwrap(), it.delivery_count().unwrap())).collect()
+async fn poll_deliveries(consumer: &mut ShareConsumer) -> Vec<(i64, u16)> {
+    poll_records(consumer)
+        .await
+        .iter()
+        .map(|it| (it.decode().unwrap(), it.delivery_count().unwrap()))
+        .collect()
 }
 
 async fn lag(cluster: &Cluster) -> Option<i64> {
@@ -44,12 +48,15 @@ async fn lag(cluster: &Cluster) -> Option<i64> {
 #[test]
 fn the_next_poll_accepts_and_closing_releases() {
     simulate(1, async |cluster| {
-        queue(&cluster, 4).await;
+        fill_queue(&cluster, 4).await;
         let mut first = worker(&cluster, "max.poll.records=2 share.acquire.mode=record_limit").await;
-        assert_eq!([taken(&mut first).await, taken(&mut first).await], [[(0, 1), (1, 1)], [(2, 1), (3, 1)]]);
+        assert_eq!(
+            [poll_deliveries(&mut first).await, poll_deliveries(&mut first).await],
+            [[(0, 1), (1, 1)], [(2, 1), (3, 1)]]
+        );
         first.close().await.unwrap();
         let mut second = worker(&cluster, "").await;
-        assert_eq!(taken(&mut second).await, [(2, 2), (3, 2)]);
+        assert_eq!(poll_deliveries(&mut second).await, [(2, 2), (3, 2)]);
         second.commit().await.unwrap();
         assert_eq!(lag(&cluster).await, Some(0));
         let group = cluster.admin().describe_groups(["g"]).await.unwrap().one().unwrap();
@@ -63,21 +70,21 @@ fn the_next_poll_accepts_and_closing_releases() {
 #[test]
 fn a_commit_fails_if_the_locks_of_its_records_have_expired() {
     simulate(1, async |cluster| {
-        queue(&cluster, 1).await;
+        fill_queue(&cluster, 1).await;
         let mut consumer = worker(&cluster, "").await;
-        taken(&mut consumer).await;
+        poll_deliveries(&mut consumer).await;
         sleep(ms(31_000)).await;
-        assert_says(&consumer.commit().await.unwrap_err(), &["locks"]);
-        assert_eq!((taken(&mut consumer).await, consumer.commit().await), (vec![(0, 2)], Ok(())));
+        assert_error_contains(&consumer.commit().await.unwrap_err(), &["locks"]);
+        assert_eq!((poll_deliveries(&mut consumer).await, consumer.commit().await), (vec![(0, 2)], Ok(())));
     });
 }
 
 #[test]
 fn each_acknowledgement_type_has_its_effect() {
     simulate(1, async |cluster| {
-        queue(&cluster, 5).await;
+        fill_queue(&cluster, 5).await;
         let mut consumer = worker(&cluster, EXPLICIT).await;
-        let records = polled(&mut consumer).await;
+        let records = poll_records(&mut consumer).await;
         let [accepted, released, rejected, renewed, forgotten] = Vec::from_iter(&records)[..] else {
             panic!()
         };
@@ -88,11 +95,11 @@ fn each_acknowledgement_type_has_its_effect() {
         ] {
             consumer.acknowledge(&record, kind).unwrap();
         }
-        assert_says(
+        assert_error_contains(
             &consumer.acknowledge(&accepted, Acknowledge::Release).unwrap_err(),
             &["t-0, offset 0", "already"],
         );
-        assert_eq!(taken(&mut consumer).await, [(1, 2)]);
+        assert_eq!(poll_deliveries(&mut consumer).await, [(1, 2)]);
         consumer.acknowledge(&released, Acknowledge::Accept).unwrap();
         sleep(ms(20_000)).await;
         consumer.acknowledge(&renewed, Acknowledge::Renew).unwrap();
@@ -101,7 +108,7 @@ fn each_acknowledgement_type_has_its_effect() {
         assert!(consumer.acknowledge(&forgotten, Acknowledge::Accept).is_err());
         consumer.acknowledge(&renewed, Acknowledge::Accept).unwrap();
         consumer.commit().await.unwrap();
-        assert_eq!((lag(&cluster).await, taken(&mut consumer).await), (Some(1), vec![(4, 2)]));
+        assert_eq!((lag(&cluster).await, poll_deliveries(&mut consumer).await), (Some(1), vec![(4, 2)]));
         let counts =
             ["records-consumed-total", "acknowledgements-send-total", "acknowledgements-error-total"];
         assert_eq!(counts.map(|name| consumer.metrics()[name]), [7, 6, 0]);
@@ -111,10 +118,10 @@ fn each_acknowledgement_type_has_its_effect() {
 #[test]
 fn a_commit_reports_failures_since_the_previous_commit_and_a_rejected_renewal_affects_nothing_else() {
     simulate(1, async |cluster| {
-        queue(&cluster, 2).await;
-        set(&cluster, "share.renew.acknowledge.enable", "false").await;
+        fill_queue(&cluster, 2).await;
+        set_group_config(&cluster, "share.renew.acknowledge.enable", "false").await;
         let mut consumer = worker(&cluster, EXPLICIT).await;
-        let records = polled(&mut consumer).await;
+        let records = poll_records(&mut consumer).await;
         let [first, second] = Vec::from_iter(&records)[..] else { panic!() };
         consumer.acknowledge(&first, Acknowledge::Accept).unwrap();
         consumer.acknowledge(&second, Acknowledge::Renew).unwrap();
@@ -125,7 +132,7 @@ fn a_commit_reports_failures_since_the_previous_commit_and_a_rejected_renewal_af
         consumer.acknowledge(&second, Acknowledge::Accept).unwrap();
         sleep(ms(5_000)).await;
         assert_eq!(consumer.commit().await.unwrap_err().class(), Class::Retriable);
-        assert_eq!(taken(&mut consumer).await, [(1, 1)]);
+        assert_eq!(poll_deliveries(&mut consumer).await, [(1, 1)]);
         assert_eq!(consumer.metrics()["acknowledgements-error-total"], 2);
     });
 }
@@ -133,15 +140,15 @@ fn a_commit_reports_failures_since_the_previous_commit_and_a_rejected_renewal_af
 #[test]
 fn records_are_acquired_only_during_a_poll_and_a_member_that_stops_polling_leaves() {
     simulate_seed(1, 3, 6, async |cluster| {
-        queue(&cluster, 60).await;
+        fill_queue(&cluster, 60).await;
         let mut idle =
             worker(&cluster, &format!("{EXPLICIT} max.poll.records=1 max.poll.interval.ms=60000")).await;
-        assert_eq!(taken(&mut idle).await.len(), 1);
+        assert_eq!(poll_deliveries(&mut idle).await.len(), 1);
         sleep(ms(70_000)).await;
         assert_eq!(cluster.admin().describe_groups(["g"]).await.unwrap().one().unwrap().state, "Empty");
         let mut attempts = Vec::new();
         while attempts.len() < 60 {
-            attempts.extend(taken(&mut idle).await.iter().map(|it| it.1));
+            attempts.extend(poll_deliveries(&mut idle).await.iter().map(|it| it.1));
         }
         assert_eq!(attempts.iter().sum::<u16>(), 61);
     });
@@ -151,15 +158,21 @@ fn records_are_acquired_only_during_a_poll_and_a_member_that_stops_polling_leave
 fn invalid_configurations_are_reported_with_advice() {
     simulate(1, async |cluster| {
         let builder = |properties| ShareConsumer::builder(with(&cluster, properties));
-        let refusal = async |properties| builder(properties).connect().await.err().unwrap();
-        assert_says(&refusal("").await, &["group.id"]);
-        assert_says(&refusal("group.id=g auto.offset.reset=earliest").await, &["share.auto.offset.reset"]);
-        let mut lost = builder("group.id=g allow.auto.create.topics=false")
+        let connect_error = async |properties| builder(properties).connect().await.err().unwrap();
+        assert_error_contains(&connect_error("").await, &["group.id"]);
+        assert_error_contains(
+            &connect_error("group.id=g auto.offset.reset=earliest").await,
+            &["share.auto.offset.reset"],
+        );
+        let mut missing_topic = builder("group.id=g allow.auto.create.topics=false")
             .subscribe(["absent"])
             .connect()
             .await
             .unwrap();
-        assert_eq!(lost.poll().await.unwrap_err().code(), Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
+        assert_eq!(
+            missing_topic.poll().await.unwrap_err().code(),
+            Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)
+        );
         cluster
             .admin()
             .alter_group_offsets("plain", [(at(0), 0.into())].into())
@@ -168,13 +181,13 @@ fn invalid_configurations_are_reported_with_advice() {
             .all()
             .unwrap();
         let mut wrong = builder("group.id=plain").subscribe(["t"]).connect().await.unwrap();
-        assert_says(&wrong.poll().await.unwrap_err(), &["plain", "not a share group"]);
+        assert_error_contains(&wrong.poll().await.unwrap_err(), &["plain", "not a share group"]);
     });
 }
 
 #[test]
 fn every_error_code_is_reported_or_retried_and_loses_no_record() {
-    let refusals: [fn(&Peer, i16); 4] = [
+    let injectors: [fn(&Peer, i16); 4] = [
         |peer, code| {
             peer.on::<share_group_heartbeat::ShareGroupHeartbeatRequest>(1, move |it| {
                 put(&mut it.error_code, code)
@@ -190,14 +203,14 @@ fn every_error_code_is_reported_or_retried_and_loses_no_record() {
             peer.on::<share_acknowledge::ShareAcknowledgeRequest>(1, move |it| put(&mut it.error_code, code))
         },
     ];
-    for (index, refuse) in refusals.into_iter().enumerate() {
+    for (index, inject) in injectors.into_iter().enumerate() {
         simulate(1, async |cluster| {
-            queue(&cluster, 0).await;
-            for code in
-                (-1..140).filter(|code| *code != 0 && (long_run().is_some() || *code as usize % 12 == index))
+            fill_queue(&cluster, 0).await;
+            for code in (-1..140)
+                .filter(|code| *code != 0 && (seeds_from_env().is_some() || *code as usize % 12 == index))
             {
-                let peer = Peer::of(&cluster);
-                refuse(&peer, code);
+                let peer = Peer::new(&cluster);
+                inject(&peer, code);
                 fill(&cluster, 0..1).await;
                 let mut consumer = worker(&peer, "").await;
                 while consumer.poll().await.is_err() {}
@@ -212,10 +225,10 @@ fn every_error_code_is_reported_or_retried_and_loses_no_record() {
 #[test]
 fn committed_records_are_never_redelivered_and_all_others_are() {
     for seed in seeds(8) {
-        simulate_seed(seed, brokers_of(seed), 3, async |cluster| {
-            queue(&cluster, 300).await;
-            set(&cluster, "share.delivery.count.limit", "10").await;
-            let said = Mutex::new(BTreeSet::new());
+        simulate_seed(seed, broker_count_for(seed), 3, async |cluster| {
+            fill_queue(&cluster, 300).await;
+            set_group_config(&cluster, "share.delivery.count.limit", "10").await;
+            let acknowledged = Mutex::new(BTreeSet::new());
             let confirmed = Mutex::new(BTreeSet::new());
             let work = async |mode: &str| {
                 let properties =
@@ -225,29 +238,29 @@ fn committed_records_are_never_redelivered_and_all_others_are() {
                     let records = consumer.poll().await.unwrap().unwrap();
                     let numbers = Vec::from_iter(records.iter().map(|it| it.decode::<i64>().unwrap()));
                     assert!(numbers.iter().all(|it| !confirmed.lock().unwrap().contains(it)), "{numbers:?}");
-                    sleep(ms(draw(&cluster, 2_000))).await;
+                    sleep(ms(random_below(&cluster, 2_000))).await;
                     let mut accepted = Vec::new();
                     for (record, number) in records.iter().zip(numbers) {
-                        let is_done = record.delivery_count() > Some(1) || draw(&cluster, 3) > 0;
+                        let is_done = record.delivery_count() > Some(1) || random_below(&cluster, 3) > 0;
                         let kind = if is_done { Acknowledge::Accept } else { Acknowledge::Release };
                         accepted.extend(
                             (consumer.acknowledge(&record, kind).is_ok() && is_done).then_some(number),
                         );
                     }
-                    said.lock().unwrap().extend(accepted.iter().copied());
+                    acknowledged.lock().unwrap().extend(accepted.iter().copied());
                     if consumer.commit().await.is_ok() {
                         confirmed.lock().unwrap().extend(accepted);
                     }
                 }
             };
             let watch = async {
-                disturb(cluster.clone(), brokers_of(seed)).await;
+                inject_faults(cluster.clone(), broker_count_for(seed)).await;
                 while lag(&cluster).await != Some(0) {
                     sleep(ms(5_000)).await;
                 }
             };
             tokio::select! { biased;
-                () = Box::pin(watch) => assert_eq!(said.lock().unwrap().len(), 300),
+                () = Box::pin(watch) => assert_eq!(acknowledged.lock().unwrap().len(), 300),
                 _ = futures_util::future::join_all(["record_limit", "record_limit", "batch_optimized"].map(work)) => {}
             }
         });
@@ -257,15 +270,15 @@ fn committed_records_are_never_redelivered_and_all_others_are() {
 #[test]
 fn the_parallel_consumer_renews_releases_rejects_and_holds_no_more_than_it_needs() {
     simulate(1, async |cluster| {
-        queue(&cluster, 200).await;
-        let peer = Peer::of(&cluster);
+        fill_queue(&cluster, 200).await;
+        let peer = Peer::new(&cluster);
         let consumer = worker(&peer, "").await;
         let calls = Arc::new(Mutex::new(Vec::new()));
         let handle = consumer.handle();
-        let own = calls.clone();
+        let shared_calls = calls.clone();
         let handler = move |record: OwnedRecord| {
             let number: i64 = record.decode().unwrap();
-            own.lock().unwrap().push(number);
+            shared_calls.lock().unwrap().push(number);
             async move {
                 sleep(ms(if number == 0 { 100_000 } else { 1_000 })).await;
                 match number {
@@ -287,7 +300,7 @@ fn the_parallel_consumer_renews_releases_rejects_and_holds_no_more_than_it_needs
             ([1, 5, 1], 204)
         );
         assert_eq!(
-            peer.asked::<share_fetch::ShareFetchRequest>().iter().map(|it| it.max_records).max(),
+            peer.requests::<share_fetch::ShareFetchRequest>().iter().map(|it| it.max_records).max(),
             Some(16)
         );
     });
@@ -296,19 +309,19 @@ fn the_parallel_consumer_renews_releases_rejects_and_holds_no_more_than_it_needs
 #[test]
 fn records_that_wait_for_the_next_poll_keep_their_locks() {
     simulate_seed(1, 3, 3, async |cluster| {
-        queue(&cluster, 0).await;
+        fill_queue(&cluster, 0).await;
         let mut consumer = worker(&cluster, "").await;
-        assert_eq!(taken(&mut consumer).await, []);
+        assert_eq!(poll_deliveries(&mut consumer).await, []);
         // Every leader has a waiting fetch. One responds to this poll, and the other two respond after it.
         let producer = Producer::connect(&cluster).await.unwrap();
         let send = async |number: i64| {
             producer.send(Record::to("t").partition(number as i32).value(number)).await.unwrap()
         };
-        assert_eq!(tokio::join!(taken(&mut consumer), send(0)).0, [(0, 1)]);
+        assert_eq!(tokio::join!(poll_deliveries(&mut consumer), send(0)).0, [(0, 1)]);
         tokio::join!(send(1), send(2));
         consumer.commit().await.unwrap();
         sleep(ms(100_000)).await;
-        let mut rest = taken(&mut consumer).await;
+        let mut rest = poll_deliveries(&mut consumer).await;
         rest.sort_unstable();
         assert_eq!(rest, [(1, 1), (2, 1)]);
         consumer.commit().await.unwrap();
@@ -319,11 +332,11 @@ fn records_that_wait_for_the_next_poll_keep_their_locks() {
 #[test]
 fn the_parallel_consumer_pauses_longer_before_each_release() {
     simulate(1, async |cluster| {
-        queue(&cluster, 1).await;
+        fill_queue(&cluster, 1).await;
         let times = Arc::new(Mutex::new(Vec::new()));
-        let own = times.clone();
+        let shared_times = times.clone();
         let running = Parallel::shared(worker(&cluster, "").await).run(move |_| {
-            own.lock().unwrap().push(Instant::now());
+            shared_times.lock().unwrap().push(Instant::now());
             async { Err("the database is down".into()) }
         });
         timeout(ms(60_000), running).await.unwrap_err();
@@ -335,12 +348,12 @@ fn the_parallel_consumer_pauses_longer_before_each_release() {
 #[test]
 fn records_that_keep_failing_do_not_slow_down_the_others() {
     simulate(1, async |cluster| {
-        queue(&cluster, 1_000).await;
+        fill_queue(&cluster, 1_000).await;
         let handled = Arc::new(Mutex::new(0));
-        let own = handled.clone();
+        let shared_handled = handled.clone();
         let running = Parallel::shared(worker(&cluster, "").await).run(move |record| {
             let is_bad = record.get().offset() % 10 == 0;
-            *own.lock().unwrap() += usize::from(!is_bad);
+            *shared_handled.lock().unwrap() += usize::from(!is_bad);
             async move { if is_bad { Err("it is bad".into()) } else { Ok(()) } }
         });
         timeout(ms(15_000), running).await.unwrap_err();
@@ -393,7 +406,7 @@ fn only_released_records_are_delivered_again_in_every_mode_and_after_a_kill() {
             // Longer than a lock lasts, so that any unacknowledged record would be delivered again.
             sleep(ms(90_000)).await;
         };
-        queue(&cluster, 0).await;
+        fill_queue(&cluster, 0).await;
         let modes = ["implicit", "explicit"]
             .into_iter()
             .flat_map(|mode| [(mode, "batch_optimized"), (mode, "record_limit")]);

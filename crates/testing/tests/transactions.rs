@@ -1,16 +1,16 @@
 //! Tests of transactions, in both versions of the transaction protocol.
 
-use crate::stage::*;
+use crate::support::*;
 
 fn in_both_versions(test: impl AsyncFn(Cluster, Peer, bool)) {
     for is_v1 in [true, false] {
         simulate(1, async |cluster| {
-            test(cluster.clone(), Peer::of(&cluster).with_transactions_v1(is_v1), is_v1).await
+            test(cluster.clone(), Peer::new(&cluster).with_transactions_v1(is_v1), is_v1).await
         });
     }
 }
 
-async fn writing(producer: &mut TransactionalProducer, number: i64) -> Transaction<'_> {
+async fn begin_and_write(producer: &mut TransactionalProducer, number: i64) -> Transaction<'_> {
     let transaction = producer.begin().await.unwrap();
     transaction.enqueue(Record::to("out").value(number)).await.unwrap().await.unwrap();
     transaction
@@ -20,8 +20,11 @@ async fn writing(producer: &mut TransactionalProducer, number: i64) -> Transacti
 fn each_version_sends_its_own_requests_and_an_abort_rewinds_the_consumer() {
     in_both_versions(async |cluster, peer, is_v1| {
         let mut producer = TransactionalProducer::connect(&peer, "x").await.unwrap();
-        let by_itself = member(&cluster, "range").connect().await.unwrap();
-        assert_says(&producer.begin_with(&by_itself).await.err().unwrap(), &["enable.auto.commit=false"]);
+        let auto_committing = member(&cluster, "range").connect().await.unwrap();
+        assert_error_contains(
+            &producer.begin_with(&auto_committing).await.err().unwrap(),
+            &["enable.auto.commit=false"],
+        );
         producer.begin().await.unwrap().commit().await.unwrap();
         assert_eq!(peer.transcript(&["Txn"]), "");
         let mut consumer = member(&cluster, "range")
@@ -30,11 +33,11 @@ fn each_version_sends_its_own_requests_and_an_abort_rewinds_the_consumer() {
             .connect()
             .await
             .unwrap();
-        numbers(&mut consumer).await;
+        poll_numbers(&mut consumer).await;
         fill(&cluster, 0..2).await;
-        assert_eq!(numbers(&mut consumer).await, [0, 1]);
+        assert_eq!(poll_numbers(&mut consumer).await, [0, 1]);
         drop(producer.begin_with(&consumer).await.unwrap());
-        assert_eq!(numbers(&mut consumer).await, [0, 1]);
+        assert_eq!(poll_numbers(&mut consumer).await, [0, 1]);
         let transaction = producer.begin_with(&consumer).await.unwrap();
         transaction.enqueue(Record::to("out")).await.unwrap().await.unwrap();
         transaction.commit().await.unwrap();
@@ -43,7 +46,7 @@ fn each_version_sends_its_own_requests_and_an_abort_rewinds_the_consumer() {
             "AddPartitionsToTxn 3, Produce 11, AddOffsetsToTxn 4, TxnOffsetCommit 4, EndTxn 4",
         ];
         assert_eq!(peer.transcript(&["Txn", "Produce"]), expected[usize::from(is_v1)]);
-        assert_eq!((numbers(&mut consumer).await, committed(&cluster).await), (vec![], vec![2]));
+        assert_eq!((poll_numbers(&mut consumer).await, committed(&cluster).await), (vec![], vec![2]));
     });
 }
 
@@ -60,23 +63,23 @@ fn a_failed_record_is_abortable_and_fencing_or_a_transaction_timeout_is_fatal() 
         };
         let mut first = connect().await;
         for size_bytes in [1_500_000, 2_500_000] {
-            let transaction = writing(&mut first, 0).await;
+            let transaction = begin_and_write(&mut first, 0).await;
             let _ = transaction.enqueue(Record::to("out").value(vec![0; size_bytes])).await;
             assert_eq!(Error::from(transaction.commit().await.unwrap_err()).class(), Class::Abortable);
         }
-        writing(&mut first, 1).await.commit().await.unwrap();
-        let fenced = writing(&mut first, 2).await;
+        begin_and_write(&mut first, 1).await.commit().await.unwrap();
+        let fenced = begin_and_write(&mut first, 2).await;
         let mut second = connect().await;
-        let expired = writing(&mut second, 3).await;
+        let expired = begin_and_write(&mut second, 3).await;
         sleep(ms(20_000)).await;
         for transaction in [fenced, expired] {
             let Err(CommitError::Fatal(error)) = transaction.commit().await else {
                 panic!("expected a fatal error")
             };
-            assert_says(&error, &["another producer", "transaction.timeout.ms"]);
+            assert_error_contains(&error, &["another producer", "transaction.timeout.ms"]);
         }
         assert_eq!(
-            (first.begin().await.err().unwrap().class(), numbers_in(&cluster, "out").await),
+            (first.begin().await.err().unwrap().class(), read_numbers(&cluster, "out").await),
             (Class::Fatal, vec![1])
         );
     });
@@ -87,14 +90,14 @@ fn a_commit_that_times_out_is_undecided_and_can_be_retried() {
     in_both_versions(async |cluster, peer, _| {
         let mut producer =
             TransactionalProducer::connect(with(&peer, "max.block.ms=5000"), "x").await.unwrap();
-        let transaction = writing(&mut producer, 1).await;
+        let transaction = begin_and_write(&mut producer, 1).await;
         cluster.kill(1);
-        let Err(CommitError::Undecided(undecided)) = transaction.commit().await else {
+        let Err(CommitError::PendingCommit(undecided)) = transaction.commit().await else {
             panic!("expected an undecided commit")
         };
         cluster.restart(1).await;
         undecided.retry().await.unwrap();
-        assert_eq!(numbers_in(&cluster, "out").await, [1]);
+        assert_eq!(read_numbers(&cluster, "out").await, [1]);
     });
 }
 
@@ -108,7 +111,7 @@ fn records_of_a_partition_that_was_lost_are_not_committed() {
                 .await
                 .unwrap();
         let mut producer = TransactionalProducer::connect(&consumer, "x").await.unwrap();
-        assert_eq!(numbers(&mut consumer).await, [0]);
+        assert_eq!(poll_numbers(&mut consumer).await, [0]);
         sleep(ms(10_000)).await;
         let transaction = producer.begin_with(&consumer).await.unwrap();
         transaction.enqueue(Record::to("out")).await.unwrap();
@@ -120,17 +123,17 @@ fn records_of_a_partition_that_was_lost_are_not_committed() {
 fn a_transaction_unknown_to_its_coordinator_is_reported_as_hanging_and_can_be_aborted() {
     simulate(1, async |cluster| {
         let mut producer = TransactionalProducer::connect(&cluster, "x").await.unwrap();
-        let peer = Peer::of(&cluster);
+        let peer = Peer::new(&cluster);
         let out = TopicPartition::new("out", 0);
-        let _open = writing(&mut producer, 1).await;
+        let _open = begin_and_write(&mut producer, 1).await;
         let admin = Admin::connect(&peer).await.unwrap();
         assert!(admin.hanging_transactions([out.clone()].into(), 0).await.unwrap().is_empty());
-        peer.on::<describe_transactions::DescribeTransactionsRequest>(1, |answer| {
-            answer.transaction_states[0].topics.pop().map(drop)
+        peer.on::<describe_transactions::DescribeTransactionsRequest>(1, |response| {
+            response.transaction_states[0].topics.pop().map(drop)
         });
         let hanging = admin.hanging_transactions([out.clone()].into(), 0).await.unwrap();
         admin.abort_transaction(&out, hanging[0].producer).await.unwrap();
-        assert_eq!(timeout(ms(5_000), numbers_in(&cluster, "out")).await, Ok(vec![]));
+        assert_eq!(timeout(ms(5_000), read_numbers(&cluster, "out")).await, Ok(vec![]));
     });
 }
 
@@ -146,18 +149,18 @@ fn records_are_redelivered_after_a_seek_or_a_cancelled_begin_and_withheld_during
         let mut producer = TransactionalProducer::connect(&cluster, "x").await.unwrap();
         assert!(matches!(consumer.next().await, Ok(Some(Event::Assigned(_)))));
         consumer.seek(&at(0), Position::Offset(2)).unwrap();
-        assert_eq!(numbers(&mut consumer).await, [2]);
+        assert_eq!(poll_numbers(&mut consumer).await, [2]);
         cluster.set_delay(ms(100));
-        drop(writing(&mut producer, 0).await);
+        drop(begin_and_write(&mut producer, 0).await);
         assert!(timeout(ms(1), producer.begin_with(&consumer)).await.is_err());
-        assert_eq!(numbers(&mut consumer).await, [2]);
+        assert_eq!(poll_numbers(&mut consumer).await, [2]);
         let transaction = producer.begin_with(&consumer).await.unwrap();
         assert_eq!(
-            tokio::join!(async { transaction.commit().await.is_ok() }, numbers(&mut consumer)),
+            tokio::join!(async { transaction.commit().await.is_ok() }, poll_numbers(&mut consumer)),
             (true, vec![3])
         );
         producer.begin_with(&consumer).await.unwrap().abort().await.unwrap();
-        assert_eq!((numbers(&mut consumer).await, committed(&cluster).await), (vec![3], vec![3]));
+        assert_eq!((poll_numbers(&mut consumer).await, committed(&cluster).await), (vec![3], vec![3]));
     });
 }
 
@@ -168,10 +171,10 @@ fn send_offsets_commits_only_the_given_offsets() {
         let mut producer = TransactionalProducer::connect(&peer, "x").await.unwrap();
         let mut consumer =
             member(&cluster, "range").set("enable.auto.commit", false).connect().await.unwrap();
-        assert_eq!(numbers(&mut consumer).await, [0, 1, 2, 3]);
+        assert_eq!(poll_numbers(&mut consumer).await, [0, 1, 2, 3]);
 
-        assert_says(
-            &writing(&mut producer, 0).await.send_offsets(Offsets::new()).unwrap_err(),
+        assert_error_contains(
+            &begin_and_write(&mut producer, 0).await.send_offsets(Offsets::new()).unwrap_err(),
             &["begin_with"],
         );
         let mut first = producer.begin_with(&consumer).await.unwrap();
@@ -188,13 +191,13 @@ fn send_offsets_commits_only_the_given_offsets() {
             matches!(stale.commit().await, Err(CommitError::Aborted(_))),
             "committing this offset would skip the aborted record"
         );
-        assert_eq!(numbers(&mut consumer).await, [1, 2, 3]);
+        assert_eq!(poll_numbers(&mut consumer).await, [1, 2, 3]);
 
         let mut foreign = producer.begin_with(&consumer).await.unwrap();
         foreign.send_offsets([(at(7), 1.into())].into()).unwrap();
-        assert_says(&foreign.commit().await.unwrap_err(), &["t-7 is not assigned"]);
+        assert_error_contains(&foreign.commit().await.unwrap_err(), &["t-7 is not assigned"]);
         assert_eq!(committed(&cluster).await, [1]);
-        assert_eq!(numbers_in(&cluster, "out").await, [0]);
+        assert_eq!(read_numbers(&cluster, "out").await, [0]);
     });
 }
 
@@ -211,14 +214,14 @@ fn sent_offsets_before_a_marker_do_not_fail_a_transaction_after_a_rebalance() {
         let to = with(&cluster, "enable.auto.commit=false isolation.level=read_committed");
         let mut producer = TransactionalProducer::connect(&cluster, "x").await.unwrap();
         let mut consumer = member(&to, "cooperative-sticky").connect().await.unwrap();
-        assert_eq!(numbers(&mut consumer).await, [0, 0]);
+        assert_eq!(poll_numbers(&mut consumer).await, [0, 0]);
         let mut copy = producer.begin_with(&consumer).await.unwrap();
         copy.send_offsets([(at(0), 1.into()), (at(1), 1.into())].into()).unwrap();
         copy.commit().await.unwrap();
 
         let mut second = member(&to, "cooperative-sticky").connect().await.unwrap();
         while second.assignment().is_empty() {
-            tokio::join!(numbers(&mut consumer), numbers(&mut second));
+            tokio::join!(poll_numbers(&mut consumer), poll_numbers(&mut second));
         }
         producer.begin_with(&consumer).await.unwrap().commit().await.unwrap();
     });

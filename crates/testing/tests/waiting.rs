@@ -2,7 +2,7 @@
 
 use futures_util::{SinkExt, StreamExt, stream};
 
-use crate::stage::*;
+use crate::support::*;
 
 #[test]
 fn a_record_for_a_missing_partition_does_not_block_other_records() {
@@ -16,15 +16,15 @@ fn a_record_for_a_missing_partition_does_not_block_other_records() {
             }
         });
         sleep(ms(10)).await;
-        let tried = producer.try_enqueue(Record::to("t").partition(0)).map(drop);
-        let began = Instant::now();
+        let try_result = producer.try_enqueue(Record::to("t").partition(0)).map(drop);
+        let started_at = Instant::now();
         for _ in 0..20 {
             producer.send(Record::to("t").partition(0)).await.unwrap();
         }
         assert!(
-            tried.is_ok() && began.elapsed() < ms(1_000),
-            "{tried:?}, 20 sends took {:?}",
-            began.elapsed()
+            try_result.is_ok() && started_at.elapsed() < ms(1_000),
+            "{try_result:?}, 20 sends took {:?}",
+            started_at.elapsed()
         );
     });
 }
@@ -75,7 +75,7 @@ fn a_record_that_a_sink_has_accepted_is_sent_when_the_producer_closes() {
         producer.flush().await.unwrap();
         producer.close(ms(30_000)).await.unwrap();
         drop(sink);
-        assert_eq!(numbers_in(&cluster, "t").await, [1]);
+        assert_eq!(read_numbers(&cluster, "t").await, [1]);
     });
 }
 
@@ -110,13 +110,17 @@ fn forwarding_a_slow_stream_does_not_take_a_round_trip_per_record() {
                 Record::to("t").value(n)
             })
         };
-        let began = Instant::now();
+        let started_at = Instant::now();
         source().for_each(async |record| drop(producer.enqueue(record).await.unwrap())).await;
         producer.flush().await.unwrap();
-        let plain = began.elapsed();
-        let began = Instant::now();
+        let enqueue_time = started_at.elapsed();
+        let started_at = Instant::now();
         source().map(Ok).forward(producer.sink()).await.unwrap();
-        assert!(began.elapsed() < plain * 2, "enqueue {plain:?}, sink {:?}", began.elapsed());
+        assert!(
+            started_at.elapsed() < enqueue_time * 2,
+            "enqueue {enqueue_time:?}, sink {:?}",
+            started_at.elapsed()
+        );
     });
 }
 
@@ -125,10 +129,10 @@ fn a_record_that_a_sink_has_accepted_is_sent_or_reported_after_the_sink_is_dropp
     simulate(1, async |cluster| {
         let producer = Producer::connect(&cluster).await.unwrap();
         producer.sink().feed(Record::to("out").partition(7).value(0_i64)).await.unwrap();
-        assert_says(&producer.flush().await.unwrap_err(), &["out-7"]);
+        assert_error_contains(&producer.flush().await.unwrap_err(), &["out-7"]);
         producer.sink().feed(Record::to("t").value(1_i64)).await.unwrap();
         drop(producer);
         sleep(ms(1_000)).await;
-        assert_eq!(numbers_in(&cluster, "t").await, [1]);
+        assert_eq!(read_numbers(&cluster, "t").await, [1]);
     });
 }

@@ -7,8 +7,8 @@
 mod architecture;
 mod code;
 mod edges;
-mod floors;
 mod imports;
+mod layers;
 mod links;
 mod source;
 mod text;
@@ -71,7 +71,7 @@ pub fn run(root: &Path) -> Result<ExitCode> {
     let architecture =
         std::fs::read_to_string(root.join(architecture::FILE)).context("read ARCHITECTURE.md")?;
     edges::check(&edges::members(root)?, &architecture, &mut findings);
-    floors::check(&architecture, &sources, &mut findings);
+    layers::check(&architecture, &sources, &mut findings);
 
     findings.sort_by(|a, b| (a.is_error, &a.path, a.line).cmp(&(b.is_error, &b.path, b.line)));
     for finding in &findings {

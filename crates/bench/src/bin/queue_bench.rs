@@ -62,9 +62,9 @@ async fn main() -> Result<()> {
         Workload::Latency { consumers, records } => queue.latency(consumers, records).await,
         Workload::First => {
             let mut consumer = queue.member().connect().await?;
-            let began = Instant::now();
+            let started = Instant::now();
             consumer.poll().await?;
-            println!("{:.1}", began.elapsed().as_secs_f64() * 1e3);
+            println!("{:.1}", started.elapsed().as_secs_f64() * 1e3);
             Ok(consumer.close().await?)
         }
         Workload::Hold { records, command } => queue.hold(records, &command).await,
@@ -94,41 +94,41 @@ impl Queue {
             let _ = timeout(Duration::ZERO, consumer.poll()).await;
             all.push(consumer);
         }
-        let mut look = interval(Duration::from_millis(50));
+        let mut ticker = interval(Duration::from_millis(50));
         while all.iter().any(|consumer| consumer.assignment().is_empty()) {
-            look.tick().await;
+            ticker.tick().await;
         }
         Ok(all)
     }
 
     async fn throughput(&self, count: usize, records: usize) -> Result<()> {
-        let taken = Arc::new(AtomicUsize::new(0));
+        let consumed = Arc::new(AtomicUsize::new(0));
         let mut tasks = JoinSet::new();
         let consumers = self.join(|| self.member(), count).await?;
-        let began = Instant::now();
+        let started = Instant::now();
         for mut consumer in consumers {
-            let taken = taken.clone();
+            let consumed = consumed.clone();
             tasks.spawn(async move {
-                while let Some(more) = consumer.poll().await?
-                    && taken.fetch_add(more.len(), Relaxed) + more.len() < records
+                while let Some(polled) = consumer.poll().await?
+                    && consumed.fetch_add(polled.len(), Relaxed) + polled.len() < records
                 {}
                 anyhow::Ok(())
             });
         }
         tasks.join_next().await.expect("there is at least one consumer")??;
-        println!("{:.0}", records as f64 / began.elapsed().as_secs_f64());
+        println!("{:.0}", records as f64 / started.elapsed().as_secs_f64());
         Ok(())
     }
 
     async fn latency(&self, count: usize, records: usize) -> Result<()> {
         let origin = Instant::now();
-        let (tell, told) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         for mut consumer in self.join(|| self.explicit_member(1), count).await? {
-            let tell = tell.clone();
+            let sender = sender.clone();
             tokio::spawn(async move {
                 while let Some(records) = consumer.poll().await? {
                     for record in &records {
-                        tell.send(origin.elapsed().as_micros() as i64 - record.decode_key::<i64>()?)?;
+                        sender.send(origin.elapsed().as_micros() as i64 - record.decode_key::<i64>()?)?;
                         consumer.acknowledge(&record, Acknowledge::Accept)?;
                     }
                 }
@@ -136,15 +136,15 @@ impl Queue {
             });
         }
         let producer = Producer::builder(&self.bootstrap).set("linger.ms", 0).connect().await?;
-        let mut pace = interval(Duration::from_millis(5));
+        let mut ticker = interval(Duration::from_millis(5));
         let mut micros = Vec::new();
         // The first second is discarded, because the sessions are still opening.
         while micros.len() < records + 200 {
-            pace.tick().await;
+            ticker.tick().await;
             let record =
                 Record::to(&self.topic).key(origin.elapsed().as_micros() as i64).value(&[0; 1024][..]);
             producer.enqueue(record).await?;
-            micros.extend(told.try_iter());
+            micros.extend(receiver.try_iter());
         }
         let micros = &mut micros[200..];
         micros.sort_unstable();
@@ -162,12 +162,12 @@ impl Queue {
         };
         run()?;
         let mut consumer = self.explicit_member(100_000).connect().await?;
-        let mut taken = 0;
-        while taken < records
-            && let Some(more) = consumer.poll().await?
+        let mut consumed = 0;
+        while consumed < records
+            && let Some(polled) = consumer.poll().await?
         {
-            taken += more.len();
-            let mut odd = more.iter().filter(|record| record.offset() % 2 == 1);
+            consumed += polled.len();
+            let mut odd = polled.iter().filter(|record| record.offset() % 2 == 1);
             odd.try_for_each(|record| consumer.acknowledge(&record, Acknowledge::Accept))?;
             consumer.commit().await?;
         }

@@ -14,7 +14,7 @@ use klamm_cluster::image::{MetadataImage, QuotaEntity};
 use klamm_cluster::quota::Quota;
 use klamm_host::{Host, Pool};
 use klamm_protocol::time::MonoMs;
-use klamm_security::acl::Asker;
+use klamm_security::acl::ClientIdentity;
 use klamm_security::quota::{Bucket, Quotas};
 
 use crate::observability::activity::ClientCounts;
@@ -25,7 +25,7 @@ const SHARE_THROTTLE_MS_MAX: u64 = 500;
 /// The quota state of one connection under one client id. The default value belongs to no client and limits
 /// nothing.
 #[derive(Default)]
-pub(crate) struct Account {
+pub(crate) struct QuotaAccount {
     /// The quota settings from which the buckets were selected.
     settings: Option<OrdMap<QuotaEntity, OrdMap<Arc<str>, f64>>>,
     buckets: [Option<Arc<Bucket>>; 4],
@@ -52,20 +52,20 @@ pub(crate) enum FetchPayment {
     InAdvance { throttle_ms: u32 },
 }
 
-impl Account {
+impl QuotaAccount {
     pub(crate) fn open(
         quotas: &Quotas,
         image: &MetadataImage,
-        asker: &Asker,
+        identity: &ClientIdentity,
         client_id: &str,
         counts: Arc<ClientCounts>,
         now: MonoMs,
     ) -> Self {
-        let is_within = [Asker::MONITOR, Asker::REGISTRY].contains(&&*asker.principal);
+        let is_internal = [ClientIdentity::MONITOR, ClientIdentity::REGISTRY].contains(&&*identity.principal);
         Self {
             settings: Some(image.quotas().clone()),
-            buckets: Quota::OF_CLIENTS.map(|quota| {
-                quotas.of_client(image, quota, asker.name(), client_id, now).filter(|_| !is_within)
+            buckets: Quota::CLIENT_QUOTAS.map(|quota| {
+                quotas.client_bucket(image, quota, identity.name(), client_id, now).filter(|_| !is_internal)
             }),
             window_ms: quotas.window_ms,
             is_node: false.into(),
@@ -78,13 +78,13 @@ impl Account {
     }
 
     /// Returns true if the account was opened with the quota settings in `image`.
-    pub(crate) fn follows(&self, image: &MetadataImage) -> bool {
+    pub(crate) fn is_current(&self, image: &MetadataImage) -> bool {
         self.settings.as_ref().is_some_and(|settings| settings.ptr_eq(image.quotas()))
     }
 
     /// Records that the peer has made a request that only nodes may make. Its request time is then not
     /// charged, because a default quota would otherwise delay replication and transactions.
-    pub(crate) fn note_node(&self) {
+    pub(crate) fn mark_as_node(&self) {
         self.is_node.store(true, Ordering::Relaxed);
     }
 
@@ -95,13 +95,13 @@ impl Account {
         // The request quota also delays heartbeats, so its throttle time is capped at one window.
         let throttle_ms = if quota == Quota::Request { owed_ms.min(self.window_ms) } else { owed_ms };
         if throttle_ms > 0 {
-            self.counts.note_throttle(quota, throttle_ms);
+            self.counts.record_throttle(quota, throttle_ms);
         }
         throttle_ms
     }
 
     /// Charges the thread time since `began_us` to the request quota. The client's next request pays for it.
-    pub(crate) fn note_work(&self, host: &impl Host, began_us: u64) {
+    pub(crate) fn charge_thread_time(&self, host: &impl Host, began_us: u64) {
         if let Some(bucket) = self.bucket(Quota::Request) {
             let now_us = host.mono_us();
             bucket.spend((now_us - began_us) as f64, MonoMs(now_us / 1_000));
@@ -111,9 +111,9 @@ impl Account {
     /// Runs `work` outside the connection's task, and charges its time to the client.
     pub(crate) fn timed<T>(&self, host: &impl Host, work: impl FnOnce() -> T) -> T {
         let began_us = self.bucket(Quota::Request).map(|_| host.mono_us());
-        let done = work();
-        began_us.inspect(|began_us| self.note_work(host, *began_us));
-        done
+        let result = work();
+        began_us.inspect(|began_us| self.charge_thread_time(host, *began_us));
+        result
     }
 
     /// Like [`QuotaAccount::timed`], but runs `work` on a thread of `pool`.
@@ -124,15 +124,15 @@ impl Account {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
         let account = self.clone();
-        let its_host = host.clone();
-        host.offload(pool, move || account.timed(&its_host, work)).await
+        let worker_host = host.clone();
+        host.offload(pool, move || account.timed(&worker_host, work)).await
     }
 
     /// Returns how many bytes a fetch can take and still pay for within one window. The result is at least 1,
     /// which is enough to get one batch.
     pub(crate) fn fetch_bytes_max(&self, host: &impl Host) -> u64 {
-        let soon = || host.mono().plus_ms(self.window_ms.into());
-        self.bucket(Quota::Fetch).map_or(u64::MAX, |bucket| (bucket.credit(soon()) as u64).max(1))
+        let window_end = || host.mono().plus_ms(self.window_ms.into());
+        self.bucket(Quota::Fetch).map_or(u64::MAX, |bucket| (bucket.credit(window_end()) as u64).max(1))
     }
 
     /// Charges a fetch that found `bytes` of records.
@@ -186,8 +186,8 @@ impl Account {
 
     /// Starts the accounting for a request that creates or deletes partitions. `may_be_rejected` is true if
     /// the request's version supports `THROTTLING_QUOTA_EXCEEDED`.
-    pub(crate) fn mutations(&self, may_be_refused: bool, now: MonoMs) -> Mutations<'_> {
-        Mutations { account: self, may_be_refused, now, admitted_count: 0, has_refused: false }
+    pub(crate) fn mutations(&self, may_be_rejected: bool, now: MonoMs) -> MutationCharges<'_> {
+        MutationCharges { account: self, may_be_rejected, now, admitted_count: 0, has_rejected: false }
     }
 
     fn bucket(&self, quota: Quota) -> Option<&Bucket> {
@@ -197,7 +197,7 @@ impl Account {
     }
 }
 
-impl Drop for Account {
+impl Drop for QuotaAccount {
     /// Refunds the records that the connection paid for and never received.
     fn drop(&mut self) {
         let prepaid_bytes = *self.prepaid_bytes.get_mut();
@@ -212,20 +212,20 @@ impl Drop for Account {
 ///
 /// They are charged before the request goes to the controller, so that many connections cannot get more than
 /// a single one. Mutations that the controller rejects are refunded.
-pub(crate) struct Mutations<'a> {
-    account: &'a Account,
-    may_be_refused: bool,
+pub(crate) struct MutationCharges<'a> {
+    account: &'a QuotaAccount,
+    may_be_rejected: bool,
     now: MonoMs,
     admitted_count: u64,
-    has_refused: bool,
+    has_rejected: bool,
 }
 
-impl Mutations<'_> {
+impl MutationCharges<'_> {
     /// Returns true if a change to `count` partitions of a topic may proceed, and charges for it.
     pub(crate) fn admit(&mut self, count: u64) -> bool {
         let Some(bucket) = self.account.bucket(Quota::Mutation).filter(|_| count > 0) else { return true };
-        if self.may_be_refused && bucket.spend(0.0, self.now) > 0 {
-            self.has_refused = true;
+        if self.may_be_rejected && bucket.spend(0.0, self.now) > 0 {
+            self.has_rejected = true;
             return false;
         }
         bucket.spend(count as f64, self.now);
@@ -238,7 +238,7 @@ impl Mutations<'_> {
     pub(crate) fn settle(self, done_count: u64) -> i32 {
         let Some(bucket) = self.account.bucket(Quota::Mutation) else { return 0 };
         bucket.spend(-(self.admitted_count.saturating_sub(done_count) as f64), self.now);
-        let is_told = self.has_refused || !self.may_be_refused;
-        if is_told { self.account.charge(Quota::Mutation, 0, || self.now).cast_signed() } else { 0 }
+        let reports_throttle = self.has_rejected || !self.may_be_rejected;
+        if reports_throttle { self.account.charge(Quota::Mutation, 0, || self.now).cast_signed() } else { 0 }
     }
 }

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
-use klamm_storage::read::plan::{FetchKey, FetchWanted};
+use klamm_storage::read::plan::{FetchKey, FetchParams};
 
 /// A session that has been unused for this long may be evicted for a new one. This is Kafka's
 /// `min.incremental.fetch.session.eviction.ms`, which is also a constant there.
@@ -36,16 +36,16 @@ const FINAL_EPOCH: i32 = -1;
 
 /// The offsets of a partition that were last sent to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Told {
+struct SentOffsets {
     high_watermark: i64,
     log_start_offset: i64,
 }
 
 #[derive(Clone, Debug)]
-struct Cached {
+struct CachedPartition {
     key: FetchKey,
-    wanted: FetchWanted,
-    told: Option<Told>,
+    params: FetchParams,
+    last_sent: Option<SentOffsets>,
 }
 
 /// The partitions of one session, in order.
@@ -53,24 +53,24 @@ struct Cached {
 pub(crate) struct SessionState {
     next_epoch: i32,
     uses_topic_ids: bool,
-    next_place: u64,
-    places: BTreeMap<FetchKey, u64>,
-    order: BTreeMap<u64, Cached>,
+    next_position: u64,
+    positions: BTreeMap<FetchKey, u64>,
+    order: BTreeMap<u64, CachedPartition>,
 }
 
 /// Removes duplicate partitions. The last entry for a partition wins, and takes the position of the first.
-pub(crate) fn each_once(mut wanted: Vec<(FetchKey, FetchWanted)>) -> Vec<(FetchKey, FetchWanted)> {
+pub(crate) fn dedup_partitions(mut partitions: Vec<(FetchKey, FetchParams)>) -> Vec<(FetchKey, FetchParams)> {
     // Fast path: clients usually send the partitions sorted.
-    if wanted.is_sorted_by(|(one, _), (next, _)| one < next) {
-        return wanted;
+    if partitions.is_sorted_by(|(one, _), (next, _)| one < next) {
+        return partitions;
     }
-    let mut keys: Vec<&FetchKey> = wanted.iter().map(|(key, _)| key).collect();
+    let mut keys: Vec<&FetchKey> = partitions.iter().map(|(key, _)| key).collect();
     keys.sort_unstable();
     if !keys.is_sorted_by(|one, next| one < next) {
-        let mut last: BTreeMap<FetchKey, FetchWanted> = wanted.iter().cloned().collect_ordered();
-        wanted.retain_mut(|(key, wanted)| last.remove(key).map(|last| *wanted = last).is_some());
+        let mut last: BTreeMap<FetchKey, FetchParams> = partitions.iter().cloned().collect_ordered();
+        partitions.retain_mut(|(key, params)| last.remove(key).map(|last| *params = last).is_some());
     }
-    wanted
+    partitions
 }
 
 /// The reason why a session request is rejected.
@@ -101,7 +101,7 @@ pub(crate) struct SessionRequest {
     pub(crate) session_id: i32,
     pub(crate) epoch: i32,
     pub(crate) uses_topic_ids: bool,
-    pub(crate) wanted: Vec<(FetchKey, FetchWanted)>,
+    pub(crate) partitions: Vec<(FetchKey, FetchParams)>,
     pub(crate) forgotten: Vec<FetchKey>,
     /// The size that this request may grow its session to.
     pub(crate) partition_count_max: usize,
@@ -137,36 +137,36 @@ impl FetchSessions {
         &self,
         now: MonoMs,
         request: SessionRequest,
-        mut draw: impl FnMut() -> i32,
-    ) -> Result<(FetchContext, Vec<(FetchKey, FetchWanted)>), SessionError> {
+        mut random_id: impl FnMut() -> i32,
+    ) -> Result<(FetchContext, Vec<(FetchKey, FetchParams)>), SessionError> {
         let mut by_id = self.by_id.lock().expect("lock is not poisoned");
         if request.epoch == FINAL_EPOCH || request.epoch == INITIAL_EPOCH {
             by_id.remove(&request.session_id);
             if request.epoch == FINAL_EPOCH
-                || request.wanted.is_empty()
-                || request.wanted.len() > request.partition_count_max
-                || !make_room(&mut by_id, self.slots_max, request.wanted.len(), now)
+                || request.partitions.is_empty()
+                || request.partitions.len() > request.partition_count_max
+                || !evict_to_fit(&mut by_id, self.slots_max, request.partitions.len(), now)
             {
-                return Ok((FetchContext::Sessionless, request.wanted));
+                return Ok((FetchContext::Sessionless, request.partitions));
             }
             let session_id = loop {
-                let id = draw();
+                let id = random_id();
                 if id > 0 && !by_id.contains_key(&id) {
                     break id;
                 }
             };
             let mut state =
                 SessionState { next_epoch: 1, uses_topic_ids: request.uses_topic_ids, ..Default::default() };
-            for (key, wanted) in &request.wanted {
-                state.put(key.clone(), wanted.clone());
+            for (key, params) in &request.partitions {
+                state.put(key.clone(), params.clone());
             }
             let session = Arc::new(Mutex::new(state));
-            let partition_count = request.wanted.len();
+            let partition_count = request.partitions.len();
             by_id.insert(
                 session_id,
                 Slot { session: session.clone(), last_used: now, opened: now, partition_count },
             );
-            return Ok((FetchContext::Full { session_id, session }, request.wanted));
+            return Ok((FetchContext::Full { session_id, session }, request.partitions));
         }
         let slot = by_id.get_mut(&request.session_id).ok_or(SessionError::NotFound)?;
         slot.last_used = now;
@@ -184,8 +184,8 @@ impl FetchSessions {
         for key in &request.forgotten {
             state.forget(key);
         }
-        for (key, wanted) in request.wanted {
-            state.put(key, wanted);
+        for (key, params) in request.partitions {
+            state.put(key, params);
         }
         if state.order.is_empty() {
             // The session is empty. As in Kafka, the client gets session id 0 and starts over.
@@ -194,7 +194,7 @@ impl FetchSessions {
             return Ok((FetchContext::Sessionless, Vec::new()));
         }
         let all: Vec<_> =
-            state.order.values().map(|cached| (cached.key.clone(), cached.wanted.clone())).collect();
+            state.order.values().map(|cached| (cached.key.clone(), cached.params.clone())).collect();
         drop(state);
         if all.len() != count_before {
             self.resize(request.session_id, all.len(), request.partition_count_max)?;
@@ -230,22 +230,22 @@ impl FetchContext {
     }
 
     /// Returns true if the partition belongs in the response, and records what the client is sent.
-    pub(crate) fn tell(&self, key: &FetchKey, answer: Answer) -> bool {
+    pub(crate) fn update_partition(&self, key: &FetchKey, result: PartitionFetchSummary) -> bool {
         let (session, is_incremental) = match self {
             Self::Sessionless => return true,
             Self::Full { session, .. } => (session, false),
             Self::Incremental { session, .. } => (session, true),
         };
-        session.lock().expect("lock is not poisoned").tell(key, answer) || !is_incremental
+        session.lock().expect("lock is not poisoned").update_partition(key, result) || !is_incremental
     }
 }
 
 /// The parts of a partition's fetch result that matter to a session.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct PartitionFetchSummary {
     pub(crate) has_records: bool,
     /// True for an error, a diverging epoch or a preferred replica. These are always sent.
-    pub(crate) is_special: bool,
+    pub(crate) must_send: bool,
     /// True for an error. The partition's next result is then sent, whatever it contains.
     pub(crate) is_error: bool,
     pub(crate) high_watermark: i64,
@@ -253,37 +253,37 @@ pub(crate) struct Answer {
 }
 
 impl SessionState {
-    fn put(&mut self, key: FetchKey, wanted: FetchWanted) {
-        if let Some(cached) = self.places.get(&key).and_then(|place| self.order.get_mut(place)) {
-            cached.wanted = wanted;
+    fn put(&mut self, key: FetchKey, params: FetchParams) {
+        if let Some(cached) = self.positions.get(&key).and_then(|position| self.order.get_mut(position)) {
+            cached.params = params;
             return;
         }
-        let place = self.next_place;
-        self.next_place += 1;
-        self.places.insert(key.clone(), place);
-        self.order.insert(place, Cached { key, wanted, told: None });
+        let position = self.next_position;
+        self.next_position += 1;
+        self.positions.insert(key.clone(), position);
+        self.order.insert(position, CachedPartition { key, params, last_sent: None });
     }
 
     fn forget(&mut self, key: &FetchKey) {
-        if let Some(place) = self.places.remove(key) {
-            self.order.remove(&place);
+        if let Some(position) = self.positions.remove(key) {
+            self.order.remove(&position);
         }
     }
 
-    fn tell(&mut self, key: &FetchKey, answer: Answer) -> bool {
-        let Some(place) = self.places.get(key).copied() else { return true };
-        let Some(mut cached) = self.order.remove(&place) else { return true };
-        let now_told =
-            Told { high_watermark: answer.high_watermark, log_start_offset: answer.log_start_offset };
-        let is_new = answer.has_records || answer.is_special || cached.told != Some(now_told);
-        cached.told = if answer.is_error { None } else { Some(now_told) };
-        let mut new_place = place;
-        if answer.has_records {
-            new_place = self.next_place;
-            self.next_place += 1;
-            self.places.insert(cached.key.clone(), new_place);
+    fn update_partition(&mut self, key: &FetchKey, result: PartitionFetchSummary) -> bool {
+        let Some(position) = self.positions.get(key).copied() else { return true };
+        let Some(mut cached) = self.order.remove(&position) else { return true };
+        let offsets =
+            SentOffsets { high_watermark: result.high_watermark, log_start_offset: result.log_start_offset };
+        let is_new = result.has_records || result.must_send || cached.last_sent != Some(offsets);
+        cached.last_sent = if result.is_error { None } else { Some(offsets) };
+        let mut new_position = position;
+        if result.has_records {
+            new_position = self.next_position;
+            self.next_position += 1;
+            self.positions.insert(cached.key.clone(), new_position);
         }
-        self.order.insert(new_place, cached);
+        self.order.insert(new_position, cached);
         is_new
     }
 }
@@ -293,21 +293,21 @@ impl SessionState {
 /// The least recently used session is evicted if it has been idle for longer than [`EVICTION_MS`]. Otherwise
 /// the smallest session that is older than that is evicted, provided that it is smaller than the new one and
 /// therefore saves less traffic.
-fn make_room(by_id: &mut BTreeMap<i32, Slot>, slots_max: usize, size: usize, now: MonoMs) -> bool {
-    let has_room = |by_id: &BTreeMap<i32, Slot>| {
+fn evict_to_fit(by_id: &mut BTreeMap<i32, Slot>, slots_max: usize, size: usize, now: MonoMs) -> bool {
+    let has_capacity = |by_id: &BTreeMap<i32, Slot>| {
         by_id.len() < slots_max && partition_count(by_id) + size <= PARTITIONS_MAX
     };
-    if has_room(by_id) {
+    if has_capacity(by_id) {
         return true;
     }
     let oldest = by_id.iter().min_by_key(|(_, slot)| slot.last_used).map(|(id, slot)| (*id, slot.last_used));
     let unused = oldest.filter(|(_, last_used)| now.since_ms(*last_used) > EVICTION_MS).map(|(id, _)| id);
     let evicted = unused.or_else(|| {
-        let settled = by_id.iter().filter(|(_, slot)| now.since_ms(slot.opened) > EVICTION_MS);
-        let smallest = settled.map(|(id, slot)| (slot.partition_count, *id)).min();
+        let old_enough = by_id.iter().filter(|(_, slot)| now.since_ms(slot.opened) > EVICTION_MS);
+        let smallest = old_enough.map(|(id, slot)| (slot.partition_count, *id)).min();
         smallest.filter(|(smallest, _)| *smallest < size).map(|(_, id)| id)
     });
-    evicted.is_some_and(|id| by_id.remove(&id).is_some()) && has_room(by_id)
+    evicted.is_some_and(|id| by_id.remove(&id).is_some()) && has_capacity(by_id)
 }
 
 fn partition_count(by_id: &BTreeMap<i32, Slot>) -> usize {
@@ -324,8 +324,8 @@ mod tests {
         FetchKey { topic_id: TopicId::default(), topic: "t".into(), partition: PartitionIndex(partition) }
     }
 
-    fn wanted(offset: i64) -> FetchWanted {
-        FetchWanted {
+    fn fetch_params(offset: i64) -> FetchParams {
+        FetchParams {
             fetch_offset: offset,
             bytes_max: 1,
             current_leader_epoch: -1,
@@ -340,16 +340,22 @@ mod tests {
             session_id,
             epoch,
             uses_topic_ids: false,
-            wanted: partitions.iter().map(|(p, offset)| (key(*p), wanted(*offset))).collect(),
+            partitions: partitions.iter().map(|(p, offset)| (key(*p), fetch_params(*offset))).collect(),
             forgotten: forgotten.iter().map(|p| key(*p)).collect(),
         }
     }
 
-    fn quiet(high_watermark: i64) -> Answer {
-        Answer { has_records: false, is_special: false, is_error: false, high_watermark, log_start_offset: 0 }
+    fn empty_result(high_watermark: i64) -> PartitionFetchSummary {
+        PartitionFetchSummary {
+            has_records: false,
+            must_send: false,
+            is_error: false,
+            high_watermark,
+            log_start_offset: 0,
+        }
     }
 
-    fn order(partitions: &[(FetchKey, FetchWanted)]) -> Vec<(i32, i64)> {
+    fn order(partitions: &[(FetchKey, FetchParams)]) -> Vec<(i32, i64)> {
         partitions.iter().map(|(key, wanted)| (key.partition.0, wanted.fetch_offset)).collect()
     }
 
@@ -362,13 +368,18 @@ mod tests {
         assert_eq!(context.session_id(), 9);
         assert_eq!(order(&all), [(0, 5), (1, 6), (2, 7)]);
         for partition in 0..3 {
-            assert!(context.tell(&key(partition), quiet(1)), "a full response includes every partition");
+            assert!(
+                context.update_partition(&key(partition), empty_result(1)),
+                "a full response includes every partition"
+            );
         }
         let (context, all) = sessions.resolve(now, request(9, 1, &[(1, 8)], &[2]), || 0).unwrap();
         assert_eq!(order(&all), [(0, 5), (1, 8)]);
-        assert!(!context.tell(&key(0), quiet(1)), "nothing changed");
-        assert!(context.tell(&key(1), quiet(2)), "the high watermark changed");
-        assert!(context.tell(&key(0), Answer { has_records: true, ..quiet(1) }));
+        assert!(!context.update_partition(&key(0), empty_result(1)), "nothing changed");
+        assert!(context.update_partition(&key(1), empty_result(2)), "the high watermark changed");
+        assert!(
+            context.update_partition(&key(0), PartitionFetchSummary { has_records: true, ..empty_result(1) })
+        );
         let (_, all) = sessions.resolve(now, request(9, 2, &[], &[]), || 0).unwrap();
         assert_eq!(order(&all), [(1, 8), (0, 5)], "a partition that returned records moves to the end");
     }
@@ -377,12 +388,12 @@ mod tests {
     fn errors_are_always_sent_and_so_is_the_next_result() {
         let sessions = FetchSessions::new(10);
         let (context, _) = sessions.resolve(MonoMs(0), request(0, 0, &[(0, 0)], &[]), || 4).unwrap();
-        let error = Answer { is_special: true, is_error: true, ..quiet(-1) };
-        assert!(context.tell(&key(0), error));
+        let error = PartitionFetchSummary { must_send: true, is_error: true, ..empty_result(-1) };
+        assert!(context.update_partition(&key(0), error));
         let (context, _) = sessions.resolve(MonoMs(0), request(4, 1, &[], &[]), || 0).unwrap();
-        assert!(context.tell(&key(0), error));
-        assert!(context.tell(&key(0), quiet(-1)));
-        assert!(!context.tell(&key(0), quiet(-1)));
+        assert!(context.update_partition(&key(0), error));
+        assert!(context.update_partition(&key(0), empty_result(-1)));
+        assert!(!context.update_partition(&key(0), empty_result(-1)));
     }
 
     #[test]
@@ -396,14 +407,18 @@ mod tests {
     #[test]
     fn invalid_session_ids_and_epochs_are_rejected() {
         let sessions = FetchSessions::new(10);
-        let refused = |r| sessions.resolve(MonoMs(0), r, || 3).err();
-        assert_eq!(refused(request(3, 1, &[], &[])), Some(SessionError::NotFound));
-        assert_eq!(refused(request(0, 0, &[(0, 0)], &[])), None);
-        assert_eq!(refused(request(3, 2, &[], &[])), Some(SessionError::InvalidEpoch));
+        let error_for = |r| sessions.resolve(MonoMs(0), r, || 3).err();
+        assert_eq!(error_for(request(3, 1, &[], &[])), Some(SessionError::NotFound));
+        assert_eq!(error_for(request(0, 0, &[(0, 0)], &[])), None);
+        assert_eq!(error_for(request(3, 2, &[], &[])), Some(SessionError::InvalidEpoch));
         let by_id = SessionRequest { uses_topic_ids: true, ..request(3, 1, &[], &[]) };
-        assert_eq!(refused(by_id), Some(SessionError::TopicIdError));
-        assert_eq!(refused(request(3, -1, &[], &[])), None);
-        assert_eq!(refused(request(3, 1, &[], &[])), Some(SessionError::NotFound), "the session was closed");
+        assert_eq!(error_for(by_id), Some(SessionError::TopicIdError));
+        assert_eq!(error_for(request(3, -1, &[], &[])), None);
+        assert_eq!(
+            error_for(request(3, 1, &[], &[])),
+            Some(SessionError::NotFound),
+            "the session was closed"
+        );
     }
 
     #[test]
@@ -411,12 +426,12 @@ mod tests {
         let sessions = FetchSessions::new(2);
         let mut next = 0;
         let mut open = |now, size| {
-            let draw = || {
+            let next_id = || {
                 next += 1;
                 next
             };
             let partitions: Vec<_> = (0..size).map(|partition| (partition, 0)).collect();
-            sessions.resolve(MonoMs(now), request(0, 0, &partitions, &[]), draw).unwrap().0.session_id()
+            sessions.resolve(MonoMs(now), request(0, 0, &partitions, &[]), next_id).unwrap().0.session_id()
         };
         assert_eq!((open(0, 3), open(0, 2)), (1, 2));
         for (session, epoch) in [(1, 1), (2, 1)] {
@@ -425,19 +440,20 @@ mod tests {
         assert_eq!(open(EVICTION_MS, 9), 0, "both sessions are too new to evict");
         assert_eq!(open(EVICTION_MS + 1, 2), 0, "no larger than the smallest");
         assert_eq!(open(EVICTION_MS + 1, 3), 3);
-        let refused = sessions.resolve(MonoMs(EVICTION_MS + 1), request(2, 2, &[], &[]), || 0).err();
-        assert_eq!(refused, Some(SessionError::NotFound));
+        let error = sessions.resolve(MonoMs(EVICTION_MS + 1), request(2, 2, &[], &[]), || 0).err();
+        assert_eq!(error, Some(SessionError::NotFound));
     }
 
     #[test]
     fn the_last_entry_for_a_duplicate_partition_wins() {
-        let named = |partitions: &[(i32, i64)]| {
-            let wanted = partitions.iter().map(|(partition, offset)| (key(*partition), wanted(*offset)));
-            order(&each_once(wanted.collect()))
+        let deduped = |partitions: &[(i32, i64)]| {
+            let entries =
+                partitions.iter().map(|(partition, offset)| (key(*partition), fetch_params(*offset)));
+            order(&dedup_partitions(entries.collect()))
         };
-        assert_eq!(named(&[(0, 1), (1, 2)]), [(0, 1), (1, 2)]);
-        assert_eq!(named(&[(1, 2), (0, 1)]), [(1, 2), (0, 1)]);
-        assert_eq!(named(&[(1, 2), (0, 1), (1, 3), (1, 4)]), [(1, 4), (0, 1)]);
+        assert_eq!(deduped(&[(0, 1), (1, 2)]), [(0, 1), (1, 2)]);
+        assert_eq!(deduped(&[(1, 2), (0, 1)]), [(1, 2), (0, 1)]);
+        assert_eq!(deduped(&[(1, 2), (0, 1), (1, 3), (1, 4)]), [(1, 4), (0, 1)]);
     }
 
     #[test]
@@ -445,11 +461,11 @@ mod tests {
         let sessions = FetchSessions::new(1);
         let mut next = 0;
         let mut open = |now| {
-            let draw = || {
+            let next_id = || {
                 next += 1;
                 next
             };
-            sessions.resolve(MonoMs(now), request(0, 0, &[(0, 0)], &[]), draw).unwrap().0.session_id()
+            sessions.resolve(MonoMs(now), request(0, 0, &[(0, 0)], &[]), next_id).unwrap().0.session_id()
         };
         assert_eq!(open(0), 1);
         assert_eq!(open(EVICTION_MS), 0);

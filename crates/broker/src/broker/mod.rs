@@ -20,32 +20,32 @@ use klamm_security::quota::Quotas;
 
 use crate::broker::fetch_sessions::FetchSessions;
 use crate::broker::producer_ids::ProducerIds;
-use crate::broker::share_partitions::InFlight;
+use crate::broker::share_partitions::SharePartitionManager;
 use crate::config::BrokerConfig;
 use crate::coordinator::BrokerCoordinators;
 use crate::kraft::client::ControllerClient;
 use crate::kraft::follower::FollowerHandle;
 use crate::kraft::membership::Membership;
-use crate::observability::activity::Activity;
+use crate::observability::activity::ClientActivity;
 use crate::observability::exposition::Exposition;
 use crate::observability::metrics::{Metrics, TopicLabel};
 use crate::observability::telemetry::Telemetry;
-use crate::peers::brokers::Brokers;
-use crate::request::limits::connections::{Allowed, ConnectionLimits};
+use crate::peers::brokers::BrokerClient;
+use crate::request::limits::concurrency::OwnerPermits;
+use crate::request::limits::connections::{ConnectionCaps, ConnectionLimits};
 use crate::request::limits::fair::FairBudget;
 use crate::request::limits::ip_overrides::IpOverrides;
 use crate::request::limits::memory::MemoryBudget;
-use crate::request::limits::turns::Turns;
 use crate::request::limits::unfinished::UnfinishedRequests;
-use crate::security::{Authorizing, Security};
+use crate::security::{AuthorizerCache, NodeSecurity};
 use klamm_host::Host;
 use klamm_storage::isr_changes::IsrChanges;
 use klamm_storage::log_dirs::LogDirs;
 use klamm_storage::partition::registry::TopicIndex;
-use klamm_storage::partition::{Complaints, Partition};
+use klamm_storage::partition::{ErrorThrottle, Partition};
 use klamm_storage::read::buffers::ReadBuffers;
 use klamm_storage::removals::Removals;
-use klamm_storage::shared::SharedPartitions;
+use klamm_storage::shared::ReplicatedPartitions;
 use klamm_storage::throttle::Throttle;
 
 /// The node id that means "no node".
@@ -62,40 +62,40 @@ pub struct Broker<H: Host> {
     pub(crate) cluster_id: String,
     pub(crate) image: Arc<ArcSwap<MetadataImage>>,
     pub(crate) topics: Arc<ArcSwap<TopicIndex>>,
-    pub(crate) layers: Arc<ArcSwap<ConfigLayers>>,
+    pub(crate) config_layers: Arc<ArcSwap<ConfigLayers>>,
     pub(crate) controller: ControllerClient<H>,
-    pub(crate) security: Arc<Security>,
+    pub(crate) security: Arc<NodeSecurity>,
     /// `None` if authorization is disabled.
-    pub(crate) authorizing: Option<Authorizing>,
-    pub(crate) brokers: Brokers<H>,
+    pub(crate) authorizing: Option<AuthorizerCache>,
+    pub(crate) brokers: BrokerClient<H>,
     /// Present if the cluster's controllers are other nodes.
     pub(crate) membership: Option<Membership>,
     pub(crate) follower: FollowerHandle,
     pub(crate) producer_ids: ProducerIds,
     pub(crate) fetch_sessions: FetchSessions,
-    pub(crate) in_flight: Arc<InFlight>,
+    pub(crate) share_partitions: Arc<SharePartitionManager>,
     pub(crate) read_buffers: Arc<ReadBuffers>,
     pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) response_memory: Arc<FairBudget>,
-    pub(crate) turns: Turns,
-    pub(crate) limits: Arc<ConnectionLimits>,
-    pub(crate) unfinished: Arc<UnfinishedRequests>,
+    pub(crate) turns: OwnerPermits,
+    pub(crate) connection_limits: Arc<ConnectionLimits>,
+    pub(crate) unfinished_requests: Arc<UnfinishedRequests>,
     pub(crate) ip_overrides: IpOverrides,
     /// Enforces the broker-wide `max.connection.creation.rate`.
-    pub(crate) beginnings: Mutex<Throttle>,
+    pub(crate) connection_rate: Mutex<Throttle>,
     pub(crate) metrics: Metrics,
     pub(crate) quotas: Quotas,
-    pub(crate) activity: Activity,
+    pub(crate) activity: ClientActivity,
     pub(crate) telemetry: Telemetry,
     pub(crate) dirs: Arc<LogDirs>,
     pub(crate) removals: Arc<Removals>,
-    pub(crate) shared: Arc<SharedPartitions>,
+    pub(crate) replicated_partitions: Arc<ReplicatedPartitions>,
     pub(crate) isr_changes: IsrChanges,
     pub(crate) coordinators: Arc<BrokerCoordinators<H>>,
     /// Rate-limits log messages about topics that clients request but that cannot be created.
-    pub(crate) creation_complaints: Complaints,
+    pub(crate) creation_log_throttle: ErrorThrottle,
     /// Rate-limits log messages about long ids that are omitted from list responses.
-    pub(crate) list_complaints: Complaints,
+    pub(crate) listing_log_throttle: ErrorThrottle,
     pub(crate) is_stopping: AtomicBool,
 }
 
@@ -106,9 +106,9 @@ impl<H: Host> Broker<H> {
         let metrics = &self.metrics;
         // Each scrape rebuilds the log size series. Without the lock, a concurrent scrape could see only some
         // of them.
-        let _turn = metrics.scrape.lock().expect("lock is not poisoned");
+        let _guard = metrics.scrape.lock().expect("lock is not poisoned");
         let as_gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        metrics.connections.set(as_gauge(self.limits.count()));
+        metrics.connections.set(as_gauge(self.connection_limits.count()));
         metrics.fetch_sessions.set(as_gauge(self.fetch_sessions.count()));
         metrics.request_memory_bytes.set(as_gauge(self.memory.used_bytes()));
         let image = self.image.load();
@@ -127,7 +127,8 @@ impl<H: Host> Broker<H> {
         metrics.log_size_bytes.clear();
         for topic in self.topics.load().topics() {
             let partitions = topic.partitions.load();
-            let size_bytes: u64 = partitions.iter().flatten().map(|one| one.view.size_bytes()).sum();
+            let size_bytes: u64 =
+                partitions.iter().flatten().map(|partition| partition.view.size_bytes()).sum();
             let label = TopicLabel { topic: topic.name.to_string() };
             metrics.log_size_bytes.get_or_create(&label).set(i64::try_from(size_bytes).unwrap_or(i64::MAX));
         }
@@ -138,15 +139,15 @@ impl<H: Host> Broker<H> {
     fn render_labelled(&self) -> String {
         let mut out = Exposition::default();
         self.activity.render(&mut out);
-        self.in_flight.render(&mut out);
+        self.share_partitions.render(&mut out);
         self.security.render(&mut out, self.host.wall());
         out.family("denials", "counter", "Authorization checks that were denied");
-        out.sample("_total", &[], self.authorizing.as_ref().map_or(0, Authorizing::denial_count));
+        out.sample("_total", &[], self.authorizing.as_ref().map_or(0, AuthorizerCache::denial_count));
         self.telemetry.series().render(&mut out, self.host.mono());
         out.family("flush_seconds", "summary", "Number and duration of flushes that a caller waited for");
         for dir in self.dirs.states() {
-            let [count, took_us] = dir.flushes();
-            out.timed(&[("directory", &dir.path.to_string_lossy())], count, took_us);
+            let [count, took_us] = dir.commit_stats();
+            out.count_and_sum(&[("directory", &dir.path.to_string_lossy())], count, took_us);
         }
         out.family(
             "response_memory_bytes",
@@ -167,11 +168,13 @@ impl<H: Host> Broker<H> {
         let mut under_replicated = 0;
         let mut under_min_isr = 0;
         for topic in self.topics.load().topics() {
-            for partition in topic.partitions.load().iter().flatten().filter(|one| one.is_led()) {
-                let standing = partition.standing();
+            for partition in
+                topic.partitions.load().iter().flatten().filter(|partition| partition.is_leader())
+            {
+                let isr_status = partition.isr_status();
                 led += 1;
-                under_replicated += i64::from(standing.is_under_replicated);
-                under_min_isr += i64::from(standing.is_under_min_isr);
+                under_replicated += i64::from(isr_status.is_under_replicated);
+                under_min_isr += i64::from(isr_status.is_under_min_isr);
             }
         }
         let partitions = image.topics().values().flat_map(|topic| topic.partitions.values());
@@ -189,22 +192,22 @@ impl<H: Host> Broker<H> {
 
     /// Returns the reason why clients should not be sent to this broker, or `None` if it is ready.
     #[must_use]
-    pub fn not_ready_because(&self) -> Option<&'static str> {
+    pub fn not_ready_reason(&self) -> Option<&'static str> {
         if self.is_stopping() {
             Some("stopping")
         } else if self.controller.has_failed() {
             Some("the metadata log failed; check this node's log output, then restart it")
         } else {
-            let why = self.membership.as_ref()?.not_ready_because()?;
-            self.controller.remote()?.observed().borrow().not_ready_because().or(Some(why))
+            let reason = self.membership.as_ref()?.not_ready_reason()?;
+            self.controller.remote()?.observed().borrow().not_ready_reason().or(Some(reason))
         }
     }
 
     /// Returns the reason why it is not yet safe to restart another node, or `None` if it is safe. It is not
     /// safe while this node is not ready or has not caught up.
     #[must_use]
-    pub fn not_synced_because(&self) -> Option<String> {
-        if let Some(reason) = self.not_ready_because() {
+    pub fn not_synced_reason(&self) -> Option<String> {
+        if let Some(reason) = self.not_ready_reason() {
             return Some(reason.to_owned());
         }
         let observed = self.controller.remote()?.observed().borrow().clone();
@@ -212,11 +215,11 @@ impl<H: Host> Broker<H> {
         let is_controller =
             self.config.controller_quorum.as_ref().is_some_and(|quorum| quorum.voter.is_some());
         let voter = is_controller.then(|| ReplicaKey { node, directory: self.dirs.metadata_directory_id() });
-        if let Some(reason) = observed.not_synced_because(voter) {
+        if let Some(reason) = observed.not_synced_reason(voter) {
             return Some(reason.to_owned());
         }
-        let mut behind = observed.image.topics().values().flat_map(|topic| {
-            let is_behind = |partition: &PartitionImage| {
+        let mut out_of_sync = observed.image.topics().values().flat_map(|topic| {
+            let is_out_of_sync = |partition: &PartitionImage| {
                 let is_expected =
                     partition.replicas.contains(&node) && !partition.adding_replicas.contains(&node);
                 is_expected && !(partition.has_leader() && partition.isr.contains(&node))
@@ -224,11 +227,11 @@ impl<H: Host> Broker<H> {
             topic
                 .partitions
                 .iter()
-                .filter(move |(_, it)| is_behind(it))
+                .filter(move |(_, partition)| is_out_of_sync(partition))
                 .map(|(index, _)| (&topic.name, *index))
         });
-        let (topic, index) = behind.next()?;
-        Some(format!("out of sync in {} of its partitions, such as {topic}-{index}", 1 + behind.count()))
+        let (topic, index) = out_of_sync.next()?;
+        Some(format!("out of sync in {} of its partitions, such as {topic}-{index}", 1 + out_of_sync.count()))
     }
 
     /// Waits until this broker's own metadata lists it as unfenced.
@@ -241,24 +244,24 @@ impl<H: Host> Broker<H> {
     ///
     /// Heartbeats alone do not prove that. They continue when the disk is full, although the broker then
     /// hands over its partitions and cannot store the metadata that records the change.
-    fn trusts_its_role(&self, partition: &Partition, now: MonoMs) -> bool {
+    fn is_role_current(&self, partition: &Partition, now: MonoMs) -> bool {
         let (Some(membership), Some(controller)) = (&self.membership, self.controller.remote()) else {
             return true;
         };
         membership.is_in_contact(now)
             && partition.is_writable()
-            && controller.observed().borrow().not_synced_because(None).is_none()
+            && controller.observed().borrow().not_synced_reason(None).is_none()
     }
 
     /// Returns false if another broker may have taken over `partition` without this one knowing, for example
     /// after a long pause.
     pub(crate) fn is_leadership_recent(&self, partition: &Partition) -> bool {
-        if partition.is_alone() {
+        if partition.is_sole_replica() {
             return true;
         }
         let now = self.host.mono();
         // While no controller is reachable, fetches from the followers confirm the leadership.
-        self.trusts_its_role(partition, now)
+        self.is_role_current(partition, now)
             || partition.is_leadership_confirmed_since(now)
             || partition.followed_at().is_some_and(|at| now.since_ms(at) <= FOLLOWED_MS_MAX)
     }
@@ -266,12 +269,12 @@ impl<H: Host> Broker<H> {
     /// Returns true if no other broker led `partition` at `since`. If the controller is unreachable, this
     /// waits for the followers to confirm it.
     pub(crate) async fn confirm_leadership(&self, partition: &Partition, since: MonoMs) -> bool {
-        if partition.is_alone() {
+        if partition.is_sole_replica() {
             return true;
         }
         loop {
             let now = self.host.mono();
-            if self.trusts_its_role(partition, now) || partition.is_leadership_confirmed_since(since) {
+            if self.is_role_current(partition, now) || partition.is_leadership_confirmed_since(since) {
                 return true;
             }
             if now.since_ms(since) >= FOLLOWED_MS_MAX {
@@ -292,20 +295,20 @@ impl<H: Host> Broker<H> {
 
     /// Records a new connection, and returns when it may start under the broker's and the listener's
     /// `max.connection.creation.rate`. A burst of up to one second's worth of connections is not delayed.
-    pub(crate) fn may_begin_at(
+    pub(crate) fn throttle_new_connection(
         &self,
         listener: &str,
-        its_beginnings: &mut Throttle,
-        its_rate: usize,
+        listener_throttle: &mut Throttle,
+        listener_rate: usize,
     ) -> MonoMs {
         let now = self.host.mono();
-        let mut on_time = its_beginnings.note(1, its_rate as f64, now);
+        let mut allowed_at = listener_throttle.record(1, listener_rate as f64, now);
         if !self.is_protected(listener) {
-            let rate = self.layers.load().integer("max.connection.creation.rate").unwrap_or(i64::MAX);
-            let mut beginnings = self.beginnings.lock().expect("lock is not poisoned");
-            on_time = on_time.max(beginnings.note(1, rate as f64, now));
+            let rate = self.config_layers.load().integer("max.connection.creation.rate").unwrap_or(i64::MAX);
+            let mut broker_throttle = self.connection_rate.lock().expect("lock is not poisoned");
+            allowed_at = allowed_at.max(broker_throttle.record(1, rate as f64, now));
         }
-        MonoMs(on_time.0.saturating_sub(1_000))
+        MonoMs(allowed_at.0.saturating_sub(1_000))
     }
 
     /// Returns true if `listener` is exempt from the broker-wide limits. As in Kafka, the inter-broker
@@ -315,17 +318,17 @@ impl<H: Host> Broker<H> {
     }
 
     /// Returns the current limits from `max.connections` and related settings for a connection from `ip`.
-    pub(crate) fn allowed_connections(&self, listener: &str, ip: IpAddr) -> Allowed {
-        let layers = self.layers.load();
+    pub(crate) fn allowed_connections(&self, listener: &str, ip: IpAddr) -> ConnectionCaps {
+        let layers = self.config_layers.load();
         let count = |name| match layers.integer(name) {
             Some(count) => usize::try_from(count).unwrap_or(0),
             None => usize::MAX,
         };
         let overrides = layers.text("max.connections.per.ip.overrides").unwrap_or_default();
-        let of_ip = self.ip_overrides.count_max(&self.host, overrides, ip);
-        Allowed {
+        let ip_override = self.ip_overrides.count_max(&self.host, overrides, ip);
+        ConnectionCaps {
             count_max: if self.is_protected(listener) { usize::MAX } else { count("max.connections") },
-            per_ip_max: of_ip.unwrap_or_else(|| count("max.connections.per.ip")),
+            per_ip_max: ip_override.unwrap_or_else(|| count("max.connections.per.ip")),
         }
     }
 }

@@ -3,12 +3,12 @@
 //!
 //! **Invariant:** an id is only issued from a block that the controller allocated to this process.
 
-use klamm_cluster::controller::{BrokerIdentity, ProducerIdBlock, questions};
+use klamm_cluster::controller::{BrokerIdentity, ProducerIdBlock, requests};
 use klamm_protocol::ids::ProducerId;
 use tokio::sync::Mutex;
 
 use crate::kraft::client::ControllerClient;
-use crate::kraft::error::Unanswered;
+use crate::kraft::error::ControllerCallError;
 use klamm_host::Host;
 
 /// The remaining ids of the current block.
@@ -33,11 +33,12 @@ impl ProducerIds {
     pub(crate) async fn next<H: Host>(
         &self,
         controller: &ControllerClient<H>,
-    ) -> Result<ProducerId, Unanswered> {
+    ) -> Result<ProducerId, ControllerCallError> {
         let mut block = self.block.lock().await;
         if block.next == block.end {
-            let given = controller.ask(questions::allocate_producer_ids(self.identity)).await?;
-            let ProducerIdBlock { first, count } = given.map_err(|_| Unanswered::NotController)?;
+            let allocated = controller.call(requests::allocate_producer_ids(self.identity)).await?;
+            let ProducerIdBlock { first, count } =
+                allocated.map_err(|_| ControllerCallError::NotController)?;
             *block = Block { next: first.0, end: first.0 + i64::from(count) };
         }
         let id = block.next;

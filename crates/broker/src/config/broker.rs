@@ -13,17 +13,17 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::{
     consistency::{
-        about_times, check_groups, check_per_ip_overrides, check_quorum, has_authorizer,
-        inter_broker_listener_name, node_id, queued_bytes,
-    },
-    joining::{
-        ControllerQuorum, Place, add_cluster_defaults, bootstrap_servers, place_of, replication_warning,
+        check_groups, check_per_ip_overrides, check_quorum, has_authorizer, inter_broker_listener_name,
+        log_time_problem, node_id, queued_bytes,
     },
     key_fetcher::KeyFetcher,
-    listeners::{self, HostPort, Listener, ListenerKeys, SecurityProtocol, resolve_listeners},
+    listeners::{self, HostPort, Listener, ListenerSettings, SecurityProtocol, resolve_listeners},
     problem::Problem,
-    reader::Reader,
-    sources::Given,
+    quorum::{
+        ControllerQuorum, NodeRole, add_cluster_defaults, bootstrap_servers, node_role, replication_warning,
+    },
+    reader::ConfigReader,
+    sources::RawSetting,
 };
 
 /// The configuration with which the broker started.
@@ -62,7 +62,7 @@ pub struct BrokerConfig {
     /// Fetches OAUTHBEARER keys over HTTP. Without it, the keys can only come from a file.
     pub key_fetcher: Option<KeyFetcher>,
     /// The users to create at startup.
-    pub first_users: FirstUsers,
+    pub bootstrap_users: BootstrapUsers,
     /// `inter.broker.listener.name`, or the listener that is used if it is not set.
     pub inter_broker_listener_name: String,
     /// `klamm.http.listener`, or `None` if HTTP is disabled.
@@ -121,9 +121,9 @@ pub struct BrokerConfig {
 /// SCRAM users that are created at startup, because until they exist no client can authenticate to create
 /// them.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct FirstUsers {
+pub struct BootstrapUsers {
     /// Written together with the records that bootstrap a new cluster.
-    pub of_new_cluster: Vec<ScramChange>,
+    pub for_new_cluster: Vec<ScramChange>,
     /// Written by a standalone node that does not have this user yet. If the flag is true, it also overwrites
     /// an existing user.
     pub admin: Option<(ScramChange, bool)>,
@@ -173,41 +173,41 @@ impl BrokerConfig {
     /// Builds the typed configuration from values that have each been validated individually. Also returns
     /// any warnings.
     pub(super) fn build(
-        given: &BTreeMap<String, Given>,
+        given: &BTreeMap<String, RawSetting>,
         host_name: Option<&str>,
     ) -> Result<(Self, Vec<String>), Problem> {
-        let mut texts: BTreeMap<String, String> =
+        let mut values: BTreeMap<String, String> =
             given.iter().map(|(key, given)| (key.clone(), given.value.clone())).collect_ordered();
         let mut warnings = Vec::new();
-        let node_id = node_id(&mut texts)?;
-        let mut layers = ConfigLayers::new(texts);
-        let place = place_of(&Reader { layers: &layers })?;
-        let is_joining = place != Place::Alone;
-        if is_joining {
-            add_cluster_defaults(Arc::make_mut(&mut layers.given));
+        let node_id = node_id(&mut values)?;
+        let mut layers = ConfigLayers::new(values);
+        let role = node_role(&ConfigReader { layers: &layers })?;
+        let is_multi_node = role != NodeRole::Standalone;
+        if is_multi_node {
+            add_cluster_defaults(Arc::make_mut(&mut layers.static_config));
         }
-        let read = Reader { layers: &layers };
-        let ((listeners, controller_listeners), protocols) = listeners(&read, host_name, place)?;
-        let is_voter = matches!(place, Place::Voter | Place::Controller);
+        let reader = ConfigReader { layers: &layers };
+        let ((listeners, controller_listeners), protocols) = listeners(&reader, host_name, role)?;
+        let is_voter = matches!(role, NodeRole::Combined | NodeRole::Controller);
         if is_voter && controller_listeners.is_empty() {
             let problem = "is not set, but this node is one of several controllers; set it to the listener that the \
                  other nodes use to reach this one";
             return Err(("controller.listener.names", problem.to_owned()));
         }
-        let controller_quorum = match is_joining {
-            true => Some(ControllerQuorum::parse(&read, node_id, place)?),
-            false => check_quorum(&read, node_id).map(|()| None)?,
+        let controller_quorum = match is_multi_node {
+            true => Some(ControllerQuorum::parse(&reader, node_id, role)?),
+            false => check_quorum(&reader, node_id).map(|()| None)?,
         };
-        warnings.extend(controller_quorum.as_ref().and_then(|quorum| replication_warning(&read, quorum)));
+        warnings.extend(controller_quorum.as_ref().and_then(|quorum| replication_warning(&reader, quorum)));
         // `controller.quorum.voters` identifies the node by its id, and takes precedence.
-        let has_voters = !read.list("controller.quorum.voters").unwrap_or_default().is_empty();
-        let sole_controller = bootstrap_servers(&read).pop().filter(|_| !is_joining && !has_voters);
-        validate_log_times(&layers).map_err(about_times)?;
-        check_groups(&read)?;
-        let log_dirs = log_dirs(&read)?;
-        let metadata_log_dir = metadata_log_dir(&read, &log_dirs);
-        let socket_request_max_bytes = read.int("socket.request.max.bytes");
-        check_per_ip_overrides(&read)?;
+        let has_voters = !reader.list("controller.quorum.voters").unwrap_or_default().is_empty();
+        let sole_controller = bootstrap_servers(&reader).pop().filter(|_| !is_multi_node && !has_voters);
+        validate_log_times(&layers).map_err(log_time_problem)?;
+        check_groups(&reader)?;
+        let log_dirs = log_dirs(&reader)?;
+        let metadata_log_dir = metadata_log_dir(&reader, &log_dirs);
+        let socket_request_max_bytes = reader.int("socket.request.max.bytes");
+        check_per_ip_overrides(&reader)?;
         let config = Self {
             node_id: NodeId(node_id),
             controller_quorum,
@@ -215,77 +215,78 @@ impl BrokerConfig {
             cluster_id: None,
             log_dirs,
             metadata_log_dir,
-            inter_broker_listener_name: match place {
-                Place::Controller => String::new(),
-                _ => inter_broker_listener_name(&read, &listeners, is_joining)?,
+            inter_broker_listener_name: match role {
+                NodeRole::Controller => String::new(),
+                _ => inter_broker_listener_name(&reader, &listeners, is_multi_node)?,
             },
             protocols,
             controller_listener_name: controller_listeners
                 .first()
                 .map(|listener| listener.name.clone())
-                .or_else(|| Some(read.list("controller.listener.names")?.first()?.to_uppercase())),
-            has_authorizer: has_authorizer(&read)?,
+                .or_else(|| Some(reader.list("controller.listener.names")?.first()?.to_uppercase())),
+            has_authorizer: has_authorizer(&reader)?,
             jaas_file: None,
             java_properties: BTreeMap::new(),
             key_fetcher: None,
-            first_users: FirstUsers::default(),
-            is_broker: place != Place::Controller,
+            bootstrap_users: BootstrapUsers::default(),
+            is_broker: role != NodeRole::Controller,
             listeners,
             controller_listeners,
-            http_listener: http_listener(&read)?,
-            is_http_listener_default: !read.is_given("klamm.http.listener"),
-            broker_session_timeout_ms: u64::try_from(read.long("broker.session.timeout.ms")).unwrap_or(0),
-            leader_balance_interval_ms: read.flag("auto.leader.rebalance.enable").then(|| {
-                u64::try_from(read.long("leader.imbalance.check.interval.seconds")).unwrap_or(1).max(1)
+            http_listener: http_listener(&reader)?,
+            is_http_listener_default: !reader.is_set("klamm.http.listener"),
+            broker_session_timeout_ms: u64::try_from(reader.long("broker.session.timeout.ms")).unwrap_or(0),
+            leader_balance_interval_ms: reader.flag("auto.leader.rebalance.enable").then(|| {
+                u64::try_from(reader.long("leader.imbalance.check.interval.seconds")).unwrap_or(1).max(1)
                     * 1_000
             }),
             unclean_leader_election_interval_ms: u64::try_from(
-                read.long("unclean.leader.election.interval.ms"),
+                reader.long("unclean.leader.election.interval.ms"),
             )
             .unwrap_or(1),
-            broker_rack: read.text("broker.rack"),
-            num_partitions: read.int("num.partitions"),
-            default_replication_factor: read.int("default.replication.factor"),
-            auto_create_topics_enable: read.flag("auto.create.topics.enable"),
-            delete_topic_enable: read.flag("delete.topic.enable"),
-            connections_max_idle_ms: read.long("connections.max.idle.ms"),
+            broker_rack: reader.text("broker.rack"),
+            num_partitions: reader.int("num.partitions"),
+            default_replication_factor: reader.int("default.replication.factor"),
+            auto_create_topics_enable: reader.flag("auto.create.topics.enable"),
+            delete_topic_enable: reader.flag("delete.topic.enable"),
+            connections_max_idle_ms: reader.long("connections.max.idle.ms"),
             socket_request_max_bytes,
             queued_max_request_bytes: queued_bytes(
-                &read,
+                &reader,
                 i64::from(socket_request_max_bytes),
                 &mut warnings,
             )?,
-            response_bytes_max: read.int("klamm.response.max.bytes").unsigned_abs() as usize,
-            fetch_max_bytes: read.int("fetch.max.bytes"),
-            fetch_check_crcs: match read.text("klamm.fetch.check.crcs").as_deref() {
+            response_bytes_max: reader.int("klamm.response.max.bytes").unsigned_abs() as usize,
+            fetch_max_bytes: reader.int("fetch.max.bytes"),
+            fetch_check_crcs: match reader.text("klamm.fetch.check.crcs").as_deref() {
                 Some("always") => FetchCheckCrcs::Always,
                 _ => FetchCheckCrcs::Cold,
             },
-            max_incremental_fetch_session_cache_slots: read.int("max.incremental.fetch.session.cache.slots"),
+            max_incremental_fetch_session_cache_slots: reader
+                .int("max.incremental.fetch.session.cache.slots"),
             metadata_snapshot_after_bytes: u64::try_from(
-                read.long("metadata.log.max.record.bytes.between.snapshots"),
+                reader.long("metadata.log.max.record.bytes.between.snapshots"),
             )
             .unwrap_or(u64::MAX),
-            log_retention_check_interval_ms: u64::try_from(read.long("log.retention.check.interval.ms"))
+            log_retention_check_interval_ms: u64::try_from(reader.long("log.retention.check.interval.ms"))
                 .unwrap_or(1),
-            log_initial_task_delay_ms: u64::try_from(read.long("log.initial.task.delay.ms")).unwrap_or(0),
+            log_initial_task_delay_ms: u64::try_from(reader.long("log.initial.task.delay.ms")).unwrap_or(0),
             offsets_topic: InternalTopicConfig {
-                num_partitions: read.int("offsets.topic.num.partitions"),
-                replication_factor: read.short("offsets.topic.replication.factor"),
-                segment_bytes: read.int("offsets.topic.segment.bytes"),
+                num_partitions: reader.int("offsets.topic.num.partitions"),
+                replication_factor: reader.short("offsets.topic.replication.factor"),
+                segment_bytes: reader.int("offsets.topic.segment.bytes"),
                 min_insync_replicas: 1,
             },
             transaction_state_log: InternalTopicConfig {
-                num_partitions: read.int("transaction.state.log.num.partitions"),
-                replication_factor: read.short("transaction.state.log.replication.factor"),
-                segment_bytes: read.int("transaction.state.log.segment.bytes"),
-                min_insync_replicas: read.int("transaction.state.log.min.isr"),
+                num_partitions: reader.int("transaction.state.log.num.partitions"),
+                replication_factor: reader.short("transaction.state.log.replication.factor"),
+                segment_bytes: reader.int("transaction.state.log.segment.bytes"),
+                min_insync_replicas: reader.int("transaction.state.log.min.isr"),
             },
             share_coordinator_state_topic: InternalTopicConfig {
-                num_partitions: read.int("share.coordinator.state.topic.num.partitions"),
-                replication_factor: read.short("share.coordinator.state.topic.replication.factor"),
-                segment_bytes: read.int("share.coordinator.state.topic.segment.bytes"),
-                min_insync_replicas: read.int("share.coordinator.state.topic.min.isr"),
+                num_partitions: reader.int("share.coordinator.state.topic.num.partitions"),
+                replication_factor: reader.short("share.coordinator.state.topic.replication.factor"),
+                segment_bytes: reader.int("share.coordinator.state.topic.segment.bytes"),
+                min_insync_replicas: reader.int("share.coordinator.state.topic.min.isr"),
             },
             layers: layers.clone(),
         };
@@ -297,30 +298,30 @@ impl BrokerConfig {
 type Listeners = (Vec<Listener>, Vec<Listener>);
 
 fn listeners(
-    read: &Reader<'_>,
+    reader: &ConfigReader<'_>,
     host_name: Option<&str>,
-    place: Place,
+    role: NodeRole,
 ) -> Result<(Listeners, BTreeMap<String, SecurityProtocol>), Problem> {
     const MAP: &str = "listener.security.protocol.map";
-    let protocols = read.text(MAP).unwrap_or_default();
-    let keys = ListenerKeys {
-        listeners: read.list("listeners").unwrap_or_default(),
-        advertised: read.list("advertised.listeners"),
+    let protocols = reader.text(MAP).unwrap_or_default();
+    let keys = ListenerSettings {
+        listeners: reader.list("listeners").unwrap_or_default(),
+        advertised: reader.list("advertised.listeners"),
         protocols: &protocols,
-        protocols_given: read.is_given(MAP),
-        controller_names: read.list("controller.listener.names").unwrap_or_default(),
-        are_controllers_elsewhere: place == Place::Broker,
-        are_clients_elsewhere: place == Place::Controller,
+        has_explicit_protocols: reader.is_set(MAP),
+        controller_names: reader.list("controller.listener.names").unwrap_or_default(),
+        is_broker_only: role == NodeRole::Broker,
+        is_controller_only: role == NodeRole::Controller,
 
         host_name,
     };
     Ok((resolve_listeners(&keys)?, listeners::protocols(&keys)?))
 }
 
-fn log_dirs(read: &Reader<'_>) -> Result<Vec<PathBuf>, Problem> {
-    let (key, dirs) = match read.list("log.dirs") {
+fn log_dirs(reader: &ConfigReader<'_>) -> Result<Vec<PathBuf>, Problem> {
+    let (key, dirs) = match reader.list("log.dirs") {
         Some(dirs) => ("log.dirs", dirs),
-        None => ("log.dir", read.list("log.dir").unwrap_or_default()),
+        None => ("log.dir", reader.list("log.dir").unwrap_or_default()),
     };
     let dirs: Vec<PathBuf> = dirs.into_iter().map(PathBuf::from).collect();
     if dirs.is_empty() {
@@ -330,14 +331,14 @@ fn log_dirs(read: &Reader<'_>) -> Result<Vec<PathBuf>, Problem> {
 }
 
 /// Returns `metadata.log.dir`. As in Kafka, it defaults to the first of `log.dirs`.
-fn metadata_log_dir(read: &Reader<'_>, log_dirs: &[PathBuf]) -> PathBuf {
-    let given = read.text("metadata.log.dir").filter(|dir| !dir.is_empty());
-    given.map_or_else(|| log_dirs[0].clone(), PathBuf::from)
+fn metadata_log_dir(reader: &ConfigReader<'_>, log_dirs: &[PathBuf]) -> PathBuf {
+    let configured = reader.text("metadata.log.dir").filter(|dir| !dir.is_empty());
+    configured.map_or_else(|| log_dirs[0].clone(), PathBuf::from)
 }
 
-fn http_listener(read: &Reader<'_>) -> Result<Option<HostPort>, Problem> {
+fn http_listener(reader: &ConfigReader<'_>) -> Result<Option<HostPort>, Problem> {
     let key = "klamm.http.listener";
-    let Some(text) = read.text(key) else { return Ok(None) };
+    let Some(text) = reader.text(key) else { return Ok(None) };
     match HostPort::parse(&text) {
         Some(address) => Ok(Some(address)),
         None => {
@@ -350,13 +351,13 @@ fn http_listener(read: &Reader<'_>) -> Result<Option<HostPort>, Problem> {
 mod tests {
     use super::{
         super::{
-            load::{Loaded, load},
+            load::{LoadedConfig, load},
             sources::Sources,
         },
         *,
     };
 
-    fn loaded(set: &[&str]) -> Result<Loaded, String> {
+    fn loaded(set: &[&str]) -> Result<LoadedConfig, String> {
         let set = set.iter().map(|argument| (*argument).to_owned()).collect();
         load(&Sources { set, ..Sources::default() }, Some("machine")).map_err(|error| error.to_string())
     }
@@ -365,7 +366,7 @@ mod tests {
         loaded(set).expect("the configuration is valid").config
     }
 
-    fn refusal(set: &[&str]) -> String {
+    fn load_error(set: &[&str]) -> String {
         loaded(set).expect_err("the configuration is invalid")
     }
 
@@ -398,7 +399,7 @@ mod tests {
             "log.segment.bytes=2000000",
         ]);
         assert_eq!(config.node_id, NodeId(7));
-        assert_eq!(config.layers.given.get("node.id").map(String::as_str), Some("7"));
+        assert_eq!(config.layers.static_config.get("node.id").map(String::as_str), Some("7"));
         assert_eq!(config.log_dirs, [PathBuf::from("/a"), PathBuf::from("/b")]);
         assert_eq!(config.metadata_log_dir, PathBuf::from("/elsewhere"));
         assert_eq!(self::config(&["log.dirs=/a, /b"]).metadata_log_dir, PathBuf::from("/a"));
@@ -523,7 +524,7 @@ mod tests {
                 Err(error) => assert!(!expected.is_empty() && error.contains(expected), "{set:?}: {error}"),
             }
         }
-        assert!(refusal(&["listeners=PLAINTEXT://0.0.0.0:1"]).contains("advertised.listeners"));
+        assert!(load_error(&["listeners=PLAINTEXT://0.0.0.0:1"]).contains("advertised.listeners"));
     }
 
     #[test]

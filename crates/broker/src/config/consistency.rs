@@ -9,20 +9,20 @@ use klamm_cluster::config::{ConfigError, broker_definitions, split_list, validat
 
 use super::listeners::Listener;
 use super::problem::Problem;
-use super::reader::Reader;
+use super::reader::ConfigReader;
 
 /// Returns `node.id`, or `broker.id` if only that is set. Stores the id under both keys, because
 /// DescribeConfigs shows both, as in Kafka.
-pub(super) fn node_id(texts: &mut BTreeMap<String, String>) -> Result<i32, Problem> {
+pub(super) fn node_id(values: &mut BTreeMap<String, String>) -> Result<i32, Problem> {
     let number = |text: &String| text.trim().parse::<i32>().ok();
-    let node = texts.get("node.id").and_then(number);
-    let broker = texts.get("broker.id").and_then(number).filter(|id| *id >= 0);
+    let node = values.get("node.id").and_then(number);
+    let broker = values.get("broker.id").and_then(number).filter(|id| *id >= 0);
     let id = match (node, broker) {
         (Some(node), Some(broker)) if node != broker => {
             return Err(("node.id", format!("is {node}, but broker.id is {broker}; remove broker.id")));
         }
         (Some(id), _) | (None, Some(id)) => {
-            texts.insert("node.id".to_owned(), id.to_string());
+            values.insert("node.id".to_owned(), id.to_string());
             id
         }
         (None, None) => {
@@ -30,33 +30,33 @@ pub(super) fn node_id(texts: &mut BTreeMap<String, String>) -> Result<i32, Probl
             default.and_then(|text| text.parse().ok()).expect("node.id has a default in the definitions")
         }
     };
-    texts.insert("broker.id".to_owned(), id.to_string());
+    values.insert("broker.id".to_owned(), id.to_string());
     Ok(id)
 }
 
 pub(super) fn inter_broker_listener_name(
-    read: &Reader<'_>,
+    reader: &ConfigReader<'_>,
     listeners: &[Listener],
-    is_joining: bool,
+    is_multi_node: bool,
 ) -> Result<String, Problem> {
     let key = "inter.broker.listener.name";
     let protocol_key = "security.inter.broker.protocol";
-    let protocol = read.text(protocol_key).unwrap_or_default();
+    let protocol = reader.text(protocol_key).unwrap_or_default();
     let exists = |name: &str| listeners.iter().any(|listener| listener.name == name);
-    let Some(name) = read.text(key).map(|name| name.to_uppercase()) else {
+    let Some(name) = reader.text(key).map(|name| name.to_uppercase()) else {
         // A standalone node has no other brokers to connect to, so any listener will do if none is named
         // after the protocol.
         let first = listeners.first().map(|listener| listener.name.clone()).unwrap_or_default();
         return match exists(&protocol) {
             true => Ok(protocol),
-            false if !is_joining => Ok(first),
+            false if !is_multi_node => Ok(first),
             false => Err((
                 key,
                 "is not set; set it to the listener that brokers use to connect to each other".to_owned(),
             )),
         };
     };
-    if read.is_given(protocol_key) {
+    if reader.is_set(protocol_key) {
         return Err((key, format!("cannot be set together with {protocol_key}; remove one of them")));
     }
     if !exists(&name) {
@@ -73,9 +73,9 @@ pub(super) fn inter_broker_listener_name(
 
 /// Checks that `controller.quorum.voters` lists no other node, because a standalone node is its own quorum.
 /// Whether a single bootstrap server is this node is checked at the first startup.
-pub(super) fn check_quorum(read: &Reader<'_>, node_id: i32) -> Result<(), Problem> {
+pub(super) fn check_quorum(reader: &ConfigReader<'_>, node_id: i32) -> Result<(), Problem> {
     let key = "controller.quorum.voters";
-    let voters = read.list(key).unwrap_or_default();
+    let voters = reader.list(key).unwrap_or_default();
     if let Some(other) =
         voters.iter().find(|voter| voter.split('@').next() != Some(node_id.to_string().as_str()))
     {
@@ -91,10 +91,10 @@ pub(super) fn check_quorum(read: &Reader<'_>, node_id: i32) -> Result<(), Proble
 }
 
 /// Returns true if ACL checks are enabled.
-pub(super) fn has_authorizer(read: &Reader<'_>) -> Result<bool, Problem> {
+pub(super) fn has_authorizer(reader: &ConfigReader<'_>) -> Result<bool, Problem> {
     const STANDARD: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
     let key = "authorizer.class.name";
-    match read.text(key).as_deref() {
+    match reader.text(key).as_deref() {
         None => Ok(false),
         Some(STANDARD) => Ok(true),
         Some(other) => {
@@ -104,7 +104,7 @@ pub(super) fn has_authorizer(read: &Reader<'_>) -> Result<bool, Problem> {
 }
 
 /// Converts an error from `validate_log_times` into a problem that names the key to change.
-pub(super) fn about_times(error: ConfigError) -> Problem {
+pub(super) fn log_time_problem(error: ConfigError) -> Problem {
     let text = error.to_string();
     for key in ["log.roll.jitter.ms", "log.roll.ms"] {
         if text.contains(key) {
@@ -125,43 +125,43 @@ pub(super) fn about_times(error: ConfigError) -> Problem {
 }
 
 /// Checks the constraints on group settings that go beyond validating each key, as Kafka does.
-pub(super) fn check_groups(read: &Reader<'_>) -> Result<(), Problem> {
+pub(super) fn check_groups(reader: &ConfigReader<'_>) -> Result<(), Problem> {
     let key = "group.coordinator.rebalance.protocols";
-    if !read.list(key).unwrap_or_default().iter().any(|protocol| protocol == "classic") {
+    if !reader.list(key).unwrap_or_default().iter().any(|protocol| protocol == "classic") {
         return Err((key, "must include classic, which cannot be disabled".to_owned()));
     }
     let key = "group.share.assignors";
-    let count = read.list(key).unwrap_or_default().len();
+    let count = reader.list(key).unwrap_or_default().len();
     if count != 1 {
         return Err((key, format!("lists {count} assignors; list exactly one")));
     }
-    validate_group_bounds(read.layers).map_err(|error| about_bounds(read, &error))
+    validate_group_bounds(reader.layers).map_err(|error| group_bound_problem(reader, &error))
 }
 
 /// Reports the key that was set explicitly, because the other key of the pair may only have its default.
-fn about_bounds(read: &Reader<'_>, error: &ConfigError) -> Problem {
+fn group_bound_problem(reader: &ConfigReader<'_>, error: &ConfigError) -> Problem {
     let ConfigError::OutsideBound { name, relation, bound } = *error else {
         unreachable!("validate_group_bounds only returns OutsideBound")
     };
-    let value = read.long(name);
-    let limit = read.long(bound);
-    if read.is_given(name) {
+    let value = reader.long(name);
+    let limit = reader.long(bound);
+    if reader.is_set(name) {
         (name, format!("is {value}, but must be {relation} {bound}, which is {limit}"))
     } else {
         (bound, format!("is {limit}, but {name}, which is {value}, must be {relation} it"))
     }
 }
 
-pub(super) fn check_per_ip_overrides(read: &Reader<'_>) -> Result<(), Problem> {
+pub(super) fn check_per_ip_overrides(reader: &ConfigReader<'_>) -> Result<(), Problem> {
     let key = "max.connections.per.ip.overrides";
-    let overrides = split_list(&read.text(key).unwrap_or_default());
+    let overrides = split_list(&reader.text(key).unwrap_or_default());
     for item in &overrides {
         let parsed = item.rsplit_once(':').and_then(|(host, count)| Some((host, count.trim().parse().ok()?)));
         if parsed.is_none_or(|(host, count): (&str, i32)| host.trim().is_empty() || count < 0) {
             return Err((key, format!("cannot parse {item:?}; use a comma-separated list of address:count")));
         }
     }
-    if overrides.is_empty() && read.int("max.connections.per.ip") == 0 {
+    if overrides.is_empty() && reader.int("max.connections.per.ip") == 0 {
         let problem = format!("0 blocks all connections unless {key} lists exceptions; allowed: at least 1");
         return Err(("max.connections.per.ip", problem));
     }
@@ -171,7 +171,7 @@ pub(super) fn check_per_ip_overrides(read: &Reader<'_>) -> Result<(), Problem> {
 /// Returns the request memory budget. It must be at least the maximum request size, or such a request could
 /// never be read.
 pub(super) fn queued_bytes(
-    read: &Reader<'_>,
+    reader: &ConfigReader<'_>,
     request_max_bytes: i64,
     warnings: &mut Vec<String>,
 ) -> Result<i64, Problem> {
@@ -181,8 +181,8 @@ pub(super) fn queued_bytes(
     let default = default
         .expect("queued.max.request.bytes has a numeric default in the definitions")
         .max(request_max_bytes);
-    let bytes = read.long(key);
-    if !read.is_given(key) {
+    let bytes = reader.long(key);
+    if !reader.is_set(key) {
         return Ok(default);
     }
     if bytes <= 0 {

@@ -64,8 +64,8 @@ impl HostPort {
             Some(rest) => {
                 let address = rest.strip_suffix(']')?;
                 // A scope such as `%eth0` is not part of the address itself.
-                let plain = address.split('%').next().unwrap_or(address);
-                plain.parse::<std::net::Ipv6Addr>().ok()?;
+                let unscoped = address.split('%').next().unwrap_or(address);
+                unscoped.parse::<std::net::Ipv6Addr>().ok()?;
                 address
             }
             None => host,
@@ -95,7 +95,7 @@ impl fmt::Display for HostPort {
 
 /// The raw values of the settings that together define the listeners.
 #[derive(Clone, Debug, Default)]
-pub struct ListenerKeys<'a> {
+pub struct ListenerSettings<'a> {
     /// `listeners`.
     pub listeners: Vec<String>,
     /// `advertised.listeners`, if it is set.
@@ -103,27 +103,29 @@ pub struct ListenerKeys<'a> {
     /// `listener.security.protocol.map`, or its default.
     pub protocols: &'a str,
     /// True if the protocol map was set explicitly.
-    pub protocols_given: bool,
+    pub has_explicit_protocols: bool,
     /// `controller.listener.names`.
     pub controller_names: Vec<String>,
     /// True if the controllers are other nodes. This node then connects to the controller listener instead of
     /// opening it.
-    pub are_controllers_elsewhere: bool,
+    pub is_broker_only: bool,
     /// True for a dedicated controller, whose listeners are all for other nodes.
-    pub are_clients_elsewhere: bool,
+    pub is_controller_only: bool,
     /// The machine's host name, which is advertised for a listener that binds all interfaces.
     pub host_name: Option<&'a str>,
 }
 
 /// Returns the client listeners and the controller listeners.
-pub(super) fn resolve_listeners(keys: &ListenerKeys<'_>) -> Result<(Vec<Listener>, Vec<Listener>), Problem> {
+pub(super) fn resolve_listeners(
+    keys: &ListenerSettings<'_>,
+) -> Result<(Vec<Listener>, Vec<Listener>), Problem> {
     let bound = parse_endpoints("listeners", &keys.listeners)?;
     check_ports(&bound)?;
     protocols(keys)?;
     let controller_names: Vec<String> =
         keys.controller_names.iter().map(|name| name.to_uppercase()).collect();
     let is_bound = |name: &&String| bound.iter().any(|(bound, _)| bound == *name);
-    if keys.are_controllers_elsewhere {
+    if keys.is_broker_only {
         if let Some(opened) = controller_names.iter().find(is_bound) {
             let problem = format!(
                 "{opened} is a controller listener, but this node is only a broker; remove it from \
@@ -157,23 +159,25 @@ pub(super) fn resolve_listeners(keys: &ListenerKeys<'_>) -> Result<(Vec<Listener
             return Err((key, problem));
         }
     }
-    let mut opened = Vec::new();
-    let mut of_controller = Vec::new();
+    let mut client_listeners = Vec::new();
+    let mut controller_listeners = Vec::new();
     for (name, bind) in bound {
         let is_controller = controller_names.contains(&name);
-        let told = advertised.iter().find(|(advertised, _)| *advertised == name);
-        let told = match (is_controller, told, &keys.advertised) {
-            (true, told, _) => told.map(|(_, address)| address.clone()).filter(|told| !told.is_wildcard()),
+        let advertised_address = advertised.iter().find(|(advertised, _)| *advertised == name);
+        let advertised_address = match (is_controller, advertised_address, &keys.advertised) {
+            (true, advertised_address, _) => advertised_address
+                .map(|(_, address)| address.clone())
+                .filter(|advertised_address| !advertised_address.is_wildcard()),
             (false, Some((_, address)), _) => Some(address.clone()),
             (false, None, Some(_)) => None,
             (false, None, None) => Some(advertise(&name, &bind, keys.host_name)?),
         };
-        let listener = Listener { name, bind, advertised: told };
-        if is_controller { of_controller.push(listener) } else { opened.push(listener) }
+        let listener = Listener { name, bind, advertised: advertised_address };
+        if is_controller { controller_listeners.push(listener) } else { client_listeners.push(listener) }
     }
-    if keys.are_clients_elsewhere {
-        return match opened.first() {
-            None => Ok((opened, of_controller)),
+    if keys.is_controller_only {
+        return match client_listeners.first() {
+            None => Ok((client_listeners, controller_listeners)),
             Some(other) => {
                 let problem = format!(
                     "{} is a client listener, but a dedicated controller does not serve clients; \
@@ -184,15 +188,15 @@ pub(super) fn resolve_listeners(keys: &ListenerKeys<'_>) -> Result<(Vec<Listener
             }
         };
     }
-    if opened.is_empty() {
+    if client_listeners.is_empty() {
         let problem = "every listener is in controller.listener.names; add a listener for clients".to_owned();
         return Err(("listeners", problem));
     }
-    if opened.iter().all(|listener| listener.advertised.is_none()) {
+    if client_listeners.iter().all(|listener| listener.advertised.is_none()) {
         let problem = "does not include any client listener; add one".to_owned();
         return Err(("advertised.listeners", problem));
     }
-    Ok((opened, of_controller))
+    Ok((client_listeners, controller_listeners))
 }
 
 /// Returns the address to advertise for a listener when `advertised.listeners` is not set.
@@ -237,8 +241,8 @@ fn parse_endpoints(key: &'static str, texts: &[String]) -> Result<Vec<(String, H
 
 /// Checks that no two listeners share a port, unless one is IPv4 and the other is IPv6.
 fn check_ports(endpoints: &[(String, HostPort)]) -> Result<(), Problem> {
-    for (at, (name, address)) in endpoints.iter().enumerate() {
-        for (other_name, other) in &endpoints[..at] {
+    for (index, (name, address)) in endpoints.iter().enumerate() {
+        for (other_name, other) in &endpoints[..index] {
             let families = (address.host.parse::<IpAddr>(), other.host.parse::<IpAddr>());
             let differ = matches!(families, (Ok(one), Ok(two)) if one.is_ipv4() != two.is_ipv4());
             if address.port != 0 && address.port == other.port && !differ {
@@ -254,7 +258,7 @@ fn check_ports(endpoints: &[(String, HostPort)]) -> Result<(), Problem> {
 }
 
 /// Returns the security protocol of each listener that this node opens or connects to.
-pub(super) fn protocols(keys: &ListenerKeys<'_>) -> Result<BTreeMap<String, SecurityProtocol>, Problem> {
+pub(super) fn protocols(keys: &ListenerSettings<'_>) -> Result<BTreeMap<String, SecurityProtocol>, Problem> {
     let key = "listener.security.protocol.map";
     let mut protocols = BTreeMap::new();
     for entry in keys.protocols.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
@@ -280,14 +284,15 @@ pub(super) fn protocols(keys: &ListenerKeys<'_>) -> Result<BTreeMap<String, Secu
             return Err((key, format!("{name} is mapped twice")));
         }
     }
-    let of_controllers: Vec<String> = keys.controller_names.iter().map(|name| name.to_uppercase()).collect();
-    let reached = of_controllers.first().filter(|_| keys.are_controllers_elsewhere).cloned();
+    let controller_names: Vec<String> =
+        keys.controller_names.iter().map(|name| name.to_uppercase()).collect();
+    let outbound = controller_names.first().filter(|_| keys.is_broker_only).cloned();
     let names =
-        parse_endpoints("listeners", &keys.listeners)?.into_iter().map(|(name, _)| name).chain(reached);
+        parse_endpoints("listeners", &keys.listeners)?.into_iter().map(|(name, _)| name).chain(outbound);
     let mapped = names.map(|name| match protocols.get(&name) {
         Some(protocol) => Ok((name, *protocol)),
         // As in Kafka, controller listeners default to plaintext unless the map is set explicitly.
-        None if of_controllers.contains(&name) && !keys.protocols_given => {
+        None if controller_names.contains(&name) && !keys.has_explicit_protocols => {
             Ok((name, SecurityProtocol::Plaintext))
         }
         None => {
@@ -313,27 +318,36 @@ mod tests {
         map: Option<&str>,
         controllers: &[&str],
     ) -> Result<(Vec<Listener>, Vec<Listener>), Problem> {
-        resolve_listeners(&ListenerKeys {
+        resolve_listeners(&ListenerSettings {
             listeners: list(listeners),
             advertised: advertised.map(list),
             protocols: map.unwrap_or(MAP),
-            protocols_given: map.is_some(),
+            has_explicit_protocols: map.is_some(),
             controller_names: controllers.iter().map(|name| (*name).to_owned()).collect(),
-            are_controllers_elsewhere: false,
-            are_clients_elsewhere: false,
+            is_broker_only: false,
+            is_controller_only: false,
             host_name: Some("machine"),
         })
     }
 
-    fn refusal(listeners: &str, advertised: Option<&str>, map: Option<&str>, controllers: &[&str]) -> String {
+    fn resolve_error(
+        listeners: &str,
+        advertised: Option<&str>,
+        map: Option<&str>,
+        controllers: &[&str],
+    ) -> String {
         let (key, problem) =
             resolve(listeners, advertised, map, controllers).expect_err("the listeners are invalid");
         format!("{key}: {problem}")
     }
 
-    fn shown(listeners: &[Listener]) -> Vec<String> {
-        let told = |of: &Listener| of.advertised.as_ref().map_or("-".to_owned(), HostPort::to_string);
-        listeners.iter().map(|of| format!("{}://{} as {}", of.name, of.bind, told(of))).collect()
+    fn describe(listeners: &[Listener]) -> Vec<String> {
+        let advertised =
+            |listener: &Listener| listener.advertised.as_ref().map_or("-".to_owned(), HostPort::to_string);
+        listeners
+            .iter()
+            .map(|listener| format!("{}://{} as {}", listener.name, listener.bind, advertised(listener)))
+            .collect()
     }
 
     #[test]
@@ -357,50 +371,56 @@ mod tests {
     #[test]
     fn listeners_from_the_shipped_config_file_resolve() {
         let map = "CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT,SASL_SSL:SASL_SSL";
-        let (opened, of_controller) = resolve(
+        let (client_listeners, controller_listeners) = resolve(
             "PLAINTEXT://:9092,CONTROLLER://:9093",
             Some("PLAINTEXT://localhost:9092,CONTROLLER://localhost:9093"),
             Some(map),
             &["CONTROLLER"],
         )
         .expect("resolves");
-        assert_eq!(shown(&opened), ["PLAINTEXT://:9092 as localhost:9092"]);
+        assert_eq!(describe(&client_listeners), ["PLAINTEXT://:9092 as localhost:9092"]);
         let secured = map.replace("CONTROLLER:PLAINTEXT", "CONTROLLER:SSL");
         assert!(resolve("PLAINTEXT://a:1,CONTROLLER://a:2", None, Some(&secured), &["CONTROLLER"]).is_ok());
-        assert_eq!(shown(&of_controller), ["CONTROLLER://:9093 as localhost:9093"]);
+        assert_eq!(describe(&controller_listeners), ["CONTROLLER://:9093 as localhost:9093"]);
     }
 
     #[test]
     fn an_empty_host_is_advertised_as_the_host_name() {
         for advertised in [None, Some("PLAINTEXT://:9092")] {
             let (opened, _) = resolve("plaintext://:9092", advertised, None, &[]).expect("resolves");
-            assert_eq!(shown(&opened), ["PLAINTEXT://:9092 as machine:9092"]);
+            assert_eq!(describe(&opened), ["PLAINTEXT://:9092 as machine:9092"]);
         }
         assert_eq!(
-            refusal("PLAINTEXT://0.0.0.0:9092", None, None, &[]),
+            resolve_error("PLAINTEXT://0.0.0.0:9092", None, None, &[]),
             "advertised.listeners: PLAINTEXT binds a wildcard address, which clients cannot connect \
              to; set advertised.listeners, for example to PLAINTEXT://localhost:9092"
         );
         assert!(
-            refusal("PLAINTEXT://:1", Some("PLAINTEXT://0.0.0.0:1"), None, &[]).contains("wildcard address")
+            resolve_error("PLAINTEXT://:1", Some("PLAINTEXT://0.0.0.0:1"), None, &[])
+                .contains("wildcard address")
         );
     }
 
     #[test]
     fn errors_explain_what_is_wrong() {
         assert!(
-            refusal("PLAINTEXT://a", None, None, &[])
+            resolve_error("PLAINTEXT://a", None, None, &[])
                 .starts_with("listeners: cannot parse \"PLAINTEXT://a\"")
         );
-        assert!(refusal("A://a:1,A://b:2", None, None, &[]).contains("A is listed twice"));
+        assert!(resolve_error("A://a:1,A://b:2", None, None, &[]).contains("A is listed twice"));
         assert!(
-            refusal("A://a:1,B://b:1", None, Some("A:PLAINTEXT,B:PLAINTEXT"), &[]).contains("share port 1")
+            resolve_error("A://a:1,B://b:1", None, Some("A:PLAINTEXT,B:PLAINTEXT"), &[])
+                .contains("share port 1")
         );
-        assert!(refusal("A://a:1", None, None, &[]).contains("such as A:PLAINTEXT"));
-        assert!(refusal("A://a:1", None, Some("A:TLS"), &[]).contains("TLS is not a security protocol"));
-        assert!(refusal("PLAINTEXT://a:1", Some("B://a:1"), None, &[]).contains("B is not in listeners"));
-        assert!(refusal("C://a:1", None, None, &["C"]).contains("every listener is in"));
-        assert!(refusal("PLAINTEXT://a:1", None, None, &["C"]).contains("C is not in listeners"));
+        assert!(resolve_error("A://a:1", None, None, &[]).contains("such as A:PLAINTEXT"));
+        assert!(
+            resolve_error("A://a:1", None, Some("A:TLS"), &[]).contains("TLS is not a security protocol")
+        );
+        assert!(
+            resolve_error("PLAINTEXT://a:1", Some("B://a:1"), None, &[]).contains("B is not in listeners")
+        );
+        assert!(resolve_error("C://a:1", None, None, &["C"]).contains("every listener is in"));
+        assert!(resolve_error("PLAINTEXT://a:1", None, None, &["C"]).contains("C is not in listeners"));
         let (opened, _) = resolve(
             "PLAINTEXT://a:1,B://b:2",
             Some("PLAINTEXT://x:9"),
@@ -408,7 +428,7 @@ mod tests {
             &[],
         )
         .expect("resolves");
-        assert_eq!(shown(&opened), ["PLAINTEXT://a:1 as x:9", "B://b:2 as -"]);
+        assert_eq!(describe(&opened), ["PLAINTEXT://a:1 as x:9", "B://b:2 as -"]);
         // An IPv4 listener and an IPv6 listener may share a port.
         let both = "PLAINTEXT://127.0.0.1:1,B://[::1]:1";
         assert!(resolve(both, None, Some("PLAINTEXT:PLAINTEXT,B:PLAINTEXT"), &[]).is_ok());

@@ -8,7 +8,7 @@
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use klamm_cluster::config::{
-    ConfigError, Definition, Support, broker_definition, broker_definitions, is_security_of_a_listener,
+    ConfigError, Definition, Support, broker_definition, broker_definitions, is_listener_security_override,
     nearest_key, parse_value, topic_definitions, without_listener_prefix,
 };
 
@@ -16,15 +16,15 @@ use super::{
     broker::BrokerConfig,
     listeners::SecurityProtocol,
     providers,
-    secrets::{is_stray, without_embedded},
-    sources::{Given, Origin, SourceError, Sources},
+    secrets::{is_stray_continuation, redact_embedded},
+    sources::{Origin, RawSetting, SourceError, Sources},
 };
 
 const UNKNOWN: &str = "is not a known key and has no effect";
 
 /// A valid configuration, with which the broker can start.
 #[derive(Clone, Debug)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// The typed values.
     pub config: BrokerConfig,
     /// Warnings for the operator, one line each.
@@ -65,17 +65,17 @@ pub enum ConfigProblems {
 
 /// Parses and validates the configuration. `host_name` is the machine's name, which is advertised for
 /// listeners that bind all interfaces.
-pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<Loaded, ConfigProblems> {
-    let (mut given, mut warnings) = sources.merge()?;
-    let mut problems = providers::resolve(&mut given, sources);
+pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<LoadedConfig, ConfigProblems> {
+    let (mut settings, mut warnings) = sources.merge()?;
+    let mut problems = providers::resolve(&mut settings, sources);
     if problems.is_empty() {
-        problems = judge_all(&given, &mut warnings);
+        problems = validate_keys(&settings, &mut warnings);
     }
     if problems.is_empty() {
-        match BrokerConfig::build(&given, host_name) {
-            Ok((mut config, more)) => {
-                warnings.extend(more);
-                problems = check_guards(&config, &given, &mut warnings);
+        match BrokerConfig::build(&settings, host_name) {
+            Ok((mut config, build_warnings)) => {
+                warnings.extend(build_warnings);
+                problems = check_security_settings(&config, &settings, &mut warnings);
                 config.java_properties = sources.java_properties();
                 config.jaas_file = jaas_file(&config.java_properties);
                 match sources.cluster_id() {
@@ -83,18 +83,18 @@ pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<Loaded, Config
                     Err(warning) => warnings.push(warning),
                 }
                 if problems.is_empty() {
-                    return Ok(Loaded { config, warnings });
+                    return Ok(LoadedConfig { config, warnings });
                 }
             }
             Err((key, problem)) => problems.push((key.to_owned(), problem)),
         }
     }
-    let described = |(key, problem): (String, String)| ConfigProblem {
-        origin: origin_of(&given, &key),
-        problem: without_embedded(&problem, given.get(&key).map_or("", |given| &given.value)),
+    let to_problem = |(key, problem): (String, String)| ConfigProblem {
+        origin: origin_of(&settings, &key),
+        problem: redact_embedded(&problem, settings.get(&key).map_or("", |given| &given.value)),
         key,
     };
-    Err(ConfigProblems::Values(problems.into_iter().map(described).collect()))
+    Err(ConfigProblems::Values(problems.into_iter().map(to_problem).collect()))
 }
 
 /// Returns the JAAS file that a JVM would read.
@@ -104,16 +104,19 @@ fn jaas_file(java_properties: &BTreeMap<String, String>) -> Option<PathBuf> {
 }
 
 /// Validates each key individually. Returns (key, problem) pairs.
-fn judge_all(given: &BTreeMap<String, Given>, warnings: &mut Vec<String>) -> Vec<(String, String)> {
+fn validate_keys(
+    settings: &BTreeMap<String, RawSetting>,
+    warnings: &mut Vec<String>,
+) -> Vec<(String, String)> {
     let mut problems = Vec::new();
-    for (key, given) in given {
-        let origin = &given.origin;
-        match judge(key, given) {
+    for (key, setting) in settings {
+        let origin = &setting.origin;
+        match validate_key(key, setting) {
             Ok(None) => {}
             Ok(Some(warning))
                 if warning == UNKNOWN
                     && matches!(origin, Origin::File { .. })
-                    && is_stray(key, &given.value) =>
+                    && is_stray_continuation(key, &setting.value) =>
             {
                 warnings.push(format!(
                     "{origin}: this line has no known key and has no effect; does it belong to the \
@@ -128,22 +131,22 @@ fn judge_all(given: &BTreeMap<String, Given>, warnings: &mut Vec<String>) -> Vec
 }
 
 /// Finds security settings that have no effect. Returns (key, problem) pairs.
-fn check_guards(
+fn check_security_settings(
     config: &BrokerConfig,
-    given: &BTreeMap<String, Given>,
+    settings: &BTreeMap<String, RawSetting>,
     warnings: &mut Vec<String>,
 ) -> Vec<(String, String)> {
     let mut problems = Vec::new();
-    for (key, given) in given {
-        if let Some(problem) = misspelt_guard(config, key, &given.value) {
+    for (key, setting) in settings {
+        if let Some(problem) = misspelled_security_key(config, key, &setting.value) {
             problems.push((key.clone(), problem));
-        } else if let Some(lacking) = lacking(config, key, given) {
-            warnings.push(format!("{}: {key} has no effect without {lacking}", given.origin));
-        } else if key.ends_with("sasl.jaas.config") && given.value.contains("\"${") {
+        } else if let Some(prerequisite) = missing_prerequisite(config, key, setting) {
+            warnings.push(format!("{}: {key} has no effect without {prerequisite}", setting.origin));
+        } else if key.ends_with("sasl.jaas.config") && setting.value.contains("\"${") {
             warnings.push(format!(
                 "{}: {key} contains a value that starts with ${{, which is taken literally, as in \
                  Kafka; to substitute a variable, see config.providers",
-                given.origin
+                setting.origin
             ));
         }
     }
@@ -151,18 +154,18 @@ fn check_guards(
 }
 
 /// Returns the missing prerequisite of a security setting, if it has no effect without one.
-fn lacking(config: &BrokerConfig, key: &str, given: &Given) -> Option<&'static str> {
+fn missing_prerequisite(config: &BrokerConfig, key: &str, setting: &RawSetting) -> Option<&'static str> {
     let definition = broker_definition(key)
-        .filter(|it| it.support == Support::Honoured && !is_neutral(it, &given.value))?;
-    let meant = key.strip_prefix("listener.name.").and_then(|rest| rest.split('.').next());
+        .filter(|it| it.support == Support::Honoured && !is_empty_or_default(it, &setting.value))?;
+    let listener_name = key.strip_prefix("listener.name.").and_then(|rest| rest.split('.').next());
     let mut protocols = config.protocols.iter().filter_map(|(name, protocol)| {
-        meant.is_none_or(|meant| meant.eq_ignore_ascii_case(name)).then_some(protocol)
+        listener_name.is_none_or(|listener_name| listener_name.eq_ignore_ascii_case(name)).then_some(protocol)
     });
     match definition.name {
         "super.users" | "allow.everyone.if.no.acl.found" if !config.has_authorizer => {
             Some("authorizer.class.name")
         }
-        "sasl.jaas.config" if meant.is_none() => Some("the prefix listener.name.NAME.MECHANISM."),
+        "sasl.jaas.config" if listener_name.is_none() => Some("the prefix listener.name.NAME.MECHANISM."),
         name if name.starts_with("ssl.") && !protocols.any(|it| it.has_tls()) => {
             Some("an SSL or SASL_SSL listener")
         }
@@ -173,20 +176,20 @@ fn lacking(config: &BrokerConfig, key: &str, given: &Given) -> Option<&'static s
 
 /// Detects a key that is meant to enable an authorizer or require client certificates, but has no effect
 /// because it is misspelled.
-fn misspelt_guard(config: &BrokerConfig, key: &str, value: &str) -> Option<String> {
+fn misspelled_security_key(config: &BrokerConfig, key: &str, value: &str) -> Option<String> {
     const AUTHORIZER: &str = "authorizer.class.name";
     const CLIENT_AUTH: &str = "ssl.client.auth";
-    let asks_for_nothing = ["", "none", "false"].iter().any(|it| value.trim().eq_ignore_ascii_case(it));
-    let is_for_others = ["klamm.cluster.", "confluent.", "log4j.", "rest.", "kafka.rest."]
+    let is_disabled = ["", "none", "false"].iter().any(|it| value.trim().eq_ignore_ascii_case(it));
+    let is_for_other_component = ["klamm.cluster.", "confluent.", "log4j.", "rest.", "kafka.rest."]
         .iter()
         .any(|prefix| key.starts_with(prefix));
     let listener = key.strip_prefix("listener.name.").and_then(|rest| rest.split_once('.'));
-    let is_in_force = match listener {
+    let is_effective = match listener {
         Some((name, CLIENT_AUTH)) => config.protocols.contains_key(&name.to_uppercase()),
         Some(_) => false,
         None => broker_definition(key).is_some(),
     };
-    if asks_for_nothing || is_for_others || is_in_force {
+    if is_disabled || is_for_other_component || is_effective {
         return None;
     }
     let letters: String = key.to_lowercase().chars().filter(char::is_ascii_alphabetic).collect();
@@ -199,21 +202,21 @@ fn misspelt_guard(config: &BrokerConfig, key: &str, value: &str) -> Option<Strin
     let is_required =
         |key: &str| config.layers.text(key).map(|it| it.trim().eq_ignore_ascii_case("required"));
     // A SASL_SSL listener ignores ssl.client.auth unless it has the listener's prefix.
-    let demands_certificates = |name: &str, protocol: &SecurityProtocol| {
-        let plain = is_required(CLIENT_AUTH).filter(|_| !protocol.has_sasl());
-        is_required(&format!("listener.name.{name}.{CLIENT_AUTH}")).or(plain) == Some(true)
+    let requires_certificates = |name: &str, protocol: &SecurityProtocol| {
+        let unprefixed = is_required(CLIENT_AUTH).filter(|_| !protocol.has_sasl());
+        is_required(&format!("listener.name.{name}.{CLIENT_AUTH}")).or(unprefixed) == Some(true)
     };
     let with_tls =
         config.protocols.iter().filter(|(_, it)| it.has_tls()).map(|(name, it)| (name.to_lowercase(), it));
-    let open =
-        Vec::from_iter(with_tls.filter(|(name, it)| !demands_certificates(name, it)).map(|(name, _)| name));
+    let unprotected =
+        Vec::from_iter(with_tls.filter(|(name, it)| !requires_certificates(name, it)).map(|(name, _)| name));
     let advice = if means_authorizer && !config.has_authorizer {
         format!("did you mean {AUTHORIZER}?")
-    } else if means_client_auth && !open.is_empty() {
+    } else if means_client_auth && !unprotected.is_empty() {
         format!(
             "use {CLIENT_AUTH}, or listener.name.NAME.{CLIENT_AUTH} where NAME is one of: {}. In an \
              environment variable, write each _ in a listener name as __",
-            open.join(", ")
+            unprotected.join(", ")
         )
     } else {
         return None;
@@ -221,31 +224,32 @@ fn misspelt_guard(config: &BrokerConfig, key: &str, value: &str) -> Option<Strin
     Some(format!("has no effect, and starting without it would leave the broker unprotected; {advice}"))
 }
 
-fn origin_of(given: &BTreeMap<String, Given>, key: &str) -> String {
-    given.get(key).map(|given| given.origin.to_string()).unwrap_or_default()
+fn origin_of(settings: &BTreeMap<String, RawSetting>, key: &str) -> String {
+    settings.get(key).map(|given| given.origin.to_string()).unwrap_or_default()
 }
 
 /// Validates one key. Returns `Ok(Some(_))` for a warning and `Err(_)` for an error.
-fn judge(key: &str, given: &Given) -> Result<Option<String>, String> {
+fn validate_key(key: &str, setting: &RawSetting) -> Result<Option<String>, String> {
     let Some(definition) = broker_definition(key) else {
         // Keys with this prefix are client properties for other clusters. The console validates them.
-        return Ok((!key.starts_with("klamm.cluster.")).then(|| about_unknown(key)));
+        return Ok((!key.starts_with("klamm.cluster.")).then(|| unknown_key_warning(key)));
     };
-    parse_value(definition, &given.value).map_err(|error| about_value(definition, &given.value, &error))?;
+    parse_value(definition, &setting.value)
+        .map_err(|error| invalid_value_message(definition, &setting.value, &error))?;
     Ok(match definition.support {
         Support::Honoured
             if without_listener_prefix(key).is_some_and(|key| {
                 !["max.connections", "max.connection.creation.rate", "connections.max.reauth.ms"]
                     .contains(&key)
-            }) && !is_security_of_a_listener(key) =>
+            }) && !is_listener_security_override(key) =>
         {
             Some("cannot be set per listener yet and has no effect".to_owned())
         }
         Support::Honoured => None,
-        Support::Later => Some("is not supported yet and has no effect".to_owned()),
-        Support::Never => Some("does not apply to Klamm and has no effect".to_owned()),
-        Support::Stops if is_neutral(definition, &given.value) => None,
-        Support::Stops => {
+        Support::NotImplemented => Some("is not supported yet and has no effect".to_owned()),
+        Support::NotApplicable => Some("does not apply to Klamm and has no effect".to_owned()),
+        Support::DefaultOnly if is_empty_or_default(definition, &setting.value) => None,
+        Support::DefaultOnly => {
             return Err(format!(
                 "is not supported yet, and starting without it would weaken the protection that it \
                  provides; remove it only if that is acceptable{}",
@@ -258,12 +262,12 @@ fn judge(key: &str, given: &Given) -> Result<Option<String>, String> {
     })
 }
 
-fn is_neutral(definition: &Definition, text: &str) -> bool {
+fn is_empty_or_default(definition: &Definition, text: &str) -> bool {
     let text = text.trim();
     text.is_empty() || definition.default.is_some_and(|default| default.eq_ignore_ascii_case(text))
 }
 
-fn about_unknown(key: &str) -> String {
+fn unknown_key_warning(key: &str) -> String {
     if let Some(topic) = topic_definitions().get(key) {
         return match topic.synonyms.first() {
             Some(broker) => {
@@ -283,7 +287,7 @@ fn about_unknown(key: &str) -> String {
     }
 }
 
-fn about_value(definition: &Definition, text: &str, error: &ConfigError) -> String {
+fn invalid_value_message(definition: &Definition, text: &str, error: &ConfigError) -> String {
     if definition.is_sensitive() {
         return "has an invalid value, which is not shown because it is sensitive".to_owned();
     }
@@ -306,7 +310,7 @@ mod tests {
         load(&sources(file), Some("machine")).expect("the configuration is valid").warnings
     }
 
-    fn refusal(file: &str) -> String {
+    fn load_error(file: &str) -> String {
         load(&sources(file), Some("machine")).expect_err("the configuration is invalid").to_string()
     }
 
@@ -314,7 +318,7 @@ mod tests {
     fn an_empty_configuration_is_valid() {
         let loaded = load(&Sources::default(), None).expect("the configuration is valid");
         assert!(loaded.warnings.is_empty(), "{:?}", loaded.warnings);
-        assert!(loaded.config.layers.given.contains_key("broker.id"));
+        assert!(loaded.config.layers.static_config.contains_key("broker.id"));
     }
 
     #[test]
@@ -358,20 +362,20 @@ mod tests {
     fn every_default_is_valid_and_only_ignored_keys_warn() {
         for definition in broker_definitions().iter() {
             let Some(default) = definition.default else { continue };
-            let given = Given { value: default.to_owned(), origin: Origin::CommandLine };
+            let given = RawSetting { value: default.to_owned(), origin: Origin::CommandLine };
             if definition.name == "controller.listener.names" {
                 continue;
             }
-            let verdict = judge(definition.name, &given).expect("the default is valid");
-            let silent = matches!(definition.support, Support::Honoured | Support::Stops);
-            assert_eq!(verdict.is_none(), silent, "{}", definition.name);
+            let warning = validate_key(definition.name, &given).expect("the default is valid");
+            let silent = matches!(definition.support, Support::Honoured | Support::DefaultOnly);
+            assert_eq!(warning.is_none(), silent, "{}", definition.name);
         }
     }
 
     #[test]
     fn invalid_values_are_reported_with_the_allowed_values() {
         assert_eq!(
-            refusal("\nlog.segment.bytes=12\nnum.partitions=many\nauto.create.topics.enable=yes\n"),
+            load_error("\nlog.segment.bytes=12\nnum.partitions=many\nauto.create.topics.enable=yes\n"),
             "server.properties:4: auto.create.topics.enable: \"yes\" is not allowed; allowed: true, false\n\
              server.properties:2: log.segment.bytes: \"12\" is not allowed; allowed: 1048576 to 2147483647\n\
              server.properties:3: num.partitions: \"many\" is not allowed; allowed: 1 to 2147483647"
@@ -381,7 +385,7 @@ mod tests {
     #[test]
     fn errors_do_not_echo_a_password_joined_by_a_stray_backslash() {
         for key in ["ssl.client.auth=required", "listeners=SSL://:1", "num.partitions=1"] {
-            let error = refusal(&format!("{key} \\\nssl.key.password=Tr0ub4dor"));
+            let error = load_error(&format!("{key} \\\nssl.key.password=Tr0ub4dor"));
             assert!(!error.to_lowercase().contains("tr0ub4dor"), "{error}");
         }
     }
@@ -395,7 +399,7 @@ mod tests {
             "listener.name.ssl.authorizer.class.name",
         ] {
             assert!(
-                refusal(&format!("{key}=my.Authorizer")).contains("did you mean authorizer.class.name?"),
+                load_error(&format!("{key}=my.Authorizer")).contains("did you mean authorizer.class.name?"),
                 "{key}"
             );
         }
@@ -410,7 +414,7 @@ mod tests {
             "listener.name.with.underscore.ssl.client.auth",
         ] {
             assert!(
-                refusal(&format!("listeners=SSL://:1\n{key}=required")).contains("is one of: ssl."),
+                load_error(&format!("listeners=SSL://:1\n{key}=required")).contains("is one of: ssl."),
                 "{key}"
             );
         }
@@ -423,25 +427,25 @@ mod tests {
             assert_eq!(warnings(&format!("listeners=SSL://:1\n{harmless}")).len(), 1, "{harmless}");
         }
         assert!(warnings("listeners=SSL://:1\nlistener.name.SSL.ssl.client.auth=required").is_empty());
-        assert!(refusal("ssl.key.password=${env:PW}").contains("config.providers does not list"));
+        assert!(load_error("ssl.key.password=${env:PW}").contains("config.providers does not list"));
         for guard in ["create.topic.policy.class.name=Policy", "alter.config.policy.class.name=Policy"] {
-            assert!(refusal(guard).contains("would weaken"), "{guard}");
+            assert!(load_error(guard).contains("would weaken"), "{guard}");
         }
 
         // Without an authorizer or a matching listener, these settings have no effect in Kafka either.
-        for idle in [
+        for ineffective in [
             "super.users=User:admin",
             "allow.everyone.if.no.acl.found=true",
             "ssl.client.auth=required",
             "sasl.enabled.mechanisms=PLAIN",
         ] {
-            assert!(warnings(idle)[0].contains("no effect"), "{idle}");
+            assert!(warnings(ineffective)[0].contains("no effect"), "{ineffective}");
         }
-        for idle in ["listener.name.plaintext.ssl.client.auth=required", "sasl.jaas.config=a"] {
+        for ineffective in ["listener.name.plaintext.ssl.client.auth=required", "sasl.jaas.config=a"] {
             assert!(
-                warnings(&format!("listeners=PLAINTEXT://a:1,SASL_SSL://a:2\n{idle}"))[0]
+                warnings(&format!("listeners=PLAINTEXT://a:1,SASL_SSL://a:2\n{ineffective}"))[0]
                     .contains("no effect"),
-                "{idle}"
+                "{ineffective}"
             );
         }
         assert!(warnings("ssl.client.auth=none\nauthorizer.class.name=\n").is_empty());

@@ -9,12 +9,12 @@
 
 mod broker;
 mod consistency;
-mod joining;
 mod key_fetcher;
 mod listeners;
 mod load;
 mod problem;
 mod providers;
+mod quorum;
 mod reader;
 pub(crate) mod secrets;
 mod sources;
@@ -27,11 +27,11 @@ pub use klamm_protocol::properties::{MalformedEscape, Property, decode_text, par
 pub(crate) use providers::placeholders;
 
 pub use self::{
-    broker::{BrokerConfig, FetchCheckCrcs, FirstUsers, InternalTopicConfig},
-    joining::{ControllerQuorum, VoterConfig},
+    broker::{BootstrapUsers, BrokerConfig, FetchCheckCrcs, InternalTopicConfig},
     key_fetcher::KeyFetcher,
     listeners::{HostPort, Listener, SecurityProtocol},
-    load::{ConfigProblem, ConfigProblems, Loaded, load},
+    load::{ConfigProblem, ConfigProblems, LoadedConfig, load},
+    quorum::{ControllerQuorum, VoterConfig},
     secrets::is_secret,
-    sources::{FileReader, Given, Origin, SourceError, Sources, is_cluster_id, key_of_variable},
+    sources::{FileReader, Origin, RawSetting, SourceError, Sources, env_var_to_key, is_cluster_id},
 };

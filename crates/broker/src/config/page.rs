@@ -8,7 +8,7 @@ use klamm_cluster::config::{
 
 const PAGE: &str = include_str!("../../../../docs/configuration.md");
 
-fn table_of_page(name: &str) -> &'static str {
+fn documented_table(name: &str) -> &'static str {
     let (_, rest) =
         PAGE.split_once(&format!("<!-- {name} -->\n")).expect("the page has the table's start marker");
     rest.split_once("<!-- end -->").expect("the table has an end marker").0
@@ -27,12 +27,12 @@ fn default(definition: &Definition) -> String {
     }
 }
 
-fn row(definition: &Definition, more: &str) -> String {
+fn row(definition: &Definition, extra_cell: &str) -> String {
     let cells = [
         code(definition.name),
         definition.config_type.name().to_lowercase(),
         default(definition),
-        more.to_owned(),
+        extra_cell.to_owned(),
         definition.documentation(),
     ];
     let cells: Vec<_> = cells.iter().map(|cell| cell.replace('|', "\\|")).collect();
@@ -54,7 +54,7 @@ fn the_page_lists_every_honoured_broker_key() {
             || definition.name == "cordoned.log.dirs";
         expected.push_str(&row(definition, if is_dynamic { "yes" } else { "no" }));
     }
-    assert_eq!(table_of_page("broker keys"), expected, "the table should be:\n{expected}");
+    assert_eq!(documented_table("broker keys"), expected, "the table should be:\n{expected}");
 }
 
 #[test]
@@ -67,5 +67,5 @@ fn the_page_lists_every_honoured_topic_key() {
         let synonyms: Vec<_> = definition.synonyms.iter().map(|synonym| code(synonym.name)).collect();
         expected.push_str(&row(definition, &synonyms.join(", ")));
     }
-    assert_eq!(table_of_page("topic keys"), expected, "the table should be:\n{expected}");
+    assert_eq!(documented_table("topic keys"), expected, "the table should be:\n{expected}");
 }

@@ -13,7 +13,7 @@ use klamm_cluster::config::{broker_definition, split_list};
 use klamm_protocol::properties::{decode_text, parse_properties};
 use regex::Regex;
 
-use super::sources::{Given, Sources};
+use super::sources::{RawSetting, Sources};
 
 const PROVIDERS: &str = "config.providers";
 const PACKAGE: &str = "org.apache.kafka.common.config.provider.";
@@ -43,18 +43,19 @@ pub(crate) fn placeholders(value: &str) -> impl Iterator<Item = Placeholder<'_>>
 
 /// Replaces the placeholders in all values, and removes the providers' own keys. Returns (key, problem)
 /// pairs.
-pub(super) fn resolve(given: &mut BTreeMap<String, Given>, sources: &Sources) -> Vec<(String, String)> {
-    let settings = given.extract_if(.., |key, _| key.starts_with("config.providers."));
+pub(super) fn resolve(values: &mut BTreeMap<String, RawSetting>, sources: &Sources) -> Vec<(String, String)> {
+    let settings = values.extract_if(.., |key, _| key.starts_with("config.providers."));
     let providers = Providers {
         settings: settings.collect(),
-        names: given.get(PROVIDERS).map(|given| split_list(&given.value)).unwrap_or_default(),
+        names: values.get(PROVIDERS).map(|given| split_list(&given.value)).unwrap_or_default(),
         sources,
     };
-    let mut problems = Vec::from_iter(providers.settings.keys().filter_map(|key| providers.judge(key)));
-    for (key, given) in given {
+    let mut problems =
+        Vec::from_iter(providers.settings.keys().filter_map(|key| providers.validate_key(key)));
+    for (key, setting) in values {
         let is_secret = broker_definition(key).is_some_and(|definition| definition.is_sensitive());
-        match providers.replace_in(&given.value, is_secret) {
-            Ok(value) => given.value = value,
+        match providers.replace_in(&setting.value, is_secret) {
+            Ok(value) => setting.value = value,
             Err(problem) => problems.push((key.clone(), problem)),
         }
     }
@@ -63,14 +64,14 @@ pub(super) fn resolve(given: &mut BTreeMap<String, Given>, sources: &Sources) ->
 
 struct Providers<'a> {
     names: Vec<String>,
-    settings: BTreeMap<String, Given>,
+    settings: BTreeMap<String, RawSetting>,
     sources: &'a Sources,
 }
 
 impl Providers<'_> {
     /// Rejects an unknown provider setting, because a misspelled restriction would leave the provider
     /// unrestricted.
-    fn judge(&self, key: &str) -> Option<(String, String)> {
+    fn validate_key(&self, key: &str) -> Option<(String, String)> {
         let name_in = |provider: &String| key.strip_prefix(&format!("{PROVIDERS}.{provider}."));
         let (provider, name) = self.names.iter().find_map(|provider| Some((provider, name_in(provider)?)))?;
         let restriction = match self.setting(provider, "class")?.strip_prefix(PACKAGE)? {
@@ -93,8 +94,9 @@ impl Providers<'_> {
             let (before, after) = rest.split_once(text).expect("the placeholder was found in this text");
             replaced += before;
             if self.names.iter().any(|name| name == provider) {
-                replaced +=
-                    &self.look_up(&placeholder).map_err(|why| format!("cannot resolve {text}: {why}"))?;
+                replaced += &self
+                    .look_up(&placeholder)
+                    .map_err(|reason| format!("cannot resolve {text}: {reason}"))?;
             } else if is_secret {
                 return Err(format!(
                     "has a placeholder for provider {provider}, which {PROVIDERS} does not list; add \
@@ -108,8 +110,8 @@ impl Providers<'_> {
     }
 
     fn setting(&self, provider: &str, name: &str) -> Option<&str> {
-        let given = self.settings.get(&format!("{PROVIDERS}.{provider}.{name}"))?;
-        Some(given.value.trim()).filter(|value| !value.is_empty())
+        let setting = self.settings.get(&format!("{PROVIDERS}.{provider}.{name}"))?;
+        Some(setting.value.trim()).filter(|value| !value.is_empty())
     }
 
     fn look_up(&self, placeholder: &Placeholder<'_>) -> Result<String, String> {
@@ -209,10 +211,10 @@ mod tests {
             }),
             ..Sources::default()
         };
-        let mut given = sources.merge().unwrap().0;
-        match resolve(&mut given, &sources).pop() {
+        let mut values = sources.merge().unwrap().0;
+        match resolve(&mut values, &sources).pop() {
             Some((_, problem)) => Err(problem),
-            None => Ok(given[key].value.clone()),
+            None => Ok(values[key].value.clone()),
         }
     }
 

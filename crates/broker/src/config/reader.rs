@@ -6,11 +6,11 @@
 use klamm_cluster::config::{ConfigLayers, ConfigValue};
 
 /// Reads the typed values of validated settings.
-pub(super) struct Reader<'a> {
+pub(super) struct ConfigReader<'a> {
     pub(super) layers: &'a ConfigLayers,
 }
 
-impl Reader<'_> {
+impl ConfigReader<'_> {
     pub(super) fn long(&self, key: &str) -> i64 {
         self.layers.integer(key).unwrap_or_else(|| unreachable!("{key} is a number with a default"))
     }
@@ -42,7 +42,7 @@ impl Reader<'_> {
         }
     }
 
-    pub(super) fn is_given(&self, key: &str) -> bool {
-        self.layers.given.contains_key(key)
+    pub(super) fn is_set(&self, key: &str) -> bool {
+        self.layers.static_config.contains_key(key)
     }
 }

@@ -16,12 +16,12 @@ const SECRET_BYTES_MIN: usize = 4;
 /// Returns true if a broker setting may contain a secret and must therefore not be displayed.
 #[must_use]
 pub fn is_secret(key: &str, value: &str) -> bool {
-    broker_definition(key).is_none_or(|it| it.is_sensitive()) || embedded(value).next().is_some()
+    broker_definition(key).is_none_or(|it| it.is_sensitive()) || embedded_secrets(value).next().is_some()
 }
 
 /// Redacts the secrets that are embedded in `value` from `message`, which may quote that value.
-pub(crate) fn without_embedded(message: &str, value: &str) -> String {
-    let parts = embedded(value).map(str::trim).filter(|part| !part.is_empty());
+pub(crate) fn redact_embedded(message: &str, value: &str) -> String {
+    let parts = embedded_secrets(value).map(str::trim).filter(|part| !part.is_empty());
     let spellings =
         parts.flat_map(|part| [part.escape_debug().to_string(), part.to_owned(), part.to_uppercase()]);
     spellings.fold(message.to_owned(), |message, part| message.replace(&part, "[hidden]"))
@@ -29,23 +29,23 @@ pub(crate) fn without_embedded(message: &str, value: &str) -> String {
 
 /// Returns true if a line with an unknown key may really be part of a secret. That happens when the backslash
 /// before a continuation line is missing.
-pub(crate) fn is_stray(key: &str, value: &str) -> bool {
+pub(crate) fn is_stray_continuation(key: &str, value: &str) -> bool {
     !key.contains('.') || value.trim_matches('=').is_empty()
 }
 
 /// Formats a setting as `key=value`, with anything that may be secret hidden.
-pub(crate) fn shown(of: ConfigResourceType, key: &str, value: &str) -> String {
-    let definition = match of {
+pub(crate) fn redacted_setting(resource_type: ConfigResourceType, key: &str, value: &str) -> String {
+    let definition = match resource_type {
         ConfigResourceType::Topic => topic_definitions().get(key),
         ConfigResourceType::Group => group_definitions().get(key),
         ConfigResourceType::ClientMetrics => client_metrics_definitions().get(key),
         _ => broker_definition(key),
     };
     match definition {
-        Some(it) if !it.is_sensitive() && embedded(value).next().is_none() => {
+        Some(it) if !it.is_sensitive() && embedded_secrets(value).next().is_none() => {
             format!("{key}={}", value.escape_debug())
         }
-        None if is_stray(key, value) => "[hidden]".to_owned(),
+        None if is_stray_continuation(key, value) => "[hidden]".to_owned(),
         _ => format!("{key}=[hidden]"),
     }
 }
@@ -56,11 +56,11 @@ pub(crate) struct Secrets(BTreeSet<String>);
 
 impl Secrets {
     /// Records any secrets in a setting.
-    pub(crate) fn note(&mut self, key: &str, value: &str) {
-        embedded(value).for_each(|part| self.add(part));
+    pub(crate) fn collect(&mut self, key: &str, value: &str) {
+        embedded_secrets(value).for_each(|part| self.add(part));
         if key.ends_with("jaas.config") {
-            self.note_jaas(value, &BTreeMap::new());
-        } else if broker_definition(key).map_or(is_named_secret(key), |it| it.is_sensitive()) {
+            self.collect_jaas(value, &BTreeMap::new());
+        } else if broker_definition(key).map_or(has_secret_name(key), |it| it.is_sensitive()) {
             self.add(value);
             // Also record the parts: the lines of a key, the tokens in headers, the password after a user
             // name.
@@ -68,21 +68,21 @@ impl Secrets {
                 .split(['\n', ' ', ',', ':'])
                 .filter(|part| part.len() >= 12)
                 .for_each(|part| self.add(part));
-        } else if broker_definition(key).is_none() && is_stray(key, value) && key.len() >= 16 {
+        } else if broker_definition(key).is_none() && is_stray_continuation(key, value) && key.len() >= 16 {
             self.add(key);
         }
     }
 
     /// Records the secrets in a `sasl.jaas.config` value or a JAAS file.
-    pub(crate) fn note_jaas(&mut self, text: &str, java_properties: &BTreeMap<String, String>) {
+    pub(crate) fn collect_jaas(&mut self, text: &str, java_properties: &BTreeMap<String, String>) {
         let sections = jaas::parse_file(text).unwrap_or_default().into_values().chain(jaas::parse(text));
         let options = sections.flatten().flat_map(|module| module.options);
-        for (_, value) in options.filter(|(key, _)| is_named_secret(key)) {
+        for (_, value) in options.filter(|(key, _)| has_secret_name(key)) {
             self.add(&jaas::expand(&value, java_properties).unwrap_or(value));
         }
     }
 
-    pub(crate) fn are_in(&self, line: &str) -> bool {
+    pub(crate) fn appear_in(&self, line: &str) -> bool {
         self.0.iter().any(|secret| line.contains(secret))
     }
 
@@ -94,7 +94,7 @@ impl Secrets {
     }
 }
 
-fn is_named_secret(key: &str) -> bool {
+fn has_secret_name(key: &str) -> bool {
     let key = key.to_lowercase();
     key.starts_with("user_")
         || ["password", "secret", "token", "key", "key.pem", "passphrase", "user.info"]
@@ -103,26 +103,26 @@ fn is_named_secret(key: &str) -> bool {
 }
 
 /// Returns the secrets within a value whose own key is not sensitive.
-fn embedded(value: &str) -> impl Iterator<Item = &str> {
-    in_url(value).chain(swallowed(value))
+fn embedded_secrets(value: &str) -> impl Iterator<Item = &str> {
+    url_secrets(value).chain(joined_line_secrets(value))
 }
 
 /// Finds secrets that became part of `value` because a stray backslash joined the next line to it. Returns
 /// the text that follows each secret key.
-fn swallowed(value: &str) -> impl Iterator<Item = &str> {
+fn joined_line_secrets(value: &str) -> impl Iterator<Item = &str> {
     let splits =
         value.match_indices(['=', ':']).take(64).map(|(at, _)| (value[..at].trim_end(), &value[at + 1..]));
     let is_secret = |key: &str| {
-        is_named_secret(key)
+        has_secret_name(key)
             || ["jaas.config", "notify.url", "notify.headers"].iter().any(|end| key.ends_with(end))
     };
     splits.filter(move |(key, _)| is_secret(key)).map(|(_, rest)| rest)
 }
 
 /// Returns the password and the query string of a URL.
-fn in_url(value: &str) -> impl Iterator<Item = &str> {
+fn url_secrets(value: &str) -> impl Iterator<Item = &str> {
     let rest = value.split_once("://").map_or("", |(_, rest)| rest);
-    let password = rest.rsplit_once('@').and_then(|(login, _)| login.splitn(2, ':').last());
+    let password = rest.rsplit_once('@').and_then(|(user_info, _)| user_info.splitn(2, ':').last());
     password.into_iter().chain(rest.split_once('?').map(|(_, query)| query))
 }
 
@@ -146,11 +146,11 @@ mod tests {
         ] {
             let value = value.replace('$', secret);
             let mut secrets = Secrets::default();
-            secrets.note(key, &value);
-            assert!(!shown(ConfigResourceType::Broker, key, &value).contains(secret), "{key}");
-            assert!(secrets.are_in(&format!("WARN {secret}!")) && !secrets.are_in("User:ann"), "{key}");
+            secrets.collect(key, &value);
+            assert!(!redacted_setting(ConfigResourceType::Broker, key, &value).contains(secret), "{key}");
+            assert!(secrets.appear_in(&format!("WARN {secret}!")) && !secrets.appear_in("User:ann"), "{key}");
         }
-        assert_eq!(shown(ConfigResourceType::Broker, "wrapped.pw", ""), "[hidden]");
-        assert_eq!(shown(ConfigResourceType::Broker, "listeners", "A://:1"), "listeners=A://:1");
+        assert_eq!(redacted_setting(ConfigResourceType::Broker, "wrapped.pw", ""), "[hidden]");
+        assert_eq!(redacted_setting(ConfigResourceType::Broker, "listeners", "A://:1"), "listeners=A://:1");
     }
 }

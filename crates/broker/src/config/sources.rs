@@ -41,7 +41,7 @@ impl fmt::Display for Origin {
 
 /// An unparsed value and its origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Given {
+pub struct RawSetting {
     /// The value as it was written.
     pub value: String,
     /// Where the value was set.
@@ -109,11 +109,15 @@ impl Sources {
     /// Returns the cluster id with which Kafka's or Bitnami's container images would format a directory. An
     /// invalid id is only a warning, because other software uses `CLUSTER_ID` for its own purposes.
     pub(super) fn cluster_id(&self) -> Result<Option<String>, String> {
-        let is_bitnamis = self.environment.iter().any(|(name, _)| name.starts_with(BITNAMI_PREFIX));
-        let bitnamis = ["KAFKA_CLUSTER_ID", "KAFKA_KRAFT_CLUSTER_ID"].into_iter().filter(|_| is_bitnamis);
-        let given =
-            ["CLUSTER_ID"].into_iter().chain(bitnamis).find_map(|name| self.variable(name)).map(str::trim);
-        match given.filter(|id| !id.is_empty()) {
+        let is_bitnami = self.environment.iter().any(|(name, _)| name.starts_with(BITNAMI_PREFIX));
+        let bitnami_variables =
+            ["KAFKA_CLUSTER_ID", "KAFKA_KRAFT_CLUSTER_ID"].into_iter().filter(|_| is_bitnami);
+        let configured = ["CLUSTER_ID"]
+            .into_iter()
+            .chain(bitnami_variables)
+            .find_map(|name| self.variable(name))
+            .map(str::trim);
+        match configured.filter(|id| !id.is_empty()) {
             Some(id) if !is_cluster_id(id) => Err(format!(
                 "CLUSTER_ID: {id:?} is not a valid cluster id and has no effect; a cluster id has 22 \
                  characters, like the output of kafka-storage.sh random-uuid"
@@ -127,62 +131,62 @@ impl Sources {
     ///
     /// A source with higher precedence also overrides the key's synonyms in other units. For example,
     /// `--set log.retention.hours=1` wins over `log.retention.ms` in the file.
-    pub fn merge(&self) -> Result<(BTreeMap<String, Given>, Vec<String>), SourceError> {
-        let mut merged: BTreeMap<String, Given> = BTreeMap::new();
+    pub fn merge(&self) -> Result<(BTreeMap<String, RawSetting>, Vec<String>), SourceError> {
+        let mut merged: BTreeMap<String, RawSetting> = BTreeMap::new();
         let mut warnings = Vec::new();
         for layer in [self.file_values()?, self.environment_values(), self.argument_values()?] {
-            let mut own: BTreeMap<String, Given> = BTreeMap::new();
-            for (key, given) in layer {
+            let mut layer_values: BTreeMap<String, RawSetting> = BTreeMap::new();
+            for (key, setting) in layer {
                 let key = with_lowercase_listener(key);
-                let origin = given.origin.clone();
-                if let Some(hidden) = own.insert(key.clone(), given) {
+                let origin = setting.origin.clone();
+                if let Some(overridden) = layer_values.insert(key.clone(), setting) {
                     warnings.push(format!(
                         "{origin}: {key} is set more than once; the value from {} is ignored",
-                        hidden.origin
+                        overridden.origin
                     ));
                 }
             }
-            for key in own.keys() {
-                for twin in twins(key) {
-                    merged.remove(twin);
+            for key in layer_values.keys() {
+                for synonym in synonyms(key) {
+                    merged.remove(synonym);
                 }
             }
-            merged.append(&mut own);
+            merged.append(&mut layer_values);
         }
         Ok((merged, warnings))
     }
 
-    fn file_values(&self) -> Result<Vec<(String, Given)>, SourceError> {
+    fn file_values(&self) -> Result<Vec<(String, RawSetting)>, SourceError> {
         let Some((name, content)) = &self.file else { return Ok(Vec::new()) };
         let entries =
             parse_properties(content).map_err(|error| SourceError::File { name: name.clone(), error })?;
-        let given = |line, value| Given { value, origin: Origin::File { name: name.clone(), line } };
-        Ok(entries.into_iter().map(|entry| (entry.key, given(entry.line, entry.value))).collect())
+        let setting = |line, value| RawSetting { value, origin: Origin::File { name: name.clone(), line } };
+        Ok(entries.into_iter().map(|entry| (entry.key, setting(entry.line, entry.value))).collect())
     }
 
-    fn environment_values(&self) -> Vec<(String, Given)> {
+    fn environment_values(&self) -> Vec<(String, RawSetting)> {
         let mut found = Vec::new();
         for (variable, value) in &self.environment {
-            if let Some(key) = key_of_variable(variable) {
+            if let Some(key) = env_var_to_key(variable) {
                 found.push((
                     key,
-                    Given { value: value.clone(), origin: Origin::Environment(variable.clone()) },
+                    RawSetting { value: value.clone(), origin: Origin::Environment(variable.clone()) },
                 ));
             }
         }
         // If two variables set the same key, the one that sorts last wins. That is Bitnami's, unless it is
         // empty.
-        found.sort_by_key(|(key, given)| {
-            (key.clone(), !given.value.is_empty(), given.origin.to_string().starts_with(BITNAMI_PREFIX))
+        found.sort_by_key(|(key, setting)| {
+            (key.clone(), !setting.value.is_empty(), setting.origin.to_string().starts_with(BITNAMI_PREFIX))
         });
         found
     }
 
-    fn argument_values(&self) -> Result<Vec<(String, Given)>, SourceError> {
+    fn argument_values(&self) -> Result<Vec<(String, RawSetting)>, SourceError> {
         let split = |argument: &String| match argument.split_once('=') {
             Some((key, value)) if !key.trim().is_empty() => {
-                let given = Given { value: value.to_owned(), origin: Origin::CommandLine };
-                Ok((key.trim().to_owned(), given))
+                let setting = RawSetting { value: value.to_owned(), origin: Origin::CommandLine };
+                Ok((key.trim().to_owned(), setting))
             }
             _ => {
                 // The rest of the argument may be a password, so it is left out of the error.
@@ -198,7 +202,7 @@ impl Sources {
 /// Maps an environment variable to a key, as Kafka's container images do: `_` becomes `.`, `__` becomes `_`
 /// and `___` becomes `-`. Bitnami's variables start with `KAFKA_CFG_`, and keep the `_` in `SASL_SSL` and
 /// `SASL_PLAINTEXT`.
-pub fn key_of_variable(variable: &str) -> Option<String> {
+pub fn env_var_to_key(variable: &str) -> Option<String> {
     /// Variables that are used by Kafka's start scripts, its images or container platforms, and are not
     /// settings.
     const NOT_KEYS: [&str; 19] = [
@@ -222,14 +226,14 @@ pub fn key_of_variable(variable: &str) -> Option<String> {
         "TOOLS_LOG4J_LOGLEVEL",
         "VERSION",
     ];
-    let of_bitnami = variable.strip_prefix(BITNAMI_PREFIX);
-    let name = of_bitnami.or(variable.strip_prefix("KAFKA_"))?;
+    let bitnami_name = variable.strip_prefix(BITNAMI_PREFIX);
+    let name = bitnami_name.or(variable.strip_prefix("KAFKA_"))?;
     if name.is_empty() || NOT_KEYS.contains(&name) {
         return None;
     }
     let dashes = name.replace("___", "-").replace("__", "\u{0}").replace('_', ".");
     let key = dashes.replace('\u{0}', "_").to_lowercase();
-    Some(match of_bitnami {
+    Some(match bitnami_name {
         Some(_) => key
             .replace("name.sasl.ssl.", "name.sasl_ssl.")
             .replace("name.sasl.plaintext.", "name.sasl_plaintext."),
@@ -247,7 +251,7 @@ fn unquoted(text: &str) -> &str {
     ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote)).unwrap_or(text)
 }
 
-fn twins(key: &str) -> Vec<&str> {
+fn synonyms(key: &str) -> Vec<&str> {
     const DIRECTORIES: [&str; 2] = ["log.dir", "log.dirs"];
     if DIRECTORIES.contains(&key) { DIRECTORIES.to_vec() } else { broker_synonyms(key) }
 }
@@ -273,7 +277,7 @@ mod tests {
             ("PATH", None),
             ("KAFKA_KLAMM_HTTP_LISTENER", Some("klamm.http.listener")),
         ] {
-            assert_eq!(key_of_variable(variable).as_deref(), key, "{variable}");
+            assert_eq!(env_var_to_key(variable).as_deref(), key, "{variable}");
         }
     }
 
@@ -299,10 +303,10 @@ mod tests {
     #[test]
     fn a_higher_precedence_source_also_overrides_synonyms() {
         let (merged, warnings) = sources().merge().expect("the sources are valid");
-        let shown: Vec<_> =
+        let lines: Vec<_> =
             merged.iter().map(|(key, given)| format!("{} {key}={}", given.origin, given.value)).collect();
         assert_eq!(
-            shown,
+            lines,
             [
                 "--set broker.rack=a=b",
                 "--set log.dir=/b",

@@ -17,47 +17,47 @@ use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 use tokio::sync::{Notify, oneshot};
 
-use super::Unavailable;
-use super::effects::Effects;
+use super::CoordinatorUnavailable;
+use super::effects::EffectQueue;
 use klamm_storage::partition::AppendResult;
 use klamm_storage::partition::acks::AppendOwner;
 use klamm_storage::partition::waker::Completion;
 
 /// The channel on which a response is sent.
-pub(super) type Asker<R> = oneshot::Sender<Result<R, Unavailable>>;
+pub(super) type ReplySender<R> = oneshot::Sender<Result<R, CoordinatorUnavailable>>;
 
-pub(super) struct Commits<C: Coordinator> {
+pub(super) struct CommitQueue<C: Coordinator> {
     inner: Mutex<Inner<C>>,
     /// Wakes the shard's task after a failure.
     changed: Arc<Notify>,
     /// The queue of the task that performs effects.
-    effects: Arc<Effects<C::Effect>>,
+    effects: Arc<EffectQueue<C::Effect>>,
 }
 
 struct Inner<C: Coordinator> {
     committed: Offset,
-    held: VecDeque<(Offset, Held<C>)>,
+    held: VecDeque<(Offset, Deferred<C>)>,
     has_failed: bool,
     /// True if anything was committed since the last load.
     has_appended: bool,
 }
 
 /// An item that waits for a commit.
-enum Held<C: Coordinator> {
+enum Deferred<C: Coordinator> {
     /// A response, with the time at which [`CommitQueue::time_out`] first saw it.
-    Answer(Asker<C::Reply>, C::Reply, Option<MonoMs>),
+    Reply(ReplySender<C::Reply>, C::Reply, Option<MonoMs>),
     Effect(C::Effect),
 }
 
-impl<C: Coordinator> Commits<C> {
-    pub(super) fn new(changed: Arc<Notify>, effects: Arc<Effects<C::Effect>>) -> Self {
+impl<C: Coordinator> CommitQueue<C> {
+    pub(super) fn new(changed: Arc<Notify>, effects: Arc<EffectQueue<C::Effect>>) -> Self {
         let inner =
             Inner { committed: Offset(0), held: VecDeque::new(), has_failed: false, has_appended: false };
         Self { inner: Mutex::new(inner), changed, effects }
     }
 
     /// Resets the queue after a load. Everything below `end` is in the log and committed.
-    pub(super) fn begin(&self, end: Offset) {
+    pub(super) fn reset(&self, end: Offset) {
         let mut inner = self.locked();
         inner.committed = end;
         inner.has_failed = false;
@@ -72,42 +72,42 @@ impl<C: Coordinator> Commits<C> {
     }
 
     /// Sends `reply` once the log is committed up to `end`.
-    pub(super) fn hold(&self, end: Offset, asker: Asker<C::Reply>, reply: C::Reply) {
-        self.hold_any(end, Held::Answer(asker, reply, None));
+    pub(super) fn hold(&self, end: Offset, sender: ReplySender<C::Reply>, reply: C::Reply) {
+        self.hold_any(end, Deferred::Reply(sender, reply, None));
     }
 
     /// Releases `effect` once the log is committed up to `end`.
     pub(super) fn hold_effect(&self, end: Offset, effect: C::Effect) {
-        self.hold_any(end, Held::Effect(effect));
+        self.hold_any(end, Deferred::Effect(effect));
     }
 
-    fn hold_any(&self, end: Offset, held: Held<C>) {
+    fn hold_any(&self, end: Offset, held: Deferred<C>) {
         let mut inner = self.locked();
         if inner.has_failed {
-            held.fail(Unavailable::Lost);
+            held.fail(CoordinatorUnavailable::NotCoordinator);
         } else if inner.is_committed(end) {
-            self.let_go(held);
+            self.deliver(held);
         } else {
             inner.held.push_back((end, held));
         }
     }
 
-    fn let_go(&self, held: Held<C>) {
+    fn deliver(&self, held: Deferred<C>) {
         match held {
             // The caller may have stopped waiting.
-            Held::Answer(asker, reply, _) => drop(asker.send(Ok(reply))),
-            Held::Effect(effect) => self.effects.push(effect),
+            Deferred::Reply(sender, reply, _) => drop(sender.send(Ok(reply))),
+            Deferred::Effect(effect) => self.effects.push(effect),
         }
     }
 
     /// Records the result of an append after which the log end offset should be `end`.
-    pub(super) fn note(&self, end: Offset, result: &AppendResult) {
+    pub(super) fn record_append(&self, end: Offset, result: &AppendResult) {
         let mut inner = self.locked();
         match result {
             // Another writer appended to the partition in between.
-            Ok(placed) if placed.last_offset.plus(1) != end => {
+            Ok(appended) if appended.last_offset.plus(1) != end => {
                 tracing::error!(
-                    expected = %end, found = %placed.last_offset.plus(1),
+                    expected = %end, found = %appended.last_offset.plus(1),
                     "coordinator records were appended at an unexpected offset; reloading the \
                      coordinator"
                 );
@@ -133,11 +133,11 @@ impl<C: Coordinator> Commits<C> {
         let mut inner = self.locked();
         for (end, mut held) in std::mem::take(&mut inner.held) {
             let is_late = match &mut held {
-                Held::Answer(_, _, since) => now.since_ms(*since.get_or_insert(now)) >= timeout_ms,
-                Held::Effect(_) => false,
+                Deferred::Reply(_, _, since) => now.since_ms(*since.get_or_insert(now)) >= timeout_ms,
+                Deferred::Effect(_) => false,
             };
             if is_late {
-                held.fail(Unavailable::NotReplicated);
+                held.fail(CoordinatorUnavailable::NotReplicated);
             } else {
                 inner.held.push_back((end, held));
             }
@@ -162,7 +162,7 @@ impl<C: Coordinator> Commits<C> {
         let mut inner = self.locked();
         while inner.held.front().is_some_and(|(end, _)| *end <= inner.committed) {
             if let Some((_, held)) = inner.held.pop_front() {
-                self.let_go(held);
+                self.deliver(held);
             }
         }
     }
@@ -172,10 +172,10 @@ impl<C: Coordinator> Commits<C> {
     }
 }
 
-impl<C: Coordinator> Held<C> {
-    fn fail(self, because: Unavailable) {
-        if let Self::Answer(asker, ..) = self {
-            let _ = asker.send(Err(because));
+impl<C: Coordinator> Deferred<C> {
+    fn fail(self, reason: CoordinatorUnavailable) {
+        if let Self::Reply(sender, ..) = self {
+            let _ = sender.send(Err(reason));
         }
     }
 }
@@ -189,14 +189,14 @@ impl<C: Coordinator> Inner<C> {
 
     fn fail(&mut self) {
         self.has_failed = true;
-        self.held.drain(..).for_each(|(_, held)| held.fail(Unavailable::Lost));
+        self.held.drain(..).for_each(|(_, held)| held.fail(CoordinatorUnavailable::NotCoordinator));
     }
 }
 
-impl<C: Coordinator> AppendOwner for Commits<C> {
+impl<C: Coordinator> AppendOwner for CommitQueue<C> {
     /// The completion's slot is the log end offset after the batch.
-    fn leave(&self, completion: Completion) {
-        self.note(Offset(completion.slot as i64), &completion.result);
+    fn complete(&self, completion: Completion) {
+        self.record_append(Offset(completion.slot as i64), &completion.result);
     }
 
     fn wake(&self) {
@@ -212,12 +212,12 @@ impl<C: Coordinator> AppendOwner for Commits<C> {
 #[cfg(test)]
 mod tests {
     use klamm_coordinator::transaction::{TransactionCoordinator, TransactionEffect};
-    use klamm_log::BatchPlaced;
+    use klamm_log::BatchAppendInfo;
 
     use super::*;
 
-    fn placed(offset: Offset) -> AppendResult {
-        Ok(BatchPlaced {
+    fn appended_at(offset: Offset) -> AppendResult {
+        Ok(BatchAppendInfo {
             base_offset: offset,
             last_offset: offset,
             log_append_time_ms: -1,
@@ -229,11 +229,11 @@ mod tests {
 
     #[tokio::test]
     async fn nothing_overtakes_items_that_are_committed_but_not_yet_released() {
-        let effects = Arc::new(Effects::new());
-        let commits = Commits::<TransactionCoordinator>::new(Arc::default(), effects.clone());
-        commits.begin(Offset(7));
+        let effects = Arc::new(EffectQueue::new());
+        let commits = CommitQueue::<TransactionCoordinator>::new(Arc::default(), effects.clone());
+        commits.reset(Offset(7));
         commits.hold_effect(Offset(8), TransactionEffect::WriteMarkers("first".into()));
-        commits.note(Offset(8), &placed(Offset(7)));
+        commits.record_append(Offset(8), &appended_at(Offset(7)));
         assert!(!commits.is_committed(Offset(8)), "a new response would overtake the held effect");
         commits.hold_effect(Offset(8), TransactionEffect::WriteMarkers("second".into()));
         commits.wake();

@@ -8,12 +8,12 @@ use std::sync::Mutex;
 
 use tokio::sync::Notify;
 
-pub(crate) struct Effects<E> {
+pub(crate) struct EffectQueue<E> {
     queue: Mutex<VecDeque<E>>,
     arrived: Notify,
 }
 
-impl<E> Effects<E> {
+impl<E> EffectQueue<E> {
     pub(super) fn new() -> Self {
         Self { queue: Mutex::default(), arrived: Notify::new() }
     }

@@ -16,13 +16,13 @@ use klamm_protocol::messages::offset_commit::{
 use klamm_protocol::records::{BatchBuilder, Codec, ValidatedBatch};
 use tokio::sync::watch;
 
-use super::effects::Effects;
-use super::{Shard, Unavailable, World};
+use super::effects::EffectQueue;
+use super::{CoordinatorUnavailable, Shard, ShardShared};
 use klamm_host::RealHost;
 use klamm_storage::partition::Partition;
 use klamm_storage::testing::{directory_on, partition_in};
 
-type Groups = Arc<Shard<RealHost, GroupCoordinator>>;
+type GroupShard = Arc<Shard<RealHost, GroupCoordinator>>;
 
 fn commit(offset: i64) -> GroupCommand {
     let partition = OffsetCommitRequestPartition { committed_offset: offset, ..Default::default() };
@@ -45,10 +45,10 @@ fn marker() -> ValidatedBatch {
 }
 
 /// Commits `offset` once the shard has loaded, and returns the response's error code.
-async fn committed(shard: &Groups, offset: i64) -> Result<i16, Unavailable> {
+async fn commit_when_loaded(shard: &GroupShard, offset: i64) -> Result<i16, CoordinatorUnavailable> {
     loop {
-        match shard.ask(commit(offset)).await {
-            Err(Unavailable::Loading) => tokio::task::yield_now().await,
+        match shard.execute(commit(offset)).await {
+            Err(CoordinatorUnavailable::Loading) => tokio::task::yield_now().await,
             Ok(GroupReply::OffsetCommit(response)) => {
                 return Ok(response.topics[0].partitions[0].error_code);
             }
@@ -58,23 +58,23 @@ async fn committed(shard: &Groups, offset: i64) -> Result<i16, Unavailable> {
     }
 }
 
-async fn with_shard<F: Future<Output = ()>>(test: impl FnOnce(MemoryDisk, Arc<Partition>, Groups) -> F) {
+async fn with_shard<F: Future<Output = ()>>(test: impl FnOnce(MemoryDisk, Arc<Partition>, GroupShard) -> F) {
     let disk = MemoryDisk::new();
     let partition = partition_in(&directory_on(&disk), &disk, 0, Durability::PageCache);
-    let world = Arc::new(World {
+    let shared = Arc::new(ShardShared {
         host: RealHost::new(),
         started: Default::default(),
         image: Arc::default(),
         settings: ArcSwap::from_pointee((&ConfigLayers::default()).into()),
-        effects: Arc::new(Effects::new()),
+        effects: Arc::new(EffectQueue::new()),
         codec: Codec::None,
         load_buffer_bytes: 1024,
         batch_bytes_max: AtomicUsize::new(usize::MAX),
-        skips_corrupt: ArcSwap::default(),
+        skip_corrupt_partitions: ArcSwap::default(),
     });
     let (_stop, stopped) = watch::channel(false);
-    let shard = Shard::start(world, partition.clone(), stopped);
-    assert_eq!(committed(&shard, 1).await, Ok(0));
+    let shard = Shard::start(shared, partition.clone(), stopped);
+    assert_eq!(commit_when_loaded(&shard, 1).await, Ok(0));
     test(disk, partition, shard).await;
 }
 
@@ -84,15 +84,15 @@ async fn a_queued_marker_that_hits_a_full_disk_does_not_reload_the_coordinator()
     with_shard(|disk, partition, shard| async move {
         let host = RealHost::new();
         let log = partition.take_free_log();
-        let asked = shard.clone();
-        let ended = tokio::spawn(async move { asked.end_transaction(marker(), 1, true).await });
+        let task_shard = shard.clone();
+        let ended = tokio::spawn(async move { task_shard.end_transaction(marker(), 1, true).await });
         tokio::task::yield_now().await;
         disk.set_capacity_bytes(Some(0));
         partition.give_log_back(&host, log);
         assert!(matches!(ended.await, Ok(Ok(Err(_)))));
         disk.set_capacity_bytes(None);
         // A shard that was reloading would return `Loading`.
-        assert!(shard.ask(commit(2)).await.is_ok());
+        assert!(shard.execute(commit(2)).await.is_ok());
     })
     .await;
 }
@@ -104,19 +104,22 @@ async fn a_queued_commit_that_fails_makes_the_coordinator_reload() {
     with_shard(|disk, partition, shard| async move {
         let host = RealHost::new();
         let log = partition.take_free_log();
-        let asked = shard.clone();
-        let left = tokio::spawn(async move { asked.ask(commit(2)).await.map(|_| ()) });
+        let task_shard = shard.clone();
+        let queued = tokio::spawn(async move { task_shard.execute(commit(2)).await.map(|_| ()) });
         tokio::task::yield_now().await;
         disk.set_capacity_bytes(Some(0));
         partition.give_log_back(&host, log);
-        assert_eq!(left.await.expect("the task does not panic"), Err(Unavailable::Lost));
         assert_eq!(
-            committed(&shard, 3).await,
-            Err(Unavailable::Lost),
+            queued.await.expect("the task does not panic"),
+            Err(CoordinatorUnavailable::NotCoordinator)
+        );
+        assert_eq!(
+            commit_when_loaded(&shard, 3).await,
+            Err(CoordinatorUnavailable::NotCoordinator),
             "the shard has reloaded, but the disk is still full"
         );
         disk.set_capacity_bytes(None);
-        assert_eq!(shard.ask(commit(4)).await.map(|_| ()), Ok(()));
+        assert_eq!(shard.execute(commit(4)).await.map(|_| ()), Ok(()));
     })
     .await;
 }
@@ -127,8 +130,8 @@ async fn a_cancelled_marker_does_not_advance_the_end_offset() {
     with_shard(|_disk, partition, shard| async move {
         let host = RealHost::new();
         let log = partition.take_free_log();
-        let asked = shard.clone();
-        let ended = tokio::spawn(async move { asked.end_transaction(marker(), 1, true).await });
+        let task_shard = shard.clone();
+        let ended = tokio::spawn(async move { task_shard.end_transaction(marker(), 1, true).await });
         tokio::task::yield_now().await;
         partition.give_log_back(&host, log);
         let log = partition.take_free_log();
@@ -138,7 +141,7 @@ async fn a_cancelled_marker_does_not_advance_the_end_offset() {
         ended.abort();
         assert!(ended.await.is_err(), "the task is still waiting for the log");
         partition.give_log_back(&host, log);
-        assert!(shard.ask(commit(2)).await.is_ok());
+        assert!(shard.execute(commit(2)).await.is_ok());
     })
     .await;
 }

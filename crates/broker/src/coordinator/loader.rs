@@ -6,18 +6,18 @@
 //! removed them too. The loader reports any other unreadable records, and the caller decides whether the
 //! state machine may continue without them.
 
-mod damage;
+mod repair;
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use klamm_coordinator::contract::{At, Coordinator};
+use klamm_coordinator::contract::{Coordinator, RecordPosition};
 use klamm_coordinator::record::{Codec, RecordError};
 use klamm_log::{PartitionView, ReadError, end_marker};
 use klamm_protocol::ids::{Offset, ProducerId};
 use klamm_protocol::ordered::singleton;
 use klamm_protocol::records::{
-    BatchHeader, BatchRewriter, RecordError as BatchRecordError, Scanned, StoredBatchError, scan_batches,
+    BatchHeader, BatchRewriter, RecordError as BatchRecordError, ScannedEntry, StoredBatchError, scan_batches,
 };
 
 /// The maximum decompressed size of one batch.
@@ -46,17 +46,17 @@ pub(super) enum Unreadable {
 }
 
 /// The state that was replayed from a partition, and its log end offset.
-pub(super) struct Loaded<C: Coordinator> {
+pub(super) struct ReplayedPartition<C: Coordinator> {
     pub(super) machine: C,
     pub(super) end: Offset,
     pub(super) record_count: u64,
-    pub(super) missing: Vec<Missing<C::Record>>,
+    pub(super) missing: Vec<MissingRecords<C::Record>>,
 }
 
 /// Unreadable records that no later record has replaced.
-pub(super) struct Missing<R> {
+pub(super) struct MissingRecords<R> {
     pub(super) offset: Offset,
-    pub(super) because: Unreadable,
+    pub(super) reason: Unreadable,
     /// Tombstones with the keys of the records, or `None` if the keys are also unreadable.
     pub(super) records: Option<Vec<R>>,
 }
@@ -65,7 +65,7 @@ pub(super) struct Missing<R> {
 pub(super) fn load<C: Coordinator + Default>(
     view: &PartitionView,
     buffer_bytes: u32,
-) -> Result<Loaded<C>, LoadError> {
+) -> Result<ReplayedPartition<C>, LoadError> {
     let mut replay =
         Replay { machine: C::default(), rewriter: BatchRewriter::new(), record_count: 0, gaps: Vec::new() };
     let (limits, _) = view.load();
@@ -77,9 +77,9 @@ pub(super) fn load<C: Coordinator + Default>(
             Ok(None) => break,
             Err(ReadError::Quarantined { path, range }) if range.end_offset > next => {
                 next = range.end_offset;
-                let bytes = damage::read(view, &path, &range)?;
+                let bytes = repair::read_quarantined(view, &path, &range)?;
                 let offset = range.offset;
-                replay.take_corrupt(bytes.as_deref(), offset, ReadError::Quarantined { path, range });
+                replay.replay_corrupt_batch(bytes.as_deref(), offset, ReadError::Quarantined { path, range });
                 continue;
             }
             Err(error) => return Err(error.into()),
@@ -88,9 +88,9 @@ pub(super) fn load<C: Coordinator + Default>(
         let before = next;
         for entry in scan_batches(&bytes) {
             // The last batch may be incomplete. The next read starts with it.
-            let Ok(Scanned::Batch(batch)) = entry else { break };
+            let Ok(ScannedEntry::Batch(batch)) = entry else { break };
             next = next.max(batch.header.next_offset());
-            replay.take(&batch.header, batch.bytes);
+            replay.replay_batch(&batch.header, batch.bytes);
         }
         if next == before {
             // These entries use a format from before Kafka 0.11, so no coordinator wrote them.
@@ -98,8 +98,8 @@ pub(super) fn load<C: Coordinator + Default>(
         }
     }
     let Replay { machine, record_count, gaps, .. } = replay;
-    let missing = gaps.into_iter().filter_map(Gap::missing).collect();
-    Ok(Loaded { machine, end: limits.end.offset, record_count, missing })
+    let missing = gaps.into_iter().filter_map(Gap::into_missing).collect();
+    Ok(ReplayedPartition { machine, end: limits.end.offset, record_count, missing })
 }
 
 struct Replay<C> {
@@ -110,12 +110,14 @@ struct Replay<C> {
 }
 
 impl<C: Coordinator> Replay<C> {
-    fn take(&mut self, header: &BatchHeader, bytes: &[u8]) {
+    fn replay_batch(&mut self, header: &BatchHeader, bytes: &[u8]) {
         let offset = header.base_offset;
         if header.attributes.is_control() {
             if let Some(marker) = end_marker(header, &Bytes::copy_from_slice(bytes)) {
                 self.machine.end_transaction(header.producer_id, marker.is_commit);
-                self.gaps.iter_mut().for_each(|gap| gap.end(header.producer_id, marker.is_commit));
+                self.gaps
+                    .iter_mut()
+                    .for_each(|gap| gap.end_transaction(header.producer_id, marker.is_commit));
             }
             return;
         }
@@ -140,7 +142,7 @@ impl<C: Coordinator> Replay<C> {
             }
             let copy = |bytes: Option<&[u8]>| bytes.map(Bytes::copy_from_slice);
             match C::Record::decode(copy(record.key), copy(record.value)) {
-                Ok(Some(decoded)) => self.machine.apply(At { offset, transaction }, &decoded),
+                Ok(Some(decoded)) => self.machine.apply(RecordPosition { offset, transaction }, &decoded),
                 Ok(None) => {}
                 Err(source) => {
                     let keys = Some(singleton(key.to_vec()));
@@ -153,13 +155,13 @@ impl<C: Coordinator> Replay<C> {
 
     /// Replays a corrupt batch if it can be repaired. Otherwise records a gap, with the batch's keys if they
     /// are readable.
-    fn take_corrupt(&mut self, bytes: Option<&[u8]>, offset: Offset, because: ReadError) {
-        let mended = bytes.and_then(|bytes| damage::mended(bytes, offset));
-        match mended.as_deref().map(|bytes| (BatchHeader::parse(bytes), bytes)) {
-            Some((Ok(header), bytes)) => self.take(&header, bytes),
+    fn replay_corrupt_batch(&mut self, bytes: Option<&[u8]>, offset: Offset, error: ReadError) {
+        let repaired = bytes.and_then(|bytes| repair::repair_bit_flip(bytes, offset));
+        match repaired.as_deref().map(|bytes| (BatchHeader::parse(bytes), bytes)) {
+            Some((Ok(header), bytes)) => self.replay_batch(&header, bytes),
             _ => {
-                let keys = bytes.and_then(|bytes| damage::keys(bytes, offset));
-                self.gaps.push(Gap::new(offset, Unreadable::Corrupt(because), keys));
+                let keys = bytes.and_then(|bytes| repair::keys(bytes, offset));
+                self.gaps.push(Gap::new(offset, Unreadable::Corrupt(error), keys));
             }
         }
     }
@@ -168,16 +170,16 @@ impl<C: Coordinator> Replay<C> {
 /// A range of unreadable records, and what is known about them.
 struct Gap {
     offset: Offset,
-    because: Unreadable,
+    reason: Unreadable,
     /// The keys that no later record has replaced, or `None` if the keys are unreadable.
     keys: Option<BTreeSet<Vec<u8>>>,
     /// The keys of later records that replace these if their transactions commit.
-    open: Vec<(ProducerId, Vec<u8>)>,
+    pending: Vec<(ProducerId, Vec<u8>)>,
 }
 
 impl Gap {
-    fn new(offset: Offset, because: Unreadable, keys: Option<BTreeSet<Vec<u8>>>) -> Self {
-        Self { offset, because, keys, open: Vec::new() }
+    fn new(offset: Offset, reason: Unreadable, keys: Option<BTreeSet<Vec<u8>>>) -> Self {
+        Self { offset, reason, keys, pending: Vec::new() }
     }
 
     /// Records that a later record has `key`.
@@ -187,12 +189,12 @@ impl Gap {
             None => {
                 keys.remove(key);
             }
-            Some(producer) => self.open.push((producer, key.to_vec())),
+            Some(producer) => self.pending.push((producer, key.to_vec())),
         }
     }
 
-    fn end(&mut self, producer: ProducerId, is_committed: bool) {
-        for (_, key) in self.open.extract_if(.., |(of, _)| *of == producer) {
+    fn end_transaction(&mut self, producer: ProducerId, is_committed: bool) {
+        for (_, key) in self.pending.extract_if(.., |(owner, _)| *owner == producer) {
             if let Some(keys) = self.keys.as_mut().filter(|_| is_committed) {
                 keys.remove(&key);
             }
@@ -200,12 +202,12 @@ impl Gap {
     }
 
     /// Returns the records that are still missing, or `None` if all were replaced.
-    fn missing<R: Codec>(self) -> Option<Missing<R>> {
-        let Self { offset, because, keys, .. } = self;
+    fn into_missing<R: Codec>(self) -> Option<MissingRecords<R>> {
+        let Self { offset, reason: because, keys, .. } = self;
         let decode = |key: Vec<u8>| R::decode(Some(key.into()), None).transpose();
         let records: Option<Vec<R>> =
             keys.and_then(|keys| keys.into_iter().filter_map(decode).collect::<Result<_, _>>().ok());
         let is_missing = records.as_ref().is_none_or(|records| !records.is_empty());
-        is_missing.then_some(Missing { offset, because, records })
+        is_missing.then_some(MissingRecords { offset, reason: because, records })
     }
 }

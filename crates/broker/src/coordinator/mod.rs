@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use klamm_cluster::config::{ConfigLayers, ConfigValue, TopicConfig};
 use klamm_cluster::image::{MetadataDelta, MetadataImage};
-use klamm_coordinator::contract::{Coordinator, Question};
+use klamm_coordinator::contract::{Coordinator, CoordinatorRequest};
 use klamm_coordinator::group::GroupCoordinator;
 use klamm_coordinator::share_state::ShareCoordinator;
 use klamm_coordinator::transaction::TransactionCoordinator;
@@ -34,7 +34,7 @@ use klamm_protocol::records::{Attributes, Codec};
 use klamm_protocol::time::{MonoMs, WallMs};
 use tokio::sync::watch;
 
-use effects::Effects;
+use effects::EffectQueue;
 pub(crate) use shard::Shard;
 
 use klamm_host::Host;
@@ -75,10 +75,15 @@ pub(crate) struct BrokerCoordinators<H: Host> {
 
 impl<H: Host> BrokerCoordinators<H> {
     /// Applies newly published metadata to all coordinators.
-    pub(crate) fn follow(&self, topics: &TopicIndex, layers: &ConfigLayers, delta: &Arc<MetadataDelta>) {
-        self.groups.follow(topics, layers, delta);
-        self.transactions.follow(topics, layers, delta);
-        self.shares.follow(topics, layers, delta);
+    pub(crate) fn apply_metadata(
+        &self,
+        topics: &TopicIndex,
+        layers: &ConfigLayers,
+        delta: &Arc<MetadataDelta>,
+    ) {
+        self.groups.apply_metadata(topics, layers, delta);
+        self.transactions.apply_metadata(topics, layers, delta);
+        self.shares.apply_metadata(topics, layers, delta);
     }
 
     /// Fails the responses that have waited `timeout_ms` for the other replicas.
@@ -98,13 +103,13 @@ impl<H: Host> BrokerCoordinators<H> {
 
 /// The reason why a coordinator cannot respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Unavailable {
+pub(crate) enum CoordinatorUnavailable {
     /// Its partition is being loaded.
     #[error("the coordinator is loading")]
     Loading,
     /// This broker does not lead the partition, or the records could not be written.
     #[error("this broker is not the coordinator")]
-    Lost,
+    NotCoordinator,
     /// The records do not fit into one batch of the partition. The change was not applied.
     #[error("the records are too large for one batch of the coordinator's partition")]
     TooLarge,
@@ -113,11 +118,11 @@ pub(crate) enum Unavailable {
     NotReplicated,
 }
 
-impl Unavailable {
+impl CoordinatorUnavailable {
     pub(crate) fn error_code(self) -> ErrorCode {
         match self {
             Self::Loading => ErrorCode::CoordinatorLoadInProgress,
-            Self::Lost => ErrorCode::NotCoordinator,
+            Self::NotCoordinator => ErrorCode::NotCoordinator,
             Self::NotReplicated => ErrorCode::CoordinatorNotAvailable,
             // Kafka's coordinator returns this error when its log rejects a batch.
             Self::TooLarge => ErrorCode::UnknownServerError,
@@ -126,19 +131,19 @@ impl Unavailable {
 }
 
 /// The state that all shards of one kind of coordinator share.
-struct World<H: Host, C: Coordinator> {
+struct ShardShared<H: Host, C: Coordinator> {
     host: H,
     /// The monotonic time and the wall-clock time at startup.
     started: (MonoMs, WallMs),
     image: Arc<ArcSwap<MetadataImage>>,
     settings: ArcSwap<C::Settings>,
-    effects: Arc<Effects<C::Effect>>,
+    effects: Arc<EffectQueue<C::Effect>>,
     codec: Codec,
     load_buffer_bytes: u32,
     /// The largest batch that the topic accepts.
     batch_bytes_max: AtomicUsize,
     /// The partitions that skip unreadable records while loading. See [`SKIP_CORRUPT`].
-    skips_corrupt: ArcSwap<Vec<String>>,
+    skip_corrupt_partitions: ArcSwap<Vec<String>>,
 }
 
 /// The internal topic in which one kind of state machine stores its records.
@@ -149,21 +154,25 @@ pub(crate) struct InternalTopic {
 }
 
 impl InternalTopic {
-    pub(crate) fn of_groups(layers: &ConfigLayers) -> Self {
+    pub(crate) fn for_groups(layers: &ConfigLayers) -> Self {
         let codec = codec(layers, "offsets.topic.compression.codec");
-        Self { topic: OFFSETS_TOPIC, codec, load_buffer_bytes: buffer(layers, "offsets.load.buffer.size") }
+        Self {
+            topic: OFFSETS_TOPIC,
+            codec,
+            load_buffer_bytes: buffer_bytes(layers, "offsets.load.buffer.size"),
+        }
     }
 
-    pub(crate) fn of_transactions(layers: &ConfigLayers) -> Self {
-        let load_buffer_bytes = buffer(layers, "transaction.state.log.load.buffer.size");
+    pub(crate) fn for_transactions(layers: &ConfigLayers) -> Self {
+        let load_buffer_bytes = buffer_bytes(layers, "transaction.state.log.load.buffer.size");
         Self { topic: TRANSACTION_STATE_TOPIC, codec: Codec::None, load_buffer_bytes }
     }
 
-    pub(crate) fn of_shares(layers: &ConfigLayers) -> Self {
+    pub(crate) fn for_shares(layers: &ConfigLayers) -> Self {
         Self {
             topic: SHARE_STATE_TOPIC,
             codec: codec(layers, "share.coordinator.state.topic.compression.codec"),
-            load_buffer_bytes: buffer(layers, "share.coordinator.load.buffer.size"),
+            load_buffer_bytes: buffer_bytes(layers, "share.coordinator.load.buffer.size"),
         }
     }
 }
@@ -174,7 +183,7 @@ fn codec(layers: &ConfigLayers, name: &str) -> Codec {
     codec.ok().and_then(|numbered| numbered.compression().ok()).unwrap_or_default()
 }
 
-fn buffer(layers: &ConfigLayers, name: &str) -> u32 {
+fn buffer_bytes(layers: &ConfigLayers, name: &str) -> u32 {
     u32::try_from(layers.integer(name).unwrap_or(0)).unwrap_or(u32::MAX)
 }
 
@@ -184,7 +193,7 @@ type Shards<H, C> = Vec<Option<Arc<Shard<H, C>>>>;
 /// All shards of one internal topic.
 pub(crate) struct Coordinators<H: Host, C: Coordinator> {
     topic: &'static str,
-    world: Arc<World<H, C>>,
+    shared: Arc<ShardShared<H, C>>,
     /// Indexed by partition. Only the task that applies metadata writes it.
     shards: ArcSwap<Shards<H, C>>,
     /// The partitions from which `shards` was built.
@@ -204,10 +213,10 @@ where
     ) -> Self {
         let settings = ArcSwap::from_pointee(C::Settings::from(layers));
         let InternalTopic { topic, codec, load_buffer_bytes } = *internal_topic;
-        let effects = Arc::new(Effects::new());
+        let effects = Arc::new(EffectQueue::new());
         let batch_bytes_max = AtomicUsize::new(batch_bytes_max(&TopicConfig::default()));
         let started = (host.mono(), host.wall());
-        let world = Arc::new(World {
+        let shared = Arc::new(ShardShared {
             host,
             started,
             image,
@@ -216,11 +225,11 @@ where
             codec,
             load_buffer_bytes,
             batch_bytes_max,
-            skips_corrupt: ArcSwap::from_pointee(skips_corrupt(layers)),
+            skip_corrupt_partitions: ArcSwap::from_pointee(skip_corrupt_partitions(layers)),
         });
         Self {
             topic,
-            world,
+            shared,
             shards: ArcSwap::default(),
             partitions: ArcSwapOption::default(),
             stop: watch::channel(false).0,
@@ -229,29 +238,29 @@ where
 
     /// Applies newly published metadata. Starts shards for new partitions, closes the shards of removed ones,
     /// and passes the delta to all shards.
-    fn follow(&self, topics: &TopicIndex, layers: &ConfigLayers, delta: &Arc<MetadataDelta>) {
+    fn apply_metadata(&self, topics: &TopicIndex, layers: &ConfigLayers, delta: &Arc<MetadataDelta>) {
         if !delta.configs_changed.is_empty() {
-            self.world.settings.store(Arc::new(C::Settings::from(layers)));
-            self.world.skips_corrupt.store(Arc::new(skips_corrupt(layers)));
+            self.shared.settings.store(Arc::new(C::Settings::from(layers)));
+            self.shared.skip_corrupt_partitions.store(Arc::new(skip_corrupt_partitions(layers)));
         }
         let topic = topics.by_name(self.topic);
         if let Some(topic) = topic {
             let bytes_max = batch_bytes_max(&topic.config.load());
-            self.world.batch_bytes_max.store(bytes_max, Ordering::Relaxed);
+            self.shared.batch_bytes_max.store(bytes_max, Ordering::Relaxed);
         }
         let partitions = topic.map(|topic| topic.partitions.load_full());
-        let followed = self.partitions.swap(partitions.clone());
-        if followed.as_ref().map(Arc::as_ptr) != partitions.as_ref().map(Arc::as_ptr) {
-            self.follow_partitions(partitions.as_deref().map_or(&[], Vec::as_slice));
+        let previous = self.partitions.swap(partitions.clone());
+        if previous.as_ref().map(Arc::as_ptr) != partitions.as_ref().map(Arc::as_ptr) {
+            self.update_shards(partitions.as_deref().map_or(&[], Vec::as_slice));
         }
         if !delta.is_empty() {
-            self.all().iter().for_each(|shard| shard.follow_image(delta.clone()));
+            self.all().iter().for_each(|shard| shard.apply_metadata(delta.clone()));
         }
     }
 
-    fn follow_partitions(&self, partitions: &[LocalReplica]) {
+    fn update_shards(&self, partitions: &[LocalReplica]) {
         let before = self.shards.load_full();
-        let stays = |index: usize, partition: &Arc<Partition>| {
+        let existing_shard = |index: usize, partition: &Arc<Partition>| {
             let shard = before.get(index)?.as_ref()?;
             Arc::ptr_eq(partition, &shard.partition).then(|| shard.clone())
         };
@@ -259,18 +268,18 @@ where
             .iter()
             .enumerate()
             .map(|(index, partition)| {
-                let partition = partition.open().filter(|partition| partition.is_led())?;
-                Some(stays(index, partition).unwrap_or_else(|| {
-                    Shard::start(self.world.clone(), partition.clone(), self.stop.subscribe())
+                let partition = partition.open().filter(|partition| partition.is_leader())?;
+                Some(existing_shard(index, partition).unwrap_or_else(|| {
+                    Shard::start(self.shared.clone(), partition.clone(), self.stop.subscribe())
                 }))
             })
             .collect();
         for (index, shard) in before.iter().enumerate() {
-            let now = shards.get(index).and_then(Option::as_ref);
-            if let Some(gone) = shard
-                && !now.is_some_and(|now| Arc::ptr_eq(now, gone))
+            let current = shards.get(index).and_then(Option::as_ref);
+            if let Some(old) = shard
+                && !current.is_some_and(|current| Arc::ptr_eq(current, old))
             {
-                gone.close();
+                old.close();
             }
         }
         self.shards.store(Arc::new(shards));
@@ -278,18 +287,18 @@ where
 
     /// Sends `request` to the coordinator of `key`. Returns its response, or the error code that explains why
     /// there is none.
-    pub(crate) async fn ask<A>(&self, key: &str, question: Question<C, A>) -> Result<A, ErrorCode> {
-        let shard = self.of_key(key).ok_or(ErrorCode::NotCoordinator)?;
-        shard.answer(question).await.map_err(Unavailable::error_code)
+    pub(crate) async fn call<A>(&self, key: &str, request: CoordinatorRequest<C, A>) -> Result<A, ErrorCode> {
+        let shard = self.shard_for_key(key).ok_or(ErrorCode::NotCoordinator)?;
+        shard.call(request).await.map_err(CoordinatorUnavailable::error_code)
     }
 
     /// Returns the shard that `key` belongs to, if this broker leads its partition.
-    pub(crate) fn of_key(&self, key: &str) -> Option<Arc<Shard<H, C>>> {
-        self.of_partition(self.partition_of(key)?)
+    pub(crate) fn shard_for_key(&self, key: &str) -> Option<Arc<Shard<H, C>>> {
+        self.shard_for_partition(self.partition_of(key)?)
     }
 
     /// Returns the shard of `partition`, if this broker leads it.
-    pub(crate) fn of_partition(&self, partition: PartitionIndex) -> Option<Arc<Shard<H, C>>> {
+    pub(crate) fn shard_for_partition(&self, partition: PartitionIndex) -> Option<Arc<Shard<H, C>>> {
         self.shards.load().get(usize::try_from(partition.0).ok()?)?.clone()
     }
 
@@ -300,26 +309,26 @@ where
 
     /// Returns the partition that `key` belongs to, or `None` if the topic does not exist yet.
     pub(crate) fn partition_of(&self, key: &str) -> Option<PartitionIndex> {
-        let image = self.world.image.load();
+        let image = self.shared.image.load();
         let count = i32::try_from(image.topic_by_name(self.topic)?.partitions.len()).ok()?;
-        (count > 0).then(|| PartitionIndex(java_hash_not_negative(key) % count))
+        (count > 0).then(|| PartitionIndex(non_negative_java_hash(key) % count))
     }
 
     /// Returns the leader of the partition that `key` belongs to, according to the metadata.
     pub(crate) fn leader_of(&self, key: &str) -> Option<NodeId> {
         let partition = self.partition_of(key)?;
-        let image = self.world.image.load();
+        let image = self.shared.image.load();
         Some(image.topic_by_name(self.topic)?.partitions.get(&partition)?.leader)
     }
 
     /// Returns the queue of effects that the state machines have requested.
-    pub(crate) fn effects(&self) -> &Effects<C::Effect> {
-        &self.world.effects
+    pub(crate) fn effects(&self) -> &EffectQueue<C::Effect> {
+        &self.shared.effects
     }
 
     /// Returns the current settings.
     pub(crate) fn settings(&self) -> Arc<C::Settings> {
-        self.world.settings.load_full()
+        self.shared.settings.load_full()
     }
 
     fn time_out(&self, now: MonoMs, timeout_ms: u64) {
@@ -332,7 +341,7 @@ where
     }
 }
 
-fn skips_corrupt(layers: &ConfigLayers) -> Vec<String> {
+fn skip_corrupt_partitions(layers: &ConfigLayers) -> Vec<String> {
     match layers.value(SKIP_CORRUPT) {
         Some(ConfigValue::List(partitions)) => partitions,
         _ => Vec::new(),
@@ -344,7 +353,7 @@ fn batch_bytes_max(config: &TopicConfig) -> usize {
 }
 
 /// Java's `String.hashCode`, made non-negative in the same way as by Kafka's `Utils.abs`.
-fn java_hash_not_negative(text: &str) -> i32 {
+fn non_negative_java_hash(text: &str) -> i32 {
     let hash =
         text.encode_utf16().fold(0i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(i32::from(unit)));
     if hash == i32::MIN { 0 } else { hash.abs() }
@@ -356,10 +365,10 @@ mod tests {
 
     #[test]
     fn group_ids_hash_as_in_java() {
-        assert_eq!(java_hash_not_negative(""), 0);
-        assert_eq!(java_hash_not_negative("group"), 98_629_247);
-        assert_eq!(java_hash_not_negative("my-consumer-group"), java_hash_not_negative("my-consumer-group"));
+        assert_eq!(non_negative_java_hash(""), 0);
+        assert_eq!(non_negative_java_hash("group"), 98_629_247);
+        assert_eq!(non_negative_java_hash("my-consumer-group"), non_negative_java_hash("my-consumer-group"));
         // This string hashes to `i32::MIN`.
-        assert_eq!(java_hash_not_negative("polygenelubricants"), 0);
+        assert_eq!(non_negative_java_hash("polygenelubricants"), 0);
     }
 }

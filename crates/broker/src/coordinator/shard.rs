@@ -27,33 +27,33 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use klamm_cluster::image::MetadataDelta;
-use klamm_coordinator::contract::{Coordinator, Ctx, Outcome, Question, ReplyKey};
+use klamm_coordinator::contract::{Coordinator, CoordinatorRequest, Ctx, Outcome, ReplyKey};
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 use tokio::sync::{Notify, oneshot, watch};
 
-use super::commits::{Asker, Commits};
+use super::commits::{CommitQueue, ReplySender};
 use super::timers::Timers;
-use super::{Unavailable, World};
+use super::{CoordinatorUnavailable, ShardShared};
 use klamm_host::Host;
 use klamm_storage::log_dir::DirState;
 use klamm_storage::partition::Partition;
-use klamm_storage::turn::{Found, Turn};
+use klamm_storage::turn::{CombiningLock, TakeResult};
 
 /// The limit on timers that fire in one go.
 const TIMERS_PER_TURN_MAX: usize = 64;
 /// How many rounds of queued work a caller does for others before a separate task takes over.
 const ROUNDS_MAX: usize = 4;
 
-type Answer<C> = oneshot::Receiver<Result<<C as Coordinator>::Reply, Unavailable>>;
+type ReplyReceiver<C> = oneshot::Receiver<Result<<C as Coordinator>::Reply, CoordinatorUnavailable>>;
 
 /// The coordinator for one partition.
 pub(crate) struct Shard<H: Host, C: Coordinator> {
-    world: Arc<World<H, C>>,
+    shared: Arc<ShardShared<H, C>>,
     pub(super) partition: Arc<Partition>,
     /// Closed while the shard is loading, and after it has shut down.
-    turn: Turn<Box<Active<C>>, Work<C>>,
-    commits: Arc<Commits<C>>,
+    lock: CombiningLock<Box<ActiveState<C>>, ShardWork<C>>,
+    commits: Arc<CommitQueue<C>>,
     changed: Arc<Notify>,
     /// When the earliest timer is due, in milliseconds. The value may be too early, but not too late.
     timer_at_ms: AtomicU64,
@@ -62,50 +62,56 @@ pub(crate) struct Shard<H: Host, C: Coordinator> {
 }
 
 /// The result of submitting a command.
-pub(crate) enum Asked<C: Coordinator> {
-    Answered(C::Reply),
-    Waits(Pending<C>),
+pub(crate) enum Submitted<C: Coordinator> {
+    Ready(C::Reply),
+    Pending(PendingReply<C>),
 }
 
 /// A response that is not available yet.
-pub(crate) struct Pending<C: Coordinator> {
-    answer: Answer<C>,
+pub(crate) struct PendingReply<C: Coordinator> {
+    receiver: ReplyReceiver<C>,
     /// The directory that must be committed before the response is released.
     dirty: Option<Arc<DirState>>,
 }
 
-impl<C: Coordinator> Pending<C> {
+impl<C: Coordinator> PendingReply<C> {
     /// Waits for the response. This may flush on the current thread.
-    pub(crate) async fn answer<H: Host>(self, host: &H) -> Result<C::Reply, Unavailable> {
-        committed(host, self.dirty, self.answer).await.unwrap_or(Err(Unavailable::Lost))
+    pub(crate) async fn wait<H: Host>(self, host: &H) -> Result<C::Reply, CoordinatorUnavailable> {
+        commit_and_wait(host, self.dirty, self.receiver)
+            .await
+            .unwrap_or(Err(CoordinatorUnavailable::NotCoordinator))
     }
 }
 
 /// Awaits `reply` while committing `dirty`. The commit happens on this thread or in another thread's flush
 /// round, whichever comes first.
-async fn committed<H: Host, T>(host: &H, dirty: Option<Arc<DirState>>, answer: impl Future<Output = T>) -> T {
+async fn commit_and_wait<H: Host, T>(
+    host: &H,
+    dirty: Option<Arc<DirState>>,
+    reply: impl Future<Output = T>,
+) -> T {
     let commit = async {
         if let Some(dir) = dirty {
             dir.commit(host).await;
         }
     };
-    tokio::join!(commit, answer).1
+    tokio::join!(commit, reply).1
 }
 
-enum Work<C: Coordinator> {
-    Command(C::Command, Asker<C::Reply>),
+enum ShardWork<C: Coordinator> {
+    Command(C::Command, ReplySender<C::Reply>),
     Timers,
     Image(Arc<MetadataDelta>),
     Lend(Lend<C>),
 }
 
 /// Takes the state machine, or returns it if the borrower has stopped waiting.
-type Lend<C> = Box<dyn FnOnce(Box<Active<C>>) -> Option<Box<Active<C>>> + Send>;
+type Lend<C> = Box<dyn FnOnce(Box<ActiveState<C>>) -> Option<Box<ActiveState<C>>> + Send>;
 
-struct Active<C: Coordinator> {
+struct ActiveState<C: Coordinator> {
     machine: C,
     timers: Timers<C::Timer>,
-    waiting: BTreeMap<ReplyKey, Asker<C::Reply>>,
+    waiting: BTreeMap<ReplyKey, ReplySender<C::Reply>>,
     next_key: u64,
     /// The offset of the next record.
     end: Offset,
@@ -113,8 +119,8 @@ struct Active<C: Coordinator> {
     out: Outcome<C>,
 }
 
-impl<C: Coordinator> Active<C> {
-    fn draw_key(&mut self) -> ReplyKey {
+impl<C: Coordinator> ActiveState<C> {
+    fn next_reply_key(&mut self) -> ReplyKey {
         self.next_key += 1;
         ReplyKey(self.next_key)
     }
@@ -127,7 +133,7 @@ struct PanicGuard<'a, H: Host, C: Coordinator>(&'a Shard<H, C>);
 impl<H: Host, C: Coordinator> Drop for PanicGuard<'_, H, C> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            drop(self.0.turn.close());
+            drop(self.0.lock.close());
             // This wakes the shard's task, which must find the lock already closed.
             self.0.commits.fail();
         }
@@ -137,50 +143,59 @@ impl<H: Host, C: Coordinator> Drop for PanicGuard<'_, H, C> {
 impl<H: Host, C: Coordinator + Default> Shard<H, C> {
     /// Creates a shard and starts loading it.
     pub(super) fn start(
-        world: Arc<World<H, C>>,
+        shared: Arc<ShardShared<H, C>>,
         partition: Arc<Partition>,
         stop: watch::Receiver<bool>,
     ) -> Arc<Self> {
         let changed = Arc::<Notify>::default();
         let shard = Arc::new(Self {
             partition,
-            turn: Turn::closed(),
-            commits: Arc::new(Commits::new(changed.clone(), world.effects.clone())),
+            lock: CombiningLock::closed(),
+            commits: Arc::new(CommitQueue::new(changed.clone(), shared.effects.clone())),
             changed,
             timer_at_ms: AtomicU64::new(u64::MAX),
             is_closed: AtomicBool::new(false),
-            world,
+            shared,
         });
         let task = shard.clone();
-        shard.world.host.spawn("coordinator", async move { task.run(stop).await });
+        shard.shared.host.spawn("coordinator", async move { task.run(stop).await });
         shard
     }
 
     /// Runs `command`, on this thread if the state machine is free. The response arrives once all records
     /// that it depends on are committed.
-    pub(crate) async fn ask(self: &Arc<Self>, command: C::Command) -> Result<C::Reply, Unavailable> {
-        match self.ask_now(command)? {
-            Asked::Answered(reply) => Ok(reply),
-            Asked::Waits(pending) => pending.answer(&self.world.host).await,
+    pub(crate) async fn execute(
+        self: &Arc<Self>,
+        command: C::Command,
+    ) -> Result<C::Reply, CoordinatorUnavailable> {
+        match self.submit(command)? {
+            Submitted::Ready(reply) => Ok(reply),
+            Submitted::Pending(pending) => pending.wait(&self.shared.host).await,
         }
     }
 
     /// Like [`Shard::execute`], but converts the reply to the request's response type.
-    pub(crate) async fn answer<A>(self: &Arc<Self>, question: Question<C, A>) -> Result<A, Unavailable> {
-        self.ask(question.command).await.map(question.answer)
+    pub(crate) async fn call<A>(
+        self: &Arc<Self>,
+        request: CoordinatorRequest<C, A>,
+    ) -> Result<A, CoordinatorUnavailable> {
+        self.execute(request.command).await.map(request.extract_response)
     }
 
     /// Like [`Shard::execute`], for a caller that has other work to do before it waits. This never flushes.
-    pub(crate) fn ask_now(self: &Arc<Self>, command: C::Command) -> Result<Asked<C>, Unavailable> {
-        match self.turn.take() {
-            Found::Free(active) if !self.is_over() => self.decide_now(active, command),
-            Found::Free(active) => Err(self.give_up(active)),
-            Found::Taken(left) => {
-                let (asker, answer) = oneshot::channel();
-                left.push(Work::Command(command, asker));
-                Ok(Asked::Waits(Pending { answer, dirty: None }))
+    pub(crate) fn submit(
+        self: &Arc<Self>,
+        command: C::Command,
+    ) -> Result<Submitted<C>, CoordinatorUnavailable> {
+        match self.lock.take() {
+            TakeResult::Free(active) if !self.must_unload() => self.run_command(active, command),
+            TakeResult::Free(active) => Err(self.unload(active)),
+            TakeResult::Taken(queue) => {
+                let (sender, receiver) = oneshot::channel();
+                queue.push(ShardWork::Command(command, sender));
+                Ok(Submitted::Pending(PendingReply { receiver, dirty: None }))
             }
-            Found::Closed => Err(self.unavailable()),
+            TakeResult::Closed => Err(self.unavailable()),
         }
     }
 
@@ -189,110 +204,114 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
     }
 
     /// Returns true if the current state machine must not run any more commands.
-    fn is_over(&self) -> bool {
+    fn must_unload(&self) -> bool {
         self.is_closed() || self.commits.has_failed()
     }
 
     /// Returns the reason why the shard cannot run commands.
-    fn unavailable(&self) -> Unavailable {
-        if self.is_closed() { Unavailable::Lost } else { Unavailable::Loading }
+    fn unavailable(&self) -> CoordinatorUnavailable {
+        if self.is_closed() {
+            CoordinatorUnavailable::NotCoordinator
+        } else {
+            CoordinatorUnavailable::Loading
+        }
     }
 
     /// Runs `command` on the state machine, then releases the state machine.
-    fn decide_now(
+    fn run_command(
         self: &Arc<Self>,
-        mut active: Box<Active<C>>,
+        mut active: Box<ActiveState<C>>,
         command: C::Command,
-    ) -> Result<Asked<C>, Unavailable> {
+    ) -> Result<Submitted<C>, CoordinatorUnavailable> {
         let guard = PanicGuard(self);
-        let key = active.draw_key();
+        let key = active.next_reply_key();
         let mut out = std::mem::take(&mut active.out);
         self.with_context(|cx| active.machine.decide(cx, key, command, &mut out));
         // The fast path, mostly for heartbeats: there is nothing to write and nothing to wait for.
-        let is_at_once = out.records.is_empty()
-            && matches!(&*out.replies, [(of, _)] if *of == key)
+        let is_immediate = out.records.is_empty()
+            && matches!(&*out.replies, [(reply_key, _)] if *reply_key == key)
             && self.commits.is_committed(active.end);
-        let now = if is_at_once { out.replies.pop() } else { None };
-        let asked = match now {
+        let immediate = if is_immediate { out.replies.pop() } else { None };
+        let submitted = match immediate {
             Some((_, reply)) => {
                 // No other response depends on this outcome, so there is nothing to commit.
-                let _ = self.carry_out(&mut active, out);
-                Ok(Asked::Answered(reply))
+                let _ = self.apply_outcome(&mut active, out);
+                Ok(Submitted::Ready(reply))
             }
             None => {
-                let (asker, mut answer) = oneshot::channel();
-                active.waiting.insert(key, asker);
-                if !out.records.is_empty() && self.partition.is_slow(&self.world.host) {
+                let (sender, mut receiver) = oneshot::channel();
+                active.waiting.insert(key, sender);
+                if !out.records.is_empty() && self.partition.is_slow(&self.shared.host) {
                     drop(guard);
-                    self.carry_out_aside(active, out);
-                    return Ok(Asked::Waits(Pending { answer, dirty: None }));
+                    self.apply_outcome_offloaded(active, out);
+                    return Ok(Submitted::Pending(PendingReply { receiver, dirty: None }));
                 }
-                let dirty = self.carry_out(&mut active, out);
-                match answer.try_recv() {
-                    Ok(answered) => answered.map(Asked::Answered),
-                    Err(_) => Ok(Asked::Waits(Pending { answer, dirty })),
+                let dirty = self.apply_outcome(&mut active, out);
+                match receiver.try_recv() {
+                    Ok(result) => result.map(Submitted::Ready),
+                    Err(_) => Ok(Submitted::Pending(PendingReply { receiver, dirty })),
                 }
             }
         };
         drop(guard);
-        self.give_back(active);
-        asked
+        self.release(active);
+        submitted
     }
 
     /// Passes a metadata change to the state machine.
-    pub(super) fn follow_image(self: &Arc<Self>, delta: Arc<MetadataDelta>) {
-        self.leave(Work::Image(delta));
+    pub(super) fn apply_metadata(self: &Arc<Self>, delta: Arc<MetadataDelta>) {
+        self.run_or_queue(ShardWork::Image(delta));
     }
 
     /// Queues `work` for the thread that holds the state machine, or does it on this thread if the state
     /// machine is free.
-    fn leave(self: &Arc<Self>, work: Work<C>) {
-        match self.turn.take() {
-            Found::Free(active) => {
-                self.turn.put_back(VecDeque::from([work]));
-                self.give_back(active);
+    fn run_or_queue(self: &Arc<Self>, work: ShardWork<C>) {
+        match self.lock.take() {
+            TakeResult::Free(active) => {
+                self.lock.requeue(VecDeque::from([work]));
+                self.release(active);
             }
-            Found::Taken(left) => left.push(work),
+            TakeResult::Taken(queue) => queue.push(work),
             // The next load sees the current image and resets the timers.
-            Found::Closed => {}
+            TakeResult::Closed => {}
         }
     }
 
     /// Applies `out` on a thread that may block. That thread then releases the state machine.
-    fn carry_out_aside(self: &Arc<Self>, mut active: Box<Active<C>>, out: Outcome<C>) {
+    fn apply_outcome_offloaded(self: &Arc<Self>, mut active: Box<ActiveState<C>>, out: Outcome<C>) {
         let shard = self.clone();
-        self.partition.dir().aside(&self.world.host, move || {
+        self.partition.dir().spawn_blocking(&self.shared.host, move || {
             // An append that this outcome depends on may have failed in the meantime.
             if !shard.commits.has_failed() {
                 let _guard = PanicGuard(&*shard);
-                if let Some(dir) = shard.carry_out(&mut active, out) {
-                    dir.want_round();
+                if let Some(dir) = shard.apply_outcome(&mut active, out) {
+                    dir.request_round();
                 }
             }
-            shard.work_off(active, true);
+            shard.drain_queue(active, true);
         });
     }
 
     /// Does the work that was queued in the meantime, then releases the state machine.
-    fn give_back(self: &Arc<Self>, active: Box<Active<C>>) {
-        self.work_off(active, false);
+    fn release(self: &Arc<Self>, active: Box<ActiveState<C>>) {
+        self.drain_queue(active, false);
     }
 
     /// Like [`Shard::release`]. If the directory is slow and the caller must not block, the work moves to the
     /// directory's work queue.
-    fn work_off(self: &Arc<Self>, mut active: Box<Active<C>>, may_block: bool) {
+    fn drain_queue(self: &Arc<Self>, mut active: Box<ActiveState<C>>, may_block: bool) {
         for _ in 0..ROUNDS_MAX {
-            if self.is_over() {
-                self.give_up(active);
+            if self.must_unload() {
+                self.unload(active);
                 return;
             }
-            let Some((back, round)) = self.turn.give_back(active) else { return };
-            active = back;
-            if !may_block && self.partition.is_slow(&self.world.host) {
-                self.turn.put_back(round);
+            let Some((reacquired, round)) = self.lock.release(active) else { return };
+            active = reacquired;
+            if !may_block && self.partition.is_slow(&self.shared.host) {
+                self.lock.requeue(round);
                 let shard = self.clone();
-                let work_off = move || shard.work_off(active, true);
-                return self.partition.dir().aside(&self.world.host, work_off);
+                let job = move || shard.drain_queue(active, true);
+                return self.partition.dir().spawn_blocking(&self.shared.host, job);
             }
             let _guard = PanicGuard(self);
             let mut dirty = None;
@@ -300,90 +319,90 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             let mut lend = None;
             for work in round.by_ref() {
                 match work {
-                    Work::Lend(to) => {
-                        lend = Some(to);
+                    ShardWork::Lend(borrower) => {
+                        lend = Some(borrower);
                         break;
                     }
                     work => dirty = self.process(&mut active, work).or(dirty),
                 }
             }
             if let Some(dir) = dirty {
-                dir.want_round();
+                dir.request_round();
             }
             if let Some(lend) = lend {
                 // The borrower may release the state machine immediately, so the remaining work must be back
                 // in the queue first.
-                self.turn.put_back(round.collect());
+                self.lock.requeue(round.collect());
                 match lend(active) {
-                    Some(back) => active = back,
+                    Some(returned) => active = returned,
                     None => return,
                 }
             }
         }
         // Work keeps arriving. Hand it to a task, so that this thread can return to its own connection.
         let shard = self.clone();
-        self.world.host.spawn("coordinator", async move {
+        self.shared.host.spawn("coordinator", async move {
             tokio::task::yield_now().await;
-            shard.give_back(active);
+            shard.release(active);
         });
     }
 
     /// Drops the state machine. The shard's task loads a new one, unless the shard is closed.
-    fn give_up(&self, active: Box<Active<C>>) -> Unavailable {
-        drop((self.turn.close(), active));
+    fn unload(&self, active: Box<ActiveState<C>>) -> CoordinatorUnavailable {
+        drop((self.lock.close(), active));
         self.changed.notify_one();
         self.unavailable()
     }
 
-    fn process(&self, active: &mut Active<C>, work: Work<C>) -> Option<Arc<DirState>> {
+    fn process(&self, active: &mut ActiveState<C>, work: ShardWork<C>) -> Option<Arc<DirState>> {
         if self.commits.has_failed() {
             return None;
         }
         let mut out = std::mem::take(&mut active.out);
         match work {
-            Work::Command(command, asker) => {
-                let key = active.draw_key();
-                active.waiting.insert(key, asker);
+            ShardWork::Command(command, sender) => {
+                let key = active.next_reply_key();
+                active.waiting.insert(key, sender);
                 self.with_context(|cx| active.machine.decide(cx, key, command, &mut out));
             }
-            Work::Image(delta) => {
-                self.with_context(|cx| active.machine.follow_image(cx, &delta, &mut out));
+            ShardWork::Image(delta) => {
+                self.with_context(|cx| active.machine.on_metadata_update(cx, &delta, &mut out));
             }
-            Work::Timers => {
+            ShardWork::Timers => {
                 active.out = out;
-                return self.fire(active);
+                return self.fire_timers(active);
             }
-            Work::Lend(_) => unreachable!("lend requests are handled while the queue is drained"),
+            ShardWork::Lend(_) => unreachable!("lend requests are handled while the queue is drained"),
         }
-        self.carry_out(active, out)
+        self.apply_outcome(active, out)
     }
 
-    fn fire(&self, active: &mut Active<C>) -> Option<Arc<DirState>> {
-        let now = self.world.host.mono();
+    fn fire_timers(&self, active: &mut ActiveState<C>) -> Option<Arc<DirState>> {
+        let now = self.shared.host.mono();
         let mut dirty = None;
         for _ in 0..TIMERS_PER_TURN_MAX {
             let Some(timer) = active.timers.take_due(now) else { break };
             let mut out = std::mem::take(&mut active.out);
             self.with_context(|cx| active.machine.expire(cx, timer, &mut out));
-            dirty = self.carry_out(active, out).or(dirty);
+            dirty = self.apply_outcome(active, out).or(dirty);
             if self.commits.has_failed() {
                 break;
             }
         }
-        self.tell_timer(active);
+        self.publish_next_timer(active);
         dirty
     }
 
     /// Publishes the earliest deadline to the shard's task, which sleeps until then.
-    fn tell_timer(&self, active: &Active<C>) {
-        let at = active.timers.next().unwrap_or(MonoMs(u64::MAX));
+    fn publish_next_timer(&self, active: &ActiveState<C>) {
+        let at = active.timers.next_deadline().unwrap_or(MonoMs(u64::MAX));
         self.timer_at_ms.store(at.0, Ordering::SeqCst);
         self.changed.notify_one();
     }
 
     /// Fails the responses that have waited `timeout_ms` for the other replicas.
     pub(super) fn time_out(&self, now: MonoMs, timeout_ms: u64) {
-        if !self.partition.is_alone() {
+        if !self.partition.is_sole_replica() {
             self.commits.time_out(now, timeout_ms);
         }
     }
@@ -391,17 +410,17 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
     /// Shuts the shard down. It runs no more commands.
     pub(super) fn close(self: &Arc<Self>) {
         self.is_closed.store(true, Ordering::SeqCst);
-        self.check_whether_over();
+        self.trigger_unload_check();
     }
 
     /// Ensures that [`Shard::must_unload`] is checked. The thread that holds the state machine checks before
     /// it releases it. If no thread holds it, this one checks.
-    fn check_whether_over(self: &Arc<Self>) {
-        self.leave(Work::Timers);
+    fn trigger_unload_check(self: &Arc<Self>) {
+        self.run_or_queue(ShardWork::Timers);
     }
 
     fn with_context<T>(&self, job: impl FnOnce(&Ctx<'_, C::Settings>) -> T) -> T {
-        let World { host, started, image, settings, batch_bytes_max, .. } = &*self.world;
+        let ShardShared { host, started, image, settings, batch_bytes_max, .. } = &*self.shared;
         let image = image.load();
         let settings = settings.load();
         let random = || host.random();
@@ -409,7 +428,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         job(&Ctx {
             mono,
             wall: host.wall(),
-            unset_wall: started.1.plus_ms(mono.since_ms(started.0)),
+            unadjusted_wall: started.1.plus_ms(mono.since_ms(started.0)),
             leader_epoch: self.partition.last_led_epoch(),
             image: &image,
             settings: &settings,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use klamm_cluster::config::Durability;
 use klamm_cluster::image::MetadataDelta;
-use klamm_coordinator::contract::{At, Coordinator, Ctx, Outcome, Question, ReplyKey};
+use klamm_coordinator::contract::{Coordinator, CoordinatorRequest, Ctx, Outcome, RecordPosition, ReplyKey};
 use klamm_coordinator::group::record::GroupRecord;
 use klamm_log::disk::MemoryDisk;
 use klamm_log::{TransactionClaim, trusted_batch};
@@ -18,13 +18,13 @@ use klamm_protocol::records::{BatchBuilder, Codec, ValidatedBatch};
 use klamm_protocol::time::WallMs;
 use tokio::sync::watch;
 
-use super::effects::Effects;
-use super::shard::Asked;
-use super::{Shard, Unavailable, World};
+use super::effects::EffectQueue;
+use super::shard::Submitted;
+use super::{CoordinatorUnavailable, Shard, ShardShared};
 use klamm_host::RealHost;
 use klamm_storage::testing::{directory_on, partition_in, slow_down};
 
-const ASKERS: usize = 8;
+const CALLERS: usize = 8;
 const ROUNDS: usize = 300;
 const YIELDS: usize = 20;
 
@@ -37,25 +37,25 @@ fn on_threads(test: impl Future<Output = ()>) {
     runtime.block_on(test);
 }
 
-fn world<C: Coordinator<Settings = ()>>(host: RealHost) -> Arc<World<RealHost, C>> {
-    Arc::new(World {
+fn shard_shared<C: Coordinator<Settings = ()>>(host: RealHost) -> Arc<ShardShared<RealHost, C>> {
+    Arc::new(ShardShared {
         host,
         started: Default::default(),
         image: Arc::default(),
         settings: ArcSwap::from_pointee(()),
-        effects: Arc::new(Effects::new()),
+        effects: Arc::new(EffectQueue::new()),
         codec: Codec::None,
         load_buffer_bytes: 1024,
         batch_bytes_max: AtomicUsize::new(usize::MAX),
-        skips_corrupt: ArcSwap::default(),
+        skip_corrupt_partitions: ArcSwap::default(),
     })
 }
 
 /// A coordinator that responds from a timer that is due immediately.
 #[derive(Default)]
-struct Bell;
+struct TimerCoordinator;
 
-impl Coordinator for Bell {
+impl Coordinator for TimerCoordinator {
     type Command = ();
     type Reply = ();
     type Record = GroupRecord;
@@ -72,13 +72,13 @@ impl Coordinator for Bell {
         out.reply(ReplyKey(timer), ());
     }
 
-    fn follow_image(&mut self, _: &Ctx<'_, ()>, _: &MetadataDelta, _: &mut Outcome<Self>) {}
+    fn on_metadata_update(&mut self, _: &Ctx<'_, ()>, _: &MetadataDelta, _: &mut Outcome<Self>) {}
 
     fn loaded(&mut self, _: &Ctx<'_, ()>, _: &mut Outcome<Self>) {}
 
     /// Takes long enough for the shard's task to check the timers while another thread holds the state
     /// machine.
-    fn apply(&mut self, _: At, _: &GroupRecord) {
+    fn apply(&mut self, _: RecordPosition, _: &GroupRecord) {
         (0..YIELDS).for_each(|_| std::thread::yield_now());
     }
 
@@ -92,21 +92,22 @@ fn no_timer_is_lost_under_contention() {
         let disk = MemoryDisk::new();
         let partition = partition_in(&directory_on(&disk), &disk, 0, Durability::PageCache);
         let (_stop, stopped) = watch::channel(false);
-        let shard = Shard::<RealHost, Bell>::start(world(RealHost::new()), partition, stopped);
+        let shard =
+            Shard::<RealHost, TimerCoordinator>::start(shard_shared(RealHost::new()), partition, stopped);
         for round in 0..ROUNDS {
-            let askers: Vec<_> = (0..ASKERS)
+            let callers: Vec<_> = (0..CALLERS)
                 .map(|_| {
                     let shard = shard.clone();
                     tokio::spawn(async move {
-                        while shard.ask(()).await == Err(Unavailable::Loading) {
+                        while shard.execute(()).await == Err(CoordinatorUnavailable::Loading) {
                             tokio::task::yield_now().await;
                         }
                     })
                 })
                 .collect();
-            for asker in askers {
-                let answered = tokio::time::timeout(Duration::from_secs(30), asker).await;
-                answered
+            for caller in callers {
+                let result = tokio::time::timeout(Duration::from_secs(30), caller).await;
+                result
                     .unwrap_or_else(|_| panic!("a timer was lost in round {round}"))
                     .expect("the task does not panic");
             }
@@ -116,11 +117,11 @@ fn no_timer_is_lost_under_contention() {
 
 /// A coordinator that responds once its record is written, optionally in a transaction of producer 2.
 #[derive(Default)]
-struct Scribe;
+struct WritingCoordinator;
 
-const SCRIBE: (ProducerId, ProducerEpoch) = (ProducerId(2), ProducerEpoch(0));
+const PRODUCER: (ProducerId, ProducerEpoch) = (ProducerId(2), ProducerEpoch(0));
 
-impl Coordinator for Scribe {
+impl Coordinator for WritingCoordinator {
     type Command = bool;
     type Reply = ();
     type Record = GroupRecord;
@@ -129,18 +130,18 @@ impl Coordinator for Scribe {
     type Settings = ();
 
     fn decide(&mut self, _: &Ctx<'_, ()>, key: ReplyKey, in_transaction: bool, out: &mut Outcome<Self>) {
-        out.transaction = in_transaction.then_some(SCRIBE);
+        out.transaction = in_transaction.then_some(PRODUCER);
         out.write(GroupRecord::GroupMetadata(GroupMetadataKey::default(), None));
         out.reply(key, ());
     }
 
     fn expire(&mut self, _: &Ctx<'_, ()>, (): (), _: &mut Outcome<Self>) {}
 
-    fn follow_image(&mut self, _: &Ctx<'_, ()>, _: &MetadataDelta, _: &mut Outcome<Self>) {}
+    fn on_metadata_update(&mut self, _: &Ctx<'_, ()>, _: &MetadataDelta, _: &mut Outcome<Self>) {}
 
     fn loaded(&mut self, _: &Ctx<'_, ()>, _: &mut Outcome<Self>) {}
 
-    fn apply(&mut self, _: At, _: &GroupRecord) {}
+    fn apply(&mut self, _: RecordPosition, _: &GroupRecord) {}
 
     fn end_transaction(&mut self, _: ProducerId, _: bool) {}
 }
@@ -161,17 +162,21 @@ fn submit_never_flushes_and_is_pending_only_if_a_flush_is_needed() {
             let partition = partition_in(&directory_on(&disk), &disk, 0, durability);
             let host = RealHost::new();
             let (_stop, stopped) = watch::channel(false);
-            let shard = Shard::<RealHost, Scribe>::start(world(host.clone()), partition.clone(), stopped);
-            while shard.ask(false).await == Err(Unavailable::Loading) {
+            let shard = Shard::<RealHost, WritingCoordinator>::start(
+                shard_shared(host.clone()),
+                partition.clone(),
+                stopped,
+            );
+            while shard.execute(false).await == Err(CoordinatorUnavailable::Loading) {
                 tokio::task::yield_now().await;
             }
-            match shard.ask_now(false).expect("the shard has loaded") {
-                Asked::Answered(()) => assert_eq!(durability, Durability::PageCache),
-                Asked::Waits(pending) => {
+            match shard.submit(false).expect("the shard has loaded") {
+                Submitted::Ready(()) => assert_eq!(durability, Durability::PageCache),
+                Submitted::Pending(pending) => {
                     assert_eq!(durability, Durability::Flushed);
                     let limits = partition.view.limits();
                     assert!(limits.flushed.offset < limits.end.offset);
-                    assert_eq!(pending.answer(&host).await, Ok(()));
+                    assert_eq!(pending.wait(&host).await, Ok(()));
                 }
             }
         }
@@ -200,11 +205,15 @@ fn contend(is_slow: bool) {
             slow_down(&dir, &host);
         }
         let (_stop, stopped) = watch::channel(false);
-        let shard = Shard::<RealHost, Scribe>::start(world(host.clone()), partition.clone(), stopped);
-        while shard.ask(false).await == Err(Unavailable::Loading) {
+        let shard = Shard::<RealHost, WritingCoordinator>::start(
+            shard_shared(host.clone()),
+            partition.clone(),
+            stopped,
+        );
+        while shard.execute(false).await == Err(CoordinatorUnavailable::Loading) {
             tokio::task::yield_now().await;
         }
-        let (id, epoch) = SCRIBE;
+        let (id, epoch) = PRODUCER;
         let claim = TransactionClaim {
             producer_id: id,
             producer_epoch: epoch,
@@ -218,19 +227,22 @@ fn contend(is_slow: bool) {
         verified.await.expect("the log is open");
         assert!(matches!(shard.end_transaction(marker(5), 1, true).await, Ok(Ok(_))));
         let mut tasks = Vec::new();
-        for task in 0..ASKERS {
+        for task in 0..CALLERS {
             let shard = shard.clone();
             let partition = partition.clone();
             let host = host.clone();
             tasks.push(tokio::spawn(async move {
                 for _ in 0..ROUNDS {
                     match task % 6 {
-                        0 => assert_eq!(shard.ask(false).await, Ok(())),
+                        0 => assert_eq!(shard.execute(false).await, Ok(())),
                         1 => assert!(matches!(shard.end_transaction(marker(5), 1, true).await, Ok(Ok(_)))),
                         2 => {
-                            let question = Question::<Scribe, _> { command: true, answer: |()| () };
-                            let answer = shard.answer_in_transaction(question, id, epoch).await;
-                            assert!(matches!(answer, Ok(Ok(()))));
+                            let request = CoordinatorRequest::<WritingCoordinator, _> {
+                                command: true,
+                                extract_response: |()| (),
+                            };
+                            let response = shard.call_in_transaction(request, id, epoch).await;
+                            assert!(matches!(response, Ok(Ok(()))));
                         }
                         3 => assert!(matches!(shard.end_transaction(marker(4), 1, true).await, Ok(Err(_)))),
                         4 => tokio::select! { biased;
@@ -238,7 +250,7 @@ fn contend(is_slow: bool) {
                             _ = shard.end_transaction(marker(5), 1, true) => {}
                         },
                         // This makes appends wait for the log.
-                        _ => partition.with_log_aside(&host, |_| ()).await.expect("the log is open"),
+                        _ => partition.with_log_blocking(&host, |_| ()).await.expect("the log is open"),
                     }
                 }
             }));
@@ -247,6 +259,6 @@ fn contend(is_slow: bool) {
             let done = tokio::time::timeout(Duration::from_secs(30), task).await;
             done.expect("no task hangs").expect("no response was lost");
         }
-        assert_eq!(shard.ask(false).await, Ok(()));
+        assert_eq!(shard.execute(false).await, Ok(()));
     });
 }

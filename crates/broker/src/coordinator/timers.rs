@@ -16,7 +16,7 @@ impl<T: Ord + Clone> Timers<T> {
         Self { deadlines: BTreeMap::new(), queue: BTreeSet::new() }
     }
 
-    pub(super) fn change(&mut self, op: TimerOp<T>) {
+    pub(super) fn apply(&mut self, op: TimerOp<T>) {
         match op {
             TimerOp::Set(timer, at) => {
                 if let Some(before) = self.deadlines.insert(timer.clone(), at) {
@@ -33,13 +33,13 @@ impl<T: Ord + Clone> Timers<T> {
     }
 
     /// Returns the earliest deadline.
-    pub(super) fn next(&self) -> Option<MonoMs> {
+    pub(super) fn next_deadline(&self) -> Option<MonoMs> {
         self.queue.first().map(|(at, _)| *at)
     }
 
     /// Removes and returns the earliest timer, if it is due.
     pub(super) fn take_due(&mut self, now: MonoMs) -> Option<T> {
-        if self.next()? > now {
+        if self.next_deadline()? > now {
             return None;
         }
         let (_, timer) = self.queue.pop_first()?;
@@ -55,15 +55,15 @@ mod tests {
     #[test]
     fn timers_fire_in_order_and_once() {
         let mut timers = Timers::new();
-        timers.change(TimerOp::Set("b", MonoMs(20)));
-        timers.change(TimerOp::Set("a", MonoMs(10)));
-        timers.change(TimerOp::Set("c", MonoMs(5)));
-        timers.change(TimerOp::Set("a", MonoMs(30)));
-        timers.change(TimerOp::Cancel("c"));
-        assert_eq!(timers.next(), Some(MonoMs(20)));
+        timers.apply(TimerOp::Set("b", MonoMs(20)));
+        timers.apply(TimerOp::Set("a", MonoMs(10)));
+        timers.apply(TimerOp::Set("c", MonoMs(5)));
+        timers.apply(TimerOp::Set("a", MonoMs(30)));
+        timers.apply(TimerOp::Cancel("c"));
+        assert_eq!(timers.next_deadline(), Some(MonoMs(20)));
         assert_eq!(timers.take_due(MonoMs(19)), None);
         assert_eq!(timers.take_due(MonoMs(40)), Some("b"));
         assert_eq!(timers.take_due(MonoMs(40)), Some("a"));
-        assert_eq!((timers.take_due(MonoMs(40)), timers.next()), (None, None));
+        assert_eq!((timers.take_due(MonoMs(40)), timers.next_deadline()), (None, None));
     }
 }

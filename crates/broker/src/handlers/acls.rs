@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use klamm_cluster::controller::{AclFilter, ApiError, questions};
+use klamm_cluster::controller::{AclFilter, ApiError, requests};
 use klamm_cluster::image::AclEntry;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::create_acls::{AclCreationResult, CreateAclsRequest, CreateAclsResponse};
@@ -15,7 +15,7 @@ use klamm_protocol::messages::describe_acls::{
 };
 
 use super::context::AdminContext;
-use crate::request::{CloseReason, told};
+use crate::request::{CloseReason, error_code_and_message};
 use klamm_host::Host;
 
 /// Builds an `AclFilter` from a DescribeAcls request or a DeleteAcls filter, which have the same fields.
@@ -45,7 +45,7 @@ pub(super) async fn describe<H: Host>(
         };
     }
     let filter = filter!(request);
-    let mut found = BTreeMap::<_, Vec<_>>::new();
+    let mut by_resource = BTreeMap::<_, Vec<_>>::new();
     for acl in cx.image.acls().values().filter(|acl| filter.matches(acl)) {
         let DeleteAclsMatchingAcl {
             resource_type,
@@ -56,15 +56,15 @@ pub(super) async fn describe<H: Host>(
             operation,
             permission_type,
             ..
-        } = shown(acl);
-        found.entry((resource_type, resource_name, pattern_type)).or_default().push(AclDescription {
+        } = to_matching_acl(acl);
+        by_resource.entry((resource_type, resource_name, pattern_type)).or_default().push(AclDescription {
             principal,
             host,
             operation,
             permission_type,
         });
     }
-    let resources = found.into_iter().map(|((resource_type, resource_name, pattern_type), acls)| {
+    let resources = by_resource.into_iter().map(|((resource_type, resource_name, pattern_type), acls)| {
         DescribeAclsResource { resource_type, resource_name, pattern_type, acls }
     });
     DescribeAclsResponse { resources: resources.collect(), ..Default::default() }
@@ -74,21 +74,24 @@ pub(super) async fn create<H: Host>(
     cx: AdminContext<H>,
     request: CreateAclsRequest,
 ) -> Result<CreateAclsResponse, CloseReason> {
-    let acls = request.creations.iter().map(|it| AclEntry {
-        resource_type: it.resource_type,
-        resource_name: (*it.resource_name).into(),
-        pattern_type: it.resource_pattern_type,
-        principal: (*it.principal).into(),
-        host: (*it.host).into(),
-        operation: it.operation,
-        permission_type: it.permission_type,
+    let acls = request.creations.iter().map(|creation| AclEntry {
+        resource_type: creation.resource_type,
+        resource_name: (*creation.resource_name).into(),
+        pattern_type: creation.resource_pattern_type,
+        principal: (*creation.principal).into(),
+        host: (*creation.host).into(),
+        operation: creation.operation,
+        permission_type: creation.permission_type,
     });
-    let question = questions::create_acls(acls.collect());
-    let results =
-        if cx.config.has_authorizer { cx.decide(question).await? } else { disabled(request.creations.len()) };
+    let command = requests::create_acls(acls.collect());
+    let results = if cx.config.has_authorizer {
+        cx.call_controller(command).await?
+    } else {
+        security_disabled(request.creations.len())
+    };
     let results = results
         .into_iter()
-        .map(told)
+        .map(error_code_and_message)
         .map(|(error_code, error_message)| AclCreationResult { error_code, error_message });
     Ok(CreateAclsResponse { results: results.collect(), ..Default::default() })
 }
@@ -97,22 +100,25 @@ pub(super) async fn delete<H: Host>(
     cx: AdminContext<H>,
     request: DeleteAclsRequest,
 ) -> Result<DeleteAclsResponse, CloseReason> {
-    let question = questions::delete_acls(request.filters.iter().map(|it| filter!(it)).collect());
-    let results =
-        if cx.config.has_authorizer { cx.decide(question).await? } else { disabled(request.filters.len()) };
+    let command = requests::delete_acls(request.filters.iter().map(|it| filter!(it)).collect());
+    let results = if cx.config.has_authorizer {
+        cx.call_controller(command).await?
+    } else {
+        security_disabled(request.filters.len())
+    };
     let results = results.into_iter().map(|result| {
-        let matching_acls = result.iter().flatten().map(|acl| shown(acl)).collect();
-        let (error_code, error_message) = told(result.map(drop));
+        let matching_acls = result.iter().flatten().map(|acl| to_matching_acl(acl)).collect();
+        let (error_code, error_message) = error_code_and_message(result.map(drop));
         DeleteAclsFilterResult { error_code, error_message, matching_acls }
     });
     Ok(DeleteAclsResponse { filter_results: results.collect(), ..Default::default() })
 }
 
-fn disabled<T: Clone>(count: usize) -> Vec<Result<T, ApiError>> {
+fn security_disabled<T: Clone>(count: usize) -> Vec<Result<T, ApiError>> {
     vec![Err(ApiError::new(ErrorCode::SecurityDisabled, "No Authorizer is configured.")); count]
 }
 
-fn shown(acl: &AclEntry) -> DeleteAclsMatchingAcl {
+fn to_matching_acl(acl: &AclEntry) -> DeleteAclsMatchingAcl {
     DeleteAclsMatchingAcl {
         error_code: ErrorCode::None.code(),
         error_message: None,

@@ -14,7 +14,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
 use klamm_protocol::messages::add_offsets_to_txn::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
 
-use super::context::Context;
+use super::context::RequestContext;
 use super::find_coordinator;
 use crate::broker::Broker;
 use crate::coordinator::OFFSETS_TOPIC;
@@ -25,11 +25,11 @@ use klamm_host::Host;
 const FENCED_VERSION_MIN: i16 = 2;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
     let error = add(&cx.broker, &request).await.err().unwrap_or(ErrorCode::None);
-    let error_code = error.or_before_fencing(cx.version < FENCED_VERSION_MIN).code();
+    let error_code = error.downgrade_producer_fenced(cx.version < FENCED_VERSION_MIN).code();
     AddOffsetsToTxnResponse { error_code, ..Default::default() }
 }
 

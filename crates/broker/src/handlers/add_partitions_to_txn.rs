@@ -30,7 +30,7 @@ use klamm_protocol::messages::add_partitions_to_txn::{
     AddPartitionsToTxnTransaction,
 };
 
-use super::context::Context;
+use super::context::RequestContext;
 use crate::broker::Broker;
 use crate::kraft::topic_names::is_internal;
 use crate::transactions::{add, verify};
@@ -42,7 +42,7 @@ const FENCED_VERSION_MIN: i16 = 2;
 const BATCH_VERSION_MIN: i16 = 4;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: AddPartitionsToTxnRequest,
 ) -> AddPartitionsToTxnResponse {
     if cx.version >= BATCH_VERSION_MIN {
@@ -75,15 +75,15 @@ async fn add_all<H: Host>(
 ) -> Vec<AddPartitionsToTxnTopicResult> {
     let topics = &transaction.topics;
     let image = broker.image.load();
-    let is_there = |topic: &str, partition: i32| {
+    let exists = |topic: &str, partition: i32| {
         let known = image.topic_by_name(topic);
         known.is_some_and(|known| known.partitions.contains_key(&PartitionIndex(partition)))
     };
-    if let Some(refused) = refuse(topics, version < BATCH_VERSION_MIN, is_there) {
-        return refused;
+    if let Some(errors) = validate_partitions(topics, version < BATCH_VERSION_MIN, exists) {
+        return errors;
     }
     drop(image);
-    match ask_coordinator(broker, transaction, version).await {
+    match add_or_verify(broker, transaction, version).await {
         Ok(missing) => results(topics, |topic, partition| {
             if missing.contains(topic, PartitionIndex(partition)) {
                 ErrorCode::TransactionAbortable
@@ -92,7 +92,7 @@ async fn add_all<H: Host>(
             }
         }),
         Err(error) => {
-            let error = error.or_before_fencing(version < FENCED_VERSION_MIN);
+            let error = error.downgrade_producer_fenced(version < FENCED_VERSION_MIN);
             results(topics, |_, _| error)
         }
     }
@@ -102,24 +102,24 @@ async fn add_all<H: Host>(
 ///
 /// A client may not add internal topics. Offsets are added with AddOffsetsToTxn, which chooses the partition
 /// itself.
-fn refuse(
+fn validate_partitions(
     topics: &[AddPartitionsToTxnTopic],
     is_client: bool,
-    is_there: impl Fn(&str, i32) -> bool,
+    exists: impl Fn(&str, i32) -> bool,
 ) -> Option<Vec<AddPartitionsToTxnTopicResult>> {
     let error = |topic: &str, partition: i32| {
         if is_client && is_internal(topic) {
             Some(ErrorCode::TopicAuthorizationFailed)
-        } else if is_there(topic, partition) {
+        } else if exists(topic, partition) {
             None
         } else {
             Some(ErrorCode::UnknownTopicOrPartition)
         }
     };
-    let can_join = |topic: &AddPartitionsToTxnTopic| {
+    let can_add = |topic: &AddPartitionsToTxnTopic| {
         topic.partitions.iter().all(|partition| error(&topic.name, *partition).is_none())
     };
-    (!topics.iter().all(can_join)).then(|| {
+    (!topics.iter().all(can_add)).then(|| {
         results(topics, |topic, partition| {
             error(topic, partition).unwrap_or(ErrorCode::OperationNotAttempted)
         })
@@ -127,7 +127,7 @@ fn refuse(
 }
 
 /// Adds or verifies the partitions. Returns those that were to be verified but are not in the transaction.
-async fn ask_coordinator<H: Host>(
+async fn add_or_verify<H: Host>(
     broker: &Broker<H>,
     transaction: &AddPartitionsToTxnTransaction,
     version: i16,
@@ -154,11 +154,11 @@ async fn ask_coordinator<H: Host>(
 
 fn results(
     topics: &[AddPartitionsToTxnTopic],
-    of: impl Fn(&str, i32) -> ErrorCode,
+    error_for: impl Fn(&str, i32) -> ErrorCode,
 ) -> Vec<AddPartitionsToTxnTopicResult> {
     let result = |topic: &str, partition: i32| AddPartitionsToTxnPartitionResult {
         partition_index: partition,
-        partition_error_code: of(topic, partition).code(),
+        partition_error_code: error_for(topic, partition).code(),
         ..Default::default()
     };
     topics
@@ -186,8 +186,9 @@ mod tests {
             ..Default::default()
         };
         let topics: Vec<_> = topics.iter().map(topic).collect();
-        let refused = refuse(&topics, is_client, |topic, partition| topic != "none" && partition < 2)?;
-        let partitions = refused.iter().flat_map(|topic| &topic.results_by_partition);
+        let rejected =
+            validate_partitions(&topics, is_client, |topic, partition| topic != "none" && partition < 2)?;
+        let partitions = rejected.iter().flat_map(|topic| &topic.results_by_partition);
         partitions.map(|partition| ErrorCode::from_code(partition.partition_error_code)).collect()
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use klamm_cluster::controller::{QuotaChange, questions};
+use klamm_cluster::controller::{QuotaChange, requests};
 use klamm_host::Host;
 use klamm_protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, ResponseEntityData, ResponseEntryData,
@@ -10,7 +10,7 @@ use klamm_protocol::messages::alter_client_quotas::{
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::AdminContext;
-use crate::request::{CloseReason, told};
+use crate::request::{CloseReason, error_code_and_message};
 
 pub(super) async fn handle<H: Host>(
     cx: AdminContext<H>,
@@ -31,9 +31,9 @@ pub(super) async fn handle<H: Host>(
                 .collect(),
         }
     });
-    let question = questions::alter_quotas(changes.collect(), request.validate_only);
-    let entries = cx.decide(question).await?.into_iter().map(|(entity, result)| {
-        let (error_code, error_message) = told(result);
+    let command = requests::alter_quotas(changes.collect(), request.validate_only);
+    let entries = cx.call_controller(command).await?.into_iter().map(|(entity, result)| {
+        let (error_code, error_message) = error_code_and_message(result);
         let entity = entity.into_iter().map(|(kind, name)| ResponseEntityData {
             entity_type: kind.to_string().into(),
             entity_name: name.map(|name| name.to_string().into()),

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use klamm_cluster::config::{
     AlterOp, ConfigChange, Support, broker_definitions, group_definitions, topic_definitions,
 };
-use klamm_cluster::controller::questions::Question;
-use klamm_cluster::controller::{AlterConfigs, ApiError, questions};
+use klamm_cluster::controller::requests::TypedRequest;
+use klamm_cluster::controller::{AlterConfigs, ApiError, requests};
 use klamm_cluster::image::{ConfigResource, ConfigResourceType};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
@@ -22,36 +22,37 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::AdminContext;
 use crate::kraft::client::ControllerClient;
-use crate::request::told;
+use crate::request::error_code_and_message;
 use klamm_host::Host;
 
-type Outcome = (ConfigResource, Result<(), ApiError>);
+type ResourceResult = (ConfigResource, Result<(), ApiError>);
 
 pub(super) async fn handle_incremental<H: Host>(
     cx: AdminContext<H>,
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
-    let mut asked = Alterations::of(&cx);
+    let mut alterations = Alterations::new(&cx);
     for resource in &request.resources {
         let ops: Result<Vec<_>, _> = resource.configs.iter().map(to_op).collect();
-        asked.note_keys(
+        alterations.record_ignored_keys(
             resource.resource_type,
             &resource.resource_name,
             resource
                 .configs
                 .iter()
-                .filter(|one| AlterOp::from_code(one.config_operation) != Some(AlterOp::Delete))
-                .map(|one| &*one.name),
+                .filter(|config| AlterOp::from_code(config.config_operation) != Some(AlterOp::Delete))
+                .map(|config| &*config.name),
         );
-        asked.add(resource.resource_type, &resource.resource_name, ops);
+        alterations.add(resource.resource_type, &resource.resource_name, ops);
     }
-    let without_effect = std::mem::take(&mut asked.without_effect);
-    let (refused, resources) = asked.split();
+    let without_effect = std::mem::take(&mut alterations.without_effect);
+    let (rejected, resources) = alterations.split();
     let command = AlterConfigs { resources, validate_only: request.validate_only };
-    let outcomes = ask(&cx.controller, refused, command, questions::incremental_alter_configs).await;
-    tell(&without_effect, &outcomes);
+    let outcomes =
+        send_to_controller(&cx.controller, rejected, command, requests::incremental_alter_configs).await;
+    warn_about_ignored_keys(&without_effect, &outcomes);
     let responses = outcomes.into_iter().map(|(resource, outcome)| {
-        let (error_code, error_message) = told(outcome);
+        let (error_code, error_message) = error_code_and_message(outcome);
         incremental::AlterConfigsResourceResponse {
             error_code,
             error_message,
@@ -67,27 +68,27 @@ pub(super) async fn handle_full<H: Host>(
     cx: AdminContext<H>,
     request: AlterConfigsRequest,
 ) -> AlterConfigsResponse {
-    let mut asked = Alterations::of(&cx);
+    let mut alterations = Alterations::new(&cx);
     for resource in &request.resources {
         let values = resource
             .configs
             .iter()
             .map(|config| (config.name.to_string(), config.value.as_ref().map(ToString::to_string)))
             .collect();
-        asked.note_keys(
+        alterations.record_ignored_keys(
             resource.resource_type,
             &resource.resource_name,
-            resource.configs.iter().map(|one| &*one.name),
+            resource.configs.iter().map(|config| &*config.name),
         );
-        asked.add(resource.resource_type, &resource.resource_name, Ok(values));
+        alterations.add(resource.resource_type, &resource.resource_name, Ok(values));
     }
-    let without_effect = std::mem::take(&mut asked.without_effect);
-    let (refused, resources) = asked.split();
+    let without_effect = std::mem::take(&mut alterations.without_effect);
+    let (rejected, resources) = alterations.split();
     let command = AlterConfigs { resources, validate_only: request.validate_only };
-    let outcomes = ask(&cx.controller, refused, command, questions::alter_configs).await;
-    tell(&without_effect, &outcomes);
+    let outcomes = send_to_controller(&cx.controller, rejected, command, requests::alter_configs).await;
+    warn_about_ignored_keys(&without_effect, &outcomes);
     let responses = outcomes.into_iter().map(|(resource, outcome)| {
-        let (error_code, error_message) = told(outcome);
+        let (error_code, error_message) = error_code_and_message(outcome);
         full::AlterConfigsResourceResponse {
             error_code,
             error_message,
@@ -110,13 +111,18 @@ struct Alterations<C> {
 }
 
 impl<C> Alterations<C> {
-    fn of<H: Host>(cx: &AdminContext<H>) -> Self {
-        let is_controllers = matches!(cx.controller, ControllerClient::Active(_));
-        let node = (!is_controllers).then_some(cx.config.node_id);
+    fn new<H: Host>(cx: &AdminContext<H>) -> Self {
+        let is_controller = matches!(cx.controller, ControllerClient::Active(_));
+        let node = (!is_controller).then_some(cx.config.node_id);
         Self { node, by_resource: BTreeMap::new(), without_effect: Vec::new() }
     }
 
-    fn note_keys<'a>(&mut self, resource_type: i8, name: &str, keys: impl Iterator<Item = &'a str>) {
+    fn record_ignored_keys<'a>(
+        &mut self,
+        resource_type: i8,
+        name: &str,
+        keys: impl Iterator<Item = &'a str>,
+    ) {
         let resource = ConfigResource::new(ConfigResourceType::from_code(resource_type), name);
         let definitions = match resource.resource_type {
             ConfigResourceType::Topic => topic_definitions(),
@@ -124,10 +130,12 @@ impl<C> Alterations<C> {
             ConfigResourceType::Group => group_definitions(),
             _ => return,
         };
-        let is_idle = |key: &&str| {
-            definitions.get(key).is_some_and(|one| matches!(one.support, Support::Later | Support::Never))
+        let is_ignored = |key: &&str| {
+            definitions.get(key).is_some_and(|definition| {
+                matches!(definition.support, Support::NotImplemented | Support::NotApplicable)
+            })
         };
-        self.without_effect.extend(keys.filter(is_idle).map(|key| (resource.clone(), key.to_owned())));
+        self.without_effect.extend(keys.filter(is_ignored).map(|key| (resource.clone(), key.to_owned())));
     }
 
     fn add(&mut self, resource_type: i8, name: &str, changes: Result<C, ApiError>) {
@@ -147,29 +155,29 @@ impl<C> Alterations<C> {
             },
             _ => changes,
         };
-        let is_doubled = self.by_resource.contains_key(&resource);
-        let changes = match is_doubled {
+        let is_duplicate = self.by_resource.contains_key(&resource);
+        let changes = match is_duplicate {
             true => Err(ApiError::new(ErrorCode::InvalidRequest, "Each resource must appear at most once.")),
             false => changes,
         };
         self.by_resource.insert(resource, changes);
     }
 
-    fn split(self) -> (Vec<Outcome>, Vec<(ConfigResource, C)>) {
-        let mut refused = Vec::new();
+    fn split(self) -> (Vec<ResourceResult>, Vec<(ConfigResource, C)>) {
+        let mut rejected = Vec::new();
         let mut accepted = Vec::new();
         for (resource, changes) in self.by_resource {
             match changes {
                 Ok(changes) => accepted.push((resource, changes)),
-                Err(error) => refused.push((resource, Err(error))),
+                Err(error) => rejected.push((resource, Err(error))),
             }
         }
-        (refused, accepted)
+        (rejected, accepted)
     }
 }
 
 /// Logs a warning for each stored key that has no effect, because the operator who set it may expect one.
-fn tell(without_effect: &[(ConfigResource, String)], outcomes: &[Outcome]) {
+fn warn_about_ignored_keys(without_effect: &[(ConfigResource, String)], outcomes: &[ResourceResult]) {
     let altered = outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(resource, _)| resource);
     let altered: BTreeSet<_> = altered.collect_ordered();
     for (resource, key) in without_effect {
@@ -183,18 +191,18 @@ fn tell(without_effect: &[(ConfigResource, String)], outcomes: &[Outcome]) {
     }
 }
 
-async fn ask<H: Host, C>(
+async fn send_to_controller<H: Host, C>(
     controller: &ControllerClient<H>,
-    mut outcomes: Vec<Outcome>,
+    mut outcomes: Vec<ResourceResult>,
     command: AlterConfigs<C>,
-    to_question: fn(AlterConfigs<C>) -> Question<Vec<Outcome>>,
-) -> Vec<Outcome> {
+    to_request: fn(AlterConfigs<C>) -> TypedRequest<Vec<ResourceResult>>,
+) -> Vec<ResourceResult> {
     if command.resources.is_empty() {
         return outcomes;
     }
     let resources: Vec<_> = command.resources.iter().map(|(resource, _)| resource.clone()).collect();
-    match controller.ask(to_question(command)).await {
-        Ok(done) => outcomes.extend(done),
+    match controller.call(to_request(command)).await {
+        Ok(results) => outcomes.extend(results),
         Err(_) => {
             let failed = |resource| (resource, Err(ErrorCode::KafkaStorageError.into()));
             outcomes.extend(resources.into_iter().map(failed));

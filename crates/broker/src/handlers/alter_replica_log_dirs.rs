@@ -21,53 +21,58 @@ use klamm_protocol::messages::alter_replica_log_dirs::{
     AlterReplicaLogDirsResponse,
 };
 
-use super::context::Context;
+use super::context::RequestContext;
 use crate::broker::Broker;
 use klamm_host::Host;
-use klamm_storage::log_dirs::MoveRefused;
-use klamm_storage::partition::registry::Missing;
+use klamm_storage::log_dirs::MoveRejection;
+use klamm_storage::partition::registry::PartitionUnavailable;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: AlterReplicaLogDirsRequest,
 ) -> AlterReplicaLogDirsResponse {
     let mut results: Vec<AlterReplicaLogDirTopicResult> = Vec::new();
     // Maps each topic to its index in `results`. A request may list very many topics, and may list one topic
     // under several directories.
-    let mut places: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut positions: BTreeMap<&str, usize> = BTreeMap::new();
     for dir in &request.dirs {
         for topic in &dir.topics {
             let partitions = topic.partitions.iter().map(|index| AlterReplicaLogDirPartitionResult {
                 partition_index: *index,
-                error_code: ask(&cx.broker, &dir.path, &topic.name, PartitionIndex(*index)).code(),
+                error_code: request_move(&cx.broker, &dir.path, &topic.name, PartitionIndex(*index)).code(),
                 ..Default::default()
             });
-            let place = *places.entry(&*topic.name).or_insert_with(|| {
+            let position = *positions.entry(&*topic.name).or_insert_with(|| {
                 let topic_name = topic.name.clone();
                 results.push(AlterReplicaLogDirTopicResult { topic_name, ..Default::default() });
                 results.len() - 1
             });
-            results[place].partitions.extend(partitions);
+            results[position].partitions.extend(partitions);
         }
     }
     AlterReplicaLogDirsResponse { results, ..Default::default() }
 }
 
-fn ask<H: Host>(broker: &Arc<Broker<H>>, path: &str, topic: &str, index: PartitionIndex) -> ErrorCode {
-    let to = match broker.dirs.move_target(path) {
-        Ok(to) => to,
-        Err(MoveRefused::NoSuchDirectory) => return ErrorCode::LogDirNotFound,
-        Err(MoveRefused::Cordoned) => return ErrorCode::InvalidReplicaAssignment,
-        Err(MoveRefused::Offline) => return ErrorCode::KafkaStorageError,
+fn request_move<H: Host>(
+    broker: &Arc<Broker<H>>,
+    path: &str,
+    topic: &str,
+    index: PartitionIndex,
+) -> ErrorCode {
+    let target = match broker.dirs.move_target(path) {
+        Ok(target) => target,
+        Err(MoveRejection::NoSuchDirectory) => return ErrorCode::LogDirNotFound,
+        Err(MoveRejection::Cordoned) => return ErrorCode::InvalidReplicaAssignment,
+        Err(MoveRejection::Offline) => return ErrorCode::KafkaStorageError,
     };
     let topic = broker.topics.load().by_name(topic).cloned();
-    match topic.ok_or(Missing::Unknown).and_then(|topic| topic.replica(index)) {
+    match topic.ok_or(PartitionUnavailable::Unknown).and_then(|topic| topic.replica(index)) {
         Ok(partition) => {
-            broker.dirs.request_move(&partition, to);
+            broker.dirs.request_move(&partition, target);
             ErrorCode::None
         }
         // Kafka uses this error code in this API.
-        Err(Missing::NotLeader) => ErrorCode::ReplicaNotAvailable,
+        Err(PartitionUnavailable::NotLeader) => ErrorCode::ReplicaNotAvailable,
         Err(missing) => missing.error_code(),
     }
 }

@@ -19,18 +19,18 @@ use klamm_protocol::messages::api_versions::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey,
 };
 
-use super::context::Context;
-use super::{FORWARDED, served};
+use super::context::RequestContext;
+use super::{FORWARDED, served_apis};
 use crate::broker::Broker;
 use crate::observability::exposition::label;
 use crate::observability::telemetry;
-use crate::request::{Frame, Handled, Meta};
+use crate::request::{Frame, HandlerOutcome, RequestMeta};
 use klamm_host::Host;
 
 /// The node id from a client that does not know yet which node it is connected to.
 const NO_NODE: i32 = -1;
 
-pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
+pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> HandlerOutcome {
     let broker = &cx.broker;
     let mut meta = frame.meta();
     if !ApiKey::ApiVersions.versions().contains(&meta.version) {
@@ -39,17 +39,17 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     }
     let request: ApiVersionsRequest = match frame.decode() {
         Ok(request) => request,
-        Err(reason) => return Handled::Close(reason),
+        Err(reason) => return HandlerOutcome::Close(reason),
     };
-    let is_named = meta.version < 3
+    let has_valid_software = meta.version < 3
         || is_software_name(&request.client_software_name)
             && is_software_name(&request.client_software_version);
-    if is_named && meta.version >= 3 {
-        let told = [&request.client_software_name, &request.client_software_version];
-        cx.client_software.get_or_init(|| told.map(|text| label(text).to_owned()));
+    if has_valid_software && meta.version >= 3 {
+        let software = [&request.client_software_name, &request.client_software_version];
+        cx.client_software.get_or_init(|| software.map(|text| label(text).to_owned()));
     }
     let error = match (request.cluster_id, request.node_id) {
-        _ if !is_named => ErrorCode::InvalidRequest,
+        _ if !has_valid_software => ErrorCode::InvalidRequest,
         (None, NO_NODE) => ErrorCode::None,
         (None, _) | (Some(_), NO_NODE) => ErrorCode::InvalidRequest,
         (Some(cluster), node) if *cluster == *broker.cluster_id && node == broker.config.node_id.0 => {
@@ -60,20 +60,22 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     meta.reply(&response(broker, meta, error))
 }
 
-fn response<H: Host>(broker: &Broker<H>, meta: Meta, error: ErrorCode) -> ApiVersionsResponse {
+fn response<H: Host>(broker: &Broker<H>, meta: RequestMeta, error: ErrorCode) -> ApiVersionsResponse {
     if matches!(error, ErrorCode::InvalidRequest | ErrorCode::RebootstrapRequired) {
         return ApiVersionsResponse { error_code: error.code(), ..Default::default() };
     }
-    let of_controller = broker.controller.remote().map(|controller| controller.served()).unwrap_or_default();
+    let controller_versions =
+        broker.controller.remote().map(|controller| controller.supported_versions()).unwrap_or_default();
     let entry = |api: &ApiKey| {
         let versions = api.advertised_versions();
         let mut min_version = *versions.start();
         let mut max_version = *versions.end();
         // A forwarded API must use a version that both this broker and the controller support.
-        if !of_controller.is_empty() && FORWARDED.contains(api) {
-            let (least, greatest) = of_controller.get(&api.code()).copied().unwrap_or((0, -1));
-            min_version = min_version.max(least);
-            max_version = max_version.min(greatest);
+        if !controller_versions.is_empty() && FORWARDED.contains(api) {
+            let (controller_min, controller_max) =
+                controller_versions.get(&api.code()).copied().unwrap_or((0, -1));
+            min_version = min_version.max(controller_min);
+            max_version = max_version.min(controller_max);
         }
         let is_common = min_version <= max_version;
         is_common.then(|| ApiVersion { api_key: api.code(), min_version, max_version, ..Default::default() })
@@ -88,7 +90,7 @@ fn response<H: Host>(broker: &Broker<H>, meta: Meta, error: ErrorCode) -> ApiVer
         !matches!(api, ApiKey::GetTelemetrySubscriptions | ApiKey::PushTelemetry)
             || telemetry::subscriptions(&broker.image.load()).next().is_some()
     };
-    let api_keys = served(broker).iter().filter(is_offered).filter_map(entry).collect();
+    let api_keys = served_apis(broker).iter().filter(is_offered).filter_map(entry).collect();
     let is_dynamic = broker.controller.remote().is_some_and(|it| it.observed().borrow().voters.is_dynamic);
     ApiVersionsResponse { api_keys, ..features(&broker.image.load(), is_dynamic, meta.version) }
 }

@@ -5,43 +5,46 @@
 //! Fails with `UNSUPPORTED_VERSION` if consumer groups are disabled, and with `INVALID_GROUP_ID` for an empty
 //! group id.
 
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::consumer_group_describe::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup,
 };
 
-use super::authorized;
-use super::context::Context;
-use super::coordinated::serves_consumer_groups;
+use super::authorized_operations;
+use super::context::RequestContext;
 use super::distinct::distinct_groups;
+use super::group_requests::consumer_groups_enabled;
 use klamm_host::Host;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {
-    let is_served = serves_consumer_groups(&cx.broker);
+    let is_enabled = consumer_groups_enabled(&cx.broker);
     let group_ids = distinct_groups(request.group_ids);
     let mut groups = Vec::with_capacity(group_ids.len());
     for group_id in group_ids {
-        let answer = if !is_served {
+        let result = if !is_enabled {
             Err(ErrorCode::UnsupportedVersion)
         } else if group_id.is_empty() {
             Err(ErrorCode::InvalidGroupId)
         } else {
-            let question = questions::consumer_group_describe(group_id.clone());
-            cx.broker.coordinators.groups.ask(&group_id, question).await
+            let command = requests::consumer_group_describe(group_id.clone());
+            cx.broker.coordinators.groups.call(&group_id, command).await
         };
-        groups.push(answer.unwrap_or_else(|error| DescribedGroup {
+        groups.push(result.unwrap_or_else(|error| DescribedGroup {
             error_code: error.code(),
             group_id,
             ..Default::default()
         }));
     }
     if request.include_authorized_operations {
-        let is_told = |group: &&mut DescribedGroup| group.error_code == ErrorCode::None.code();
-        groups.iter_mut().filter(is_told).for_each(|group| group.authorized_operations = authorized::GROUP);
+        let is_ok = |group: &&mut DescribedGroup| group.error_code == ErrorCode::None.code();
+        groups
+            .iter_mut()
+            .filter(is_ok)
+            .for_each(|group| group.authorized_operations = authorized_operations::GROUP);
     }
     ConsumerGroupDescribeResponse { groups, ..Default::default() }
 }

@@ -6,26 +6,26 @@
 //! Fails with `UNSUPPORTED_VERSION` if consumer groups are disabled. The other errors are `NOT_COORDINATOR`,
 //! `COORDINATOR_LOAD_IN_PROGRESS` and those of the group itself (`klamm_coordinator::group::consumer`).
 
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
 };
 
-use super::context::Context;
-use super::coordinated::{client, serves_consumer_groups};
+use super::context::RequestContext;
+use super::group_requests::{client, consumer_groups_enabled};
 use klamm_host::Host;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: ConsumerGroupHeartbeatRequest,
 ) -> ConsumerGroupHeartbeatResponse {
     let failed =
         |error: ErrorCode| ConsumerGroupHeartbeatResponse { error_code: error.code(), ..Default::default() };
-    if !serves_consumer_groups(&cx.broker) {
+    if !consumer_groups_enabled(&cx.broker) {
         return failed(ErrorCode::UnsupportedVersion);
     }
     let group_id = request.group_id.clone();
-    let question = questions::consumer_group_heartbeat(request, cx.version, client(&cx));
-    cx.broker.coordinators.groups.ask(&group_id, question).await.unwrap_or_else(failed)
+    let command = requests::consumer_group_heartbeat(request, cx.version, client(&cx));
+    cx.broker.coordinators.groups.call(&group_id, command).await.unwrap_or_else(failed)
 }

@@ -7,21 +7,21 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use klamm_cluster::config::ConfigLayers;
-use klamm_cluster::controller::questions::Question;
+use klamm_cluster::controller::requests::TypedRequest;
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::wire::WireStr;
-use klamm_security::acl::Asker;
+use klamm_security::acl::ClientIdentity;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::broker::Broker;
-use crate::broker::account::Account;
-use crate::broker::share_partitions::SessionOwner;
+use crate::broker::account::QuotaAccount;
+use crate::broker::share_partitions::ShareSessionGuard;
 use crate::config::BrokerConfig;
 use crate::kraft::client::ControllerClient;
 use crate::request::limits::fair::Holding;
-use crate::request::limits::{PATIENCE_MS, RETRY_MS};
+use crate::request::limits::{EVICT_AFTER_MS, RETRY_MS};
 use crate::request::{CloseReason, Frame};
-use crate::security::{Access, Security, Session};
+use crate::security::{Access, ClientSession, NodeSecurity};
 use klamm_host::Host;
 
 /// The state that all requests on one connection share.
@@ -29,21 +29,21 @@ use klamm_host::Host;
 pub(crate) struct ConnectionContext<H: Host> {
     pub(crate) broker: Arc<Broker<H>>,
     pub(crate) listener_name: Arc<str>,
-    pub(crate) session: Session,
+    pub(crate) session: ClientSession,
     /// The peer's address in Java's format, such as `/127.0.0.1`.
     pub(crate) client_host: WireStr,
     /// The client id of the latest request, or empty if it had none.
     pub(crate) client_id: WireStr,
-    pub(crate) account: Arc<Account>,
+    pub(crate) account: Arc<QuotaAccount>,
     pub(crate) client_port: u16,
     /// The client software name and version (KIP-511), which the client sends before it authenticates.
     pub(crate) client_software: Arc<OnceLock<[String; 2]>>,
-    pub(crate) share_sessions: Arc<SessionOwner>,
+    pub(crate) share_sessions: Arc<ShareSessionGuard>,
 }
 
 impl<H: Host> ConnectionContext<H> {
-    pub(crate) fn new(broker: Arc<Broker<H>>, listener_name: Arc<str>, session: Session) -> Self {
-        let client_host = format!("/{}", session.asker.host()).into();
+    pub(crate) fn new(broker: Arc<Broker<H>>, listener_name: Arc<str>, session: ClientSession) -> Self {
+        let client_host = format!("/{}", session.identity.host()).into();
         Self {
             broker,
             listener_name,
@@ -58,24 +58,25 @@ impl<H: Host> ConnectionContext<H> {
     }
 
     /// Updates the context with the client id of `frame` and the quotas in `image`.
-    pub(crate) fn follow(self: &mut Arc<Self>, frame: &Frame, image: &MetadataImage) {
+    pub(crate) fn refresh(self: &mut Arc<Self>, frame: &Frame, image: &MetadataImage) {
         let client_id = frame.header.client_id.as_deref().unwrap_or_default();
         // This usually happens only once, because clients keep their id.
-        if *self.client_id != *client_id || !self.account.follows(image) {
+        if *self.client_id != *client_id || !self.account.is_current(image) {
             let this = Arc::make_mut(self);
             let broker = &this.broker;
-            let asker = &this.session.asker;
+            let identity = &this.session.identity;
             let now = this.broker.host.mono();
-            let user = asker.principal.strip_prefix("User:").unwrap_or(&asker.principal);
-            let counts = broker.activity.of(user, client_id, now);
-            this.account = Arc::new(Account::open(&broker.quotas, image, asker, client_id, counts, now));
+            let user = identity.principal.strip_prefix("User:").unwrap_or(&identity.principal);
+            let counts = broker.activity.for_client(user, client_id, now);
+            this.account =
+                Arc::new(QuotaAccount::open(&broker.quotas, image, identity, client_id, counts, now));
             this.client_id = client_id.to_owned().into();
         }
     }
 }
 
 /// The context of one request.
-pub(crate) struct Context<H: Host> {
+pub(crate) struct RequestContext<H: Host> {
     connection: Arc<ConnectionContext<H>>,
     /// `None` if authorization is disabled.
     pub(crate) access: Option<Access>,
@@ -83,38 +84,38 @@ pub(crate) struct Context<H: Host> {
     pub(crate) version: i16,
 }
 
-impl<H: Host> Context<H> {
+impl<H: Host> RequestContext<H> {
     /// Creates the context for `frame`, which arrived on `connection`.
-    pub(crate) fn of(connection: &Arc<ConnectionContext<H>>, frame: &Frame) -> Self {
+    pub(crate) fn new(connection: &Arc<ConnectionContext<H>>, frame: &Frame) -> Self {
         let ConnectionContext { broker, session, .. } = &**connection;
         let access = broker
             .authorizing
             .as_ref()
-            .map(|it| it.access(session.asker.clone(), broker.image.load_full(), frame));
+            .map(|it| it.access(session.identity.clone(), broker.image.load_full(), frame));
         Self { connection: connection.clone(), access, version: frame.header.api_version }
     }
 
     /// Waits until a response may be built from the broker's state. The request waits for its owner's other
     /// such requests, and for as long as the owner's unread responses exceed the budget.
-    pub(super) async fn take_turn(&self) -> OwnedSemaphorePermit {
-        let turn = self.broker.turns.take(self.session.owner()).await;
-        self.reserve(0).await;
-        turn
+    pub(super) async fn acquire_response_permit(&self) -> OwnedSemaphorePermit {
+        let permit = self.broker.turns.acquire(self.session.owner()).await;
+        self.reserve_response_memory(0).await;
+        permit
     }
 
     /// Waits until `bytes` of the response memory can be reserved.
-    pub(super) async fn reserve(&self, bytes: usize) -> Holding {
+    pub(super) async fn reserve_response_memory(&self, bytes: usize) -> Holding {
         let host = &self.broker.host;
         let since = host.mono();
-        let mut holding = self.broker.response_memory.holding(self.session.owner());
-        while !holding.try_grow(bytes, host.mono(), host.mono().since_ms(since) >= PATIENCE_MS) {
+        let mut reservation = self.broker.response_memory.holding(self.session.owner());
+        while !reservation.try_grow(bytes, host.mono(), host.mono().since_ms(since) >= EVICT_AFTER_MS) {
             host.sleep_until(host.mono().plus_ms(RETRY_MS)).await;
         }
-        holding
+        reservation
     }
 }
 
-impl<H: Host> Deref for Context<H> {
+impl<H: Host> Deref for RequestContext<H> {
     type Target = ConnectionContext<H>;
 
     fn deref(&self) -> &Self::Target {
@@ -126,11 +127,11 @@ impl<H: Host> Deref for Context<H> {
 /// quorum controller to which brokers forward those requests.
 pub(crate) struct AdminContext<H: Host> {
     pub(crate) host: H,
-    pub(crate) security: Arc<Security>,
-    pub(crate) asker: Arc<Asker>,
+    pub(crate) security: Arc<NodeSecurity>,
+    pub(crate) identity: Arc<ClientIdentity>,
     /// `None` if authorization is disabled.
     pub(crate) access: Option<Access>,
-    pub(crate) account: Arc<Account>,
+    pub(crate) account: Arc<QuotaAccount>,
     pub(crate) controller: ControllerClient<H>,
     pub(crate) config: Arc<BrokerConfig>,
     pub(crate) layers: Arc<ConfigLayers>,
@@ -142,23 +143,23 @@ pub(crate) struct AdminContext<H: Host> {
 impl<H: Host> AdminContext<H> {
     /// Sends a request to the controller. If there is no response, the connection is closed and the client
     /// retries.
-    pub(super) async fn decide<A>(&self, question: Question<A>) -> Result<A, CloseReason> {
-        self.controller.ask(question).await.map_err(|error| CloseReason::NoController(error.to_string()))
+    pub(super) async fn call_controller<A>(&self, request: TypedRequest<A>) -> Result<A, CloseReason> {
+        self.controller.call(request).await.map_err(|error| CloseReason::NoController(error.to_string()))
     }
 }
 
-impl<H: Host> From<Context<H>> for AdminContext<H> {
-    fn from(cx: Context<H>) -> Self {
+impl<H: Host> From<RequestContext<H>> for AdminContext<H> {
+    fn from(cx: RequestContext<H>) -> Self {
         let broker = &cx.broker;
         Self {
             host: broker.host.clone(),
             security: broker.security.clone(),
-            asker: cx.session.asker.clone(),
+            identity: cx.session.identity.clone(),
             access: cx.access.clone(),
             account: cx.account.clone(),
             controller: broker.controller.clone(),
             config: broker.config.clone(),
-            layers: broker.layers.load_full(),
+            layers: broker.config_layers.load_full(),
             image: broker.image.load_full(),
             version: cx.version,
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use klamm_cluster::controller::{CreatePartitions, MorePartitions, questions};
+use klamm_cluster::controller::{CreatePartitions, PartitionIncrease, requests};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::create_partitions::{
@@ -11,7 +11,7 @@ use klamm_protocol::messages::create_partitions::{
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::context::AdminContext;
-use super::create_topics::possible;
+use super::create_topics::chargeable_count;
 use klamm_host::Host;
 
 pub(super) async fn handle<H: Host>(
@@ -21,7 +21,7 @@ pub(super) async fn handle<H: Host>(
     let topics: Vec<_> = request
         .topics
         .iter()
-        .map(|topic| MorePartitions {
+        .map(|topic| PartitionIncrease {
             name: topic.name.to_string(),
             total_count: topic.count,
             assignments: topic.assignments.as_ref().map(|assignments| {
@@ -31,22 +31,27 @@ pub(super) async fn handle<H: Host>(
         })
         .collect();
     let mut mutations = cx.account.mutations(cx.version >= 3, cx.host.mono());
-    let added = |topic: &MorePartitions| {
-        let known = cx.image.topic_by_name(&topic.name).filter(|_| !request.validate_only);
-        known.map_or(0, |known| possible(i64::from(topic.total_count) - known.partitions.len() as i64))
+    let added_count = |topic: &PartitionIncrease| {
+        let existing = cx.image.topic_by_name(&topic.name).filter(|_| !request.validate_only);
+        existing.map_or(0, |existing| {
+            chargeable_count(i64::from(topic.total_count) - existing.partitions.len() as i64)
+        })
     };
-    let (topics, refused): (Vec<_>, _) = topics.into_iter().partition(|topic| mutations.admit(added(topic)));
+    let (topics, throttled): (Vec<_>, _) =
+        topics.into_iter().partition(|topic| mutations.admit(added_count(topic)));
     let command = CreatePartitions { topics, validate_only: request.validate_only };
     let counts: BTreeMap<_, _> =
-        command.topics.iter().map(|topic| (topic.name.clone(), added(topic))).collect_ordered();
-    let results = cx.controller.ask(questions::create_partitions(command)).await.unwrap_or_else(|_| {
+        command.topics.iter().map(|topic| (topic.name.clone(), added_count(topic))).collect_ordered();
+    let results = cx.controller.call(requests::create_partitions(command)).await.unwrap_or_else(|_| {
         counts.keys().cloned().map(|name| (name, Err(ErrorCode::KafkaStorageError.into()))).collect()
     });
-    let done = results.iter().filter(|(_, result)| result.is_ok());
-    let throttle_time_ms = mutations.settle(done.filter_map(|(name, _)| counts.get(name)).sum());
+    let succeeded = results.iter().filter(|(_, result)| result.is_ok());
+    let throttle_time_ms = mutations.settle(succeeded.filter_map(|(name, _)| counts.get(name)).sum());
     let results = results
         .into_iter()
-        .chain(refused.into_iter().map(|topic| (topic.name, Err(ErrorCode::ThrottlingQuotaExceeded.into()))))
+        .chain(
+            throttled.into_iter().map(|topic| (topic.name, Err(ErrorCode::ThrottlingQuotaExceeded.into()))),
+        )
         .map(|(name, result)| {
             let mut response = CreatePartitionsTopicResult { name: name.into(), ..Default::default() };
             if let Err(error) = result {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use klamm_cluster::config::{ConfigLayers, describe_topic};
 use klamm_cluster::controller::{
-    ApiError, CreateTopics, CreatedTopic, NewTopic, RECORDS_PER_BATCH_MAX, questions,
+    ApiError, CreateTopics, CreatedTopic, NewTopic, RECORDS_PER_BATCH_MAX, requests,
 };
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
@@ -29,7 +29,7 @@ pub(super) async fn handle<H: Host>(
 ) -> CreateTopicsResponse {
     let validate_only = request.validate_only;
     let mut mutations = cx.account.mutations(cx.version >= 6, cx.host.mono());
-    let (topics, refused): (Vec<_>, _) =
+    let (topics, throttled): (Vec<_>, _) =
         request.topics.iter().map(new_topic).partition(|topic| {
             validate_only || mutations.admit(partition_count(topic, &cx.image, &cx.layers))
         });
@@ -37,7 +37,7 @@ pub(super) async fn handle<H: Host>(
     let created = results.iter().flat_map(|(_, result)| result);
     let throttle_time_ms = mutations.settle(created.map(|topic| topic.partition_count as u64).sum());
     results.extend(
-        refused.into_iter().map(|topic| (topic.name, Err(ErrorCode::ThrottlingQuotaExceeded.into()))),
+        throttled.into_iter().map(|topic| (topic.name, Err(ErrorCode::ThrottlingQuotaExceeded.into()))),
     );
     let topics = results.into_iter().map(|(name, result)| to_response(&cx.layers, name, result)).collect();
     CreateTopicsResponse { throttle_time_ms, topics }
@@ -51,12 +51,12 @@ pub(super) fn partition_count(topic: &NewTopic, image: &MetadataImage, layers: &
         (0, count) => count.into(),
         (count, _) => count as i64,
     };
-    possible(count)
+    chargeable_count(count)
 }
 
 /// Returns the number of new partitions to charge to the quota. A count that the controller will reject costs
 /// nothing.
-pub(super) fn possible(count: i64) -> u64 {
+pub(super) fn chargeable_count(count: i64) -> u64 {
     u64::try_from(count).ok().filter(|count| *count <= RECORDS_PER_BATCH_MAX as u64).unwrap_or(0)
 }
 
@@ -69,7 +69,7 @@ pub(super) async fn auto_create<H: Host>(broker: &Arc<Broker<H>>, topics: Vec<Ne
         // It is fine if another request created the topic first.
         if let Err(error) = result
             && error.code != ErrorCode::TopicAlreadyExists
-            && broker.creation_complaints.refused(broker.host.mono())
+            && broker.creation_log_throttle.should_log_error(broker.host.mono())
         {
             let cause = error.message.as_deref().unwrap_or(error.code.name());
             tracing::warn!(topic, cause, "cannot auto-create a topic that a client requested");
@@ -83,7 +83,7 @@ pub(super) async fn create<H: Host>(
     command: CreateTopics,
 ) -> Vec<(String, Result<CreatedTopic, ApiError>)> {
     let names: Vec<String> = command.topics.iter().map(|topic| topic.name.clone()).collect();
-    controller.ask(questions::create_topics(command)).await.unwrap_or_else(|_| {
+    controller.call(requests::create_topics(command)).await.unwrap_or_else(|_| {
         names.into_iter().map(|name| (name, Err(ErrorCode::KafkaStorageError.into()))).collect()
     })
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use klamm_cluster::acl::{Operation, ResourceType};
-use klamm_cluster::controller::{TokenChange, questions};
+use klamm_cluster::controller::{TokenChange, requests};
 use klamm_cluster::image::DelegationToken;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
@@ -28,7 +28,7 @@ use klamm_protocol::messages::renew_delegation_token::{
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::WallMs;
 use klamm_protocol::wire::WireStr;
-use klamm_security::acl::Asker;
+use klamm_security::acl::ClientIdentity;
 use klamm_security::delegation::TokenKey;
 use tokio::sync::watch;
 
@@ -39,7 +39,7 @@ use klamm_host::{Host, Pool};
 
 const REQUESTER_VERSION_MIN: i16 = 3;
 /// The value of a timestamp or duration that is not set.
-const NEVER: i64 = -1;
+const UNSET: i64 = -1;
 /// The limit on the total size of the owner and renewer names. It is needed because any user can have a token
 /// written to the metadata log.
 const NAMES_BYTES_MAX: usize = 16 << 10;
@@ -50,15 +50,18 @@ pub(super) async fn create<H: Host>(
     request: CreateDelegationTokenRequest,
 ) -> Result<CreateDelegationTokenResponse, CloseReason> {
     let owner = match request.owner_principal_name.as_deref() {
-        None | Some("") => cx.asker.principal.clone(),
+        None | Some("") => cx.identity.principal.clone(),
         Some(name) => format!("{}:{name}", request.owner_principal_type.as_deref().unwrap_or_default()),
     };
     let now = cx.host.wall();
-    let max_timestamp_ms =
-        now.0.saturating_add(within(&cx, "delegation.token.max.lifetime.ms", request.max_lifetime_ms));
+    let max_timestamp_ms = now.0.saturating_add(capped_duration_ms(
+        &cx,
+        "delegation.token.max.lifetime.ms",
+        request.max_lifetime_ms,
+    ));
     let token = DelegationToken {
         owner: owner.into(),
-        requester: cx.asker.principal.as_str().into(),
+        requester: cx.identity.principal.as_str().into(),
         renewers: request
             .renewers
             .iter()
@@ -66,33 +69,36 @@ pub(super) async fn create<H: Host>(
             .collect(),
         issue_timestamp_ms: now.0,
         max_timestamp_ms,
-        expiration_timestamp_ms: now.0.saturating_add(within(&cx, EXPIRY_MS, NEVER)).min(max_timestamp_ms),
+        expiration_timestamp_ms: now
+            .0
+            .saturating_add(capped_duration_ms(&cx, EXPIRY_MS, UNSET))
+            .min(max_timestamp_ms),
     };
     let mut response = CreateDelegationTokenResponse {
-        issue_timestamp_ms: NEVER,
-        expiry_timestamp_ms: NEVER,
-        max_timestamp_ms: NEVER,
+        issue_timestamp_ms: UNSET,
+        expiry_timestamp_ms: UNSET,
+        max_timestamp_ms: UNSET,
         ..Default::default()
     };
-    (response.principal_type, response.principal_name) = parts(&token.owner);
+    (response.principal_type, response.principal_name) = split_principal(&token.owner);
     if cx.version >= REQUESTER_VERSION_MIN {
         (response.token_requester_principal_type, response.token_requester_principal_name) =
-            parts(&token.requester);
+            split_principal(&token.requester);
     }
     // The shift ensures that the id does not start with a dash, which tools would parse as an option.
     let id = Uuid::from_random(cx.host.random() >> 1).to_string();
-    let created = match check_new(&cx, &token).and_then(|()| key(&cx)) {
+    let created = match validate_new_token(&cx, &token).and_then(|()| token_key(&cx)) {
         Ok(key) => cx
-            .decide(questions::change_token(id.clone(), TokenChange::Create(token), now))
+            .call_controller(requests::change_token(id.clone(), TokenChange::Create(token), now))
             .await?
-            .inspect(|end| audit(&cx, &id, *end))
-            .map(|end| (key.hmac(&id), end)),
+            .inspect(|expiry| audit(&cx, &id, *expiry))
+            .map(|expiry| (key.hmac(&id), expiry)),
         Err(error) => Err(error),
     };
     Ok(match created {
-        Ok((hmac, end)) => CreateDelegationTokenResponse {
+        Ok((hmac, expiry)) => CreateDelegationTokenResponse {
             issue_timestamp_ms: now.0,
-            expiry_timestamp_ms: end.0,
+            expiry_timestamp_ms: expiry.0,
             max_timestamp_ms,
             token_id: id.into(),
             hmac: hmac.into(),
@@ -106,9 +112,11 @@ pub(super) async fn renew<H: Host>(
     cx: AdminContext<H>,
     request: RenewDelegationTokenRequest,
 ) -> Result<RenewDelegationTokenResponse, CloseReason> {
-    let renewal =
-        TokenChange::Renew(cx.asker.principal.clone(), within(&cx, EXPIRY_MS, request.renew_period_ms));
-    let (error_code, expiry_timestamp_ms) = change(&cx, &request.hmac, renewal).await?;
+    let renewal = TokenChange::Renew(
+        cx.identity.principal.clone(),
+        capped_duration_ms(&cx, EXPIRY_MS, request.renew_period_ms),
+    );
+    let (error_code, expiry_timestamp_ms) = change_by_hmac(&cx, &request.hmac, renewal).await?;
     Ok(RenewDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
 }
 
@@ -116,8 +124,8 @@ pub(super) async fn expire<H: Host>(
     cx: AdminContext<H>,
     request: ExpireDelegationTokenRequest,
 ) -> Result<ExpireDelegationTokenResponse, CloseReason> {
-    let expiry = TokenChange::Expire(cx.asker.principal.clone(), request.expiry_time_period_ms);
-    let (error_code, expiry_timestamp_ms) = change(&cx, &request.hmac, expiry).await?;
+    let expiry = TokenChange::Expire(cx.identity.principal.clone(), request.expiry_time_period_ms);
+    let (error_code, expiry_timestamp_ms) = change_by_hmac(&cx, &request.hmac, expiry).await?;
     Ok(ExpireDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
 }
 
@@ -125,7 +133,7 @@ pub(super) async fn describe<H: Host>(
     cx: AdminContext<H>,
     request: DescribeDelegationTokenRequest,
 ) -> DescribeDelegationTokenResponse {
-    let key = match key(&cx) {
+    let key = match token_key(&cx) {
         Ok(key) => key,
         Err(error) => {
             return DescribeDelegationTokenResponse { error_code: error.code(), ..Default::default() };
@@ -134,23 +142,23 @@ pub(super) async fn describe<H: Host>(
     let owners: Option<BTreeSet<_>> = request.owners.map(|all| {
         all.iter().map(|it| format!("{}:{}", it.principal_type, it.principal_name)).collect_ordered()
     });
-    let shown = cx.image.tokens().iter().filter(|(id, token)| {
-        let named = || token.renewers.iter().chain([&token.owner, &token.requester]);
-        let has_right = cx.access.as_ref().is_none_or(|access| {
+    let visible = cx.image.tokens().iter().filter(|(id, token)| {
+        let principals = || token.renewers.iter().chain([&token.owner, &token.requester]);
+        let is_authorized = cx.access.as_ref().is_none_or(|access| {
             access.allows(Operation::Describe, ResourceType::DelegationToken, id)
                 || access.allows(Operation::DescribeTokens, ResourceType::User, &token.owner)
         });
-        owners.as_ref().is_none_or(|owners| named().any(|it| owners.contains(&**it)))
-            && (has_right || named().any(|it| **it == cx.asker.principal))
+        owners.as_ref().is_none_or(|owners| principals().any(|it| owners.contains(&**it)))
+            && (is_authorized || principals().any(|it| **it == cx.identity.principal))
     });
     DescribeDelegationTokenResponse {
-        tokens: shown.map(|(id, token)| described(id, token, key, cx.version)).collect(),
+        tokens: visible.map(|(id, token)| describe_token(id, token, key, cx.version)).collect(),
         ..Default::default()
     }
 }
 
 /// Periodically removes expired tokens on a standalone node, until the node stops.
-pub(crate) async fn sweep<H: Host>(
+pub(crate) async fn remove_expired_tokens<H: Host>(
     broker: Arc<Broker<H>>,
     interval_ms: u64,
     mut stop: watch::Receiver<bool>,
@@ -162,42 +170,42 @@ pub(crate) async fn sweep<H: Host>(
         }
         // Errors can be ignored. An expired token that remains until the next run cannot be used to
         // authenticate.
-        let _ = broker.controller.ask(questions::sweep_tokens(broker.host.wall())).await;
+        let _ = broker.controller.call(requests::remove_expired_tokens(broker.host.wall())).await;
     }
 }
 
 /// Returns true if the request must be rejected here instead of being forwarded. Kafka's controllers rely on
 /// the forwarding broker to check how the client authenticated.
-pub(super) fn is_refused_here(api: ApiKey, asker: &Asker) -> bool {
+pub(super) fn is_rejected_before_forwarding(api: ApiKey, identity: &ClientIdentity) -> bool {
     (ApiKey::CreateDelegationToken..=ApiKey::ExpireDelegationToken).contains(&api)
-        && check_asker(asker).is_err()
+        && check_requester(identity).is_err()
 }
 
 /// Rejects anonymous clients and clients that authenticated with a token. A token that could create or renew
 /// tokens would never expire.
-fn check_asker(asker: &Asker) -> Result<(), ErrorCode> {
-    if asker.is_delegate || asker.principal == Asker::ANONYMOUS {
+fn check_requester(identity: &ClientIdentity) -> Result<(), ErrorCode> {
+    if identity.is_token_authenticated || identity.principal == ClientIdentity::ANONYMOUS {
         Err(ErrorCode::DelegationTokenRequestNotAllowed)
     } else {
         Ok(())
     }
 }
 
-fn key<H: Host>(cx: &AdminContext<H>) -> Result<&Arc<TokenKey>, ErrorCode> {
-    check_asker(&cx.asker)?;
+fn token_key<H: Host>(cx: &AdminContext<H>) -> Result<&Arc<TokenKey>, ErrorCode> {
+    check_requester(&cx.identity)?;
     cx.security.token_key.as_ref().ok_or(ErrorCode::DelegationTokenAuthDisabled)
 }
 
-fn check_new<H: Host>(cx: &AdminContext<H>, token: &DelegationToken) -> Result<(), ErrorCode> {
-    check_asker(&cx.asker)?;
+fn validate_new_token<H: Host>(cx: &AdminContext<H>, token: &DelegationToken) -> Result<(), ErrorCode> {
+    check_requester(&cx.identity)?;
     if let Some(access) = cx.access.as_ref().filter(|_| token.owner != token.requester) {
         access.check(Operation::CreateTokens, ResourceType::User, &token.owner)?;
     }
-    let named = || token.renewers.iter().chain([&token.owner]);
-    if !named().all(|principal| principal.starts_with("User:")) {
+    let principals = || token.renewers.iter().chain([&token.owner]);
+    if !principals().all(|principal| principal.starts_with("User:")) {
         return Err(ErrorCode::InvalidPrincipalType);
     }
-    if named().map(|principal| principal.len()).sum::<usize>() > NAMES_BYTES_MAX {
+    if principals().map(|principal| principal.len()).sum::<usize>() > NAMES_BYTES_MAX {
         Err(ErrorCode::InvalidRequest)
     } else {
         Ok(())
@@ -206,18 +214,18 @@ fn check_new<H: Host>(cx: &AdminContext<H>, token: &DelegationToken) -> Result<(
 
 /// Returns the requested duration, capped by the setting `key`. If none was requested, returns the value of
 /// the setting.
-fn within<H: Host>(cx: &AdminContext<H>, key: &str, wanted_ms: i64) -> i64 {
+fn capped_duration_ms<H: Host>(cx: &AdminContext<H>, key: &str, requested_ms: i64) -> i64 {
     let allowed_ms = cx.layers.integer(key).unwrap_or(0);
-    if wanted_ms > 0 { wanted_ms.min(allowed_ms) } else { allowed_ms }
+    if requested_ms > 0 { requested_ms.min(allowed_ms) } else { allowed_ms }
 }
 
 /// Renews or expires the token with `hmac`. Returns the error code and the token's expiry timestamp.
-async fn change<H: Host>(
+async fn change_by_hmac<H: Host>(
     cx: &AdminContext<H>,
     hmac: &[u8],
     change: TokenChange,
 ) -> Result<(i16, i64), CloseReason> {
-    let found = match key(cx) {
+    let found = match token_key(cx) {
         // The search computes an HMAC for every existing token, so it runs on the CPU pool.
         Ok(key) => {
             let key = key.clone();
@@ -228,29 +236,35 @@ async fn change<H: Host>(
         }
         Err(error) => Err(error),
     };
-    let end = match found {
+    let expiry = match found {
         Ok(id) => {
-            let end = cx.decide(questions::change_token(id.to_string(), change, cx.host.wall())).await?;
-            end.inspect(|end| audit(cx, &id, *end))
+            let expiry =
+                cx.call_controller(requests::change_token(id.to_string(), change, cx.host.wall())).await?;
+            expiry.inspect(|expiry| audit(cx, &id, *expiry))
         }
         Err(error) => Err(error),
     };
-    Ok(match end {
-        Ok(end) => (0, end.0),
-        Err(error @ ErrorCode::DelegationTokenRequestNotAllowed) => (error.code(), NEVER),
+    Ok(match expiry {
+        Ok(expiry) => (0, expiry.0),
+        Err(error @ ErrorCode::DelegationTokenRequestNotAllowed) => (error.code(), UNSET),
         Err(error) => (error.code(), 0),
     })
 }
 
 /// Writes an audit line with the token id. The request's own audit line cannot identify the token, because
 /// the request contains only the HMAC, or nothing at all.
-fn audit<H: Host>(cx: &AdminContext<H>, id: &str, end: WallMs) {
-    tracing::info!(target: "klamm::audit", principal = cx.asker.principal, id, expiry_ms = end.0, "token");
+fn audit<H: Host>(cx: &AdminContext<H>, id: &str, expiry: WallMs) {
+    tracing::info!(target: "klamm::audit", principal = cx.identity.principal, id, expiry_ms = expiry.0, "token");
 }
 
-fn described(id: &str, token: &DelegationToken, key: &TokenKey, version: i16) -> DescribedDelegationToken {
-    let (principal_type, principal_name) = parts(&token.owner);
-    let requester = parts(if version < REQUESTER_VERSION_MIN { "" } else { &token.requester });
+fn describe_token(
+    id: &str,
+    token: &DelegationToken,
+    key: &TokenKey,
+    version: i16,
+) -> DescribedDelegationToken {
+    let (principal_type, principal_name) = split_principal(&token.owner);
+    let requester = split_principal(if version < REQUESTER_VERSION_MIN { "" } else { &token.requester });
     let renewer =
         |(principal_type, principal_name)| DescribedDelegationTokenRenewer { principal_type, principal_name };
     DescribedDelegationToken {
@@ -263,11 +277,11 @@ fn described(id: &str, token: &DelegationToken, key: &TokenKey, version: i16) ->
         max_timestamp: token.max_timestamp_ms,
         token_id: id.to_owned().into(),
         hmac: key.hmac(id).into(),
-        renewers: token.renewers.iter().map(|it| renewer(parts(it))).collect(),
+        renewers: token.renewers.iter().map(|it| renewer(split_principal(it))).collect(),
     }
 }
 
-fn parts(principal: &str) -> (WireStr, WireStr) {
+fn split_principal(principal: &str) -> (WireStr, WireStr) {
     let (kind, name) = principal.split_once(':').unwrap_or_default();
     (kind.to_owned().into(), name.to_owned().into())
 }

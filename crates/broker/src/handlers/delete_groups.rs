@@ -4,25 +4,25 @@
 //! Fails with `NON_EMPTY_GROUP` if the group has members, and with `GROUP_ID_NOT_FOUND` if it does not exist.
 //! The group with the empty id, which clients that only commit offsets may use, is deleted like any other.
 
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::messages::delete_groups::{
     DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse,
 };
 
-use super::context::Context;
+use super::context::RequestContext;
 use klamm_host::Host;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     mut request: DeleteGroupsRequest,
 ) -> DeleteGroupsResponse {
     request.groups_names.sort();
     request.groups_names.dedup();
     let mut results = Vec::with_capacity(request.groups_names.len());
     for group_id in request.groups_names {
-        let question = questions::delete_group(group_id.clone());
-        let answer = cx.broker.coordinators.groups.ask(&group_id, question).await;
-        results.push(answer.unwrap_or_else(|error| DeletableGroupResult {
+        let command = requests::delete_group(group_id.clone());
+        let result = cx.broker.coordinators.groups.call(&group_id, command).await;
+        results.push(result.unwrap_or_else(|error| DeletableGroupResult {
             group_id,
             error_code: error.code(),
             ..Default::default()

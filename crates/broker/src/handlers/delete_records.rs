@@ -17,41 +17,44 @@ use klamm_protocol::messages::delete_records::{
     DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult,
 };
 
-use super::context::Context;
+use super::context::RequestContext;
 use crate::broker::Broker;
 use klamm_host::{Host, Pool};
 use klamm_storage::partition::Partition;
-use klamm_storage::partition::registry::Missing;
+use klamm_storage::partition::registry::PartitionUnavailable;
 use klamm_storage::retention::delete_delay_ms;
 
 /// The offset that requests deletion up to the high watermark.
 const HIGH_WATERMARK: i64 = -1;
 
-type Deleted = Result<(Arc<Partition>, Offset), ErrorCode>;
+type DeletionResult = Result<(Arc<Partition>, Offset), ErrorCode>;
 
-pub(super) async fn handle<H: Host>(cx: Context<H>, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
-    let mut done = Vec::new();
+pub(super) async fn handle<H: Host>(
+    cx: RequestContext<H>,
+    request: DeleteRecordsRequest,
+) -> DeleteRecordsResponse {
+    let mut results = Vec::new();
     for topic in &request.topics {
         for partition in &topic.partitions {
             let index = PartitionIndex(partition.partition_index);
-            done.push(delete(&cx.broker, &topic.name, index, partition.offset).await);
+            results.push(delete(&cx.broker, &topic.name, index, partition.offset).await);
         }
     }
-    let mut done = write_down(&cx.broker, done).await;
-    wait_for_others(&cx.broker, &mut done, request.timeout_ms).await;
-    let mut done = done.into_iter();
-    let mut answer = |partition_index: i32| {
-        let done = done.next().expect("there is one result per partition");
+    let mut results = checkpoint_log_starts(&cx.broker, results).await;
+    wait_for_replicas(&cx.broker, &mut results, request.timeout_ms).await;
+    let mut results = results.into_iter();
+    let mut next_result = |partition_index: i32| {
+        let result = results.next().expect("there is one result per partition");
         DeleteRecordsPartitionResult {
             partition_index,
-            low_watermark: done.as_ref().map_or(-1, |(_, start)| start.0),
-            error_code: done.err().unwrap_or(ErrorCode::None).code(),
+            low_watermark: result.as_ref().map_or(-1, |(_, start)| start.0),
+            error_code: result.err().unwrap_or(ErrorCode::None).code(),
             ..Default::default()
         }
     };
     let topics = request.topics.iter().map(|topic| DeleteRecordsTopicResult {
         name: topic.name.clone(),
-        partitions: topic.partitions.iter().map(|partition| answer(partition.partition_index)).collect(),
+        partitions: topic.partitions.iter().map(|partition| next_result(partition.partition_index)).collect(),
         ..Default::default()
     });
     DeleteRecordsResponse { topics: topics.collect(), ..Default::default() }
@@ -64,32 +67,32 @@ async fn delete<H: Host>(
     topic: &str,
     index: PartitionIndex,
     offset: i64,
-) -> Deleted {
+) -> DeletionResult {
     let topic = broker.topics.load().by_name(topic).cloned().ok_or(ErrorCode::UnknownTopicOrPartition)?;
     if topic.is_internal {
         return Err(ErrorCode::InvalidTopicException);
     }
-    let partition = topic.partition(index).map_err(Missing::error_code)?;
+    let partition = topic.partition(index).map_err(PartitionUnavailable::error_code)?;
     let config = topic.config.load_full();
     if config.cleanup_policy.compact && !config.cleanup_policy.delete {
         return Err(ErrorCode::PolicyViolation);
     }
     let limits = partition.view.limits();
-    let to = if offset == HIGH_WATERMARK { limits.high_watermark.offset } else { Offset(offset) };
-    if to.0 < 0 || to > limits.high_watermark.offset {
+    let new_start = if offset == HIGH_WATERMARK { limits.high_watermark.offset } else { Offset(offset) };
+    if new_start.0 < 0 || new_start > limits.high_watermark.offset {
         return Err(ErrorCode::OffsetOutOfRange);
     }
-    let of = partition.clone();
+    let log_partition = partition.clone();
     let removals = broker.removals.clone();
     let now = broker.host.wall();
-    let moved = partition.with_log_offloaded(&broker.host, move |log| {
-        let reserve = &of.dir().reserve;
-        let removal = reserve.with_room(LogError::is_full, || log.delete_records(to, now))?;
+    let deletion = partition.with_log_offloaded(&broker.host, move |log| {
+        let reserve = &log_partition.dir().reserve;
+        let removal = reserve.with_space(LogError::is_full, || log.delete_records(new_start, now))?;
         // This is queued while the log is held, so that a cancelled request does not leak files.
-        removals.leave(of, removal, delete_delay_ms(&config));
+        removals.push(log_partition, removal, delete_delay_ms(&config));
         Ok::<_, LogError>(())
     });
-    match moved.await {
+    match deletion.await {
         None => Err(ErrorCode::UnknownTopicOrPartition),
         Some(Ok(())) => {
             let start = partition.view.limits().log_start;
@@ -97,7 +100,7 @@ async fn delete<H: Host>(
         }
         Some(Err(LogError::OffsetOutOfRange { .. })) => Err(ErrorCode::OffsetOutOfRange),
         Some(Err(error)) => {
-            partition.dir().note(&error);
+            partition.dir().record_error(&error);
             tracing::error!(topic = %partition.topic, partition = %index, %error, "cannot delete records");
             Err(ErrorCode::KafkaStorageError)
         }
@@ -105,36 +108,43 @@ async fn delete<H: Host>(
 }
 
 /// Waits until every live replica has deleted the records, or until the timeout expires.
-async fn wait_for_others<H: Host>(broker: &Arc<Broker<H>>, done: &mut [Deleted], timeout_ms: i32) {
+async fn wait_for_replicas<H: Host>(
+    broker: &Arc<Broker<H>>,
+    results: &mut [DeletionResult],
+    timeout_ms: i32,
+) {
     let deadline = broker.host.mono().plus_ms(u64::try_from(timeout_ms).unwrap_or(0));
-    for one in done {
-        let Ok((partition, start)) = &*one else { continue };
-        if partition.is_alone() {
+    for result in results {
+        let Ok((partition, start)) = &*result else { continue };
+        if partition.is_sole_replica() {
             continue;
         }
         let is_late = tokio::select! { biased;
-            () = partition.started_everywhere(*start) => false,
+            () = partition.wait_for_low_watermark(*start) => false,
             () = broker.host.sleep_until(deadline) => true,
         };
         if is_late {
-            *one = Err(ErrorCode::RequestTimedOut);
+            *result = Err(ErrorCode::RequestTimedOut);
         }
     }
 }
 
 /// Checkpoints the new log start offsets, so that a restart cannot bring the records back. This takes one
 /// write per log directory.
-async fn write_down<H: Host>(broker: &Arc<Broker<H>>, mut done: Vec<Deleted>) -> Vec<Deleted> {
-    let moved: Vec<_> = done.iter().flatten().map(|(partition, _)| partition.clone()).collect();
+async fn checkpoint_log_starts<H: Host>(
+    broker: &Arc<Broker<H>>,
+    mut results: Vec<DeletionResult>,
+) -> Vec<DeletionResult> {
+    let moved: Vec<_> = results.iter().flatten().map(|(partition, _)| partition.clone()).collect();
     if moved.is_empty() {
-        return done;
+        return results;
     }
     let dirs = broker.dirs.clone();
     let is_durable = broker.host.offload(Pool::Flush, move || dirs.checkpoint_log_starts(&moved)).await;
-    for (one, is_durable) in done.iter_mut().filter(|one| one.is_ok()).zip(is_durable) {
+    for (result, is_durable) in results.iter_mut().filter(|result| result.is_ok()).zip(is_durable) {
         if !is_durable {
-            *one = Err(ErrorCode::KafkaStorageError);
+            *result = Err(ErrorCode::KafkaStorageError);
         }
     }
-    done
+    results
 }

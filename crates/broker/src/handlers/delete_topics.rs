@@ -3,7 +3,7 @@
 //! If `delete.topic.enable` is false, the request fails with `TOPIC_DELETION_DISABLED`, or with
 //! `INVALID_REQUEST` before version 3.
 
-use klamm_cluster::controller::{DeletedTopic, TopicRef, questions};
+use klamm_cluster::controller::{DeletedTopic, TopicRef, requests};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::TopicId;
 use klamm_protocol::messages::delete_topics::{
@@ -19,46 +19,48 @@ pub(super) async fn handle<H: Host>(
 ) -> DeleteTopicsResponse {
     let by_state = request.topics.iter().map(to_ref);
     let by_name = request.topic_names.iter().map(|name| Ok(TopicRef::Name(name.to_string())));
-    let asked: Vec<Result<TopicRef, DeletableTopicResult>> = by_state.chain(by_name).collect();
+    let requested: Vec<Result<TopicRef, DeletableTopicResult>> = by_state.chain(by_name).collect();
     if !cx.config.delete_topic_enable {
         let error = if cx.version < 3 { ErrorCode::InvalidRequest } else { ErrorCode::TopicDeletionDisabled };
-        let responses =
-            asked.into_iter().map(|topic| topic.map_or_else(|bad| bad, |topic| failed(&topic, error)));
+        let responses = requested
+            .into_iter()
+            .map(|topic| topic.map_or_else(|invalid| invalid, |topic| failed(&topic, error)));
         return DeleteTopicsResponse { responses: responses.collect(), ..Default::default() };
     }
-    let mut responses = Vec::with_capacity(asked.len());
-    let mut topics = Vec::with_capacity(asked.len());
+    let mut responses = Vec::with_capacity(requested.len());
+    let mut topics = Vec::with_capacity(requested.len());
     let mut mutations = cx.account.mutations(cx.version >= 5, cx.host.mono());
     let partition_count = |topic: &TopicRef| {
-        let known = match topic {
+        let existing = match topic {
             TopicRef::Name(name) => cx.image.topic_by_name(name),
             TopicRef::Id(id) => cx.image.topic(*id),
         };
-        known.map_or(0, |known| known.partitions.len() as u64)
+        existing.map_or(0, |existing| existing.partitions.len() as u64)
     };
-    for topic in asked {
+    for topic in requested {
         match topic {
             Ok(topic) if mutations.admit(partition_count(&topic)) => topics.push(topic),
             Ok(topic) => responses.push(failed(&topic, ErrorCode::ThrottlingQuotaExceeded)),
-            Err(bad) => responses.push(bad),
+            Err(invalid) => responses.push(invalid),
         }
     }
-    match cx.controller.ask(questions::delete_topics(topics.clone())).await {
+    match cx.controller.call(requests::delete_topics(topics.clone())).await {
         Ok(deleted) => responses.extend(deleted.into_iter().map(to_response)),
         Err(_) => {
             responses.extend(topics.iter().map(|topic| failed(topic, ErrorCode::KafkaStorageError)));
         }
     }
-    let done = responses.iter().filter(|it| it.error_code == 0).map(|it| TopicRef::Id(TopicId(it.topic_id)));
+    let deleted_topics =
+        responses.iter().filter(|it| it.error_code == 0).map(|it| TopicRef::Id(TopicId(it.topic_id)));
     DeleteTopicsResponse {
-        throttle_time_ms: mutations.settle(done.map(|topic| partition_count(&topic)).sum()),
+        throttle_time_ms: mutations.settle(deleted_topics.map(|topic| partition_count(&topic)).sum()),
         responses,
     }
 }
 
 /// Returns the topic's name or id. Specifying both or neither is an error for that topic.
 fn to_ref(topic: &DeleteTopicState) -> Result<TopicRef, DeletableTopicResult> {
-    let refused = |message: &'static str| DeletableTopicResult {
+    let invalid = |message: &'static str| DeletableTopicResult {
         name: topic.name.clone(),
         topic_id: topic.topic_id,
         error_code: ErrorCode::InvalidRequest.code(),
@@ -68,8 +70,8 @@ fn to_ref(topic: &DeleteTopicState) -> Result<TopicRef, DeletableTopicResult> {
     match (&topic.name, TopicId(topic.topic_id)) {
         (Some(name), id) if id == TopicId::default() => Ok(TopicRef::Name(name.to_string())),
         (None, id) if id != TopicId::default() => Ok(TopicRef::Id(id)),
-        (Some(_), _) => Err(refused("You may not specify both topic name and topic id.")),
-        (None, _) => Err(refused("Neither topic name nor id were specified.")),
+        (Some(_), _) => Err(invalid("You may not specify both topic name and topic id.")),
+        (None, _) => Err(invalid("Neither topic name nor id were specified.")),
     }
 }
 

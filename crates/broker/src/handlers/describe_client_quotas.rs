@@ -10,7 +10,7 @@ use klamm_protocol::messages::describe_client_quotas::{
     ValueData,
 };
 
-use super::context::Context;
+use super::context::RequestContext;
 use klamm_host::Host;
 
 const ENTITY_TYPES: [&str; 3] = [USER, CLIENT_ID, IP];
@@ -24,7 +24,7 @@ enum Match {
 }
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {
     let filter = match filter(&request.components) {
@@ -39,7 +39,7 @@ pub(super) async fn handle<H: Host>(
         }
     };
     let image = cx.broker.image.load();
-    let entries = image.quotas().iter().filter(|(entity, _)| is_meant(entity, &filter, request.strict));
+    let entries = image.quotas().iter().filter(|(entity, _)| matches_filter(entity, &filter, request.strict));
     let entries = entries.map(|(entity, quotas)| EntryData {
         entity: entity
             .iter()
@@ -107,7 +107,7 @@ fn filter(components: &[ComponentData]) -> Result<Filter, (ErrorCode, String)> {
     Ok(filter)
 }
 
-fn is_meant(entity: &QuotaEntity, filter: &Filter, is_strict: bool) -> bool {
+fn matches_filter(entity: &QuotaEntity, filter: &Filter, is_strict: bool) -> bool {
     let matches = |(wanted_type, wanted): (&String, &Match)| {
         entity.iter().any(|(entity_type, name)| {
             **entity_type == **wanted_type
@@ -141,7 +141,7 @@ mod tests {
         let alice = entity(&[("user", Some("alice"))]);
         let default = entity(&[("user", None)]);
         let both = entity(&[("client-id", Some("app")), ("user", Some("alice"))]);
-        for (components, is_strict, meant) in [
+        for (components, is_strict, expected) in [
             (vec![], false, [true, true, true]),
             (vec![], true, [false; 3]),
             (vec![component("user", 0, Some("alice"))], false, [true, false, true]),
@@ -151,8 +151,8 @@ mod tests {
             (vec![component("client-id", 2, None)], false, [false, false, true]),
         ] {
             let filter = filter(&components).unwrap();
-            let found = [&alice, &default, &both].map(|entity| is_meant(entity, &filter, is_strict));
-            assert_eq!(found, meant, "{components:?} {is_strict}");
+            let actual = [&alice, &default, &both].map(|entity| matches_filter(entity, &filter, is_strict));
+            assert_eq!(actual, expected, "{components:?} {is_strict}");
         }
     }
 

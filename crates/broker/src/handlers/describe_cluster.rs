@@ -8,8 +8,8 @@ use klamm_protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
 };
 
-use super::authorized;
-use super::context::Context;
+use super::authorized_operations;
+use super::context::RequestContext;
 use klamm_host::Host;
 
 /// The endpoint type of a broker's listener, as opposed to a controller's.
@@ -17,7 +17,7 @@ const ENDPOINT_BROKER: i8 = 1;
 const ENDPOINT_CONTROLLER: i8 = 2;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: DescribeClusterRequest,
 ) -> DescribeClusterResponse {
     if request.endpoint_type != ENDPOINT_BROKER {
@@ -56,8 +56,8 @@ pub(super) async fn handle<H: Host>(
         controller_id: cx.broker.controller_id(&image).0,
         brokers,
         cluster_authorized_operations: match request.include_cluster_authorized_operations {
-            true => authorized::CLUSTER,
-            false => authorized::NOT_ASKED,
+            true => authorized_operations::CLUSTER,
+            false => authorized_operations::NOT_REQUESTED,
         },
         ..Default::default()
     }

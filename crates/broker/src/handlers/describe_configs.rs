@@ -24,20 +24,20 @@ use klamm_protocol::messages::describe_configs::{
 };
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::context::Context;
+use super::context::RequestContext;
 use crate::broker::Broker;
-use crate::kraft::applier::values;
+use crate::kraft::applier::dynamic_configs;
 use crate::kraft::topic_names::is_valid;
 use crate::observability::loggers;
 use klamm_host::Host;
 
 /// The resource type of a broker's loggers.
 pub(super) const BROKER_LOGGER: i8 = 8;
-const TOO_MANY: &str =
+const RESPONSE_TOO_LARGE: &str =
     "The response would exceed klamm.response.max.bytes; describe fewer resources at once.";
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
     let image = cx.broker.image.load();
@@ -54,22 +54,26 @@ pub(super) async fn handle<H: Host>(
                 resource_name: resource.resource_name.clone(),
                 ..Default::default()
             };
-            let is_free = ConfigResourceType::from_code(resource.resource_type) == ConfigResourceType::Topic
+            let is_exempt = ConfigResourceType::from_code(resource.resource_type)
+                == ConfigResourceType::Topic
                 && described_topics.insert(&resource.resource_name);
-            let described = match is_free || entries_left > 0 {
+            let described = match is_exempt || entries_left > 0 {
                 true => describe(&cx.broker, &image, resource),
-                false => Err((ErrorCode::InvalidRequest, TOO_MANY.to_owned())),
+                false => Err((ErrorCode::InvalidRequest, RESPONSE_TOO_LARGE.to_owned())),
             };
             match described {
                 Ok(entries) => {
-                    if !is_free {
+                    if !is_exempt {
                         entries_left = entries_left.saturating_sub(entries.len());
                     }
                     let scope = scope_of(resource.resource_type).filter(|_| request.include_documentation);
-                    let wanted = resource.configuration_keys.as_deref().filter(|keys| !keys.is_empty());
+                    let requested_keys =
+                        resource.configuration_keys.as_deref().filter(|keys| !keys.is_empty());
                     result.configs = entries
                         .into_iter()
-                        .filter(|entry| wanted.is_none_or(|keys| keys.iter().any(|key| **key == *entry.name)))
+                        .filter(|entry| {
+                            requested_keys.is_none_or(|keys| keys.iter().any(|key| **key == *entry.name))
+                        })
                         .map(|entry| to_response(entry, request.include_synonyms, scope))
                         .collect();
                 }
@@ -87,11 +91,11 @@ pub(super) async fn handle<H: Host>(
 fn describe<H: Host>(
     broker: &Broker<H>,
     image: &MetadataImage,
-    wanted: &DescribeConfigsResource,
+    requested: &DescribeConfigsResource,
 ) -> Result<Vec<ConfigEntry>, (ErrorCode, String)> {
-    let name: &str = &wanted.resource_name;
-    let layers = broker.layers.load();
-    match ConfigResourceType::from_code(wanted.resource_type) {
+    let name: &str = &requested.resource_name;
+    let layers = broker.config_layers.load();
+    match ConfigResourceType::from_code(requested.resource_type) {
         ConfigResourceType::Topic => {
             if !is_valid(name) {
                 return Err((ErrorCode::InvalidTopicException, format!("Topic name is invalid: {name}")));
@@ -100,7 +104,7 @@ fn describe<H: Host>(
                 let message = "This server does not host this topic-partition.".to_owned();
                 return Err((ErrorCode::UnknownTopicOrPartition, message));
             }
-            Ok(describe_topic(&values(image, &ConfigResource::topic(name)), &layers))
+            Ok(describe_topic(&dynamic_configs(image, &ConfigResource::topic(name)), &layers))
         }
         ConfigResourceType::Broker if name.is_empty() => Ok(describe_broker_defaults(&layers)),
         ConfigResourceType::Broker => match name.parse::<i32>() {
@@ -118,11 +122,11 @@ fn describe<H: Host>(
         },
         ConfigResourceType::Group if !name.is_empty() => {
             let resource = ConfigResource::new(ConfigResourceType::Group, name);
-            Ok(describe_group(&values(image, &resource), &layers))
+            Ok(describe_group(&dynamic_configs(image, &resource), &layers))
         }
         ConfigResourceType::ClientMetrics if !name.is_empty() => {
             let resource = ConfigResource::new(ConfigResourceType::ClientMetrics, name);
-            Ok(describe_client_metrics(&values(image, &resource)))
+            Ok(describe_client_metrics(&dynamic_configs(image, &resource)))
         }
         ConfigResourceType::Group => {
             Err((ErrorCode::InvalidRequest, "Group name must not be empty".to_owned()))
@@ -181,9 +185,9 @@ fn scope_of(resource_type: i8) -> Option<ConfigScope> {
 fn to_response(
     entry: ConfigEntry,
     include_synonyms: bool,
-    documented: Option<ConfigScope>,
+    documentation_scope: Option<ConfigScope>,
 ) -> DescribeConfigsResourceResult {
-    let definition = documented.and_then(|scope| scope.definition(&entry.name));
+    let definition = documentation_scope.and_then(|scope| scope.definition(&entry.name));
     let synonyms = if include_synonyms { entry.synonyms.as_slice() } else { &[] };
     DescribeConfigsResourceResult {
         config_type: entry.type_code(),

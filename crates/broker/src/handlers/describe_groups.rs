@@ -5,35 +5,38 @@
 //! - Version 6: `GROUP_ID_NOT_FOUND` for a group that does not exist. Earlier versions report such a group as
 //!   dead.
 
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::describe_groups::{
     DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup,
 };
 
-use super::authorized;
-use super::context::Context;
+use super::authorized_operations;
+use super::context::RequestContext;
 use super::distinct::distinct_groups;
 use klamm_host::Host;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: DescribeGroupsRequest,
 ) -> DescribeGroupsResponse {
     let group_ids = distinct_groups(request.groups);
     let mut groups = Vec::with_capacity(group_ids.len());
     for group_id in group_ids {
-        let question = questions::describe_group(group_id.clone(), cx.version);
-        let answer = cx.broker.coordinators.groups.ask(&group_id, question).await;
-        groups.push(answer.unwrap_or_else(|error| DescribedGroup {
+        let command = requests::describe_group(group_id.clone(), cx.version);
+        let result = cx.broker.coordinators.groups.call(&group_id, command).await;
+        groups.push(result.unwrap_or_else(|error| DescribedGroup {
             error_code: error.code(),
             group_id,
             ..Default::default()
         }));
     }
     if request.include_authorized_operations {
-        let is_told = |group: &&mut DescribedGroup| group.error_code == ErrorCode::None.code();
-        groups.iter_mut().filter(is_told).for_each(|group| group.authorized_operations = authorized::GROUP);
+        let is_ok = |group: &&mut DescribedGroup| group.error_code == ErrorCode::None.code();
+        groups
+            .iter_mut()
+            .filter(is_ok)
+            .for_each(|group| group.authorized_operations = authorized_operations::GROUP);
     }
     DescribeGroupsResponse { groups, ..Default::default() }
 }

@@ -17,28 +17,28 @@ use klamm_protocol::messages::describe_log_dirs::{
     DescribeLogDirsTopic,
 };
 
-use super::context::Context;
+use super::context::RequestContext;
 use super::distinct::distinct_partitions;
 use klamm_host::{Host, Pool};
-use klamm_storage::log_dirs::{Described, LogDirs};
+use klamm_storage::log_dirs::{LogDirDescription, LogDirs};
 use klamm_storage::partition::registry::Topic;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: DescribeLogDirsRequest,
 ) -> DescribeLogDirsResponse {
     let dirs = cx.broker.dirs.clone();
     let described = cx.broker.host.offload(Pool::ColdRead, move || dirs.describe()).await;
-    let mut results: Vec<DescribeLogDirsResult> = described.into_iter().map(result).collect();
+    let mut results: Vec<DescribeLogDirsResult> = described.into_iter().map(to_result).collect();
     let topics = cx.broker.topics.load_full();
     match request.topics {
-        None => topics.topics().for_each(|topic| list(&cx.broker.dirs, &mut results, topic, None)),
-        Some(wanted) => {
+        None => topics.topics().for_each(|topic| add_topic(&cx.broker.dirs, &mut results, topic, None)),
+        Some(requested) => {
             for (name, partitions) in
-                distinct_partitions(wanted.into_iter().map(|it| (it.topic, it.partitions)))
+                distinct_partitions(requested.into_iter().map(|it| (it.topic, it.partitions)))
             {
                 if let Some(topic) = topics.by_name(&name) {
-                    list(&cx.broker.dirs, &mut results, topic, Some(&partitions));
+                    add_topic(&cx.broker.dirs, &mut results, topic, Some(&partitions));
                 }
             }
         }
@@ -46,7 +46,7 @@ pub(super) async fn handle<H: Host>(
     DescribeLogDirsResponse { results, ..Default::default() }
 }
 
-fn result(described: Described) -> DescribeLogDirsResult {
+fn to_result(described: LogDirDescription) -> DescribeLogDirsResult {
     let error = if described.volume.is_some() { ErrorCode::None } else { ErrorCode::KafkaStorageError };
     let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     DescribeLogDirsResult {
@@ -60,19 +60,26 @@ fn result(described: Described) -> DescribeLogDirsResult {
 }
 
 /// Estimates how many offsets remain to be copied when `copied` of the log's `size` bytes have been copied.
-fn lag(limits: &Limits, size: u64, copied: u64) -> i64 {
+fn estimate_lag(limits: &Limits, size: u64, copied: u64) -> i64 {
     let count = i128::from(limits.end.offset.0 - limits.log_start.0);
-    let left = i128::from(size.saturating_sub(copied));
-    i64::try_from(count * left / i128::from(size.max(1))).unwrap_or(0)
+    let remaining = i128::from(size.saturating_sub(copied));
+    i64::try_from(count * remaining / i128::from(size.max(1))).unwrap_or(0)
 }
 
 /// Adds a topic's partitions to the results for their directories. If `requested` is given, it must be
 /// sorted, and only those partitions are added.
-fn list(dirs: &LogDirs, results: &mut [DescribeLogDirsResult], topic: &Topic, wanted: Option<&[i32]>) {
+fn add_topic(
+    dirs: &LogDirs,
+    results: &mut [DescribeLogDirsResult],
+    topic: &Topic,
+    requested: Option<&[i32]>,
+) {
     let mut by_dir: BTreeMap<PathBuf, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for partition in topic.partitions.load().iter().flatten() {
         let index = partition.index.0;
-        if partition.is_offline() || wanted.is_some_and(|wanted| wanted.binary_search(&index).is_err()) {
+        if partition.is_offline()
+            || requested.is_some_and(|requested| requested.binary_search(&index).is_err())
+        {
             continue;
         }
         let (limits, segments) = partition.view.load();
@@ -86,11 +93,11 @@ fn list(dirs: &LogDirs, results: &mut [DescribeLogDirsResult], topic: &Topic, wa
             ..Default::default()
         };
         // The lag is how far the log end is below the high watermark, which is always 0 on a leader.
-        let here = described(bytes(size), 0, false);
-        by_dir.entry(partition.dir().path.clone()).or_default().push(here);
-        if let Some((to, copied)) = dirs.moving_to(&topic.name, partition.index) {
-            let lag = lag(&limits, size, copied);
-            by_dir.entry(to.to_owned()).or_default().push(described(bytes(copied), lag, true));
+        let current = described(bytes(size), 0, false);
+        by_dir.entry(partition.dir().path.clone()).or_default().push(current);
+        if let Some((target, copied)) = dirs.moving_to(&topic.name, partition.index) {
+            let lag = estimate_lag(&limits, size, copied);
+            by_dir.entry(target.to_owned()).or_default().push(described(bytes(copied), lag, true));
         }
     }
     for result in results.iter_mut().filter(|result| result.error_code == ErrorCode::None.code()) {

@@ -19,15 +19,15 @@ use klamm_protocol::messages::describe_producers::{
 };
 use klamm_protocol::wire::WireStr;
 
-use super::context::Context;
+use super::context::RequestContext;
 use super::distinct::distinct_partitions;
 use crate::broker::Broker;
 use crate::kraft::topic_names::is_valid;
 use klamm_host::Host;
-use klamm_storage::partition::registry::Missing;
+use klamm_storage::partition::registry::PartitionUnavailable;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: DescribeProducersRequest,
 ) -> DescribeProducersResponse {
     let mut response = DescribeProducersResponse::default();
@@ -35,15 +35,15 @@ pub(super) async fn handle<H: Host>(
     for (name, partition_indexes) in distinct_partitions(topics) {
         let mut partitions = Vec::with_capacity(partition_indexes.len());
         for partition_index in partition_indexes {
-            let mut answer = PartitionResponse { partition_index, ..Default::default() };
+            let mut result = PartitionResponse { partition_index, ..Default::default() };
             match producers(&cx.broker, &name, PartitionIndex(partition_index)).await {
-                Ok(producers) => answer.active_producers = producers,
+                Ok(producers) => result.active_producers = producers,
                 Err((error, message)) => {
-                    answer.error_code = error.code();
-                    answer.error_message = Some(WireStr::from(message));
+                    result.error_code = error.code();
+                    result.error_message = Some(WireStr::from(message));
                 }
             }
-            partitions.push(answer);
+            partitions.push(result);
         }
         response.topics.push(TopicResponse { name, partitions, ..Default::default() });
     }
@@ -60,18 +60,18 @@ async fn producers<H: Host>(
     }
     let unknown =
         || (ErrorCode::UnknownTopicOrPartition, format!("Partition {topic}-{index} does not exist"));
-    let known = broker.topics.load().by_name(topic).cloned().ok_or_else(unknown)?;
-    let moves =
+    let hosted_topic = broker.topics.load().by_name(topic).cloned().ok_or_else(unknown)?;
+    let not_leader =
         || (ErrorCode::NotLeaderOrFollower, format!("This broker is not the leader of {topic}-{index}"));
-    let partition = known.partition(index).map_err(|missing| match missing {
-        Missing::Unknown => unknown(),
-        Missing::Offline => {
+    let partition = hosted_topic.partition(index).map_err(|missing| match missing {
+        PartitionUnavailable::Unknown => unknown(),
+        PartitionUnavailable::Offline => {
             (ErrorCode::KafkaStorageError, format!("The log directory of {topic}-{index} has failed"))
         }
-        Missing::NotLeader => moves(),
+        PartitionUnavailable::NotLeader => not_leader(),
     })?;
     let read = |log: &mut Log| log.producers().iter().map(|(id, entry)| describe(id, entry)).collect();
-    partition.with_log(&broker.host, read).await.ok_or_else(moves)
+    partition.with_log(&broker.host, read).await.ok_or_else(not_leader)
 }
 
 fn describe(id: ProducerId, entry: &ProducerEntry) -> ProducerState {

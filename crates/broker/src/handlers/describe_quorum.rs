@@ -12,7 +12,7 @@ use klamm_protocol::messages::describe_quorum::{
     ResponseTopicData,
 };
 
-use super::context::Context;
+use super::context::RequestContext;
 use klamm_host::Host;
 
 const METADATA_TOPIC: &str = "__cluster_metadata";
@@ -20,7 +20,7 @@ const METADATA_TOPIC: &str = "__cluster_metadata";
 const ENDPOINT_VERSION_MIN: i16 = 2;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: DescribeQuorumRequest,
 ) -> DescribeQuorumResponse {
     let Some(quorum) = cx.broker.controller.leadership() else {
@@ -33,7 +33,7 @@ pub(super) async fn handle<H: Host>(
     let now = cx.broker.host.wall().0;
     let has_endpoints = cx.version >= ENDPOINT_VERSION_MIN;
     let directory = if has_endpoints { quorum.voter_directory.0 } else { Uuid::ZERO };
-    let led = || ResponsePartitionData {
+    let metadata_partition = || ResponsePartitionData {
         leader_id: node.0,
         leader_epoch: quorum.epoch.0,
         high_watermark: end_offset,
@@ -58,7 +58,7 @@ pub(super) async fn handle<H: Host>(
             .partitions
             .iter()
             .map(|partition| match (&*topic.topic_name, partition.partition_index) {
-                (METADATA_TOPIC, 0) => led(),
+                (METADATA_TOPIC, 0) => metadata_partition(),
                 (_, index) => unknown(index),
             })
             .collect(),

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use klamm_cluster::image::{MetadataImage, TopicImage};
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_coordinator::group::share::is_served;
-use klamm_coordinator::share_state::{NO_START, Operated, Operation, ShareKey, ShareState};
+use klamm_coordinator::share_state::{NO_START, Operation, OperationResult, ShareKey, ShareState};
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, Offset, PartitionIndex};
@@ -25,10 +25,10 @@ use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRe
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
-use super::context::Context;
+use super::context::RequestContext;
 use super::distinct::distinct_partitions;
 use crate::broker::Broker;
-use crate::request::told;
+use crate::request::error_code_and_message;
 use crate::share::{lookup, persister};
 use crate::transactions::chunks::in_chunks;
 
@@ -39,15 +39,15 @@ const CONSUMER_ID: i32 = -1;
 const UNKNOWN_LAG: i64 = -1;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: DescribeShareGroupOffsetsRequest,
 ) -> DescribeShareGroupOffsetsResponse {
     let mut groups = Vec::new();
     let mut seen = BTreeSet::new();
-    for asked in request.groups {
-        let group_id = asked.group_id.clone();
+    for requested in request.groups {
+        let group_id = requested.group_id.clone();
         if seen.insert(group_id.clone()) {
-            groups.push(match describe_group(&cx.broker, asked).await {
+            groups.push(match describe_group(&cx.broker, requested).await {
                 Ok(topics) => Group { group_id, topics, ..Default::default() },
                 Err(error) => Group { group_id, error_code: error.code(), ..Default::default() },
             });
@@ -58,14 +58,14 @@ pub(super) async fn handle<H: Host>(
 
 async fn describe_group<H: Host>(
     broker: &Arc<Broker<H>>,
-    asked: RequestedGroup,
+    requested: RequestedGroup,
 ) -> Result<Vec<Topic>, ErrorCode> {
     let image = broker.image.load_full();
-    let group = Arc::from(&*asked.group_id);
+    let group = Arc::from(&*requested.group_id);
     if !is_served(&image) {
         return Err(ErrorCode::UnsupportedVersion);
     }
-    let wanted = match asked.topics {
+    let partitions_by_topic = match requested.topics {
         Some(topics) => {
             distinct_partitions(topics.into_iter().map(|topic| (topic.topic_name, topic.partitions)))
         }
@@ -73,24 +73,27 @@ async fn describe_group<H: Host>(
             let all = broker
                 .coordinators
                 .groups
-                .ask(&group, questions::share_group_partitions(asked.group_id))
+                .call(&group, requests::share_group_partitions(requested.group_id))
                 .await?;
-            let named = |(id, partitions)| {
+            let with_topic_name = |(id, partitions)| {
                 Some((WireStr::from(image.topic(id)?.name.to_string()), Vec::from_iter(partitions)))
             };
-            all.into_iter().filter_map(named).collect_ordered()
+            all.into_iter().filter_map(with_topic_name).collect_ordered()
         }
     };
     let mut topics = Vec::new();
-    for (topic_name, indexes) in wanted {
-        let known = image.topic_by_name(&topic_name);
-        let partitions = match known {
+    for (topic_name, indexes) in partitions_by_topic {
+        let existing = image.topic_by_name(&topic_name);
+        let partitions = match existing {
             Some(topic) => describe_topic(broker, &image, &group, topic, indexes).await,
-            None => indexes.into_iter().map(|index| answer(index, Ok(ShareState::default()), None)).collect(),
+            None => indexes
+                .into_iter()
+                .map(|index| partition_response(index, Ok(ShareState::default()), None))
+                .collect(),
         };
         topics.push(Topic {
             topic_name,
-            topic_id: known.map(|topic| topic.id.0).unwrap_or_default(),
+            topic_id: existing.map(|topic| topic.id.0).unwrap_or_default(),
             partitions,
         });
     }
@@ -107,30 +110,34 @@ async fn describe_topic<H: Host>(
     let summaries = indexes.clone().into_iter().map(|index| async move {
         let key = ShareKey { group: group.clone(), topic: topic.id, partition: PartitionIndex(index) };
         match topic.partitions.contains_key(&key.partition) {
-            true => persister::operate(broker, &key, Operation::Summarize).await,
+            true => persister::execute(broker, &key, Operation::Summarize).await,
             false => Ok(ShareState::default()),
         }
     });
     let states = in_chunks(summaries).await;
-    let ends = log_ends(broker, image, topic, &indexes).await;
+    let watermarks = high_watermarks(broker, image, topic, &indexes).await;
     indexes
         .into_iter()
         .zip(states)
-        .map(|(index, state)| answer(index, state, ends.get(&index).copied()))
+        .map(|(index, state)| partition_response(index, state, watermarks.get(&index).copied()))
         .collect()
 }
 
-fn answer(partition_index: i32, state: Operated, log_end: Option<Offset>) -> Partition {
+fn partition_response(
+    partition_index: i32,
+    state: OperationResult,
+    high_watermark: Option<Offset>,
+) -> Partition {
     match state {
         Ok(ShareState { leader_epoch, progress, .. }) => Partition {
             partition_index,
             start_offset: progress.start_offset.0,
             leader_epoch: leader_epoch.0,
-            lag: log_end.and_then(|end| progress.lag(end)).unwrap_or(UNKNOWN_LAG),
+            lag: high_watermark.and_then(|end| progress.lag(end)).unwrap_or(UNKNOWN_LAG),
             ..Default::default()
         },
         Err(error) => {
-            let (error_code, error_message) = told(Err(error));
+            let (error_code, error_message) = error_code_and_message(Err(error));
             Partition {
                 partition_index,
                 start_offset: NO_START.0,
@@ -143,32 +150,34 @@ fn answer(partition_index: i32, state: Operated, log_end: Option<Offset>) -> Par
 }
 
 /// Returns the high watermarks of those partitions whose leaders respond.
-async fn log_ends<H: Host>(
+async fn high_watermarks<H: Host>(
     broker: &Broker<H>,
     image: &MetadataImage,
     topic: &TopicImage,
     indexes: &[i32],
 ) -> BTreeMap<i32, Offset> {
-    let mut ends = BTreeMap::new();
-    let mut elsewhere = BTreeMap::<NodeId, Vec<_>>::new();
+    let mut watermarks = BTreeMap::new();
+    let mut by_leader = BTreeMap::<NodeId, Vec<_>>::new();
     for &partition_index in indexes {
         let index = PartitionIndex(partition_index);
-        if let Ok(log) = lookup::led_log(broker, None, (topic.id, index)) {
-            ends.insert(partition_index, log.view.limits().high_watermark.offset);
-        } else if let Some(known) =
+        if let Ok(log) = lookup::leader_partition(broker, None, (topic.id, index)) {
+            watermarks.insert(partition_index, log.view.limits().high_watermark.offset);
+        } else if let Some(partition) =
             topic.partitions.get(&index).filter(|it| it.leader != broker.config.node_id)
         {
-            let asked = ListOffsetsPartition { partition_index, timestamp: LATEST, ..Default::default() };
-            elsewhere.entry(known.leader).or_default().push(asked);
+            let lookup_partition =
+                ListOffsetsPartition { partition_index, timestamp: LATEST, ..Default::default() };
+            by_leader.entry(partition.leader).or_default().push(lookup_partition);
         }
     }
-    let asked = elsewhere.into_iter().map(|(leader, partitions)| async move {
+    let requests = by_leader.into_iter().map(|(leader, partitions)| async move {
         let topics = vec![ListOffsetsTopic { name: topic.name.to_string().into(), partitions }];
         let request = ListOffsetsRequest { replica_id: CONSUMER_ID, topics, ..Default::default() };
-        broker.brokers.ask(image, leader, &request, 1).await
+        broker.brokers.send(image, leader, &request, 1).await
     });
-    let told =
-        join_all(asked).await.into_iter().flatten().flat_map(|it| it.topics).flat_map(|it| it.partitions);
-    ends.extend(told.filter(|it| it.error_code == 0).map(|it| (it.partition_index, Offset(it.offset))));
-    ends
+    let results =
+        join_all(requests).await.into_iter().flatten().flat_map(|it| it.topics).flat_map(|it| it.partitions);
+    watermarks
+        .extend(results.filter(|it| it.error_code == 0).map(|it| (it.partition_index, Offset(it.offset))));
+    watermarks
 }

@@ -11,8 +11,8 @@ use klamm_protocol::messages::describe_topic_partitions::{
     DescribeTopicPartitionsResponsePartition, DescribeTopicPartitionsResponseTopic, ResponseCursor,
 };
 
-use super::authorized;
-use super::context::Context;
+use super::authorized_operations;
+use super::context::RequestContext;
 use crate::kraft::topic_names::{is_internal, is_valid};
 use crate::request::CloseReason;
 use klamm_host::Host;
@@ -21,22 +21,22 @@ use klamm_host::Host;
 const PARTITIONS_MAX: usize = 2_000;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: DescribeTopicPartitionsRequest,
 ) -> Result<DescribeTopicPartitionsResponse, CloseReason> {
     if request.cursor.as_ref().is_some_and(|cursor| cursor.partition_index < 0) {
         return Err(CloseReason::Malformed("the cursor has a negative partition index".into()));
     }
     // Topics that the client may not see must not count towards a page or appear in its cursor.
-    Ok(answer(&cx.broker.image.load(), &request, |name| {
-        cx.access.as_ref().is_none_or(|access| access.sees(name))
+    Ok(describe_page(&cx.broker.image.load(), &request, |name| {
+        cx.access.as_ref().is_none_or(|access| access.can_describe_topic(name))
     }))
 }
 
-fn answer(
+fn describe_page(
     image: &MetadataImage,
     request: &DescribeTopicPartitionsRequest,
-    sees: impl Fn(&str) -> bool,
+    is_visible: impl Fn(&str) -> bool,
 ) -> DescribeTopicPartitionsResponse {
     let wants_all = request.topics.is_empty();
     let names: BTreeSet<&str> = match wants_all {
@@ -45,10 +45,10 @@ fn answer(
     };
     let (first_topic, first_partition) =
         request.cursor.as_ref().map_or(("", 0), |cursor| (&*cursor.topic_name, cursor.partition_index));
-    let asked_max = usize::try_from(request.response_partition_limit).unwrap_or(0).max(1);
-    let mut left = asked_max.min(PARTITIONS_MAX);
+    let requested_max = usize::try_from(request.response_partition_limit).unwrap_or(0).max(1);
+    let mut remaining = requested_max.min(PARTITIONS_MAX);
     let mut response = DescribeTopicPartitionsResponse::default();
-    for name in names.range(first_topic..).filter(|name| sees(name)) {
+    for name in names.range(first_topic..).filter(|name| is_visible(name)) {
         let Some(topic) = image.topic_by_name(name) else {
             // When all topics are listed, a topic that was deleted since the cursor was issued is skipped.
             if !wants_all {
@@ -59,7 +59,7 @@ fn answer(
         let first = PartitionIndex(if *name == first_topic { first_partition } else { 0 });
         let mut described = to_response(topic);
         for (index, partition) in topic.partitions.range(first..) {
-            if left == 0 {
+            if remaining == 0 {
                 let cursor = ResponseCursor {
                     topic_name: (*name).to_owned().into(),
                     partition_index: index.0,
@@ -68,7 +68,7 @@ fn answer(
                 response.next_cursor = Some(cursor);
                 break;
             }
-            left -= 1;
+            remaining -= 1;
             described.partitions.push(partition_response(image, *index, partition));
         }
         if !described.partitions.is_empty() || response.next_cursor.is_none() {
@@ -88,7 +88,7 @@ fn unknown(name: &str) -> DescribeTopicPartitionsResponseTopic {
         error_code: error.code(),
         name: Some(name.to_owned().into()),
         is_internal: is_internal(name),
-        topic_authorized_operations: authorized::TOPIC,
+        topic_authorized_operations: authorized_operations::TOPIC,
         ..Default::default()
     }
 }
@@ -98,7 +98,7 @@ fn to_response(topic: &TopicImage) -> DescribeTopicPartitionsResponseTopic {
         name: Some(topic.name.to_string().into()),
         topic_id: topic.id.0,
         is_internal: is_internal(&topic.name),
-        topic_authorized_operations: authorized::TOPIC,
+        topic_authorized_operations: authorized_operations::TOPIC,
         ..Default::default()
     }
 }

@@ -11,29 +11,29 @@
 
 use std::collections::BTreeSet;
 
-use klamm_coordinator::transaction::{Transaction, questions};
+use klamm_coordinator::transaction::{Transaction, requests};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::describe_transactions::{
     DescribeTransactionsRequest, DescribeTransactionsResponse, TopicData, TransactionState,
 };
 use klamm_protocol::wire::WireStr;
 
-use super::context::Context;
+use super::context::RequestContext;
 use crate::broker::Broker;
 use klamm_host::Host;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
     let mut transactional_ids = request.transactional_ids;
-    let mut named = BTreeSet::new();
-    transactional_ids.retain(|id| named.insert(id.clone()));
-    drop(named);
+    let mut seen = BTreeSet::new();
+    transactional_ids.retain(|id| seen.insert(id.clone()));
+    drop(seen);
     let mut transaction_states = Vec::with_capacity(transactional_ids.len());
     for transactional_id in transactional_ids {
         let state = match describe(&cx.broker, &transactional_id).await {
-            Ok(transaction) => described(&transaction),
+            Ok(transaction) => to_response(&transaction),
             Err(error) => TransactionState { error_code: error.code(), ..Default::default() },
         };
         transaction_states.push(TransactionState { transactional_id, ..state });
@@ -45,12 +45,12 @@ async fn describe<H: Host>(broker: &Broker<H>, transactional_id: &str) -> Result
     if transactional_id.is_empty() {
         return Err(ErrorCode::InvalidRequest);
     }
-    let question = questions::describe(transactional_id.into());
-    let found = broker.coordinators.transactions.ask(transactional_id, question).await?;
-    found.ok_or(ErrorCode::TransactionalIdNotFound)
+    let command = requests::describe(transactional_id.into());
+    let transaction = broker.coordinators.transactions.call(transactional_id, command).await?;
+    transaction.ok_or(ErrorCode::TransactionalIdNotFound)
 }
 
-fn described(transaction: &Transaction) -> TransactionState {
+fn to_response(transaction: &Transaction) -> TransactionState {
     let topics = transaction.partitions.topics().map(|(topic, partitions)| TopicData {
         topic: WireStr::from(topic.to_string()),
         partitions: partitions.iter().map(|partition| partition.0).collect(),

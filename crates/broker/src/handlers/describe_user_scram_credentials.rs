@@ -10,11 +10,11 @@ use klamm_protocol::messages::describe_user_scram_credentials::{
 };
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::context::Context;
+use super::context::RequestContext;
 use klamm_host::Host;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: DescribeUserScramCredentialsRequest,
 ) -> DescribeUserScramCredentialsResponse {
     let image = cx.broker.image.load();
@@ -27,14 +27,14 @@ pub(super) async fn handle<H: Host>(
         });
     }
     // Maps each requested name to the number of times that it is listed.
-    let mut asked: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut requested: BTreeMap<&str, usize> = BTreeMap::new();
     for user in request.users.iter().flatten() {
-        *asked.entry(&user.name).or_default() += 1;
+        *requested.entry(&user.name).or_default() += 1;
     }
-    if asked.is_empty() {
-        asked = by_user.keys().map(|user| (*user, 1)).collect_ordered();
+    if requested.is_empty() {
+        requested = by_user.keys().map(|user| (*user, 1)).collect_ordered();
     }
-    let results = asked.into_iter().map(|(user, count)| {
+    let results = requested.into_iter().map(|(user, count)| {
         let (error, message) = match by_user.get(user) {
             _ if count > 1 => (
                 ErrorCode::DuplicateResource,

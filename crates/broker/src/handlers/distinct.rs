@@ -11,11 +11,11 @@ pub(super) fn distinct_partitions(
 ) -> BTreeMap<WireStr, Vec<i32>> {
     let mut distinct = BTreeMap::<WireStr, Vec<i32>>::new();
     for (name, mut partitions) in topics {
-        let of_topic = distinct.entry(name).or_default();
-        if of_topic.is_empty() {
-            *of_topic = partitions;
+        let topic_partitions = distinct.entry(name).or_default();
+        if topic_partitions.is_empty() {
+            *topic_partitions = partitions;
         } else {
-            of_topic.append(&mut partitions);
+            topic_partitions.append(&mut partitions);
         }
     }
     for partitions in distinct.values_mut() {
@@ -39,8 +39,9 @@ mod tests {
     #[test]
     fn duplicate_partitions_are_removed() {
         let topic = |name: &str, partitions: &[i32]| (WireStr::from(name.to_owned()), partitions.to_vec());
-        let named = [topic("u", &[2, 0, 2]), topic("t", &[1; 1_000]), topic("u", &[1, 0]), topic("v", &[])];
-        let distinct = distinct_partitions(named);
+        let requested =
+            [topic("u", &[2, 0, 2]), topic("t", &[1; 1_000]), topic("u", &[1, 0]), topic("v", &[])];
+        let distinct = distinct_partitions(requested);
         let expected = [topic("t", &[1]), topic("u", &[0, 1, 2]), topic("v", &[])];
         assert_eq!(distinct, BTreeMap::from(expected));
     }

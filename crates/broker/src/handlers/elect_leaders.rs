@@ -1,7 +1,7 @@
 //! ElectLeaders, versions 0 to 2 (KIP-183). Version 1 adds the election type (KIP-460). The controller runs
 //! the elections.
 
-use klamm_cluster::controller::{ApiError, ElectLeaders, questions};
+use klamm_cluster::controller::{ApiError, ElectLeaders, requests};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::PartitionIndex;
 use klamm_protocol::messages::elect_leaders::{
@@ -18,30 +18,30 @@ pub(super) async fn handle<H: Host>(
     cx: AdminContext<H>,
     request: ElectLeadersRequest,
 ) -> ElectLeadersResponse {
-    let refused = |error: ErrorCode| ElectLeadersResponse { error_code: error.code(), ..Default::default() };
+    let failed = |error: ErrorCode| ElectLeadersResponse { error_code: error.code(), ..Default::default() };
     if ![PREFERRED, UNCLEAN].contains(&request.election_type) {
-        return refused(ErrorCode::InvalidRequest);
+        return failed(ErrorCode::InvalidRequest);
     }
     let partitions = request.topic_partitions.map(|topics| {
-        let of = |topic: &str, indexes: &[i32]| {
-            let named = |index: &i32| (topic.to_owned(), PartitionIndex(*index));
-            indexes.iter().map(named).collect::<Vec<_>>()
+        let expand = |topic: &str, indexes: &[i32]| {
+            let with_topic = |index: &i32| (topic.to_owned(), PartitionIndex(*index));
+            indexes.iter().map(with_topic).collect::<Vec<_>>()
         };
-        topics.iter().flat_map(|topic| of(&topic.topic, &topic.partitions)).collect()
+        topics.iter().flat_map(|topic| expand(&topic.topic, &topic.partitions)).collect()
     });
     let command = ElectLeaders { is_unclean: request.election_type == UNCLEAN, partitions };
-    let Ok(results) = cx.controller.ask(questions::elect_leaders(command)).await else {
-        return refused(ErrorCode::KafkaStorageError);
+    let Ok(results) = cx.controller.call(requests::elect_leaders(command)).await else {
+        return failed(ErrorCode::KafkaStorageError);
     };
-    let mut of_topics: Vec<ReplicaElectionResult> = Vec::new();
+    let mut topic_results: Vec<ReplicaElectionResult> = Vec::new();
     for ((topic, index), result) in results {
-        if of_topics.last().is_none_or(|last| *last.topic != *topic) {
-            of_topics.push(ReplicaElectionResult { topic: topic.into(), ..Default::default() });
+        if topic_results.last().is_none_or(|last| *last.topic != *topic) {
+            topic_results.push(ReplicaElectionResult { topic: topic.into(), ..Default::default() });
         }
-        let last = of_topics.last_mut().expect("an entry for this topic was just found or added");
+        let last = topic_results.last_mut().expect("an entry for this topic was just found or added");
         last.partition_result.push(to_result(index, result));
     }
-    ElectLeadersResponse { replica_election_results: of_topics, ..Default::default() }
+    ElectLeadersResponse { replica_election_results: topic_results, ..Default::default() }
 }
 
 fn to_result(index: PartitionIndex, result: Result<(), ApiError>) -> PartitionResult {

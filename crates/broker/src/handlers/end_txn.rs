@@ -16,14 +16,14 @@
 //! | `CONCURRENT_TRANSACTIONS` | The request is a retry, and the markers are still being written. |
 //! | `COORDINATOR_LOAD_IN_PROGRESS`, `COORDINATOR_NOT_AVAILABLE`, `NOT_COORDINATOR` | The coordinator is loading, unavailable or on another broker. |
 
-use klamm_coordinator::transaction::{EPOCH_BUMP_LEVEL, EndTxn, Ending, Producer, questions};
+use klamm_coordinator::transaction::{EPOCH_BUMP_LEVEL, EndTxn, Producer, TransactionResult, requests};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
 use klamm_protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
 
-use super::context::Context;
+use super::context::RequestContext;
 use crate::broker::Broker;
-use crate::transactions::ask_with_fresh_id;
+use crate::transactions::call_with_fresh_id;
 use klamm_host::Host;
 
 /// The first version that supports `PRODUCER_FENCED`.
@@ -31,21 +31,21 @@ const FENCED_VERSION_MIN: i16 = 2;
 /// The first version that bumps the producer epoch.
 const BUMP_VERSION_MIN: i16 = 5;
 
-pub(super) async fn handle<H: Host>(cx: Context<H>, request: EndTxnRequest) -> EndTxnResponse {
-    match end(&cx.broker, &request, cx.version).await {
+pub(super) async fn handle<H: Host>(cx: RequestContext<H>, request: EndTxnRequest) -> EndTxnResponse {
+    match end_transaction(&cx.broker, &request, cx.version).await {
         Ok(producer) => EndTxnResponse {
             producer_id: producer.id.0,
             producer_epoch: producer.epoch.0,
             ..Default::default()
         },
         Err(error) => EndTxnResponse {
-            error_code: error.or_before_fencing(cx.version < FENCED_VERSION_MIN).code(),
+            error_code: error.downgrade_producer_fenced(cx.version < FENCED_VERSION_MIN).code(),
             ..Default::default()
         },
     }
 }
 
-async fn end<H: Host>(
+async fn end_transaction<H: Host>(
     broker: &Broker<H>,
     request: &EndTxnRequest,
     version: i16,
@@ -53,17 +53,17 @@ async fn end<H: Host>(
     if request.transactional_id.is_empty() {
         return Err(ErrorCode::InvalidRequest);
     }
-    let question = |fresh| {
-        questions::end_txn(EndTxn {
+    let command = |fresh| {
+        requests::end_txn(EndTxn {
             transactional_id: (*request.transactional_id).into(),
             producer: Producer {
                 id: ProducerId(request.producer_id),
                 epoch: ProducerEpoch(request.producer_epoch),
             },
-            ending: if request.committed { Ending::Commit } else { Ending::Abort },
+            ending: if request.committed { TransactionResult::Commit } else { TransactionResult::Abort },
             client_version: if version >= BUMP_VERSION_MIN { EPOCH_BUMP_LEVEL } else { 0 },
-            fresh,
+            new_producer_id: fresh,
         })
     };
-    ask_with_fresh_id(broker, &request.transactional_id, question).await
+    call_with_fresh_id(broker, &request.transactional_id, command).await
 }

@@ -34,23 +34,24 @@ use klamm_protocol::messages::fetch::{
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::Records;
 
-use super::context::Context;
+use super::context::RequestContext;
 use super::{leader_hints, replica_fetch};
 use crate::broker::Broker;
 use crate::broker::account::FetchPayment;
 use crate::broker::fetch_sessions::{
-    Answer, FetchContext, SessionError, SessionRequest, UNKNOWN_PARTITIONS_MAX, each_once,
+    FetchContext, PartitionFetchSummary, SessionError, SessionRequest, UNKNOWN_PARTITIONS_MAX,
+    dedup_partitions,
 };
 use crate::config::FetchCheckCrcs;
 use crate::kraft::topic_names;
-use crate::request::limits::FREE_BYTES;
+use crate::request::limits::UNCHARGED_BYTES_MAX;
 use crate::request::limits::fair::Holding;
-use crate::request::{Frame, Handled, Meta};
+use crate::request::{Frame, HandlerOutcome, RequestMeta};
 use crate::security::authorization;
 use klamm_host::{Host, OutPart, Pool};
 use klamm_storage::partition::waiters::FetchWait;
 use klamm_storage::read::plan::{
-    self, COPY_BYTES_MAX, FetchKey, FetchWanted, Isolation, PartitionRead, ReadLimits, ReadResult,
+    self, COPY_BYTES_MAX, FetchKey, FetchParams, Isolation, PartitionRead, ReadLimits, ReadResult,
 };
 
 /// The replica id of Kafka's debugging consumer.
@@ -58,13 +59,13 @@ const DEBUGGING_CONSUMER_ID: i32 = -2;
 /// The memory that a waiting fetch uses for each of its partitions.
 const WAITING_PARTITION_BYTES: usize = 128;
 /// The longest that a fetch with a large session waits if it does not fit into the memory budget.
-const UNCOUNTED_WAIT_MS_MAX: u64 = 100;
+const UNRESERVED_WAIT_MS_MAX: u64 = 100;
 
-pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
+pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> HandlerOutcome {
     let broker = &cx.broker;
     let request: FetchRequest = match frame.decode() {
         Ok(request) => request,
-        Err(reason) => return Handled::Close(reason),
+        Err(reason) => return HandlerOutcome::Close(reason),
     };
     let meta = frame.meta();
     let replica_id = if cx.version >= 15 { request.replica_state.replica_id } else { request.replica_id };
@@ -77,7 +78,7 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     if is_replica
         && cx.access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction))
     {
-        cx.account.note_node();
+        cx.account.mark_as_node();
     }
     let quota_bytes = if is_replica { u64::MAX } else { cx.account.fetch_bytes_max(&broker.host) };
     let limits = ReadLimits {
@@ -92,87 +93,95 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
     let min_bytes = u64::try_from(request.min_bytes).unwrap_or(0).min(limits.bytes_max);
     let max_wait_ms = u64::try_from(request.max_wait_ms).unwrap_or(0);
     let session = session_request(broker, &request, cx.version);
-    let draw = || (broker.host.random() & 0x7fff_ffff) as i32;
-    let (context, mut wanted) = match broker.fetch_sessions.resolve(broker.host.mono(), session, draw) {
-        Ok(resolved) => resolved,
-        Err(error) => {
-            let code = match error {
-                SessionError::NotFound => ErrorCode::FetchSessionIdNotFound,
-                SessionError::InvalidEpoch => ErrorCode::InvalidFetchSessionEpoch,
-                SessionError::TopicIdError => ErrorCode::FetchSessionTopicIdError,
-            };
-            return meta.reply(&FetchResponse { error_code: code.code(), ..Default::default() });
-        }
-    };
+    let random_id = || (broker.host.random() & 0x7fff_ffff) as i32;
+    let (context, mut partitions) =
+        match broker.fetch_sessions.resolve(broker.host.mono(), session, random_id) {
+            Ok(resolved) => resolved,
+            Err(error) => {
+                let code = match error {
+                    SessionError::NotFound => ErrorCode::FetchSessionIdNotFound,
+                    SessionError::InvalidEpoch => ErrorCode::InvalidFetchSessionEpoch,
+                    SessionError::TopicIdError => ErrorCode::FetchSessionTopicIdError,
+                };
+                return meta.reply(&FetchResponse { error_code: code.code(), ..Default::default() });
+            }
+        };
 
     let denied = cx
         .access
         .as_ref()
-        .map(|access| authorization::fetched_partitions(access, is_replica, &mut wanted))
+        .map(|access| authorization::denied_fetch_partitions(access, is_replica, &mut partitions))
         .unwrap_or_default();
-    let refused = match is_replica && denied.is_empty() {
+    let rejected = match is_replica && denied.is_empty() {
         false => denied,
         true => {
             let epoch = BrokerEpoch(request.replica_state.replica_epoch);
-            replica_fetch::note(broker, NodeId(replica_id), epoch, &wanted, limits.uses_topic_ids)
+            replica_fetch::record_positions(
+                broker,
+                NodeId(replica_id),
+                epoch,
+                &partitions,
+                limits.uses_topic_ids,
+            )
         }
     };
-    let fetch = Fetch { meta, context, wanted, limits, min_bytes, is_replica, refused };
+    let fetch = PendingFetch { meta, context, partitions, limits, min_bytes, is_replica, rejected };
     let result = fetch.read(broker);
-    if result.from_disk.is_empty() && (max_wait_ms == 0 || fetch.is_enough(&result)) {
-        return fetch.answer(&cx, result);
+    if result.from_disk.is_empty() && (max_wait_ms == 0 || fetch.is_satisfied(&result)) {
+        return fetch.respond(&cx, result);
     }
     // The request's own memory reservation ends here. A waiting fetch needs a new one, which includes its
     // session's partitions.
-    let partition_bytes = |(key, _): &(FetchKey, FetchWanted)| match key.topic.len() {
+    let partition_bytes = |(key, _): &(FetchKey, FetchParams)| match key.topic.len() {
         ..=topic_names::LENGTH_MAX => WAITING_PARTITION_BYTES,
         name_bytes => WAITING_PARTITION_BYTES + name_bytes,
     };
-    let waiting_bytes: usize = fetch.wanted.iter().map(partition_bytes).sum();
+    let waiting_bytes: usize = fetch.partitions.iter().map(partition_bytes).sum();
     let now = broker.host.mono();
-    let mut holding =
-        (waiting_bytes > FREE_BYTES).then(|| broker.response_memory.holding(cx.session.owner()));
-    let may_wait = holding.as_mut().is_none_or(|holding| holding.try_grow(waiting_bytes, now, false));
-    let deadline = now.plus_ms(if may_wait { max_wait_ms } else { max_wait_ms.min(UNCOUNTED_WAIT_MS_MAX) });
-    Handled::Later(Box::pin(async move { fetch.wait(&cx, result, deadline, holding).await }))
+    let mut reservation =
+        (waiting_bytes > UNCHARGED_BYTES_MAX).then(|| broker.response_memory.holding(cx.session.owner()));
+    let may_wait =
+        reservation.as_mut().is_none_or(|reservation| reservation.try_grow(waiting_bytes, now, false));
+    let deadline = now.plus_ms(if may_wait { max_wait_ms } else { max_wait_ms.min(UNRESERVED_WAIT_MS_MAX) });
+    HandlerOutcome::Pending(Box::pin(async move { fetch.wait(&cx, result, deadline, reservation).await }))
 }
 
 /// Resolves when other requests need the reserved memory. Without a reservation, it never resolves.
-async fn evicted(holding: Option<&Holding>) {
-    match holding {
-        Some(holding) => holding.eviction().happened().await,
+async fn evicted(reservation: Option<&Holding>) {
+    match reservation {
+        Some(reservation) => reservation.eviction().evicted().await,
         None => std::future::pending().await,
     }
 }
 
-struct Fetch {
-    meta: Meta,
+struct PendingFetch {
+    meta: RequestMeta,
     context: FetchContext,
-    wanted: Vec<(FetchKey, FetchWanted)>,
+    partitions: Vec<(FetchKey, FetchParams)>,
     limits: ReadLimits,
     min_bytes: u64,
 
     is_replica: bool,
     /// The partitions that fail without being read, by their index in `partitions`.
-    refused: BTreeMap<usize, ErrorCode>,
+    rejected: BTreeMap<usize, ErrorCode>,
 }
 
-impl Fetch {
+impl PendingFetch {
     fn read<H: Host>(&self, broker: &Broker<H>) -> ReadResult {
-        let mut result = plan::read_all(&broker.topics.load(), &self.wanted, self.limits);
-        for (place, error) in &self.refused {
-            result.refuse(*place, *error);
+        let mut result = plan::read_all(&broker.topics.load(), &self.partitions, self.limits);
+        for (index, error) in &self.rejected {
+            result.reject(*index, *error);
         }
         result
     }
 
-    fn is_enough(&self, result: &ReadResult) -> bool {
-        let is_nothing_here = result.unknown_count == self.wanted.len();
-        is_nothing_here || result.is_urgent || result.bytes >= self.min_bytes
+    fn is_satisfied(&self, result: &ReadResult) -> bool {
+        let are_all_unknown = result.unknown_count == self.partitions.len();
+        are_all_unknown || result.is_urgent || result.bytes >= self.min_bytes
     }
 
     /// Completes `result` by reading the records that must come from disk.
-    async fn complete<H: Host>(&self, cx: &Context<H>, result: ReadResult) -> ReadResult {
+    async fn read_cold<H: Host>(&self, cx: &RequestContext<H>, result: ReadResult) -> ReadResult {
         if result.from_disk.is_empty() {
             return result;
         }
@@ -184,29 +193,29 @@ impl Fetch {
 
     async fn wait<H: Host>(
         self,
-        cx: &Context<H>,
+        cx: &RequestContext<H>,
         result: ReadResult,
         mut deadline: MonoMs,
-        holding: Option<Holding>,
-    ) -> Handled {
+        reservation: Option<Holding>,
+    ) -> HandlerOutcome {
         let broker = &cx.broker;
-        let mut result = self.complete(cx, result).await;
+        let mut result = self.read_cold(cx, result).await;
         let unknown_count = result.unknown_count;
         // If a topic is deleted during the wait, the response is sent immediately.
-        let is_over = |result: &ReadResult| {
-            self.is_enough(result) || result.unknown_count > unknown_count || broker.is_stopping()
+        let is_done = |result: &ReadResult| {
+            self.is_satisfied(result) || result.unknown_count > unknown_count || broker.is_stopping()
         };
-        while !is_over(&result) && broker.host.mono() < deadline {
+        while !is_done(&result) && broker.host.mono() < deadline {
             let missing_bytes = self.min_bytes - result.bytes;
             let wait = FetchWait::new(i64::try_from(missing_bytes).unwrap_or(i64::MAX));
             {
                 let index = broker.topics.load();
-                for (key, _) in &self.wanted {
+                for (key, _) in &self.partitions {
                     match plan::find(&index, key, self.limits.uses_topic_ids) {
                         Ok(partition) if self.is_replica => partition.replica_waiters.register(&wait),
                         Ok(partition) => {
                             partition.waiters.register(&wait);
-                            partition.hurry_commit(&broker.host);
+                            partition.expedite_commit(&broker.host);
                         }
                         Err(_) => {}
                     }
@@ -215,24 +224,24 @@ impl Fetch {
             // Read again. Records that arrived between the last read and the registration did not wake this
             // fetch, but they count towards `min_bytes`.
             let known_bytes = result.bytes;
-            result = self.complete(cx, self.read(broker)).await;
-            if is_over(&result) {
+            result = self.read_cold(cx, self.read(broker)).await;
+            if is_done(&result) {
                 break;
             }
-            wait.found(result.bytes.saturating_sub(known_bytes));
+            wait.add_available(result.bytes.saturating_sub(known_bytes));
             // Release the read buffer, which other requests may need during the wait.
             drop(result);
             tokio::select! { biased;
-                () = wait.enough() => {}
+                () = wait.ready() => {}
                 () = broker.host.sleep_until(deadline) => {}
-                () = evicted(holding.as_ref()) => deadline = broker.host.mono(),
+                () = evicted(reservation.as_ref()) => deadline = broker.host.mono(),
             }
-            result = self.complete(cx, self.read(broker)).await;
+            result = self.read_cold(cx, self.read(broker)).await;
         }
-        self.answer(cx, result)
+        self.respond(cx, result)
     }
 
-    fn answer<H: Host>(&self, cx: &Context<H>, result: ReadResult) -> Handled {
+    fn respond<H: Host>(&self, cx: &RequestContext<H>, result: ReadResult) -> HandlerOutcome {
         let broker = &cx.broker;
         let payment = match self.is_replica {
             true => FetchPayment::Afterwards { throttle_ms: 0 },
@@ -240,13 +249,13 @@ impl Fetch {
         };
         let throttle_time_ms = match payment {
             FetchPayment::Afterwards { throttle_ms } => throttle_ms.cast_signed(),
-            FetchPayment::InAdvance { throttle_ms } => return self.answer_throttled(broker, throttle_ms),
+            FetchPayment::InAdvance { throttle_ms } => return self.respond_throttled(broker, throttle_ms),
         };
         let mut regions: VecDeque<OutPart> = VecDeque::new();
         let mut responses: Vec<FetchableTopicResponse> = Vec::new();
         let mut has_error = false;
-        for ((key, _), read) in self.wanted.iter().zip(result.partitions) {
-            if !self.context.tell(key, told(&read)) {
+        for ((key, _), read) in self.partitions.iter().zip(result.partitions) {
+            if !self.context.update_partition(key, session_summary(&read)) {
                 continue;
             }
             let is_same_topic = responses.last().is_some_and(|last| match self.limits.uses_topic_ids {
@@ -278,13 +287,13 @@ impl Fetch {
         }
         // The encoder requests the regions in the order in which they were added.
         match self.meta.encode_with(&body, |_| regions.pop_front()) {
-            Ok(response) => Handled::Reply(response),
-            Err(reason) => Handled::Close(reason),
+            Ok(response) => HandlerOutcome::Reply(response),
+            Err(reason) => HandlerOutcome::Close(reason),
         }
     }
 
     /// Sends Kafka's response to a throttled fetch, which has no partitions and opens no session.
-    fn answer_throttled<H: Host>(&self, broker: &Broker<H>, throttle_ms: u32) -> Handled {
+    fn respond_throttled<H: Host>(&self, broker: &Broker<H>, throttle_ms: u32) -> HandlerOutcome {
         let mut session_id = self.context.session_id();
         if let FetchContext::Full { .. } = self.context {
             broker.fetch_sessions.close(std::mem::take(&mut session_id));
@@ -305,21 +314,21 @@ fn session_request<H: Host>(broker: &Broker<H>, request: &FetchRequest, version:
         13.. => Arc::from(""),
         _ => index.by_name(name).map_or_else(|| Arc::from(name), |topic| topic.name.clone()),
     };
-    let mut wanted = Vec::new();
+    let mut partitions = Vec::new();
     for topic in &request.topics {
         let topic_id = TopicId(topic.topic_id);
         let name: Arc<str> = name_of(&topic.topic);
-        wanted.extend(topic.partitions.iter().map(|partition| {
+        partitions.extend(topic.partitions.iter().map(|partition| {
             let key =
                 FetchKey { topic_id, topic: name.clone(), partition: PartitionIndex(partition.partition) };
-            let want = FetchWanted {
+            let params = FetchParams {
                 fetch_offset: partition.fetch_offset,
                 bytes_max: partition.partition_max_bytes,
                 current_leader_epoch: partition.current_leader_epoch,
                 last_fetched_epoch: partition.last_fetched_epoch,
                 log_start_offset: partition.log_start_offset,
             };
-            (key, want)
+            (key, params)
         }));
     }
     let mut forgotten = Vec::new();
@@ -345,16 +354,16 @@ fn session_request<H: Host>(broker: &Broker<H>, request: &FetchRequest, version:
         session_id,
         epoch,
         uses_topic_ids,
-        wanted: each_once(wanted),
+        partitions: dedup_partitions(partitions),
         forgotten,
         partition_count_max,
     }
 }
 
-fn told(read: &PartitionRead) -> Answer {
-    Answer {
+fn session_summary(read: &PartitionRead) -> PartitionFetchSummary {
+    PartitionFetchSummary {
         has_records: read.region.is_some(),
-        is_special: read.error != ErrorCode::None || read.diverging.is_some(),
+        must_send: read.error != ErrorCode::None || read.diverging.is_some(),
         is_error: read.error != ErrorCode::None,
         high_watermark: read.limits.map_or(-1, |limits| limits.high_watermark.offset.0),
         log_start_offset: read.limits.map_or(-1, |limits| limits.log_start.0),

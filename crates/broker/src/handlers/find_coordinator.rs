@@ -23,7 +23,7 @@ use klamm_protocol::messages::find_coordinator::{
 };
 use klamm_protocol::wire::WireStr;
 
-use super::context::Context;
+use super::context::RequestContext;
 use super::create_topics;
 use crate::broker::Broker;
 use crate::config::{BrokerConfig, InternalTopicConfig};
@@ -45,7 +45,7 @@ const SHARE_VERSION_MIN: i16 = 6;
 const NO_NODE: i32 = -1;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     let broker = &cx.broker;
@@ -68,27 +68,27 @@ pub(super) async fn handle<H: Host>(
 
 /// Builds the response. Before version 4 there is one coordinator, whose fields are at the top level of the
 /// response. As in Kafka, the message is then the error's name even on success.
-fn response(version: i16, found: Vec<Coordinator>) -> FindCoordinatorResponse {
+fn response(version: i16, coordinators: Vec<Coordinator>) -> FindCoordinatorResponse {
     if version >= KEYS_VERSION_MIN {
-        return FindCoordinatorResponse { coordinators: found, ..Default::default() };
+        return FindCoordinatorResponse { coordinators, ..Default::default() };
     }
-    let found = found.into_iter().next().unwrap_or_default();
-    let is_found = found.error_code == ErrorCode::None.code();
+    let coordinator = coordinators.into_iter().next().unwrap_or_default();
+    let is_found = coordinator.error_code == ErrorCode::None.code();
     FindCoordinatorResponse {
-        error_code: found.error_code,
+        error_code: coordinator.error_code,
         error_message: if is_found {
             Some(WireStr::from_static(ErrorCode::None.name()))
         } else {
-            found.error_message
+            coordinator.error_message
         },
-        node_id: found.node_id,
-        host: found.host,
-        port: found.port,
+        node_id: coordinator.node_id,
+        host: coordinator.host,
+        port: coordinator.port,
         ..Default::default()
     }
 }
 
-fn find<H: Host>(cx: &Context<H>, kind: i8, key: WireStr) -> Coordinator {
+fn find<H: Host>(cx: &RequestContext<H>, key_type: i8, key: WireStr) -> Coordinator {
     let broker = &cx.broker;
     let listener = &cx.listener_name;
     let failed = |error: ErrorCode, message: &'static str| Coordinator {
@@ -99,7 +99,7 @@ fn find<H: Host>(cx: &Context<H>, kind: i8, key: WireStr) -> Coordinator {
         error_message: Some(WireStr::from_static(message)),
         ..Default::default()
     };
-    let (topic, partition) = match kind {
+    let (topic, partition) = match key_type {
         GROUP_KEY => (OFFSETS_TOPIC, broker.coordinators.groups.partition_of(&key)),
         TRANSACTION_KEY => (TRANSACTION_STATE_TOPIC, broker.coordinators.transactions.partition_of(&key)),
         SHARE_KEY if cx.version >= SHARE_VERSION_MIN => match ShareKey::parse(&key) {

@@ -16,9 +16,9 @@ use klamm_protocol::messages::envelope::EnvelopeRequest;
 use klamm_protocol::messages::security_data::DefaultPrincipalData;
 use klamm_protocol::wire::encode_versioned;
 
-use super::context::Context;
+use super::context::RequestContext;
 use crate::kraft::remote::RemoteController;
-use crate::request::{CloseReason, Frame, Handled, Meta, Response};
+use crate::request::{CloseReason, Frame, HandlerOutcome, RequestMeta, Response};
 
 macro_rules! forwarded {
     ($($api:ident => $module:ident::$response:ident;)*) => {
@@ -27,10 +27,10 @@ macro_rules! forwarded {
 
         /// Re-encodes the controller's response, so that its errors are counted and the longer of the two
         /// throttle times applies.
-        fn reencode_response(meta: Meta, body: Bytes) -> Result<Response, CloseReason> {
+        fn reencode_response(meta: RequestMeta, body: Bytes) -> Result<Response, CloseReason> {
             match meta.api {
                 $(ApiKey::$api => meta.encode(&meta.decode::<klamm_protocol::messages::$module::$response>(body)?),)*
-                other => Err(CloseReason::NotServed(other.name().to_owned())),
+                other => Err(CloseReason::Unsupported(other.name().to_owned())),
             }
         }
     };
@@ -61,43 +61,43 @@ forwarded! {
 
 /// Forwards the request to `controller`.
 pub(super) fn forward<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     controller: Arc<RemoteController<H>>,
     mut frame: Frame,
-) -> Handled {
-    let asker = &cx.session.asker;
-    let (kind, name) = asker.principal.split_once(':').unwrap_or_default();
+) -> HandlerOutcome {
+    let identity = &cx.session.identity;
+    let (kind, name) = identity.principal.split_once(':').unwrap_or_default();
     let principal = DefaultPrincipalData {
         r#type: kind.to_owned().into(),
         name: name.to_owned().into(),
-        token_authenticated: asker.is_delegate,
+        token_authenticated: identity.is_token_authenticated,
     };
     let envelope = EnvelopeRequest {
         request_data: frame.take_embedded(),
         request_principal: encode_versioned(&principal, 0).ok(),
-        client_host_address: match asker.ip() {
+        client_host_address: match identity.ip() {
             IpAddr::V4(ip) => ip.octets().to_vec().into(),
             IpAddr::V6(ip) => ip.octets().to_vec().into(),
         },
     };
-    Handled::Later(Box::pin(async move {
-        let answer = match controller.ask(controller.deadline(), &envelope).await {
-            Ok(answer) => answer,
-            Err(error) => return Handled::Close(CloseReason::NoController(error.to_string())),
+    HandlerOutcome::Pending(Box::pin(async move {
+        let reply = match controller.send(controller.deadline(), &envelope).await {
+            Ok(reply) => reply,
+            Err(error) => return HandlerOutcome::Close(CloseReason::NoController(error.to_string())),
         };
-        match answer.response_data {
-            Some(data) if answer.error_code == ErrorCode::None.code() => {
+        match reply.response_data {
+            Some(data) if reply.error_code == ErrorCode::None.code() => {
                 let response = reencode_response(frame.meta(), data);
                 let throttle_ms =
                     response.as_ref().map_or(0, |it| it.outcome.throttle_time_ms.max(0).cast_unsigned());
                 if throttle_ms > frame.throttle_ms {
-                    cx.account.counts.note_throttle(Quota::Mutation, throttle_ms);
+                    cx.account.counts.record_throttle(Quota::Mutation, throttle_ms);
                 }
-                response.map_or_else(Handled::Close, Handled::Reply)
+                response.map_or_else(HandlerOutcome::Close, HandlerOutcome::Reply)
             }
             _ => {
-                let error = ErrorCode::of(answer.error_code);
-                Handled::Close(CloseReason::NoController(error.name().to_owned()))
+                let error = ErrorCode::of(reply.error_code);
+                HandlerOutcome::Close(CloseReason::NoController(error.name().to_owned()))
             }
         }
     }))

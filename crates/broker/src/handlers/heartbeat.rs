@@ -6,16 +6,16 @@
 //! As in Kafka, a heartbeat succeeds while the group is loading, because an error would cause a needless
 //! rebalance.
 
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 
-use super::context::Context;
+use super::context::RequestContext;
 use klamm_host::Host;
 
-pub(super) async fn handle<H: Host>(cx: Context<H>, request: HeartbeatRequest) -> HeartbeatResponse {
+pub(super) async fn handle<H: Host>(cx: RequestContext<H>, request: HeartbeatRequest) -> HeartbeatResponse {
     let group_id = request.group_id.clone();
-    match cx.broker.coordinators.groups.ask(&group_id, questions::heartbeat(request)).await {
+    match cx.broker.coordinators.groups.call(&group_id, requests::heartbeat(request)).await {
         Ok(response) => response,
         Err(ErrorCode::CoordinatorLoadInProgress) => HeartbeatResponse::default(),
         Err(error) => HeartbeatResponse { error_code: error.code(), ..Default::default() },

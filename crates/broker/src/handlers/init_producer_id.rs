@@ -16,21 +16,21 @@
 //! | `PRODUCER_FENCED` | A newer producer has initialized this transactional id. |
 //! | `COORDINATOR_LOAD_IN_PROGRESS`, `COORDINATOR_NOT_AVAILABLE`, `NOT_COORDINATOR` | The coordinator is loading, unavailable or on another broker. |
 
-use klamm_coordinator::transaction::{InitProducerId, Producer, questions};
+use klamm_coordinator::transaction::{InitProducerId, Producer, requests};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
 use klamm_protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 
-use super::context::Context;
+use super::context::RequestContext;
 use crate::broker::Broker;
-use crate::transactions::ask_with_fresh_id;
+use crate::transactions::call_with_fresh_id;
 use klamm_host::Host;
 
 /// The first version that supports `PRODUCER_FENCED`.
 const FENCED_VERSION_MIN: i16 = 4;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
     match init(&cx.broker, &request).await {
@@ -40,7 +40,7 @@ pub(super) async fn handle<H: Host>(
             ..Default::default()
         },
         Err(error) => InitProducerIdResponse {
-            error_code: error.or_before_fencing(cx.version < FENCED_VERSION_MIN).code(),
+            error_code: error.downgrade_producer_fenced(cx.version < FENCED_VERSION_MIN).code(),
             producer_id: -1,
             producer_epoch: -1,
             ..Default::default()
@@ -49,10 +49,10 @@ pub(super) async fn handle<H: Host>(
 }
 
 async fn init<H: Host>(broker: &Broker<H>, request: &InitProducerIdRequest) -> Result<Producer, ErrorCode> {
-    let before =
+    let previous =
         Producer { id: ProducerId(request.producer_id), epoch: ProducerEpoch(request.producer_epoch) };
-    let none = Producer::default();
-    if (before.id == none.id) != (before.epoch == none.epoch) {
+    let unset = Producer::default();
+    if (previous.id == unset.id) != (previous.epoch == unset.epoch) {
         return Err(ErrorCode::InvalidRequest);
     }
     let Some(transactional_id) = &request.transactional_id else {
@@ -65,13 +65,13 @@ async fn init<H: Host>(broker: &Broker<H>, request: &InitProducerIdRequest) -> R
     if transactional_id.is_empty() {
         return Err(ErrorCode::InvalidRequest);
     }
-    let question = |fresh| {
-        questions::init_producer_id(InitProducerId {
+    let command = |fresh| {
+        requests::init_producer_id(InitProducerId {
             transactional_id: (**transactional_id).into(),
             timeout_ms: request.transaction_timeout_ms,
-            expected: (before != none).then_some(before),
-            fresh,
+            expected: (previous != unset).then_some(previous),
+            new_producer_id: fresh,
         })
     };
-    ask_with_fresh_id(broker, transactional_id, question).await
+    call_with_fresh_id(broker, transactional_id, command).await
 }

@@ -10,24 +10,24 @@
 //! The response waits until the rebalance ends. The errors are `NOT_COORDINATOR`,
 //! `COORDINATOR_LOAD_IN_PROGRESS` and those of the group itself (`klamm_coordinator::group::classic`).
 
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
 use klamm_protocol::wire::WireStr;
 
-use super::context::Context;
-use super::coordinated::client;
+use super::context::RequestContext;
+use super::group_requests::client;
 use klamm_host::Host;
 
 /// The first version in which the selected protocol may be null.
 const NULL_PROTOCOL_VERSION_MIN: i16 = 7;
 
-pub(super) async fn handle<H: Host>(cx: Context<H>, request: JoinGroupRequest) -> JoinGroupResponse {
+pub(super) async fn handle<H: Host>(cx: RequestContext<H>, request: JoinGroupRequest) -> JoinGroupResponse {
     // Copy the id. The request may wait for a long time, and a slice would keep its whole frame in memory.
     let group_id = String::from(&request.group_id);
-    let question = questions::join_group(request, cx.version, client(&cx));
-    let answer = cx.broker.coordinators.groups.ask(&group_id, question).await;
+    let command = requests::join_group(request, cx.version, client(&cx));
+    let result = cx.broker.coordinators.groups.call(&group_id, command).await;
     let mut response =
-        answer.unwrap_or_else(|error| JoinGroupResponse { error_code: error.code(), ..Default::default() });
+        result.unwrap_or_else(|error| JoinGroupResponse { error_code: error.code(), ..Default::default() });
     if cx.version < NULL_PROTOCOL_VERSION_MIN {
         response.protocol_name.get_or_insert_with(WireStr::default);
     }

@@ -29,9 +29,9 @@ pub(super) fn add_to_produce<H: Host>(
     let image = newest_image(broker);
     let mut leaders = BTreeSet::new();
     for topic in &mut response.responses {
-        let known = topic_of(&image, &topic.name, topic.topic_id);
+        let topic_image = topic_of(&image, &topic.name, topic.topic_id);
         for partition in &mut topic.partition_responses {
-            let Some((leader, epoch)) = leader_of(known, partition.index, partition.error_code) else {
+            let Some((leader, epoch)) = leader_of(topic_image, partition.index, partition.error_code) else {
                 continue;
             };
             partition.current_leader =
@@ -63,10 +63,10 @@ pub(super) fn add_to_fetch<H: Host>(
     let image = newest_image(broker);
     let mut leaders = BTreeSet::new();
     for topic in &mut response.responses {
-        let known = topic_of(&image, &topic.topic, topic.topic_id);
+        let topic_image = topic_of(&image, &topic.topic, topic.topic_id);
         for partition in &mut topic.partitions {
-            let found = leader_of(known, partition.partition_index, partition.error_code);
-            let Some((leader, epoch)) = found else { continue };
+            let hint = leader_of(topic_image, partition.partition_index, partition.error_code);
+            let Some((leader, epoch)) = hint else { continue };
             partition.current_leader = fetch::LeaderIdAndEpoch { leader_id: leader.0, leader_epoch: epoch.0 };
             leaders.insert(leader);
         }
@@ -114,10 +114,10 @@ fn topic_of<'a>(image: &'a MetadataImage, name: &str, id: Uuid) -> Option<&'a To
 }
 
 fn leader_of(topic: Option<&TopicImage>, partition: i32, error_code: i16) -> Option<(NodeId, LeaderEpoch)> {
-    let is_about_leader = [ErrorCode::NotLeaderOrFollower, ErrorCode::FencedLeaderEpoch]
+    let is_leadership_error = [ErrorCode::NotLeaderOrFollower, ErrorCode::FencedLeaderEpoch]
         .iter()
         .any(|error| error.code() == error_code);
-    let partition = topic.filter(|_| is_about_leader)?.partitions.get(&PartitionIndex(partition))?;
+    let partition = topic.filter(|_| is_leadership_error)?.partitions.get(&PartitionIndex(partition))?;
     Some((partition.leader, partition.leader_epoch))
 }
 

@@ -3,24 +3,27 @@
 //! - Version 3: several members, including static ones (KIP-345), each with its own result.
 //! - Version 5: the reason for leaving (KIP-800).
 
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberIdentity};
 
-use super::context::Context;
+use super::context::RequestContext;
 use klamm_host::Host;
 
 /// The first version in which a request can have several members.
 const MEMBERS_VERSION_MIN: i16 = 3;
 
-pub(super) async fn handle<H: Host>(cx: Context<H>, mut request: LeaveGroupRequest) -> LeaveGroupResponse {
+pub(super) async fn handle<H: Host>(
+    cx: RequestContext<H>,
+    mut request: LeaveGroupRequest,
+) -> LeaveGroupResponse {
     if cx.version < MEMBERS_VERSION_MIN {
         request.members =
             vec![MemberIdentity { member_id: std::mem::take(&mut request.member_id), ..Default::default() }];
     }
     let group_id = request.group_id.clone();
-    let answer = cx.broker.coordinators.groups.ask(&group_id, questions::leave_group(request)).await;
+    let result = cx.broker.coordinators.groups.call(&group_id, requests::leave_group(request)).await;
     let mut response =
-        answer.unwrap_or_else(|error| LeaveGroupResponse { error_code: error.code(), ..Default::default() });
+        result.unwrap_or_else(|error| LeaveGroupResponse { error_code: error.code(), ..Default::default() });
     if cx.version < MEMBERS_VERSION_MIN
         && let Some(member) = response.members.pop()
     {

@@ -12,32 +12,32 @@ use klamm_protocol::messages::list_config_resources::{
 };
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::context::Context;
+use super::context::RequestContext;
 use super::describe_configs::BROKER_LOGGER;
 use klamm_host::Host;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: ListConfigResourcesRequest,
 ) -> ListConfigResourcesResponse {
-    let known = [
+    let supported = [
         ConfigResourceType::Topic.code(),
         ConfigResourceType::Broker.code(),
         BROKER_LOGGER,
         ConfigResourceType::ClientMetrics.code(),
         ConfigResourceType::Group.code(),
     ];
-    let wanted: BTreeSet<i8> = match cx.version {
+    let requested: BTreeSet<i8> = match cx.version {
         0 => [ConfigResourceType::ClientMetrics.code()].into(),
-        _ if request.resource_types.is_empty() => known.into(),
+        _ if request.resource_types.is_empty() => supported.into(),
         _ => request.resource_types.into_iter().collect_ordered(),
     };
-    if wanted.iter().any(|code| !known.contains(code)) {
+    if requested.iter().any(|code| !supported.contains(code)) {
         let error_code = ErrorCode::UnsupportedVersion.code();
         return ListConfigResourcesResponse { error_code, ..Default::default() };
     }
     let image = cx.broker.image.load();
-    let config_resources = wanted.into_iter().flat_map(|code| {
+    let config_resources = requested.into_iter().flat_map(|code| {
         names(&image, code).into_iter().map(move |name| ConfigResource {
             resource_name: name.into(),
             resource_type: code,
@@ -53,8 +53,8 @@ fn names(image: &MetadataImage, code: i8) -> Vec<String> {
         ConfigResourceType::Broker | ConfigResourceType::Other(_) => {
             image.brokers().keys().map(ToString::to_string).collect()
         }
-        wanted => {
-            let resources = image.configs().keys().filter(|resource| resource.resource_type == wanted);
+        resource_type => {
+            let resources = image.configs().keys().filter(|resource| resource.resource_type == resource_type);
             resources.map(|resource| resource.name.to_string()).collect()
         }
     }

@@ -22,10 +22,10 @@ use klamm_protocol::messages::list_offsets::{
 };
 use klamm_protocol::wire::WireStr;
 
-use super::context::Context;
+use super::context::RequestContext;
 use klamm_host::{Host, Pool};
 use klamm_storage::partition::Partition;
-use klamm_storage::partition::registry::{Missing, TopicIndex};
+use klamm_storage::partition::registry::{PartitionUnavailable, TopicIndex};
 use klamm_storage::read::plan::check_leader_epoch;
 
 const LATEST: i64 = -1;
@@ -38,7 +38,10 @@ const EARLIEST_PENDING_UPLOAD: i64 = -6;
 /// How long a request waits for records that are written but not yet replicated. Healthy followers need milliseconds.
 const REPLICATION_WAIT_MS_MAX: u64 = 250;
 
-pub(super) async fn handle<H: Host>(cx: Context<H>, request: ListOffsetsRequest) -> ListOffsetsResponse {
+pub(super) async fn handle<H: Host>(
+    cx: RequestContext<H>,
+    request: ListOffsetsRequest,
+) -> ListOffsetsResponse {
     // A timestamp lookup reads the log, possibly from disk, so it must not run on a network worker.
     let has_lookup = request
         .topics
@@ -61,7 +64,7 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: ListOffsetsRequest)
             .collect()
     };
     if !has_lookup && uncommitted.is_empty() {
-        return answer(&cx.broker.topics.load(), &request, cx.version);
+        return build_response(&cx.broker.topics.load(), &request, cx.version);
     }
     let host = &cx.broker.host;
     let deadline = host.mono().plus_ms(REPLICATION_WAIT_MS_MAX);
@@ -69,32 +72,32 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: ListOffsetsRequest)
         tokio::select! { biased;
             // However the wait ends, the response reflects the partition's state at that time.
             _ = partition.committed(host) => {}
-            () = host.sleep_until(deadline), if !partition.is_alone() => {}
+            () = host.sleep_until(deadline), if !partition.is_sole_replica() => {}
         }
     }
     let index = cx.broker.topics.load_full();
     let version = cx.version;
-    cx.broker.host.offload(Pool::ColdRead, move || answer(&index, &request, version)).await
+    cx.broker.host.offload(Pool::ColdRead, move || build_response(&index, &request, version)).await
 }
 
 /// Builds a response with one result per partition. A partition that is listed twice gets `INVALID_REQUEST`,
 /// because it is ambiguous which timestamp applies.
-fn answer(index: &TopicIndex, request: &ListOffsetsRequest, version: i16) -> ListOffsetsResponse {
+fn build_response(index: &TopicIndex, request: &ListOffsetsRequest, version: i16) -> ListOffsetsResponse {
     let mut by_topic = BTreeMap::<&WireStr, BTreeMap<i32, Option<&ListOffsetsPartition>>>::new();
     for topic in &request.topics {
         let partitions = by_topic.entry(&topic.name).or_default();
         for partition in &topic.partitions {
-            let of_index = partitions.entry(partition.partition_index);
-            of_index.and_modify(|wanted| *wanted = None).or_insert(Some(partition));
+            let entry = partitions.entry(partition.partition_index);
+            entry.and_modify(|query| *query = None).or_insert(Some(partition));
         }
     }
     let topics = by_topic.into_iter().map(|(name, partitions)| ListOffsetsTopicResponse {
         name: name.clone(),
         partitions: partitions
             .into_iter()
-            .map(|(partition_index, wanted)| {
-                let found = wanted.ok_or(ErrorCode::InvalidRequest).and_then(|wanted| {
-                    look_up(index, name, wanted, request.isolation_level, version, request.replica_id >= 0)
+            .map(|(partition_index, query)| {
+                let found = query.ok_or(ErrorCode::InvalidRequest).and_then(|query| {
+                    look_up(index, name, query, request.isolation_level, version, request.replica_id >= 0)
                 });
                 to_response(partition_index, found, version)
             })
@@ -105,25 +108,26 @@ fn answer(index: &TopicIndex, request: &ListOffsetsRequest, version: i16) -> Lis
 }
 
 /// The result of a lookup. A field without a value is -1.
-struct Found {
+struct OffsetLookup {
     timestamp: i64,
     offset: i64,
     leader_epoch: i32,
 }
 
-const NOTHING: Found = Found { timestamp: -1, offset: -1, leader_epoch: -1 };
+const NOT_FOUND: OffsetLookup = OffsetLookup { timestamp: -1, offset: -1, leader_epoch: -1 };
 
 fn look_up(
     index: &TopicIndex,
     name: &str,
-    wanted: &ListOffsetsPartition,
+    query: &ListOffsetsPartition,
     isolation_level: i8,
     version: i16,
     is_replica: bool,
-) -> Result<Found, ErrorCode> {
+) -> Result<OffsetLookup, ErrorCode> {
     let topic = index.by_name(name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    let partition = topic.partition(PartitionIndex(wanted.partition_index)).map_err(Missing::error_code)?;
-    check_leader_epoch(&partition, wanted.current_leader_epoch)?;
+    let partition =
+        topic.partition(PartitionIndex(query.partition_index)).map_err(PartitionUnavailable::error_code)?;
+    check_leader_epoch(&partition, query.current_leader_epoch)?;
     let limits = partition.view.limits();
     let readable = match isolation_level {
         // Replicas get the log end offset.
@@ -131,37 +135,40 @@ fn look_up(
         1 => limits.last_stable,
         _ => limits.high_watermark,
     };
-    if wanted.timestamp == LATEST && !is_replica && !partition.is_watermark_current() {
+    if query.timestamp == LATEST && !is_replica && !partition.is_watermark_current() {
         // A previous leader may have reported a higher offset, and the latest offset must not move backwards.
         return Err(if version >= 5 { ErrorCode::OffsetNotAvailable } else { ErrorCode::LeaderNotAvailable });
     }
-    let at =
-        |offset: Offset, epoch: LeaderEpoch| Found { timestamp: -1, offset: offset.0, leader_epoch: epoch.0 };
-    match wanted.timestamp {
+    let at = |offset: Offset, epoch: LeaderEpoch| OffsetLookup {
+        timestamp: -1,
+        offset: offset.0,
+        leader_epoch: epoch.0,
+    };
+    match query.timestamp {
         LATEST => Ok(at(readable.offset, partition.leader_epoch())),
         EARLIEST => Ok(at(limits.log_start, epoch_at(&partition, limits.log_start))),
         EARLIEST_LOCAL if version >= 8 => Ok(at(limits.log_start, epoch_at(&partition, limits.log_start))),
-        LATEST_TIERED if version >= 9 => Ok(NOTHING),
-        EARLIEST_PENDING_UPLOAD if version >= 11 => Ok(NOTHING),
+        LATEST_TIERED if version >= 9 => Ok(NOT_FOUND),
+        EARLIEST_PENDING_UPLOAD if version >= 11 => Ok(NOT_FOUND),
         MAX_TIMESTAMP if version >= 7 => {
             let found =
                 partition.view.max_timestamp(readable).map_err(|error| read_failed(&partition, &error))?;
-            Ok(found.map_or(NOTHING, from_log))
+            Ok(found.map_or(NOT_FOUND, from_log))
         }
         timestamp if timestamp >= 0 => {
             let found = partition
                 .view
                 .offset_for_timestamp(timestamp, readable)
                 .map_err(|error| read_failed(&partition, &error))?;
-            Ok(found.map_or(NOTHING, from_log))
+            Ok(found.map_or(NOT_FOUND, from_log))
         }
         // A special timestamp that this version does not have.
         _ => Err(ErrorCode::UnsupportedVersion),
     }
 }
 
-fn from_log(found: klamm_log::TimestampOffset) -> Found {
-    Found { timestamp: found.timestamp, offset: found.offset.0, leader_epoch: found.leader_epoch.0 }
+fn from_log(found: klamm_log::TimestampOffset) -> OffsetLookup {
+    OffsetLookup { timestamp: found.timestamp, offset: found.offset.0, leader_epoch: found.leader_epoch.0 }
 }
 
 fn epoch_at(partition: &Partition, offset: Offset) -> LeaderEpoch {
@@ -182,12 +189,12 @@ fn read_failed(partition: &Partition, error: &ReadError) -> ErrorCode {
 
 fn to_response(
     partition_index: i32,
-    found: Result<Found, ErrorCode>,
+    found: Result<OffsetLookup, ErrorCode>,
     version: i16,
 ) -> ListOffsetsPartitionResponse {
     let (error, found) = match found {
         Ok(found) => (ErrorCode::None, found),
-        Err(error) => (error, NOTHING),
+        Err(error) => (error, NOT_FOUND),
     };
     ListOffsetsPartitionResponse {
         partition_index,

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use klamm_coordinator::transaction::{ListedTransaction, TransactionFilter, TransactionState, questions};
+use klamm_coordinator::transaction::{ListedTransaction, TransactionFilter, TransactionState, requests};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::ProducerId;
 use klamm_protocol::messages::list_transactions::{
@@ -17,19 +17,19 @@ use klamm_protocol::messages::list_transactions::{
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
-use super::context::Context;
-use super::long_ids::LongIds;
+use super::context::RequestContext;
+use super::long_ids::LongIdBudget;
 use crate::broker::Broker;
-use crate::coordinator::Unavailable;
+use crate::coordinator::CoordinatorUnavailable;
 use klamm_host::{Host, Pool};
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
     let state_of = |name: &WireStr| TransactionState::ALL.into_iter().find(|state| state.name() == &**name);
     let (known, unknown): (Vec<_>, Vec<_>) =
-        request.state_filters.iter().cloned().partition(|name| is_kafkas(name));
+        request.state_filters.iter().cloned().partition(|name| is_kafka_state(name));
     let mut response = ListTransactionsResponse { unknown_state_filters: unknown, ..Default::default() };
     let states = known.iter().filter_map(state_of).collect_ordered();
     // Compiling a regular expression can take milliseconds and requires no permission, so it is offloaded and
@@ -40,7 +40,7 @@ pub(super) async fn handle<H: Host>(
     };
     match filter {
         Ok(filter) => match list(&cx.broker, &filter).await {
-            Ok(listed) => response.transaction_states = listed.into_iter().map(described).collect(),
+            Ok(listed) => response.transaction_states = listed.into_iter().map(to_response).collect(),
             Err(error) => response.error_code = error.code(),
         },
         Err(error) => response.error_code = error.code(),
@@ -50,7 +50,7 @@ pub(super) async fn handle<H: Host>(
 
 /// Returns true if Kafka has a state with this name. Two of Kafka's states never occur in Klamm, but
 /// filtering by them is not an error.
-fn is_kafkas(name: &str) -> bool {
+fn is_kafka_state(name: &str) -> bool {
     matches!(name, "Dead" | "PrepareEpochFence")
         || TransactionState::ALL.into_iter().any(|state| state.name() == name)
 }
@@ -60,7 +60,7 @@ fn filter(
     states: BTreeSet<TransactionState>,
 ) -> Result<TransactionFilter, ErrorCode> {
     let pattern = request.transactional_id_pattern.as_deref().filter(|pattern| !pattern.is_empty());
-    let pattern = pattern.map(TransactionFilter::whole).transpose();
+    let pattern = pattern.map(TransactionFilter::compile_pattern).transpose();
     Ok(TransactionFilter {
         producer_ids: request.producer_id_filters.iter().copied().map(ProducerId).collect_ordered(),
         states: (!request.state_filters.is_empty()).then_some(states),
@@ -74,19 +74,19 @@ async fn list<H: Host>(
     filter: &TransactionFilter,
 ) -> Result<Vec<ListedTransaction>, ErrorCode> {
     let mut all = Vec::new();
-    let mut long_ids = LongIds::within(broker.config.response_bytes_max);
+    let mut long_ids = LongIdBudget::new(broker.config.response_bytes_max);
     for shard in broker.coordinators.transactions.all() {
-        match shard.answer(questions::list(filter.clone())).await {
+        match shard.call(requests::list(filter.clone())).await {
             Ok(listed) => all.extend(listed.into_iter().filter(|it| long_ids.admit(&it.transactional_id))),
-            Err(Unavailable::Lost | Unavailable::TooLarge) => {}
-            Err(loading) => return Err(loading.error_code()),
+            Err(CoordinatorUnavailable::NotCoordinator | CoordinatorUnavailable::TooLarge) => {}
+            Err(error) => return Err(error.error_code()),
         }
     }
     long_ids.finish(broker);
     Ok(all)
 }
 
-fn described(listed: ListedTransaction) -> ListedState {
+fn to_response(listed: ListedTransaction) -> ListedState {
     ListedState {
         transactional_id: WireStr::from(listed.transactional_id.to_string()),
         producer_id: listed.producer_id.0,

@@ -7,32 +7,33 @@
 use std::sync::Arc;
 
 use klamm_cluster::acl::Operation;
-use klamm_cluster::config::{AlterOp, ConfigLayers, is_security_of_a_listener};
+use klamm_cluster::config::{AlterOp, ConfigLayers, is_listener_security_override};
 use klamm_cluster::image::{ConfigResource, ConfigResourceType};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::incremental_alter_configs::{
     AlterConfigsResourceResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
 };
 
-use super::context::Context;
-use crate::request::{Frame, Handled};
+use super::context::RequestContext;
+use crate::request::{Frame, HandlerOutcome};
 use klamm_host::Host;
 
 /// Passes the request to `alter`, unless a listener could not apply the change.
-pub(super) fn around<H: Host>(
-    cx: Context<H>,
+pub(super) fn intercept<H: Host>(
+    cx: RequestContext<H>,
     frame: Frame,
-    alter: fn(Context<H>, Frame) -> Handled,
-) -> Handled {
+    alter: fn(RequestContext<H>, Frame) -> HandlerOutcome,
+) -> HandlerOutcome {
     // No file is opened for an unauthorized client (CVE-2026-112375).
-    let may = cx.access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::AlterConfigs));
-    let request = frame.clone().decode().ok().filter(|_| may);
+    let is_authorized =
+        cx.access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::AlterConfigs));
+    let request = frame.clone().decode().ok().filter(|_| is_authorized);
     let Some((layers, request)) =
         request.as_ref().and_then(|request| layers_after(&cx, request)).zip(request)
     else {
         return alter(cx, frame);
     };
-    Handled::Later(Box::pin(async move {
+    HandlerOutcome::Pending(Box::pin(async move {
         let broker = cx.broker.clone();
         if let Err(error) = broker.security.check(&broker.host, layers).await {
             let responses = request.resources.into_iter().map(|resource| AlterConfigsResourceResponse {
@@ -46,16 +47,19 @@ pub(super) fn around<H: Host>(
                 ..Default::default()
             });
         }
-        let answer = alter(cx, frame).finish().await;
-        let layers = ConfigLayers::clone(&broker.layers.load());
+        let result = alter(cx, frame).finish().await;
+        let layers = ConfigLayers::clone(&broker.config_layers.load());
         broker.security.reload(&broker.host, layers).await;
-        answer.map_or_else(Handled::Close, Handled::Reply)
+        result.map_or_else(HandlerOutcome::Close, HandlerOutcome::Reply)
     }))
 }
 
 /// Returns the configuration as it would be after the request, or `None` if the request changes none of this
 /// broker's listeners.
-fn layers_after<H: Host>(cx: &Context<H>, request: &IncrementalAlterConfigsRequest) -> Option<ConfigLayers> {
+fn layers_after<H: Host>(
+    cx: &RequestContext<H>,
+    request: &IncrementalAlterConfigsRequest,
+) -> Option<ConfigLayers> {
     let own = ConfigResource::broker(cx.broker.config.node_id);
     let resources = request.resources.iter().filter(|it| {
         ConfigResource::new(ConfigResourceType::from_code(it.resource_type), &*it.resource_name) == own
@@ -63,10 +67,10 @@ fn layers_after<H: Host>(cx: &Context<H>, request: &IncrementalAlterConfigsReque
     let mut layers = None;
     for change in resources
         .flat_map(|resource| &resource.configs)
-        .filter(|change| is_security_of_a_listener(&change.name))
+        .filter(|change| is_listener_security_override(&change.name))
     {
         let values = Arc::make_mut(
-            &mut layers.get_or_insert_with(|| ConfigLayers::clone(&cx.broker.layers.load())).broker,
+            &mut layers.get_or_insert_with(|| ConfigLayers::clone(&cx.broker.config_layers.load())).broker,
         );
         match (AlterOp::from_code(change.config_operation), &change.value) {
             (Some(AlterOp::Set), Some(value)) => values.insert(change.name.to_string(), value.to_string()),

@@ -11,25 +11,27 @@ use klamm_protocol::messages::incremental_alter_configs::{
     IncrementalAlterConfigsResponse,
 };
 
-use super::context::Context;
+use super::context::RequestContext;
 use super::describe_configs::BROKER_LOGGER;
 use crate::observability::loggers;
-use crate::request::{Frame, Handled, told};
+use crate::request::{Frame, HandlerOutcome, error_code_and_message};
 
 /// Handles the logger resources, even while no controller is available, and passes the other resources to
 /// `alter`.
-pub(super) fn around<H: Host>(
-    cx: Context<H>,
+pub(super) fn intercept<H: Host>(
+    cx: RequestContext<H>,
     frame: Frame,
-    alter: fn(Context<H>, Frame) -> Handled,
-) -> Handled {
+    alter: fn(RequestContext<H>, Frame) -> HandlerOutcome,
+) -> HandlerOutcome {
     let Ok(mut request) = frame.clone().decode::<IncrementalAlterConfigsRequest>() else {
         return alter(cx, frame);
     };
-    let own = request.resources.extract_if(.., |resource| resource.resource_type == BROKER_LOGGER);
-    let own: Vec<_> = own
+    let logger_resources =
+        request.resources.extract_if(.., |resource| resource.resource_type == BROKER_LOGGER);
+    let logger_responses: Vec<_> = logger_resources
         .map(|resource| {
-            let (error_code, error_message) = told(change(&cx, &resource, request.validate_only));
+            let (error_code, error_message) =
+                error_code_and_message(alter_levels(&cx, &resource, request.validate_only));
             AlterConfigsResourceResponse {
                 error_code,
                 error_message,
@@ -38,33 +40,37 @@ pub(super) fn around<H: Host>(
             }
         })
         .collect();
-    if own.is_empty() {
+    if logger_responses.is_empty() {
         return alter(cx, frame);
     }
-    let answer = async move {
+    let respond = async move {
         let meta = frame.meta();
         let mut response = IncrementalAlterConfigsResponse::default();
         if !request.resources.is_empty() {
-            let others = alter(cx, frame.with(&request)?);
+            let others = alter(cx, frame.with_body(&request)?);
             response = meta.decode(others.finish().await?.without_length())?;
         }
-        response.responses.extend(own);
+        response.responses.extend(logger_responses);
         meta.encode(&response)
     };
-    Handled::Later(Box::pin(async { answer.await.map_or_else(Handled::Close, Handled::Reply) }))
+    HandlerOutcome::Pending(Box::pin(async {
+        respond.await.map_or_else(HandlerOutcome::Close, HandlerOutcome::Reply)
+    }))
 }
 
-fn change<H: Host>(
-    cx: &Context<H>,
+fn alter_levels<H: Host>(
+    cx: &RequestContext<H>,
     resource: &AlterConfigsResource,
     validate_only: bool,
 ) -> Result<(), ApiError> {
     cx.access.iter().try_for_each(|access| access.cluster(Operation::AlterConfigs))?;
-    let invalid = |why: &str| ApiError::new(ErrorCode::InvalidRequest, why);
-    let own = cx.broker.config.node_id;
-    let meant = &*resource.resource_name;
-    if meant.parse() != Ok(own.0) {
-        return Err(invalid(&format!("Unexpected broker id, expected {own}, but received {meant:.100}")));
+    let invalid = |message: &str| ApiError::new(ErrorCode::InvalidRequest, message);
+    let node_id = cx.broker.config.node_id;
+    let requested_id = &*resource.resource_name;
+    if requested_id.parse() != Ok(node_id.0) {
+        return Err(invalid(&format!(
+            "Unexpected broker id, expected {node_id}, but received {requested_id:.100}"
+        )));
     }
     let changes = resource.configs.iter().map(|config| match AlterOp::from_code(config.config_operation) {
         Some(AlterOp::Set) => {
@@ -80,7 +86,8 @@ fn change<H: Host>(
     // Write the audit line first. The request's own line is written under the new levels, which may disable
     // the audit log.
     if !validate_only && loggers::change(&changes, true).is_ok() {
-        tracing::info!(target: "klamm::audit", principal = cx.session.asker.principal, levels = ?changes, "loggers");
+        tracing::info!(target: "klamm::audit", principal = cx.session.identity.principal, levels = ?changes, "loggers");
     }
-    loggers::change(&changes, validate_only).map_err(|why| ApiError::new(ErrorCode::InvalidConfig, why))
+    loggers::change(&changes, validate_only)
+        .map_err(|message| ApiError::new(ErrorCode::InvalidConfig, message))
 }

@@ -9,24 +9,24 @@ use crate::broker::Broker;
 const ORDINARY_BYTES_MAX: usize = 1_024;
 
 /// Decides which ids are included in one list response.
-pub(super) struct LongIds {
-    left_bytes: usize,
+pub(super) struct LongIdBudget {
+    remaining_bytes: usize,
     /// The start of the first id that was omitted.
     example: Option<String>,
 }
 
-impl LongIds {
+impl LongIdBudget {
     /// Creates a budget in which long ids may use a quarter of the maximum response size.
-    pub(super) fn within(response_bytes_max: usize) -> Self {
-        Self { left_bytes: response_bytes_max / 4, example: None }
+    pub(super) fn new(response_bytes_max: usize) -> Self {
+        Self { remaining_bytes: response_bytes_max / 4, example: None }
     }
 
     pub(super) fn admit(&mut self, id: &str) -> bool {
         if id.len() <= ORDINARY_BYTES_MAX {
             return true;
         }
-        if let Some(left_bytes) = self.left_bytes.checked_sub(id.len()) {
-            self.left_bytes = left_bytes;
+        if let Some(remaining_bytes) = self.remaining_bytes.checked_sub(id.len()) {
+            self.remaining_bytes = remaining_bytes;
             return true;
         }
         self.example.get_or_insert_with(|| format!("{id:.100}"));
@@ -36,7 +36,7 @@ impl LongIds {
     /// Logs a warning if any id was omitted.
     pub(super) fn finish<H: Host>(self, broker: &Broker<H>) {
         if let Some(example) = self.example
-            && broker.list_complaints.refused(broker.host.mono())
+            && broker.listing_log_throttle.should_log_error(broker.host.mono())
         {
             tracing::warn!(
                 example,
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn only_long_ids_are_omitted() {
-        let mut ids = LongIds::within(4 * 2_050);
+        let mut ids = LongIdBudget::new(4 * 2_050);
         let admitted = [1_025, 1_025, 1_025, 1_024].map(|bytes| ids.admit(&"x".repeat(bytes)));
         assert_eq!(admitted, [true, true, false, true]);
     }

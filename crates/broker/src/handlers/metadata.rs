@@ -25,8 +25,8 @@ use klamm_protocol::messages::metadata::{
 };
 use klamm_protocol::wire::WireStr;
 
-use super::context::Context;
-use super::{authorized, create_topics, find_coordinator};
+use super::context::RequestContext;
+use super::{authorized_operations, create_topics, find_coordinator};
 use crate::broker::Broker;
 use crate::kraft::topic_names::{is_internal, is_valid};
 use klamm_host::Host;
@@ -36,7 +36,7 @@ const LISTENER_VERSION_MIN: i16 = 6;
 /// The leader id of a partition that has no leader.
 const NO_LEADER: i32 = -1;
 
-pub(super) async fn handle<H: Host>(cx: Context<H>, mut request: MetadataRequest) -> MetadataResponse {
+pub(super) async fn handle<H: Host>(cx: RequestContext<H>, mut request: MetadataRequest) -> MetadataResponse {
     if let Some(topics) = &mut request.topics {
         let mut seen = BTreeSet::new();
         // A topic with an id is looked up by that id, and its name is ignored.
@@ -49,14 +49,14 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, mut request: MetadataRequest
     let mut to_create = topics_to_create(&cx.broker, &image, &request);
     let is_denied = |name: &str| {
         cx.access.as_ref().is_some_and(|access| {
-            !access.sees(name) || access.cluster_or_topic(Operation::Create, name).is_err()
+            !access.can_describe_topic(name) || access.cluster_or_topic(Operation::Create, name).is_err()
         })
     };
     to_create.retain(|topic| !is_denied(&topic.name));
     if !to_create.is_empty() {
         // Topics that exceed the mutation quota are created on a later retry.
         let mut mutations = cx.account.mutations(true, cx.broker.host.mono());
-        let layers = cx.broker.layers.load_full();
+        let layers = cx.broker.config_layers.load_full();
         to_create.retain(|topic| {
             is_internal(&topic.name)
                 || mutations.admit(create_topics::partition_count(topic, &image, &layers))
@@ -66,9 +66,9 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, mut request: MetadataRequest
         }
     }
     // This uses the image from before the auto-creation, so new topics are reported as unknown.
-    let mut response = answer(&cx.broker, &image, &cx.listener_name, &request, cx.version);
-    let creates = request.allow_auto_topic_creation && cx.broker.config.auto_create_topics_enable;
-    let absent = response.topics.iter_mut().filter(|topic| creates && topic.topic_id == Uuid::ZERO);
+    let mut response = build_response(&cx.broker, &image, &cx.listener_name, &request, cx.version);
+    let auto_creates = request.allow_auto_topic_creation && cx.broker.config.auto_create_topics_enable;
+    let absent = response.topics.iter_mut().filter(|topic| auto_creates && topic.topic_id == Uuid::ZERO);
     for topic in absent.filter(|topic| topic.name.as_deref().is_some_and(is_denied)) {
         topic.error_code = ErrorCode::TopicAuthorizationFailed.code();
     }
@@ -83,7 +83,7 @@ fn topics_to_create<H: Host>(
     if !request.allow_auto_topic_creation || !broker.config.auto_create_topics_enable {
         return Vec::new();
     }
-    let of_defaults = |name: &str| NewTopic {
+    let with_defaults = |name: &str| NewTopic {
         name: name.to_owned(),
         partition_count: -1,
         replication_factor: -1,
@@ -99,12 +99,12 @@ fn topics_to_create<H: Host>(
         .filter(|name| is_valid(name) && image.topic_by_name(name).is_none())
         .filter_map(|name| match is_internal(name) {
             true => find_coordinator::internal_topic_named(&broker.config, name),
-            false => Some(of_defaults(name)),
+            false => Some(with_defaults(name)),
         })
         .collect()
 }
 
-fn answer<H: Host>(
+fn build_response<H: Host>(
     broker: &Broker<H>,
     image: &MetadataImage,
     listener: &str,
@@ -117,14 +117,15 @@ fn answer<H: Host>(
         Some(topics) => version == 0 && topics.is_empty(),
     };
     let topics = match &request.topics {
-        Some(topics) if !is_all => {
-            topics.iter().map(|wanted| one(image, listener, wanted, wants_operations, version)).collect()
-        }
+        Some(topics) if !is_all => topics
+            .iter()
+            .map(|requested| look_up_topic(image, listener, requested, wants_operations, version))
+            .collect(),
         _ => image
             .topic_ids()
             .values()
             .filter_map(|id| image.topic(*id))
-            .map(|topic| described(image, listener, topic, wants_operations, version))
+            .map(|topic| describe_topic(image, listener, topic, wants_operations, version))
             .collect(),
     };
     MetadataResponse {
@@ -133,8 +134,8 @@ fn answer<H: Host>(
         controller_id: broker.controller_id(image).0,
         topics,
         cluster_authorized_operations: match request.include_cluster_authorized_operations {
-            true => authorized::CLUSTER,
-            false => authorized::NOT_ASKED,
+            true => authorized_operations::CLUSTER,
+            false => authorized_operations::NOT_REQUESTED,
         },
         ..Default::default()
     }
@@ -158,30 +159,32 @@ fn brokers(image: &MetadataImage, listener: &str) -> Vec<MetadataResponseBroker>
         .collect()
 }
 
-fn one(
+fn look_up_topic(
     image: &MetadataImage,
     listener: &str,
-    wanted: &MetadataRequestTopic,
+    requested: &MetadataRequestTopic,
     wants_operations: bool,
     version: i16,
 ) -> MetadataResponseTopic {
-    if wanted.topic_id != Uuid::ZERO {
-        return match image.topic(TopicId(wanted.topic_id)) {
-            Some(topic) => described(image, listener, topic, wants_operations, version),
+    if requested.topic_id != Uuid::ZERO {
+        return match image.topic(TopicId(requested.topic_id)) {
+            Some(topic) => describe_topic(image, listener, topic, wants_operations, version),
             // Before version 12, the name must not be null.
-            None => failed(ErrorCode::UnknownTopicId, (version < 12).then(WireStr::default), wanted.topic_id),
+            None => {
+                failed(ErrorCode::UnknownTopicId, (version < 12).then(WireStr::default), requested.topic_id)
+            }
         };
     }
-    let name = wanted.name.clone().unwrap_or_default();
+    let name = requested.name.clone().unwrap_or_default();
     if let Some(topic) = image.topic_by_name(&name) {
-        return described(image, listener, topic, wants_operations, version);
+        return describe_topic(image, listener, topic, wants_operations, version);
     }
     let error = match is_valid(&name) {
         true => ErrorCode::UnknownTopicOrPartition,
         false => ErrorCode::InvalidTopicException,
     };
     let topic_authorized_operations =
-        if wants_operations { authorized::TOPIC } else { authorized::NOT_ASKED };
+        if wants_operations { authorized_operations::TOPIC } else { authorized_operations::NOT_REQUESTED };
     MetadataResponseTopic { topic_authorized_operations, ..failed(error, Some(name), Uuid::ZERO) }
 }
 
@@ -206,7 +209,7 @@ fn leader(
     }
 }
 
-fn described(
+fn describe_topic(
     image: &MetadataImage,
     listener: &str,
     topic: &TopicImage,
@@ -233,7 +236,11 @@ fn described(
         topic_id: topic.id.0,
         is_internal: is_internal(&topic.name),
         partitions,
-        topic_authorized_operations: if wants_operations { authorized::TOPIC } else { authorized::NOT_ASKED },
+        topic_authorized_operations: if wants_operations {
+            authorized_operations::TOPIC
+        } else {
+            authorized_operations::NOT_REQUESTED
+        },
         ..Default::default()
     }
 }

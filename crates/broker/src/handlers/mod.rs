@@ -19,10 +19,9 @@ mod alter_configs;
 mod alter_replica_log_dirs;
 mod alter_user_scram_credentials;
 pub(crate) mod api_versions;
-mod authorized;
+mod authorized_operations;
 mod consumer_group_describe;
 mod consumer_group_heartbeat;
-mod coordinated;
 mod create_partitions;
 mod create_topics;
 pub(crate) mod delegation_tokens;
@@ -45,6 +44,7 @@ mod elect_leaders;
 mod end_txn;
 mod find_coordinator;
 mod forwarding;
+mod group_requests;
 mod heartbeat;
 mod init_producer_id;
 mod join_group;
@@ -89,24 +89,24 @@ use klamm_protocol::wire::Message;
 
 use crate::broker::Broker;
 
-use crate::request::{CloseReason, Frame, Handled};
+use crate::request::{CloseReason, Frame, HandlerOutcome};
 use crate::security::Access;
 use crate::security::authorization::Guarded;
-use context::{AdminContext, Context};
+use context::{AdminContext, RequestContext};
 pub(crate) use forwarding::FORWARDED;
 use klamm_host::Host;
 
 /// Starts handling a barrier request, which is any request except Produce.
-pub(crate) fn handle<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
-    if is_between_nodes(&frame)
+pub(crate) fn handle<H: Host>(cx: RequestContext<H>, frame: Frame) -> HandlerOutcome {
+    if is_inter_broker(&frame)
         && cx.access.as_ref().is_none_or(|it| it.allows_on_cluster(Operation::ClusterAction))
     {
-        cx.account.note_node();
+        cx.account.mark_as_node();
     }
     match frame.api {
         ApiKey::IncrementalAlterConfigs => {
-            logger_changes::around(cx, frame, |cx, frame| match cx.broker.security.can_reload() {
-                true => listener_changes::around(cx, frame, dispatch),
+            logger_changes::intercept(cx, frame, |cx, frame| match cx.broker.security.can_reload() {
+                true => listener_changes::intercept(cx, frame, dispatch),
                 false => dispatch(cx, frame),
             })
         }
@@ -116,7 +116,7 @@ pub(crate) fn handle<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
 
 /// Returns true for APIs that only nodes send. A replica's Fetch is not covered, because only its body
 /// identifies it.
-fn is_between_nodes(frame: &Frame) -> bool {
+fn is_inter_broker(frame: &Frame) -> bool {
     match frame.api {
         ApiKey::AddPartitionsToTxn => frame.header.api_version >= 4,
         ApiKey::WriteTxnMarkers => true,
@@ -130,30 +130,30 @@ macro_rules! serve {
         /// Every API that a standalone node handles itself.
         pub(crate) const SERVED: &[ApiKey] = &[ApiKey::Produce, $(ApiKey::$api),*];
 
-        fn dispatch<H: Host>(cx: Context<H>, frame: Frame) -> Handled {
+        fn dispatch<H: Host>(cx: RequestContext<H>, frame: Frame) -> HandlerOutcome {
             if let Some(controller) = cx.broker.controller.remote()
                 && FORWARDED.contains(&frame.api)
-                && !delegation_tokens::is_refused_here(frame.api, &cx.session.asker)
+                && !delegation_tokens::is_rejected_before_forwarding(frame.api, &cx.session.identity)
             {
                 let controller = controller.clone();
                 return forwarding::forward(cx, controller, frame);
             }
             match frame.api {
                 $(ApiKey::$api => serve!(@start cx, frame, $handler $(, $form)?),)*
-                other => Handled::Close(CloseReason::NotServed(other.name().to_owned())),
+                other => HandlerOutcome::Close(CloseReason::Unsupported(other.name().to_owned())),
             }
         }
     };
     (@start $cx:ident, $frame:ident, $handler:path) => {{
         let access = $cx.access.clone();
-        answer($cx, access, $frame, $handler)
+        run_handler($cx, access, $frame, $handler)
     }};
     // These responses are built from broker state across await points, so their concurrency is limited. See
     // `request::limits`.
     (@start $cx:ident, $frame:ident, $handler:path, limited) => {{
         let access = $cx.access.clone();
-        answer($cx, access, $frame, |cx: Context<H>, request| async move {
-            let _permit = cx.take_turn().await;
+        run_handler($cx, access, $frame, |cx: RequestContext<H>, request| async move {
+            let _permit = cx.acquire_response_permit().await;
             $handler(cx, request).await
         })
     }};
@@ -173,7 +173,7 @@ serve! {
     SyncGroup => sync_group::handle;
     DescribeGroups => describe_groups::handle, limited;
     ListGroups => list_groups::handle, limited;
-    SaslHandshake => sasl::handshake::<Context<H>>;
+    SaslHandshake => sasl::handshake::<RequestContext<H>>;
     ApiVersions => api_versions::handle, raw;
     CreateTopics => create_topics::handle;
     DeleteTopics => delete_topics::handle;
@@ -192,7 +192,7 @@ serve! {
     AlterConfigs => alter_configs::handle_full;
     AlterReplicaLogDirs => alter_replica_log_dirs::handle;
     DescribeLogDirs => describe_log_dirs::handle;
-    SaslAuthenticate => sasl::authenticate::<Context<H>>;
+    SaslAuthenticate => sasl::authenticate::<RequestContext<H>>;
     CreatePartitions => create_partitions::handle;
     CreateDelegationToken => delegation_tokens::create;
     RenewDelegationToken => delegation_tokens::renew;
@@ -209,7 +209,7 @@ serve! {
     DescribeUserScramCredentials => describe_user_scram_credentials::handle;
     AlterUserScramCredentials => alter_user_scram_credentials::handle;
     DescribeQuorum => describe_quorum::handle;
-    UpdateFeatures => update_features::alone;
+    UpdateFeatures => update_features::handle_standalone;
     DescribeCluster => describe_cluster::handle;
     DescribeProducers => describe_producers::handle, limited;
     UnregisterBroker => unregister_broker::handle;
@@ -238,7 +238,7 @@ serve! {
 }
 
 /// The admin APIs that a controller handles for clients when brokers forward them.
-pub(crate) const ADMINISTERED: &[ApiKey] = &[
+pub(crate) const ADMIN_APIS: &[ApiKey] = &[
     ApiKey::CreateTopics,
     ApiKey::DeleteTopics,
     ApiKey::CreatePartitions,
@@ -259,86 +259,88 @@ pub(crate) const ADMINISTERED: &[ApiKey] = &[
 ];
 
 /// Starts handling a request for one of the [`ADMIN_APIS`].
-pub(crate) fn administer<H: Host>(cx: AdminContext<H>, frame: Frame) -> Handled {
+pub(crate) fn handle_admin<H: Host>(cx: AdminContext<H>, frame: Frame) -> HandlerOutcome {
     let access = cx.access.clone();
     match frame.api {
-        ApiKey::CreateTopics => answer(cx, access, frame, create_topics::handle),
-        ApiKey::DeleteTopics => answer(cx, access, frame, delete_topics::handle),
-        ApiKey::CreatePartitions => answer(cx, access, frame, create_partitions::handle),
-        ApiKey::AlterConfigs => answer(cx, access, frame, alter_configs::handle_full),
-        ApiKey::IncrementalAlterConfigs => answer(cx, access, frame, alter_configs::handle_incremental),
-        ApiKey::ElectLeaders => answer(cx, access, frame, elect_leaders::handle),
-        ApiKey::AlterPartitionReassignments => answer(cx, access, frame, partition_reassignments::alter),
-        ApiKey::ListPartitionReassignments => answer(cx, access, frame, partition_reassignments::list),
-        ApiKey::DescribeAcls => answer(cx, access, frame, acls::describe),
-        ApiKey::CreateAcls => answer(cx, access, frame, acls::create),
-        ApiKey::DeleteAcls => answer(cx, access, frame, acls::delete),
-        ApiKey::AlterUserScramCredentials => answer(cx, access, frame, alter_user_scram_credentials::handle),
-        ApiKey::AlterClientQuotas => answer(cx, access, frame, alter_client_quotas::handle),
-        ApiKey::CreateDelegationToken => answer(cx, access, frame, delegation_tokens::create),
-        ApiKey::RenewDelegationToken => answer(cx, access, frame, delegation_tokens::renew),
-        ApiKey::ExpireDelegationToken => answer(cx, access, frame, delegation_tokens::expire),
-        ApiKey::UnregisterBroker => answer(cx, access, frame, unregister_broker::handle),
-        other => Handled::Close(CloseReason::NotServed(other.name().to_owned())),
+        ApiKey::CreateTopics => run_handler(cx, access, frame, create_topics::handle),
+        ApiKey::DeleteTopics => run_handler(cx, access, frame, delete_topics::handle),
+        ApiKey::CreatePartitions => run_handler(cx, access, frame, create_partitions::handle),
+        ApiKey::AlterConfigs => run_handler(cx, access, frame, alter_configs::handle_full),
+        ApiKey::IncrementalAlterConfigs => run_handler(cx, access, frame, alter_configs::handle_incremental),
+        ApiKey::ElectLeaders => run_handler(cx, access, frame, elect_leaders::handle),
+        ApiKey::AlterPartitionReassignments => run_handler(cx, access, frame, partition_reassignments::alter),
+        ApiKey::ListPartitionReassignments => run_handler(cx, access, frame, partition_reassignments::list),
+        ApiKey::DescribeAcls => run_handler(cx, access, frame, acls::describe),
+        ApiKey::CreateAcls => run_handler(cx, access, frame, acls::create),
+        ApiKey::DeleteAcls => run_handler(cx, access, frame, acls::delete),
+        ApiKey::AlterUserScramCredentials => {
+            run_handler(cx, access, frame, alter_user_scram_credentials::handle)
+        }
+        ApiKey::AlterClientQuotas => run_handler(cx, access, frame, alter_client_quotas::handle),
+        ApiKey::CreateDelegationToken => run_handler(cx, access, frame, delegation_tokens::create),
+        ApiKey::RenewDelegationToken => run_handler(cx, access, frame, delegation_tokens::renew),
+        ApiKey::ExpireDelegationToken => run_handler(cx, access, frame, delegation_tokens::expire),
+        ApiKey::UnregisterBroker => run_handler(cx, access, frame, unregister_broker::handle),
+        other => HandlerOutcome::Close(CloseReason::Unsupported(other.name().to_owned())),
     }
 }
 
 /// Returns every API that this broker serves, and therefore advertises.
-pub(crate) fn served<H: Host>(broker: &Broker<H>) -> &'static [ApiKey] {
-    static IN_A_CLUSTER: LazyLock<Vec<ApiKey>> = LazyLock::new(|| {
+pub(crate) fn served_apis<H: Host>(broker: &Broker<H>) -> &'static [ApiKey] {
+    static WITH_FORWARDED: LazyLock<Vec<ApiKey>> = LazyLock::new(|| {
         let others = FORWARDED.iter().filter(|api| !SERVED.contains(api));
         SERVED.iter().chain(others).copied().collect()
     });
-    if broker.controller.remote().is_none() { SERVED } else { &IN_A_CLUSTER }
+    if broker.controller.remote().is_none() { SERVED } else { &WITH_FORWARDED }
 }
 
 /// The return type of a handler: a response, or a result with a reason to close the connection.
-pub(crate) trait Answer<R> {
+pub(crate) trait HandlerOutput<R> {
     fn into_result(self) -> Result<R, CloseReason>;
 }
 
-impl<R: Message> Answer<R> for R {
+impl<R: Message> HandlerOutput<R> for R {
     fn into_result(self) -> Result<R, CloseReason> {
         Ok(self)
     }
 }
 
-impl<R: Message> Answer<R> for Result<R, CloseReason> {
+impl<R: Message> HandlerOutput<R> for Result<R, CloseReason> {
     fn into_result(self) -> Result<R, CloseReason> {
         self
     }
 }
 
 /// Decodes a request, authorizes it, passes its authorized parts to `handler` and encodes the response.
-pub(crate) fn answer<C, R, F>(
+pub(crate) fn run_handler<C, R, F>(
     cx: impl Into<C>,
     access: Option<Access>,
     mut frame: Frame,
     handler: impl FnOnce(C, R) -> F,
-) -> Handled
+) -> HandlerOutcome
 where
     R: Guarded,
-    F: Future<Output: Answer<R::Response>> + Send + 'static,
+    F: Future<Output: HandlerOutput<R::Response>> + Send + 'static,
 {
     let mut request: R = match frame.decode() {
         Ok(request) => request,
-        Err(reason) => return Handled::Close(reason),
+        Err(reason) => return HandlerOutcome::Close(reason),
     };
     let meta = frame.meta();
     let amend = match access.map(|access| request.guard(access)).transpose() {
         Ok(amend) => amend.flatten(),
-        Err(refusal) => return meta.reply(&refusal),
+        Err(denial) => return meta.reply(&denial),
     };
-    let encode = move |answer: F::Output| match answer.into_result() {
+    let encode = move |output: F::Output| match output.into_result() {
         Ok(mut response) => {
             amend.into_iter().for_each(|amend| amend(&mut response));
             meta.reply(&response)
         }
-        Err(reason) => Handled::Close(reason),
+        Err(reason) => HandlerOutcome::Close(reason),
     };
-    match begin(handler(cx.into(), request)) {
-        Ok(answer) => encode(answer),
-        Err(rest) => Handled::Later(Box::pin(async move { encode(rest.await) })),
+    match poll_once(handler(cx.into(), request)) {
+        Ok(output) => encode(output),
+        Err(pending) => HandlerOutcome::Pending(Box::pin(async move { encode(pending.await) })),
     }
 }
 
@@ -346,10 +348,10 @@ where
 ///
 /// Most handlers are ready immediately, which lets a connection send the responses to pipelined requests in
 /// one write.
-fn begin<F: Future + Send + 'static>(work: F) -> Result<F::Output, impl Future<Output = F::Output>> {
+fn poll_once<F: Future + Send + 'static>(work: F) -> Result<F::Output, impl Future<Output = F::Output>> {
     let mut work = Box::pin(work);
     match work.as_mut().poll(&mut task::Context::from_waker(Waker::noop())) {
-        Poll::Ready(answer) => Ok(answer),
+        Poll::Ready(output) => Ok(output),
         Poll::Pending => Err(async move {
             // A task yields before it flushes, so that other tasks can append first (`DirState::commit`). The
             // poll above consumed that yield without letting any other task run, so it is repeated here.
@@ -378,7 +380,7 @@ mod tests {
                 tokio::task::yield_now().await;
                 seen.load(Ordering::SeqCst)
             };
-            match begin(flush) {
+            match poll_once(flush) {
                 Ok(_) => panic!("the future should be pending"),
                 Err(rest) => assert!(rest.await, "the future resumed before the other task ran"),
             }
@@ -387,6 +389,6 @@ mod tests {
 
     #[test]
     fn a_ready_future_completes_immediately() {
-        assert_eq!(begin(async { 1 }).ok(), Some(1));
+        assert_eq!(poll_once(async { 1 }).ok(), Some(1));
     }
 }

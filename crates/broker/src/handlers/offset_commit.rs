@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use klamm_cluster::image::MetadataImage;
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
 use klamm_protocol::messages::offset_commit::{
@@ -28,29 +28,29 @@ use klamm_protocol::messages::offset_commit::{
 };
 use klamm_protocol::wire::WireStr;
 
-use super::context::Context;
+use super::context::RequestContext;
 use klamm_host::Host;
 
 /// The first version that identifies topics by id.
 const TOPIC_ID_VERSION_MIN: i16 = 10;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     mut request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
-    let all = request.topics.clone();
-    let refused = take_unknown(&cx.broker.image.load(), &mut request, cx.version);
+    let requested = request.topics.clone();
+    let rejected = take_unknown(&cx.broker.image.load(), &mut request, cx.version);
     if request.topics.is_empty() {
-        return in_order(&all, refused);
+        return merge_by_topic(&requested, rejected);
     }
     let group_id = request.group_id.clone();
-    let question = questions::offset_commit(request, cx.version);
-    let mut answered = refused;
-    match cx.broker.coordinators.groups.ask(&group_id, question).await {
-        Ok(response) => answered.extend(response.topics),
-        Err(error) => answered = all.iter().map(|topic| failed(topic, error)).collect(),
+    let command = requests::offset_commit(request, cx.version);
+    let mut results = rejected;
+    match cx.broker.coordinators.groups.call(&group_id, command).await {
+        Ok(response) => results.extend(response.topics),
+        Err(error) => results = requested.iter().map(|topic| failed(topic, error)).collect(),
     }
-    in_order(&all, answered)
+    merge_by_topic(&requested, results)
 }
 
 /// Fills in the name and id of every topic, and removes unknown topics and partitions from the request.
@@ -60,32 +60,32 @@ fn take_unknown(
     request: &mut OffsetCommitRequest,
     version: i16,
 ) -> Vec<OffsetCommitResponseTopic> {
-    let mut refused = Vec::new();
+    let mut rejected = Vec::new();
     request.topics.retain_mut(|topic| {
         let (known, error) = match version {
             ..TOPIC_ID_VERSION_MIN => (image.topic_by_name(&topic.name), ErrorCode::UnknownTopicOrPartition),
             _ => (image.topic(TopicId(topic.topic_id)), ErrorCode::UnknownTopicId),
         };
         let Some(known) = known else {
-            refused.push(failed(topic, error));
+            rejected.push(failed(topic, error));
             return false;
         };
         topic.topic_id = known.id.0;
         topic.name = WireStr::from(known.name.to_string());
         let mut missing = OffsetCommitRequestTopic { partitions: Vec::new(), ..topic.clone() };
         topic.partitions.retain(|partition| {
-            let is_there = known.partitions.contains_key(&PartitionIndex(partition.partition_index));
-            if !is_there {
+            let exists = known.partitions.contains_key(&PartitionIndex(partition.partition_index));
+            if !exists {
                 missing.partitions.push(partition.clone());
             }
-            is_there
+            exists
         });
         if !missing.partitions.is_empty() {
-            refused.push(failed(&missing, ErrorCode::UnknownTopicOrPartition));
+            rejected.push(failed(&missing, ErrorCode::UnknownTopicOrPartition));
         }
         !topic.partitions.is_empty()
     });
-    refused
+    rejected
 }
 
 fn failed(topic: &OffsetCommitRequestTopic, error: ErrorCode) -> OffsetCommitResponseTopic {
@@ -107,20 +107,20 @@ fn failed(topic: &OffsetCommitRequestTopic, error: ErrorCode) -> OffsetCommitRes
 
 /// Merges the results so that each topic appears once, identified by name or by id as in the request. A map
 /// is used because a request may list millions of topics.
-fn in_order(
-    asked: &[OffsetCommitRequestTopic],
-    answered: Vec<OffsetCommitResponseTopic>,
+fn merge_by_topic(
+    requested: &[OffsetCommitRequestTopic],
+    results: Vec<OffsetCommitResponseTopic>,
 ) -> OffsetCommitResponse {
-    let mut topics: Vec<OffsetCommitResponseTopic> = Vec::with_capacity(asked.len());
-    let mut places = BTreeMap::<(WireStr, Uuid), usize>::new();
-    for mut answer in answered {
+    let mut topics: Vec<OffsetCommitResponseTopic> = Vec::with_capacity(requested.len());
+    let mut positions = BTreeMap::<(WireStr, Uuid), usize>::new();
+    for mut result in results {
         // A result without a name is for an unknown topic id.
-        let id = if answer.name.is_empty() { answer.topic_id } else { Uuid::ZERO };
-        match places.entry((answer.name.clone(), id)) {
-            Entry::Occupied(place) => topics[*place.get()].partitions.append(&mut answer.partitions),
-            Entry::Vacant(place) => {
-                place.insert(topics.len());
-                topics.push(answer);
+        let id = if result.name.is_empty() { result.topic_id } else { Uuid::ZERO };
+        match positions.entry((result.name.clone(), id)) {
+            Entry::Occupied(position) => topics[*position.get()].partitions.append(&mut result.partitions),
+            Entry::Vacant(position) => {
+                position.insert(topics.len());
+                topics.push(result);
             }
         }
     }

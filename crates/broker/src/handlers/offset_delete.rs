@@ -4,36 +4,37 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use klamm_cluster::image::MetadataImage;
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::PartitionIndex;
 use klamm_protocol::messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteResponse};
 use klamm_protocol::messages::offset_delete::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic};
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::context::Context;
+use super::context::RequestContext;
 use klamm_host::Host;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     mut request: OffsetDeleteRequest,
 ) -> OffsetDeleteResponse {
     let unknown = take_unknown(&cx.broker.image.load(), &mut request);
     let group_id = request.group_id.clone();
-    let answer = cx.broker.coordinators.groups.ask(&group_id, questions::offset_delete(request)).await;
-    let mut response = answer
+    let result = cx.broker.coordinators.groups.call(&group_id, requests::offset_delete(request)).await;
+    let mut response = result
         .unwrap_or_else(|error| OffsetDeleteResponse { error_code: error.code(), ..Default::default() });
     if response.error_code == ErrorCode::None.code() {
         // A request may name millions of topics, so they are indexed instead of searched.
-        let places = response.topics.iter().enumerate().map(|(place, topic)| (topic.name.clone(), place));
-        let mut places: BTreeMap<_, _> = places.collect_ordered();
+        let positions =
+            response.topics.iter().enumerate().map(|(position, topic)| (topic.name.clone(), position));
+        let mut positions: BTreeMap<_, _> = positions.collect_ordered();
         for topic in unknown {
-            match places.entry(topic.name.clone()) {
-                Entry::Occupied(place) => {
-                    response.topics[*place.get()].partitions.extend(topic.partitions);
+            match positions.entry(topic.name.clone()) {
+                Entry::Occupied(entry) => {
+                    response.topics[*entry.get()].partitions.extend(topic.partitions);
                 }
-                Entry::Vacant(place) => {
-                    place.insert(response.topics.len());
+                Entry::Vacant(entry) => {
+                    entry.insert(response.topics.len());
                     response.topics.push(topic);
                 }
             }
@@ -49,9 +50,9 @@ fn take_unknown(image: &MetadataImage, request: &mut OffsetDeleteRequest) -> Vec
         let known = image.topic_by_name(&topic.name);
         let is_known =
             |index: i32| known.is_some_and(|known| known.partitions.contains_key(&PartitionIndex(index)));
-        let (there, missing): (Vec<_>, Vec<_>) =
+        let (existing, missing): (Vec<_>, Vec<_>) =
             topic.partitions.drain(..).partition(|partition| is_known(partition.partition_index));
-        topic.partitions = there;
+        topic.partitions = existing;
         if !missing.is_empty() {
             let failed = |index| OffsetDeleteResponsePartition {
                 partition_index: index,

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_cluster::image::MetadataImage;
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{TopicId, Uuid};
 use klamm_protocol::messages::offset_fetch::{
@@ -28,7 +28,7 @@ use klamm_protocol::messages::offset_fetch::{
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
 
-use super::context::Context;
+use super::context::RequestContext;
 use crate::broker::Broker;
 use klamm_host::Host;
 
@@ -39,13 +39,16 @@ const TOPIC_ID_VERSION_MIN: i16 = 10;
 /// The first version with a group-level error code. Older versions report the error for each partition.
 const GROUP_ERROR_VERSION_MIN: i16 = 2;
 
-pub(super) async fn handle<H: Host>(cx: Context<H>, request: OffsetFetchRequest) -> OffsetFetchResponse {
+pub(super) async fn handle<H: Host>(
+    cx: RequestContext<H>,
+    request: OffsetFetchRequest,
+) -> OffsetFetchResponse {
     let version = cx.version;
     let wants_all = match version {
         GROUPS_VERSION_MIN.. => request.groups.iter().any(|group| group.topics.is_none()),
         _ => request.topics.is_none(),
     };
-    let _turn = if wants_all { Some(cx.take_turn().await) } else { None };
+    let _permit = if wants_all { Some(cx.acquire_response_permit().await) } else { None };
     let stable_since = request.require_stable.then(|| cx.broker.host.mono());
     if version >= GROUPS_VERSION_MIN {
         let mut groups = Vec::with_capacity(request.groups.len());
@@ -60,9 +63,9 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: OffsetFetchRequest)
         }
         return OffsetFetchResponse { groups, ..Default::default() };
     }
-    let group = of_one_group(request.group_id, request.topics);
-    let answered = fetch(&cx.broker, group, stable_since, version).await;
-    for_one_group(answered)
+    let group = from_single_group_request(request.group_id, request.topics);
+    let response = fetch(&cx.broker, group, stable_since, version).await;
+    to_single_group_response(response)
 }
 
 /// Fetches the offsets of one group. `stable_since` is the request's arrival time if it requires stable
@@ -73,48 +76,48 @@ async fn fetch<H: Host>(
     stable_since: Option<MonoMs>,
     version: i16,
 ) -> OffsetFetchResponseGroup {
-    keep_first_mentions(&mut group);
-    let asked = group.clone();
-    let refused = match version {
+    dedup_partitions(&mut group);
+    let requested = group.clone();
+    let unknown_topics = match version {
         TOPIC_ID_VERSION_MIN.. => take_unknown(&broker.image.load(), &mut group),
         _ => Vec::new(),
     };
     let group_id = group.group_id.clone();
     // A deposed coordinator's offsets would make a transactional application process records a second time.
     if let Some(since) = stable_since
-        && let Some(shard) = broker.coordinators.groups.of_key(&group_id)
+        && let Some(shard) = broker.coordinators.groups.shard_for_key(&group_id)
         && !broker.confirm_leadership(shard.partition(), since).await
     {
-        return failed(asked, ErrorCode::NotCoordinator, version);
+        return failed(requested, ErrorCode::NotCoordinator, version);
     }
-    let question = questions::offset_fetch(group, stable_since.is_some());
-    let mut answered = match broker.coordinators.groups.ask(&group_id, question).await {
-        Ok(answered) => answered,
-        Err(error) => return failed(asked, error, version),
+    let request = requests::offset_fetch(group, stable_since.is_some());
+    let mut response = match broker.coordinators.groups.call(&group_id, request).await {
+        Ok(response) => response,
+        Err(error) => return failed(requested, error, version),
     };
-    if let Err(error) = ErrorCode::check(answered.error_code) {
-        return failed(asked, error, version);
+    if let Err(error) = ErrorCode::check(response.error_code) {
+        return failed(requested, error, version);
     }
     if version >= TOPIC_ID_VERSION_MIN {
         let image = broker.image.load();
-        for topic in answered.topics.iter_mut().filter(|topic| topic.topic_id == Uuid::ZERO) {
+        for topic in response.topics.iter_mut().filter(|topic| topic.topic_id == Uuid::ZERO) {
             topic.topic_id = image.topic_by_name(&topic.name).map_or(Uuid::ZERO, |known| known.id.0);
         }
         // These versions cannot represent a topic that has no id.
-        answered.topics.retain(|topic| topic.topic_id != Uuid::ZERO);
+        response.topics.retain(|topic| topic.topic_id != Uuid::ZERO);
     }
-    answered.topics.extend(refused);
-    answered
+    response.topics.extend(unknown_topics);
+    response
 }
 
 /// Removes repeated partitions. Offset metadata can be large, so each partition is returned only once.
-fn keep_first_mentions(group: &mut OffsetFetchRequestGroup) {
+fn dedup_partitions(group: &mut OffsetFetchRequestGroup) {
     let mut seen = BTreeMap::<(WireStr, Uuid), BTreeSet<i32>>::new();
     for topics in group.topics.iter_mut() {
         topics.retain_mut(|topic| {
             let was_empty = topic.partition_indexes.is_empty();
-            let of_topic = seen.entry((topic.name.clone(), topic.topic_id)).or_default();
-            topic.partition_indexes.retain(|index| of_topic.insert(*index));
+            let seen_partitions = seen.entry((topic.name.clone(), topic.topic_id)).or_default();
+            topic.partition_indexes.retain(|index| seen_partitions.insert(*index));
             was_empty || !topic.partition_indexes.is_empty()
         });
     }
@@ -125,7 +128,7 @@ fn take_unknown(
     image: &MetadataImage,
     group: &mut OffsetFetchRequestGroup,
 ) -> Vec<OffsetFetchResponseTopics> {
-    let mut refused = Vec::new();
+    let mut unknown_topics = Vec::new();
     for topics in group.topics.iter_mut() {
         topics.retain_mut(|topic| match image.topic(TopicId(topic.topic_id)) {
             Some(known) => {
@@ -133,12 +136,12 @@ fn take_unknown(
                 true
             }
             None => {
-                refused.push(failed_topic(topic, ErrorCode::UnknownTopicId));
+                unknown_topics.push(failed_topic(topic, ErrorCode::UnknownTopicId));
                 false
             }
         });
     }
-    refused
+    unknown_topics
 }
 
 fn failed(group: OffsetFetchRequestGroup, error: ErrorCode, version: i16) -> OffsetFetchResponseGroup {
@@ -172,7 +175,7 @@ fn failed_topic(topic: &OffsetFetchRequestTopics, error: ErrorCode) -> OffsetFet
 }
 
 /// Converts a request older than version 8 to the per-group format of later versions.
-fn of_one_group(
+fn from_single_group_request(
     group_id: WireStr,
     topics: Option<Vec<klamm_protocol::messages::offset_fetch::OffsetFetchRequestTopic>>,
 ) -> OffsetFetchRequestGroup {
@@ -190,7 +193,7 @@ fn of_one_group(
     }
 }
 
-fn for_one_group(group: OffsetFetchResponseGroup) -> OffsetFetchResponse {
+fn to_single_group_response(group: OffsetFetchResponseGroup) -> OffsetFetchResponse {
     let partition = |partition: OffsetFetchResponsePartitions| OffsetFetchResponsePartition {
         partition_index: partition.partition_index,
         committed_offset: partition.committed_offset,

@@ -11,13 +11,13 @@ use klamm_protocol::messages::offset_for_leader_epoch::{
     OffsetForLeaderTopicResult,
 };
 
-use super::context::Context;
+use super::context::RequestContext;
 use klamm_host::Host;
-use klamm_storage::partition::registry::{Missing, TopicIndex};
+use klamm_storage::partition::registry::{PartitionUnavailable, TopicIndex};
 use klamm_storage::read::plan::check_leader_epoch;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
     let index = cx.broker.topics.load();
@@ -37,25 +37,25 @@ pub(super) async fn handle<H: Host>(
     OffsetForLeaderEpochResponse { topics, ..Default::default() }
 }
 
-fn look_up(index: &TopicIndex, topic: &str, wanted: &OffsetForLeaderPartition) -> EpochEndOffset {
-    let found = index
+fn look_up(index: &TopicIndex, topic: &str, requested: &OffsetForLeaderPartition) -> EpochEndOffset {
+    let lookup = index
         .by_name(topic)
-        .ok_or(Missing::Unknown)
-        .and_then(|topic| topic.partition(PartitionIndex(wanted.partition)));
+        .ok_or(PartitionUnavailable::Unknown)
+        .and_then(|topic| topic.partition(PartitionIndex(requested.partition)));
     let mut end = EpochEndOffset {
-        partition: wanted.partition,
+        partition: requested.partition,
         leader_epoch: -1,
         end_offset: -1,
         ..Default::default()
     };
-    let error = match found {
+    let error = match lookup {
         Err(missing) => missing.error_code(),
-        Ok(partition) => match check_leader_epoch(&partition, wanted.current_leader_epoch) {
+        Ok(partition) => match check_leader_epoch(&partition, requested.current_leader_epoch) {
             Err(error) => error,
             Ok(()) => {
-                let known = partition.view.end_offset_for_epoch(LeaderEpoch(wanted.leader_epoch));
-                end.leader_epoch = known.leader_epoch.0;
-                end.end_offset = known.end_offset.0;
+                let epoch_end = partition.view.end_offset_for_epoch(LeaderEpoch(requested.leader_epoch));
+                end.leader_epoch = epoch_end.leader_epoch.0;
+                end.end_offset = epoch_end.end_offset.0;
                 ErrorCode::None
             }
         },

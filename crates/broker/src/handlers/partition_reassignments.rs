@@ -3,7 +3,7 @@
 //! The controller handles the changes. Version 1 adds a flag that says whether the replication factor may
 //! change (KIP-860).
 
-use klamm_cluster::controller::{ReassignPartitions, questions};
+use klamm_cluster::controller::{ReassignPartitions, requests};
 use klamm_cluster::image::{PartitionImage, TopicImage};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, PartitionIndex};
@@ -28,12 +28,12 @@ pub(super) async fn alter<H: Host>(
     for topic in &request.topics {
         partitions.extend(topic.partitions.iter().map(|partition| {
             let nodes = |ids: &Vec<i32>| ids.iter().copied().map(NodeId).collect();
-            let named = (topic.name.to_string(), PartitionIndex(partition.partition_index));
-            (named, partition.replicas.as_ref().map(nodes))
+            let topic_partition = (topic.name.to_string(), PartitionIndex(partition.partition_index));
+            (topic_partition, partition.replicas.as_ref().map(nodes))
         }));
     }
-    let command = ReassignPartitions { partitions, may_change_factor: allow_replication_factor_change };
-    let Ok(results) = cx.controller.ask(questions::reassign_partitions(command)).await else {
+    let command = ReassignPartitions { partitions, allow_replication_factor_change };
+    let Ok(results) = cx.controller.call(requests::reassign_partitions(command)).await else {
         return AlterPartitionReassignmentsResponse {
             allow_replication_factor_change,
             error_code: ErrorCode::KafkaStorageError.code(),
@@ -67,21 +67,21 @@ pub(super) async fn list<H: Host>(
     cx: AdminContext<H>,
     request: ListPartitionReassignmentsRequest,
 ) -> ListPartitionReassignmentsResponse {
-    let is_asked = |topic: &TopicImage, index: &PartitionIndex| match &request.topics {
+    let is_requested = |topic: &TopicImage, index: &PartitionIndex| match &request.topics {
         None => true,
-        Some(topics) => topics
-            .iter()
-            .any(|asked| *asked.name == *topic.name && asked.partition_indexes.contains(&index.0)),
+        Some(topics) => topics.iter().any(|requested| {
+            *requested.name == *topic.name && requested.partition_indexes.contains(&index.0)
+        }),
     };
     let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect();
-    let is_moving = |partition: &PartitionImage| {
+    let is_reassigning = |partition: &PartitionImage| {
         !(partition.adding_replicas.is_empty() && partition.removing_replicas.is_empty())
     };
     let ongoing = |topic: &TopicImage| {
         let partitions = topic
             .partitions
             .iter()
-            .filter(|(index, partition)| is_moving(partition) && is_asked(topic, index));
+            .filter(|(index, partition)| is_reassigning(partition) && is_requested(topic, index));
         let partitions = partitions.map(|(index, partition)| OngoingPartitionReassignment {
             partition_index: index.0,
             replicas: ids(&partition.replicas),

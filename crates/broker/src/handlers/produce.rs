@@ -48,20 +48,20 @@ use klamm_protocol::records::{
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::{Records, WireStr};
 
-use super::context::{ConnectionContext, Context};
+use super::context::{ConnectionContext, RequestContext};
 use super::leader_hints;
 use crate::broker::Broker;
 use crate::request::slots::Slots;
-use crate::request::{self, CloseReason, Frame, Meta, Response};
+use crate::request::{self, CloseReason, Frame, RequestMeta, Response};
 use crate::security::authorization;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dir::DirState;
 use klamm_storage::partition::acks::AppendOwner;
-use klamm_storage::partition::registry::{Missing, Topic};
+use klamm_storage::partition::registry::{PartitionUnavailable, Topic};
 use klamm_storage::partition::waker::{Completion, ProduceWaker};
-use klamm_storage::partition::{Append, AppendFailure, AppendGroup, AppendResult, Partition, Ticket};
+use klamm_storage::partition::{AppendFailure, AppendGroup, AppendOutcome, AppendResult, Partition, Ticket};
 
-use growth::{FREE_GROWTH_BYTES, Growth};
+use growth::{FREE_GROWTH_BYTES, RecompressionGrowth};
 pub(crate) use transactional::UnverifiedProduce;
 use transactional::may_begin;
 
@@ -69,7 +69,7 @@ use transactional::may_begin;
 const ADMIN_CLIENT_ID: &str = "__admin_client";
 /// The largest decompressed size of a batch that is validated on the connection's thread. This takes at most
 /// a millisecond (with gzip). Handing the work to another thread costs a twentieth of that.
-const HERE_BYTES_MAX: usize = 256 * 1024;
+const INLINE_BYTES_MAX: usize = 256 * 1024;
 /// The maximum number of per-record errors in one response. Further invalid batches get only a batch-level
 /// error.
 const RECORD_ERRORS_MAX: usize = ProduceReject::RECORD_ERRORS_MAX;
@@ -84,15 +84,15 @@ thread_local! {
 /// A produce request that is waiting for its appends to complete.
 #[derive(Debug)]
 pub(crate) struct ParkedProduce {
-    meta: Meta,
+    meta: RequestMeta,
     response: ProduceResponse,
-    waiting_count: u32,
+    pending_batch_count: u32,
 }
 
 /// The batches of all produce requests that arrived in one socket read.
 #[derive(Default)]
 pub(crate) struct ProduceGroup {
-    entries: Vec<Entry>,
+    entries: Vec<PendingBatch>,
     slots: Vec<u64>,
     /// The number of bytes by which recompression has enlarged the batches.
     growth_bytes: usize,
@@ -100,18 +100,18 @@ pub(crate) struct ProduceGroup {
     has_unacknowledged_failure: bool,
 }
 
-struct Entry {
+struct PendingBatch {
     partition: Arc<Partition>,
     batch: ValidatedBatch,
     ticket: Ticket,
 }
 
 /// The result of decoding and validating a produce request.
-pub(crate) enum Collected {
+pub(crate) enum ProduceOutcome {
     /// The batches were added to the group, and the response waits for their appends.
     Parked(ParkedProduce),
     /// The batches were added to the group, and the client expects no response (acks=0).
-    Unanswered(Meta),
+    NoResponse(RequestMeta),
     /// The transaction coordinator must verify the request first. Like every API other than Produce, this
     /// blocks later requests on the connection.
     Unverified(UnverifiedProduce),
@@ -122,29 +122,29 @@ pub(crate) enum Collected {
 /// Returns `None` and adds nothing if that would take too much CPU time. The caller must then use
 /// [`collect_offloaded`] before it handles any later request.
 pub(crate) fn collect<H: Host>(
-    cx: &Context<H>,
+    cx: &RequestContext<H>,
     group: &mut ProduceGroup,
     frame: Frame,
     slot: u64,
-) -> Result<Option<Collected>, CloseReason> {
-    collect_within(None, cx, group, frame, slot)
+) -> Result<Option<ProduceOutcome>, CloseReason> {
+    try_collect(None, cx, group, frame, slot)
 }
 
 /// Handles a request that [`collect`] declined, on the CPU pool so that no connection is delayed. `group`
 /// must be empty.
-pub(crate) async fn collect_aside<H: Host>(
-    cx: Context<H>,
+pub(crate) async fn collect_offloaded<H: Host>(
+    cx: RequestContext<H>,
     mut group: ProduceGroup,
     frame: Frame,
     slot: u64,
-) -> (ProduceGroup, Result<Collected, CloseReason>) {
+) -> (ProduceGroup, Result<ProduceOutcome, CloseReason>) {
     let cx = Arc::new(cx);
-    let mut growth = Growth::default();
+    let mut growth = RecompressionGrowth::default();
     loop {
-        let its_cx = cx.clone();
+        let job_cx = cx.clone();
         let frame = frame.clone();
         let work = move || {
-            let collected = collect_within(Some(&mut growth), &its_cx, &mut group, frame, slot);
+            let collected = try_collect(Some(&mut growth), &job_cx, &mut group, frame, slot);
             (growth, group, collected)
         };
         let collected;
@@ -160,31 +160,33 @@ pub(crate) async fn collect_aside<H: Host>(
 ///
 /// Returns `None` and adds nothing to the group if the request is too expensive for the connection's thread
 /// or, when offloaded, has to wait for memory.
-fn collect_within<H: Host>(
-    mut growth: Option<&mut Growth>,
-    cx: &Context<H>,
+fn try_collect<H: Host>(
+    mut growth: Option<&mut RecompressionGrowth>,
+    cx: &RequestContext<H>,
     group: &mut ProduceGroup,
     mut frame: Frame,
     slot: u64,
-) -> Result<Option<Collected>, CloseReason> {
+) -> Result<Option<ProduceOutcome>, CloseReason> {
     let broker = &cx.broker;
     let request: ProduceRequest = frame.decode()?;
     let meta = frame.meta();
-    let is_answered = request.acks != 0;
-    let slot = if is_answered { slot } else { NO_SLOT };
+    let expects_response = request.acks != 0;
+    let slot = if expects_response { slot } else { NO_SLOT };
     let may_write_internal = cx.client_id == ADMIN_CLIENT_ID;
     let are_acks_valid = (-1..=1).contains(&request.acks);
-    let may_transact =
-        cx.access.as_ref().map_or(Ok(()), |access| authorization::transactional_batches(access, &request));
+    let transaction_authorized = cx
+        .access
+        .as_ref()
+        .map_or(Ok(()), |access| authorization::check_transactional_batches(access, &request));
     let index = broker.topics.load();
     let first_entry = group.entries.len();
     let mut has_failed = false;
     let mut record_errors_left = RECORD_ERRORS_MAX;
-    let is_aside = growth.is_some();
-    let bytes_max = if is_aside { usize::MAX } else { HERE_BYTES_MAX };
-    let mut transaction = Transaction::default();
+    let is_offloaded = growth.is_some();
+    let bytes_max = if is_offloaded { usize::MAX } else { INLINE_BYTES_MAX };
+    let mut transaction = TransactionSummary::default();
     let mut responses = Vec::with_capacity(request.topic_data.len());
-    for (topic_place, data) in request.topic_data.into_iter().enumerate() {
+    for (topic_position, data) in request.topic_data.into_iter().enumerate() {
         let topic = match meta.version {
             ..13 => index.by_name(&data.name).ok_or(ErrorCode::UnknownTopicOrPartition),
             _ => index.by_id(TopicId(data.topic_id)).ok_or(ErrorCode::UnknownTopicId),
@@ -195,29 +197,29 @@ fn collect_within<H: Host>(
         });
         let topic = if are_acks_valid { topic } else { Err(ErrorCode::InvalidRequiredAcks) };
         let topic = match &cx.access {
-            Some(access) => may_transact
-                .and_then(|()| access.topic_by_either(Operation::Write, &data.name, data.topic_id))
+            Some(access) => transaction_authorized
+                .and_then(|()| access.topic_by_name_or_id(Operation::Write, &data.name, data.topic_id))
                 .and(topic),
             None => topic,
         };
         let mut partition_responses = Vec::with_capacity(data.partition_data.len());
-        for (partition_place, partition_data) in data.partition_data.into_iter().enumerate() {
+        for (partition_position, partition_data) in data.partition_data.into_iter().enumerate() {
             let mut response = failed(partition_data.index, ErrorCode::None);
             match topic {
                 Err(error) => response.error_code = error.code(),
-                Ok(_) if !is_aside && group.growth_bytes > FREE_GROWTH_BYTES => {
+                Ok(_) if !is_offloaded && group.growth_bytes > FREE_GROWTH_BYTES => {
                     group.entries.truncate(first_entry);
                     return Ok(None);
                 }
                 Ok(topic) => {
                     let sent_bytes = partition_data.records.as_ref().map_or(0, Records::len_bytes);
-                    let sent = Sent { acks: request.acks, version: meta.version };
-                    match accept(broker, bytes_max, topic, partition_data, sent) {
-                        Err(mut refused) => {
-                            refused.record_errors.truncate(record_errors_left);
-                            refused.record_errors.shrink_to_fit();
-                            record_errors_left -= refused.record_errors.len();
-                            refused.put_into(&mut response);
+                    let params = RequestParams { acks: request.acks, version: meta.version };
+                    match validate_partition_data(broker, bytes_max, topic, partition_data, params) {
+                        Err(mut rejection) => {
+                            rejection.record_errors.truncate(record_errors_left);
+                            rejection.record_errors.shrink_to_fit();
+                            record_errors_left -= rejection.record_errors.len();
+                            rejection.write_to(&mut response);
                         }
                         Ok(None) => {
                             group.entries.truncate(first_entry);
@@ -232,12 +234,13 @@ fn collect_within<H: Host>(
                                 return has_memory.map(|_| None);
                             }
                             response.log_start_offset = partition.view.limits().log_start.0;
-                            let place = (topic_place as u32, partition_place as u32);
+                            let position = (topic_position as u32, partition_position as u32);
                             let waits_for_commit = request.acks == -1;
                             let deadline = deadline(broker, request.timeout_ms);
-                            let ticket = Ticket { slot, place, waits_for_commit, deadline };
-                            let entry = Entry { partition, batch, ticket };
-                            transaction.note(broker, &entry, meta.version);
+                            let ticket =
+                                Ticket { slot, response_index: position, waits_for_commit, deadline };
+                            let entry = PendingBatch { partition, batch, ticket };
+                            transaction.add_batch(broker, &entry, meta.version);
                             group.entries.push(entry);
                         }
                     }
@@ -254,14 +257,14 @@ fn collect_within<H: Host>(
         });
     }
     if let Some(growth) = growth {
-        growth.tie_to(group.entries[first_entry..].iter_mut().map(|entry| &mut entry.batch));
+        growth.attach_to(group.entries[first_entry..].iter_mut().map(|entry| &mut entry.batch));
     }
     if let Some(error) = transaction.error(request.transactional_id.is_some()) {
         group.entries.truncate(first_entry);
         has_failed = true;
         let partitions = responses.iter_mut().flat_map(|topic| &mut topic.partition_responses);
         partitions.for_each(|response| *response = failed(response.index, error));
-    } else if let Transaction { producer: Some(producer), may_begin: true, .. } = transaction
+    } else if let TransactionSummary { producer: Some(producer), may_begin: true, .. } = transaction
         && let Some(transactional_id) = request.transactional_id
     {
         let entries = group.entries.drain(first_entry..).collect();
@@ -272,32 +275,32 @@ fn collect_within<H: Host>(
             entries,
             transactional_id,
             producer,
-            is_answered,
+            expects_response,
             has_failed,
         };
-        return Ok(Some(Collected::Unverified(produce)));
+        return Ok(Some(ProduceOutcome::Unverified(produce)));
     }
-    if !is_answered {
+    if !expects_response {
         group.has_unacknowledged_failure |= has_failed;
-        return Ok(Some(Collected::Unanswered(meta)));
+        return Ok(Some(ProduceOutcome::NoResponse(meta)));
     }
     let waiting_count = (group.entries.len() - first_entry) as u32;
     group.slots.push(slot);
     let response = ProduceResponse { responses, ..Default::default() };
-    Ok(Some(Collected::Parked(ParkedProduce { meta, response, waiting_count })))
+    Ok(Some(ProduceOutcome::Parked(ParkedProduce { meta, response, pending_batch_count: waiting_count })))
 }
 
 /// A summary of the transactional batches in one request.
 #[derive(Default)]
-struct Transaction {
+struct TransactionSummary {
     producer: Option<Producer>,
     has_several_producers: bool,
     /// Whether any batch may be the first of its transaction in its partition.
     may_begin: bool,
 }
 
-impl Transaction {
-    fn note<H: Host>(&mut self, broker: &Broker<H>, entry: &Entry, version: i16) {
+impl TransactionSummary {
+    fn add_batch<H: Host>(&mut self, broker: &Broker<H>, entry: &PendingBatch, version: i16) {
         let header = &entry.batch.header;
         if !header.attributes.is_transactional() {
             return;
@@ -319,30 +322,31 @@ impl Transaction {
 }
 
 /// The reason why a partition's data was rejected before it reached the log.
-struct Refused {
+struct PartitionRejection {
     code: ErrorCode,
     log_start_offset: i64,
     message: Option<String>,
     record_errors: Vec<(i32, String)>,
 }
 
-impl From<ErrorCode> for Refused {
+impl From<ErrorCode> for PartitionRejection {
     fn from(code: ErrorCode) -> Self {
         Self { code, log_start_offset: -1, message: None, record_errors: Vec::new() }
     }
 }
 
-impl From<ProduceReject> for Refused {
+impl From<ProduceReject> for PartitionRejection {
     fn from(reject: ProduceReject) -> Self {
         let code = reject.error_code();
         Self { message: Some(reject.message), record_errors: reject.record_errors, ..Self::from(code) }
     }
 }
 
-impl Refused {
-    fn put_into(self, response: &mut PartitionProduceResponse) {
+impl PartitionRejection {
+    fn write_to(self, response: &mut PartitionProduceResponse) {
         response.error_code = self.code.code();
-        response.log_start_offset = if tells_log_start(self.code) { self.log_start_offset } else { -1 };
+        response.log_start_offset =
+            if includes_log_start_offset(self.code) { self.log_start_offset } else { -1 };
         response.error_message = self.message.map(WireStr::from);
         response.record_errors = self
             .record_errors
@@ -358,7 +362,7 @@ impl Refused {
 
 /// The parameters of the request that carried a batch.
 #[derive(Clone, Copy)]
-struct Sent {
+struct RequestParams {
     acks: i16,
     version: i16,
 }
@@ -378,14 +382,14 @@ fn deadline<H: Host>(broker: &Broker<H>, timeout_ms: i32) -> MonoMs {
 ///
 /// Returns `None` if the batch decompresses to more than `bytes_max`, or if it is larger than that and has to
 /// be recompressed.
-fn accept<H: Host>(
+fn validate_partition_data<H: Host>(
     broker: &Broker<H>,
     bytes_max: usize,
     topic: &Topic,
     data: PartitionProduceData,
-    Sent { acks, version }: Sent,
-) -> Result<Option<(Arc<Partition>, ValidatedBatch)>, Refused> {
-    let partition = topic.partition(PartitionIndex(data.index)).map_err(Missing::error_code)?;
+    RequestParams { acks, version }: RequestParams,
+) -> Result<Option<(Arc<Partition>, ValidatedBatch)>, PartitionRejection> {
+    let partition = topic.partition(PartitionIndex(data.index)).map_err(PartitionUnavailable::error_code)?;
     if acks == -1 && !partition.has_enough_in_sync() {
         return Err(ErrorCode::NotEnoughReplicas.into());
     }
@@ -394,7 +398,7 @@ fn accept<H: Host>(
         Some(Records::External { .. }) | None => bytes::Bytes::new(),
     };
     let mut rules = topic.produce_rules(broker.host.wall(), version);
-    if records.len() > bytes_max && is_compressed_here(&records, &rules) {
+    if records.len() > bytes_max && needs_recompression(&records, &rules) {
         return Ok(None);
     }
     let is_limited = bytes_max < rules.decompressed_bytes_max;
@@ -404,13 +408,13 @@ fn accept<H: Host>(
         Err(reject) if is_limited && reject.kind == ProduceRejectKind::DecompressedTooLarge => Ok(None),
         Err(reject) => {
             let log_start_offset = partition.view.limits().log_start.0;
-            Err(Refused { log_start_offset, ..Refused::from(reject) })
+            Err(PartitionRejection { log_start_offset, ..PartitionRejection::from(reject) })
         }
     }
 }
 
 /// Returns whether the topic stores batches with a different codec than the producer used.
-fn is_compressed_here(records: &[u8], rules: &ProduceRules) -> bool {
+fn needs_recompression(records: &[u8], rules: &ProduceRules) -> bool {
     let sent = BatchHeader::parse(records).ok().and_then(|header| header.attributes.compression().ok());
     matches!((rules.compression, sent), (TopicCompression::To(stored, _), Some(sent)) if stored != sent)
 }
@@ -437,25 +441,25 @@ pub(crate) fn append<H: Host>(
         entries.sort_by_key(|entry| (entry.partition.topic_id, entry.partition.index));
     }
     let owner: Arc<dyn AppendOwner> = waker.clone();
-    let mut rest = entries.drain(..).peekable();
-    while let Some(first) = rest.next() {
+    let mut remaining = entries.drain(..).peekable();
+    while let Some(first) = remaining.next() {
         let partition = first.partition;
-        let mut part = AppendGroup {
+        let mut append_group = AppendGroup {
             batches: vec![first.batch],
             tickets: vec![first.ticket],
             origin: AppendOrigin::Client,
         };
-        while let Some(next) = rest.next_if(|entry| Arc::ptr_eq(&entry.partition, &partition)) {
-            part.batches.push(next.batch);
-            part.tickets.push(next.ticket);
+        while let Some(next) = remaining.next_if(|entry| Arc::ptr_eq(&entry.partition, &partition)) {
+            append_group.batches.push(next.batch);
+            append_group.tickets.push(next.ticket);
         }
-        broker.metrics.note_batches(&part.batches);
-        let tickets = part.tickets.clone();
-        match partition.append(&broker.host, part, &owner) {
-            Append::Queued => {}
-            Append::Done(results) => {
+        broker.metrics.record_batches(&append_group.batches);
+        let tickets = append_group.tickets.clone();
+        match partition.append(&broker.host, append_group, &owner) {
+            AppendOutcome::Queued => {}
+            AppendOutcome::Done(results) => {
                 if results.iter().any(Option::is_none) {
-                    let dir = partition.want_commit(&broker.host);
+                    let dir = partition.request_commit(&broker.host);
                     if !uncommitted.iter().any(|known| Arc::ptr_eq(known, &dir)) {
                         uncommitted.push(dir);
                     }
@@ -463,16 +467,16 @@ pub(crate) fn append<H: Host>(
                 for (ticket, result) in tickets.into_iter().zip(results) {
                     let Some(result) = result else { continue };
                     has_unacknowledged_failure |= ticket.slot == NO_SLOT && result.is_err();
-                    fill(slots, ticket.slot, ticket.place, result);
+                    record_result(slots, ticket.slot, ticket.response_index, result);
                 }
             }
         }
     }
-    drop(rest);
+    drop(remaining);
     group.entries = entries;
     for slot in group.slots.drain(..) {
-        if slots.parked(slot).is_some_and(|parked| parked.waiting_count == 0) {
-            slots.answer(slot, |parked| parked.encode(cx))?;
+        if slots.parked(slot).is_some_and(|parked| parked.pending_batch_count == 0) {
+            slots.complete(slot, |parked| parked.encode(cx))?;
         }
     }
     if has_unacknowledged_failure { Err(CloseReason::UnacknowledgedFailure) } else { Ok(()) }
@@ -487,33 +491,38 @@ pub(crate) fn complete<H: Host>(
     if completion.slot == NO_SLOT {
         return completion.result.map(drop).map_err(|_| CloseReason::UnacknowledgedFailure);
     }
-    fill(slots, completion.slot, completion.place, completion.result);
-    if slots.parked(completion.slot).is_some_and(|parked| parked.waiting_count == 0) {
-        slots.answer(completion.slot, |parked| parked.encode(cx))?;
+    record_result(slots, completion.slot, completion.response_index, completion.result);
+    if slots.parked(completion.slot).is_some_and(|parked| parked.pending_batch_count == 0) {
+        slots.complete(completion.slot, |parked| parked.encode(cx))?;
     }
     Ok(())
 }
 
-fn fill(slots: &mut Slots<ParkedProduce, Response>, slot: u64, place: (u32, u32), result: AppendResult) {
+fn record_result(
+    slots: &mut Slots<ParkedProduce, Response>,
+    slot: u64,
+    position: (u32, u32),
+    result: AppendResult,
+) {
     let Some(parked) = slots.parked(slot) else { return };
-    let topic = place.0 as usize;
-    let partition = place.1 as usize;
+    let topic = position.0 as usize;
+    let partition = position.1 as usize;
     let response = &mut parked.response.responses[topic].partition_responses[partition];
-    parked.waiting_count -= 1;
-    put_result(response, result);
+    parked.pending_batch_count -= 1;
+    write_result(response, result);
 }
 
-fn put_result(response: &mut PartitionProduceResponse, result: AppendResult) {
+fn write_result(response: &mut PartitionProduceResponse, result: AppendResult) {
     match result {
-        Ok(placed) => {
-            response.base_offset = placed.base_offset.0;
-            response.log_append_time_ms = placed.log_append_time_ms;
-            response.log_start_offset = placed.log_start_offset.0;
+        Ok(appended) => {
+            response.base_offset = appended.base_offset.0;
+            response.log_append_time_ms = appended.log_append_time_ms;
+            response.log_start_offset = appended.log_start_offset.0;
         }
         Err(error) => {
             let code = error_code(&error);
             response.error_code = code.code();
-            if !tells_log_start(code) {
+            if !includes_log_start_offset(code) {
                 response.log_start_offset = -1;
             }
             if code != ErrorCode::KafkaStorageError {
@@ -541,7 +550,7 @@ impl ParkedProduce {
 
 /// Returns whether a response with this error includes the log start offset. As in Kafka, it is omitted for
 /// errors about a batch's size and for errors that mean the log may no longer belong to the partition.
-fn tells_log_start(error: ErrorCode) -> bool {
+fn includes_log_start_offset(error: ErrorCode) -> bool {
     !matches!(
         error,
         ErrorCode::UnknownTopicOrPartition

@@ -13,62 +13,65 @@ use klamm_replication::leader::ReplicaFetch;
 use crate::broker::Broker;
 use klamm_host::Host;
 use klamm_storage::partition::Partition;
-use klamm_storage::read::plan::{self, FetchKey, FetchWanted, check_leader_epoch};
+use klamm_storage::read::plan::{self, FetchKey, FetchParams, check_leader_epoch};
 
 /// The broker epoch of a follower that does not send one.
 const NO_EPOCH: BrokerEpoch = BrokerEpoch(-1);
 
 /// Records the fetch offsets of follower `node`. Returns the errors of rejected partitions, keyed by their
 /// index in `wanted`.
-pub(super) fn note<H: Host>(
+pub(super) fn record_positions<H: Host>(
     broker: &Arc<Broker<H>>,
     node: NodeId,
     epoch: BrokerEpoch,
-    wanted: &[(FetchKey, FetchWanted)],
+    wanted: &[(FetchKey, FetchParams)],
     uses_topic_ids: bool,
 ) -> BTreeMap<usize, ErrorCode> {
     // ISR eligibility and the broker epoch must be read from the same image.
     let index = broker.topics.load();
     let image = broker.image.load();
-    let may_join = image.may_be_in_sync(node, Some(epoch));
+    let may_join = image.is_isr_eligible(node, Some(epoch));
     let is_stale = epoch != NO_EPOCH && image.broker(node).is_some_and(|known| known.epoch > epoch);
-    let mut refused = BTreeMap::new();
-    for (place, (key, want)) in wanted.iter().enumerate() {
+    let mut errors = BTreeMap::new();
+    for (position, (key, params)) in wanted.iter().enumerate() {
         let Ok(partition) = plan::find(&index, key, uses_topic_ids) else { continue };
-        if check_leader_epoch(&partition, want.current_leader_epoch).is_err() || !is_on_log(&partition, want)
+        if check_leader_epoch(&partition, params.current_leader_epoch).is_err()
+            || !is_on_log(&partition, params)
         {
             // The read path reports the reason in the response.
             continue;
         }
         if is_stale {
-            refused.insert(place, ErrorCode::NotLeaderOrFollower);
+            errors.insert(position, ErrorCode::NotLeaderOrFollower);
             continue;
         }
         let fetch = ReplicaFetch {
             node,
             broker_epoch: epoch,
-            offset: Offset(want.fetch_offset),
-            log_start: Offset(want.log_start_offset),
-            may_join,
+            offset: Offset(params.fetch_offset),
+            log_start: Offset(params.log_start_offset),
+            is_isr_eligible: may_join,
         };
-        match partition.replica_fetched(broker.host.mono(), fetch) {
+        match partition.on_follower_fetch(broker.host.mono(), fetch) {
             Ok(false) => {}
-            Ok(true) => broker.isr_changes.leave(partition),
+            Ok(true) => broker.isr_changes.push(partition),
             Err(error) => {
-                refused.insert(place, error);
+                errors.insert(position, error);
             }
         }
     }
-    refused
+    errors
 }
 
 /// Returns `false` if the log does not contain the fetch offset, or contains it in a different leader epoch.
-fn is_on_log(partition: &Partition, want: &FetchWanted) -> bool {
+fn is_on_log(partition: &Partition, params: &FetchParams) -> bool {
     let limits = partition.view.limits();
-    let is_there = (limits.log_start.0..=limits.end.offset.0).contains(&want.fetch_offset);
-    if want.last_fetched_epoch < 0 {
-        return is_there;
+    let is_in_range = (limits.log_start.0..=limits.end.offset.0).contains(&params.fetch_offset);
+    if params.last_fetched_epoch < 0 {
+        return is_in_range;
     }
-    let known = partition.view.end_offset_for_epoch(LeaderEpoch(want.last_fetched_epoch));
-    is_there && known.leader_epoch.0 == want.last_fetched_epoch && known.end_offset.0 >= want.fetch_offset
+    let epoch_end = partition.view.end_offset_for_epoch(LeaderEpoch(params.last_fetched_epoch));
+    is_in_range
+        && epoch_end.leader_epoch.0 == params.last_fetched_epoch
+        && epoch_end.end_offset.0 >= params.fetch_offset
 }

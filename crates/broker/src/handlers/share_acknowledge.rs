@@ -19,34 +19,39 @@ use klamm_protocol::messages::share_acknowledge::{
     PartitionData, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgeTopicResponse,
 };
 
-use super::context::Context;
+use super::context::RequestContext;
 use super::leader_hints;
-use super::share_requests::{by_topic, member, said};
-use crate::request::told;
+use super::share_requests::{by_topic, member, take_acknowledgements};
+use crate::request::error_code_and_message;
 use crate::share::lookup;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     mut request: ShareAcknowledgeRequest,
 ) -> ShareAcknowledgeResponse {
     let broker = &cx.broker;
-    let in_session =
-        |member| broker.in_flight.sessions().advance(&member, request.share_session_epoch).map(|()| member);
+    let advance_session = |member| {
+        broker.share_partitions.sessions().advance(&member, request.share_session_epoch).map(|()| member)
+    };
     let member = match member(broker, request.group_id.as_deref(), request.member_id.as_deref())
-        .and_then(in_session)
+        .and_then(advance_session)
     {
         Ok(member) => member,
         Err(error) => return ShareAcknowledgeResponse { error_code: error.code(), ..Default::default() },
     };
     let rules = lookup::rules(broker, &member.group);
-    let results = said!(request).note(broker, cx.access.as_ref(), &member, rules).results().await;
-    let answers = results.into_iter().map(|(of @ (_, index), result)| {
-        let (error_code, error_message) = told(result);
-        (of, PartitionData { partition_index: index.0, error_code, error_message, ..Default::default() })
+    let results =
+        take_acknowledgements!(request).apply(broker, cx.access.as_ref(), &member, rules).results().await;
+    let partitions = results.into_iter().map(|(topic_partition @ (_, index), result)| {
+        let (error_code, error_message) = error_code_and_message(result);
+        (
+            topic_partition,
+            PartitionData { partition_index: index.0, error_code, error_message, ..Default::default() },
+        )
     });
     let mut response = ShareAcknowledgeResponse {
         acquisition_lock_timeout_ms: i32::try_from(rules.lock_duration_ms).unwrap_or(i32::MAX),
-        responses: by_topic(answers, |topic_id, partitions| ShareAcknowledgeTopicResponse {
+        responses: by_topic(partitions, |topic_id, partitions| ShareAcknowledgeTopicResponse {
             topic_id,
             partitions,
         }),

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use klamm_cluster::controller::ApiError;
-use klamm_coordinator::share_partition::{Acquired, Demand};
+use klamm_coordinator::share_partition::{AcquireLimits, Acquired};
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
@@ -26,96 +26,96 @@ use klamm_protocol::messages::share_fetch::{
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::Records;
 
-use super::context::Context;
+use super::context::RequestContext;
 use super::leader_hints;
-use super::share_requests::{by_topic, member, said};
+use super::share_requests::{by_topic, member, take_acknowledgements};
 use crate::broker::fetch_sessions::UNKNOWN_PARTITIONS_MAX;
 use crate::broker::share_partitions::sessions::{
-    INITIAL_EPOCH, Member, Resolved, SessionRequest, TopicPartition,
+    INITIAL_EPOCH, ResolvedSession, ShareMember, ShareSessionRequest, TopicPartition,
 };
-use crate::request::{Frame, Handled, Meta, told};
+use crate::request::{Frame, HandlerOutcome, RequestMeta, error_code_and_message};
 use crate::security::authorization::Guarded;
-use crate::share::acknowledge::Said;
-use crate::share::fetch::{Delivered, Fetched, Room, ShareFetch};
+use crate::share::acknowledge::RequestAcknowledgements;
+use crate::share::fetch::{DeliveredRecords, ShareFetch, ShareFetchLimits, ShareFetchResult};
 use crate::share::lookup;
 
 const BATCH_OPTIMIZED: i8 = 0;
 const RECORD_LIMIT: i8 = 1;
 
-pub(super) fn handle<H: Host>(cx: Context<H>, mut frame: Frame) -> Handled {
+pub(super) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> HandlerOutcome {
     let mut request: ShareFetchRequest = match frame.decode() {
         Ok(request) => request,
-        Err(reason) => return Handled::Close(reason),
+        Err(reason) => return HandlerOutcome::Close(reason),
     };
     let meta = frame.meta();
-    if let Some(Err(refusal)) = cx.access.clone().map(|access| request.guard(access)) {
-        return meta.reply(&refusal);
+    if let Some(Err(denied)) = cx.access.clone().map(|access| request.guard(access)) {
+        return meta.reply(&denied);
     }
-    let room = room(&cx, &request);
-    let refuse = move |error: ErrorCode| {
+    let limits = fetch_limits(&cx, &request);
+    let error_response = move |error: ErrorCode| {
         meta.reply(&ShareFetchResponse { error_code: error.code(), ..Default::default() })
     };
-    let (member, session, said) = match enter_session(&cx, request) {
+    let (member, session, acknowledgements) = match enter_session(&cx, request) {
         Ok(entered) => entered,
         Err(error @ ErrorCode::ShareSessionLimitReached) => {
-            return Handled::Later(Box::pin(async move {
-                cx.broker.host.sleep_until(room.deadline).await;
-                refuse(error)
+            return HandlerOutcome::Pending(Box::pin(async move {
+                cx.broker.host.sleep_until(limits.deadline).await;
+                error_response(error)
             }));
         }
-        Err(error) => return refuse(error),
+        Err(error) => return error_response(error),
     };
     let rules = lookup::rules(&cx.broker, &member.group);
     // Apply the acknowledgements before the first await, so that they take effect even if the member
     // disconnects right after its request.
-    let noted = said.note(&cx.broker, cx.access.as_ref(), &member, rules);
-    Handled::Later(Box::pin(async move {
-        let acknowledged = noted.results().await;
+    let pending_acks = acknowledgements.apply(&cx.broker, cx.access.as_ref(), &member, rules);
+    HandlerOutcome::Pending(Box::pin(async move {
+        let acknowledged = pending_acks.results().await;
         let fetch = ShareFetch {
             broker: &cx.broker,
             access: cx.access.as_ref(),
             account: &cx.account,
             member: &member,
             session: &session,
-            room,
+            limits,
         };
         let fetched = fetch.run(rules).await;
-        answer(&cx, meta, &session, acknowledged, fetched)
+        build_response(&cx, meta, &session, acknowledged, fetched)
     }))
 }
 
 /// Computes how much the request may acquire. All limits are applied here, including the quota, because every
 /// record that is locked must also be sent.
-fn room<H: Host>(cx: &Context<H>, request: &ShareFetchRequest) -> Room {
-    let not_negative = |number: i32| u64::try_from(number).unwrap_or(0);
-    let bytes_max = not_negative(request.max_bytes.min(cx.broker.config.fetch_max_bytes))
+fn fetch_limits<H: Host>(cx: &RequestContext<H>, request: &ShareFetchRequest) -> ShareFetchLimits {
+    let non_negative = |number: i32| u64::try_from(number).unwrap_or(0);
+    let bytes_max = non_negative(request.max_bytes.min(cx.broker.config.fetch_max_bytes))
         .min(cx.account.acquired_bytes_max(&cx.broker.host));
-    Room {
-        demand: Demand {
+    ShareFetchLimits {
+        demand: AcquireLimits {
             records_max: request.max_records.into(),
             is_strict: request.share_acquire_mode == RECORD_LIMIT,
             batch_size: request.batch_size.into(),
         },
-        bytes_min: not_negative(request.min_bytes).min(bytes_max),
+        bytes_min: non_negative(request.min_bytes).min(bytes_max),
         bytes_max,
-        deadline: cx.broker.host.mono().plus_ms(not_negative(request.max_wait_ms)),
+        deadline: cx.broker.host.mono().plus_ms(non_negative(request.max_wait_ms)),
     }
 }
 
 fn enter_session<H: Host>(
-    cx: &Context<H>,
+    cx: &RequestContext<H>,
     mut request: ShareFetchRequest,
-) -> Result<(Member, Resolved, Said), ErrorCode> {
+) -> Result<(ShareMember, ResolvedSession, RequestAcknowledgements), ErrorCode> {
     let broker = &cx.broker;
     let epoch = request.share_session_epoch;
     let member = member(broker, request.group_id.as_deref(), request.member_id.as_deref())?;
-    let mut said = said!(request);
-    let named = said.batches.keys().copied().collect_ordered();
-    said.batches.retain(|_, batches| !batches.is_empty());
+    let mut acknowledgements = take_acknowledgements!(request);
+    let named = acknowledgements.batches.keys().copied().collect_ordered();
+    acknowledgements.batches.retain(|_, batches| !batches.is_empty());
     let wants_records =
         [request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records] != [0; 4];
-    if said.is_renewal && wants_records
-        || epoch == INITIAL_EPOCH && !said.batches.is_empty()
+    if acknowledgements.is_renewal && wants_records
+        || epoch == INITIAL_EPOCH && !acknowledgements.batches.is_empty()
         || !matches!(request.share_acquire_mode, BATCH_OPTIMIZED | RECORD_LIMIT)
     {
         return Err(ErrorCode::InvalidRequest);
@@ -123,47 +123,52 @@ fn enter_session<H: Host>(
     let forgotten = request.forgotten_topics_data.iter().flat_map(|topic| {
         topic.partitions.iter().map(|index| (TopicId(topic.topic_id), PartitionIndex(*index)))
     });
-    let session_count_max = broker.layers.load().integer("group.share.max.share.sessions").unwrap_or(0);
-    let of_session = SessionRequest {
+    let session_count_max =
+        broker.config_layers.load().integer("group.share.max.share.sessions").unwrap_or(0);
+    let session_request = ShareSessionRequest {
         epoch,
-        connection: cx.share_sessions.id(&broker.in_flight),
-        named,
+        connection: cx.share_sessions.id(&broker.share_partitions),
+        requested: named,
         forgotten: forgotten.collect_ordered(),
         session_count_max: usize::try_from(session_count_max).unwrap_or(0),
         partition_count_max: broker.image.load().partition_count() + UNKNOWN_PARTITIONS_MAX,
     };
-    let session = broker.in_flight.sessions().fetch(&member, of_session)?;
-    Ok((member, session, said))
+    let session = broker.share_partitions.sessions().fetch(&member, session_request)?;
+    Ok((member, session, acknowledgements))
 }
 
 /// Builds the response. It includes only partitions that are new in the session or have acknowledgements,
 /// records or an error.
-fn answer<H: Host>(
-    cx: &Context<H>,
-    meta: Meta,
-    session: &Resolved,
+fn build_response<H: Host>(
+    cx: &RequestContext<H>,
+    meta: RequestMeta,
+    session: &ResolvedSession,
     acknowledged: Vec<(TopicPartition, Result<(), ApiError>)>,
-    mut fetched: Fetched,
-) -> Handled {
+    mut fetched: ShareFetchResult,
+) -> HandlerOutcome {
     let empty = |(_, index): &TopicPartition| PartitionData {
         partition_index: index.0,
         records: Some(Records::Inline(Bytes::new())),
         ..Default::default()
     };
-    let mut answers: BTreeMap<_, _> = session.joined.iter().map(|of| (*of, empty(of))).collect_ordered();
-    for (of, result) in acknowledged {
-        let data = answers.entry(of).or_insert_with_key(empty);
-        (data.acknowledge_error_code, data.acknowledge_error_message) = told(result);
+    let mut partitions: BTreeMap<_, _> = session
+        .added
+        .iter()
+        .map(|topic_partition| (*topic_partition, empty(topic_partition)))
+        .collect_ordered();
+    for (topic_partition, result) in acknowledged {
+        let data = partitions.entry(topic_partition).or_insert_with_key(empty);
+        (data.acknowledge_error_code, data.acknowledge_error_message) = error_code_and_message(result);
     }
-    for (of, error) in fetched.errors {
-        answers.entry(of).or_insert_with_key(empty).error_code = error.code();
+    for (topic_partition, error) in fetched.errors {
+        partitions.entry(topic_partition).or_insert_with_key(empty).error_code = error.code();
     }
     // The encoder consumes the regions in the order of the response.
-    fetched.delivered.sort_by_key(|(of, _)| *of);
+    fetched.delivered.sort_by_key(|(topic_partition, _)| *topic_partition);
     let mut regions = VecDeque::new();
     let mut bytes = 0;
-    for (of, Delivered { acquired, records, len_bytes }) in fetched.delivered {
-        let data = answers.entry(of).or_insert_with_key(empty);
+    for (topic_partition, DeliveredRecords { acquired, records, len_bytes }) in fetched.delivered {
+        let data = partitions.entry(topic_partition).or_insert_with_key(empty);
         data.acquired_records = acquired.into_iter().map(acquired_records).collect();
         data.records = Some(Records::External { len_bytes, tag: 0 });
         regions.push_back(records);
@@ -173,14 +178,14 @@ fn answer<H: Host>(
     let mut body = ShareFetchResponse {
         throttle_time_ms: cx.account.charge_acquired(bytes, cx.broker.host.mono()).cast_signed(),
         acquisition_lock_timeout_ms: i32::try_from(fetched.rules.lock_duration_ms).unwrap_or(i32::MAX),
-        responses: by_topic(answers, |topic_id, partitions| ShareFetchableTopicResponse {
+        responses: by_topic(partitions, |topic_id, partitions| ShareFetchableTopicResponse {
             topic_id,
             partitions,
         }),
         ..Default::default()
     };
     leader_hints::add_to_share_fetch(&cx.broker, &cx.listener_name, &mut body);
-    meta.encode_with(&body, |_| regions.pop_front()).map_or_else(Handled::Close, Handled::Reply)
+    meta.encode_with(&body, |_| regions.pop_front()).map_or_else(HandlerOutcome::Close, HandlerOutcome::Reply)
 }
 
 fn acquired_records(Acquired { offsets, delivery_count }: Acquired) -> AcquiredRecords {

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use klamm_coordinator::share_state::{Operated, Operation, Progress, ShareKey, ShareState};
+use klamm_coordinator::share_state::{Operation, OperationResult, Progress, ShareKey, ShareState};
 use klamm_host::Host;
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 use klamm_protocol::messages::{
@@ -21,10 +21,10 @@ use klamm_protocol::messages::{
 };
 use klamm_protocol::wire::Request;
 
-use super::context::Context;
+use super::context::RequestContext;
 use super::share_requests::by_topic;
 use crate::broker::share_partitions::sessions::TopicPartition;
-use crate::request::told;
+use crate::request::error_code_and_message;
 use crate::share::persister;
 use crate::transactions::chunks::in_chunks;
 
@@ -34,7 +34,7 @@ macro_rules! handlers {
     ($($api:ident::{$request:ident, $topic:ident}: |$requested:pat_param| $operation:expr,
         |$state:pat_param| { $($field:ident: $value:expr),* };)*) => {$(
         pub(super) async fn $api<H: Host>(
-            cx: Context<H>,
+            cx: RequestContext<H>,
             request: $api::$request,
         ) -> <$api::$request as Request>::Response {
             let mut operations = Vec::new();
@@ -46,7 +46,7 @@ macro_rules! handlers {
             }
             let outcomes = operate_all(&cx, (*request.group_id).into(), operations).await;
             let results = outcomes.into_iter().map(|(key @ (_, index), outcome)| {
-                let (error_code, error_message) = told(outcome.as_ref().map(|_| ()).map_err(Clone::clone));
+                let (error_code, error_message) = error_code_and_message(outcome.as_ref().map(|_| ()).map_err(Clone::clone));
                 let $state = outcome.unwrap_or_default();
                 (key, $api::PartitionResult { partition: index.0, error_code, error_message, $($field: $value),* })
             });
@@ -96,11 +96,11 @@ handlers! {
 /// Kafka can put several writes for one partition into a request. All of them are applied, and the
 /// partition's result is an error if any of them fails.
 async fn operate_all<H: Host>(
-    cx: &Context<H>,
+    cx: &RequestContext<H>,
     group: Arc<str>,
     mut operations: Vec<(TopicPartition, Operation)>,
-) -> BTreeMap<TopicPartition, Operated> {
-    let mut results = BTreeMap::<_, Operated>::new();
+) -> BTreeMap<TopicPartition, OperationResult> {
+    let mut results = BTreeMap::<_, OperationResult>::new();
     if group.is_empty() {
         return results;
     }
@@ -108,15 +108,17 @@ async fn operate_all<H: Host>(
     // runs.
     let epoch_of =
         |operation: &Operation| if let Operation::Read(epoch) = operation { Some(*epoch) } else { None };
-    operations.sort_by_key(|(of, operation)| (*of, std::cmp::Reverse(epoch_of(operation))));
-    operations.dedup_by(|next, first| next.0 == first.0 && matches!(next.1, Operation::Read(_)));
-    let operating = operations.into_iter().map(|(of @ (topic, partition), operation)| {
-        let key = ShareKey { group: group.clone(), topic, partition };
-        async move { (of, persister::operate_here(&cx.broker, key, operation).await) }
+    operations.sort_by_key(|(topic_partition, operation)| {
+        (*topic_partition, std::cmp::Reverse(epoch_of(operation)))
     });
-    for (of, operated) in in_chunks(operating).await {
-        if results.get(&of).is_none_or(Result::is_ok) {
-            results.insert(of, operated);
+    operations.dedup_by(|next, first| next.0 == first.0 && matches!(next.1, Operation::Read(_)));
+    let futures = operations.into_iter().map(|(topic_partition @ (topic, partition), operation)| {
+        let key = ShareKey { group: group.clone(), topic, partition };
+        async move { (topic_partition, persister::execute_locally(&cx.broker, key, operation).await) }
+    });
+    for (topic_partition, result) in in_chunks(futures).await {
+        if results.get(&topic_partition).is_none_or(Result::is_ok) {
+            results.insert(topic_partition, result);
         }
     }
     results

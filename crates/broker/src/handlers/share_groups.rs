@@ -7,9 +7,9 @@
 //! The errors are those of the group (see `klamm_coordinator::group::share`), NOT_COORDINATOR and
 //! COORDINATOR_LOAD_IN_PROGRESS.
 
-use klamm_coordinator::contract::Question;
+use klamm_coordinator::contract::CoordinatorRequest;
 use klamm_coordinator::group::share::is_served;
-use klamm_coordinator::group::{GroupCoordinator, questions};
+use klamm_coordinator::group::{GroupCoordinator, requests};
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::alter_share_group_offsets::{
@@ -25,39 +25,39 @@ use klamm_protocol::messages::share_group_heartbeat::{
     ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
 };
 
-use super::authorized;
-use super::context::Context;
-use super::coordinated::client;
+use super::authorized_operations;
+use super::context::RequestContext;
 use super::distinct::distinct_groups;
+use super::group_requests::client;
 
 pub(super) async fn heartbeat<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: ShareGroupHeartbeatRequest,
 ) -> ShareGroupHeartbeatResponse {
     let group_id = request.group_id.clone();
-    let question = questions::share_group_heartbeat(request, client(&cx));
-    let answer = ask(&cx, &group_id, ErrorCode::InvalidRequest, question).await;
-    answer.unwrap_or_else(|error| ShareGroupHeartbeatResponse {
+    let coordinator_request = requests::share_group_heartbeat(request, client(&cx));
+    let result = call_coordinator(&cx, &group_id, ErrorCode::InvalidRequest, coordinator_request).await;
+    result.unwrap_or_else(|error| ShareGroupHeartbeatResponse {
         error_code: error.code(),
         ..Default::default()
     })
 }
 
 pub(super) async fn describe<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: ShareGroupDescribeRequest,
 ) -> ShareGroupDescribeResponse {
     let mut groups = Vec::new();
     for group_id in distinct_groups(request.group_ids) {
-        let question = questions::share_group_describe(group_id.clone());
-        let answer = ask(&cx, &group_id, ErrorCode::InvalidGroupId, question).await;
-        let mut group = answer.unwrap_or_else(|error| DescribedGroup {
+        let coordinator_request = requests::share_group_describe(group_id.clone());
+        let result = call_coordinator(&cx, &group_id, ErrorCode::InvalidGroupId, coordinator_request).await;
+        let mut group = result.unwrap_or_else(|error| DescribedGroup {
             error_code: error.code(),
             group_id,
             ..Default::default()
         });
         if request.include_authorized_operations && group.error_code == ErrorCode::None.code() {
-            group.authorized_operations = authorized::GROUP;
+            group.authorized_operations = authorized_operations::GROUP;
         }
         groups.push(group);
     }
@@ -65,26 +65,36 @@ pub(super) async fn describe<H: Host>(
 }
 
 pub(super) async fn alter_offsets<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: AlterShareGroupOffsetsRequest,
 ) -> AlterShareGroupOffsetsResponse {
     let group_id = request.group_id.clone();
-    let answer =
-        ask(&cx, &group_id, ErrorCode::InvalidGroupId, questions::alter_share_group_offsets(request)).await;
-    answer.unwrap_or_else(|error| AlterShareGroupOffsetsResponse {
+    let result = call_coordinator(
+        &cx,
+        &group_id,
+        ErrorCode::InvalidGroupId,
+        requests::alter_share_group_offsets(request),
+    )
+    .await;
+    result.unwrap_or_else(|error| AlterShareGroupOffsetsResponse {
         error_code: error.code(),
         ..Default::default()
     })
 }
 
 pub(super) async fn delete_offsets<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: DeleteShareGroupOffsetsRequest,
 ) -> DeleteShareGroupOffsetsResponse {
     let group_id = request.group_id.clone();
-    let answer =
-        ask(&cx, &group_id, ErrorCode::InvalidGroupId, questions::delete_share_group_offsets(request)).await;
-    answer.unwrap_or_else(|error| DeleteShareGroupOffsetsResponse {
+    let result = call_coordinator(
+        &cx,
+        &group_id,
+        ErrorCode::InvalidGroupId,
+        requests::delete_share_group_offsets(request),
+    )
+    .await;
+    result.unwrap_or_else(|error| DeleteShareGroupOffsetsResponse {
         error_code: error.code(),
         ..Default::default()
     })
@@ -92,15 +102,15 @@ pub(super) async fn delete_offsets<H: Host>(
 
 /// Sends a request to the group coordinator. Errors that every broker would return take precedence over
 /// NOT_COORDINATOR.
-async fn ask<H: Host, A>(
-    cx: &Context<H>,
+async fn call_coordinator<H: Host, A>(
+    cx: &RequestContext<H>,
     group_id: &str,
-    without_id: ErrorCode,
-    question: Question<GroupCoordinator, A>,
+    empty_id_error: ErrorCode,
+    coordinator_request: CoordinatorRequest<GroupCoordinator, A>,
 ) -> Result<A, ErrorCode> {
-    cx.broker.coordinators.groups.ask(group_id, question).await.map_err(|error| match group_id {
+    cx.broker.coordinators.groups.call(group_id, coordinator_request).await.map_err(|error| match group_id {
         _ if !is_served(&cx.broker.image.load()) => ErrorCode::UnsupportedVersion,
-        "" => without_id,
+        "" => empty_id_error,
         _ => error,
     })
 }

@@ -6,7 +6,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 
 use crate::broker::Broker;
-use crate::broker::share_partitions::sessions::{Member, TopicPartition};
+use crate::broker::share_partitions::sessions::{ShareMember, TopicPartition};
 
 /// The length of a UUID in its canonical text form.
 const MEMBER_ID_LENGTH_MAX: usize = 36;
@@ -16,18 +16,18 @@ pub(super) fn member<H: Host>(
     broker: &Broker<H>,
     group: Option<&str>,
     id: Option<&str>,
-) -> Result<Member, ErrorCode> {
+) -> Result<ShareMember, ErrorCode> {
     if !is_served(&broker.image.load()) {
         return Err(ErrorCode::UnsupportedVersion);
     }
     let id = id.filter(|id| (1..=MEMBER_ID_LENGTH_MAX).contains(&id.encode_utf16().count()));
     let (group, id) = group.zip(id).ok_or(ErrorCode::InvalidRequest)?;
-    Ok(Member { group: group.into(), id: id.into() })
+    Ok(ShareMember { group: group.into(), id: id.into() })
 }
 
 /// Takes the acknowledgements out of a ShareFetch or ShareAcknowledge request. The result has an entry for
 /// every partition that the request names.
-macro_rules! said {
+macro_rules! take_acknowledgements {
     ($request:expr) => {{
         use klamm_coordinator::share_partition::Acknowledgement;
         use klamm_protocol::ids::{Offset, PartitionIndex, TopicId};
@@ -46,23 +46,27 @@ macro_rules! said {
         }
         let is_final =
             $request.share_session_epoch == $crate::broker::share_partitions::sessions::FINAL_EPOCH;
-        $crate::share::acknowledge::Said { batches, is_renewal: $request.is_renew_ack, is_final }
+        $crate::share::acknowledge::RequestAcknowledgements {
+            batches,
+            is_renewal: $request.is_renew_ack,
+            is_final,
+        }
     }};
 }
-pub(super) use said;
+pub(super) use take_acknowledgements;
 
 /// Groups partition results by topic, and calls `topic` to build each topic's entry. The input must be sorted
 /// by topic and partition.
 pub(super) fn by_topic<P, T>(
-    answers: impl IntoIterator<Item = (TopicPartition, P)>,
+    results: impl IntoIterator<Item = (TopicPartition, P)>,
     topic: impl Fn(Uuid, Vec<P>) -> T,
 ) -> Vec<T> {
     let mut topics: Vec<(Uuid, Vec<P>)> = Vec::new();
-    for ((id, _), answer) in answers {
+    for ((id, _), result) in results {
         match topics.last_mut() {
-            Some((last, answers)) if *last == id.0 => answers.push(answer),
-            _ => topics.push((id.0, vec![answer])),
+            Some((last, results)) if *last == id.0 => results.push(result),
+            _ => topics.push((id.0, vec![result])),
         }
     }
-    topics.into_iter().map(|(id, answers)| topic(id, answers)).collect()
+    topics.into_iter().map(|(id, results)| topic(id, results)).collect()
 }

@@ -4,38 +4,38 @@
 //!
 //! Returns UNSUPPORTED_VERSION if streams groups are disabled, and INVALID_GROUP_ID for an empty group id.
 
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::streams_group_describe::{
     DescribedGroup, StreamsGroupDescribeRequest, StreamsGroupDescribeResponse,
 };
 
-use super::authorized;
-use super::context::Context;
-use super::coordinated::serves_streams_groups;
+use super::authorized_operations;
+use super::context::RequestContext;
 use super::distinct::distinct_groups;
+use super::group_requests::streams_groups_enabled;
 use klamm_host::Host;
 
 /// The status code which says that no topology description is stored.
 const NOT_STORED: i8 = 1;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: StreamsGroupDescribeRequest,
 ) -> StreamsGroupDescribeResponse {
-    let is_served = serves_streams_groups(&cx.broker);
+    let is_enabled = streams_groups_enabled(&cx.broker);
     let group_ids = distinct_groups(request.group_ids);
     let mut groups = Vec::with_capacity(group_ids.len());
     for group_id in group_ids {
-        let answer = if !is_served {
+        let result = if !is_enabled {
             Err(ErrorCode::UnsupportedVersion)
         } else if group_id.is_empty() {
             Err(ErrorCode::InvalidGroupId)
         } else {
-            let question = questions::streams_group_describe(group_id.clone());
-            cx.broker.coordinators.groups.ask(&group_id, question).await
+            let coordinator_request = requests::streams_group_describe(group_id.clone());
+            cx.broker.coordinators.groups.call(&group_id, coordinator_request).await
         };
-        groups.push(answer.unwrap_or_else(|error| DescribedGroup {
+        groups.push(result.unwrap_or_else(|error| DescribedGroup {
             error_code: error.code(),
             group_id,
             ..Default::default()
@@ -43,7 +43,7 @@ pub(super) async fn handle<H: Host>(
     }
     for group in groups.iter_mut().filter(|group| group.error_code == ErrorCode::None.code()) {
         if request.include_authorized_operations {
-            group.authorized_operations = authorized::GROUP;
+            group.authorized_operations = authorized_operations::GROUP;
         }
         if request.include_topology_description {
             group.topology_description_status = NOT_STORED;

@@ -11,51 +11,51 @@
 
 use klamm_cluster::acl::Operation;
 use klamm_cluster::controller::{CreateTopics, NewTopic, RECORDS_PER_BATCH_MAX};
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::streams_group_heartbeat::{
     StreamsGroupHeartbeatRequest, StreamsGroupHeartbeatResponse,
 };
 use klamm_protocol::wire::WireStr;
 
-use super::context::Context;
-use super::coordinated::{client, serves_streams_groups};
+use super::context::RequestContext;
 use super::create_topics;
+use super::group_requests::{client, streams_groups_enabled};
 use klamm_host::Host;
 
 /// The maximum number of failed topics that a status message lists.
-const NAMED_MAX: usize = 3;
+const LISTED_FAILURES_MAX: usize = 3;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: StreamsGroupHeartbeatRequest,
 ) -> StreamsGroupHeartbeatResponse {
     let failed =
         |error: ErrorCode| StreamsGroupHeartbeatResponse { error_code: error.code(), ..Default::default() };
-    if !serves_streams_groups(&cx.broker) {
+    if !streams_groups_enabled(&cx.broker) {
         return failed(ErrorCode::UnsupportedVersion);
     }
     let group_id = request.group_id.clone();
-    let question = questions::streams_group_heartbeat(request, cx.version, client(&cx));
-    let mut answer = match cx.broker.coordinators.groups.ask(&group_id, question).await {
-        Ok(answer) => answer,
+    let coordinator_request = requests::streams_group_heartbeat(request, cx.version, client(&cx));
+    let mut outcome = match cx.broker.coordinators.groups.call(&group_id, coordinator_request).await {
+        Ok(outcome) => outcome,
         Err(error) => return failed(error),
     };
-    let topics = std::mem::take(&mut answer.missing_topics);
+    let topics = std::mem::take(&mut outcome.missing_topics);
     if !topics.is_empty()
-        && let Err(reason) = create(&cx, &group_id, topics).await
+        && let Err(reason) = create_internal_topics(&cx, &group_id, topics).await
     {
-        answer.explain_missing_topics(&reason);
+        outcome.explain_missing_topics(&reason);
     }
-    answer.response
+    outcome.response
 }
 
 /// Creates missing internal topics.
 ///
 /// An authorization or quota failure is reported only to this member. A rejection by the controller is
 /// reported to the whole group.
-async fn create<H: Host>(
-    cx: &Context<H>,
+async fn create_internal_topics<H: Host>(
+    cx: &RequestContext<H>,
     group_id: &WireStr,
     mut topics: Vec<NewTopic>,
 ) -> Result<(), String> {
@@ -68,9 +68,9 @@ async fn create<H: Host>(
         }
     }
     // A later heartbeat creates the topics that exceed the member's quota or do not fit into one request.
-    topics.truncate(first_portion(topics.iter().map(|topic| topic.partition_count)));
+    topics.truncate(first_chunk_len(topics.iter().map(|topic| topic.partition_count)));
     let image = cx.broker.image.load_full();
-    let layers = cx.broker.layers.load_full();
+    let layers = cx.broker.config_layers.load_full();
     let mut mutations = cx.account.mutations(true, cx.broker.host.mono());
     topics.retain(|topic| mutations.admit(create_topics::partition_count(topic, &image, &layers)));
     if topics.is_empty() {
@@ -88,20 +88,24 @@ async fn create<H: Host>(
     let failures: Vec<_> = failures.collect();
     let reason = match failures.len() {
         0 => return Ok(()),
-        1..=NAMED_MAX => format!("Creation failed: {}.", failures.join(", ")),
+        1..=LISTED_FAILURES_MAX => format!("Creation failed: {}.", failures.join(", ")),
         count => {
-            format!("Creation failed: {} and {} more.", failures[..NAMED_MAX].join(", "), count - NAMED_MAX)
+            format!(
+                "Creation failed: {} and {} more.",
+                failures[..LISTED_FAILURES_MAX].join(", "),
+                count - LISTED_FAILURES_MAX
+            )
         }
     };
     // If this report is lost, the only effect is that the next member retries sooner.
-    let question = questions::streams_topics_refused(group_id.clone(), reason.clone());
-    let _ = cx.broker.coordinators.groups.ask(group_id, question).await;
+    let coordinator_request = requests::streams_topic_creation_failed(group_id.clone(), reason.clone());
+    let _ = cx.broker.coordinators.groups.call(group_id, coordinator_request).await;
     Err(reason)
 }
 
 /// Returns how many topics with these partition counts fit into one controller request. The result is at
 /// least 1, so that the controller reports the error for an oversized topic.
-fn first_portion(partition_counts: impl Iterator<Item = i32>) -> usize {
+fn first_chunk_len(partition_counts: impl Iterator<Item = i32>) -> usize {
     let totals = partition_counts.scan(0, |total, count| {
         *total += i64::from(count);
         Some(*total)
@@ -115,8 +119,8 @@ mod tests {
 
     #[test]
     fn topics_that_exceed_one_request_are_created_in_chunks() {
-        let portions =
-            [&[512; 20][..], &[5_000; 2], &[10_001, 1]].map(|all| first_portion(all.iter().copied()));
-        assert_eq!(portions, [19, 2, 1]);
+        let chunk_lens =
+            [&[512; 20][..], &[5_000; 2], &[10_001, 1]].map(|counts| first_chunk_len(counts.iter().copied()));
+        assert_eq!(chunk_lens, [19, 2, 1]);
     }
 }

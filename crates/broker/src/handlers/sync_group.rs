@@ -10,17 +10,17 @@
 //! - UNKNOWN_SERVER_ERROR if the assignments do not fit into one batch of the internal topic.
 //! - NOT_COORDINATOR or COORDINATOR_LOAD_IN_PROGRESS.
 
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 
-use super::context::Context;
+use super::context::RequestContext;
 use klamm_host::Host;
 
 /// The first version in which a member must send the protocol type and name.
 const PROTOCOL_VERSION_MIN: i16 = 5;
 
-pub(super) async fn handle<H: Host>(cx: Context<H>, request: SyncGroupRequest) -> SyncGroupResponse {
+pub(super) async fn handle<H: Host>(cx: RequestContext<H>, request: SyncGroupRequest) -> SyncGroupResponse {
     let failed = |error: ErrorCode| SyncGroupResponse { error_code: error.code(), ..Default::default() };
     let lacks_protocol = request.protocol_type.is_none() || request.protocol_name.is_none();
     if cx.version >= PROTOCOL_VERSION_MIN && lacks_protocol {
@@ -28,6 +28,6 @@ pub(super) async fn handle<H: Host>(cx: Context<H>, request: SyncGroupRequest) -
     }
     // Copy the id, because the request may wait for a long time and a slice would keep the whole frame alive.
     let group_id = String::from(&request.group_id);
-    let answer = cx.broker.coordinators.groups.ask(&group_id, questions::sync_group(request)).await;
-    answer.unwrap_or_else(failed)
+    let result = cx.broker.coordinators.groups.call(&group_id, requests::sync_group(request)).await;
+    result.unwrap_or_else(failed)
 }

@@ -14,49 +14,57 @@ use klamm_protocol::messages::get_telemetry_subscriptions::{
 use klamm_protocol::messages::push_telemetry::{PushTelemetryRequest, PushTelemetryResponse};
 use klamm_protocol::records::{Codec, CodecError, Scratch, decompress};
 
-use super::context::Context;
-use crate::observability::telemetry::{Report, Wanted};
+use super::context::RequestContext;
+use crate::observability::telemetry::{ClientSubscription, PushedMetrics};
 
 /// The accepted codecs, in order of preference.
 const CODECS: [Codec; 4] = [Codec::Zstd, Codec::Lz4, Codec::Gzip, Codec::Snappy];
 
 pub(super) async fn subscriptions<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: GetTelemetrySubscriptionsRequest,
 ) -> GetTelemetrySubscriptionsResponse {
     let id = match request.client_instance_id {
         Uuid::ZERO => Uuid::from_random(cx.broker.host.random()),
-        given => given,
+        provided => provided,
     };
-    let wanted = wanted(&cx, id);
-    if let Err(error) = cx.broker.telemetry.clients().ask(id, &wanted, cx.broker.host.mono()) {
+    let subscription = subscription_for(&cx, id);
+    if let Err(error) =
+        cx.broker.telemetry.clients().get_subscription(id, &subscription, cx.broker.host.mono())
+    {
         return GetTelemetrySubscriptionsResponse { error_code: error.code(), ..Default::default() };
     }
     GetTelemetrySubscriptionsResponse {
         client_instance_id: id,
-        subscription_id: wanted.id,
+        subscription_id: subscription.id,
         accepted_compression_types: CODECS.map(|codec| codec as i8).into(),
-        push_interval_ms: wanted.interval_ms.cast_signed(),
+        push_interval_ms: subscription.interval_ms.cast_signed(),
         telemetry_max_bytes: bytes_max(&cx) as i32,
         // A client pushes to different brokers over time, and deltas can be summed across all of them.
         delta_temporality: true,
-        requested_metrics: wanted.metrics.into_iter().map(Into::into).collect(),
+        requested_metrics: subscription.metrics.into_iter().map(Into::into).collect(),
         ..Default::default()
     }
 }
 
-pub(super) async fn push<H: Host>(cx: Context<H>, request: PushTelemetryRequest) -> PushTelemetryResponse {
+pub(super) async fn push<H: Host>(
+    cx: RequestContext<H>,
+    request: PushTelemetryRequest,
+) -> PushTelemetryResponse {
     PushTelemetryResponse {
-        error_code: take(&cx, request).await.err().map_or(0, ErrorCode::code),
+        error_code: record_metrics(&cx, request).await.err().map_or(0, ErrorCode::code),
         ..Default::default()
     }
 }
 
-async fn take<H: Host>(cx: &Context<H>, request: PushTelemetryRequest) -> Result<(), ErrorCode> {
+async fn record_metrics<H: Host>(
+    cx: &RequestContext<H>,
+    request: PushTelemetryRequest,
+) -> Result<(), ErrorCode> {
     let id = request.client_instance_id;
     let broker = &cx.broker;
     let bytes_max = bytes_max(cx);
-    let subscription = wanted(cx, id);
+    let subscription = subscription_for(cx, id);
     let now = broker.host.mono();
     let codec = broker.telemetry.clients().push(&request, &subscription, now)?;
     if request.metrics.len() > bytes_max {
@@ -65,34 +73,39 @@ async fn take<H: Host>(cx: &Context<H>, request: PushTelemetryRequest) -> Result
     if request.metrics.is_empty() || subscription.metrics.is_empty() {
         return Ok(());
     }
-    let expires_at = subscription.forgotten_at(now);
+    let expires_at = subscription.expires_at(now);
     // The limit also applies to the decompressed size (CVE-2026-111073).
     let read = move || match decompress(codec, &request.metrics, bytes_max, &mut Scratch::default()) {
-        Ok(data) => {
-            Report::read(&data, |name| subscription.includes(name)).map_err(|_| ErrorCode::InvalidRecord)
-        }
+        Ok(data) => PushedMetrics::decode(&data, |name| subscription.includes(name))
+            .map_err(|_| ErrorCode::InvalidRecord),
         Err(CodecError::TooLarge { .. }) => Err(ErrorCode::TelemetryTooLarge),
         Err(_) => Err(ErrorCode::InvalidRecord),
     };
     let report = cx.account.offload(&broker.host, Pool::Cpu, read).await?;
     let connection = Arc::downgrade(&cx.client_software);
-    broker.telemetry.series().take(id, [&cx.client_id, software(cx)[0]], report, connection, now..expires_at);
+    broker.telemetry.series().record(
+        id,
+        [&cx.client_id, client_software(cx)[0]],
+        report,
+        connection,
+        now..expires_at,
+    );
     Ok(())
 }
 
-fn wanted<H: Host>(cx: &Context<H>, id: Uuid) -> Wanted {
-    let [name, version] = software(cx);
+fn subscription_for<H: Host>(cx: &RequestContext<H>, id: Uuid) -> ClientSubscription {
+    let [name, version] = client_software(cx);
     let port = cx.client_port.to_string();
-    cx.broker.telemetry.wanted(
+    cx.broker.telemetry.subscription_for(
         &cx.broker.image.load(),
-        [&id.to_string(), &cx.client_id, name, version, cx.session.asker.host(), &port],
+        [&id.to_string(), &cx.client_id, name, version, cx.session.identity.host(), &port],
     )
 }
 
-fn software<H: Host>(cx: &Context<H>) -> [&str; 2] {
-    cx.client_software.get().map_or(["unknown"; 2], |told| told.each_ref().map(String::as_str))
+fn client_software<H: Host>(cx: &RequestContext<H>) -> [&str; 2] {
+    cx.client_software.get().map_or(["unknown"; 2], |reported| reported.each_ref().map(String::as_str))
 }
 
-fn bytes_max<H: Host>(cx: &Context<H>) -> usize {
+fn bytes_max<H: Host>(cx: &RequestContext<H>) -> usize {
     cx.broker.config.layers.integer("telemetry.max.bytes").unwrap_or(0) as usize
 }

@@ -29,7 +29,7 @@
 use std::collections::BTreeMap;
 
 use klamm_cluster::image::MetadataImage;
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_coordinator::transaction::Producer;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{PartitionIndex, ProducerEpoch, ProducerId, TopicId};
@@ -39,9 +39,9 @@ use klamm_protocol::messages::txn_offset_commit::{
 };
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::context::Context;
+use super::context::RequestContext;
 use crate::broker::Broker;
-use crate::coordinator::Unavailable;
+use crate::coordinator::CoordinatorUnavailable;
 use crate::request;
 use crate::transactions::admission::{Claim, ClientLevel, admit};
 use klamm_host::Host;
@@ -54,31 +54,31 @@ const TOPIC_ID_VERSION_MIN: i16 = 6;
 const NO_SEQUENCE: i32 = -1;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     mut request: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
-    let asked = {
+    let requested = {
         let image = cx.broker.image.load();
         if cx.version >= TOPIC_ID_VERSION_MIN {
-            name_topics(&image, &mut request);
+            resolve_topic_names(&image, &mut request);
         }
-        let asked = request.topics.clone();
-        take_unknown(&image, &mut request);
-        asked
+        let requested = request.topics.clone();
+        remove_unknown(&image, &mut request);
+        requested
     };
     if request.topics.is_empty() {
-        return response(&asked, &[], cx.version);
+        return response(&requested, &[], cx.version);
     }
     let known = request.topics.clone();
     let all_failed = |error| all_failed(&known, error);
-    let answered = match commit(&cx.broker, request, cx.version).await {
+    let results = match commit(&cx.broker, request, cx.version).await {
         Ok(topics) => topics,
         Err(ErrorCode::CoordinatorLoadInProgress) if cx.version < LOADING_VERSION_MIN => {
             all_failed(ErrorCode::CoordinatorNotAvailable)
         }
         Err(error) => all_failed(error),
     };
-    response(&asked, &answered, cx.version)
+    response(&requested, &results, cx.version)
 }
 
 async fn commit<H: Host>(
@@ -94,23 +94,24 @@ async fn commit<H: Host>(
         // disabled.
         return Err(ErrorCode::InvalidProducerIdMapping);
     }
-    let shard = broker.coordinators.groups.of_key(&request.group_id).ok_or(ErrorCode::NotCoordinator)?;
+    let shard =
+        broker.coordinators.groups.shard_for_key(&request.group_id).ok_or(ErrorCode::NotCoordinator)?;
     let producer =
         Producer { id: ProducerId(request.producer_id), epoch: ProducerEpoch(request.producer_epoch) };
     let claim = Claim { partition: shard.partition().clone(), base_sequence: NO_SEQUENCE };
-    let level = ClientLevel::of_txn_offset_commit(version);
+    let level = ClientLevel::for_txn_offset_commit(version);
     let admitted = admit(broker, &request.transactional_id, producer, &[claim], level).await;
-    admitted.into_iter().collect::<Result<Vec<()>, _>>().map_err(for_client)?;
-    let question = questions::txn_offset_commit(request, version);
-    let answer = shard.answer_in_transaction(question, producer.id, producer.epoch).await;
-    match answer.map_err(Unavailable::error_code)? {
+    admitted.into_iter().collect::<Result<Vec<()>, _>>().map_err(to_coordinator_error)?;
+    let coordinator_request = requests::txn_offset_commit(request, version);
+    let result = shard.call_in_transaction(coordinator_request, producer.id, producer.epoch).await;
+    match result.map_err(CoordinatorUnavailable::error_code)? {
         Ok(response) => Ok(response.topics),
         Err(error) => Err(request::append_error_code(&error)),
     }
 }
 
 /// Maps log and network errors to the errors that a group coordinator returns for them.
-fn for_client(error: ErrorCode) -> ErrorCode {
+fn to_coordinator_error(error: ErrorCode) -> ErrorCode {
     match error {
         ErrorCode::NetworkException => ErrorCode::CoordinatorLoadInProgress,
         ErrorCode::NotLeaderOrFollower => ErrorCode::NotCoordinator,
@@ -119,7 +120,7 @@ fn for_client(error: ErrorCode) -> ErrorCode {
 }
 
 /// Resolves topic ids to names. An unknown topic gets an empty name.
-fn name_topics(image: &MetadataImage, request: &mut TxnOffsetCommitRequest) {
+fn resolve_topic_names(image: &MetadataImage, request: &mut TxnOffsetCommitRequest) {
     for topic in &mut request.topics {
         let known = image.topic(TopicId(topic.topic_id));
         topic.name = known.map(|known| known.name.to_string().into()).unwrap_or_default();
@@ -127,32 +128,32 @@ fn name_topics(image: &MetadataImage, request: &mut TxnOffsetCommitRequest) {
 }
 
 /// Removes unknown topics and partitions from the request.
-fn take_unknown(image: &MetadataImage, request: &mut TxnOffsetCommitRequest) {
+fn remove_unknown(image: &MetadataImage, request: &mut TxnOffsetCommitRequest) {
     request.topics.retain_mut(|topic| {
         let Some(known) = image.topic_by_name(&topic.name) else { return false };
-        let is_there = |index: i32| known.partitions.contains_key(&PartitionIndex(index));
-        topic.partitions.retain(|partition| is_there(partition.partition_index));
+        let exists = |index: i32| known.partitions.contains_key(&PartitionIndex(index));
+        topic.partitions.retain(|partition| exists(partition.partition_index));
         !topic.partitions.is_empty()
     });
 }
 
 fn all_failed(topics: &[TxnOffsetCommitRequestTopic], error: ErrorCode) -> Vec<TxnOffsetCommitResponseTopic> {
-    each_partition(topics, |_, _| error.code())
+    map_partitions(topics, |_, _| error.code())
 }
 
 /// Builds a response with every requested partition, in request order. A partition without a result is
 /// reported as unknown.
 fn response(
-    asked: &[TxnOffsetCommitRequestTopic],
-    answered: &[TxnOffsetCommitResponseTopic],
+    requested: &[TxnOffsetCommitRequestTopic],
+    results: &[TxnOffsetCommitResponseTopic],
     version: i16,
 ) -> TxnOffsetCommitResponse {
-    let errors: BTreeMap<(&str, i32), i16> = answered
+    let errors: BTreeMap<(&str, i32), i16> = results
         .iter()
         .flat_map(|topic| topic.partitions.iter().map(move |partition| (&*topic.name, partition)))
         .map(|(topic, partition)| ((topic, partition.partition_index), partition.error_code))
         .collect_ordered();
-    let topics = each_partition(asked, |topic, index| {
+    let topics = map_partitions(requested, |topic, index| {
         let absent = match version >= TOPIC_ID_VERSION_MIN && topic.name.is_empty() {
             true => ErrorCode::UnknownTopicId,
             false => ErrorCode::UnknownTopicOrPartition,
@@ -162,11 +163,11 @@ fn response(
     TxnOffsetCommitResponse { topics, ..Default::default() }
 }
 
-fn each_partition(
+fn map_partitions(
     topics: &[TxnOffsetCommitRequestTopic],
     error_of: impl Fn(&TxnOffsetCommitRequestTopic, i32) -> i16,
 ) -> Vec<TxnOffsetCommitResponseTopic> {
-    let answer = |topic: &TxnOffsetCommitRequestTopic| TxnOffsetCommitResponseTopic {
+    let topic_response = |topic: &TxnOffsetCommitRequestTopic| TxnOffsetCommitResponseTopic {
         name: topic.name.clone(),
         topic_id: topic.topic_id,
         partitions: topic
@@ -180,5 +181,5 @@ fn each_partition(
             .collect(),
         ..Default::default()
     };
-    topics.iter().map(answer).collect()
+    topics.iter().map(topic_response).collect()
 }

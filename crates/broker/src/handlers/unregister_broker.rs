@@ -1,6 +1,6 @@
 //! UnregisterBroker, version 0 (KIP-631). The controller handles the request.
 
-use klamm_cluster::controller::questions;
+use klamm_cluster::controller::requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse};
@@ -12,20 +12,20 @@ pub(super) async fn handle<H: Host>(
     cx: AdminContext<H>,
     request: UnregisterBrokerRequest,
 ) -> UnregisterBrokerResponse {
-    let refused = |error: ErrorCode, message: Option<String>| UnregisterBrokerResponse {
+    let error_response = |error: ErrorCode, message: Option<String>| UnregisterBrokerResponse {
         error_code: error.code(),
         error_message: message.map(Into::into),
         ..Default::default()
     };
     if cx.config.controller_quorum.is_none() && request.broker_id == cx.config.node_id.0 {
-        return refused(
+        return error_response(
             ErrorCode::InvalidRequest,
             Some("The only node of a cluster cannot be unregistered".to_owned()),
         );
     }
-    match cx.controller.ask(questions::unregister_broker(NodeId(request.broker_id))).await {
+    match cx.controller.call(requests::unregister_broker(NodeId(request.broker_id))).await {
         Ok(Ok(())) => UnregisterBrokerResponse { error_message: None, ..Default::default() },
-        Ok(Err(error)) => refused(error.code, error.message),
-        Err(_) => refused(ErrorCode::KafkaStorageError, None),
+        Ok(Err(error)) => error_response(error.code, error.message),
+        Err(_) => error_response(ErrorCode::KafkaStorageError, None),
     }
 }

@@ -1,6 +1,6 @@
 //! UpdateFeatures, versions 0 to 2 (KIP-584, KIP-1022). The controller handles the request.
 
-use klamm_cluster::controller::{ApiError, FeatureUpdate, UpdateFeatures, questions};
+use klamm_cluster::controller::{ApiError, FeatureUpdate, UpdateFeatures, requests};
 use klamm_cluster::features::KRAFT_VERSION;
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
@@ -10,13 +10,13 @@ use klamm_protocol::messages::update_features::{
 };
 
 use super::context::AdminContext;
-use crate::request::{CloseReason, told};
+use crate::request::{CloseReason, error_code_and_message};
 
 /// The upgrade types that allow a lower level: safe downgrade and unsafe downgrade.
 const DOWNGRADES: [i8; 2] = [2, 3];
 
 /// Handles the request on a standalone node, which is its own controller.
-pub(super) async fn alone<H: Host>(
+pub(super) async fn handle_standalone<H: Host>(
     cx: AdminContext<H>,
     request: UpdateFeaturesRequest,
 ) -> Result<UpdateFeaturesResponse, CloseReason> {
@@ -25,11 +25,11 @@ pub(super) async fn alone<H: Host>(
     // requested alone, because an upgrade to a release lists it with the other features and must not fail.
     let result = match &command.updates[..] {
         [only] if only.name == KRAFT_VERSION && only.level > 0 => {
-            let why = "A standalone node has no voters to change. Start it as part of a cluster before \
+            let message = "A standalone node has no voters to change. Start it as part of a cluster before \
                  upgrading kraft.version.";
-            Err(ApiError::new(ErrorCode::InvalidUpdateVersion, why))
+            Err(ApiError::new(ErrorCode::InvalidUpdateVersion, message))
         }
-        _ => cx.decide(questions::update_features(command)).await?,
+        _ => cx.call_controller(requests::update_features(command)).await?,
     };
     Ok(response(request, result))
 }
@@ -47,7 +47,7 @@ pub(crate) fn response(
     request: UpdateFeaturesRequest,
     result: Result<(), ApiError>,
 ) -> UpdateFeaturesResponse {
-    let (error_code, error_message) = told(result);
+    let (error_code, error_message) = error_code_and_message(result);
     let results = request.feature_updates.into_iter().filter(|_| error_code == 0);
     let results = results.map(|update| UpdatableFeatureResult {
         feature: update.feature,

@@ -28,33 +28,33 @@ use klamm_protocol::messages::write_txn_markers::{
 };
 use klamm_protocol::wire::WireStr;
 
-use super::context::Context;
+use super::context::RequestContext;
 use super::distinct::distinct_partitions;
 use crate::transactions::chunks::in_chunks;
 use crate::transactions::markers::{Marker, MarkerError, write_marker};
 use klamm_host::Host;
 
 pub(super) async fn handle<H: Host>(
-    cx: Context<H>,
+    cx: RequestContext<H>,
     request: WriteTxnMarkersRequest,
 ) -> WriteTxnMarkersResponse {
-    let entries: Vec<Entry> = request.markers.into_iter().map(Entry::from).collect();
-    let partitions = entries.clone().into_iter().flat_map(Entry::partitions);
+    let entries: Vec<MarkerEntry> = request.markers.into_iter().map(MarkerEntry::from).collect();
+    let partitions = entries.clone().into_iter().flat_map(MarkerEntry::partitions);
     let broker = &cx.broker;
     let writes = partitions.map(|(marker, topic, index)| async move {
         match marker {
-            Some(marker) => code(&write_marker(broker, &topic, index, &marker).await),
+            Some(marker) => error_code(&write_marker(broker, &topic, index, &marker).await),
             None => ErrorCode::InvalidRequest,
         }
     });
-    let timeout_ms = broker.layers.load().integer("request.timeout.ms").unwrap_or(0).unsigned_abs();
+    let timeout_ms = broker.config_layers.load().integer("request.timeout.ms").unwrap_or(0).unsigned_abs();
     let results = tokio::select! { biased;
         results = in_chunks(writes) => results,
         () = broker.host.sleep_until(broker.host.mono().plus_ms(timeout_ms)) => Vec::new(),
     };
     let mut results = results.into_iter();
     let mut response = WriteTxnMarkersResponse::default();
-    for Entry { producer_id, topics, .. } in entries {
+    for MarkerEntry { producer_id, topics, .. } in entries {
         let topics = topics.into_iter().map(|(name, indexes)| WritableTxnMarkerTopicResult {
             name,
             partitions: indexes
@@ -78,13 +78,13 @@ pub(super) async fn handle<H: Host>(
 
 /// A marker and its target partitions. As in Kafka, each partition gets the marker once.
 #[derive(Clone)]
-struct Entry {
+struct MarkerEntry {
     producer_id: i64,
     marker: Option<Marker>,
     topics: BTreeMap<WireStr, Vec<i32>>,
 }
 
-impl From<WritableTxnMarker> for Entry {
+impl From<WritableTxnMarker> for MarkerEntry {
     fn from(entry: WritableTxnMarker) -> Self {
         let producer_id = entry.producer_id;
         let marker = marker_of(&entry);
@@ -93,7 +93,7 @@ impl From<WritableTxnMarker> for Entry {
     }
 }
 
-impl Entry {
+impl MarkerEntry {
     fn partitions(self) -> impl Iterator<Item = (Option<Marker>, WireStr, PartitionIndex)> {
         let marker = self.marker;
         self.topics.into_iter().flat_map(move |(topic, indexes)| {
@@ -104,8 +104,8 @@ impl Entry {
 
 /// Returns `None` for an invalid marker, which must not be written to any log.
 fn marker_of(entry: &WritableTxnMarker) -> Option<Marker> {
-    let is_possible = entry.producer_id >= 0 && entry.producer_epoch >= 0 && entry.transaction_version >= 0;
-    is_possible.then(|| Marker {
+    let is_valid = entry.producer_id >= 0 && entry.producer_epoch >= 0 && entry.transaction_version >= 0;
+    is_valid.then(|| Marker {
         producer_id: ProducerId(entry.producer_id),
         producer_epoch: ProducerEpoch(entry.producer_epoch),
         coordinator_epoch: LeaderEpoch(entry.coordinator_epoch),
@@ -114,7 +114,7 @@ fn marker_of(entry: &WritableTxnMarker) -> Option<Marker> {
     })
 }
 
-fn code(result: &Result<(), MarkerError>) -> ErrorCode {
+fn error_code(result: &Result<(), MarkerError>) -> ErrorCode {
     match result {
         Ok(()) => ErrorCode::None,
         Err(MarkerError::UnknownPartition) => ErrorCode::UnknownTopicOrPartition,

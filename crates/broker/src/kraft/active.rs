@@ -4,14 +4,14 @@
 //! resulting records and reports which of them are committed. The controller stops when the leader epoch
 //! ends, and waiting callers then get an error that directs them to another controller.
 
-use klamm_cluster::controller::questions::Question;
+use klamm_cluster::controller::requests::TypedRequest;
 use klamm_cluster::controller::{Controller, ControllerCommand};
 use klamm_cluster::record::MetadataRecord;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use tokio::sync::{mpsc, oneshot};
 
-use super::controller_host::{Answer, ControllerHost, ControllerMessage};
-use super::error::Unanswered;
+use super::controller_host::{CommandOutcome, ControllerHost, ControllerMessage};
+use super::error::ControllerCallError;
 use super::log::MetadataLog;
 use klamm_host::Host;
 
@@ -39,39 +39,42 @@ impl ActiveController {
         bootstrap: Option<Vec<MetadataRecord>>,
     ) -> Self {
         let log = MetadataLog::new(end);
-        let (commands, asked) = mpsc::channel(QUEUE_COMMANDS_MAX);
+        let (commands, receiver) = mpsc::channel(QUEUE_COMMANDS_MAX);
         // These are queued before any command from a caller.
-        let first = [
+        let startup_commands = [
             ControllerCommand::AbortOpenTransaction,
             ControllerCommand::Bootstrap(bootstrap),
-            ControllerCommand::IdentifyHistory,
+            ControllerCommand::AssignHistoryId,
         ];
-        for command in first {
-            let (asker, _) = oneshot::channel();
-            let _ = commands.try_send(ControllerMessage { command, asker });
+        for command in startup_commands {
+            let (reply_to, _) = oneshot::channel();
+            let _ = commands.try_send(ControllerMessage { command, reply_to });
         }
-        host.spawn("controller", ControllerHost::new(host.clone(), log.clone(), controller).run(asked));
+        host.spawn("controller", ControllerHost::new(host.clone(), log.clone(), controller).run(receiver));
         Self { epoch, log, commands }
     }
 
     /// Returns whether this node has stopped leading the quorum.
     pub(crate) fn has_ended(&self) -> bool {
-        self.log.has_ended() || self.commands.is_closed()
+        self.log.is_closed() || self.commands.is_closed()
     }
 
     /// Sends a request to the controller, and returns the response once its records are committed.
-    pub(crate) async fn ask<A>(&self, question: Question<A>) -> Result<A, Unanswered> {
-        let answer = self.decide(question.command).await?;
-        Ok((question.answer)(answer.reply))
+    pub(crate) async fn call<A>(&self, request: TypedRequest<A>) -> Result<A, ControllerCallError> {
+        let outcome = self.decide(request.command).await?;
+        Ok((request.extract_response)(outcome.reply))
     }
 
     /// Submits `command`, and returns its result once its records are committed.
-    pub(super) async fn decide(&self, command: ControllerCommand) -> Result<Answer, Unanswered> {
-        let (asker, answer) = oneshot::channel();
+    pub(super) async fn decide(
+        &self,
+        command: ControllerCommand,
+    ) -> Result<CommandOutcome, ControllerCallError> {
+        let (reply_to, receiver) = oneshot::channel();
         self.commands
-            .send(ControllerMessage { command, asker })
+            .send(ControllerMessage { command, reply_to })
             .await
-            .map_err(|_| Unanswered::NotController)?;
-        answer.await.map_err(|_| Unanswered::NotController)?
+            .map_err(|_| ControllerCallError::NotController)?;
+        receiver.await.map_err(|_| ControllerCallError::NotController)?
     }
 }

@@ -22,23 +22,23 @@ use klamm_cluster::image::{ConfigResource, ConfigResourceType, MetadataDelta, Me
 use klamm_log::LogConfig;
 use klamm_protocol::ids::{NodeId, PartitionIndex, TopicId};
 
-use super::deletions::Deletions;
+use super::deletions::DeletionQueue;
 use crate::coordinator::{self, BrokerCoordinators};
 use klamm_host::Host;
-use klamm_storage::log_dirs::{LogDirs, Marked};
+use klamm_storage::log_dirs::{LogDirs, PendingDeletion};
 use klamm_storage::partition::FlushPolicy;
 use klamm_storage::partition::registry::{Topic, TopicIndex};
-use klamm_storage::shared::SharedPartitions;
+use klamm_storage::shared::ReplicatedPartitions;
 
 mod partitions;
 
 /// The state that only the applier writes and every part of the broker reads.
 #[derive(Clone)]
-pub(crate) struct Published {
+pub(crate) struct PublishedMetadata {
     pub(crate) image: Arc<ArcSwap<MetadataImage>>,
     pub(crate) topics: Arc<ArcSwap<TopicIndex>>,
     pub(crate) layers: Arc<ArcSwap<ConfigLayers>>,
-    pub(crate) shared: Arc<SharedPartitions>,
+    pub(crate) shared: Arc<ReplicatedPartitions>,
 }
 
 /// Applies metadata images to this broker.
@@ -46,9 +46,9 @@ pub(crate) struct Applier<H: Host> {
     host: H,
     node: NodeId,
     dirs: Arc<LogDirs>,
-    published: Published,
+    published: PublishedMetadata,
     coordinators: Arc<BrokerCoordinators<H>>,
-    deletions: Deletions,
+    deletions: DeletionQueue,
 }
 
 impl<H: Host> Applier<H> {
@@ -56,31 +56,31 @@ impl<H: Host> Applier<H> {
         host: H,
         node: NodeId,
         dirs: Arc<LogDirs>,
-        published: Published,
+        published: PublishedMetadata,
         coordinators: Arc<BrokerCoordinators<H>>,
     ) -> Self {
-        Self { host, node, dirs, published, coordinators, deletions: Deletions::default() }
+        Self { host, node, dirs, published, coordinators, deletions: DeletionQueue::default() }
     }
 
     /// Applies the first image at startup.
     pub(crate) async fn load(&self, image: &MetadataImage) {
-        self.follow(image).await;
-        self.remove_later(self.dirs.take_marked());
+        self.apply(image).await;
+        self.schedule_removal(self.dirs.take_marked());
     }
 
     /// Applies the changes between the last published image and `image`.
-    pub(crate) async fn follow(&self, image: &MetadataImage) {
+    pub(crate) async fn apply(&self, image: &MetadataImage) {
         let delta = Arc::new(MetadataDelta::between(&self.published.image.load(), image));
-        let is_for_all = self.follow_layers(image, &delta);
+        let defaults_changed = self.apply_broker_configs(image, &delta);
         let mut index = TopicIndex::clone(&self.published.topics.load());
         for id in delta.topics_deleted.keys() {
             if let Some(topic) = index.remove(*id) {
                 // Unpublish the topic first, so that no request finds it while its files are deleted.
                 self.published.topics.store(Arc::new(index.clone()));
-                self.delete_all(&topic).await;
+                self.delete_topic(&topic).await;
             }
         }
-        self.follow_configs(image, &delta, &index, is_for_all).await;
+        self.apply_topic_configs(image, &delta, &index, defaults_changed).await;
         let mut by_topic: BTreeMap<TopicId, Vec<PartitionIndex>> = BTreeMap::new();
         for (topic, partition) in &delta.partitions_changed {
             by_topic.entry(*topic).or_default().push(*partition);
@@ -90,28 +90,32 @@ impl<H: Host> Applier<H> {
         }
         let created: Vec<&TopicImage> =
             delta.topics_created.iter().filter_map(|id| image.topic(*id)).map(|topic| &**topic).collect();
-        self.create(image, &mut index, &created).await;
+        self.create_topics(image, &mut index, &created).await;
         for (id, partitions) in by_topic {
-            if let (Some(topic), Some(of)) = (index.by_id(id).cloned(), image.topic(id)) {
-                self.change(&topic, of, &partitions).await;
+            if let (Some(topic), Some(topic_image)) = (index.by_id(id).cloned(), image.topic(id)) {
+                self.update_partitions(&topic, topic_image, &partitions).await;
             }
         }
         for (id, partition) in self.dirs.take_to_reopen() {
-            if let (Some(topic), Some(of)) = (index.by_id(id).cloned(), image.topic(id)) {
-                self.reopen(&topic, of, partition).await;
+            if let (Some(topic), Some(topic_image)) = (index.by_id(id).cloned(), image.topic(id)) {
+                self.reopen(&topic, topic_image, partition).await;
             } else {
                 self.dirs.forget_unopened(id, partition);
             }
         }
         self.published.topics.store(Arc::new(index));
         self.published.image.store(Arc::new(image.clone()));
-        self.follow_brokers(image, &delta);
-        self.coordinators.follow(&self.published.topics.load(), &self.published.layers.load(), &delta);
+        self.apply_broker_changes(image, &delta);
+        self.coordinators.apply_metadata(
+            &self.published.topics.load(),
+            &self.published.layers.load(),
+            &delta,
+        );
     }
 
     /// Updates the ISR eligibility of changed brokers, so that a fenced or stopping broker does not hold back
     /// the partitions that this broker leads.
-    fn follow_brokers(&self, image: &MetadataImage, delta: &MetadataDelta) {
+    fn apply_broker_changes(&self, image: &MetadataImage, delta: &MetadataDelta) {
         let others: Vec<NodeId> =
             delta.brokers_changed.iter().copied().filter(|node| *node != self.node).collect();
         if others.is_empty() {
@@ -119,27 +123,27 @@ impl<H: Host> Applier<H> {
         }
         for partition in self.published.shared.led().values() {
             for node in &others {
-                partition.set_may_join(*node, |epoch| image.may_be_in_sync(*node, epoch));
+                partition.set_may_join(*node, |epoch| image.is_isr_eligible(*node, epoch));
             }
         }
     }
 
-    fn remove_later(&self, marked: Vec<Marked>) {
+    fn schedule_removal(&self, marked: Vec<PendingDeletion>) {
         let delay_ms = self.published.layers.load().integer("log.segment.delete.delay.ms").unwrap_or(0);
         let due = self.host.mono().plus_ms(u64::try_from(delay_ms).unwrap_or(0));
         self.deletions.add(&self.host, &self.dirs, marked, due);
     }
 
     /// Publishes the dynamic cluster-wide and per-broker configuration. Returns whether it changed.
-    fn follow_layers(&self, image: &MetadataImage, delta: &MetadataDelta) -> bool {
+    fn apply_broker_configs(&self, image: &MetadataImage, delta: &MetadataDelta) -> bool {
         let cluster = ConfigResource::broker_default();
         let own = ConfigResource::broker(self.node);
         let has_changed = delta.configs_changed.contains(&cluster) || delta.configs_changed.contains(&own);
         if has_changed {
             let mut layers = ConfigLayers::clone(&self.published.layers.load());
-            layers.cluster = Arc::new(values(image, &cluster));
-            layers.broker = Arc::new(values(image, &own));
-            self.dirs.follow_cordons(&layers);
+            layers.cluster = Arc::new(dynamic_configs(image, &cluster));
+            layers.broker = Arc::new(dynamic_configs(image, &own));
+            self.dirs.update_cordons(&layers);
             self.published.layers.store(Arc::new(layers));
         }
         has_changed
@@ -147,22 +151,24 @@ impl<H: Host> Applier<H> {
 
     /// Applies changed topic configurations. `defaults_changed` means that a layer below the topic
     /// configuration changed, which affects every topic.
-    async fn follow_configs(
+    async fn apply_topic_configs(
         &self,
         image: &MetadataImage,
         delta: &MetadataDelta,
         index: &TopicIndex,
-        is_for_all: bool,
+        defaults_changed: bool,
     ) {
-        let of_topics =
-            delta.configs_changed.iter().filter(|of| of.resource_type == ConfigResourceType::Topic);
-        let topics: Vec<&Arc<Topic>> = match is_for_all {
+        let changed_topics = delta
+            .configs_changed
+            .iter()
+            .filter(|resource| resource.resource_type == ConfigResourceType::Topic);
+        let topics: Vec<&Arc<Topic>> = match defaults_changed {
             true => index.topics().collect(),
-            false => of_topics.filter_map(|of| index.by_name(&of.name)).collect(),
+            false => changed_topics.filter_map(|resource| index.by_name(&resource.name)).collect(),
         };
         for topic in topics {
-            let config = self.config_of(image, &topic.name);
-            if !is_for_all && config == **topic.config.load() {
+            let config = self.topic_config(image, &topic.name);
+            if !defaults_changed && config == **topic.config.load() {
                 continue;
             }
             for partition in topic.partitions.load().iter().flatten() {
@@ -174,8 +180,11 @@ impl<H: Host> Applier<H> {
         }
     }
 
-    fn config_of(&self, image: &MetadataImage, topic: &str) -> TopicConfig {
-        TopicConfig::effective(&values(image, &ConfigResource::topic(topic)), &self.published.layers.load())
+    fn topic_config(&self, image: &MetadataImage, topic: &str) -> TopicConfig {
+        TopicConfig::effective(
+            &dynamic_configs(image, &ConfigResource::topic(topic)),
+            &self.published.layers.load(),
+        )
     }
 
     fn producer_id_expiration_ms(&self) -> i64 {
@@ -201,9 +210,11 @@ impl<H: Host> Applier<H> {
 }
 
 /// Returns the dynamic configuration of a resource.
-pub(crate) fn values(image: &MetadataImage, resource: &ConfigResource) -> BTreeMap<String, String> {
-    let values = image.config(resource).into_iter().flatten();
-    values.map(|(name, value): (&Arc<str>, &Arc<str>)| (name.to_string(), value.to_string())).collect()
+pub(crate) fn dynamic_configs(image: &MetadataImage, resource: &ConfigResource) -> BTreeMap<String, String> {
+    let dynamic_configs = image.config(resource).into_iter().flatten();
+    dynamic_configs
+        .map(|(name, value): (&Arc<str>, &Arc<str>)| (name.to_string(), value.to_string()))
+        .collect()
 }
 
 #[cfg(test)]

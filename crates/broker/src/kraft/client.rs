@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use klamm_cluster::controller::questions::Question;
+use klamm_cluster::controller::requests::TypedRequest;
 use klamm_cluster::controller::{ControllerCommand, ControllerReply};
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch};
 use klamm_protocol::time::MonoMs;
 
 use super::active::ActiveController;
-use super::controller_host::Answer;
-use super::error::Unanswered;
+use super::controller_host::CommandOutcome;
+use super::error::ControllerCallError;
 use super::follower::FollowerHandle;
 use super::remote::RemoteController;
 use klamm_host::Host;
@@ -31,25 +31,25 @@ pub(crate) enum ControllerClient<H: Host> {
 
 impl<H: Host> ControllerClient<H> {
     /// Sends a request to the controller and returns its response.
-    pub(crate) async fn ask<A>(&self, question: Question<A>) -> Result<A, Unanswered> {
+    pub(crate) async fn call<A>(&self, request: TypedRequest<A>) -> Result<A, ControllerCallError> {
         let reply = match self {
-            Self::Active(controller) => return controller.ask(question).await,
-            Self::Local(controller) => controller.ask(question.command).await?,
-            Self::Remote(controller) => controller.decide(question.command).await?,
+            Self::Active(controller) => return controller.call(request).await,
+            Self::Local(controller) => controller.call(request.command).await?,
+            Self::Remote(controller) => controller.execute(request.command).await?,
         };
-        Ok((question.answer)(reply))
+        Ok((request.extract_response)(reply))
     }
 
     /// Like [`Self::call`], but stops waiting at `deadline`. The request may still take effect.
-    pub(crate) async fn ask_by<A>(
+    pub(crate) async fn call_with_deadline<A>(
         &self,
         host: &H,
         deadline: MonoMs,
-        question: Question<A>,
-    ) -> Result<A, Unanswered> {
+        request: TypedRequest<A>,
+    ) -> Result<A, ControllerCallError> {
         tokio::select! { biased;
-            answer = self.ask(question) => answer,
-            () = host.sleep_until(deadline) => Err(Unanswered::TimedOut),
+            result = self.call(request) => result,
+            () = host.sleep_until(deadline) => Err(ControllerCallError::TimedOut),
         }
     }
 
@@ -99,9 +99,9 @@ pub(crate) struct LocalController {
 }
 
 impl LocalController {
-    async fn ask(&self, command: ControllerCommand) -> Result<ControllerReply, Unanswered> {
-        let Answer { reply, upto } = self.active.decide(command).await?;
-        self.follower.reached(upto).await.map_err(|_| Unanswered::Stopped)?;
+    async fn call(&self, command: ControllerCommand) -> Result<ControllerReply, ControllerCallError> {
+        let CommandOutcome { reply, end_offset } = self.active.decide(command).await?;
+        self.follower.wait_for_offset(end_offset).await.map_err(|_| ControllerCallError::Stopped)?;
         Ok(reply)
     }
 
@@ -112,7 +112,7 @@ impl LocalController {
 
 #[cfg(test)]
 mod tests {
-    use klamm_cluster::controller::{CreateTopics, NewTopic, questions};
+    use klamm_cluster::controller::{CreateTopics, NewTopic, requests};
 
     use super::*;
     use crate::simulation::start;
@@ -130,10 +130,9 @@ mod tests {
                 assignments: Vec::new(),
                 configs: Vec::new(),
             };
-            let question =
-                questions::create_topics(CreateTopics { topics: vec![topic], validate_only: false });
-            let answer = broker.controller.ask_by(&host, host.mono(), question).await;
-            assert_eq!(answer, Err(Unanswered::TimedOut));
+            let request = requests::create_topics(CreateTopics { topics: vec![topic], validate_only: false });
+            let result = broker.controller.call_with_deadline(&host, host.mono(), request).await;
+            assert_eq!(result, Err(ControllerCallError::TimedOut));
             host.sleep_until(host.mono().plus_ms(1_000)).await;
             assert!(broker.topics.load().by_name("t").is_some());
         });

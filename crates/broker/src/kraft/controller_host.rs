@@ -15,25 +15,25 @@ use klamm_cluster::controller::{Controller, ControllerCommand, ControllerReply, 
 use klamm_protocol::ids::Offset;
 use tokio::sync::{mpsc, oneshot};
 
-use super::error::Unanswered;
-use super::log::{MetadataLog, NotTaken};
+use super::error::ControllerCallError;
+use super::log::{MetadataLog, ProposalError};
 use klamm_host::Host;
 
 /// The maximum number of commands that are decided before their records are handed to the writer.
-const ROUND_COMMANDS_MAX: usize = 128;
+const BATCH_COMMANDS_MAX: usize = 128;
 
 /// A command, and the channel for its result.
 pub(super) struct ControllerMessage {
     pub(super) command: ControllerCommand,
-    pub(super) asker: Asker,
+    pub(super) reply_to: ReplySender,
 }
 
-pub(super) type Asker = oneshot::Sender<Result<Answer, Unanswered>>;
+pub(super) type ReplySender = oneshot::Sender<Result<CommandOutcome, ControllerCallError>>;
 
 /// The result of a command. It is valid once all records below `end_offset` are committed.
-pub(super) struct Answer {
+pub(super) struct CommandOutcome {
     pub(super) reply: ControllerReply,
-    pub(super) upto: Offset,
+    pub(super) end_offset: Offset,
 }
 
 /// The controller and the commands that wait for their records to commit.
@@ -42,19 +42,19 @@ pub(super) struct ControllerHost<H: Host> {
     log: MetadataLog,
     controller: Controller,
     /// Uncommitted commands, in the order in which they were decided.
-    waiting: VecDeque<Waiting>,
+    pending: VecDeque<PendingCommand>,
 }
 
-struct Waiting {
-    answer: Answer,
-    asker: Asker,
+struct PendingCommand {
+    outcome: CommandOutcome,
+    reply_to: ReplySender,
     /// The controller's state before this command, which a rollback restores.
     before: Controller,
 }
 
 impl<H: Host> ControllerHost<H> {
     pub(super) fn new(host: H, log: MetadataLog, controller: Controller) -> Self {
-        Self { host, log, controller, waiting: VecDeque::new() }
+        Self { host, log, controller, pending: VecDeque::new() }
     }
 
     #[cfg(test)]
@@ -64,28 +64,28 @@ impl<H: Host> ControllerHost<H> {
 
     /// Handles commands until all senders are dropped or the log is closed.
     pub(super) async fn run(mut self, mut commands: mpsc::Receiver<ControllerMessage>) {
-        let mut round = Vec::new();
+        let mut batch = Vec::new();
         let mut is_closing = false;
-        while !is_closing || !self.waiting.is_empty() {
+        while !is_closing || !self.pending.is_empty() {
             tokio::select! { biased;
-                () = self.log.settled() => {}
-                _ = commands.recv_many(&mut round, ROUND_COMMANDS_MAX), if !is_closing => {
+                () = self.log.wait_for_progress() => {}
+                _ = commands.recv_many(&mut batch, BATCH_COMMANDS_MAX), if !is_closing => {
                     // An empty batch means that all senders have been dropped.
-                    is_closing = round.is_empty();
-                    for ControllerMessage { command, asker } in round.drain(..) {
-                        self.decide(command, asker);
+                    is_closing = batch.is_empty();
+                    for ControllerMessage { command, reply_to } in batch.drain(..) {
+                        self.decide(command, reply_to);
                     }
-                    self.log.write();
+                    self.log.request_write();
                 }
             }
-            if self.settle() == Err(NotTaken::Ended) {
+            if self.complete_pending() == Err(ProposalError::Closed) {
                 return;
             }
         }
     }
 
     /// Decides a command and queues its records for the next write.
-    pub(super) fn decide(&mut self, command: ControllerCommand, asker: Asker) {
+    pub(super) fn decide(&mut self, command: ControllerCommand, reply_to: ReplySender) {
         let before = self.controller.clone();
         let mut reply = None;
         let host = &self.host;
@@ -94,48 +94,52 @@ impl<H: Host> ControllerHost<H> {
             let mut random = || host.random() as u64;
             let mut context = DecisionContext { next_offset, random: &mut random };
             let decision = controller.decide(&mut context, command);
-            for (at, record) in (next_offset.0..).map(Offset).zip(&decision.records) {
-                controller.apply(at, record);
+            for (offset, record) in (next_offset.0..).map(Offset).zip(&decision.records) {
+                controller.apply(offset, record);
             }
             reply = Some(decision.reply);
             (decision.records, controller.image().metadata_version())
         });
         match proposed {
-            Ok(upto) => {
+            Ok(end_offset) => {
                 let reply = reply.expect("a successful proposal has run the closure");
-                self.waiting.push_back(Waiting { answer: Answer { reply, upto }, asker, before });
+                self.pending.push_back(PendingCommand {
+                    outcome: CommandOutcome { reply, end_offset },
+                    reply_to,
+                    before,
+                });
             }
-            Err(why) => drop(asker.send(Err(why.into()))),
+            Err(reason) => drop(reply_to.send(Err(reason.into()))),
         }
     }
 
     /// Replies to the commands that are committed, and fails those that never will be. Returns whether the
     /// log accepts proposals.
-    pub(super) fn settle(&mut self) -> Result<(), NotTaken> {
-        let (committed, standing) = self.log.progress();
-        while let Some(first) = self.waiting.pop_front_if(|first| first.answer.upto <= committed) {
+    pub(super) fn complete_pending(&mut self) -> Result<(), ProposalError> {
+        let (committed, status) = self.log.progress();
+        while let Some(first) = self.pending.pop_front_if(|first| first.outcome.end_offset <= committed) {
             // The caller may have gone away. Its command has taken effect regardless.
-            let _ = first.asker.send(Ok(first.answer));
+            let _ = first.reply_to.send(Ok(first.outcome));
         }
-        let Err(why) = standing else { return Ok(()) };
-        if let Some(refused) = self.waiting.front() {
-            self.controller = refused.before.clone();
+        let Err(reason) = status else { return Ok(()) };
+        if let Some(rejected) = self.pending.front() {
+            self.controller = rejected.before.clone();
         }
-        for refused in self.waiting.drain(..) {
-            let _ = refused.asker.send(Err(why.into()));
+        for rejected in self.pending.drain(..) {
+            let _ = rejected.reply_to.send(Err(reason.into()));
         }
-        if why == NotTaken::Full {
+        if reason == ProposalError::DiskFull {
             self.log.resume();
         }
-        standing
+        status
     }
 }
 
-impl From<NotTaken> for Unanswered {
-    fn from(why: NotTaken) -> Self {
-        match why {
-            NotTaken::Full => Self::NoRoom,
-            NotTaken::Ended => Self::NotController,
+impl From<ProposalError> for ControllerCallError {
+    fn from(reason: ProposalError) -> Self {
+        match reason {
+            ProposalError::DiskFull => Self::DiskFull,
+            ProposalError::Closed => Self::NotController,
         }
     }
 }

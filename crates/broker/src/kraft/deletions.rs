@@ -10,64 +10,72 @@ use std::sync::{Arc, Mutex};
 use klamm_protocol::time::MonoMs;
 
 use klamm_host::{Host, Pool};
-use klamm_storage::log_dirs::{LogDirs, Marked};
+use klamm_storage::log_dirs::{LogDirs, PendingDeletion};
 
 /// The interval between checks of whether low disk space requires an early removal.
-const ROOM_CHECK_INTERVAL_MS: u64 = 1_000;
+const SPACE_CHECK_INTERVAL_MS: u64 = 1_000;
 
 /// The deleted partitions whose files have not been removed yet.
 #[derive(Default)]
-pub(super) struct Deletions {
-    waiting: Arc<Mutex<Waiting>>,
+pub(super) struct DeletionQueue {
+    pending: Arc<Mutex<PendingDeletions>>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct PendingDeletions {
     /// Each deletion, with the time at which it is due.
-    all: Vec<(MonoMs, Marked)>,
+    entries: Vec<(MonoMs, PendingDeletion)>,
     has_task: bool,
 }
 
-impl Deletions {
+impl DeletionQueue {
     /// Schedules the files of `marked` for removal at `due`, or earlier if disk space is low.
-    pub(super) fn add<H: Host>(&self, host: &H, dirs: &Arc<LogDirs>, marked: Vec<Marked>, due: MonoMs) {
-        let mut waiting = self.waiting.lock().expect("the deletion queue lock is not poisoned");
-        waiting.all.extend(marked.into_iter().map(|one| (due, one)));
-        if waiting.all.is_empty() || std::mem::replace(&mut waiting.has_task, true) {
+    pub(super) fn add<H: Host>(
+        &self,
+        host: &H,
+        dirs: &Arc<LogDirs>,
+        marked: Vec<PendingDeletion>,
+        due: MonoMs,
+    ) {
+        let mut pending = self.pending.lock().expect("the deletion queue lock is not poisoned");
+        pending.entries.extend(marked.into_iter().map(|deletion| (due, deletion)));
+        if pending.entries.is_empty() || std::mem::replace(&mut pending.has_task, true) {
             return;
         }
-        let looking = host.clone();
+        let task_host = host.clone();
         let dirs = dirs.clone();
-        let waiting = self.waiting.clone();
+        let pending = self.pending.clone();
         host.spawn("deletion", async move {
             loop {
-                let now = looking.mono();
+                let now = task_host.mono();
                 let dirs = dirs.clone();
-                let of_job = waiting.clone();
+                let job_pending = pending.clone();
                 // Unlinking many gigabytes is slow, and the controller must not wait for it.
-                looking.offload(Pool::Flush, move || remove_due(&dirs, &of_job, now)).await;
+                task_host.offload(Pool::Flush, move || remove_due(&dirs, &job_pending, now)).await;
                 let next = {
-                    let mut waiting = waiting.lock().expect("the deletion queue lock is not poisoned");
-                    let next = waiting.all.iter().map(|(due, _)| *due).min();
-                    waiting.has_task = next.is_some();
+                    let mut pending = pending.lock().expect("the deletion queue lock is not poisoned");
+                    let next = pending.entries.iter().map(|(due, _)| *due).min();
+                    pending.has_task = next.is_some();
                     next
                 };
                 let Some(next) = next else { return };
-                looking.sleep_until(next.min(looking.mono().plus_ms(ROOM_CHECK_INTERVAL_MS))).await;
+                task_host.sleep_until(next.min(task_host.mono().plus_ms(SPACE_CHECK_INTERVAL_MS))).await;
             }
         });
     }
 }
 
-fn remove_due(dirs: &LogDirs, waiting: &Mutex<Waiting>, now: MonoMs) {
-    let short_of_room = dirs.short_of_room();
+fn remove_due(dirs: &LogDirs, pending: &Mutex<PendingDeletions>, now: MonoMs) {
+    let low_space_dirs = dirs.dirs_low_on_space();
     let due: Vec<_> = {
-        let mut waiting = waiting.lock().expect("the deletion queue lock is not poisoned");
-        let is_due = |(due, one): &mut (MonoMs, Marked)| *due <= now || short_of_room.contains(&one.place());
-        waiting.all.extract_if(.., is_due).collect()
+        let mut pending = pending.lock().expect("the deletion queue lock is not poisoned");
+        let is_due = |(due, deletion): &mut (MonoMs, PendingDeletion)| {
+            *due <= now || low_space_dirs.contains(&deletion.dir_index())
+        };
+        pending.entries.extract_if(.., is_due).collect()
     };
-    for (_, one) in due {
-        if let Err(error) = dirs.remove_marked(&one) {
+    for (_, deletion) in due {
+        if let Err(error) = dirs.remove_marked(&deletion) {
             tracing::warn!(%error, "failed to remove the files of a deleted partition; the removal is retried at the next \
                  start");
         }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use klamm_cluster::history::HistoryId;
-use klamm_cluster::metadata_log::admission::CannotLead;
+use klamm_cluster::metadata_log::admission::AdmissionError;
 use klamm_cluster::metadata_log::batches::BatchDecodeError;
 use klamm_cluster::metadata_log::checkpoint::CheckpointError;
 use klamm_cluster::metadata_log::quorum_state::QuorumStateError;
@@ -22,7 +22,7 @@ pub enum MetadataError {
     Append(#[from] AppendError),
     /// The log contains a record that this version does not understand.
     #[error("{}: {source}; run the version that wrote this log, or a newer one", path.display())]
-    Unknown {
+    UnsupportedRecord {
         /// The log's directory.
         path: PathBuf,
         /// The decoding error.
@@ -46,11 +46,11 @@ pub enum MetadataError {
     },
     /// The log describes a cluster that this build cannot lead.
     #[error("{}: {source}", path.display())]
-    Refused {
+    UnsupportedCluster {
         /// The log's directory.
         path: PathBuf,
         /// The reason why the cluster is not supported.
-        source: CannotLead,
+        source: AdmissionError,
     },
     /// Valid batches follow an invalid one, or records are missing. An interrupted write causes neither.
     #[error(
@@ -96,21 +96,21 @@ pub enum MetadataError {
     },
     /// The quorum leader has an unrelated log with the same cluster id.
     #[error(
-        "{} is a copy of the metadata history {own}, but the controller at {leader} leads the history \
-         {theirs}. The cluster was recreated with the same id, or was rebuilt. This node's files \
+        "{} is a copy of the metadata history {local_history}, but the controller at {leader} leads the history \
+         {leader_history}. The cluster was recreated with the same id, or was rebuilt. This node's files \
          were not changed. To restore the old cluster from them, see `klamm quorum recover --help`. \
          To join the new cluster, empty this node's directories",
         path.display()
     )]
-    OtherHistory {
+    HistoryMismatch {
         /// The log's directory.
         path: PathBuf,
         /// The history id of this node's log.
-        own: HistoryId,
+        local_history: HistoryId,
         /// The leader's address.
         leader: String,
         /// The history id of the leader's log.
-        theirs: HistoryId,
+        leader_history: HistoryId,
     },
     /// A record cannot be encoded at the current metadata version.
     #[error("cannot encode a metadata record: {0}")]
@@ -120,15 +120,15 @@ pub enum MetadataError {
     NoSpace,
     /// An earlier write failed.
     #[error("an earlier write to the metadata log failed")]
-    Gone,
+    EarlierWriteFailed,
 }
 
 /// The reason why a call to the controller produced no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Unanswered {
+pub(crate) enum ControllerCallError {
     /// There was no disk space for the command's records. Nothing has changed.
     #[error("the metadata log is out of disk space")]
-    NoRoom,
+    DiskFull,
     /// The controller can no longer write to the metadata log. The command may have taken effect.
     #[error("the controller is not the leader of the metadata log")]
     NotController,
@@ -142,7 +142,7 @@ pub(crate) enum Unanswered {
 
 impl MetadataError {
     /// Returns the underlying storage error, if there is one.
-    pub(super) fn of_files(&self) -> Option<&LogError> {
+    pub(super) fn storage_error(&self) -> Option<&LogError> {
         match self {
             Self::Log(error) => Some(error),
             Self::Append(AppendError::Storage(error)) => Some(error),

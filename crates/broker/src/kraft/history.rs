@@ -87,10 +87,11 @@ pub(crate) fn lineage(response: &FetchResponse, bound: HistoryId) -> Lineage {
     if partition.last_stable_offset == NO_ID_YET {
         return Lineage::Unidentified;
     }
-    let Some(theirs) = HistoryId::from_number(partition.last_stable_offset).filter(|id| *id != bound) else {
+    let Some(leader_history) = HistoryId::from_number(partition.last_stable_offset).filter(|id| *id != bound)
+    else {
         return Lineage::Compatible;
     };
     let ancestor =
         partition.aborted_transactions.iter().flatten().find(|entry| entry.producer_id == bound.number());
-    ancestor.map_or(Lineage::Foreign(theirs), |entry| Lineage::RebuiltAt(Offset(entry.first_offset)))
+    ancestor.map_or(Lineage::Foreign(leader_history), |entry| Lineage::RebuiltAt(Offset(entry.first_offset)))
 }

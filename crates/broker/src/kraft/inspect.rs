@@ -20,12 +20,12 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use klamm_cluster::features::METADATA_VERSION;
 use klamm_cluster::image::MetadataImage;
-use klamm_cluster::metadata_log::admission::{CannotLead, admit};
+use klamm_cluster::metadata_log::admission::{AdmissionError, admit};
 use klamm_cluster::metadata_log::batches::{BatchContent, BatchDecodeError, DecodedBatch, decode_batches};
 use klamm_cluster::metadata_log::checkpoint::{BOOTSTRAP_CHECKPOINT, Checkpoint, CheckpointId};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_cluster::metadata_log::quorum::Quorum;
-use klamm_cluster::metadata_log::quorum_state::{QUORUM_STATE, QuorumForm, QuorumState};
+use klamm_cluster::metadata_log::quorum_state::{QUORUM_STATE, QuorumState, QuorumStateFormat};
 use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::replay::Replay;
 use klamm_cluster::snapshot;
@@ -35,7 +35,7 @@ use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::records::ScanError;
 
 use super::error::{MetadataError, io_error};
-use super::snapshots::{names, newest_checkpoint, read_checkpoint};
+use super::snapshots::{file_names, newest_checkpoint, read_checkpoint};
 
 /// The size limit for `quorum-state`, which has a few fields and one entry per voter.
 const QUORUM_STATE_BYTES_MAX: u64 = 64 << 10;
@@ -45,7 +45,7 @@ const READ_BYTES: u64 = 1 << 20;
 const NAME_DIGITS: usize = 20;
 
 /// The state found in a metadata log directory.
-pub(crate) struct Inspected {
+pub(crate) struct InspectedLog {
     dir: PathBuf,
     /// The state after replaying the snapshot and the log.
     replay: Replay,
@@ -64,37 +64,37 @@ pub(crate) struct Inspected {
     bootstrap: Option<Vec<MetadataRecord>>,
 }
 
-impl Inspected {
+impl InspectedLog {
     /// Reads the log in `dir`, and checks that `local_voter` can lead it.
     pub(crate) fn read(
         disk: &dyn Disk,
         dir: PathBuf,
-        own: &Voter,
+        local_voter: &Voter,
         has_authorizer: bool,
     ) -> Result<Self, MetadataError> {
-        let this = Self::look(disk, dir)?;
+        let this = Self::read_unchecked(disk, dir)?;
         if !this.is_new {
-            this.admit(own, has_authorizer)?;
+            this.admit(local_voter, has_authorizer)?;
         }
         Ok(this)
     }
 
     /// Reads the log in `dir` without checking that this node can lead it.
-    pub(crate) fn look(disk: &dyn Disk, dir: PathBuf) -> Result<Self, MetadataError> {
-        let (found, unreadable) = newest_checkpoint(disk, &dir)?;
-        let has_checkpoint = found.is_some();
-        let (id, mut checkpoint) = found.unwrap_or((
+    pub(crate) fn read_unchecked(disk: &dyn Disk, dir: PathBuf) -> Result<Self, MetadataError> {
+        let (newest, snapshot_error) = newest_checkpoint(disk, &dir)?;
+        let has_checkpoint = newest.is_some();
+        let (id, mut checkpoint) = newest.unwrap_or((
             CheckpointId { end_offset: Offset(0), epoch: LeaderEpoch(0) },
             Checkpoint::default(),
         ));
-        let formatted = match id.end_offset {
+        let bootstrap_data = match id.end_offset {
             Offset(0) => std::mem::take(&mut checkpoint.records),
             _ => Vec::new(),
         };
         let quorum_state = read_quorum_state(disk, &dir)?;
         let mut this = Self {
             replay: Replay::from_image(snapshot::image_of(id.end_offset, &checkpoint.records)),
-            quorum: Quorum::of_checkpoint(&checkpoint),
+            quorum: Quorum::from_checkpoint(&checkpoint),
             start: id.end_offset,
             end: id.end_offset,
             epoch: quorum_state.as_ref().map_or(id.epoch, |state| id.epoch.max(state.epoch)),
@@ -104,17 +104,18 @@ impl Inspected {
             bootstrap: None,
             dir,
         };
-        this.read_segments(disk, unreadable)?;
-        if let Some(QuorumForm::Static { voters, .. }) = this.quorum_state.as_ref().map(|state| &state.form)
+        this.read_segments(disk, snapshot_error)?;
+        if let Some(QuorumStateFormat::Static { voters, .. }) =
+            this.quorum_state.as_ref().map(|state| &state.format)
             && !this.quorum.is_dynamic()
         {
             // `quorum-state` is written at every start, before the leader records the voters in the log.
-            this.quorum.electorate.clone_from(voters);
+            this.quorum.last_election_voters.clone_from(voters);
         }
         // Some releases treated the first snapshot's records as state and never wrote them to the log, so
         // even a non-empty log may lack them.
-        if !formatted.is_empty() && !this.image().features().contains_key(METADATA_VERSION) {
-            this.bootstrap = Some(formatted);
+        if !bootstrap_data.is_empty() && !this.image().features().contains_key(METADATA_VERSION) {
+            this.bootstrap = Some(bootstrap_data);
         } else if this.image().is_empty() {
             this.bootstrap = read_bootstrap(disk, &this.dir)?;
         }
@@ -136,16 +137,16 @@ impl Inspected {
         self.quorum.voters.as_deref().unwrap_or_default()
     }
 
-    fn admit(&self, own: &Voter, has_authorizer: bool) -> Result<(), MetadataError> {
-        let formatted = self.bootstrap.as_ref().map(|records| snapshot::image_of(Offset(0), records));
-        [Some(self.image()), formatted.as_ref()]
+    fn admit(&self, local_voter: &Voter, has_authorizer: bool) -> Result<(), MetadataError> {
+        let bootstrap_data = self.bootstrap.as_ref().map(|records| snapshot::image_of(Offset(0), records));
+        [Some(self.image()), bootstrap_data.as_ref()]
             .into_iter()
             .flatten()
-            .try_for_each(|image| match admit(&self.quorum, image, own.node, own.directory) {
-                Err(CannotLead::Acls { .. }) if has_authorizer => Ok(()),
+            .try_for_each(|image| match admit(&self.quorum, image, local_voter.node, local_voter.directory) {
+                Err(AdmissionError::Acls { .. }) if has_authorizer => Ok(()),
                 admitted => admitted,
             })
-            .map_err(|source| MetadataError::Refused { path: self.dir.clone(), source })
+            .map_err(|source| MetadataError::UnsupportedCluster { path: self.dir.clone(), source })
     }
 
     /// Replays the segments. `snapshot_error` is the reason why the newest snapshot could not be used, if
@@ -153,15 +154,15 @@ impl Inspected {
     fn read_segments(
         &mut self,
         disk: &dyn Disk,
-        unreadable: Option<MetadataError>,
+        snapshot_error: Option<MetadataError>,
     ) -> Result<(), MetadataError> {
         let segments = segments(disk, &self.dir)?;
-        let Some((first, _)) = segments.first() else { return unreadable.map_or(Ok(()), Err) };
+        let Some((first, _)) = segments.first() else { return snapshot_error.map_or(Ok(()), Err) };
         if *first > self.start {
             let gap = MetadataError::Gap { path: self.dir.clone(), first: *first };
-            return Err(unreadable.unwrap_or(gap));
+            return Err(snapshot_error.unwrap_or(gap));
         }
-        let mut next = *first;
+        let mut next_offset = *first;
         for (index, (base, path)) in segments.iter().enumerate() {
             let is_superseded = segments.get(index + 1).is_some_and(|(later, _)| *later <= self.start);
             if is_superseded {
@@ -170,23 +171,26 @@ impl Inspected {
             let file = disk.open(path, OpenMode::Read).map_err(|source| io_error("open", path, source))?;
             let len = file.len().map_err(|source| io_error("stat", path, source))?;
             let corrupt = |position, reason| MetadataError::Corrupt { path: path.clone(), position, reason };
-            if *base != next && *base > self.start {
-                return Err(corrupt(0, format!("the segment starts at offset {base} instead of {next}")));
+            if *base != next_offset && *base > self.start {
+                return Err(corrupt(
+                    0,
+                    format!("the segment starts at offset {base} instead of {next_offset}"),
+                ));
             }
-            next = *base;
-            let Some(fault) = self.read_segment(path, &*file, len, &mut next)? else { continue };
+            next_offset = *base;
+            let Some(invalid) = self.read_segment(path, &*file, len, &mut next_offset)? else { continue };
             let is_last = segments[index + 1..]
                 .iter()
                 .all(|(_, later)| disk.metadata(later).is_ok_and(|metadata| metadata.len_bytes == 0));
-            let behind = examine_tail(&*file, fault.position, len, next)
+            let tail = examine_tail(&*file, invalid.position, len, next_offset)
                 .map_err(|source| io_error("read", path, source))?;
-            if !is_last || behind == TailKind::ValidBehind {
-                return Err(corrupt(fault.position, fault.reason));
+            if !is_last || tail == TailKind::ValidBatchFollows {
+                return Err(corrupt(invalid.position, invalid.reason));
             }
             self.has_torn_tail = true;
             break;
         }
-        self.end = next.max(self.start);
+        self.end = next_offset.max(self.start);
         self.replay.advance_to(self.end);
         Ok(())
     }
@@ -198,13 +202,13 @@ impl Inspected {
         path: &Path,
         file: &dyn ReadAt,
         len: u64,
-        next: &mut Offset,
-    ) -> Result<Option<Fault>, MetadataError> {
+        next_offset: &mut Offset,
+    ) -> Result<Option<InvalidBatch>, MetadataError> {
         let mut position = 0;
         let mut read_bytes = READ_BYTES;
         while position < len {
-            let left = len - position;
-            let mut bytes = vec![0; read_bytes.min(left) as usize];
+            let remaining = len - position;
+            let mut bytes = vec![0; read_bytes.min(remaining) as usize];
             let read =
                 read_full_at(file, &mut bytes, position).map_err(|source| io_error("read", path, source))?;
             bytes.truncate(read);
@@ -216,7 +220,7 @@ impl Inspected {
                     Ok(batch) => batch,
                     // The batch crosses the end of the chunk, not of the file. Start the next chunk with it.
                     Err(BatchDecodeError::Scan(ScanError::Torn { needed_bytes, .. }))
-                        if needed_bytes as u64 <= len - position && (region.len() as u64) < left =>
+                        if needed_bytes as u64 <= len - position && (region.len() as u64) < remaining =>
                     {
                         read_bytes = READ_BYTES.max(needed_bytes as u64);
                         break;
@@ -225,33 +229,35 @@ impl Inspected {
                         error @ (BatchDecodeError::Scan(_)
                         | BatchDecodeError::Corrupt { .. }
                         | BatchDecodeError::Legacy { .. }),
-                    ) => return Ok(Some(Fault { position, reason: reason(&error) })),
-                    Err(source) => return Err(MetadataError::Unknown { path: path.to_owned(), source }),
+                    ) => return Ok(Some(InvalidBatch { position, reason: reason(&error) })),
+                    Err(source) => {
+                        return Err(MetadataError::UnsupportedRecord { path: path.to_owned(), source });
+                    }
                 };
-                if batch.base_offset != *next {
+                if batch.base_offset != *next_offset {
                     let reason =
-                        format!("the batch starts at offset {} instead of {next}", batch.base_offset);
+                        format!("the batch starts at offset {} instead of {next_offset}", batch.base_offset);
                     // The checksum does not cover the base offset. If a torn write left its bytes unwritten,
                     // the offset is too small.
-                    if batch.base_offset < *next {
-                        return Ok(Some(Fault { position, reason }));
+                    if batch.base_offset < *next_offset {
+                        return Ok(Some(InvalidBatch { position, reason }));
                     }
                     return Err(MetadataError::Corrupt { path: path.to_owned(), position, reason });
                 }
                 position += batch.size_bytes as u64;
-                *next = batch.end_offset;
-                self.take_in(&batch);
+                *next_offset = batch.end_offset;
+                self.replay_batch(&batch);
             }
             // No progress means that the file has shrunk, so another process must have modified it.
             if position == before && read_bytes == READ_BYTES {
                 let reason = "unexpected end of file".to_owned();
-                return Ok(Some(Fault { position, reason }));
+                return Ok(Some(InvalidBatch { position, reason }));
             }
         }
         Ok(None)
     }
 
-    fn take_in(&mut self, batch: &DecodedBatch) {
+    fn replay_batch(&mut self, batch: &DecodedBatch) {
         self.epoch = self.epoch.max(batch.epoch);
         if batch.end_offset <= self.start {
             return;
@@ -264,7 +270,7 @@ impl Inspected {
                 }
             }
             BatchContent::Control(records) => {
-                records.iter().for_each(|(_, record)| self.quorum.take_in(record));
+                records.iter().for_each(|(_, record)| self.quorum.apply(record));
             }
         }
         self.replay.advance_to(batch.end_offset);
@@ -272,7 +278,7 @@ impl Inspected {
 }
 
 /// The position at which a segment becomes unreadable, and the reason.
-struct Fault {
+struct InvalidBatch {
     position: u64,
     reason: String,
 }
@@ -286,7 +292,7 @@ fn reason(error: &BatchDecodeError) -> String {
 
 /// Returns the base offsets and paths of the segments, in ascending order.
 fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<(Offset, PathBuf)>, MetadataError> {
-    let mut found: Vec<_> = names(disk, dir)?
+    let mut segments: Vec<_> = file_names(disk, dir)?
         .into_iter()
         .filter_map(|name| {
             let digits = name.strip_suffix(".log")?;
@@ -295,8 +301,8 @@ fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<(Offset, PathBuf)>, Metad
             Some((Offset(base), dir.join(name)))
         })
         .collect();
-    found.sort();
-    Ok(found)
+    segments.sort();
+    Ok(segments)
 }
 
 /// Reads `bootstrap.checkpoint`, which is in the parent of the metadata log's directory.

@@ -27,44 +27,43 @@ pub(super) struct MetadataLog {
 struct Shared {
     state: Mutex<State>,
     /// Signals that there are records to write.
-    work: Notify,
+    write_requested: Notify,
     /// Signals that more records are committed, or that the uncommitted ones never will be.
-    settled: Notify,
+    progress_changed: Notify,
 }
 
 struct State {
     /// Whether the log accepts proposals.
-    standing: Result<(), NotTaken>,
+    status: Result<(), ProposalError>,
     committed: Offset,
     /// The offset after the last proposed record.
     end: Offset,
     /// The records for the next write, grouped by decision.
-    decided: Vec<Vec<MetadataRecord>>,
+    pending: Vec<Vec<MetadataRecord>>,
     /// The metadata version with which to encode the pending records.
     version: MetadataVersion,
 }
 
 /// The reason why the log rejects proposals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NotTaken {
+pub(super) enum ProposalError {
     /// The disk was full. The log accepts proposals again once the controller has rolled back to the
     /// committed state.
-    Full,
+    DiskFull,
     /// A write failed, or this node is no longer the leader.
-    Ended,
+    Closed,
 }
 
 impl MetadataLog {
     /// Creates the queue for a log that ends at `end` and is fully committed.
     pub(super) fn new(end: Offset) -> Self {
-        let state = State {
-            standing: Ok(()),
-            committed: end,
-            end,
-            decided: Vec::new(),
-            version: MetadataVersion::MIN,
+        let state =
+            State { status: Ok(()), committed: end, end, pending: Vec::new(), version: MetadataVersion::MIN };
+        let shared = Shared {
+            state: Mutex::new(state),
+            write_requested: Notify::new(),
+            progress_changed: Notify::new(),
         };
-        let shared = Shared { state: Mutex::new(state), work: Notify::new(), settled: Notify::new() };
         Self { shared: Arc::new(shared) }
     }
 
@@ -75,42 +74,42 @@ impl MetadataLog {
     pub(super) fn propose(
         &self,
         decide: impl FnOnce(Offset) -> (Vec<MetadataRecord>, MetadataVersion),
-    ) -> Result<Offset, NotTaken> {
+    ) -> Result<Offset, ProposalError> {
         let mut state = self.state();
-        state.standing?;
+        state.status?;
         let (records, version) = decide(state.end);
         if !records.is_empty() {
             state.end = state.end.plus(records.len() as i64);
-            state.decided.push(records);
+            state.pending.push(records);
             state.version = version;
         }
         Ok(state.end)
     }
 
     /// Wakes the writer, which writes all pending records with one flush.
-    pub(super) fn write(&self) {
-        self.shared.work.notify_one();
+    pub(super) fn request_write(&self) {
+        self.shared.write_requested.notify_one();
     }
 
     /// Waits until [`Self::progress`] may have changed since this method last returned.
-    pub(super) async fn settled(&self) {
-        self.shared.settled.notified().await;
+    pub(super) async fn wait_for_progress(&self) {
+        self.shared.progress_changed.notified().await;
     }
 
     /// Returns the offset below which all records are committed, and whether the log accepts proposals. If it
     /// does not, no record from that offset on will be committed.
-    pub(super) fn progress(&self) -> (Offset, Result<(), NotTaken>) {
+    pub(super) fn progress(&self) -> (Offset, Result<(), ProposalError>) {
         let state = self.state();
-        (state.committed, state.standing)
+        (state.committed, state.status)
     }
 
     /// Accepts proposals again. The controller must have rolled back to the committed state.
     pub(super) fn resume(&self) {
-        self.state().standing = Ok(());
+        self.state().status = Ok(());
     }
 
-    pub(super) fn has_ended(&self) -> bool {
-        self.progress().1 == Err(NotTaken::Ended)
+    pub(super) fn is_closed(&self) -> bool {
+        self.progress().1 == Err(ProposalError::Closed)
     }
 
     /// Closes the log immediately, because another node takes over. Uncommitted records may never be
@@ -118,10 +117,10 @@ impl MetadataLog {
     pub(super) fn abandon(&self) {
         // This also runs while a panic unwinds, when the lock may be poisoned.
         if let Ok(mut state) = self.shared.state.lock() {
-            state.decided.clear();
-            state.standing = Err(NotTaken::Ended);
+            state.pending.clear();
+            state.status = Err(ProposalError::Closed);
         }
-        self.shared.settled.notify_one();
+        self.shared.progress_changed.notify_one();
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -133,41 +132,44 @@ impl MetadataLog {
 
     /// Takes the unwritten records. Also returns the metadata version with which to encode them, and the
     /// committed offset.
-    pub(super) fn take_decided(&self) -> (Vec<Vec<MetadataRecord>>, MetadataVersion, Offset) {
+    pub(super) fn take_pending(&self) -> (Vec<Vec<MetadataRecord>>, MetadataVersion, Offset) {
         let mut state = self.state();
-        (std::mem::take(&mut state.decided), state.version, state.committed)
+        (std::mem::take(&mut state.pending), state.version, state.committed)
     }
 
     /// Like [`Self::take_pending`], but also reserves the next `count` offsets for records that do not come
     /// from a decision. The next decision starts after them.
-    pub(super) fn take_decided_before(&self, count: usize) -> (Vec<Vec<MetadataRecord>>, MetadataVersion) {
+    pub(super) fn take_pending_and_reserve(
+        &self,
+        count: usize,
+    ) -> (Vec<Vec<MetadataRecord>>, MetadataVersion) {
         let mut state = self.state();
         state.end = state.end.plus(count as i64);
-        (std::mem::take(&mut state.decided), state.version)
+        (std::mem::take(&mut state.pending), state.version)
     }
 
     /// Marks all records below `end` as committed.
     pub(super) fn commit(&self, end: Offset) {
-        self.settle(|state| state.committed = end);
+        self.update_and_notify(|state| state.committed = end);
     }
 
     /// Waits until there may be records to write.
-    pub(super) async fn decided(&self) {
-        self.shared.work.notified().await;
+    pub(super) async fn wait_for_pending(&self) {
+        self.shared.write_requested.notified().await;
     }
 
     /// Rejects all uncommitted proposals because the disk is full.
-    pub(super) fn refuse(&self) {
-        self.settle(|state| {
-            state.decided.clear();
+    pub(super) fn reject_uncommitted(&self) {
+        self.update_and_notify(|state| {
+            state.pending.clear();
             state.end = state.committed;
-            state.standing = Err(NotTaken::Full);
+            state.status = Err(ProposalError::DiskFull);
         });
     }
 
-    fn settle(&self, change: impl FnOnce(&mut State)) {
+    fn update_and_notify(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.state());
-        self.shared.settled.notify_one();
+        self.shared.progress_changed.notify_one();
     }
 }
 

@@ -9,16 +9,18 @@
 //!
 //! **Invariants:** [`Action`]s are performed in order. A failed write ends the task.
 
-mod acting;
-mod asking;
+mod actions;
 mod lineage;
-mod standing;
+mod requests;
+mod status;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use klamm_cluster::controller::{ApiError, Controller, ControllerSettings, ScramChange, with_first_users};
+use klamm_cluster::controller::{
+    ApiError, Controller, ControllerSettings, ScramChange, bootstrap_records_with_users,
+};
 use klamm_cluster::history::HistoryId;
 use klamm_cluster::metadata_log::batches::{BatchContent, DecodedBatch};
 use klamm_cluster::metadata_log::control::Voter;
@@ -28,8 +30,8 @@ use klamm_log::Reserve;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::time::WallMs;
 use klamm_quorum::member::{
-    Action, AskerId, Election, Event, Member, MemberSettings, QuestionId, Request, Response, Start,
-    VoterChange,
+    Action, CallerId, ElectionState, Event, InitialState, Member, MemberSettings, Request, RequestId,
+    Response, VoterChange,
 };
 use klamm_quorum::observer::{Address, ObserverSettings};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -37,52 +39,52 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::active::ActiveController;
 use super::error::MetadataError;
 use super::history;
-use super::observed::Observed;
-use super::replica::Replica;
+use super::observed::ObservedCluster;
+use super::replica::MetadataReplica;
 use crate::peers::connection::IdlePeers;
-use crate::security::Caller;
-use asking::{Asking, Missing, Told};
+use crate::security::OutboundIdentity;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
-pub(crate) use standing::{QuorumStanding, ReplicaStanding};
+use requests::{LoggedProblems, QuorumClient, QuorumRequestError};
+pub(crate) use status::{QuorumReplicaStatus, QuorumStatus};
 
 /// The default of `controller.quorum.request.timeout.ms`.
-const REQUEST_MS_MAX: u64 = 2_000;
+const REQUEST_TIMEOUT_MS: u64 = 2_000;
 /// The capacity of the queues of incoming requests and responses. Further senders wait for space.
-const QUESTIONS_MAX: usize = 1_024;
+const QUEUE_LEN_MAX: usize = 1_024;
 
 /// The location and settings of this node's metadata log.
 #[derive(Clone)]
-pub(crate) struct LogSettings {
+pub(crate) struct MetadataLogSettings {
     /// The log's directory.
     pub(crate) dir: PathBuf,
     /// The client identity and security settings for connections to controllers.
-    pub(crate) caller: Caller,
+    pub(crate) caller: OutboundIdentity,
     /// The reserve file of the log directory.
     pub(crate) reserve: Arc<Reserve>,
     /// `metadata.log.max.record.bytes.between.snapshots`.
     pub(crate) snapshot_after_bytes: u64,
     /// `controller.quorum.request.timeout.ms`.
-    pub(crate) request_ms_max: u64,
+    pub(crate) request_timeout_ms: u64,
 }
 
 /// The settings that a controller has in addition to those of an observer.
 #[derive(Clone)]
-pub(crate) struct ControllerPart {
+pub(crate) struct ControllerOptions {
     /// The static voters, which apply if the log names none.
     pub(crate) voters: Vec<Voter>,
     /// The settings of the active controller, which runs while this node leads.
     pub(crate) settings: ControllerSettings,
     /// The SCRAM users to create if this node is the cluster's first leader.
-    pub(crate) first_users: Vec<ScramChange>,
+    pub(crate) initial_users: Vec<ScramChange>,
     /// Set if this controller is a standalone node.
-    pub(crate) standalone: Option<Standalone>,
+    pub(crate) standalone: Option<StandaloneOptions>,
 }
 
 /// The additional settings of a standalone node. Its log is the only copy, so there is no quorum to join or
 /// take over.
 #[derive(Clone)]
-pub(crate) struct Standalone {
+pub(crate) struct StandaloneOptions {
     /// Whether the log was closed cleanly and has no torn tail, so that it can be opened without recovery.
     pub(crate) was_clean: bool,
     /// Receives the error of a failed write, which may take the log directory offline.
@@ -99,17 +101,23 @@ pub async fn observe<H: Host>(
     settings: ObserverSettings,
     dir: PathBuf,
     snapshot_after_bytes: u64,
-) -> Result<watch::Receiver<Observed>, MetadataError> {
-    let reserve = Arc::new(Reserve::find(host.disk(), &dir));
-    let caller = Caller::plain(format!("raft-client-{}", settings.node));
-    let log = LogSettings { dir, caller, reserve, snapshot_after_bytes, request_ms_max: REQUEST_MS_MAX };
+) -> Result<watch::Receiver<ObservedCluster>, MetadataError> {
+    let reserve = Arc::new(Reserve::load(host.disk(), &dir));
+    let caller = OutboundIdentity::plain(format!("raft-client-{}", settings.node));
+    let log = MetadataLogSettings {
+        dir,
+        caller,
+        reserve,
+        snapshot_after_bytes,
+        request_timeout_ms: REQUEST_TIMEOUT_MS,
+    };
     let (member, observed) = MemberTask::open(host, observing(settings), log, None).await?;
     let published = member.published.clone();
-    let closing = host.clone();
-    let (_, asked) = mpsc::channel(1);
+    let task_host = host.clone();
+    let (_, commands) = mpsc::channel(1);
     host.spawn("metadata observer", async move {
-        let Ok(replica) = member.run(asked, published.closed()).await else { return };
-        if let Err(error) = closing.offload(Pool::Flush, move || replica.close()).await {
+        let Ok(replica) = member.run(commands, published.closed()).await else { return };
+        if let Err(error) = task_host.offload(Pool::Flush, move || replica.close()).await {
             tracing::error!(%error, "failed to close the metadata log");
         }
     });
@@ -122,22 +130,22 @@ pub(crate) fn observing(observer: ObserverSettings) -> MemberSettings {
 }
 
 /// A request from another node, with the channel for its response.
-pub(crate) enum Asked {
+pub(crate) enum MemberCommand {
     /// A KRaft protocol request.
     Request(Request, oneshot::Sender<Response>),
     /// A request to change the set of voters.
-    ChangeVoters(VoterChange, Changer),
+    ChangeVoters(VoterChange, VoterChangeSender),
     /// A request for the quorum's status. The response is `None` if this node is not the leader.
-    Describe(oneshot::Sender<Option<QuorumStanding>>),
+    Describe(oneshot::Sender<Option<QuorumStatus>>),
 }
 
-type Changer = oneshot::Sender<Result<(), ApiError>>;
+type VoterChangeSender = oneshot::Sender<Result<(), ApiError>>;
 
 /// A handle to the member task.
 pub(crate) struct MemberHandle {
     stop: oneshot::Sender<()>,
-    replica: oneshot::Receiver<Result<Replica, MetadataError>>,
-    asked: mpsc::Sender<Asked>,
+    replica: oneshot::Receiver<Result<MetadataReplica, MetadataError>>,
+    commands: mpsc::Sender<MemberCommand>,
     active: watch::Receiver<Option<ActiveController>>,
 }
 
@@ -145,24 +153,24 @@ impl MemberHandle {
     pub(crate) async fn start<H: Host>(
         host: &H,
         settings: MemberSettings,
-        log: LogSettings,
-        controller: Option<ControllerPart>,
-    ) -> Result<(Self, watch::Receiver<Observed>), MetadataError> {
+        log: MetadataLogSettings,
+        controller: Option<ControllerOptions>,
+    ) -> Result<(Self, watch::Receiver<ObservedCluster>), MetadataError> {
         let (member, observed) = MemberTask::open(host, settings, log, controller).await?;
         let active = member.active.subscribe();
         let (stop, stopped) = oneshot::channel::<()>();
-        let (give, replica) = oneshot::channel();
-        let (asked, to_answer) = mpsc::channel(QUESTIONS_MAX);
+        let (result_sender, replica) = oneshot::channel();
+        let (commands, command_receiver) = mpsc::channel(QUEUE_LEN_MAX);
         host.spawn("metadata log", async move {
             let stopped = async move { drop(stopped.await) };
-            let _ = give.send(member.run(to_answer, stopped).await);
+            let _ = result_sender.send(member.run(command_receiver, stopped).await);
         });
-        Ok((Self { stop, replica, asked, active }, observed))
+        Ok((Self { stop, replica, commands, active }, observed))
     }
 
     /// Returns the sender through which requests from other nodes reach the task.
-    pub(crate) fn asked(&self) -> mpsc::Sender<Asked> {
-        self.asked.clone()
+    pub(crate) fn commands(&self) -> mpsc::Sender<MemberCommand> {
+        self.commands.clone()
     }
 
     /// Returns a receiver for the active controller, which is set while this node leads.
@@ -171,45 +179,45 @@ impl MemberHandle {
     }
 
     /// Stops the task, and returns the log or the error that ended the task earlier.
-    pub(crate) async fn stop(self) -> Result<Replica, MetadataError> {
+    pub(crate) async fn stop(self) -> Result<MetadataReplica, MetadataError> {
         drop(self.stop);
-        self.replica.await.unwrap_or(Err(MetadataError::Gone))
+        self.replica.await.unwrap_or(Err(MetadataError::EarlierWriteFailed))
     }
 }
 
 /// The result of a request to another node.
-type Answered = (QuestionId, Address, Result<Response, Missing>);
+type CompletedRequest = (RequestId, Address, Result<Response, QuorumRequestError>);
 
 struct MemberTask<H: Host> {
     host: H,
     member: Member,
-    replica: Replica,
+    replica: MetadataReplica,
     replay: Replay,
-    log: LogSettings,
+    log: MetadataLogSettings,
     cluster_id: Arc<str>,
     /// The history that this log is bound to.
     history: Option<HistoryId>,
     last_written_at: WallMs,
     /// Set if this node is a controller.
-    controller: Option<ControllerPart>,
+    controller: Option<ControllerOptions>,
     bootstrap: Option<Vec<MetadataRecord>>,
     active: watch::Sender<Option<ActiveController>>,
     peers: Arc<IdlePeers<H::Transport>>,
-    answers: (mpsc::Sender<Answered>, mpsc::Receiver<Answered>),
-    askers: BTreeMap<AskerId, oneshot::Sender<Response>>,
-    changers: BTreeMap<AskerId, Changer>,
-    askers_count: u64,
+    responses: (mpsc::Sender<CompletedRequest>, mpsc::Receiver<CompletedRequest>),
+    pending_requests: BTreeMap<CallerId, oneshot::Sender<Response>>,
+    pending_voter_changes: BTreeMap<CallerId, VoterChangeSender>,
+    last_caller_id: u64,
     /// The node that sent the most recent response.
-    answered_by: Option<Address>,
-    trouble: Option<String>,
-    told: Told,
-    published: watch::Sender<Observed>,
+    last_responder: Option<Address>,
+    problem: Option<String>,
+    logged_problems: LoggedProblems,
+    published: watch::Sender<ObservedCluster>,
 }
 
 /// Stops the active controller when the task ends for any reason, so that no caller waits for it forever.
-struct EndsController(watch::Receiver<Option<ActiveController>>);
+struct ActiveControllerGuard(watch::Receiver<Option<ActiveController>>);
 
-impl Drop for EndsController {
+impl Drop for ActiveControllerGuard {
     fn drop(&mut self) {
         if let Some(active) = &*self.0.borrow() {
             active.log.abandon();
@@ -218,21 +226,21 @@ impl Drop for EndsController {
 }
 
 /// The output of an action that is handled on the task, after any disk work.
-enum Message {
-    Ask(QuestionId, Address, Request),
-    Answer(AskerId, Response),
-    AnswerChange(AskerId, Result<(), ApiError>),
+enum OutboundMessage {
+    SendRequest(RequestId, Address, Request),
+    Respond(CallerId, Response),
+    RespondToVoterChange(CallerId, Result<(), ApiError>),
     /// Reports a problem with the most recent response.
-    Tell(String),
+    ReportInvalidResponse(String),
 }
 
 impl<H: Host> MemberTask<H> {
     async fn open(
         host: &H,
         settings: MemberSettings,
-        log: LogSettings,
-        controller: Option<ControllerPart>,
-    ) -> Result<(Self, watch::Receiver<Observed>), MetadataError> {
+        log: MetadataLogSettings,
+        controller: Option<ControllerOptions>,
+    ) -> Result<(Self, watch::Receiver<ObservedCluster>), MetadataError> {
         let disk = host.disk();
         let now = host.wall();
         let dir = log.dir.clone();
@@ -244,12 +252,12 @@ impl<H: Host> MemberTask<H> {
         let reserve = log.reserve.clone();
         let open = move || {
             let history = history::read(&*disk, &dir)?;
-            let (mut replica, image) = Replica::open(disk, dir, reserve, voters, was_clean, now)?;
+            let (mut replica, image) = MetadataReplica::open(disk, dir, reserve, voters, was_clean, now)?;
             let election = replica.election()?;
             let is_new = election.is_none() && replica.end() == Offset(0);
-            let nothing = Election { epoch: LeaderEpoch(0), leader: None, voted: None };
-            let start = Start {
-                election: election.unwrap_or(nothing),
+            let initial_election = ElectionState { epoch: LeaderEpoch(0), leader: None, voted: None };
+            let start = InitialState {
+                election: election.unwrap_or(initial_election),
                 committed: image.next_offset(),
                 has_joined: !may_join || replica.has_joined(is_new)?,
             };
@@ -259,9 +267,11 @@ impl<H: Host> MemberTask<H> {
         let (replica, image, start, bootstrap, history) = host.offload(Pool::Flush, open).await?;
         let cluster_id = settings.observer.cluster_id.as_str().into();
         let seed = host.random() as u64;
-        let member = Member::new(settings, start, &replica.facts(), host.mono(), seed);
-        let (published, observed) =
-            watch::channel(Observed { voters: replica.facts().voters, ..Observed::default() });
+        let member = Member::new(settings, start, &replica.summary(), host.mono(), seed);
+        let (published, observed) = watch::channel(ObservedCluster {
+            voters: replica.summary().voters,
+            ..ObservedCluster::default()
+        });
         let task = Self {
             host: host.clone(),
             member,
@@ -275,13 +285,13 @@ impl<H: Host> MemberTask<H> {
             bootstrap,
             active: watch::Sender::new(None),
             peers: Arc::default(),
-            answers: mpsc::channel(QUESTIONS_MAX),
-            askers: BTreeMap::new(),
-            changers: BTreeMap::new(),
-            askers_count: 0,
-            answered_by: None,
-            trouble: None,
-            told: Told::default(),
+            responses: mpsc::channel(QUEUE_LEN_MAX),
+            pending_requests: BTreeMap::new(),
+            pending_voter_changes: BTreeMap::new(),
+            last_caller_id: 0,
+            last_responder: None,
+            problem: None,
+            logged_problems: LoggedProblems::default(),
             published,
         };
         Ok((task, observed))
@@ -290,20 +300,20 @@ impl<H: Host> MemberTask<H> {
     /// Runs until `stopped` completes. Returns the replica, unless the log failed.
     async fn run(
         mut self,
-        mut asked: mpsc::Receiver<Asked>,
+        mut commands: mpsc::Receiver<MemberCommand>,
         stopped: impl Future<Output = ()>,
-    ) -> Result<Replica, MetadataError> {
-        let _controller = EndsController(self.active.subscribe());
+    ) -> Result<MetadataReplica, MetadataError> {
+        let _controller = ActiveControllerGuard(self.active.subscribe());
         let standalone = self.controller.as_ref().and_then(|controller| controller.standalone.clone());
         let mut stopped = std::pin::pin!(stopped);
         let mut event = Event::Woken;
-        let mut leaves_by = None;
+        let mut stop_deadline = None;
         let published = self.published.clone();
         loop {
             self = match self.handle(event).await {
                 Ok(this) => this,
                 Err(error) => {
-                    if let Some((standalone, error)) = standalone.zip(error.of_files()) {
+                    if let Some((standalone, error)) = standalone.zip(error.storage_error()) {
                         standalone.dirs.note_metadata_error(error);
                     }
                     tracing::error!(%error, "the metadata log failed; this node applies no metadata changes until it is \
@@ -317,46 +327,47 @@ impl<H: Host> MemberTask<H> {
                 }
             };
             // A leader that has resigned stays long enough to vote for its successor.
-            let has_others = || self.published.borrow().voters.all.len() > 1;
-            let is_needed = self.member.has_resigned() && has_others() && leaves_by > Some(self.host.mono());
-            if leaves_by.is_some() && !is_needed {
+            let has_other_voters = || self.published.borrow().voters.all.len() > 1;
+            let must_keep_voting =
+                self.member.has_resigned() && has_other_voters() && stop_deadline > Some(self.host.mono());
+            if stop_deadline.is_some() && !must_keep_voting {
                 return Ok(self.replica);
             }
-            let deadline = leaves_by.map_or(self.member.deadline(), |by| self.member.deadline().min(by));
+            let deadline = stop_deadline.map_or(self.member.deadline(), |by| self.member.deadline().min(by));
             let log = self.active.borrow().as_ref().map(|active| active.log.clone());
             let decided = async {
                 match log {
-                    Some(log) => log.decided().await,
+                    Some(log) => log.wait_for_pending().await,
                     None => std::future::pending().await,
                 }
             };
             event = tokio::select! { biased;
-                            () = &mut stopped, if leaves_by.is_none() => {
-                                leaves_by = Some(self.host.mono().plus_ms(self.log.request_ms_max));
+                            () = &mut stopped, if stop_deadline.is_none() => {
+                                stop_deadline = Some(self.host.mono().plus_ms(self.log.request_timeout_ms));
                                 Event::Stop
                             }
-                            Some((question, from, answer)) = self.answers.1.recv() => match self.check_history(&from, answer) {
-                                Ok(answer) => self.answered(question, from, answer),
+                            Some((request_id, from, result)) = self.responses.1.recv() => match self.check_history(&from, result) {
+                                Ok(result) => self.handle_response(request_id, from, result),
                                 Err(error) => {
                                     published.send_modify(|observed| observed.failure = Some(error.to_string()));
                                     return Err(error);
                                 }
                             },
-            Some(command) = asked.recv() => match command {
-                                Asked::Request(request, answer) => {
-                                    self.askers_count += 1;
-                                    let asker = AskerId(self.askers_count);
-                                    self.askers.insert(asker, answer);
-                                    Event::Asked(asker, request)
+            Some(command) = commands.recv() => match command {
+                                MemberCommand::Request(request, reply_to) => {
+                                    self.last_caller_id += 1;
+                                    let caller = CallerId(self.last_caller_id);
+                                    self.pending_requests.insert(caller, reply_to);
+                                    Event::RequestReceived(caller, request)
                                 }
-                                Asked::ChangeVoters(change, answer) => {
-                                    self.askers_count += 1;
-                                    let asker = AskerId(self.askers_count);
-                                    self.changers.insert(asker, answer);
-                                    Event::ChangeVoters(asker, change)
+                                MemberCommand::ChangeVoters(change, reply_to) => {
+                                    self.last_caller_id += 1;
+                                    let caller = CallerId(self.last_caller_id);
+                                    self.pending_voter_changes.insert(caller, reply_to);
+                                    Event::ChangeVoters(caller, change)
                                 }
-                                Asked::Describe(answer) => {
-                                    let _ = answer.send(self.describe());
+                                MemberCommand::Describe(reply_to) => {
+                                    let _ = reply_to.send(self.describe());
                                     Event::Woken
                                 }
                             },
@@ -369,23 +380,24 @@ impl<H: Host> MemberTask<H> {
     /// Passes an event to the state machine and performs the resulting actions, until no further events
     /// follow.
     async fn handle(mut self, event: Event) -> Result<Self, MetadataError> {
-        self = self.write_decided().await?;
+        self = self.write_pending().await?;
         // This is a stack: the event pushed last is handled first.
         let mut events = vec![event];
         if self.active.borrow().as_ref().is_some_and(ActiveController::has_ended) {
             events.push(Event::Resign);
         }
         while let Some(event) = events.pop() {
-            let actions = self.member.handle(self.host.mono(), &self.replica.facts(), event);
-            let changes_log =
-                |action: &Action| matches!(action, Action::Change(_) | Action::Lead(..) | Action::Write(..));
+            let actions = self.member.handle(self.host.mono(), &self.replica.summary(), event);
+            let changes_log = |action: &Action| {
+                matches!(action, Action::ChangeLog(_) | Action::Lead(..) | Action::Write(..))
+            };
             let has_changed = actions.iter().any(changes_log);
             let messages;
-            (self, messages) = self.act(actions).await?;
+            (self, messages) = self.perform_actions(actions).await?;
             messages.into_iter().for_each(|message| self.send(message));
             // Flush after sending the responses, so that the leader and its followers write to their disks in
             // parallel.
-            let facts = self.replica.facts();
+            let facts = self.replica.summary();
             let has_to_flush = self.controller.is_some() && facts.durable_end < facts.end;
             if has_to_flush {
                 self = self.offload(|this| this.replica.flush()).await?;
@@ -395,16 +407,18 @@ impl<H: Host> MemberTask<H> {
             }
         }
         let committed = self.replica.take_committed(self.member.committed());
-        committed.iter().for_each(|batch| self.take_in(batch));
-        if !self.published.borrow().voters.is_dynamic && self.replica.facts().voters.is_dynamic {
+        committed.iter().for_each(|batch| self.apply_committed(batch));
+        if !self.published.borrow().voters.is_dynamic && self.replica.summary().voters.is_dynamic {
             // Rewrite `quorum-state`, because its format shows whether the quorum is static or dynamic.
             self = self
-                .offload(|this| this.replica.election()?.map_or(Ok(()), |it| this.replica.persist(&it)))
+                .offload(|this| {
+                    this.replica.election()?.map_or(Ok(()), |it| this.replica.persist_election(&it))
+                })
                 .await?;
         }
         self = self.bind_history().await?;
         self.publish(!committed.is_empty());
-        self.follow_leadership();
+        self.update_active_controller();
         self.write_snapshot_if_due().await
     }
 
@@ -416,66 +430,71 @@ impl<H: Host> MemberTask<H> {
         host.offload(Pool::Flush, move || job(&mut self).map(|()| self)).await
     }
 
-    fn send(&mut self, message: Message) {
+    fn send(&mut self, message: OutboundMessage) {
         match message {
-            Message::Ask(question, to, request) => {
-                let asking = Asking {
+            OutboundMessage::SendRequest(request_id, to, request) => {
+                let client = QuorumClient {
                     host: self.host.clone(),
                     peers: self.peers.clone(),
                     caller: self.log.caller.clone(),
                     cluster_id: self.cluster_id.clone(),
                 };
-                let answers = self.answers.0.clone();
-                let ms_max = self.log.request_ms_max;
+                let responses = self.responses.0.clone();
+                let timeout_ms = self.log.request_timeout_ms;
                 self.host.spawn("question", async move {
-                    let answer = asking.ask(&to, request, ms_max).await;
-                    let _ = answers.send((question, to, answer)).await;
+                    let result = client.send(&to, request, timeout_ms).await;
+                    let _ = responses.send((request_id, to, result)).await;
                 });
             }
-            Message::Answer(asker, mut response) => {
-                self.stamp(&mut response);
-                if let Some(asker) = self.askers.remove(&asker) {
-                    let _ = asker.send(response);
+            OutboundMessage::Respond(caller, mut response) => {
+                self.add_history_id(&mut response);
+                if let Some(caller) = self.pending_requests.remove(&caller) {
+                    let _ = caller.send(response);
                 }
             }
-            Message::AnswerChange(asker, result) => {
-                if let Some(asker) = self.changers.remove(&asker) {
-                    let _ = asker.send(result);
+            OutboundMessage::RespondToVoterChange(caller, result) => {
+                if let Some(caller) = self.pending_voter_changes.remove(&caller) {
+                    let _ = caller.send(result);
                 }
             }
-            Message::Tell(trouble) => {
-                if let Some(from) = self.answered_by.take() {
-                    self.note(&from, &trouble);
+            OutboundMessage::ReportInvalidResponse(problem) => {
+                if let Some(from) = self.last_responder.take() {
+                    self.report_problem(&from, &problem);
                 }
             }
         }
     }
 
-    fn answered(&mut self, question: QuestionId, from: Address, answer: Result<Response, Missing>) -> Event {
-        match &answer {
+    fn handle_response(
+        &mut self,
+        request_id: RequestId,
+        from: Address,
+        result: Result<Response, QuorumRequestError>,
+    ) -> Event {
+        match &result {
             // The state machine reports any problem with the content of the response.
-            Ok(_) => self.told.is_well(&from),
-            Err(Missing(_, trouble)) => self.note(&from, trouble),
+            Ok(_) => self.logged_problems.clear(&from),
+            Err(QuorumRequestError(_, problem)) => self.report_problem(&from, problem),
         }
-        self.answered_by = Some(from);
-        Event::Answered(question, answer.map_err(|missing| missing.0))
+        self.last_responder = Some(from);
+        Event::RequestCompleted(request_id, result.map_err(|error| error.0))
     }
 
-    fn note(&mut self, controller: &Address, trouble: &str) {
-        let is_news = self.told.is_news(controller, trouble);
-        let trouble = format!("{}:{}: {trouble}", controller.host, controller.port);
-        if is_news {
-            tracing::warn!("cannot fetch metadata from {trouble}");
+    fn report_problem(&mut self, controller: &Address, problem: &str) {
+        let is_new = self.logged_problems.record(controller, problem);
+        let problem = format!("{}:{}: {problem}", controller.host, controller.port);
+        if is_new {
+            tracing::warn!("cannot fetch metadata from {problem}");
         }
-        self.trouble = Some(trouble);
+        self.problem = Some(problem);
     }
 
     /// Starts the active controller once this node leads and all records of earlier epochs are committed.
     /// Stops it when the epoch ends.
-    fn follow_leadership(&mut self) {
+    fn update_active_controller(&mut self) {
         let active = self.active.borrow().clone();
         let committed = self.member.committed();
-        let leads = self.member.leads();
+        let leads = self.member.leading_epoch();
         if let Some(active) = active {
             if leads == Some(active.epoch) {
                 active.log.commit(committed);
@@ -486,60 +505,63 @@ impl<H: Host> MemberTask<H> {
         }
         // The controller has written nothing in this epoch yet, so the whole log is committed as soon as the
         // epoch's first record is.
-        let knows_all = self.member.watermark() == Some(self.replica.end());
-        let Some((epoch, part)) = leads.filter(|_| knows_all).zip(self.controller.as_ref()) else { return };
-        let controller = Controller::new(part.settings.clone(), self.replay.clone());
+        let is_fully_committed = self.member.watermark() == Some(self.replica.end());
+        let Some((epoch, options)) = leads.filter(|_| is_fully_committed).zip(self.controller.as_ref())
+        else {
+            return;
+        };
+        let controller = Controller::new(options.settings.clone(), self.replay.clone());
         let active = ActiveController::start(
             &self.host,
             controller,
             epoch,
             committed,
-            Some(with_first_users(self.bootstrap.clone(), &part.first_users)),
+            Some(bootstrap_records_with_users(self.bootstrap.clone(), &options.initial_users)),
         );
         self.active.send_replace(Some(active));
     }
 
     fn publish(&mut self, has_committed: bool) {
-        let facts = self.replica.facts();
-        let mut told = self.member.told(&facts);
+        let facts = self.replica.summary();
+        let mut hint = self.member.leader_hint(&facts);
         let observer = self.member.observer();
         // Do not publish a last known leader that is not responding, because requests to it would fail.
-        let is_there = self.member.leads().is_some() || observer.has_leaders_answer();
-        let epoch = told.epoch;
-        let leader = is_there.then_some(told.leader);
-        told.address = told.address.filter(|_| is_there);
+        let is_leader_reachable = self.member.leading_epoch().is_some() || observer.has_live_leader();
+        let epoch = hint.epoch;
+        let leader = is_leader_reachable.then_some(hint.leader);
+        hint.address = hint.address.filter(|_| is_leader_reachable);
         let lag = observer.lag();
         let is_caught_up = observer.is_caught_up();
         if leader.is_some() && lag == 0 {
-            self.trouble = None;
+            self.problem = None;
         }
-        let trouble = self.trouble.clone();
-        self.published.send_if_modified(|known| {
-            let is_news = has_committed
-                || (known.epoch, known.leader, known.lag) != (epoch, leader, lag)
-                || known.leader_address != told.address
-                || is_caught_up && !known.has_caught_up
-                || known.trouble != trouble
-                || known.voters != facts.voters
-                || known.image.next_offset() != self.replay.stable_image().next_offset();
-            if is_news {
-                *known = Observed {
+        let problem = self.problem.clone();
+        self.published.send_if_modified(|current| {
+            let has_changed = has_committed
+                || (current.epoch, current.leader, current.lag) != (epoch, leader, lag)
+                || current.leader_address != hint.address
+                || is_caught_up && !current.has_caught_up
+                || current.problem != problem
+                || current.voters != facts.voters
+                || current.image.next_offset() != self.replay.stable_image().next_offset();
+            if has_changed {
+                *current = ObservedCluster {
                     image: self.replay.stable_image().clone(),
                     epoch,
                     leader,
-                    leader_address: told.address,
+                    leader_address: hint.address,
                     voters: facts.voters,
-                    has_caught_up: known.has_caught_up || is_caught_up,
+                    has_caught_up: current.has_caught_up || is_caught_up,
                     lag,
-                    trouble,
+                    problem,
                     failure: None,
                 };
             }
-            is_news
+            has_changed
         });
     }
 
-    fn take_in(&mut self, batch: &DecodedBatch) {
+    fn apply_committed(&mut self, batch: &DecodedBatch) {
         apply(&mut self.replay, batch);
         self.last_written_at = WallMs(batch.max_timestamp_ms);
     }
@@ -569,7 +591,10 @@ fn apply(replay: &mut Replay, batch: &DecodedBatch) {
     if let BatchContent::Records(records) = &batch.content {
         // A batch may start before the end of the snapshot.
         let start = replay.image().next_offset();
-        records.iter().filter(|(at, _)| *at >= start).for_each(|(at, record)| replay.apply(*at, record));
+        records
+            .iter()
+            .filter(|(offset, _)| *offset >= start)
+            .for_each(|(offset, record)| replay.apply(*offset, record));
     }
     replay.advance_to(batch.end_offset);
 }

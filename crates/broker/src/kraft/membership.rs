@@ -15,7 +15,7 @@ use klamm_protocol::time::MonoMs;
 use tokio::sync::watch;
 
 use crate::config::ControllerQuorum;
-use crate::kraft::error::Unanswered;
+use crate::kraft::error::ControllerCallError;
 use crate::kraft::follower::FollowerHandle;
 use crate::kraft::remote::RemoteController;
 use klamm_host::Host;
@@ -23,24 +23,24 @@ use klamm_storage::log_dirs::LogDirs;
 
 /// The heartbeat interval during controlled shutdown. It is short because the handover may finish at any
 /// moment.
-const LEAVING_INTERVAL_MS: u64 = 200;
+const SHUTDOWN_INTERVAL_MS: u64 = 200;
 /// How long controlled shutdown waits for a controller that does not respond. A Kafka controller would take
 /// this long to notice that the broker is gone anyway.
-const SILENCE_MS_MAX: u64 = 9_000;
+const KAFKA_CONTROLLER_WAIT_MS: u64 = 9_000;
 /// The same wait with Klamm controllers, which notice immediately that a broker is gone.
-const OWN_SILENCE_MS_MAX: u64 = 3_000;
+const KLAMM_CONTROLLER_WAIT_MS: u64 = 3_000;
 /// The first BrokerHeartbeat version that carries cordoned directories (KIP-1066).
 const CORDON_VERSION_MIN: i16 = 2;
 
 /// The state that this broker requests from the controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wish {
+enum DesiredState {
     /// Stay fenced, because the listeners are not open yet.
-    Wait,
+    Fenced,
     /// Be unfenced and lead partitions.
-    Serve,
+    Unfenced,
     /// Shut down once leadership has been handed over.
-    Leave,
+    ShutDown,
 }
 
 /// How late a heartbeat may be before the broker stops trusting its metadata.
@@ -51,23 +51,23 @@ const CONTACT_SLACK_MS: u64 = 1_000;
 
 /// The broker's status according to the heartbeat responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Standing {
+struct MembershipStatus {
     is_fenced: bool,
     may_stop: bool,
     /// Whether the last heartbeat got a successful response.
-    is_heard: bool,
+    is_acknowledged: bool,
     /// The period during which heartbeats have succeeded without a gap, so that the broker can trust its
     /// metadata.
     contact: Range<MonoMs>,
     /// The reason why the broker cannot continue, if any.
-    lost: Option<String>,
+    fatal_error: Option<String>,
 }
 
 /// A handle to the heartbeat task. Dropping it stops the heartbeats.
 pub(crate) struct Membership {
-    wish: watch::Sender<Wish>,
-    standing: watch::Receiver<Standing>,
-    silence_ms_max: u64,
+    desired_state: watch::Sender<DesiredState>,
+    status: watch::Receiver<MembershipStatus>,
+    controller_wait_ms: u64,
 }
 
 impl Membership {
@@ -80,55 +80,57 @@ impl Membership {
         identity: BrokerIdentity,
         quorum: &ControllerQuorum,
     ) -> Self {
-        let (wish, wished) = watch::channel(Wish::Wait);
-        let standing = Standing {
+        let (desired_state, desired_state_receiver) = watch::channel(DesiredState::Fenced);
+        let status = MembershipStatus {
             is_fenced: true,
             may_stop: false,
-            is_heard: true,
+            is_acknowledged: true,
             contact: MonoMs(0)..MonoMs(0),
-            lost: None,
+            fatal_error: None,
         };
-        let (told, standing) = watch::channel(standing);
-        let heartbeats = Heartbeats {
+        let (status_sender, status) = watch::channel(status);
+        let heartbeats = HeartbeatTask {
             host: host.clone(),
             controller,
             follower,
             dirs,
             identity,
             interval_ms: quorum.heartbeat_interval_ms,
-            failure_ms_max: quorum.log_dir_failure_timeout_ms,
-            untold_since: None,
-            has_complained: false,
-            wished,
-            told,
+            dir_failure_timeout_ms: quorum.log_dir_failure_timeout_ms,
+            dir_failure_unreported_since: None,
+            has_warned: false,
+            desired_state_receiver,
+            status_sender,
         };
         host.spawn("heartbeats", heartbeats.run());
-        let silence_ms_max = if quorum.voter.is_some() { OWN_SILENCE_MS_MAX } else { SILENCE_MS_MAX };
-        Self { wish, standing, silence_ms_max }
+        let controller_wait_ms =
+            if quorum.voter.is_some() { KLAMM_CONTROLLER_WAIT_MS } else { KAFKA_CONTROLLER_WAIT_MS };
+        Self { desired_state, status, controller_wait_ms }
     }
 
     /// Requests to be unfenced, and waits until this broker may lead partitions.
-    pub(crate) async fn serve(&self) {
-        self.wish.send_replace(Wish::Serve);
-        let _ = self.standing.clone().wait_for(|standing| !standing.is_fenced).await;
+    pub(crate) async fn unfence(&self) {
+        self.desired_state.send_replace(DesiredState::Unfenced);
+        let _ = self.status.clone().wait_for(|status| !status.is_fenced).await;
     }
 
     /// Performs a controlled shutdown. Waits until leadership of all partitions has been handed over, or
     /// until no controller is reachable to confirm it.
-    pub(crate) async fn leave<H: Host>(&self, host: &H) {
-        self.wish.send_replace(Wish::Leave);
-        let mut standing = self.standing.clone();
+    pub(crate) async fn controlled_shutdown<H: Host>(&self, host: &H) {
+        self.desired_state.send_replace(DesiredState::ShutDown);
+        let mut status = self.status.clone();
         loop {
-            let Ok(known) = standing.wait_for(|known| known.may_stop || !known.is_heard).await else {
+            let Ok(current) = status.wait_for(|current| current.may_stop || !current.is_acknowledged).await
+            else {
                 return;
             };
-            if known.may_stop {
+            if current.may_stop {
                 return;
             }
-            drop(known);
+            drop(current);
             tokio::select! { biased;
-                heard = standing.wait_for(|known| known.is_heard) => if heard.is_err() { return },
-                () = host.sleep_until(host.mono().plus_ms(self.silence_ms_max)) => {
+                acknowledged = status.wait_for(|current| current.is_acknowledged) => if acknowledged.is_err() { return },
+                () = host.sleep_until(host.mono().plus_ms(self.controller_wait_ms)) => {
                     tracing::warn!("no controller responded to the controlled shutdown; partitions led by this \
                          broker have no leader until other brokers take over");
                     return;
@@ -138,10 +140,10 @@ impl Membership {
     }
 
     /// Waits until the broker cannot continue, and returns the reason.
-    pub(crate) async fn lost(&self) -> String {
-        let mut standing = self.standing.clone();
-        match standing.wait_for(|standing| standing.lost.is_some()).await {
-            Ok(standing) => standing.lost.clone().unwrap_or_default(),
+    pub(crate) async fn wait_for_fatal_error(&self) -> String {
+        let mut status = self.status.clone();
+        match status.wait_for(|status| status.fatal_error.is_some()).await {
+            Ok(status) => status.fatal_error.clone().unwrap_or_default(),
             Err(_) => std::future::pending().await,
         }
     }
@@ -149,13 +151,13 @@ impl Membership {
     /// Returns `false` if the controller may have moved this broker's partitions to other brokers without its
     /// knowledge.
     pub(crate) fn is_in_contact(&self, now: MonoMs) -> bool {
-        self.standing.borrow().contact.contains(&now)
+        self.status.borrow().contact.contains(&now)
     }
 
     /// Returns the reason why clients should not be routed to this broker, if any.
-    pub(crate) fn not_ready_because(&self) -> Option<&'static str> {
-        let standing = self.standing.borrow();
-        match (standing.is_heard, standing.is_fenced) {
+    pub(crate) fn not_ready_reason(&self) -> Option<&'static str> {
+        let status = self.status.borrow();
+        match (status.is_acknowledged, status.is_fenced) {
             (false, _) => Some("no controller is responding to heartbeats"),
             (true, true) => Some("fenced by the controller"),
             (true, false) => None,
@@ -163,7 +165,7 @@ impl Membership {
     }
 }
 
-struct Heartbeats<H: Host> {
+struct HeartbeatTask<H: Host> {
     host: H,
     controller: Arc<RemoteController<H>>,
     follower: FollowerHandle,
@@ -171,106 +173,109 @@ struct Heartbeats<H: Host> {
     identity: BrokerIdentity,
     interval_ms: u64,
     /// How long a failed log directory may remain unreported to the controller.
-    failure_ms_max: u64,
-    untold_since: Option<MonoMs>,
-    has_complained: bool,
-    wished: watch::Receiver<Wish>,
-    told: watch::Sender<Standing>,
+    dir_failure_timeout_ms: u64,
+    dir_failure_unreported_since: Option<MonoMs>,
+    has_warned: bool,
+    desired_state_receiver: watch::Receiver<DesiredState>,
+    status_sender: watch::Sender<MembershipStatus>,
 }
 
-impl<H: Host> Heartbeats<H> {
+impl<H: Host> HeartbeatTask<H> {
     async fn run(mut self) {
         let mut observed = self.controller.observed().clone();
         loop {
-            let begun = self.host.mono();
+            let sent_at = self.host.mono();
             let controller = observed.borrow().leader;
-            let wish = *self.wished.borrow_and_update();
+            let desired_state = *self.desired_state_receiver.borrow_and_update();
             let offline = self.dirs.offline();
             if !offline.is_empty() {
-                self.untold_since.get_or_insert(begun);
+                self.dir_failure_unreported_since.get_or_insert(sent_at);
             }
-            let request = self.heartbeat(wish, &offline);
-            let answer = self.controller.ask(begun.plus_ms(self.interval_ms), &request).await;
-            if answer == Err(Unanswered::Stopped) {
-                let lost = "the metadata log failed, so this broker cannot apply metadata changes; check the \
+            let request = self.heartbeat(desired_state, &offline);
+            let response = self.controller.send(sent_at.plus_ms(self.interval_ms), &request).await;
+            if response == Err(ControllerCallError::Stopped) {
+                let reason = "the metadata log failed, so this broker cannot apply metadata changes; check the \
                      disk, then restart the broker";
-                self.told.send_modify(|standing| standing.lost = Some(lost.to_owned()));
+                self.status_sender.send_modify(|status| status.fatal_error = Some(reason.to_owned()));
                 return;
             }
-            self.take(begun, answer.ok().as_ref());
-            if self.told.borrow().may_stop || self.told.borrow().lost.is_some() {
+            self.handle_response(sent_at, response.ok().as_ref());
+            if self.status_sender.borrow().may_stop || self.status_sender.borrow().fatal_error.is_some() {
                 return;
             }
-            let interval_ms = if wish == Wish::Leave { LEAVING_INTERVAL_MS } else { self.interval_ms };
+            let interval_ms =
+                if desired_state == DesiredState::ShutDown { SHUTDOWN_INTERVAL_MS } else { self.interval_ms };
             tokio::select! { biased;
-                changed = self.wished.changed() => if changed.is_err() { return },
+                changed = self.desired_state_receiver.changed() => if changed.is_err() { return },
                 () = self.controller.directories_changed.notified() => {}
                 // Contact a new controller immediately, because it keeps dead brokers in their ISRs until it
                 // knows which others are alive.
                 true = async { observed.wait_for(|it| it.leader.is_some() && it.leader != controller).await.is_ok() } => {}
-                () = self.host.sleep_until(begun.plus_ms(interval_ms)) => {}
+                () = self.host.sleep_until(sent_at.plus_ms(interval_ms)) => {}
             }
         }
     }
 
-    fn heartbeat(&self, wish: Wish, offline: &[DirectoryId]) -> BrokerHeartbeatRequest {
+    fn heartbeat(&self, desired_state: DesiredState, offline: &[DirectoryId]) -> BrokerHeartbeatRequest {
         let image = &self.controller.observed().borrow().image;
-        let versions = self.controller.served();
+        let versions = self.controller.supported_versions();
         let newest = versions.get(&klamm_protocol::api_key::ApiKey::BrokerHeartbeat.code());
-        let takes_cordons = newest.is_some_and(|(_, newest)| *newest >= CORDON_VERSION_MIN)
+        let supports_cordons = newest.is_some_and(|(_, newest)| *newest >= CORDON_VERSION_MIN)
             && image.metadata_version().has_cordoned_directories();
         let ids = |directories: &[DirectoryId]| directories.iter().map(|directory| directory.0).collect();
         BrokerHeartbeatRequest {
             broker_id: self.identity.node.0,
             broker_epoch: self.identity.epoch.0,
-            current_metadata_offset: self.follower.followed().0 - 1,
-            want_fence: wish == Wish::Wait,
-            want_shut_down: wish == Wish::Leave,
+            current_metadata_offset: self.follower.applied_offset().0 - 1,
+            want_fence: desired_state == DesiredState::Fenced,
+            want_shut_down: desired_state == DesiredState::ShutDown,
             offline_log_dirs: ids(offline),
-            cordoned_log_dirs: takes_cordons.then(|| ids(&self.dirs.cordoned())),
+            cordoned_log_dirs: supports_cordons.then(|| ids(&self.dirs.cordoned())),
         }
     }
 
-    fn take(&mut self, sent_at: MonoMs, answer: Option<&BrokerHeartbeatResponse>) {
-        if let Some(Err(error)) = answer.map(|answer| ErrorCode::check(answer.error_code)) {
-            if !std::mem::replace(&mut self.has_complained, true) {
+    fn handle_response(&mut self, sent_at: MonoMs, response: Option<&BrokerHeartbeatResponse>) {
+        if let Some(Err(error)) = response.map(|response| ErrorCode::check(response.error_code)) {
+            if !std::mem::replace(&mut self.has_warned, true) {
                 tracing::warn!(
                     error = error.name(),
                     "the controller rejected this broker's heartbeat; if the broker was unregistered, \
                      restart it"
                 );
             }
-        } else if answer.is_some() {
-            self.has_complained = false;
+        } else if response.is_some() {
+            self.has_warned = false;
         }
         // Every error is retried, including STALE_BROKER_EPOCH.
-        let answer = answer.filter(|answer| answer.error_code == ErrorCode::None.code());
-        if answer.is_some() {
-            self.untold_since = None;
+        let response = response.filter(|response| response.error_code == ErrorCode::None.code());
+        if response.is_some() {
+            self.dir_failure_unreported_since = None;
         }
-        let is_over =
-            self.untold_since.is_some_and(|since| self.host.mono().since_ms(since) > self.failure_ms_max);
+        let is_report_overdue = self
+            .dir_failure_unreported_since
+            .is_some_and(|since| self.host.mono().since_ms(since) > self.dir_failure_timeout_ms);
         let now = self.host.mono();
-        self.told.send_if_modified(|standing| {
-            if answer.is_some_and(|answer| !answer.is_fenced) {
-                let has_lapsed = standing.contact.end > MonoMs(0) && now >= standing.contact.end;
+        self.status_sender.send_if_modified(|status| {
+            if response.is_some_and(|response| !response.is_fenced) {
+                let has_lapsed = status.contact.end > MonoMs(0) && now >= status.contact.end;
                 if has_lapsed {
                     // Leave time to fetch the leadership changes that were made during the gap.
-                    standing.contact.start = now.plus_ms(CONTACT_SLACK_MS);
+                    status.contact.start = now.plus_ms(CONTACT_SLACK_MS);
                 }
-                standing.contact.end = sent_at.plus_ms(self.interval_ms + CONTACT_SLACK_MS);
+                status.contact.end = sent_at.plus_ms(self.interval_ms + CONTACT_SLACK_MS);
             }
-            let before = standing.clone();
-            standing.is_heard = answer.is_some();
-            if let Some(answer) = answer {
-                standing.is_fenced = answer.is_fenced;
-                standing.may_stop = answer.should_shut_down;
+            let before = status.clone();
+            status.is_acknowledged = response.is_some();
+            if let Some(response) = response {
+                status.is_fenced = response.is_fenced;
+                status.may_stop = response.should_shut_down;
             }
-            if is_over {
-                let lost = "a log directory failed, and the failure could not be reported to any controller";
-                standing.lost = Some(lost.to_owned());
+            if is_report_overdue {
+                let reason =
+                    "a log directory failed, and the failure could not be reported to any controller";
+                status.fatal_error = Some(reason.to_owned());
             }
-            *standing != before
+            *status != before
         });
     }
 }

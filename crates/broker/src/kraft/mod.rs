@@ -21,14 +21,14 @@ mod log;
 pub mod member;
 pub(crate) mod membership;
 pub mod observed;
-pub(crate) mod past;
 pub(crate) mod recovery;
 pub(crate) mod remote;
 mod remote_commands;
 mod replica;
 mod snapshots;
+pub(crate) mod stored_quorum;
 pub(crate) mod topic_names;
 pub(crate) mod withdrawal;
 
 #[cfg(test)]
-mod moving_in_tests;
+mod existing_directory_tests;

@@ -2,13 +2,13 @@
 
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::ids::{LeaderEpoch, NodeId};
-use klamm_quorum::log_facts::Voters;
+use klamm_quorum::log_summary::Voters;
 use klamm_quorum::member::ReplicaKey;
 use klamm_quorum::observer::Address;
 
 /// This node's current view of the cluster metadata and the quorum.
 #[derive(Clone, Debug, Default)]
-pub struct Observed {
+pub struct ObservedCluster {
     /// The committed metadata. It includes only complete metadata transactions.
     pub image: MetadataImage,
     /// The quorum's latest epoch.
@@ -24,14 +24,14 @@ pub struct Observed {
     /// The number of committed records that this node is missing.
     pub lag: i64,
     /// The reason why fetching metadata currently fails, if it does.
-    pub trouble: Option<String>,
+    pub problem: Option<String>,
     /// The reason why the metadata log has stopped permanently, if it has.
     pub failure: Option<String>,
 }
 
-impl Observed {
+impl ObservedCluster {
     /// Returns the reason why this node's view of the cluster is not current, if any.
-    pub(crate) fn not_ready_because(&self) -> Option<&'static str> {
+    pub(crate) fn not_ready_reason(&self) -> Option<&'static str> {
         if self.leader.is_none() {
             Some("no controller leads the quorum; a majority of the controllers must be running")
         } else {
@@ -41,10 +41,10 @@ impl Observed {
 
     /// Returns the reason why this node does not yet count as a replica of the metadata log, if any. A
     /// controller passes its own key as `voter`.
-    pub(crate) fn not_synced_because(&self, voter: Option<ReplicaKey>) -> Option<&'static str> {
-        if let Some(reason) = self.not_ready_because() {
+    pub(crate) fn not_synced_reason(&self, voter: Option<ReplicaKey>) -> Option<&'static str> {
+        if let Some(reason) = self.not_ready_reason() {
             Some(reason)
-        } else if self.trouble.is_some() {
+        } else if self.problem.is_some() {
             Some("cannot fetch the metadata log; check this node's log output")
         } else if self.lag > 0 {
             Some("catching up with the metadata log")
@@ -55,6 +55,7 @@ impl Observed {
 
     /// Returns whether `key` is a voter and the current voter set is committed.
     pub(crate) fn has_voter(&self, key: ReplicaKey) -> bool {
-        self.voters.all.iter().any(|voter| key.is(voter)) && self.voters.end <= Some(self.image.next_offset())
+        self.voters.all.iter().any(|voter| key.matches(voter))
+            && self.voters.end <= Some(self.image.next_offset())
     }
 }

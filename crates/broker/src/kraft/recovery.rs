@@ -8,12 +8,12 @@
 
 use std::path::{Path, PathBuf};
 
-use klamm_cluster::history::{HistoryId, Recovered};
+use klamm_cluster::history::{HistoryId, RecoveredState};
 use klamm_cluster::image::MetadataImage;
 use klamm_cluster::metadata_log::checkpoint::CheckpointId;
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_cluster::metadata_log::quorum::Quorum;
-use klamm_cluster::metadata_log::quorum_state::{QUORUM_STATE, QuorumForm, QuorumState};
+use klamm_cluster::metadata_log::quorum_state::{QUORUM_STATE, QuorumState, QuorumStateFormat};
 use klamm_cluster::snapshot::image_of;
 use klamm_log::disk::Disk;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId};
@@ -21,11 +21,11 @@ use klamm_protocol::time::WallMs;
 
 use super::error::{MetadataError, io_error};
 use super::history::{self, HISTORY_ID};
-use super::inspect::Inspected;
-use super::snapshots::{self, SNAPSHOT_BYTES_MAX, Snapshot, names};
+use super::inspect::InspectedLog;
+use super::snapshots::{self, SNAPSHOT_BYTES_MAX, Snapshot, file_names};
 
 /// A copy of the metadata log from which a quorum can be rebuilt.
-pub(crate) struct Survivor {
+pub(crate) struct SurvivingLog {
     /// The metadata at the copy's end, including records that may not have been committed.
     pub(crate) image: MetadataImage,
     /// The latest epoch that the copy knows of.
@@ -34,10 +34,10 @@ pub(crate) struct Survivor {
     pub(crate) voters: Vec<NodeId>,
 }
 
-impl Survivor {
+impl SurvivingLog {
     /// Reads the log in `dir` without changing it. Returns `None` if it holds no metadata.
     pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, MetadataError> {
-        let inspected = Inspected::look(disk, dir.to_owned())?;
+        let inspected = InspectedLog::read_unchecked(disk, dir.to_owned())?;
         if inspected.image().is_empty() {
             return Ok(None);
         }
@@ -45,7 +45,7 @@ impl Survivor {
         image.advance_to(inspected.end);
         let voters = match &inspected.quorum.voters {
             Some(voters) => voters.iter().map(|voter| voter.node).collect(),
-            None => inspected.quorum.electorate.clone(),
+            None => inspected.quorum.last_election_voters.clone(),
         };
         Ok(Some(Self { image, epoch: inspected.epoch, voters }))
     }
@@ -67,18 +67,18 @@ impl Survivor {
         // recovery.
         let mut offset = self.image.next_offset();
         let mut epoch = self.epoch;
-        if let Ok(replaced) = Inspected::look(disk, dir.to_owned()) {
+        if let Ok(replaced) = InspectedLog::read_unchecked(disk, dir.to_owned()) {
             offset = offset.max(replaced.end);
             epoch = epoch.max(replaced.epoch);
         }
-        let Recovered { end_offset, epoch, records } =
-            Recovered::from_image(&self.image, history_id, offset, epoch);
+        let RecoveredState { end_offset, epoch, records } =
+            RecoveredState::from_image(&self.image, history_id, offset, epoch);
         let image = image_of(end_offset, &records);
         let id = CheckpointId { end_offset, epoch };
         // Remove the history id file first, because the new snapshot has a different id.
-        let binding = dir.join(HISTORY_ID);
-        if disk.exists(&binding).map_err(|source| io_error("stat", &binding, source))? {
-            disk.remove_file(&binding).map_err(|source| io_error("remove", &binding, source))?;
+        let history_path = dir.join(HISTORY_ID);
+        if disk.exists(&history_path).map_err(|source| io_error("stat", &history_path, source))? {
+            disk.remove_file(&history_path).map_err(|source| io_error("remove", &history_path, source))?;
         }
         snapshots::write(
             disk,
@@ -86,8 +86,8 @@ impl Survivor {
             &Snapshot { id, image: &image, last_written_at: now, quorum: &Quorum::dynamic(voter) },
             now,
         )?;
-        let form = QuorumForm::Dynamic { voted_directory: DirectoryId::UNASSIGNED };
-        let state = QuorumState { leader: NodeId(-1), epoch, voted: NodeId(-1), form };
+        let form = QuorumStateFormat::Dynamic { voted_directory: DirectoryId::UNASSIGNED };
+        let state = QuorumState { leader: NodeId(-1), epoch, voted: NodeId(-1), format: form };
         write_file(disk, &dir.join(QUORUM_STATE), state.encode().as_bytes())?;
         history::write(disk, dir, history_id)
     }
@@ -95,7 +95,7 @@ impl Survivor {
 
 fn copy_files(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), MetadataError> {
     disk.create_dir_all(to).map_err(|source| io_error("create", to, source))?;
-    for name in names(disk, from)? {
+    for name in file_names(disk, from)? {
         let path: PathBuf = from.join(&name);
         let bytes =
             disk.read_file(&path, SNAPSHOT_BYTES_MAX).map_err(|source| io_error("read", &path, source))?;

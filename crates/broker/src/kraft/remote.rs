@@ -33,14 +33,14 @@ use klamm_protocol::wire::Request;
 use klamm_quorum::observer::Address;
 use tokio::sync::{Notify, watch};
 
-use super::error::Unanswered;
-use super::observed::Observed;
+use super::error::ControllerCallError;
+use super::observed::ObservedCluster;
 use crate::peers::connection::{IdlePeers, Peer, PeerError, ServedVersions};
-use crate::security::Caller;
+use crate::security::OutboundIdentity;
 use klamm_host::Host;
 
 /// The delay before a request is retried.
-const RETRY_MS: u64 = 50;
+const RETRY_BACKOFF_MS: u64 = 50;
 
 /// A request to the active controller. Its response shows whether the receiver was the active controller.
 pub(crate) trait ControllerRequest: Request {
@@ -80,12 +80,12 @@ impl ControllerRequest for CreateTopicsRequest {
 /// Sends requests to the current leader of the quorum.
 pub(crate) struct RemoteController<H: Host> {
     host: H,
-    caller: Caller,
+    caller: OutboundIdentity,
     cluster_id: String,
-    answer_timeout_ms: u64,
-    observed: watch::Receiver<Observed>,
+    request_timeout_ms: u64,
+    observed: watch::Receiver<ObservedCluster>,
     idle: IdlePeers<H::Transport>,
-    served: ArcSwap<ServedVersions>,
+    supported_versions: ArcSwap<ServedVersions>,
     /// Notified when the state of a log directory changes, so that the next heartbeat reports it.
     pub(crate) directories_changed: Notify,
 }
@@ -94,26 +94,26 @@ impl<H: Host> RemoteController<H> {
     pub(crate) fn new(
         host: H,
         node: NodeId,
-        caller: &Caller,
+        caller: &OutboundIdentity,
         cluster_id: String,
-        observed: watch::Receiver<Observed>,
-        answer_timeout_ms: u64,
+        observed: watch::Receiver<ObservedCluster>,
+        request_timeout_ms: u64,
     ) -> Self {
         Self {
             host,
-            caller: caller.named(format!("broker-{node}-to-controller")),
+            caller: caller.with_client_id(format!("broker-{node}-to-controller")),
             cluster_id,
-            answer_timeout_ms,
+            request_timeout_ms,
             observed,
             idle: IdlePeers::default(),
-            served: ArcSwap::default(),
+            supported_versions: ArcSwap::default(),
             directories_changed: Notify::new(),
         }
     }
 
     /// Returns the default deadline for a request that is sent now.
     pub(crate) fn deadline(&self) -> MonoMs {
-        self.host.mono().plus_ms(self.answer_timeout_ms)
+        self.host.mono().plus_ms(self.request_timeout_ms)
     }
 
     /// Returns the cluster id.
@@ -122,79 +122,84 @@ impl<H: Host> RemoteController<H> {
     }
 
     /// Returns the receiver of this node's view of the cluster.
-    pub(crate) fn observed(&self) -> &watch::Receiver<Observed> {
+    pub(crate) fn observed(&self) -> &watch::Receiver<ObservedCluster> {
         &self.observed
     }
 
     /// Returns the API versions of the controller that was connected to last. They are empty before the first
     /// connection.
-    pub(crate) fn served(&self) -> Arc<ServedVersions> {
-        self.served.load_full()
+    pub(crate) fn supported_versions(&self) -> Arc<ServedVersions> {
+        self.supported_versions.load_full()
     }
 
     /// Sends `request` to the active controller, and waits for the response until `deadline`.
-    pub(crate) async fn ask<R: ControllerRequest>(
+    pub(crate) async fn send<R: ControllerRequest>(
         &self,
         deadline: MonoMs,
         request: &R,
-    ) -> Result<R::Response, Unanswered> {
+    ) -> Result<R::Response, ControllerCallError> {
         tokio::select! { biased;
-            answer = self.ask_until_answered(request) => answer,
-            () = self.host.sleep_until(deadline) => Err(Unanswered::TimedOut),
+            response = self.send_with_retries(request) => response,
+            () = self.host.sleep_until(deadline) => Err(ControllerCallError::TimedOut),
         }
     }
 
-    async fn ask_until_answered<R: ControllerRequest>(&self, request: &R) -> Result<R::Response, Unanswered> {
+    async fn send_with_retries<R: ControllerRequest>(
+        &self,
+        request: &R,
+    ) -> Result<R::Response, ControllerCallError> {
         loop {
-            let address = self.leader().await?;
+            let address = self.wait_for_leader().await?;
             let mut observed = self.observed.clone();
             let epoch = observed.borrow().epoch;
-            let answer = tokio::select! { biased;
-                answer = self.ask_at(&address, request) => answer,
+            let response = tokio::select! { biased;
+                response = self.send_to(&address, request) => response,
                 // A controller that hangs or loses power does not close its connections, so watch for a new
                 // leader.
-                Ok(_) = observed.wait_for(|known| known.epoch > epoch && known.leader.is_some()) => continue,
+                Ok(_) = observed.wait_for(|current| current.epoch > epoch && current.leader.is_some()) => continue,
             };
-            match answer {
-                Ok(answer) if R::error_code(&answer) != ErrorCode::NotController.code() => return Ok(answer),
+            match response {
+                Ok(response) if R::error_code(&response) != ErrorCode::NotController.code() => {
+                    return Ok(response);
+                }
                 Ok(_) => {}
-                Err(error @ (PeerError::NoCommonVersion { .. } | PeerError::Unsendable(_))) => {
+                Err(error @ (PeerError::NoCommonVersion { .. } | PeerError::Encode(_))) => {
                     tracing::error!(%error, "cannot send the request to the controller");
-                    return Err(Unanswered::NotController);
+                    return Err(ControllerCallError::NotController);
                 }
                 Err(error) => {
                     tracing::debug!(%error, host = address.host, port = address.port, "the request to the controller failed; retrying");
                 }
             }
-            self.host.sleep_until(self.host.mono().plus_ms(RETRY_MS)).await;
+            self.host.sleep_until(self.host.mono().plus_ms(RETRY_BACKOFF_MS)).await;
         }
     }
 
     /// Waits until the quorum has a leader, and returns its address.
-    async fn leader(&self) -> Result<Address, Unanswered> {
+    async fn wait_for_leader(&self) -> Result<Address, ControllerCallError> {
         let mut observed = self.observed.clone();
         // The channel keeps its last value after the metadata log has failed, so check that it is still open.
-        observed.has_changed().map_err(|_| Unanswered::Stopped)?;
-        let found = observed.wait_for(|observed| observed.leader_address.is_some()).await;
-        found.ok().and_then(|observed| observed.leader_address.clone()).ok_or(Unanswered::Stopped)
+        observed.has_changed().map_err(|_| ControllerCallError::Stopped)?;
+        let result = observed.wait_for(|observed| observed.leader_address.is_some()).await;
+        result.ok().and_then(|observed| observed.leader_address.clone()).ok_or(ControllerCallError::Stopped)
     }
 
-    async fn ask_at<R: ControllerRequest>(
+    async fn send_to<R: ControllerRequest>(
         &self,
         address: &Address,
         request: &R,
     ) -> Result<R::Response, PeerError> {
-        let place = (address.host.clone(), address.port);
-        let peer = match self.idle.take(&place) {
+        let endpoint = (address.host.clone(), address.port);
+        let peer = match self.idle.take(&endpoint) {
             Some(peer) => peer,
             None => {
                 let peer = Peer::connect(&self.host, &address.host, address.port, &self.caller).await?;
-                self.served.store(Arc::new(peer.versions().clone()));
+                self.supported_versions.store(Arc::new(peer.versions().clone()));
                 peer
             }
         };
-        let (peer, answer) = peer.ask(request, 0).await?;
-        self.idle.keep(place, peer);
-        Ok(answer)
+        let (peer, response) = peer.send(request, 0).await?;
+        self.idle.put(endpoint, peer);
+        Ok(response)
     }
 }

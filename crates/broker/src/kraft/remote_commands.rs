@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use klamm_cluster::controller::{
-    ApiError, BrokerIdentity, ControllerCommand, ControllerReply, CreateTopics, CreatedTopic, NewTopic,
-    ProducerIdBlock, RegisterBroker, ReplicaPlace,
+    ApiError, BrokerIdentity, ControllerCommand, ControllerReply, CreateTopics, CreatedTopic,
+    DirectoryAssignment, NewTopic, ProducerIdBlock, RegisterBroker,
 };
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{BrokerEpoch, ProducerId, TopicId};
@@ -21,17 +21,20 @@ use klamm_protocol::messages::create_topics::{
 };
 use klamm_protocol::time::MonoMs;
 
-use super::error::Unanswered;
+use super::error::ControllerCallError;
 use super::remote::RemoteController;
 use crate::kraft::withdrawal;
 use klamm_host::Host;
 
 /// The maximum number of directory assignments in one request, as in Kafka.
-const PLACES_MAX: usize = 2_250;
+const ASSIGNMENTS_PER_REQUEST_MAX: usize = 2_250;
 
 impl<H: Host> RemoteController<H> {
     /// Sends one of this broker's own commands to the controller, and returns the reply.
-    pub(super) async fn decide(&self, command: ControllerCommand) -> Result<ControllerReply, Unanswered> {
+    pub(super) async fn execute(
+        &self,
+        command: ControllerCommand,
+    ) -> Result<ControllerReply, ControllerCallError> {
         let deadline = self.deadline();
         match command {
             ControllerCommand::CreateTopics(command) => self.create_topics(deadline, command).await,
@@ -39,9 +42,11 @@ impl<H: Host> RemoteController<H> {
                 self.allocate_producer_ids(deadline, broker).await
             }
             ControllerCommand::RegisterBroker(broker) => self.register(deadline, &broker).await,
-            ControllerCommand::AssignReplicas(broker, places) => self.assign_replicas(broker, &places).await,
+            ControllerCommand::AssignReplicas(broker, assignments) => {
+                self.assign_replicas(broker, &assignments).await
+            }
             ControllerCommand::WithdrawReplicas(broker, partitions, _) => {
-                let response = self.ask(deadline, &withdrawal::request(broker, &partitions)).await?;
+                let response = self.send(deadline, &withdrawal::request(broker, &partitions)).await?;
                 Ok(ControllerReply::Done(withdrawal::result(&response)))
             }
             ControllerCommand::OfflineDirectories(..) | ControllerCommand::CordonDirectories(..) => {
@@ -50,7 +55,7 @@ impl<H: Host> RemoteController<H> {
             }
             other => {
                 tracing::error!(?other, "this command cannot be sent to a remote controller");
-                Err(Unanswered::NotController)
+                Err(ControllerCallError::NotController)
             }
         }
     }
@@ -59,13 +64,13 @@ impl<H: Host> RemoteController<H> {
         &self,
         deadline: MonoMs,
         command: CreateTopics,
-    ) -> Result<ControllerReply, Unanswered> {
+    ) -> Result<ControllerReply, ControllerCallError> {
         let request = CreateTopicsRequest {
-            topics: command.topics.iter().map(creatable).collect(),
+            topics: command.topics.iter().map(to_creatable_topic).collect(),
             validate_only: command.validate_only,
             ..Default::default()
         };
-        let response = self.ask(deadline, &request).await?;
+        let response = self.send(deadline, &request).await?;
         let created = response.topics.into_iter().map(|topic| {
             let created = CreatedTopic {
                 id: TopicId(topic.topic_id),
@@ -74,7 +79,7 @@ impl<H: Host> RemoteController<H> {
                 configs: BTreeMap::new(),
             };
             let message = topic.error_message.map(|message| message.to_string());
-            (topic.name.to_string(), checked(topic.error_code, message).map(|()| created))
+            (topic.name.to_string(), to_result(topic.error_code, message).map(|()| created))
         });
         Ok(ControllerReply::CreateTopics(created.collect()))
     }
@@ -83,14 +88,14 @@ impl<H: Host> RemoteController<H> {
         &self,
         deadline: MonoMs,
         broker: BrokerIdentity,
-    ) -> Result<ControllerReply, Unanswered> {
+    ) -> Result<ControllerReply, ControllerCallError> {
         let request = AllocateProducerIdsRequest { broker_id: broker.node.0, broker_epoch: broker.epoch.0 };
-        let response = self.ask(deadline, &request).await?;
+        let response = self.send(deadline, &request).await?;
         let block = ProducerIdBlock {
             first: ProducerId(response.producer_id_start),
             count: response.producer_id_len,
         };
-        let block = checked(response.error_code, None).map(|()| block);
+        let block = to_result(response.error_code, None).map(|()| block);
         Ok(ControllerReply::AllocateProducerIds(block))
     }
 
@@ -98,7 +103,7 @@ impl<H: Host> RemoteController<H> {
         &self,
         deadline: MonoMs,
         broker: &RegisterBroker,
-    ) -> Result<ControllerReply, Unanswered> {
+    ) -> Result<ControllerReply, ControllerCallError> {
         let node = &broker.node;
         let request = BrokerRegistrationRequest {
             broker_id: node.node.0,
@@ -128,24 +133,24 @@ impl<H: Host> RemoteController<H> {
             log_dirs: broker.directories.iter().map(|directory| directory.0).collect(),
             previous_broker_epoch: broker.previous_epoch.map_or(-1, |epoch| epoch.0),
         };
-        let response = self.ask(deadline, &request).await?;
-        let epoch = checked(response.error_code, None).map(|()| BrokerEpoch(response.broker_epoch));
+        let response = self.send(deadline, &request).await?;
+        let epoch = to_result(response.error_code, None).map(|()| BrokerEpoch(response.broker_epoch));
         Ok(ControllerReply::RegisterBroker(epoch))
     }
 
     async fn assign_replicas(
         &self,
         broker: BrokerIdentity,
-        places: &[ReplicaPlace],
-    ) -> Result<ControllerReply, Unanswered> {
-        for places in places.chunks(PLACES_MAX) {
+        assignments: &[DirectoryAssignment],
+    ) -> Result<ControllerReply, ControllerCallError> {
+        for assignments in assignments.chunks(ASSIGNMENTS_PER_REQUEST_MAX) {
             let request = AssignReplicasToDirsRequest {
                 broker_id: broker.node.0,
                 broker_epoch: broker.epoch.0,
-                directories: by_directory(places),
+                directories: by_directory(assignments),
             };
-            let response = self.ask(self.deadline(), &request).await?;
-            if let Err(error) = checked(response.error_code, None) {
+            let response = self.send(self.deadline(), &request).await?;
+            if let Err(error) = to_result(response.error_code, None) {
                 return Ok(ControllerReply::Done(Err(error)));
             }
         }
@@ -153,13 +158,13 @@ impl<H: Host> RemoteController<H> {
     }
 }
 
-fn checked(code: i16, message: Option<String>) -> Result<(), ApiError> {
+fn to_result(code: i16, message: Option<String>) -> Result<(), ApiError> {
     ErrorCode::check(code).map_err(|code| ApiError { code, message })
 }
 
-fn by_directory(places: &[ReplicaPlace]) -> Vec<RequestDirectoryData> {
+fn by_directory(assignments: &[DirectoryAssignment]) -> Vec<RequestDirectoryData> {
     let mut directories: BTreeMap<_, BTreeMap<TopicId, Vec<RequestPartitionData>>> = BTreeMap::new();
-    for ReplicaPlace { topic, partition, directory } in places {
+    for DirectoryAssignment { topic, partition, directory } in assignments {
         let partitions = directories.entry(directory.0).or_default().entry(*topic).or_default();
         partitions.push(RequestPartitionData { partition_index: partition.0 });
     }
@@ -169,10 +174,13 @@ fn by_directory(places: &[ReplicaPlace]) -> Vec<RequestDirectoryData> {
             .map(|(topic, partitions)| RequestTopicData { topic_id: topic.0, partitions })
             .collect()
     };
-    directories.into_iter().map(|(id, of)| RequestDirectoryData { id, topics: topics(of) }).collect()
+    directories
+        .into_iter()
+        .map(|(id, by_topic)| RequestDirectoryData { id, topics: topics(by_topic) })
+        .collect()
 }
 
-fn creatable(topic: &NewTopic) -> CreatableTopic {
+fn to_creatable_topic(topic: &NewTopic) -> CreatableTopic {
     let assignments = topic.assignments.iter().map(|(partition, brokers)| CreatableReplicaAssignment {
         partition_index: *partition,
         broker_ids: brokers.iter().map(|broker| broker.0).collect(),

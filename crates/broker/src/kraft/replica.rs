@@ -31,25 +31,25 @@ use klamm_log::{
     trusted_batch,
 };
 use klamm_protocol::ids::Offset;
-use klamm_protocol::records::{Scanned, scan_batches};
+use klamm_protocol::records::{ScannedEntry, scan_batches};
 use klamm_protocol::time::WallMs;
-use klamm_quorum::log_facts::{LogFacts, Voters};
-use klamm_quorum::observer::Change;
+use klamm_quorum::log_summary::{LogSummary, Voters};
+use klamm_quorum::observer::LogChange;
 
 use super::error::{MetadataError, io_error};
 use super::inspect::read_bootstrap;
-use super::snapshots::{self, SNAPSHOT_BYTES_MAX, Snapshot, names, newest_checkpoint, read_checkpoint};
+use super::snapshots::{self, SNAPSHOT_BYTES_MAX, Snapshot, file_names, newest_checkpoint, read_checkpoint};
 use klamm_storage::log_dirs::log_report;
 
-mod leading;
+mod leader;
 
 /// The size of one read while the log is being opened.
 const READ_BYTES: u32 = 1 << 20;
 /// The suffix of a snapshot file that is still incomplete, as in Kafka.
-const UNFINISHED: &str = ".part";
+const PARTIAL_SUFFIX: &str = ".part";
 
 /// The metadata log, its snapshots and its uncommitted batches.
-pub(crate) struct Replica {
+pub(crate) struct MetadataReplica {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     log: Log,
@@ -71,7 +71,7 @@ pub(crate) struct Replica {
     bytes_since_snapshot: u64,
 }
 
-impl Replica {
+impl MetadataReplica {
     /// Opens or creates the log in `dir`, and returns it with the image of its newest snapshot.
     ///
     /// `static_voters` is `Some` on a controller, and applies if the log names no voters. If `was_clean` is
@@ -80,23 +80,23 @@ impl Replica {
         disk: Arc<dyn Disk>,
         dir: PathBuf,
         reserve: Arc<Reserve>,
-        configured: Option<Vec<Voter>>,
+        static_voters: Option<Vec<Voter>>,
         was_clean: bool,
         now: WallMs,
     ) -> Result<(Self, MetadataImage), MetadataError> {
         disk.create_dir_all(&dir).map_err(|source| io_error("create", &dir, source))?;
-        for name in names(&*disk, &dir)?.iter().filter(|name| name.ends_with(UNFINISHED)) {
+        for name in file_names(&*disk, &dir)?.iter().filter(|name| name.ends_with(PARTIAL_SUFFIX)) {
             let path = dir.join(name);
             disk.remove_file(&path).map_err(|source| io_error("remove", &path, source))?;
         }
         // If no snapshot is readable, a new one is fetched from the quorum.
-        let (found, _) = newest_checkpoint(&*disk, &dir)?;
+        let (newest, _) = newest_checkpoint(&*disk, &dir)?;
         // A snapshot at offset 0 comes from formatting, and holds the first leader's bootstrap records.
-        let (found, mut formatted) = match found {
+        let (newest, mut bootstrap_checkpoint) = match newest {
             Some((id, checkpoint)) if id.end_offset == Offset(0) => (None, checkpoint),
-            found => (found, Checkpoint::default()),
+            newest => (newest, Checkpoint::default()),
         };
-        let (id, checkpoint) = found.unzip();
+        let (id, checkpoint) = newest.unzip();
         let start = id.map_or(Offset(0), |id: CheckpointId| id.end_offset);
         let open = OpenLog {
             disk: disk.clone(),
@@ -110,7 +110,7 @@ impl Replica {
             journaled: JournaledBatches::default(),
             now,
         };
-        let has_log = names(&*disk, &dir)?.iter().any(|name| name.ends_with(".log"));
+        let has_log = file_names(&*disk, &dir)?.iter().any(|name| name.ends_with(".log"));
         let mut log = if has_log {
             let (log, report) = Log::open(open)?;
             log_report(&report);
@@ -121,7 +121,7 @@ impl Replica {
         let limits = log.view().limits();
         // A broker can refetch the missing records. A controller cannot discard its log, because other nodes
         // rely on it.
-        if limits.log_start > start && configured.is_some() {
+        if limits.log_start > start && static_voters.is_some() {
             return Err(MetadataError::Gap { path: dir, first: limits.log_start });
         }
         // A crash has left behind a log that a fetched snapshot was meant to replace.
@@ -133,11 +133,12 @@ impl Replica {
             log.truncate_fully_and_start_at(start, now)?;
         }
         let checkpoint: Checkpoint = checkpoint.unwrap_or_default();
-        let named = checkpoint.voters.clone().map(|all| (all, id.map(|id| id.end_offset)));
-        let voters = match named.or_else(|| formatted.voters.take().map(|all| (all, None))) {
-            Some((all, end)) => Voters { all, end, is_dynamic: true },
-            None => Voters { all: configured.unwrap_or_default(), end: None, is_dynamic: false },
-        };
+        let snapshot_voters = checkpoint.voters.clone().map(|all| (all, id.map(|id| id.end_offset)));
+        let voters =
+            match snapshot_voters.or_else(|| bootstrap_checkpoint.voters.take().map(|all| (all, None))) {
+                Some((all, end)) => Voters { all, end, is_dynamic: true },
+                None => Voters { all: static_voters.unwrap_or_default(), end: None, is_dynamic: false },
+            };
         let mut this = Self {
             disk,
             dir,
@@ -145,7 +146,7 @@ impl Replica {
             snapshot: id,
             start: id,
             reserve,
-            quorum: Quorum::of_checkpoint(&checkpoint),
+            quorum: Quorum::from_checkpoint(&checkpoint),
             voters: vec![voters],
             bootstrap: None,
             durable_end: Offset(0),
@@ -153,9 +154,9 @@ impl Replica {
             bytes_since_snapshot: 0,
         };
         this.read_uncommitted(start)?;
-        if !formatted.records.is_empty() {
-            this.bootstrap = Some(formatted.records);
-        } else if !this.has_served() {
+        if !bootstrap_checkpoint.records.is_empty() {
+            this.bootstrap = Some(bootstrap_checkpoint.records);
+        } else if !this.is_past_bootstrap() {
             this.bootstrap = read_bootstrap(&*this.disk, &this.dir)?;
         }
         // Data written by a killed process may exist only in the page cache.
@@ -164,19 +165,19 @@ impl Replica {
     }
 
     /// Returns the summary of the log that the quorum state machine needs.
-    pub(crate) fn facts(&self) -> LogFacts {
+    pub(crate) fn summary(&self) -> LogSummary {
         let view = self.log.view();
         let epochs = view.leader_epochs();
         let epochs = epochs.entries().iter().map(|entry| (entry.leader_epoch, entry.start_offset));
         let end = view.limits().end.offset;
-        LogFacts {
+        LogSummary {
             snapshot: self.snapshot,
             start: self.start,
             epochs: epochs.collect(),
             end,
             durable_end: self.durable_end,
             voters: self.voters.last().cloned().unwrap_or_default(),
-            earlier_voters: self
+            previous_voters: self
                 .voters
                 .iter()
                 .rev()
@@ -188,15 +189,15 @@ impl Replica {
 
     /// Applies the change that a fetch response requires. If a snapshot replaced the log, returns the
     /// snapshot's image.
-    pub(crate) fn change(
+    pub(crate) fn apply_change(
         &mut self,
-        change: Change,
+        change: LogChange,
         now: WallMs,
     ) -> Result<Option<MetadataImage>, MetadataError> {
         match change {
-            Change::None => {}
-            Change::Append(batches) => self.append(&batches, now)?,
-            Change::Truncate(to) => {
+            LogChange::None => {}
+            LogChange::Append(batches) => self.append(&batches, now)?,
+            LogChange::Truncate(to) => {
                 self.log.truncate_to(to, now)?;
                 let end = self.log.view().limits().end.offset;
                 while self.uncommitted.back().is_some_and(|last| last.end_offset > end) {
@@ -207,10 +208,10 @@ impl Replica {
                 }
                 self.durable_end = self.durable_end.min(end);
             }
-            Change::Snapshot { id, position, bytes, is_last } => {
-                self.save(id, position, &bytes)?;
+            LogChange::Snapshot { id, position, bytes, is_last } => {
+                self.save_snapshot_chunk(id, position, &bytes)?;
                 if is_last {
-                    return self.install(id, now).map(Some);
+                    return self.install_snapshot(id, now).map(Some);
                 }
             }
         }
@@ -223,7 +224,7 @@ impl Replica {
         while let Some(batch) = self.uncommitted.pop_front_if(|first| first.end_offset <= committed) {
             self.bytes_since_snapshot += batch.size_bytes as u64;
             if let BatchContent::Control(records) = &batch.content {
-                records.iter().for_each(|(_, record)| self.quorum.take_in(record));
+                records.iter().for_each(|(_, record)| self.quorum.apply(record));
             }
             taken.push(batch);
         }
@@ -272,7 +273,7 @@ impl Replica {
             .map_err(|error| io_error("read", &self.dir, std::io::Error::other(error)))?;
         self.log.view().raise_high_watermark(committed);
         let start = self.start.map_or(Offset(0), |start| start.end_offset);
-        snapshots::let_go(&*self.disk, &self.dir, &mut self.log, start)
+        snapshots::delete_obsolete(&*self.disk, &self.dir, &mut self.log, start)
     }
 
     /// Closes the log.
@@ -289,13 +290,13 @@ impl Replica {
             start = end;
             let leader_epoch = decoded.epoch;
             let origin = AppendOrigin::Replication;
-            self.reserve.with_room(AppendError::is_full, || {
+            self.reserve.with_space(AppendError::is_full, || {
                 let plan =
                     self.log.plan(&AppendContext { now, leader_epoch, origin }, std::slice::from_ref(&batch));
-                self.log.write(plan).into_iter().try_for_each(|placed| placed.map(drop))
+                self.log.write(plan).into_iter().try_for_each(|result| result.map(drop))
             })?;
             // Track each batch immediately, because the next one may fail on a full disk.
-            self.take_in(decoded);
+            self.track_uncommitted(decoded);
         }
         Ok(())
     }
@@ -307,7 +308,7 @@ impl Replica {
 
     /// Returns whether the log shows that the cluster is past its bootstrap, which makes
     /// `bootstrap.checkpoint` obsolete.
-    fn has_served(&self) -> bool {
+    fn is_past_bootstrap(&self) -> bool {
         let registers_broker = |batch: &DecodedBatch| match &batch.content {
             BatchContent::Records(records) => {
                 records.iter().any(|(_, record)| matches!(record, MetadataRecord::RegisterBroker(_)))
@@ -317,7 +318,7 @@ impl Replica {
         self.snapshot.is_some() || self.uncommitted.iter().any(registers_broker)
     }
 
-    fn take_in(&mut self, batch: DecodedBatch) {
+    fn track_uncommitted(&mut self, batch: DecodedBatch) {
         if let BatchContent::Control(records) = &batch.content {
             let voters = records.iter().find_map(|(_, record)| match record {
                 ControlRecord::KraftVoters(all) => Some(all.clone()),
@@ -330,7 +331,7 @@ impl Replica {
     }
 
     fn decode(&self, region: &Bytes) -> Result<Vec<DecodedBatch>, MetadataError> {
-        let unknown = |source| MetadataError::Unknown { path: self.dir.clone(), source };
+        let unknown = |source| MetadataError::UnsupportedRecord { path: self.dir.clone(), source };
         decode_batches(region).collect::<Result<_, _>>().map_err(unknown)
     }
 
@@ -343,28 +344,34 @@ impl Replica {
         let failed = |error| io_error("read", &dir, std::io::Error::other(error));
         while let Some(region) = view.read(next, end, READ_BYTES, true).map_err(failed)? {
             let bytes = Bytes::from(region.read().map_err(|source| io_error("read", &self.dir, source))?);
-            let whole = scan_batches(&bytes).take_while(Result::is_ok).fold(0, |_, scanned| match scanned {
-                Ok(Scanned::Batch(batch)) => batch.range.end,
-                _ => 0,
-            });
-            let batches = self.decode(&bytes.slice(..whole))?;
+            let complete_len =
+                scan_batches(&bytes).take_while(Result::is_ok).fold(0, |_, scanned| match scanned {
+                    Ok(ScannedEntry::Batch(batch)) => batch.range.end,
+                    _ => 0,
+                });
+            let batches = self.decode(&bytes.slice(..complete_len))?;
             // Data that is not a valid batch is an error, not the end of the log.
             let Some(last) = batches.last() else { return self.decode(&bytes).map(drop) };
             next = last.end_offset;
             batches
                 .into_iter()
                 .filter(|batch| batch.end_offset > start)
-                .for_each(|batch| self.take_in(batch));
+                .for_each(|batch| self.track_uncommitted(batch));
         }
         Ok(())
     }
 
-    fn unfinished(&self, id: CheckpointId) -> PathBuf {
-        self.dir.join(id.file_name() + UNFINISHED)
+    fn partial_snapshot_path(&self, id: CheckpointId) -> PathBuf {
+        self.dir.join(id.file_name() + PARTIAL_SUFFIX)
     }
 
-    fn save(&self, id: CheckpointId, position: u64, bytes: &Bytes) -> Result<(), MetadataError> {
-        let path = self.unfinished(id);
+    fn save_snapshot_chunk(
+        &self,
+        id: CheckpointId,
+        position: u64,
+        bytes: &Bytes,
+    ) -> Result<(), MetadataError> {
+        let path = self.partial_snapshot_path(id);
         let write = || {
             if position + bytes.len() as u64 > SNAPSHOT_BYTES_MAX {
                 return Err(std::io::Error::from(std::io::ErrorKind::FileTooLarge));
@@ -379,13 +386,13 @@ impl Replica {
     }
 
     /// Replaces the whole log with a fetched snapshot.
-    fn install(&mut self, id: CheckpointId, now: WallMs) -> Result<MetadataImage, MetadataError> {
-        let unfinished = self.unfinished(id);
+    fn install_snapshot(&mut self, id: CheckpointId, now: WallMs) -> Result<MetadataImage, MetadataError> {
+        let partial_path = self.partial_snapshot_path(id);
         let path = self.dir.join(id.file_name());
-        let Checkpoint { records, kraft_version, voters, .. } = read_checkpoint(&*self.disk, &unfinished)?
-            .map_err(|source| MetadataError::Snapshot { path: unfinished.clone(), source })?;
+        let Checkpoint { records, kraft_version, voters, .. } = read_checkpoint(&*self.disk, &partial_path)?
+            .map_err(|source| MetadataError::Snapshot { path: partial_path.clone(), source })?;
         let rename = || {
-            self.disk.rename(&unfinished, &path)?;
+            self.disk.rename(&partial_path, &path)?;
             self.disk.sync_dir(&self.dir)
         };
         rename().map_err(|source| io_error("replace", &path, source))?;

@@ -52,13 +52,18 @@ pub(super) fn write(
 }
 
 /// Deletes the log below `end`, which must be the end offset of a snapshot, and deletes old snapshots.
-pub(super) fn let_go(disk: &dyn Disk, dir: &Path, log: &mut Log, end: Offset) -> Result<(), MetadataError> {
+pub(super) fn delete_obsolete(
+    disk: &dyn Disk,
+    dir: &Path,
+    log: &mut Log,
+    end: Offset,
+) -> Result<(), MetadataError> {
     let removal = log.advance_log_start(end)?;
     // The log start offset is already durable, because the snapshot's file name records it.
-    removal.mark(true)?;
+    removal.mark_deleted(true)?;
     removal.unlink()?;
-    let all = checkpoints(disk, dir)?;
-    for old in all.iter().rev().skip(SNAPSHOTS_KEPT) {
+    let ids = checkpoints(disk, dir)?;
+    for old in ids.iter().rev().skip(SNAPSHOTS_KEPT) {
         let path = dir.join(old.file_name());
         disk.remove_file(&path).map_err(|source| io_error("remove", &path, source))?;
     }
@@ -67,12 +72,13 @@ pub(super) fn let_go(disk: &dyn Disk, dir: &Path, log: &mut Log, end: Offset) ->
 
 /// Returns the ids of all snapshots in `dir`, oldest first.
 fn checkpoints(disk: &dyn Disk, dir: &Path) -> Result<Vec<CheckpointId>, MetadataError> {
-    let mut found: Vec<_> = names(disk, dir)?.iter().filter_map(|name| CheckpointId::parse(name)).collect();
-    found.sort();
-    Ok(found)
+    let mut ids: Vec<_> =
+        file_names(disk, dir)?.iter().filter_map(|name| CheckpointId::parse(name)).collect();
+    ids.sort();
+    Ok(ids)
 }
 
-pub(super) fn names(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, MetadataError> {
+pub(super) fn file_names(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, MetadataError> {
     match disk.list_dir(dir) {
         Ok(entries) => {
             Ok(entries.into_iter().filter(|entry| !entry.is_dir).map(|entry| entry.name).collect())
@@ -82,11 +88,11 @@ pub(super) fn names(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>, Metadata
     }
 }
 
-type Newest = (Option<(CheckpointId, Checkpoint)>, Option<MetadataError>);
+type NewestCheckpoint = (Option<(CheckpointId, Checkpoint)>, Option<MetadataError>);
 
 /// Returns the newest readable snapshot, and the error of a newer unreadable one, if any. An older snapshot
 /// is usable if the log reaches back to it.
-pub(super) fn newest_checkpoint(disk: &dyn Disk, dir: &Path) -> Result<Newest, MetadataError> {
+pub(super) fn newest_checkpoint(disk: &dyn Disk, dir: &Path) -> Result<NewestCheckpoint, MetadataError> {
     let mut failure = None;
     for id in checkpoints(disk, dir)?.into_iter().rev() {
         let path = dir.join(id.file_name());
@@ -111,7 +117,7 @@ pub(super) fn read_checkpoint(
     match Checkpoint::decode(&Bytes::from(bytes)) {
         Err(CheckpointError::Batch(
             source @ (BatchDecodeError::Record { .. } | BatchDecodeError::Control { .. }),
-        )) => Err(MetadataError::Unknown { path: path.to_owned(), source }),
+        )) => Err(MetadataError::UnsupportedRecord { path: path.to_owned(), source }),
         decoded => Ok(decoded),
     }
 }

@@ -24,10 +24,11 @@ pub(crate) fn request(
         partition_epoch: NO_EPOCH,
         ..Default::default()
     };
-    let topics = partitions.chunk_by(|one, next| one.0 == next.0).map(|of_topic| RequestTopicData {
-        topic_id: of_topic[0].0.0,
-        partitions: of_topic.iter().map(partition).collect(),
-    });
+    let topics =
+        partitions.chunk_by(|previous, next| previous.0 == next.0).map(|same_topic| RequestTopicData {
+            topic_id: same_topic[0].0.0,
+            partitions: same_topic.iter().map(partition).collect(),
+        });
     AlterPartitionRequest { broker_id: broker.node.0, broker_epoch: broker.epoch.0, topics: topics.collect() }
 }
 

@@ -17,7 +17,7 @@
 //! - The task always ends with a [`CloseReason`].
 
 mod budget;
-mod waiting;
+mod stalls;
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -31,23 +31,23 @@ use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::time::MonoMs;
 use tokio::sync::watch;
 
-use self::budget::Deferred;
+use self::budget::DeferredRequest;
 use super::rare_events::RareEvents;
 use crate::broker::Broker;
 use crate::handlers;
-use crate::handlers::context::{ConnectionContext, Context};
-use crate::handlers::produce::{Collected, ParkedProduce, ProduceGroup, UnverifiedProduce};
-use crate::net::input::Input;
+use crate::handlers::context::{ConnectionContext, RequestContext};
+use crate::handlers::produce::{ParkedProduce, ProduceGroup, ProduceOutcome, UnverifiedProduce};
+use crate::net::input::InputBuffer;
 use crate::observability::audit;
 use crate::request::CloseReason;
 use crate::request::limits::RETRY_MS;
 use crate::request::limits::connections::ConnectionPermit;
 use crate::request::limits::fair::Holding;
 use crate::request::limits::memory::MemoryClaim;
-use crate::request::limits::unfinished::{Dismissal, UnfinishedRequest};
+use crate::request::limits::unfinished::{RequestEviction, UnfinishedRequest};
 use crate::request::slots::Slots;
-use crate::request::{Frame, Handled, Response};
-use crate::security::{Channel, Entrance, Lease, Session};
+use crate::request::{Frame, HandlerOutcome, Response};
+use crate::security::{Authenticator, Channel, ClientSession, SaslSession};
 use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
 use klamm_storage::log_dir::DirState;
 use klamm_storage::partition::waker::ProduceWaker;
@@ -72,11 +72,11 @@ const OUT_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// thereby applies TCP backpressure to producers, including those with acks=0.
 const QUEUED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-type Answer = Pin<Box<dyn Future<Output = Handled> + Send>>;
-type Unpacking = Pin<Box<dyn Future<Output = Unpacked> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = HandlerOutcome> + Send>>;
+type OffloadFuture = Pin<Box<dyn Future<Output = OffloadResult> + Send>>;
 
 /// The result of [`handlers::produce::collect_offloaded`], and the request's claim on the memory budget.
-type Unpacked = (ProduceGroup, Result<Collected, CloseReason>, MemoryClaim);
+type OffloadResult = (ProduceGroup, Result<ProduceOutcome, CloseReason>, MemoryClaim);
 
 /// Serves a connection until it closes. A connection without `permits` comes from this process, on behalf of
 /// `peer`.
@@ -95,61 +95,62 @@ pub(crate) async fn serve<H: Host>(
         context.client_software = Arc::clone(&client_software);
         Arc::new(context)
     };
-    let entrance = Entrance {
+    let authenticator = Authenticator {
         host: &broker.host,
         security: &broker.security,
         listener: &listener_name,
         peer: peer.ip(),
-        is_within: permits.is_none(),
+        is_in_process: permits.is_none(),
         image: &|| Some(broker.image.load_full()),
         api_versions: &|frame| {
             handlers::api_versions::handle(
-                Context::of(&context(Session::anonymous(peer.ip())), &frame),
+                RequestContext::new(&context(ClientSession::anonymous(peer.ip())), &frame),
                 frame,
             )
         },
     };
-    let entered = tokio::select! { biased;
-        entered = entrance.enter(transport) => entered,
+    let authenticated = tokio::select! { biased;
+        authenticated = authenticator.authenticate(transport) => authenticated,
         _ = stop.wait_for(|stop| *stop) => Err(CloseReason::Stopping),
     };
-    let reason = match entered {
-        Ok((channel, session, lease)) => connection(channel, context(session), lease, stop).run().await,
+    let reason = match authenticated {
+        Ok((channel, session, lease)) => new_connection(channel, context(session), lease, stop).run().await,
         Err(reason) => reason,
     };
-    entrance.tell(&reason);
+    authenticator.log_close(&reason);
     tracing::debug!(%peer, %reason, "connection closed");
     drop(permits);
 }
 
 /// Serves this process's lag monitor or schema registry. The connection does not authenticate and does not
 /// count against the connection limits.
-pub(crate) async fn serve_within<H: Host>(
+pub(crate) async fn serve_in_process<H: Host>(
     principal: &str,
     broker: Arc<Broker<H>>,
     transport: H::Transport,
     listener_name: Arc<str>,
     stop: watch::Receiver<bool>,
 ) {
-    let context = Arc::new(ConnectionContext::new(broker, listener_name, Session::within(principal)));
-    connection(Channel::plain(transport), context, None, stop).run().await;
+    let context =
+        Arc::new(ConnectionContext::new(broker, listener_name, ClientSession::in_process(principal)));
+    new_connection(Channel::plain(transport), context, None, stop).run().await;
 }
 
-fn connection<H: Host>(
+fn new_connection<H: Host>(
     transport: Channel<H::Transport>,
     context: Arc<ConnectionContext<H>>,
-    lease: Option<Box<Lease>>,
+    lease: Option<Box<SaslSession>>,
     mut stop: watch::Receiver<bool>,
 ) -> Connection<H> {
     let broker = context.broker.clone();
     let now = broker.host.mono();
-    let input = Input::new(
+    let input = InputBuffer::new(
         broker.memory.clone(),
         usize::try_from(broker.config.socket_request_max_bytes).unwrap_or(0),
     );
     let waker = Arc::<ProduceWaker>::default();
     let mut connection = Connection {
-        holding: broker.response_memory.holding(context.session.owner()),
+        response_reservation: broker.response_memory.holding(context.session.owner()),
         reserved_bytes: 0,
         deferred: None,
         context,
@@ -160,29 +161,29 @@ fn connection<H: Host>(
         slots: Slots::default(),
         group: ProduceGroup::default(),
         uncommitted: Vec::new(),
-        held: None,
+        waiting_barrier: None,
         barrier: None,
-        unpacking: None,
-        is_polling: false,
-        is_peer_gone: false,
+        offloaded_produce: None,
+        is_long_poll: false,
+        is_peer_closed: false,
         last_activity: now,
         lease,
         turn_us: 0,
-        answered_us: 0,
+        last_response_us: 0,
         throttled_until: None,
         starved_since: None,
         unfinished: None,
         dismissal: Arc::default(),
-        ending: None,
+        close_reason: None,
         transport,
         broker,
     };
     connection.set_idle_timer(now);
-    connection.await_dismissal();
-    connection.await_eviction();
+    connection.watch_dismissal();
+    connection.watch_eviction();
     connection.rare_events.push(async move {
         let _ = stop.wait_for(|stop| *stop).await;
-        Notice::Stop
+        RareEvent::Stop
     });
     connection
 }
@@ -192,49 +193,49 @@ struct Connection<H: Host> {
     transport: Channel<H::Transport>,
     context: Arc<ConnectionContext<H>>,
     waker: Arc<ProduceWaker>,
-    input: Input,
+    input: InputBuffer,
     out: OutQueue,
     slots: Slots<ParkedProduce, Response>,
     group: ProduceGroup,
     /// The log directories that must commit this turn's appends.
     uncommitted: Vec<Arc<DirState>>,
     /// A barrier request that waits until all earlier requests have completed.
-    held: Option<Held>,
-    barrier: Option<Answer>,
+    waiting_barrier: Option<BarrierRequest>,
+    barrier: Option<ResponseFuture>,
     /// A large produce request that is being decompressed on the CPU pool. No later request is handled until
     /// it finishes.
-    unpacking: Option<Unpacking>,
+    offloaded_produce: Option<OffloadFuture>,
     /// Whether the running barrier is a fetch, which may wait for a long time.
-    is_polling: bool,
+    is_long_poll: bool,
     /// Whether the peer has closed its sending side.
-    is_peer_gone: bool,
+    is_peer_closed: bool,
     last_activity: MonoMs,
     /// The SASL session, if the client authenticated with SASL.
-    lease: Option<Box<Lease>>,
+    lease: Option<Box<SaslSession>>,
     /// The start time of this turn. One clock reading serves everything that the turn reads, handles and
     /// sends.
     turn_us: u64,
     /// The time at which the last response became ready.
-    answered_us: u64,
+    last_response_us: u64,
     throttled_until: Option<MonoMs>,
-    rare_events: RareEvents<Notice>,
+    rare_events: RareEvents<RareEvent>,
     /// The time since which the request memory budget has been exhausted.
     starved_since: Option<MonoMs>,
     /// Tracks the first buffered request while it is large and only partly received.
     unfinished: Option<UnfinishedRequest>,
     /// Notified when that request must give up its memory.
-    dismissal: Arc<Dismissal>,
+    dismissal: Arc<RequestEviction>,
     /// This connection's share of the response memory budget.
-    holding: Holding,
+    response_reservation: Holding,
     /// The part of that share that in-flight requests have reserved.
     reserved_bytes: usize,
-    deferred: Option<Box<Deferred>>,
+    deferred: Option<Box<DeferredRequest>>,
     /// If set, the connection completes its in-flight requests and then closes for this reason.
-    ending: Option<CloseReason>,
+    close_reason: Option<CloseReason>,
 }
 
 /// A request that must not overlap with any other.
-enum Held {
+enum BarrierRequest {
     Frame(Frame),
     /// The request keeps its memory claim, because it holds its records and may wait for a long time.
     Produce(Box<UnverifiedProduce>, MemoryClaim),
@@ -242,14 +243,14 @@ enum Held {
 
 enum Event {
     Socket,
-    Answered(Handled),
-    Unpacked(Box<Unpacked>),
+    BarrierCompleted(HandlerOutcome),
+    OffloadCompleted(Box<OffloadResult>),
     Woken,
     MemoryRetry,
 }
 
 /// An infrequent event.
-enum Notice {
+enum RareEvent {
     ThrottleTimer,
     IdleTimer,
     Dismissed,
@@ -259,7 +260,7 @@ enum Notice {
 
 impl<H: Host> Connection<H> {
     async fn run(&mut self) -> CloseReason {
-        match self.turns().await {
+        match self.run_turns().await {
             Ok(never) => match never {},
             Err(reason) => {
                 // Send as much of the queued responses as the socket accepts without blocking.
@@ -269,19 +270,19 @@ impl<H: Host> Connection<H> {
         }
     }
 
-    async fn turns(&mut self) -> Result<std::convert::Infallible, CloseReason> {
+    async fn run_turns(&mut self) -> Result<std::convert::Infallible, CloseReason> {
         loop {
             self.turn_us = self.broker.host.mono_us();
             let read_bytes = self.read()?;
             // Handle timers after the read, so that a request that arrives right at the idle timeout keeps
             // the connection open.
-            while let Some(notice) = self.rare_events.take() {
-                match notice {
-                    Notice::ThrottleTimer => self.on_throttle_timer(),
-                    Notice::IdleTimer => self.on_timer()?,
-                    Notice::Dismissed => self.on_dismissal()?,
-                    Notice::Evicted => return Err(CloseReason::Evicted),
-                    Notice::Stop => self.ending = Some(CloseReason::Stopping),
+            while let Some(event) = self.rare_events.take() {
+                match event {
+                    RareEvent::ThrottleTimer => self.on_throttle_timer(),
+                    RareEvent::IdleTimer => self.on_idle_timer()?,
+                    RareEvent::Dismissed => self.on_dismissal()?,
+                    RareEvent::Evicted => return Err(CloseReason::Evicted),
+                    RareEvent::Stop => self.close_reason = Some(CloseReason::Stopping),
                 }
             }
             // Complete parked requests before handling frames. A waiting or unread frame may depend on these
@@ -295,46 +296,46 @@ impl<H: Host> Connection<H> {
             self.send_ready();
             handled?;
             let is_full = self.flush()?;
-            self.update_holding();
-            self.context.account.note_work(&self.broker.host, self.turn_us);
+            self.update_reservation();
+            self.context.account.charge_thread_time(&self.broker.host, self.turn_us);
             // Commit after all appends, so that the requests of one read share a flush.
             while let Some(dir) = self.uncommitted.pop() {
                 dir.commit(&self.broker.host).await;
             }
-            let has_more = self.has_more();
-            if self.is_quiet()
-                && let Some(reason) = self.ending.take()
+            let has_ready_request = self.has_ready_request();
+            if self.is_drained()
+                && let Some(reason) = self.close_reason.take()
             {
                 return Err(reason);
             }
-            if self.is_peer_gone
-                && !has_more
-                && self.is_quiet()
+            if self.is_peer_closed
+                && !has_ready_request
+                && self.is_drained()
                 && self.deferred.is_none()
                 && !(self.throttled_until.is_some() && self.input.has_frame())
             {
                 return Err(CloseReason::PeerClosed);
             }
-            if has_more || read_bytes >= TURN_READ_BYTES_MAX || !self.out.is_empty() && !is_full {
+            if has_ready_request || read_bytes >= TURN_READ_BYTES_MAX || !self.out.is_empty() && !is_full {
                 tokio::task::yield_now().await;
                 continue;
             }
             if self.deferred.is_none() {
-                self.input.settle();
+                self.input.release_unused();
             }
             self.out.shrink();
-            self.note_unfinished();
+            self.track_unfinished_request();
             match self.next_event().await? {
-                Event::Answered(handled) => {
+                Event::BarrierCompleted(handled) => {
                     self.barrier = None;
-                    self.take(handled)?;
+                    self.process_handled(handled)?;
                 }
-                Event::Unpacked(unpacked) => {
-                    let (group, collected, claim) = *unpacked;
-                    self.unpacking = None;
+                Event::OffloadCompleted(result) => {
+                    let (group, collected, claim) = *result;
+                    self.offloaded_produce = None;
                     self.group = group;
                     let mut claim = Some(claim);
-                    self.held = self.park(collected?, &mut claim);
+                    self.waiting_barrier = self.park(collected?, &mut claim);
                     self.append_group()?;
                 }
                 Event::Socket | Event::Woken | Event::MemoryRetry => {}
@@ -351,16 +352,16 @@ impl<H: Host> Connection<H> {
         }
         let mut read_bytes = 0;
         while self.may_read() && read_bytes < TURN_READ_BYTES_MAX {
-            let Some(room) = self.input.room() else {
+            let Some(buffer) = self.input.read_buffer() else {
                 self.starved_since.get_or_insert_with(|| self.broker.host.mono());
                 break;
             };
             self.starved_since = None;
-            let spare = room.capacity() - room.len();
-            match self.transport.try_read(room) {
+            let spare = buffer.capacity() - buffer.len();
+            match self.transport.try_read(buffer) {
                 // Buffered requests are still handled, because an acks=0 producer may disconnect right after
                 // sending.
-                Ok(0) => self.is_peer_gone = true,
+                Ok(0) => self.is_peer_closed = true,
                 Ok(count) => {
                     read_bytes += count;
                     if count < spare {
@@ -380,12 +381,12 @@ impl<H: Host> Connection<H> {
     }
 
     fn may_read(&self) -> bool {
-        if self.is_peer_gone || self.deferred.is_some() {
+        if self.is_peer_closed || self.deferred.is_some() {
             return false;
         }
-        if self.is_blocked() || self.ending.is_some() {
+        if self.is_blocked() || self.close_reason.is_some() {
             // Read only enough to notice a disconnect. Anything more would waste memory.
-            return self.ending.is_none() && self.input.len() < READ_AHEAD_BYTES_MAX;
+            return self.close_reason.is_none() && self.input.len() < READ_AHEAD_BYTES_MAX;
         }
         true
     }
@@ -393,8 +394,8 @@ impl<H: Host> Connection<H> {
     /// Returns whether the connection must not handle another frame right now.
     fn is_blocked(&self) -> bool {
         self.barrier.is_some()
-            || self.unpacking.is_some()
-            || self.held.is_some()
+            || self.offloaded_produce.is_some()
+            || self.waiting_barrier.is_some()
             || self.throttled_until.is_some()
             || self.slots.is_full()
             || self.out.bytes() > OUT_BYTES_MAX
@@ -403,53 +404,56 @@ impl<H: Host> Connection<H> {
 
     /// Returns whether a buffered request can be handled now. The task must not sleep in that case, because
     /// nothing would wake it.
-    fn has_more(&self) -> bool {
-        if self.ending.is_some() || self.barrier.is_some() || self.unpacking.is_some() {
+    fn has_ready_request(&self) -> bool {
+        if self.close_reason.is_some() || self.barrier.is_some() || self.offloaded_produce.is_some() {
             return false;
         }
-        match self.held {
+        match self.waiting_barrier {
             Some(_) => self.slots.is_empty(),
             None => !self.is_blocked() && self.deferred.is_none() && self.input.has_frame(),
         }
     }
 
-    fn has_request_under_way(&self) -> bool {
-        self.barrier.is_some() || self.unpacking.is_some() || self.held.is_some() || !self.slots.is_empty()
+    fn has_request_in_flight(&self) -> bool {
+        self.barrier.is_some()
+            || self.offloaded_produce.is_some()
+            || self.waiting_barrier.is_some()
+            || !self.slots.is_empty()
     }
 
-    fn is_quiet(&self) -> bool {
-        !self.has_request_under_way() && self.out.is_empty()
+    fn is_drained(&self) -> bool {
+        !self.has_request_in_flight() && self.out.is_empty()
     }
 
     /// Handles complete frames, up to the limit for one turn.
     fn handle_frames(&mut self) -> Result<(), CloseReason> {
         let mut handled_count = 0;
-        if self.is_peer_gone && self.is_polling {
+        if self.is_peer_closed && self.is_long_poll {
             // Cancel the long poll, because the peer is no longer there to read its response.
             self.barrier = None;
         }
         if self.slots.is_empty()
             && self.barrier.is_none()
-            && let Some(held) = self.held.take()
+            && let Some(waiting_barrier) = self.waiting_barrier.take()
         {
-            self.dispatch(held)?;
+            self.dispatch(waiting_barrier)?;
         }
-        while !self.is_blocked() && self.ending.is_none() {
+        while !self.is_blocked() && self.close_reason.is_none() {
             if handled_count == TURN_FRAMES_MAX
-                || handled_count > 0 && self.answered_us > self.turn_us + TURN_US_MAX
+                || handled_count > 0 && self.last_response_us > self.turn_us + TURN_US_MAX
             {
                 break;
             }
             let Some(frame) = self.next_frame()? else { break };
             handled_count += 1;
             let barrier = if frame.api == ApiKey::Produce {
-                let slot = self.slots.next();
-                let cx = Context::of(&self.context, &frame);
-                let whole = frame.clone();
+                let slot = self.slots.next_number();
+                let cx = RequestContext::new(&self.context, &frame);
+                let frame_copy = frame.clone();
                 let Some(collected) = handlers::produce::collect(&cx, &mut self.group, frame, slot)? else {
                     // Append the batches of earlier requests first.
                     self.append_group()?;
-                    self.unpack(cx, whole, slot);
+                    self.offload_produce(cx, frame_copy, slot);
                     break;
                 };
                 match self.park(collected, &mut None) {
@@ -457,44 +461,44 @@ impl<H: Host> Connection<H> {
                     None => continue,
                 }
             } else {
-                Held::Frame(frame)
+                BarrierRequest::Frame(frame)
             };
             self.append_group()?;
             self.send_ready();
             if self.slots.is_empty() {
                 self.dispatch(barrier)?;
             } else {
-                self.held = Some(barrier);
+                self.waiting_barrier = Some(barrier);
             }
         }
         self.append_group()
     }
 
     /// Parks a produce request in its response slot, or returns it if it is a barrier.
-    fn park(&mut self, collected: Collected, claim: &mut Option<MemoryClaim>) -> Option<Held> {
+    fn park(&mut self, collected: ProduceOutcome, claim: &mut Option<MemoryClaim>) -> Option<BarrierRequest> {
         match collected {
-            Collected::Parked(parked) => {
+            ProduceOutcome::Parked(parked) => {
                 self.slots.push_parked(parked);
                 None
             }
-            Collected::Unanswered(meta) => {
+            ProduceOutcome::NoResponse(meta) => {
                 self.reserved_bytes = self.reserved_bytes.saturating_sub(meta.cost_bytes);
-                self.context.account.counts.note_answer(ApiKey::Produce, 0, 0);
+                self.context.account.counts.record_response(ApiKey::Produce, 0, 0);
                 None
             }
-            Collected::Unverified(produce) => {
+            ProduceOutcome::Unverified(produce) => {
                 let claim = claim.take().unwrap_or_else(|| self.input.take_claim());
-                Some(Held::Produce(Box::new(produce), claim))
+                Some(BarrierRequest::Produce(Box::new(produce), claim))
             }
         }
     }
 
-    fn unpack(&mut self, cx: Context<H>, frame: Frame, slot: u64) {
+    fn offload_produce(&mut self, cx: RequestContext<H>, frame: Frame, slot: u64) {
         let group = std::mem::take(&mut self.group);
         let claim = self.input.take_claim();
-        let collecting = handlers::produce::collect_aside(cx, group, frame, slot);
-        self.unpacking = Some(Box::pin(async move {
-            let (group, collected) = collecting.await;
+        let future = handlers::produce::collect_offloaded(cx, group, frame, slot);
+        self.offloaded_produce = Some(Box::pin(async move {
+            let (group, collected) = future.await;
             (group, collected, claim)
         }));
     }
@@ -506,17 +510,17 @@ impl<H: Host> Connection<H> {
         let now = self.now();
         let image = self.broker.image.load();
         let mut frame =
-            Frame::parse(bytes, handlers::served(&self.broker), self.broker.config.response_bytes_max)?;
+            Frame::parse(bytes, handlers::served_apis(&self.broker), self.broker.config.response_bytes_max)?;
         if let Some(lease) = &self.lease
             && let Err(reason) = lease.check(&self.broker.host, frame.api, Some(&image))
         {
-            self.ending = Some(reason);
+            self.close_reason = Some(reason);
             return Ok(None);
         }
         self.broker.metrics.requests.inc();
-        self.context.follow(&frame, &image);
+        self.context.refresh(&frame, &image);
         let charge = |quota, amount| self.context.account.charge(quota, amount, || now);
-        frame.begun_us = self.turn_us;
+        frame.started_us = self.turn_us;
         frame.throttle_ms = match frame.api {
             ApiKey::Produce => charge(Quota::Produce, len_bytes).max(charge(Quota::Request, 0)),
             ApiKey::SaslHandshake | ApiKey::SaslAuthenticate => 0,
@@ -536,51 +540,58 @@ impl<H: Host> Connection<H> {
     }
 
     /// Starts a barrier request.
-    fn dispatch(&mut self, barrier: Held) -> Result<(), CloseReason> {
-        self.is_polling =
-            matches!(&barrier, Held::Frame(Frame { api: ApiKey::Fetch | ApiKey::ShareFetch, .. }));
+    fn dispatch(&mut self, barrier: BarrierRequest) -> Result<(), CloseReason> {
+        self.is_long_poll =
+            matches!(&barrier, BarrierRequest::Frame(Frame { api: ApiKey::Fetch | ApiKey::ShareFetch, .. }));
         let handled = match barrier {
-            Held::Frame(mut frame) => {
+            BarrierRequest::Frame(mut frame) => {
                 if frame.api == ApiKey::Fetch {
                     // A fetch that has to wait makes its own, smaller reservation.
                     self.reserved_bytes =
                         self.reserved_bytes.saturating_sub(std::mem::take(&mut frame.cost_bytes));
                 }
-                match self.lease.as_mut().filter(|lease| lease.is_renewed_by(&self.broker.host, frame.api)) {
+                match self
+                    .lease
+                    .as_mut()
+                    .filter(|lease| lease.is_reauthentication(&self.broker.host, frame.api))
+                {
                     Some(lease) => {
-                        let answer =
-                            lease.renew(&self.broker.host, frame, Some(self.broker.image.load_full()))?;
-                        self.ending = lease.failure().or(self.ending.take());
-                        answer
+                        let reply = lease.reauthenticate(
+                            &self.broker.host,
+                            frame,
+                            Some(self.broker.image.load_full()),
+                        )?;
+                        self.close_reason = lease.failure().or(self.close_reason.take());
+                        reply
                     }
-                    None => audit::around(&self.context.session.asker, frame, |frame| {
-                        handlers::handle(Context::of(&self.context, &frame), frame)
+                    None => audit::with_audit(&self.context.session.identity, frame, |frame| {
+                        handlers::handle(RequestContext::new(&self.context, &frame), frame)
                     }),
                 }
             }
-            Held::Produce(produce, claim) => {
-                let answer = produce.run(self.broker.clone());
-                Handled::Later(Box::pin(async move {
-                    let handled = answer.await;
+            BarrierRequest::Produce(produce, claim) => {
+                let future = produce.run(self.broker.clone());
+                HandlerOutcome::Pending(Box::pin(async move {
+                    let handled = future.await;
                     drop(claim);
                     handled
                 }))
             }
         };
-        self.take(handled)
+        self.process_handled(handled)
     }
 
-    fn take(&mut self, handled: Handled) -> Result<(), CloseReason> {
+    fn process_handled(&mut self, handled: HandlerOutcome) -> Result<(), CloseReason> {
         match handled {
-            Handled::Reply(response) => {
+            HandlerOutcome::Reply(response) => {
                 self.send(response, self.broker.host.mono_us());
                 Ok(())
             }
-            Handled::Later(answer) => {
-                self.barrier = Some(answer);
+            HandlerOutcome::Pending(future) => {
+                self.barrier = Some(future);
                 Ok(())
             }
-            Handled::Close(reason) => Err(reason),
+            HandlerOutcome::Close(reason) => Err(reason),
         }
     }
 
@@ -602,8 +613,8 @@ impl<H: Host> Connection<H> {
     }
 
     fn send(&mut self, Response { parts, meta, outcome }: Response, now_us: u64) {
-        self.context.account.counts.note_answer(meta.api, now_us - meta.begun_us, outcome.error_code);
-        self.answered_us = now_us;
+        self.context.account.counts.record_response(meta.api, now_us - meta.started_us, outcome.error_code);
+        self.last_response_us = now_us;
         self.reserved_bytes = self.reserved_bytes.saturating_sub(meta.cost_bytes);
         if outcome.throttle_time_ms > meta.throttle_ms.cast_signed() {
             self.throttle(MonoMs(now_us / 1_000), outcome.throttle_time_ms.cast_unsigned());
@@ -638,13 +649,13 @@ impl<H: Host> Connection<H> {
         let host = &self.broker.host;
         let retry = async { host.sleep_until(host.mono().plus_ms(RETRY_MS)).await };
         // A fetch that had to wait does all its work here, between turns, so its time is charged here.
-        let answer = std::future::poll_fn(|task| match &mut self.barrier {
+        let barrier_done = std::future::poll_fn(|task| match &mut self.barrier {
             Some(barrier) => self.context.account.timed(host, || barrier.as_mut().poll(task)),
             None => Poll::Pending,
         });
         tokio::select! { biased;
-        handled = answer => Ok(Event::Answered(handled)),
-                    unpacked = outcome(&mut self.unpacking) => Ok(Event::Unpacked(Box::new(unpacked))),
+        handled = barrier_done => Ok(Event::BarrierCompleted(handled)),
+                    result = await_if_some(&mut self.offloaded_produce) => Ok(Event::OffloadCompleted(Box::new(result))),
                     () = self.waker.woken() => Ok(Event::Woken),
                     ready = self.transport.ready(interest) => match ready {
                         Ok(()) => Ok(Event::Socket),
@@ -656,9 +667,9 @@ impl<H: Host> Connection<H> {
 }
 
 /// Awaits the future if there is one, and otherwise never completes.
-async fn outcome<T>(of: &mut Option<Pin<Box<dyn Future<Output = T> + Send>>>) -> T {
-    match of {
-        Some(under_way) => under_way.await,
+async fn await_if_some<T>(slot: &mut Option<Pin<Box<dyn Future<Output = T> + Send>>>) -> T {
+    match slot {
+        Some(future) => future.await,
         None => std::future::pending().await,
     }
 }

@@ -10,7 +10,7 @@ use klamm_protocol::records::{BatchBuilder, Codec};
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::{self, Request};
 
-use crate::node::running::Running;
+use crate::node::running::RunningBroker;
 use crate::request::slots::SLOTS_MAX;
 use crate::simulation::{Client, batch, fetch_request, produce_request, start, start_with, values};
 use klamm_host::Host;
@@ -18,7 +18,7 @@ use klamm_host::sim::{self, SimHost};
 use klamm_storage::partition::Partition;
 use std::sync::Arc;
 
-fn partition(running: &Running<SimHost>) -> Arc<Partition> {
+fn partition(running: &RunningBroker<SimHost>) -> Arc<Partition> {
     let topics = running.broker().topics.load();
     topics
         .by_name("t")
@@ -27,7 +27,7 @@ fn partition(running: &Running<SimHost>) -> Arc<Partition> {
         .expect("the partition is open")
 }
 
-async fn pass(host: &SimHost, ms: u64) {
+async fn sleep_ms(host: &SimHost, ms: u64) {
     host.sleep_until(MonoMs(host.mono().0 + ms)).await;
 }
 
@@ -39,8 +39,8 @@ fn frame<R: Request>(request: &R, version: i16) -> Bytes {
     wire::encode_request(request, version, 1, Some("sim")).expect("the request encodes")
 }
 
-async fn stored(host: &SimHost, running: &Running<SimHost>) -> Vec<String> {
-    pass(host, 10).await;
+async fn stored_values(host: &SimHost, running: &RunningBroker<SimHost>) -> Vec<String> {
+    sleep_ms(host, 10).await;
     let mut client = Client::connect(host, running);
     values(&client.call(&fetch_request("t", 0, 0, 0), 11).await)
 }
@@ -56,15 +56,15 @@ fn a_request_after_a_queued_append_completes_without_further_input() {
         let topic = MetadataRequestTopic { name: Some("t".into()), ..Default::default() };
         client.send(&produce_request("t", 0, batch(&["a"])), 9).await;
         client.send(&MetadataRequest { topics: Some(vec![topic]), ..Default::default() }, 9).await;
-        pass(&host, 10).await;
+        sleep_ms(&host, 10).await;
         partition.give_log_back(&host, log);
-        let answered = async {
+        let responses = async {
             client.receive().await.expect("the produce response arrives");
             client.receive().await.expect("the metadata response arrives");
         };
         tokio::select! { biased;
-            () = answered => {}
-            () = pass(&host, 1_000) => panic!("the connection was not woken"),
+            () = responses => {}
+            () = sleep_ms(&host, 1_000) => panic!("the connection was not woken"),
         }
     });
 }
@@ -81,16 +81,16 @@ fn all_requests_complete_when_they_outnumber_the_slots() {
         for _ in 0..count {
             client.send(&produce_request("t", 0, batch(&["a"])), 9).await;
         }
-        pass(&host, 10).await;
+        sleep_ms(&host, 10).await;
         partition.give_log_back(&host, log);
-        let answered = async {
+        let responses = async {
             for _ in 0..count {
                 client.receive().await.expect("the response arrives");
             }
         };
         tokio::select! { biased;
-            () = answered => {}
-            () = pass(&host, 1_000) => panic!("buffered frames were never handled"),
+            () = responses => {}
+            () = sleep_ms(&host, 1_000) => panic!("buffered frames were never handled"),
         }
     });
 }
@@ -104,9 +104,9 @@ fn an_acks_0_request_is_stored_if_the_client_disconnects_immediately() {
         // The end of the stream directly follows a single write.
         client.send_bytes(frame(&unacknowledged("t", batch(&["a"])), 9)).await;
         drop(client);
-        assert_eq!(stored(&host, &running).await, ["a"]);
-        pass(&host, 10).await;
-        assert_eq!(running.broker().limits.count(), 0, "the connection closes when its peer does");
+        assert_eq!(stored_values(&host, &running).await, ["a"]);
+        sleep_ms(&host, 10).await;
+        assert_eq!(running.broker().connection_limits.count(), 0, "the connection closes when its peer does");
     });
 }
 
@@ -127,13 +127,13 @@ fn a_slow_appender_stops_reading_even_with_acks_0() {
             }
             let _ = done.send(client);
         });
-        pass(&host, 1_000).await;
+        sleep_ms(&host, 1_000).await;
         assert!(
             is_done.try_recv().is_err(),
             "the broker buffered all 20 MB instead of applying backpressure"
         );
         partition.give_log_back(&host, log);
-        pass(&host, 1_000).await;
+        sleep_ms(&host, 1_000).await;
         assert!(is_done.try_recv().is_ok());
         assert_eq!(partition.view.limits().end.offset.0, count);
     });
@@ -147,13 +147,13 @@ fn many_small_requests_do_not_accumulate_in_memory() {
         client.create_topic("t", 1).await;
         let small = frame(&unacknowledged("t", batch(&["a"])), 9);
         let many = Bytes::from(small.repeat(500));
-        let mut bytes_most = 0;
+        let mut peak_bytes = 0;
         for _ in 0..40 {
             client.send_bytes(many.clone()).await;
-            bytes_most = bytes_most.max(running.broker().memory.used_bytes());
+            peak_bytes = peak_bytes.max(running.broker().memory.used_bytes());
         }
-        assert!(bytes_most < many.len() * 10, "{bytes_most} of {}", many.len() * 40);
-        pass(&host, 1_000).await;
+        assert!(peak_bytes < many.len() * 10, "{peak_bytes} of {}", many.len() * 40);
+        sleep_ms(&host, 1_000).await;
         assert_eq!(partition(&running).view.limits().end.offset.0, 20_000);
     });
 }
@@ -165,11 +165,11 @@ fn a_long_poll_ends_when_the_peer_disconnects() {
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
         client.send(&fetch_request("t", 0, 0, 1_000_000), 11).await;
-        pass(&host, 10).await;
-        assert_eq!(running.broker().limits.count(), 1);
+        sleep_ms(&host, 10).await;
+        assert_eq!(running.broker().connection_limits.count(), 1);
         drop(client);
-        pass(&host, 10).await;
-        assert_eq!(running.broker().limits.count(), 0);
+        sleep_ms(&host, 10).await;
+        assert_eq!(running.broker().connection_limits.count(), 0);
     });
 }
 
@@ -178,8 +178,8 @@ fn requests_before_a_rejected_or_malformed_one_are_stored() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         Client::connect(&host, &running).create_topic("t", 1).await;
-        let refused = frame(&unacknowledged("no such topic", batch(&["x"])), 9);
-        for (value, bad) in [("a", refused), ("b", Bytes::from_static(&[0, 0, 0, 1, 9]))] {
+        let rejected = frame(&unacknowledged("no such topic", batch(&["x"])), 9);
+        for (value, bad) in [("a", rejected), ("b", Bytes::from_static(&[0, 0, 0, 1, 9]))] {
             let mut client = Client::connect(&host, &running);
             let mut bytes = BytesMut::from(&frame(&unacknowledged("t", batch(&[value])), 9)[..]);
             bytes.extend_from_slice(&bad);
@@ -190,7 +190,7 @@ fn requests_before_a_rejected_or_malformed_one_are_stored() {
                 "the broker reports the failure by closing the connection"
             );
         }
-        assert_eq!(stored(&host, &running).await, ["a", "b"]);
+        assert_eq!(stored_values(&host, &running).await, ["a", "b"]);
     });
 }
 
@@ -204,11 +204,11 @@ fn a_request_at_the_idle_timeout_gets_a_response() {
         for _ in 0..3 {
             client.send(&request, 9).await;
             client.receive().await.expect("the connection is still open");
-            pass(&host, idle_ms_max).await;
+            sleep_ms(&host, idle_ms_max).await;
         }
         client.send(&request, 9).await;
         client.receive().await.expect("the connection is still open");
-        pass(&host, idle_ms_max + 1).await;
+        sleep_ms(&host, idle_ms_max + 1).await;
         assert!(client.receive().await.is_none(), "the idle connection is closed");
     });
 }
@@ -223,7 +223,7 @@ fn a_client_over_max_connections_waits_for_another_to_disconnect() {
         second.send(&ApiVersionsRequest::default(), 2).await;
         tokio::select! { biased;
             _ = second.receive() => panic!("the broker served a second connection"),
-            () = pass(&host, 5_000) => {}
+            () = sleep_ms(&host, 5_000) => {}
         }
         drop(first);
         assert!(second.receive().await.is_some());
@@ -236,37 +236,37 @@ fn the_connection_creation_rate_is_limited() {
         let running = start_with(&host, &["max.connection.creation.rate=2".to_owned()])
             .await
             .expect("the broker starts");
-        let began = host.mono();
+        let started_at = host.mono();
         for _ in 0..10 {
             let mut client = Client::connect(&host, &running);
             client.call(&ApiVersionsRequest::default(), 2).await;
         }
         // The first second's quota of connections is accepted immediately.
-        let took_ms = host.mono().since_ms(began);
+        let took_ms = host.mono().since_ms(started_at);
         assert!((3_500..=4_500).contains(&took_ms), "{took_ms}");
     });
 }
 
 #[test]
 fn inter_broker_and_rejected_connections_do_not_count_against_the_creation_rate() {
-    let own = [
+    let inter_broker = [
         "listeners=OWN://127.0.0.1:9092,PLAINTEXT://127.0.0.1:9094",
         "inter.broker.listener.name=OWN",
         "listener.security.protocol.map=OWN:PLAINTEXT,PLAINTEXT:PLAINTEXT",
     ];
-    for settings in [&own[..], &["max.connections.per.ip=1"]] {
+    for settings in [&inter_broker[..], &["max.connections.per.ip=1"]] {
         sim::run(1, |host| async move {
             let settings =
                 settings.iter().chain(&["max.connection.creation.rate=2"]).map(|it| (*it).to_owned());
             let running = start_with(&host, &Vec::from_iter(settings)).await.expect("the broker starts");
-            let began = host.mono();
+            let started_at = host.mono();
             let mut clients = Vec::new();
             for _ in 0..10 {
                 let client = clients.push_mut(Client::connect(&host, &running));
                 client.send(&ApiVersionsRequest::default(), 2).await;
                 client.receive().await;
             }
-            assert!(host.mono().since_ms(began) < 500);
+            assert!(host.mono().since_ms(started_at) < 500);
         });
     }
 }
@@ -280,10 +280,10 @@ fn an_unauthenticated_connection_is_closed_after_ten_seconds() {
             "max.connections=1",
         ];
         let running = start_with(&host, &settings.map(str::to_owned)).await.expect("the broker starts");
-        let began = host.mono();
+        let started_at = host.mono();
         let _silent = Client::connect(&host, &running);
         Client::connect(&host, &running).call(&ApiVersionsRequest::default(), 2).await;
-        assert_eq!(host.mono().since_ms(began) / 1_000, 10);
+        assert_eq!(host.mono().since_ms(started_at) / 1_000, 10);
     });
 }
 
@@ -294,14 +294,14 @@ fn per_listener_connection_limits_are_enforced() {
             let settings =
                 [format!("listener.name.plaintext.{limit}"), "connections.max.idle.ms=1000".to_owned()];
             let running = start_with(&host, &settings).await.expect("the broker starts");
-            let began = host.mono();
+            let started_at = host.mono();
             let mut clients = Vec::new();
             for _ in 0..5 {
                 let mut client = Client::connect(&host, &running);
                 client.call(&ApiVersionsRequest::default(), 2).await;
                 clients.push(client);
             }
-            let took_ms = host.mono().since_ms(began);
+            let took_ms = host.mono().since_ms(started_at);
             assert!((3_000..=4_500).contains(&took_ms), "{limit}: {took_ms}");
         });
     }
@@ -322,19 +322,19 @@ fn clients_that_stall_in_a_large_request_lose_their_memory_to_others() {
             client.send_bytes(part.into()).await;
             stalled.push(client);
         }
-        pass(&host, 10).await;
+        sleep_ms(&host, 10).await;
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
         let value = "x".repeat(200_000);
-        let began = host.mono();
+        let started_at = host.mono();
         let produced = client.call(&produce_request("t", 0, batch(&[&value])), 9).await;
         assert_eq!(produced.responses[0].partition_responses[0].error_code, 0);
-        assert!(host.mono().since_ms(began) < 30_000, "{:?}", host.mono());
+        assert!(host.mono().since_ms(started_at) < 30_000, "{:?}", host.mono());
     });
 }
 
 /// Returns a batch of a few KiB that decompresses to far more than the connection's thread handles.
-fn large_when_unpacked() -> Bytes {
+fn large_compressed_batch() -> Bytes {
     let mut builder = BatchBuilder::new().codec(Codec::Zstd);
     builder.push(sim::WALL_START_MS, None, Some(&vec![b'x'; 900_000]), &[]);
     builder.build()
@@ -346,7 +346,7 @@ fn a_large_compressed_batch_is_offloaded_and_keeps_its_order() {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
-        for records in [batch(&["a"]), large_when_unpacked(), batch(&["c"]), large_when_unpacked()] {
+        for records in [batch(&["a"]), large_compressed_batch(), batch(&["c"]), large_compressed_batch()] {
             client.send(&produce_request("t", 0, records), 9).await;
         }
         for expected in 0..4 {
@@ -357,9 +357,9 @@ fn a_large_compressed_batch_is_offloaded_and_keeps_its_order() {
             assert_eq!((partition.error_code, partition.base_offset), (0, expected));
         }
         // With acks=0, the peer disconnects before the batch has been decompressed.
-        client.send(&unacknowledged("t", large_when_unpacked()), 9).await;
+        client.send(&unacknowledged("t", large_compressed_batch()), 9).await;
         drop(client);
-        pass(&host, 100).await;
+        sleep_ms(&host, 100).await;
         assert_eq!(partition(&running).view.limits().end.offset.0, 5);
         assert!(running.stop().await, "the broker stops cleanly");
     });

@@ -30,23 +30,23 @@ const SMALL_REMAINDER_BYTES: usize = 4 * 1024;
 
 /// The input buffer of a connection, with its claim on the request memory budget.
 #[derive(Debug)]
-pub(crate) struct Input {
+pub(crate) struct InputBuffer {
     buffer: BytesMut,
     claim: MemoryClaim,
     frame_bytes_max: usize,
     /// The number of bytes returned as frames since the last [`Self::release_unused`].
-    cut_bytes: usize,
+    consumed_bytes: usize,
     /// The buffer space for the first read of the next turn.
     expected_bytes: usize,
 }
 
-impl Input {
+impl InputBuffer {
     pub(crate) fn new(budget: Arc<MemoryBudget>, frame_bytes_max: usize) -> Self {
         Self {
             buffer: BytesMut::new(),
             claim: MemoryClaim::new(budget),
             frame_bytes_max,
-            cut_bytes: 0,
+            consumed_bytes: 0,
             expected_bytes: READ_BYTES_MIN,
         }
     }
@@ -57,22 +57,22 @@ impl Input {
     }
 
     /// Returns the buffer with spare capacity for a read, or `None` while the memory budget is exhausted.
-    pub(crate) fn room(&mut self) -> Option<&mut BytesMut> {
+    pub(crate) fn read_buffer(&mut self) -> Option<&mut BytesMut> {
         let spare = self.buffer.capacity() - self.buffer.len();
         let missing = self.missing_bytes();
         if spare == 0
             || spare < missing.min(READ_BYTES / 4)
             || self.buffer.is_empty() && spare < self.expected_bytes / 4
         {
-            let mut wanted = self.growth_bytes();
-            if !self.claim.resize(self.buffer.len() + wanted) {
+            let mut additional_bytes = self.growth_bytes();
+            if !self.claim.resize(self.buffer.len() + additional_bytes) {
                 if self.buffer.len() >= ALWAYS_GRANTED_BYTES {
                     return None;
                 }
-                wanted = ALWAYS_GRANTED_BYTES;
-                self.claim.force(self.buffer.len() + wanted);
+                additional_bytes = ALWAYS_GRANTED_BYTES;
+                self.claim.force(self.buffer.len() + additional_bytes);
             }
-            self.buffer.reserve(wanted);
+            self.buffer.reserve(additional_bytes);
         }
         Some(&mut self.buffer)
     }
@@ -91,15 +91,20 @@ impl Input {
     ///
     /// If [`Self::read_buffer`] got no memory and the request's owner is within its fair share, this
     /// overdraws the budget to grow the buffer.
-    pub(crate) fn report(&mut self, request: &UnfinishedRequest, now: MonoMs, mut is_starved: bool) -> bool {
+    pub(crate) fn report_progress(
+        &mut self,
+        request: &UnfinishedRequest,
+        now: MonoMs,
+        mut is_starved: bool,
+    ) -> bool {
         if is_starved && request.is_within_share(self.claim.budget_bytes()) {
-            let wanted = self.growth_bytes();
-            if self.claim.overdraw(self.buffer.len() + wanted) {
-                self.buffer.reserve(wanted);
+            let additional_bytes = self.growth_bytes();
+            if self.claim.overdraw(self.buffer.len() + additional_bytes) {
+                self.buffer.reserve(additional_bytes);
                 is_starved = false;
             }
         }
-        request.note(now, self.buffer.len(), self.claim.bytes(), is_starved);
+        request.record_progress(now, self.buffer.len(), self.claim.bytes(), is_starved);
         is_starved
     }
 
@@ -114,14 +119,14 @@ impl Input {
     }
 
     /// Removes and returns the next complete frame, without its length prefix.
-    pub(crate) fn cut(&mut self) -> Result<Option<Bytes>, CloseReason> {
-        let Some(length) = self.announced()? else { return Ok(None) };
+    pub(crate) fn next_frame(&mut self) -> Result<Option<Bytes>, CloseReason> {
+        let Some(length) = self.declared_length()? else { return Ok(None) };
         if self.buffer.len() < 4 + length {
             return Ok(None);
         }
         let mut frame = self.buffer.split_to(4 + length).freeze();
         drop(frame.split_to(4));
-        self.cut_bytes += 4 + length;
+        self.consumed_bytes += 4 + length;
         Ok(Some(frame))
     }
 
@@ -135,7 +140,7 @@ impl Input {
 
     /// Returns whether [`Self::next_frame`] would return a frame or an error.
     pub(crate) fn has_frame(&self) -> bool {
-        match self.announced() {
+        match self.declared_length() {
             Ok(None) => false,
             Ok(Some(length)) => self.buffer.len() >= 4 + length,
             Err(_) => true,
@@ -143,10 +148,10 @@ impl Input {
     }
 
     /// Releases the memory that the leftover data does not need. The connection calls this after a turn.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn release_unused(&mut self) {
         // A turn that only sends is no indication of future request sizes.
-        if self.cut_bytes > 0 {
-            let twice = 2 * std::mem::take(&mut self.cut_bytes).min(READ_BYTES);
+        if self.consumed_bytes > 0 {
+            let twice = 2 * std::mem::take(&mut self.consumed_bytes).min(READ_BYTES);
             self.expected_bytes = twice.next_power_of_two().clamp(READ_BYTES_MIN, READ_BYTES);
         }
         if self.buffer.is_empty() {
@@ -169,7 +174,7 @@ impl Input {
         self.buffer.len() >= ALWAYS_GRANTED_BYTES
     }
 
-    fn announced(&self) -> Result<Option<usize>, CloseReason> {
+    fn declared_length(&self) -> Result<Option<usize>, CloseReason> {
         let Some(head) = self.buffer.first_chunk::<4>() else { return Ok(None) };
         let length = i32::from_be_bytes(*head);
         match usize::try_from(length) {
@@ -180,7 +185,7 @@ impl Input {
 
     /// Returns the number of bytes that are still missing from the first frame.
     fn missing_bytes(&self) -> usize {
-        match self.announced() {
+        match self.declared_length() {
             Ok(Some(length)) => (4 + length).saturating_sub(self.buffer.len()),
             _ => 0,
         }
@@ -191,17 +196,17 @@ impl Input {
 mod tests {
     use super::*;
 
-    fn input() -> Input {
-        Input::new(MemoryBudget::new(10 << 20), 1 << 20)
+    fn input() -> InputBuffer {
+        InputBuffer::new(MemoryBudget::new(10 << 20), 1 << 20)
     }
 
-    fn feed(input: &mut Input, bytes: &[u8]) {
+    fn feed(input: &mut InputBuffer, bytes: &[u8]) {
         let mut rest = bytes;
         while !rest.is_empty() {
-            let room = input.room().expect("the budget has enough memory");
-            let count = (room.capacity() - room.len()).min(rest.len());
+            let buffer = input.read_buffer().expect("the budget has enough memory");
+            let count = (buffer.capacity() - buffer.len()).min(rest.len());
             assert!(count > 0, "the buffer has no spare capacity");
-            room.extend_from_slice(&rest[..count]);
+            buffer.extend_from_slice(&rest[..count]);
             rest = &rest[count..];
         }
     }
@@ -218,14 +223,14 @@ mod tests {
         let stream: Vec<u8> = lengths.iter().flat_map(|length| frame(*length)).collect();
         for step in [1usize, 7, 4_096, 100_000, stream.len()] {
             let budget = MemoryBudget::new(10 << 20);
-            let mut input = Input::new(budget.clone(), 1 << 20);
+            let mut input = InputBuffer::new(budget.clone(), 1 << 20);
             let mut seen = Vec::new();
             for piece in stream.chunks(step) {
                 feed(&mut input, piece);
-                while let Some(frame) = input.cut().unwrap() {
+                while let Some(frame) = input.next_frame().unwrap() {
                     seen.push(frame.len());
                 }
-                input.settle();
+                input.release_unused();
             }
             assert_eq!(seen, lengths, "step {step}");
             assert_eq!(input.len(), 0);
@@ -236,15 +241,15 @@ mod tests {
     #[test]
     fn a_taken_claim_lasts_until_it_is_dropped() {
         let budget = MemoryBudget::new(10 << 20);
-        let mut input = Input::new(budget.clone(), 1 << 20);
+        let mut input = InputBuffer::new(budget.clone(), 1 << 20);
         feed(&mut input, &frame(500_000));
-        let kept = input.cut().unwrap().expect("the frame is complete");
+        let kept = input.next_frame().unwrap().expect("the frame is complete");
         let claim = input.take_claim();
-        input.settle();
+        input.release_unused();
         assert!(budget.used_bytes() >= kept.len(), "{}", budget.used_bytes());
         feed(&mut input, &frame(100));
-        assert!(input.cut().unwrap().is_some());
-        input.settle();
+        assert!(input.next_frame().unwrap().is_some());
+        input.release_unused();
         assert!(budget.used_bytes() >= kept.len(), "{}", budget.used_bytes());
         drop((kept, claim));
         assert_eq!(budget.used_bytes(), 0);
@@ -255,30 +260,30 @@ mod tests {
         for length in [-1i32, i32::MIN, i32::MAX, (1 << 20) + 1] {
             let mut input = input();
             feed(&mut input, &length.to_be_bytes());
-            assert_eq!(input.cut(), Err(CloseReason::FrameLength(length)));
+            assert_eq!(input.next_frame(), Err(CloseReason::FrameLength(length)));
         }
     }
 
     #[test]
     fn the_buffer_size_follows_the_previous_turn() {
         let budget = MemoryBudget::new(10 << 20);
-        let mut input = Input::new(budget.clone(), 1 << 20);
-        let mut room_after = |lengths: &[usize]| {
+        let mut input = InputBuffer::new(budget.clone(), 1 << 20);
+        let mut capacity_after = |lengths: &[usize]| {
             for length in lengths {
                 feed(&mut input, &frame(*length));
-                input.cut().unwrap().expect("the frame is complete");
+                input.next_frame().unwrap().expect("the frame is complete");
             }
-            input.settle();
-            let room = input.room().expect("the budget has enough memory").capacity();
-            input.settle();
-            room
+            input.release_unused();
+            let capacity = input.read_buffer().expect("the budget has enough memory").capacity();
+            input.release_unused();
+            capacity
         };
-        assert_eq!(room_after(&[]), READ_BYTES_MIN);
-        assert_eq!(room_after(&[150; 3]), READ_BYTES_MIN);
-        assert_eq!(room_after(&[10_000]), 32 * 1024);
-        assert_eq!(room_after(&[100_000; 2]), READ_BYTES);
-        assert_eq!(room_after(&[]), READ_BYTES, "a turn without input keeps the previous size");
-        assert_eq!(room_after(&[150]), READ_BYTES_MIN);
+        assert_eq!(capacity_after(&[]), READ_BYTES_MIN);
+        assert_eq!(capacity_after(&[150; 3]), READ_BYTES_MIN);
+        assert_eq!(capacity_after(&[10_000]), 32 * 1024);
+        assert_eq!(capacity_after(&[100_000; 2]), READ_BYTES);
+        assert_eq!(capacity_after(&[]), READ_BYTES, "a turn without input keeps the previous size");
+        assert_eq!(capacity_after(&[150]), READ_BYTES_MIN);
         drop(input);
         assert_eq!(budget.used_bytes(), 0);
     }
@@ -286,26 +291,26 @@ mod tests {
     #[test]
     fn a_single_byte_does_not_pin_a_large_buffer() {
         let budget = MemoryBudget::new(10 << 20);
-        let mut input = Input::new(budget.clone(), 1 << 20);
+        let mut input = InputBuffer::new(budget.clone(), 1 << 20);
         feed(&mut input, &[0]);
-        input.settle();
+        input.release_unused();
         assert!(input.buffer.capacity() <= 64, "{}", input.buffer.capacity());
         assert!(budget.used_bytes() <= 64);
     }
 
     #[test]
     fn an_exhausted_budget_stops_large_frames_but_not_small_ones() {
-        let mut input = Input::new(MemoryBudget::new(10), 100_000);
+        let mut input = InputBuffer::new(MemoryBudget::new(10), 100_000);
         let stream = frame(90_000);
         let mut read = 0;
-        while let Some(room) = input.room() {
-            let count = (room.capacity() - room.len()).min(stream.len() - read);
-            room.extend_from_slice(&stream[read..read + count]);
+        while let Some(buffer) = input.read_buffer() {
+            let count = (buffer.capacity() - buffer.len()).min(stream.len() - read);
+            buffer.extend_from_slice(&stream[read..read + count]);
             read += count;
             assert!(read <= 32 * 1024, "the buffer kept growing although the budget is exhausted");
         }
-        let mut small = Input::new(MemoryBudget::new(10), 100_000);
+        let mut small = InputBuffer::new(MemoryBudget::new(10), 100_000);
         feed(&mut small, &frame(1_000));
-        assert!(small.cut().unwrap().is_some());
+        assert!(small.next_frame().unwrap().is_some());
     }
 }

@@ -16,7 +16,9 @@ use tokio::sync::watch;
 
 use super::connection;
 use crate::broker::Broker;
-use crate::request::limits::connections::{Allowed, ConnectionLimits, ConnectionPermit, Full};
+use crate::request::limits::connections::{
+    ConnectionCaps, ConnectionLimits, ConnectionPermit, LimitExceeded,
+};
 use klamm_host::{Host, Listener};
 use klamm_storage::throttle::Throttle;
 
@@ -33,8 +35,8 @@ pub(crate) async fn accept_loop<H: Host>(
     listener_name: Arc<str>,
     mut stop: watch::Receiver<bool>,
 ) {
-    let own_limits = Arc::default();
-    let mut own_beginnings = Throttle::default();
+    let listener_limits = Arc::default();
+    let mut listener_throttle = Throttle::default();
     loop {
         let accepted = tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
@@ -44,7 +46,7 @@ pub(crate) async fn accept_loop<H: Host>(
             Ok((transport, peer)) => {
                 let admitted = tokio::select! { biased;
                     _ = stop.wait_for(|stop| *stop) => return,
-                    admitted = admit(&broker, &own_limits, &listener_name, peer.ip()) => admitted,
+                    admitted = admit(&broker, &listener_limits, &listener_name, peer.ip()) => admitted,
                 };
                 match admitted {
                     Some(permits) if let Some(until) = throttled_until(&broker, peer.ip()) => {
@@ -60,8 +62,13 @@ pub(crate) async fn accept_loop<H: Host>(
                     Some(permits) => {
                         // Charge the rate only for admitted connections, so that rejected ones cannot use it
                         // up.
-                        let own_rate = own_limit(&broker, &listener_name, "max.connection.creation.rate");
-                        let until = broker.may_begin_at(&listener_name, &mut own_beginnings, own_rate);
+                        let listener_rate =
+                            listener_setting(&broker, &listener_name, "max.connection.creation.rate");
+                        let until = broker.throttle_new_connection(
+                            &listener_name,
+                            &mut listener_throttle,
+                            listener_rate,
+                        );
                         if until > broker.host.mono() {
                             tokio::select! { biased;
                                 _ = stop.wait_for(|stop| *stop) => return,
@@ -98,53 +105,55 @@ pub(crate) async fn accept_loop<H: Host>(
 /// rejected connection is not charged.
 fn throttled_until<H: Host>(broker: &Broker<H>, ip: IpAddr) -> Option<MonoMs> {
     let now = broker.host.mono();
-    let bucket = broker.quotas.of_ip(&broker.image.load(), ip, now)?;
-    let owed_ms = bucket.spend(1.0, now);
-    (owed_ms > 0).then(|| {
+    let bucket = broker.quotas.ip_bucket(&broker.image.load(), ip, now)?;
+    let throttle_ms = bucket.spend(1.0, now);
+    (throttle_ms > 0).then(|| {
         bucket.spend(-1.0, now);
-        now.plus_ms(owed_ms.min(broker.quotas.window_ms).into())
+        now.plus_ms(throttle_ms.min(broker.quotas.window_ms).into())
     })
 }
 
 /// Returns the limit `listener.name.<listener>.<key>`, which applies in addition to the broker-wide `<key>`.
-fn own_limit<H: Host>(broker: &Broker<H>, listener: &str, key: &str) -> usize {
+fn listener_setting<H: Host>(broker: &Broker<H>, listener: &str, key: &str) -> usize {
     let key = format!("listener.name.{}.{key}", listener.to_lowercase());
-    broker.layers.load().text(&key).and_then(|text| text.trim().parse().ok()).unwrap_or(usize::MAX)
+    broker.config_layers.load().text(&key).and_then(|text| text.trim().parse().ok()).unwrap_or(usize::MAX)
 }
 
 /// Waits for a permit from both the listener and the broker. Returns `None` if the address has reached its
 /// limit.
 async fn admit<H: Host>(
     broker: &Broker<H>,
-    own: &Arc<ConnectionLimits>,
+    listener_limits: &Arc<ConnectionLimits>,
     listener: &str,
     ip: IpAddr,
 ) -> Option<[ConnectionPermit; 2]> {
-    let here =
-        || Allowed { count_max: own_limit(broker, listener, "max.connections"), per_ip_max: usize::MAX };
-    let in_all = || broker.allowed_connections(listener, ip);
+    let listener_allowance = || ConnectionCaps {
+        count_max: listener_setting(broker, listener, "max.connections"),
+        per_ip_max: usize::MAX,
+    };
+    let broker_allowance = || broker.allowed_connections(listener, ip);
     Some([
-        permit(&broker.host, own, ip, here).await?,
-        permit(&broker.host, &broker.limits, ip, in_all).await?,
+        acquire_permit(&broker.host, listener_limits, ip, listener_allowance).await?,
+        acquire_permit(&broker.host, &broker.connection_limits, ip, broker_allowance).await?,
     ])
 }
 
-async fn permit<H: Host>(
+async fn acquire_permit<H: Host>(
     host: &H,
     limits: &Arc<ConnectionLimits>,
     ip: IpAddr,
-    allowed: impl Fn() -> Allowed,
+    allowed: impl Fn() -> ConnectionCaps,
 ) -> Option<ConnectionPermit> {
     loop {
         match limits.admit(ip, allowed()) {
             Ok(permit) => return Some(permit),
-            Err(Full::Ip) => return None,
-            Err(Full::All) => {}
+            Err(LimitExceeded::PerIp) => return None,
+            Err(LimitExceeded::Total) => {}
         }
-        let again = host.mono().plus_ms(LIMIT_CHECK_INTERVAL_MS);
+        let recheck_at = host.mono().plus_ms(LIMIT_CHECK_INTERVAL_MS);
         tokio::select! {
             () = limits.freed() => {}
-            () = host.sleep_until(again) => {}
+            () = host.sleep_until(recheck_at) => {}
         }
     }
 }

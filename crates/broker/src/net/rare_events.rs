@@ -78,10 +78,10 @@ mod tests {
     fn an_event_wakes_the_connection_and_is_taken_once() {
         let connection = Arc::<ProduceWaker>::default();
         let mut events = RareEvents::new(connection.clone());
-        let (first, is_first) = oneshot::channel();
-        let (second, is_second) = oneshot::channel();
-        events.push(is_first);
-        events.push(is_second);
+        let (first, first_receiver) = oneshot::channel();
+        let (second, second_receiver) = oneshot::channel();
+        events.push(first_receiver);
+        events.push(second_receiver);
         assert_eq!(events.take(), None);
         // The first poll polls every future and requests another wakeup. Consume that wakeup.
         let _ = connection.woken().now_or_never();

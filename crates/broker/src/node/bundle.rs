@@ -13,9 +13,9 @@ use klamm_log::disk::Disk;
 use klamm_protocol::ordered::CollectOrdered;
 
 use crate::broker::Broker;
-use crate::config::secrets::{Secrets, shown};
+use crate::config::secrets::{Secrets, redacted_setting};
 use crate::config::{BrokerConfig, decode_text};
-use crate::kraft::inspect::Inspected;
+use crate::kraft::inspect::InspectedLog;
 use crate::observability::loggers;
 use crate::observability::process;
 
@@ -24,9 +24,9 @@ const LINES_MAX: usize = 50_000;
 const JAAS_BYTES_MAX: u64 = 8 << 20;
 
 /// Builds the bundle of a running broker. `log` holds the last lines of its log. This may block.
-pub fn of_running<H: Host>(broker: &Broker<H>, log: &[String]) -> String {
+pub fn from_running_broker<H: Host>(broker: &Broker<H>, log: &[String]) -> String {
     let state =
-        format!("{}, in cluster {}", broker.not_ready_because().unwrap_or("serving"), broker.cluster_id);
+        format!("{}, in cluster {}", broker.not_ready_reason().unwrap_or("serving"), broker.cluster_id);
     let mut bundle = Bundle::begin(&broker.host, &broker.config, &broker.image.load_full(), &state);
     bundle.section(
         "metrics",
@@ -39,9 +39,9 @@ pub fn of_running<H: Host>(broker: &Broker<H>, log: &[String]) -> String {
 
 /// Builds a bundle from a node's configuration and directories, without locking or writing them. This may
 /// block.
-pub fn of_files<H: Host>(host: &H, config: &BrokerConfig) -> String {
+pub fn from_files<H: Host>(host: &H, config: &BrokerConfig) -> String {
     let (image, state) =
-        match Inspected::look(&*host.disk(), config.metadata_log_dir.join(METADATA_DIRECTORY)) {
+        match InspectedLog::read_unchecked(&*host.disk(), config.metadata_log_dir.join(METADATA_DIRECTORY)) {
             Ok(inspected) => (inspected.image().clone(), "read from its files".to_owned()),
             Err(error) => (MetadataImage::default(), format!("its metadata cannot be read: {error}")),
         };
@@ -58,20 +58,20 @@ impl Bundle {
     fn begin<H: Host>(host: &H, config: &BrokerConfig, image: &MetadataImage, state: &str) -> Self {
         let disk = host.disk();
         let mut secrets = Secrets::default();
-        let given = || config.layers.given.iter();
-        let dynamic = || {
+        let static_configs = || config.layers.static_config.iter();
+        let dynamic_configs = || {
             image
                 .configs()
                 .iter()
-                .flat_map(|(of, values)| values.iter().map(move |(key, value)| (of, key, value)))
+                .flat_map(|(resource, values)| values.iter().map(move |(key, value)| (resource, key, value)))
         };
-        given().for_each(|(key, value)| secrets.note(key, value));
-        dynamic().for_each(|(_, key, value)| secrets.note(key, value));
+        static_configs().for_each(|(key, value)| secrets.collect(key, value));
+        dynamic_configs().for_each(|(_, key, value)| secrets.collect(key, value));
         config
             .jaas_file
             .iter()
             .flat_map(|path| disk.read_file(path, JAAS_BYTES_MAX))
-            .for_each(|bytes| secrets.note_jaas(&decode_text(&bytes), &config.java_properties));
+            .for_each(|bytes| secrets.collect_jaas(&decode_text(&bytes), &config.java_properties));
         let mut this = Self { text: String::new(), secrets, withheld_count: 0 };
         let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let core_count = std::thread::available_parallelism().map_or(0, usize::from);
@@ -90,17 +90,26 @@ impl Bundle {
         );
         this.section(
             "static configuration",
-            given().map(|(key, value)| shown(ConfigResourceType::Broker, key, value)),
+            static_configs().map(|(key, value)| redacted_setting(ConfigResourceType::Broker, key, value)),
         );
         this.section(
             "dynamic configuration",
-            dynamic().map(|(of, key, value)| {
-                format!("{:?} {:?}: {}", of.resource_type, of.name, shown(of.resource_type, key, value))
+            dynamic_configs().map(|(resource, key, value)| {
+                format!(
+                    "{:?} {:?}: {}",
+                    resource.resource_type,
+                    resource.name,
+                    redacted_setting(resource.resource_type, key, value)
+                )
             }),
         );
         this.metadata(image);
-        let apart = Some(&config.metadata_log_dir).filter(|dir| !config.log_dirs.contains(dir));
-        this.section("directories", config.log_dirs.iter().chain(apart).flat_map(|dir| listing(&*disk, dir)));
+        let separate_metadata_dir =
+            Some(&config.metadata_log_dir).filter(|dir| !config.log_dirs.contains(dir));
+        this.section(
+            "directories",
+            config.log_dirs.iter().chain(separate_metadata_dir).flat_map(|dir| listing(&*disk, dir)),
+        );
         this
     }
 
@@ -115,10 +124,19 @@ impl Bundle {
             image.tokens().len()
         );
         let features = image.features().iter().map(|(name, level)| format!("{name}={level}"));
-        let brokers = image.brokers().values().map(|it| {
-            let endpoints: Vec<_> =
-                it.endpoints.iter().map(|at| format!("{}://{}:{}", at.name, at.host, at.port)).collect();
-            format!("broker {} epoch {} fenced {} at {}", it.id, it.epoch, it.is_fenced, endpoints.join(","))
+        let brokers = image.brokers().values().map(|broker| {
+            let endpoints: Vec<_> = broker
+                .endpoints
+                .iter()
+                .map(|endpoint| format!("{}://{}:{}", endpoint.name, endpoint.host, endpoint.port))
+                .collect();
+            format!(
+                "broker {} epoch {} fenced {} at {}",
+                broker.id,
+                broker.epoch,
+                broker.is_fenced,
+                endpoints.join(",")
+            )
         });
         let controllers = image.controllers().keys().map(|id| format!("controller {id}"));
         self.section("metadata", [counts].into_iter().chain(features).chain(brokers).chain(controllers));
@@ -135,15 +153,15 @@ impl Bundle {
         self.section(
             "partitions",
             topics.flat_map(|topic| {
-                topic.partitions.iter().map(move |(index, it)| {
+                topic.partitions.iter().map(move |(index, partition)| {
                     let ids = |nodes: &[klamm_protocol::ids::NodeId]| {
                         nodes.iter().map(|node| node.0).collect::<Vec<_>>()
                     };
-                    let replicas = ids(&it.replicas);
-                    let isr = ids(&it.isr);
+                    let replicas = ids(&partition.replicas);
+                    let isr = ids(&partition.isr);
                     format!(
                         "{}-{index} leader {} epoch {} replicas {replicas:?} in sync {isr:?}",
-                        topic.name, it.leader, it.leader_epoch
+                        topic.name, partition.leader, partition.leader_epoch
                     )
                 })
             }),
@@ -156,7 +174,7 @@ impl Bundle {
         let mut lines = lines.into_iter();
         let _ = writeln!(self.text, "== {name}");
         for line in lines.by_ref().take(LINES_MAX) {
-            match self.secrets.are_in(line.as_ref()) {
+            match self.secrets.appear_in(line.as_ref()) {
                 true => self.withheld_count += 1,
                 false => self.text.extend([line.as_ref(), "\n"]),
             }

@@ -17,7 +17,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::{Mutex, watch};
 
 use crate::broker::Broker;
-use crate::kraft::observed::Observed;
+use crate::kraft::observed::ObservedCluster;
 use crate::observability::process;
 use klamm_host::{Host, Pool};
 
@@ -26,23 +26,23 @@ const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 
 /// Returns the routes of a running broker.
 pub(crate) fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
-    let of_metrics = Arc::new(Mutex::new(broker.clone()));
-    let of_page = broker.clone();
-    let of_synced = broker.clone();
-    let of_ready = broker;
+    let for_metrics = Arc::new(Mutex::new(broker.clone()));
+    let for_page = broker.clone();
+    let for_synced = broker.clone();
+    let for_ready = broker;
     Router::new()
-        .route("/", get(move || async move { Html(page(&of_page)) }))
+        .route("/", get(move || async move { Html(page(&for_page)) }))
         .route(
             "/metrics",
-            get(move || async move { ([(header::CONTENT_TYPE, METRICS_TYPE)], metrics(of_metrics).await) }),
+            get(move || async move { ([(header::CONTENT_TYPE, METRICS_TYPE)], metrics(for_metrics).await) }),
         )
         // Any response proves that the process is alive.
         .route("/livez", get(|| async { "live\n" }))
-        .route("/readyz", get(move || async move { readiness(of_ready.not_ready_because()) }))
-        .route("/syncedz", get(move || async move { sync_state(of_synced.not_synced_because().as_deref()) }))
+        .route("/readyz", get(move || async move { readiness(for_ready.not_ready_reason()) }))
+        .route("/syncedz", get(move || async move { sync_state(for_synced.not_synced_reason().as_deref()) }))
 }
 
-/// Returns the routes of a node that is waiting for its cluster. `waits_for` describes what it is waiting
+/// Returns the routes of a node that is waiting for its cluster. `startup_progress` describes what it is waiting
 /// for.
 ///
 /// Each response closes its connection, so that a later request reaches the routes of the running node.
@@ -75,27 +75,27 @@ fn sync_state(not_synced_because: Option<&str>) -> (StatusCode, String) {
 }
 
 /// Returns the routes of a dedicated controller.
-pub(crate) fn controller_router(observed: watch::Receiver<Observed>, voter: ReplicaKey) -> Router {
+pub(crate) fn controller_router(observed: watch::Receiver<ObservedCluster>, voter: ReplicaKey) -> Router {
     let node = voter.node;
-    let of_metrics = observed.clone();
-    let of_synced = observed.clone();
+    let for_metrics = observed.clone();
+    let for_synced = observed.clone();
     Router::new()
         .route(
             "/metrics",
             get(move || async move {
-                ([(header::CONTENT_TYPE, METRICS_TYPE)], quorum_metrics(&of_metrics.borrow(), node))
+                ([(header::CONTENT_TYPE, METRICS_TYPE)], quorum_metrics(&for_metrics.borrow(), node))
             }),
         )
         .route("/livez", get(|| async { "live\n" }))
         .route(
             "/syncedz",
-            get(move || async move { sync_state(of_synced.borrow().not_synced_because(Some(voter))) }),
+            get(move || async move { sync_state(for_synced.borrow().not_synced_reason(Some(voter))) }),
         )
         .route(
             "/readyz",
             get(move || async move {
                 readiness(match observed.has_changed() {
-                    Ok(_) => observed.borrow().not_ready_because(),
+                    Ok(_) => observed.borrow().not_ready_reason(),
                     Err(_) => Some("the metadata log failed; see the log, then restart"),
                 })
             }),
@@ -103,7 +103,7 @@ pub(crate) fn controller_router(observed: watch::Receiver<Observed>, voter: Repl
 }
 
 /// Renders the metrics of a dedicated controller, under the same names that a broker uses.
-fn quorum_metrics(observed: &Observed, node: NodeId) -> String {
+fn quorum_metrics(observed: &ObservedCluster, node: NodeId) -> String {
     let mut registry = Registry::with_prefix("klamm");
     let mut gauge = |name: &str, help: &str, value: i64| {
         let gauge = Gauge::<i64>::default();
@@ -133,12 +133,13 @@ fn quorum_metrics(observed: &Observed, node: NodeId) -> String {
 }
 
 /// Returns the names and values that `/` shows about the node.
-pub(crate) fn facts<H: Host>(broker: &Broker<H>) -> Vec<(&'static str, String)> {
+pub(crate) fn status_fields<H: Host>(broker: &Broker<H>) -> Vec<(&'static str, String)> {
     let image = broker.image.load();
     let endpoints = image.broker(broker.config.node_id).into_iter().flat_map(|node| &node.endpoints);
-    let endpoints: Vec<String> =
-        endpoints.map(|at| format!("{}://{}:{}", at.name, at.host, at.port)).collect();
-    let state = broker.not_ready_because().unwrap_or("serving");
+    let endpoints: Vec<String> = endpoints
+        .map(|endpoint| format!("{}://{}:{}", endpoint.name, endpoint.host, endpoint.port))
+        .collect();
+    let state = broker.not_ready_reason().unwrap_or("serving");
     vec![
         ("version", format!("{}, speaks the protocol of Kafka 4.4", env!("CARGO_PKG_VERSION"))),
         ("cluster", broker.cluster_id.clone()),
@@ -150,8 +151,10 @@ pub(crate) fn facts<H: Host>(broker: &Broker<H>) -> Vec<(&'static str, String)> 
 }
 
 fn page<H: Host>(broker: &Broker<H>) -> String {
-    let rows: String =
-        facts(broker).iter().map(|(name, value)| format!("<tr><th>{name}<td>{}\n", escaped(value))).collect();
+    let rows: String = status_fields(broker)
+        .iter()
+        .map(|(name, value)| format!("<tr><th>{name}<td>{}\n", escaped(value)))
+        .collect();
     format!(
         "<!doctype html><html lang=en><meta charset=utf-8><title>Klamm</title>\n\
          <style>body{{font:16px sans-serif;margin:2em}}th{{text-align:left;padding-right:1em}}</style>\n\

@@ -15,16 +15,16 @@ use bytes::BytesMut;
 use futures_util::future::BoxFuture;
 use klamm_host::{Host, Interest, OutPart, OutQueue, RealHost, Transport};
 use klamm_protocol::api_key::ApiKey;
-use klamm_security::acl::Asker;
+use klamm_security::acl::ClientIdentity;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::watch;
 
 use crate::broker::Broker;
 use crate::net::connection;
-use crate::peers::connection::{Peer, within};
+use crate::peers::connection::{Peer, with_timeout};
 use crate::security::Channel;
 
-const READING: [ApiKey; 13] = [
+const MONITOR_APIS: [ApiKey; 13] = [
     ApiKey::ApiVersions,
     ApiKey::Metadata,
     ApiKey::ListOffsets,
@@ -39,7 +39,7 @@ const READING: [ApiKey; 13] = [
     ApiKey::OffsetFetch,
     ApiKey::DescribeShareGroupOffsets,
 ];
-const KEEPING_SCHEMAS: [ApiKey; 13] = [
+const REGISTRY_APIS: [ApiKey; 13] = [
     ApiKey::ApiVersions,
     ApiKey::Metadata,
     ApiKey::ListOffsets,
@@ -54,19 +54,19 @@ const KEEPING_SCHEMAS: [ApiKey; 13] = [
     ApiKey::ShareGroupDescribe,
     ApiKey::StreamsGroupDescribe,
 ];
-const PIECE_BYTES: usize = 32 << 10;
+const BUFFER_BYTES: usize = 32 << 10;
 const CONNECT_MS_MAX: u64 = 10_000;
 
 /// Opens connections for the lag monitor. They use plaintext and need no authentication.
 #[derive(Clone)]
-pub struct MonitorDoor {
+pub struct MonitorConnector {
     pub(crate) broker: Arc<Broker<RealHost>>,
     pub(crate) stop: watch::Receiver<bool>,
 }
 
-impl MonitorDoor {
+impl MonitorConnector {
     /// The host name that refers to this node.
-    pub const HERE: &str = "this-node";
+    pub const LOCAL_HOST: &str = "this-node";
 
     /// Connects to [`MonitorConnector::LOCAL_HOST`], or to a broker listed in the metadata. Must run on the
     /// broker's runtime.
@@ -74,18 +74,18 @@ impl MonitorDoor {
     /// # Errors
     /// Fails if another node is unreachable or rejects this node's credentials.
     pub fn open(self, name: String, port: u16) -> BoxFuture<'static, io::Result<DuplexStream>> {
-        Box::pin(self.open_as(Asker::MONITOR, &READING, name, port))
+        Box::pin(self.open_as(ClientIdentity::MONITOR, &MONITOR_APIS, name, port))
     }
 
     async fn open_as(
         self,
         principal: &'static str,
-        only: &'static [ApiKey],
+        allowed_apis: &'static [ApiKey],
         name: String,
         port: u16,
     ) -> io::Result<DuplexStream> {
         let Self { broker, stop } = self;
-        let (near, far) = tokio::io::duplex(PIECE_BYTES);
+        let (near, far) = tokio::io::duplex(BUFFER_BYTES);
         let config = &broker.config;
         let host = &broker.host;
         let listener = &config
@@ -94,22 +94,30 @@ impl MonitorDoor {
             .find(|it| it.name == config.inter_broker_listener_name)
             .unwrap_or(&config.listeners[0])
             .name;
-        if is_here(&broker, &name, port) {
+        if is_this_node(&broker, &name, port) {
             let (outer, inner) = RealHost::pair()?;
             host.spawn(
                 "connection",
-                connection::serve_within(principal, broker.clone(), inner, listener.as_str().into(), stop),
+                connection::serve_in_process(
+                    principal,
+                    broker.clone(),
+                    inner,
+                    listener.as_str().into(),
+                    stop,
+                ),
             );
-            host.spawn("monitor", async { drop(relay(far, outer, Some(only)).await) });
+            host.spawn("monitor", async { drop(relay(far, outer, Some(allowed_apis)).await) });
         } else {
-            let peer = within(
+            let peer = with_timeout(
                 host,
                 CONNECT_MS_MAX,
-                Peer::connect(host, &name, port, &broker.security.caller(Some(listener))),
+                Peer::connect(host, &name, port, &broker.security.outbound_identity(Some(listener))),
             )
             .await
             .map_err(io::Error::other)?;
-            host.spawn("monitor", async { drop(relay(far, peer.into_transport(), Some(only)).await) });
+            host.spawn("monitor", async {
+                drop(relay(far, peer.into_transport(), Some(allowed_apis)).await)
+            });
         }
         Ok(near)
     }
@@ -117,15 +125,15 @@ impl MonitorDoor {
 
 /// Like [`MonitorConnector`], but for the schema registry.
 #[derive(Clone)]
-pub struct RegistryDoor(pub(crate) MonitorDoor);
+pub struct RegistryConnector(pub(crate) MonitorConnector);
 
-impl RegistryDoor {
+impl RegistryConnector {
     /// Opens a connection as [`MonitorConnector::open`] does.
     ///
     /// # Errors
     /// Fails if another node is unreachable or rejects this node's credentials.
     pub fn open(self, name: String, port: u16) -> BoxFuture<'static, io::Result<DuplexStream>> {
-        Box::pin(self.0.open_as(Asker::REGISTRY, &KEEPING_SCHEMAS, name, port))
+        Box::pin(self.0.open_as(ClientIdentity::REGISTRY, &REGISTRY_APIS, name, port))
     }
 }
 
@@ -133,18 +141,18 @@ impl RegistryDoor {
 ///
 /// The returned streams use plaintext. The connector adds TLS where the listener requires it.
 #[derive(Clone)]
-pub struct VisitorDoor {
+pub struct UserConnector {
     pub(crate) broker: Arc<Broker<RealHost>>,
     pub(crate) stop: watch::Receiver<bool>,
     pub(crate) listener: Arc<str>,
 }
 
-impl VisitorDoor {
+impl UserConnector {
     /// Returns the listener's SASL mechanisms, and whether it requires a client certificate.
     #[must_use]
-    pub fn wants(&self) -> (Vec<String>, bool) {
-        let security = self.broker.security.caller(Some(&self.listener)).security();
-        (security.mechanisms.iter().map(|it| it.name().to_owned()).collect(), security.wants_certificate)
+    pub fn auth_requirements(&self) -> (Vec<String>, bool) {
+        let security = self.broker.security.outbound_identity(Some(&self.listener)).security();
+        (security.mechanisms.iter().map(|it| it.name().to_owned()).collect(), security.requires_certificate)
     }
 
     /// Returns the listener's `sasl.oauthbearer.sub.claim.name`, if it accepts tokens.
@@ -161,23 +169,30 @@ impl VisitorDoor {
     /// Fails if another node is unreachable or its certificate is not trusted.
     pub fn open(
         self,
-        visitor: IpAddr,
+        client_address: IpAddr,
         name: String,
         port: u16,
     ) -> BoxFuture<'static, io::Result<DuplexStream>> {
         Box::pin(async move {
             let Self { broker, stop, listener } = self;
-            let (near, far) = tokio::io::duplex(PIECE_BYTES);
+            let (near, far) = tokio::io::duplex(BUFFER_BYTES);
             let host = &broker.host;
-            let channel = if is_here(&broker, &name, port) {
+            let channel = if is_this_node(&broker, &name, port) {
                 let (outer, inner) = RealHost::pair()?;
                 host.spawn(
                     "connection",
-                    connection::serve(broker.clone(), inner, (visitor, 0).into(), listener, stop, None),
+                    connection::serve(
+                        broker.clone(),
+                        inner,
+                        (client_address, 0).into(),
+                        listener,
+                        stop,
+                        None,
+                    ),
                 );
                 Channel::plain(outer)
             } else {
-                let tls = broker.security.caller(Some(&listener)).security().visitor.clone();
+                let tls = broker.security.outbound_identity(Some(&listener)).security().user_client.clone();
                 if tls.is_none() && broker.config.protocols[&*listener].has_tls() {
                     return Err(io::Error::other(format!(
                         "ssl.truststore.location of {listener} must contain the CA that signs the \
@@ -185,8 +200,8 @@ impl VisitorDoor {
                     )));
                 }
                 let connecting =
-                    async { Ok(Channel::to(host, host.connect(&name, port).await?, &name, tls).await?) };
-                within(host, CONNECT_MS_MAX, connecting).await.map_err(io::Error::other)?
+                    async { Ok(Channel::client(host, host.connect(&name, port).await?, &name, tls).await?) };
+                with_timeout(host, CONNECT_MS_MAX, connecting).await.map_err(io::Error::other)?
             };
             host.spawn("visitor", async { drop(relay(far, channel, None).await) });
             Ok(near)
@@ -194,8 +209,8 @@ impl VisitorDoor {
     }
 }
 
-fn is_here(broker: &Broker<RealHost>, name: &str, port: u16) -> bool {
-    name == MonitorDoor::HERE
+fn is_this_node(broker: &Broker<RealHost>, name: &str, port: u16) -> bool {
+    name == MonitorConnector::LOCAL_HOST
         || broker
             .image
             .load()
@@ -206,10 +221,10 @@ fn is_here(broker: &Broker<RealHost>, name: &str, port: u16) -> bool {
 async fn relay(
     mut client: DuplexStream,
     mut broker: impl Transport,
-    only: Option<&[ApiKey]>,
+    allowed_apis: Option<&[ApiKey]>,
 ) -> io::Result<()> {
     let mut requests = BytesMut::new();
-    let mut answers = BytesMut::with_capacity(PIECE_BYTES);
+    let mut responses = BytesMut::with_capacity(BUFFER_BYTES);
     let mut out = OutQueue::default();
     loop {
         tokio::select! { biased;
@@ -222,7 +237,7 @@ async fn relay(
             .filter(|length| *length <= requests.len())
         {
             let frame = requests.split_to(length).freeze();
-            if only
+            if allowed_apis
                 .is_some_and(|all| !all.iter().any(|api| frame[4..].starts_with(&api.code().to_be_bytes())))
             {
                 return Err(io::ErrorKind::PermissionDenied.into());
@@ -230,12 +245,12 @@ async fn relay(
             out.push(OutPart::Bytes(frame));
         }
         broker.try_send(&mut out, usize::MAX)?;
-        match broker.try_read(&mut answers) {
+        match broker.try_read(&mut responses) {
             Ok(0) => return Ok(()),
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
-            _ => client.write_all(&answers).await?,
+            _ => client.write_all(&responses).await?,
         }
-        answers.clear();
+        responses.clear();
     }
 }
 
@@ -245,12 +260,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_mutating_request_closes_the_connection() {
-        for (api, is_let_through) in [(ApiKey::ListGroups, true), (ApiKey::DeleteTopics, false)] {
+        for (api, is_allowed) in [(ApiKey::ListGroups, true), (ApiKey::DeleteTopics, false)] {
             let (mut monitor, far) = tokio::io::duplex(64);
             let (outer, _broker) = RealHost::pair().unwrap();
             monitor.write_all(&[0, 0, 0, 2, 0, api.code() as u8]).await.unwrap();
             drop(monitor);
-            assert_eq!(relay(far, outer, Some(&READING)).await.is_ok(), is_let_through);
+            assert_eq!(relay(far, outer, Some(&MONITOR_APIS)).await.is_ok(), is_allowed);
         }
     }
 }

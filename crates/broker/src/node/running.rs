@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use klamm_cluster::config::{ConfigLayers, Durability, TopicConfig};
-use klamm_cluster::controller::{BrokerIdentity, questions};
+use klamm_cluster::controller::{BrokerIdentity, requests};
 use klamm_protocol::ids::NodeId;
 use klamm_security::quota::Quotas;
 use tokio::sync::watch;
@@ -20,18 +20,18 @@ use crate::broker::fetch_sessions::FetchSessions;
 use crate::broker::producer_ids::ProducerIds;
 use crate::config::BrokerConfig;
 use crate::handlers::delegation_tokens;
-use crate::kraft::applier::Published;
+use crate::kraft::applier::PublishedMetadata;
 use crate::kraft::member::MemberHandle;
 use crate::net::listener::accept_loop;
-use crate::node::boot::{self, Booted, Progress, StartError};
+use crate::node::boot::{self, BootedNode, Progress, StartError};
 use crate::node::directories::{moving, space, watching};
 use crate::observability::metrics::Metrics;
-use crate::peers::brokers::Brokers;
+use crate::peers::brokers::BrokerClient;
 use crate::replication::{fetching, isr, timeouts};
 use crate::request::limits::fair::FairBudget;
 use crate::request::limits::ip_overrides::IpOverrides;
 use crate::request::limits::memory::MemoryBudget;
-use crate::security::{Authorizing, Security};
+use crate::security::{AuthorizerCache, NodeSecurity};
 use crate::share;
 use crate::transactions;
 use klamm_host::{Host, Listener, Pool};
@@ -39,7 +39,7 @@ use klamm_storage::checkpoints;
 use klamm_storage::cleaner;
 use klamm_storage::idle_files;
 use klamm_storage::isr_changes::IsrChanges;
-use klamm_storage::partition::Complaints;
+use klamm_storage::partition::ErrorThrottle;
 use klamm_storage::retention::{self};
 use klamm_storage::storage::Storage;
 
@@ -51,13 +51,13 @@ const CONTROLLED_SHUTDOWN_MS_MAX: u64 = 300_000;
 const DRAIN_POLL_MS: u64 = 5;
 
 /// A broker that is serving requests. [`RunningBroker::stop`] shuts it down.
-pub struct Running<H: Host> {
+pub struct RunningBroker<H: Host> {
     broker: Arc<Broker<H>>,
     addresses: Vec<(String, SocketAddr)>,
     identity: BrokerIdentity,
     stop: watch::Sender<bool>,
     member: MemberHandle,
-    lost: watch::Receiver<Option<String>>,
+    fatal_error: watch::Receiver<Option<String>>,
 }
 
 impl<H: Host> Broker<H> {
@@ -66,7 +66,7 @@ impl<H: Host> Broker<H> {
     /// # Errors
     /// [`StartError`] says what is wrong and what to do.
     #[cfg(test)]
-    pub async fn start(host: H, config: BrokerConfig) -> Result<Running<H>, StartError> {
+    pub async fn start(host: H, config: BrokerConfig) -> Result<RunningBroker<H>, StartError> {
         Self::start_with(host, config, &Progress::default()).await
     }
 
@@ -78,9 +78,9 @@ impl<H: Host> Broker<H> {
         host: H,
         config: BrokerConfig,
         progress: &Progress,
-    ) -> Result<Running<H>, StartError> {
+    ) -> Result<RunningBroker<H>, StartError> {
         let config = Arc::new(config);
-        let security = Security::open(&host, &config).await?;
+        let security = NodeSecurity::open(&host, &config).await?;
         let mut sockets = Vec::new();
         for listener in &config.listeners {
             let socket = host
@@ -94,60 +94,61 @@ impl<H: Host> Broker<H> {
         let bound: Vec<_> = sockets.iter().map(|(name, _, address)| (name.to_string(), *address)).collect();
         let booted =
             boot::boot(&host, &config, &security, &bound, progress).await.map_err(StartError::with_advice)?;
-        let Booted { published, member, follower, controller, identity, dirs, coordinators, membership } =
+        let BootedNode { published, member, follower, controller, identity, dirs, coordinators, membership } =
             booted;
-        let Published { image, topics, layers, shared } = published;
-        let count_of = |value: i32| usize::try_from(value).unwrap_or(0);
+        let PublishedMetadata { image, topics, layers, shared } = published;
+        let to_usize = |value: i32| usize::try_from(value).unwrap_or(0);
         let broker = Arc::new(Self {
             cluster_id: dirs.cluster_id().to_owned(),
             image,
             topics,
-            layers,
+            config_layers: layers,
             controller,
-            brokers: Brokers::new(
+            brokers: BrokerClient::new(
                 host.clone(),
                 config.node_id,
                 config.inter_broker_listener_name.clone(),
-                security.caller(Some(&config.inter_broker_listener_name)),
-                config.controller_quorum.as_ref().map_or(0, |quorum| quorum.answer_timeout_ms),
+                security.outbound_identity(Some(&config.inter_broker_listener_name)),
+                config.controller_quorum.as_ref().map_or(0, |quorum| quorum.peer_request_timeout_ms),
             ),
             membership,
             follower,
             producer_ids: ProducerIds::new(identity),
             read_buffers: Arc::default(),
-            in_flight: Arc::default(),
-            fetch_sessions: FetchSessions::new(count_of(config.max_incremental_fetch_session_cache_slots)),
+            share_partitions: Arc::default(),
+            fetch_sessions: FetchSessions::new(to_usize(config.max_incremental_fetch_session_cache_slots)),
             memory: MemoryBudget::new(config.request_memory_bytes()),
             response_memory: FairBudget::new(config.response_memory_bytes()),
             turns: Default::default(),
-            limits: Arc::default(),
-            unfinished: Arc::default(),
+            connection_limits: Arc::default(),
+            unfinished_requests: Arc::default(),
             ip_overrides: IpOverrides::default(),
-            beginnings: Mutex::default(),
+            connection_rate: Mutex::default(),
             metrics: Metrics::new(&security.failed_logins, &security.failed_reloads),
             quotas: Quotas::new(&config.layers),
             activity: Default::default(),
             telemetry: Default::default(),
-            authorizing: Authorizing::of(&config),
+            authorizing: AuthorizerCache::from_config(&config),
             security,
             dirs,
             removals: Arc::default(),
-            shared,
+            replicated_partitions: shared,
             isr_changes: IsrChanges::default(),
             coordinators,
-            creation_complaints: Complaints::default(),
-            list_complaints: Complaints::default(),
+            creation_log_throttle: ErrorThrottle::default(),
+            listing_log_throttle: ErrorThrottle::default(),
             is_stopping: AtomicBool::new(false),
             config,
             host,
         });
         let (stop, stopped) = watch::channel(false);
-        let (lose, lost) = watch::channel(None);
+        let (fatal_error_sender, fatal_error) = watch::channel(None);
         if broker.security.can_reload() {
-            broker.security.reload(&broker.host, ConfigLayers::clone(&broker.layers.load())).await;
-            let of = Arc::downgrade(&broker);
-            let layers = move || of.upgrade().map(|broker| ConfigLayers::clone(&broker.layers.load()));
-            broker.host.spawn("stores", broker.security.clone().follow(broker.host.clone(), layers));
+            broker.security.reload(&broker.host, ConfigLayers::clone(&broker.config_layers.load())).await;
+            let weak = Arc::downgrade(&broker);
+            let layers =
+                move || weak.upgrade().map(|broker| ConfigLayers::clone(&broker.config_layers.load()));
+            broker.host.spawn("stores", broker.security.clone().reload_loop(broker.host.clone(), layers));
         }
         // Listen only now, because clients assume that a port that accepts connections belongs to a working
         // broker.
@@ -157,23 +158,24 @@ impl<H: Host> Broker<H> {
         if let Some(interval_ms) =
             broker.security.token_sweep_ms.filter(|_| broker.controller.remote().is_none())
         {
-            broker
-                .host
-                .spawn("tokens", delegation_tokens::sweep(broker.clone(), interval_ms, stopped.clone()));
+            broker.host.spawn(
+                "tokens",
+                delegation_tokens::remove_expired_tokens(broker.clone(), interval_ms, stopped.clone()),
+            );
         }
         let moving = moving::run(broker.clone(), stopped.clone());
         broker.host.spawn("moves", moving);
-        let watching = watching::run(broker.clone(), identity, stopped.clone(), lose);
+        let watching = watching::run(broker.clone(), identity, stopped.clone(), fatal_error_sender);
         broker.host.spawn("directories", watching);
         broker.host.spawn("disk space", space::run(broker.clone(), identity, stopped.clone()));
-        let performing = transactions::performer::run(broker.clone(), stopped.clone());
+        let performing = transactions::effects::run(broker.clone(), stopped.clone());
         broker.host.spawn("transactions", performing);
-        broker.host.spawn("share groups", share::performer::run(broker.clone(), stopped.clone()));
+        broker.host.spawn("share groups", share::effects::run(broker.clone(), stopped.clone()));
         let storage = Arc::new(Storage {
             host: broker.host.clone(),
             dirs: broker.dirs.clone(),
             topics: broker.topics.clone(),
-            layers: broker.layers.clone(),
+            layers: broker.config_layers.clone(),
             removals: broker.removals.clone(),
             metrics: broker.metrics.storage.clone(),
         });
@@ -191,30 +193,30 @@ impl<H: Host> Broker<H> {
         if let Some(controller) = broker.controller.remote() {
             let fetching = fetching::run(broker.clone(), identity, stopping.clone());
             broker.host.spawn("replica fetchers", fetching);
-            let asking = isr::run(broker.clone(), controller.clone(), identity, stopping.clone());
+            let isr_task = isr::run(broker.clone(), controller.clone(), identity, stopping.clone());
             broker.host.spawn("timeouts", timeouts::run(broker.clone(), stopping.clone()));
-            broker.host.spawn("isr changes", asking);
+            broker.host.spawn("isr changes", isr_task);
         }
         if let Some(membership) = &broker.membership {
             progress.set("waiting for the controller to unfence this broker");
             let unfenced = async {
-                membership.serve().await;
+                membership.unfence().await;
                 broker.wait_until_listed().await;
             };
             tokio::select! { biased;
-                () = progress.tell_during(&broker.host, unfenced) => {}
-                reason = membership.lost() => return Err(StartError::Lost(reason)),
+                () = progress.log_during(&broker.host, unfenced) => {}
+                reason = membership.wait_for_fatal_error() => return Err(StartError::Fatal(reason)),
             }
         }
         // Connections wait in the backlog until here, because a fenced broker's Metadata response may list no broker.
         for (name, socket, _) in sockets {
             broker.host.spawn("listener", accept_loop(broker.clone(), socket, name, stopping.clone()));
         }
-        Ok(Running { broker, addresses: bound, identity, stop, member, lost })
+        Ok(RunningBroker { broker, addresses: bound, identity, stop, member, fatal_error })
     }
 }
 
-impl<H: Host> Running<H> {
+impl<H: Host> RunningBroker<H> {
     /// Returns the broker.
     #[must_use]
     pub fn broker(&self) -> &Arc<Broker<H>> {
@@ -234,19 +236,19 @@ impl<H: Host> Running<H> {
 
     /// Resolves, with the reason, when the broker cannot continue. The process should then exit immediately,
     /// as if it had been killed, because nothing more may be written to a disk that has failed.
-    pub async fn lost(&self) -> String {
-        let mut lost = self.lost.clone();
-        let of_directories = async {
-            match lost.wait_for(Option::is_some).await {
+    pub async fn fatal_error(&self) -> String {
+        let mut fatal_error = self.fatal_error.clone();
+        let directory_failure = async {
+            match fatal_error.wait_for(Option::is_some).await {
                 Ok(reason) => reason.clone().unwrap_or_default(),
                 // The directory watcher exited because of a normal shutdown, so no failure will be reported.
                 Err(_) => std::future::pending().await,
             }
         };
-        let Some(membership) = &self.broker.membership else { return of_directories.await };
+        let Some(membership) = &self.broker.membership else { return directory_failure.await };
         tokio::select! { biased;
-            reason = of_directories => reason,
-            reason = membership.lost() => reason,
+            reason = directory_failure => reason,
+            reason = membership.wait_for_fatal_error() => reason,
         }
     }
 
@@ -260,7 +262,7 @@ impl<H: Host> Running<H> {
             // The broker keeps serving until other brokers have taken over its partitions.
             let deadline = broker.host.mono().plus_ms(CONTROLLED_SHUTDOWN_MS_MAX);
             tokio::select! { biased;
-                () = membership.leave(&broker.host) => {}
+                () = membership.controlled_shutdown(&broker.host) => {}
                 () = broker.host.sleep_until(deadline) => {
                     tracing::error!("controlled shutdown timed out; the partitions that this broker leads will be \
                          without a leader for a while");
@@ -276,14 +278,14 @@ impl<H: Host> Running<H> {
         }
         broker.coordinators.stop();
         let deadline = broker.host.mono().plus_ms(DRAIN_MS_MAX);
-        while broker.limits.count() > 0 && broker.host.mono() < deadline {
+        while broker.connection_limits.count() > 0 && broker.host.mono() < deadline {
             broker.host.sleep_until(broker.host.mono().plus_ms(DRAIN_POLL_MS)).await;
         }
         let deadline = broker.host.mono().plus_ms(CONTROLLED_SHUTDOWN_MS_MAX);
-        let own =
-            [questions::begin_controlled_shutdown(self.identity), questions::fence_broker(self.identity)];
-        for question in own.into_iter().filter(|_| broker.membership.is_none()) {
-            if let Err(error) = broker.controller.ask_by(&broker.host, deadline, question).await {
+        let shutdown_requests =
+            [requests::begin_controlled_shutdown(self.identity), requests::fence_broker(self.identity)];
+        for request in shutdown_requests.into_iter().filter(|_| broker.membership.is_none()) {
+            if let Err(error) = broker.controller.call_with_deadline(&broker.host, deadline, request).await {
                 tracing::error!(%error, "failed to give up leadership; the next startup will run recovery");
             }
         }
@@ -299,7 +301,7 @@ impl<H: Host> Running<H> {
         let dirs = broker.dirs.clone();
         let identity = self.identity;
         let closed = broker.host.offload(Pool::Flush, move || {
-            dirs.open_reserves();
+            dirs.release_reserves_if_low();
             let closed = metadata_log.close().and_then(|()| Ok(dirs.close(logs, identity.epoch)?));
             dirs.fill_reserves();
             closed
@@ -316,7 +318,7 @@ impl<H: Host> Running<H> {
     /// Returns the durability of topics that do not set their own.
     #[must_use]
     pub fn durability(&self) -> Durability {
-        TopicConfig::effective(&BTreeMap::new(), &self.broker.layers.load()).durability
+        TopicConfig::effective(&BTreeMap::new(), &self.broker.config_layers.load()).durability
     }
 
     /// Triggers an immediate reload of certificates and credentials. Returns false if no listener has any.

@@ -20,16 +20,16 @@ use crate::broker::Broker;
 use crate::config::BrokerConfig;
 use crate::kraft::error::MetadataError;
 use crate::kraft::member;
-use crate::kraft::observed::Observed;
+use crate::kraft::observed::ObservedCluster;
 use crate::node::boot::{Progress, QuorumRecovery, RecoveryError, RunningController, StartError};
 use crate::node::bundle;
 use crate::node::http;
-use crate::node::in_process::{MonitorDoor, RegistryDoor, VisitorDoor};
-use crate::node::running::Running;
+use crate::node::in_process::{MonitorConnector, RegistryConnector, UserConnector};
+use crate::node::running::RunningBroker;
 use crate::security::{self, SecurityError};
 
 /// A running broker. [`BrokerServer::stop`] shuts it down.
-pub struct BrokerServer(Running<RealHost>);
+pub struct BrokerServer(RunningBroker<RealHost>);
 
 impl BrokerServer {
     /// Starts a broker, and reports to `progress` what it is waiting for. The broker is serving when the future resolves.
@@ -76,22 +76,22 @@ impl BrokerServer {
 
     /// Connects the lag monitor in this process to the cluster.
     #[must_use]
-    pub fn monitor_door(&self) -> MonitorDoor {
-        MonitorDoor { broker: self.0.broker().clone(), stop: self.0.stop_signal() }
+    pub fn monitor_connector(&self) -> MonitorConnector {
+        MonitorConnector { broker: self.0.broker().clone(), stop: self.0.stop_signal() }
     }
 
     /// Connects the schema registry in this process to the cluster.
     #[must_use]
-    pub fn registry_door(&self) -> RegistryDoor {
-        RegistryDoor(self.monitor_door())
+    pub fn registry_connector(&self) -> RegistryConnector {
+        RegistryConnector(self.monitor_connector())
     }
 
     /// Connects users of the HTTP ports, who authenticate as on `listener`. Returns `None` if this node has no such listener.
     #[must_use]
-    pub fn visitor_door(&self, listener: &str) -> Option<VisitorDoor> {
+    pub fn user_connector(&self, listener: &str) -> Option<UserConnector> {
         let broker = self.0.broker();
         let listener = broker.config.listeners.iter().find(|it| it.name == listener)?.name.as_str().into();
-        Some(VisitorDoor { broker: broker.clone(), stop: self.0.stop_signal(), listener })
+        Some(UserConnector { broker: broker.clone(), stop: self.0.stop_signal(), listener })
     }
 
     /// Reloads certificates and credentials now. Returns false if no listener has any.
@@ -101,8 +101,8 @@ impl BrokerServer {
 
     /// Resolves, with the reason, when the broker cannot continue. The process should then exit without a clean shutdown,
     /// because nothing more may be written to a disk that has failed.
-    pub fn lost(&self) -> LocalBoxFuture<'_, String> {
-        Box::pin(self.0.lost())
+    pub fn fatal_error(&self) -> LocalBoxFuture<'_, String> {
+        Box::pin(self.0.fatal_error())
     }
 
     /// Finishes the requests in flight, gives up leadership and closes every log. Returns true if the shutdown was clean.
@@ -123,14 +123,14 @@ impl BrokerStatus {
 
     /// The names and values that the page at `/` shows.
     #[must_use]
-    pub fn facts(&self) -> Vec<(&'static str, String)> {
-        http::facts(&self.0)
+    pub fn status_fields(&self) -> Vec<(&'static str, String)> {
+        http::status_fields(&self.0)
     }
 
     /// Builds the support bundle, which ends with the given log lines. This may block.
     #[must_use]
     pub fn debug_bundle(&self, log: &[String]) -> String {
-        bundle::of_running(&self.0, log)
+        bundle::from_running_broker(&self.0, log)
     }
 }
 
@@ -176,8 +176,8 @@ impl ControllerServer {
     }
 
     /// Resolves, with the reason, when the controller cannot continue.
-    pub fn lost(&self) -> LocalBoxFuture<'_, String> {
-        Box::pin(self.0.lost())
+    pub fn fatal_error(&self) -> LocalBoxFuture<'_, String> {
+        Box::pin(self.0.fatal_error())
     }
 
     /// Gives up leadership and closes the metadata log. Returns true if the shutdown was clean.
@@ -197,8 +197,8 @@ pub fn check_security(config: &BrokerConfig) -> Result<Vec<String>, SecurityErro
 /// Builds the support bundle of a node that is not running, without locking or writing its directories. This
 /// may block.
 #[must_use]
-pub fn debug_bundle_of_files(config: &BrokerConfig) -> String {
-    bundle::of_files(&RealHost::new(), config)
+pub fn debug_bundle_from_files(config: &BrokerConfig) -> String {
+    bundle::from_files(&RealHost::new(), config)
 }
 
 /// Plans to make the stopped controller described by `config` the only voter. The metadata comes from the log
@@ -222,6 +222,6 @@ pub fn observe(
     settings: ObserverSettings,
     dir: PathBuf,
     snapshot_after_bytes: u64,
-) -> LocalBoxFuture<'static, Result<watch::Receiver<Observed>, MetadataError>> {
+) -> LocalBoxFuture<'static, Result<watch::Receiver<ObservedCluster>, MetadataError>> {
     Box::pin(async move { member::observe(&RealHost::new(), settings, dir, snapshot_after_bytes).await })
 }

@@ -10,10 +10,10 @@ use klamm_host::sim::SimHost;
 use crate::broker::Broker;
 use crate::config::BrokerConfig;
 use crate::node::boot::{Progress, StartError};
-use crate::node::running::Running;
+use crate::node::running::RunningBroker;
 
 /// A broker that runs until its simulated host is killed.
-pub struct SimulatedBroker(Running<SimHost>);
+pub struct SimulatedBroker(RunningBroker<SimHost>);
 
 impl SimulatedBroker {
     /// Starts a broker. It is serving when the future resolves.

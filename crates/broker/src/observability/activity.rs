@@ -21,19 +21,19 @@ const CLIENTS_MAX: usize = 200;
 /// The number of pairs of API and error that are listed for each client. Authorization failures come first.
 const ERRORS_MAX: usize = 16;
 /// How long a client without a connection is retained, which is long enough for a few scrapes.
-const KEPT_MS: u64 = 300_000;
+const RETENTION_MS: u64 = 300_000;
 const BOUNDS_US: [u64; 11] =
     [250, 1_000, 2_500, 10_000, 25_000, 100_000, 250_000, 1_000_000, 2_500_000, 10_000_000, u64::MAX];
 
 /// The request statistics of all clients.
 #[derive(Default)]
-pub(crate) struct Activity(Mutex<Clients>);
+pub(crate) struct ClientActivity(Mutex<Clients>);
 
 #[derive(Default)]
 struct Clients {
     by_name: BTreeMap<[String; 2], Arc<ClientCounts>>,
-    forgotten: Counts,
-    swept: MonoMs,
+    expired: Counts,
+    last_sweep: MonoMs,
 }
 
 /// The statistics of one pair of user and client id.
@@ -42,7 +42,7 @@ pub(crate) struct ClientCounts(Mutex<Counts>);
 
 #[derive(Clone, Default)]
 struct Counts {
-    times: BTreeMap<ApiKey, Times>,
+    latencies: BTreeMap<ApiKey, LatencyHistogram>,
     errors: BTreeMap<(ApiKey, &'static str), u64>,
     throttled_ms: BTreeMap<Quota, u64>,
     /// Whether the client has been looked up or has had a connection since the last sweep.
@@ -50,35 +50,35 @@ struct Counts {
 }
 
 #[derive(Clone, Default)]
-struct Times {
-    by_bound: [u64; BOUNDS_US.len()],
+struct LatencyHistogram {
+    buckets: [u64; BOUNDS_US.len()],
     sum_us: u64,
 }
 
 impl ClientCounts {
-    pub(crate) fn note_answer(&self, api: ApiKey, took_us: u64, error_code: i16) {
+    pub(crate) fn record_response(&self, api: ApiKey, elapsed_us: u64, error_code: i16) {
         let mut counts = lock(&self.0);
-        let times = counts.times.entry(api).or_default();
-        times.by_bound[BOUNDS_US.iter().take_while(|bound| **bound < took_us).count()] += 1;
-        times.sum_us += took_us;
+        let times = counts.latencies.entry(api).or_default();
+        times.buckets[BOUNDS_US.iter().take_while(|bound| **bound < elapsed_us).count()] += 1;
+        times.sum_us += elapsed_us;
         if error_code != 0 {
             *counts.errors.entry((api, ErrorCode::of(error_code).name())).or_default() += 1;
         }
     }
 
-    pub(crate) fn note_throttle(&self, quota: Quota, ms: u32) {
+    pub(crate) fn record_throttle(&self, quota: Quota, ms: u32) {
         *lock(&self.0).throttled_ms.entry(quota).or_default() += u64::from(ms);
     }
 }
 
-impl Activity {
-    pub(crate) fn of(&self, user: &str, client_id: &str, now: MonoMs) -> Arc<ClientCounts> {
+impl ClientActivity {
+    pub(crate) fn for_client(&self, user: &str, client_id: &str, now: MonoMs) -> Arc<ClientCounts> {
         let mut clients = lock(&self.0);
         clients.sweep(now);
         let mut name = [user, client_id].map(|name| label(name).to_owned());
-        for (place, count_max) in [(1, CLIENTS_MAX), (0, 2 * CLIENTS_MAX)] {
+        for (index, count_max) in [(1, CLIENTS_MAX), (0, 2 * CLIENTS_MAX)] {
             if clients.by_name.len() >= count_max && !clients.by_name.contains_key(&name) {
-                name[place] = OTHER.to_owned();
+                name[index] = OTHER.to_owned();
             }
         }
         let counts = clients.by_name.entry(name).or_default().clone();
@@ -87,20 +87,27 @@ impl Activity {
     }
 
     pub(crate) fn render(&self, out: &mut Exposition) {
-        let (mut all, each) = {
+        let (mut totals, per_client) = {
             let clients = lock(&self.0);
-            let each = clients.by_name.iter().map(|(name, counts)| (name.clone(), lock(&counts.0).clone()));
-            (clients.forgotten.clone(), each.collect::<Vec<_>>())
+            let per_client =
+                clients.by_name.iter().map(|(name, counts)| (name.clone(), lock(&counts.0).clone()));
+            (clients.expired.clone(), per_client.collect::<Vec<_>>())
         };
-        each.iter().for_each(|(_, counts)| all.add(counts));
-        all.render(out);
-        let each = || {
-            each.iter().map(|([user, client], counts)| (("user", &**user), ("client_id", &**client), counts))
+        per_client.iter().for_each(|(_, counts)| totals.add(counts));
+        totals.render(out);
+        let per_client = || {
+            per_client
+                .iter()
+                .map(|([user, client], counts)| (("user", &**user), ("client_id", &**client), counts))
         };
         out.family("client_request_seconds", "summary", "Number and total duration of requests, by client");
-        for (user, client, counts) in each() {
-            for (api, times) in &counts.times {
-                out.timed(&[user, client, ("api", api.name())], times.by_bound.iter().sum(), times.sum_us);
+        for (user, client, counts) in per_client() {
+            for (api, times) in &counts.latencies {
+                out.count_and_sum(
+                    &[user, client, ("api", api.name())],
+                    times.buckets.iter().sum(),
+                    times.sum_us,
+                );
             }
         }
         out.family(
@@ -108,7 +115,7 @@ impl Activity {
             "counter",
             "Responses with an error, by client and first error code",
         );
-        for (user, client, counts) in each() {
+        for (user, client, counts) in per_client() {
             let mut errors: Vec<_> = counts.errors.iter().collect();
             errors.sort_by_key(|((_, error), count)| {
                 (!error.ends_with("AUTHORIZATION_FAILED"), u64::MAX - **count)
@@ -118,7 +125,7 @@ impl Activity {
             }
         }
         out.family("client_throttled_seconds", "counter", "Time for which clients were throttled, by quota");
-        for (user, client, counts) in each() {
+        for (user, client, counts) in per_client() {
             for (quota, ms) in &counts.throttled_ms {
                 out.sample("_total", &[user, client, ("quota", quota.key())], *ms as f64 / 1e3);
             }
@@ -128,15 +135,15 @@ impl Activity {
 
 impl Clients {
     fn sweep(&mut self, now: MonoMs) {
-        if now.since_ms(self.swept) < KEPT_MS {
+        if now.since_ms(self.last_sweep) < RETENTION_MS {
             return;
         }
-        self.swept = now;
+        self.last_sweep = now;
         self.by_name.retain(|_, client| {
             let mut counts = lock(&client.0);
             let was_seen = std::mem::replace(&mut counts.is_seen, Arc::strong_count(client) > 1);
             if !was_seen {
-                self.forgotten.add(&counts);
+                self.expired.add(&counts);
             }
             was_seen
         });
@@ -145,9 +152,9 @@ impl Clients {
 
 impl Counts {
     fn add(&mut self, other: &Self) {
-        for (api, more) in &other.times {
-            let times = self.times.entry(*api).or_default();
-            times.by_bound.iter_mut().zip(more.by_bound).for_each(|(count, more)| *count += more);
+        for (api, more) in &other.latencies {
+            let times = self.latencies.entry(*api).or_default();
+            times.buckets.iter_mut().zip(more.buckets).for_each(|(count, more)| *count += more);
             times.sum_us += more.sum_us;
         }
         other.errors.iter().for_each(|(key, count)| *self.errors.entry(*key).or_default() += count);
@@ -160,10 +167,10 @@ impl Counts {
             "Time from the start of a request's handling until its response is ready, including long \
              polls",
         );
-        for (api, times) in &self.times {
+        for (api, times) in &self.latencies {
             let api = ("api", api.name());
             let mut count = 0;
-            for (bound_us, more) in BOUNDS_US.into_iter().zip(times.by_bound) {
+            for (bound_us, more) in BOUNDS_US.into_iter().zip(times.buckets) {
                 count += more;
                 let bound = if bound_us == u64::MAX {
                     "+Inf".to_owned()
@@ -172,7 +179,7 @@ impl Counts {
                 };
                 out.sample("_bucket", &[api, ("le", &bound)], count);
             }
-            out.timed(&[api], count, times.sum_us);
+            out.count_and_sum(&[api], count, times.sum_us);
         }
         out.family("request_errors", "counter", "Responses with an error, by first error code");
         for ((api, error), count) in &self.errors {
@@ -191,20 +198,20 @@ mod tests {
 
     #[test]
     fn names_are_capped_escaped_and_expired_while_totals_are_kept() {
-        let activity = Activity::default();
+        let activity = ClientActivity::default();
         let lines = |part: &str| {
             let mut out = Exposition::default();
             activity.render(&mut out);
             out.text.lines().filter(|line| line.contains(part)).count()
         };
-        let connected = activity.of("a\"\n", "\\", MonoMs(0));
-        connected.note_throttle(Quota::Fetch, 1_500);
+        let connected = activity.for_client("a\"\n", "\\", MonoMs(0));
+        connected.record_throttle(Quota::Fetch, 1_500);
         (0..1_000).for_each(|user| {
-            activity.of(&user.to_string(), "c", MonoMs(0)).note_answer(ApiKey::Fetch, 1_000, 0)
+            activity.for_client(&user.to_string(), "c", MonoMs(0)).record_response(ApiKey::Fetch, 1_000, 0)
         });
         assert_eq!(lines("client_request_seconds_count"), 2 * CLIENTS_MAX);
         assert_eq!(lines(r#"count{user="other",client_id="other",api="Fetch"} 601"#), 1);
-        (1..4).for_each(|sweep| drop(activity.of("new", "c", MonoMs(sweep * KEPT_MS))));
+        (1..4).for_each(|sweep| drop(activity.for_client("new", "c", MonoMs(sweep * RETENTION_MS))));
         assert_eq!(lines("client_request_seconds_count"), 0);
         assert_eq!(lines(r#"bucket{api="Fetch",le="0.001"} 1000"#), 1);
         assert_eq!(lines(r#"{user="a\"\n",client_id="\\",quota="consumer_byte_rate"} 1.5"#), 1);

@@ -9,39 +9,44 @@ use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages as m;
 use klamm_protocol::wire::WireStr;
-use klamm_security::acl::Asker;
+use klamm_security::acl::ClientIdentity;
 
-use crate::request::{Frame, Handled};
+use crate::request::{Frame, HandlerOutcome};
 
 /// The number of resources that a line lists by name. Any further resources are only counted.
 const NAMES_MAX: usize = 50;
 
 /// Calls `handle`, and writes an audit line if the request is an administrative change.
-pub(crate) fn around(asker: &Arc<Asker>, frame: Frame, handle: impl FnOnce(Frame) -> Handled) -> Handled {
-    let Some(what) = change(&frame) else { return handle(frame) };
+pub(crate) fn with_audit(
+    identity: &Arc<ClientIdentity>,
+    frame: Frame,
+    handle: impl FnOnce(Frame) -> HandlerOutcome,
+) -> HandlerOutcome {
+    let Some(what) = describe_change(&frame) else { return handle(frame) };
     let client_id = format!("{:.200}", frame.header.client_id.as_deref().unwrap_or_default());
-    let mut line = Line { asker: asker.clone(), api: frame.api.name(), client_id, what, error: "unanswered" };
+    let mut line =
+        AuditLine { asker: identity.clone(), api: frame.api.name(), client_id, what, error: "unanswered" };
     let handled = handle(frame);
-    Handled::Later(Box::pin(async move {
-        let answer = handled.finish().await;
-        if let Ok(response) = &answer {
+    HandlerOutcome::Pending(Box::pin(async move {
+        let result = handled.finish().await;
+        if let Ok(response) = &result {
             line.error = ErrorCode::of(response.outcome.error_code).name();
         }
         drop(line);
-        answer.map_or_else(Handled::Close, Handled::Reply)
+        result.map_or_else(HandlerOutcome::Close, HandlerOutcome::Reply)
     }))
 }
 
 /// An audit line. It is written on drop, because a change takes effect even if the client disconnects.
-struct Line {
-    asker: Arc<Asker>,
+struct AuditLine {
+    asker: Arc<ClientIdentity>,
     api: &'static str,
     client_id: String,
     what: String,
     error: &'static str,
 }
 
-impl Drop for Line {
+impl Drop for AuditLine {
     fn drop(&mut self) {
         let Self { asker, api, client_id, what, error } = &*self;
         tracing::info!(target: "klamm::audit", principal = asker.principal, host = asker.host(), client_id, api, what, error, "change");
@@ -50,7 +55,7 @@ impl Drop for Line {
 
 /// Describes the change that the request makes. Returns `None` for read-only requests and routine client
 /// traffic.
-fn change(frame: &Frame) -> Option<String> {
+fn describe_change(frame: &Frame) -> Option<String> {
     macro_rules! of {
         ($module:ident :: $request:ident) => {
             frame.clone().decode::<m::$module::$request>().ok()?
@@ -83,27 +88,27 @@ fn change(frame: &Frame) -> Option<String> {
             of!(delete_share_group_offsets::DeleteShareGroupOffsetsRequest).group_id.to_string()
         }
         ApiKey::AlterConfigs => list(of!(alter_configs::AlterConfigsRequest, unless_dry).resources, |it| {
-            configs(it.resource_type, &it.resource_name, list(it.configs, |it| it.name))
+            describe_configs(it.resource_type, &it.resource_name, list(it.configs, |it| it.name))
         }),
         ApiKey::IncrementalAlterConfigs => {
             list(of!(incremental_alter_configs::IncrementalAlterConfigsRequest, unless_dry).resources, |it| {
-                configs(it.resource_type, &it.resource_name, list(it.configs, |it| it.name))
+                describe_configs(it.resource_type, &it.resource_name, list(it.configs, |it| it.name))
             })
         }
         ApiKey::CreateAcls => list(of!(create_acls::CreateAclsRequest).creations, |it| {
-            acl(
+            describe_acl(
                 [it.permission_type, it.operation, it.resource_type, it.resource_pattern_type],
                 [it.principal, it.host, it.resource_name].map(Some),
             )
         }),
         ApiKey::DeleteAcls => list(of!(delete_acls::DeleteAclsRequest).filters, |it| {
-            acl(
+            describe_acl(
                 [it.permission_type, it.operation, it.resource_type_filter, it.pattern_type_filter],
                 [it.principal_filter, it.host_filter, it.resource_name_filter],
             )
         }),
         ApiKey::AlterClientQuotas => {
-            list(of!(alter_client_quotas::AlterClientQuotasRequest, unless_dry).entries, quotas)
+            list(of!(alter_client_quotas::AlterClientQuotasRequest, unless_dry).entries, describe_quotas)
         }
         ApiKey::AlterUserScramCredentials => {
             let request = of!(alter_user_scram_credentials::AlterUserScramCredentialsRequest);
@@ -147,22 +152,26 @@ fn list<T, N: ToString>(all: impl IntoIterator<Item = T>, name: impl Fn(T) -> N)
     }
 }
 
-fn configs(kind: i8, name: &str, keys: String) -> String {
-    let kind = word("? topic broker broker-logger client-metrics group", kind.trailing_zeros() as i8);
+fn describe_configs(kind: i8, name: &str, keys: String) -> String {
+    let kind =
+        name_for_code("? topic broker broker-logger client-metrics group", kind.trailing_zeros() as i8);
     format!("{kind} {name} ({keys})")
 }
 
-fn acl([permission, operation, kind, pattern]: [i8; 4], names: [Option<WireStr>; 3]) -> String {
+fn describe_acl([permission, operation, kind, pattern]: [i8; 4], names: [Option<WireStr>; 3]) -> String {
     const OPERATIONS: &str = "? any All Read Write Create Delete Alter Describe ClusterAction DescribeConfigs AlterConfigs \
         IdempotentWrite CreateTokens DescribeTokens TwoPhaseCommit";
     let [principal, host, name] = names.map(|name| name.unwrap_or("any".into()));
-    let kind = word("? any Topic Group Cluster TransactionalId DelegationToken User", kind);
-    let permission = word("? any deny allow", permission);
-    let pattern = word("? any matching literal prefixed", pattern);
-    format!("{permission} {principal} from {host} {} on {pattern} {kind} {name}", word(OPERATIONS, operation))
+    let kind = name_for_code("? any Topic Group Cluster TransactionalId DelegationToken User", kind);
+    let permission = name_for_code("? any deny allow", permission);
+    let pattern = name_for_code("? any matching literal prefixed", pattern);
+    format!(
+        "{permission} {principal} from {host} {} on {pattern} {kind} {name}",
+        name_for_code(OPERATIONS, operation)
+    )
 }
 
-fn quotas(entry: m::alter_client_quotas::RequestEntryData) -> String {
+fn describe_quotas(entry: m::alter_client_quotas::RequestEntryData) -> String {
     let entity = list(entry.entity, |it| {
         format!("{} {}", it.entity_type, it.entity_name.as_deref().unwrap_or("<default>"))
     });
@@ -173,6 +182,6 @@ fn quotas(entry: m::alter_client_quotas::RequestEntryData) -> String {
 }
 
 /// Picks the name of a Kafka enum code from the space-separated `names`, which are in code order.
-fn word(words: &str, number: i8) -> &str {
-    words.split(' ').nth(number.cast_unsigned().into()).unwrap_or("?")
+fn name_for_code(names: &str, code: i8) -> &str {
+    names.split(' ').nth(code.cast_unsigned().into()).unwrap_or("?")
 }

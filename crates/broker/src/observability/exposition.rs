@@ -37,8 +37,8 @@ impl Exposition {
     }
 
     /// Writes the `_count` and `_sum` samples for `count` events that took `total_us` in total.
-    pub(crate) fn timed(&mut self, labels: &[(&str, &str)], count: u64, took_us: u64) {
+    pub(crate) fn count_and_sum(&mut self, labels: &[(&str, &str)], count: u64, total_us: u64) {
         self.sample("_count", labels, count);
-        self.sample("_sum", labels, took_us as f64 / 1e6);
+        self.sample("_sum", labels, total_us as f64 / 1e6);
     }
 }

@@ -23,11 +23,11 @@ const LEVELS: [(&str, LevelFilter); 6] = [
 ];
 
 /// This is `None` when the broker is embedded in a program that configures its own logging.
-static IN_FORCE: Mutex<Option<InForce>> = Mutex::new(None);
+static ACTIVE_FILTER: Mutex<Option<ActiveFilter>> = Mutex::new(None);
 
-struct InForce {
-    given: String,
-    set: BTreeMap<&'static str, LevelFilter>,
+struct ActiveFilter {
+    initial: String,
+    overrides: BTreeMap<&'static str, LevelFilter>,
     apply: Box<dyn Fn(&str) + Send>,
 }
 
@@ -70,63 +70,65 @@ const LOGGERS: &[Logger] = loggers![
 
 /// Enables changing log levels at run time. `initial` is the value of `KLAMM_LOG`. After each change, `apply`
 /// receives the complete [`directives`].
-pub fn install(given: String, apply: impl Fn(&str) + Send + 'static) {
-    *in_force() = Some(InForce { given, set: BTreeMap::new(), apply: Box::new(apply) });
+pub fn install(initial: String, apply: impl Fn(&str) + Send + 'static) {
+    *active_filter() = Some(ActiveFilter { initial, overrides: BTreeMap::new(), apply: Box::new(apply) });
 }
 
 /// Returns each logger with the Kafka name of its level, sorted by logger name.
 pub(crate) fn levels() -> impl Iterator<Item = (&'static str, &'static str)> {
-    levels_by(in_force().as_ref().map_or_else(|| LevelFilter::current().to_string(), InForce::directives))
+    effective_levels(
+        active_filter().as_ref().map_or_else(|| LevelFilter::current().to_string(), ActiveFilter::directives),
+    )
 }
 
 /// Sets the levels of loggers. A level of `None` restores the level from `KLAMM_LOG`. Either all changes are
 /// applied or none.
 pub(crate) fn change(changes: &[(&str, Option<&str>)], validate_only: bool) -> Result<(), String> {
-    let mut in_force = in_force();
-    let in_force = in_force
+    let mut active_filter = active_filter();
+    let active_filter = active_filter
         .as_mut()
         .ok_or("Log levels cannot be changed because the program that embeds this broker controls logging")?;
-    let mut set = in_force.set.clone();
+    let mut overrides = active_filter.overrides.clone();
     for (name, level) in changes {
         let logger = LOGGERS
             .iter()
             .find(|logger| logger.name == name.replace('.', "::"))
             .ok_or_else(|| format!("Logger {name:.200} does not exist!"))?;
-        match level.map(|level| LEVELS.iter().find(|(word, _)| word.eq_ignore_ascii_case(level))) {
-            Some(Some((_, level))) => set.insert(logger.name, *level),
+        match level.map(|level| LEVELS.iter().find(|(level_name, _)| level_name.eq_ignore_ascii_case(level)))
+        {
+            Some(Some((_, level))) => overrides.insert(logger.name, *level),
             Some(None) => {
                 return Err(format!(
                     "The level of {name} must be one of {}",
-                    LEVELS.map(|(word, _)| word).join(", ")
+                    LEVELS.map(|(level_name, _)| level_name).join(", ")
                 ));
             }
-            None => set.remove(logger.name),
+            None => overrides.remove(logger.name),
         };
     }
     if !validate_only {
-        in_force.set = set;
-        (in_force.apply)(&in_force.directives());
+        active_filter.overrides = overrides;
+        (active_filter.apply)(&active_filter.directives());
     }
     Ok(())
 }
 
-impl InForce {
+impl ActiveFilter {
     fn directives(&self) -> String {
-        let set =
-            self.set.iter().map(
-                |(name, level)| if *name == ROOT { format!(",{level}") } else { format!(",{name}={level}") },
-            );
-        directives(&format!("{}{}", self.given, set.collect::<String>()))
+        let overrides = self.overrides.iter().map(|(name, level)| {
+            if *name == ROOT { format!(",{level}") } else { format!(",{name}={level}") }
+        });
+        directives(&format!("{}{}", self.initial, overrides.collect::<String>()))
     }
 }
 
-fn in_force() -> MutexGuard<'static, Option<InForce>> {
-    IN_FORCE.lock().expect("no code panics while holding this lock")
+fn active_filter() -> MutexGuard<'static, Option<ActiveFilter>> {
+    ACTIVE_FILTER.lock().expect("no code panics while holding this lock")
 }
 
 /// Computes each logger's level. The longest name that is a prefix of the module wins, and among equal names
 /// the last.
-fn levels_by(directives: String) -> impl Iterator<Item = (&'static str, &'static str)> {
+fn effective_levels(directives: String) -> impl Iterator<Item = (&'static str, &'static str)> {
     LOGGERS.iter().map(move |logger| {
         let all = directives.split(',').map(str::trim).filter(|it| !it.is_empty()).map(|it| {
             match it.split_once('=') {
@@ -143,19 +145,19 @@ fn levels_by(directives: String) -> impl Iterator<Item = (&'static str, &'static
 
 /// Expands a `KLAMM_LOG` value by adding a directive for each module of every logger that it names.
 #[must_use]
-pub fn directives(of_loggers: &str) -> String {
-    let directives = of_loggers.split(',').flat_map(|directive| {
+pub fn directives(filter: &str) -> String {
+    let directives = filter.split(',').flat_map(|directive| {
         let (name, rest) = directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len()));
         // Find the longest logger name that is a prefix. The remainder is a submodule path within that
         // logger.
         let within = |logger: &Logger| {
-            let finer = name.trim().strip_prefix(logger.name)?;
-            (finer.is_empty() || finer.starts_with("::")).then(|| (finer.to_owned(), logger.modules))
+            let suffix = name.trim().strip_prefix(logger.name)?;
+            (suffix.is_empty() || suffix.starts_with("::")).then(|| (suffix.to_owned(), logger.modules))
         };
-        let found = LOGGERS.iter().filter_map(within).min_by_key(|(finer, _)| finer.len());
-        let modules = found
-            .iter()
-            .flat_map(|(finer, modules)| modules.iter().map(move |module| format!("{module}{finer}{rest}")));
+        let best_match = LOGGERS.iter().filter_map(within).min_by_key(|(suffix, _)| suffix.len());
+        let modules = best_match.iter().flat_map(|(suffix, modules)| {
+            modules.iter().map(move |module| format!("{module}{suffix}{rest}"))
+        });
         std::iter::once(directive.to_owned()).chain(modules).collect::<Vec<_>>()
     });
     directives.collect::<Vec<_>>().join(",")
@@ -172,15 +174,15 @@ mod tests {
 
     fn levels_with(filter: &str) -> Vec<(&'static str, &'static str)> {
         EnvFilter::builder().parse(directives(filter)).expect("the directives should parse");
-        levels_by(directives(filter)).collect()
+        effective_levels(directives(filter)).collect()
     }
 
     #[test]
     fn levels_follow_the_filter() {
-        let found =
+        let levels =
             levels_with("info,klamm_broker=error,klamm_broker::net=debug,klamm_broker::log_manager=trace");
-        let level = |wanted: &str| {
-            found.iter().find(|(name, _)| *name == wanted).expect("the logger should be listed").1
+        let level = |logger: &str| {
+            levels.iter().find(|(name, _)| *name == logger).expect("the logger should be listed").1
         };
         assert_eq!(level("root"), "INFO");
         assert_eq!(level("klamm_broker"), "ERROR");
@@ -203,11 +205,11 @@ mod tests {
         assert_eq!(directives("klamm_storage=debug,klamm_brokers"), "klamm_storage=debug,klamm_brokers");
     }
 
-    fn logs(path: &Path) -> bool {
+    fn contains_logging(path: &Path) -> bool {
         if path.is_dir() {
             return fs::read_dir(path)
                 .expect("the directory should be readable")
-                .any(|entry| logs(&entry.expect("the entry should be readable").path()));
+                .any(|entry| contains_logging(&entry.expect("the entry should be readable").path()));
         }
         let text = fs::read_to_string(path).expect("the source file should be readable");
         ["error", "warn", "info", "debug", "trace"]
@@ -232,7 +234,10 @@ mod tests {
                 }
                 let name = format!("klamm_{folder}::{module}");
                 let mut known = LOGGERS.iter().flat_map(|logger| logger.modules);
-                assert!(!logs(&path) || known.any(|known| known.starts_with(&name)), "add {name} to LOGGERS");
+                assert!(
+                    !contains_logging(&path) || known.any(|known| known.starts_with(&name)),
+                    "add {name} to LOGGERS"
+                );
             }
         }
     }

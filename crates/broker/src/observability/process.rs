@@ -11,13 +11,13 @@ const TICKS_PER_SECOND: f64 = 100.0;
 pub(crate) fn metrics() -> String {
     let mut out = Exposition::default();
     // Parses the word at `index` after the last `marker` in a file.
-    let number = |file: &str, mark: &str, place| -> Option<f64> {
+    let number = |file: &str, marker: &str, index| -> Option<f64> {
         fs::read_to_string(format!("/proc/self/{file}"))
             .ok()?
-            .rsplit_once(mark)?
+            .rsplit_once(marker)?
             .1
             .split_whitespace()
-            .nth(place)?
+            .nth(index)?
             .parse()
             .ok()
     };

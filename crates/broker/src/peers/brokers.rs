@@ -7,30 +7,30 @@ use klamm_protocol::messages::produce::{ProduceRequest, ProduceResponse};
 use klamm_protocol::wire::Request;
 
 use crate::peers::connection::{IdlePeers, Peer, PeerError};
-use crate::security::Caller;
+use crate::security::OutboundIdentity;
 use klamm_host::Host;
 
 /// A client for the other brokers of the cluster.
-pub(crate) struct Brokers<H: Host> {
+pub(crate) struct BrokerClient<H: Host> {
     host: H,
     /// The name of the inter-broker listener.
     listener: String,
-    caller: Caller,
+    caller: OutboundIdentity,
     /// `request.timeout.ms`.
-    answer_timeout_ms: u64,
+    request_timeout_ms: u64,
     idle: IdlePeers<H::Transport>,
 }
 
-impl<H: Host> Brokers<H> {
+impl<H: Host> BrokerClient<H> {
     pub(crate) fn new(
         host: H,
         node: NodeId,
         listener: String,
-        caller: Caller,
-        answer_timeout_ms: u64,
+        caller: OutboundIdentity,
+        request_timeout_ms: u64,
     ) -> Self {
-        let caller = caller.named(format!("broker-{node}"));
-        Self { host, listener, caller, answer_timeout_ms, idle: IdlePeers::default() }
+        let caller = caller.with_client_id(format!("broker-{node}"));
+        Self { host, listener, caller, request_timeout_ms, idle: IdlePeers::default() }
     }
 
     /// Opens a dedicated connection to `node`, for a caller that sends requests continuously.
@@ -39,12 +39,12 @@ impl<H: Host> Brokers<H> {
         image: &MetadataImage,
         node: NodeId,
     ) -> Result<Peer<H::Transport>, PeerError> {
-        let (host, port) = self.place(image, node)?;
+        let (host, port) = self.address(image, node)?;
         Peer::connect(&self.host, &host, port, &self.caller).await
     }
 
     /// Sends `request` to `node`. Returns `NETWORK_EXCEPTION` if no response arrives.
-    pub(crate) async fn ask<R: Request>(
+    pub(crate) async fn send<R: Request>(
         &self,
         image: &MetadataImage,
         node: NodeId,
@@ -62,7 +62,7 @@ impl<H: Host> Brokers<H> {
         node: NodeId,
         request: &ProduceRequest,
     ) -> Result<ProduceResponse, ErrorCode> {
-        self.exchange(image, node, request, 0, |answer| answer.throttle_time_ms <= 0).await
+        self.exchange(image, node, request, 0, |response| response.throttle_time_ms <= 0).await
     }
 
     async fn exchange<R: Request>(
@@ -73,30 +73,30 @@ impl<H: Host> Brokers<H> {
         version_min: i16,
         keeps_connection: fn(&R::Response) -> bool,
     ) -> Result<R::Response, ErrorCode> {
-        let asking = async {
-            let place = self.place(image, node)?;
+        let round_trip = async {
+            let address = self.address(image, node)?;
             // A pooled connection may have been closed since its last use.
-            if let Some(kept) = self.idle.take(&place)
-                && let Ok((peer, answer)) = kept.ask(request, version_min).await
+            if let Some(pooled) = self.idle.take(&address)
+                && let Ok((peer, response)) = pooled.send(request, version_min).await
             {
-                return Ok((place, peer, answer));
+                return Ok((address, peer, response));
             }
-            let peer = Peer::connect(&self.host, &place.0, place.1, &self.caller).await?;
-            let (peer, answer) = peer.ask(request, version_min).await?;
-            Ok::<_, PeerError>((place, peer, answer))
+            let peer = Peer::connect(&self.host, &address.0, address.1, &self.caller).await?;
+            let (peer, response) = peer.send(request, version_min).await?;
+            Ok::<_, PeerError>((address, peer, response))
         };
-        let answered = tokio::select! { biased;
-        result = asking => result,
-                    () = self.host.sleep_until(self.host.mono().plus_ms(self.answer_timeout_ms)) => {
+        let result = tokio::select! { biased;
+        result = round_trip => result,
+                    () = self.host.sleep_until(self.host.mono().plus_ms(self.request_timeout_ms)) => {
                         Err(PeerError::Io(std::io::ErrorKind::TimedOut.into()))
                     }
                 };
-        match answered {
-            Ok((place, peer, answer)) => {
-                if keeps_connection(&answer) {
-                    self.idle.keep(place, peer);
+        match result {
+            Ok((address, peer, response)) => {
+                if keeps_connection(&response) {
+                    self.idle.put(address, peer);
                 }
-                Ok(answer)
+                Ok(response)
             }
             Err(error) => {
                 tracing::debug!(%node, %error, "request to another broker failed");
@@ -105,7 +105,7 @@ impl<H: Host> Brokers<H> {
         }
     }
 
-    fn place(&self, image: &MetadataImage, node: NodeId) -> Result<(String, u16), PeerError> {
+    fn address(&self, image: &MetadataImage, node: NodeId) -> Result<(String, u16), PeerError> {
         let endpoint = image.broker(node).and_then(|broker| broker.endpoint(&self.listener));
         let endpoint = endpoint.ok_or_else(|| PeerError::NoListener { name: self.listener.clone() })?;
         Ok((endpoint.host.to_string(), endpoint.port))

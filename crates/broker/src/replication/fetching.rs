@@ -24,23 +24,23 @@ use klamm_protocol::messages::fetch::{
 };
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::Request;
-use klamm_replication::follower::{self, Answer, Asked, OwnLog, Step};
+use klamm_replication::follower::{self, FetchPosition, FollowerLog, LeaderResponse, Step};
 use klamm_replication::session::Session;
 use tokio::sync::watch;
 
 use crate::broker::Broker;
-use crate::peers::connection::{Peer, PeerError, within};
+use crate::peers::connection::{Peer, PeerError, with_timeout};
 use klamm_host::Host;
 use klamm_storage::log_dirs::Truncation;
 use klamm_storage::partition::Partition;
-use klamm_storage::partition::copy::Copied;
+use klamm_storage::partition::follower::LeaderData;
 use klamm_storage::retention::delete_delay_ms;
 use klamm_storage::shared::{Key, Partitions};
 
 /// The first version with topic ids.
 const FETCH_VERSION_MIN: i16 = 13;
 /// The retry delay when the leader has not yet learned that it leads the partition.
-const EARLY_MS: u64 = 20;
+const NOT_LEADER_RETRY_MS: u64 = 20;
 
 /// Spawns one fetcher task for each leader, until the broker stops.
 pub(crate) async fn run<H: Host>(
@@ -50,8 +50,8 @@ pub(crate) async fn run<H: Host>(
 ) {
     let running = Arc::<Mutex<BTreeSet<NodeId>>>::default();
     loop {
-        let changed = broker.shared.changed();
-        for leader in broker.shared.leaders() {
+        let changed = broker.replicated_partitions.changed();
+        for leader in broker.replicated_partitions.leaders() {
             if !running.lock().expect("no code panics while holding this lock").insert(leader) {
                 continue;
             }
@@ -74,25 +74,25 @@ pub(crate) async fn run<H: Host>(
 
 /// The state of one partition that a Fetch request reports to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Want {
-    asked: Asked,
+struct FetchState {
+    position: FetchPosition,
     last_epoch: LeaderEpoch,
     log_start: Offset,
 }
 
-impl Want {
+impl FetchState {
     fn of(partition: &Partition) -> Self {
         let limits = partition.view.limits();
-        let asked = Asked { leader_epoch: partition.leader_epoch(), offset: limits.end.offset };
+        let asked = FetchPosition { leader_epoch: partition.leader_epoch(), offset: limits.end.offset };
         let last_epoch = partition.view.latest_epoch().unwrap_or(LeaderEpoch(-1));
-        Self { asked, last_epoch, log_start: limits.log_start }
+        Self { position: asked, last_epoch, log_start: limits.log_start }
     }
 }
 
 /// The outcome for one partition in a Fetch response.
-enum Done {
+enum PartitionOutcome {
     /// Fetch the partition again immediately.
-    Fine,
+    Continue,
     /// Back off before the next fetch. Contains the error, unless the cause is only a leadership change.
     Pause(Option<String>),
 }
@@ -102,20 +102,20 @@ struct Fetcher<H: Host> {
     identity: BrokerIdentity,
     leader: NodeId,
     peer: Option<Peer<H::Transport>>,
-    session: Session<Key, Want>,
+    session: Session<Key, FetchState>,
     /// Partitions that are not fetched until the given time, unless their leader epoch changes first.
     pauses: BTreeMap<Key, (LeaderEpoch, MonoMs)>,
     backoff_ms: u64,
-    has_complained: bool,
+    has_warned: bool,
     /// Partitions whose failure has already been logged.
-    troubled: BTreeSet<Key>,
+    failing_partitions: BTreeSet<Key>,
     /// When the partitions in full directories next request their leader's log start offset.
     next_start_check: MonoMs,
 }
 
 impl<H: Host> Fetcher<H> {
     fn new(broker: Arc<Broker<H>>, identity: BrokerIdentity, leader: NodeId) -> Self {
-        let backoff_ms = broker.layers.load().integer("replica.fetch.backoff.ms").unwrap_or(0);
+        let backoff_ms = broker.config_layers.load().integer("replica.fetch.backoff.ms").unwrap_or(0);
         Self {
             broker,
             identity,
@@ -124,8 +124,8 @@ impl<H: Host> Fetcher<H> {
             session: Session::default(),
             pauses: BTreeMap::new(),
             backoff_ms: u64::try_from(backoff_ms).unwrap_or(0).max(1),
-            has_complained: false,
-            troubled: BTreeSet::new(),
+            has_warned: false,
+            failing_partitions: BTreeSet::new(),
             next_start_check: MonoMs(0),
         }
     }
@@ -133,7 +133,7 @@ impl<H: Host> Fetcher<H> {
     /// Runs until this broker no longer follows any partition of this leader.
     async fn run(mut self, mut stop: watch::Receiver<bool>) {
         loop {
-            let partitions = self.broker.shared.copied_from(self.leader);
+            let partitions = self.broker.replicated_partitions.followed_from(self.leader);
             if partitions.is_empty() {
                 return;
             }
@@ -141,22 +141,23 @@ impl<H: Host> Fetcher<H> {
                 // This includes records that this broker wrote as leader, which no flush may have covered
                 // yet.
                 let host = &self.broker.host;
-                let unflushed = partitions.values().filter(|partition| partition.owes_flush());
+                let unflushed = partitions.values().filter(|partition| partition.needs_flush());
                 join_all(unflushed.map(|partition| partition.flushed(host))).await;
                 if self.broker.dirs.states().any(|dir| dir.is_full()) {
                     Box::pin(self.follow_starts_while_full(&partitions)).await;
                 }
-                let wanted = self.wanted(&partitions);
-                if wanted.is_empty() {
+                let requested = self.fetchable_partitions(&partitions);
+                if requested.is_empty() {
                     self.pause().await;
                     return;
                 }
-                let news = self.broker.clone().led_anew(self.leader, &partitions, &wanted);
+                let leadership_changed =
+                    self.broker.clone().leadership_changed(self.leader, &partitions, &requested);
                 let response = tokio::select! { biased;
-                    response = self.fetch(&wanted) => response,
+                    response = self.fetch(&requested) => response,
                     // Abandon the fetch, because it may wait for a long time while acknowledgements depend on
                     // these partitions.
-                    () = news => {
+                    () = leadership_changed => {
                         self.peer = None;
                         self.session.reset();
                         return;
@@ -164,13 +165,13 @@ impl<H: Host> Fetcher<H> {
                 };
                 match response {
                     Ok(response) => {
-                        self.has_complained = false;
-                        self.take(&partitions, &wanted, response).await;
+                        self.has_warned = false;
+                        self.handle_response(&partitions, &requested, response).await;
                     }
                     Err(error) => {
                         self.peer = None;
                         self.session.reset();
-                        if !std::mem::replace(&mut self.has_complained, true) {
+                        if !std::mem::replace(&mut self.has_warned, true) {
                             tracing::warn!(leader = %self.leader, %error, "failed to fetch from the leader; retrying");
                         }
                         self.pause().await;
@@ -187,7 +188,7 @@ impl<H: Host> Fetcher<H> {
     async fn pause(&mut self) {
         let until = self.broker.host.mono().plus_ms(self.backoff_ms.min(self.next_due_ms()));
         tokio::select! { biased;
-            () = self.broker.shared.changed() => {}
+            () = self.broker.replicated_partitions.changed() => {}
             () = self.broker.host.sleep_until(until) => {}
         }
     }
@@ -199,7 +200,7 @@ impl<H: Host> Fetcher<H> {
         self.pauses.values().map(|(_, until)| until.since_ms(now)).min().unwrap_or(u64::MAX)
     }
 
-    fn wanted(&mut self, partitions: &Partitions) -> BTreeMap<Key, Want> {
+    fn fetchable_partitions(&mut self, partitions: &Partitions) -> BTreeMap<Key, FetchState> {
         let now = self.broker.host.mono();
         self.pauses.retain(|key, (epoch, until)| {
             now < *until && partitions.get(key).is_some_and(|partition| partition.leader_epoch() == *epoch)
@@ -211,17 +212,17 @@ impl<H: Host> Fetcher<H> {
         };
         let is_due = |key: &Key, partition: &Partition| {
             let may_fetch = partition.is_writable() || !partition.is_offline() && is_awaited(key);
-            !self.pauses.contains_key(key) && !partition.is_led() && may_fetch
+            !self.pauses.contains_key(key) && !partition.is_leader() && may_fetch
         };
         let due = partitions.iter().filter(|(key, partition)| is_due(key, partition));
-        due.map(|(key, partition)| (*key, Want::of(partition))).collect()
+        due.map(|(key, partition)| (*key, FetchState::of(partition))).collect()
     }
 
-    async fn fetch(&mut self, wanted: &BTreeMap<Key, Want>) -> Result<FetchResponse, PeerError> {
-        let request = self.next_request(wanted);
-        let response = self.ask(&request, FETCH_VERSION_MIN).await?;
+    async fn fetch(&mut self, requested: &BTreeMap<Key, FetchState>) -> Result<FetchResponse, PeerError> {
+        let request = self.next_request(requested);
+        let response = self.send(&request, FETCH_VERSION_MIN).await?;
         match ErrorCode::of(response.error_code) {
-            ErrorCode::None => self.session.answered(response.session_id),
+            ErrorCode::None => self.session.handle_response(response.session_id),
             // The leader has evicted the session, or never had it.
             ErrorCode::FetchSessionIdNotFound
             | ErrorCode::InvalidFetchSessionEpoch
@@ -234,44 +235,44 @@ impl<H: Host> Fetcher<H> {
         Ok(response)
     }
 
-    async fn ask<R: Request>(&mut self, request: &R, version_min: i16) -> Result<R::Response, PeerError> {
-        let layers = self.broker.layers.load();
+    async fn send<R: Request>(&mut self, request: &R, version_min: i16) -> Result<R::Response, PeerError> {
+        let layers = self.broker.config_layers.load();
         let timeout_ms = layers.integer("replica.socket.timeout.ms").unwrap_or(0);
 
         drop(layers);
-        let known = self.peer.take();
+        let existing = self.peer.take();
         let broker = self.broker.clone();
         let leader = self.leader;
-        let asking = async {
-            let peer = match known {
+        let round_trip = async {
+            let peer = match existing {
                 Some(peer) => peer,
                 None => broker.brokers.connect(&broker.image.load_full(), leader).await?,
             };
-            peer.ask(request, version_min).await
+            peer.send(request, version_min).await
         };
         let (peer, response) =
-            within(&self.broker.host, u64::try_from(timeout_ms).unwrap_or(0), asking).await?;
+            with_timeout(&self.broker.host, u64::try_from(timeout_ms).unwrap_or(0), round_trip).await?;
         self.peer = Some(peer);
         Ok(response)
     }
 
-    fn next_request(&mut self, wanted: &BTreeMap<Key, Want>) -> FetchRequest {
-        let layers = self.broker.layers.load();
+    fn next_request(&mut self, requested: &BTreeMap<Key, FetchState>) -> FetchRequest {
+        let layers = self.broker.config_layers.load();
         let setting =
             |name: &str| layers.integer(name).and_then(|value| i32::try_from(value).ok()).unwrap_or(i32::MAX);
         let partition_max_bytes = setting("replica.fetch.max.bytes");
-        let session = self.session.request(wanted.clone());
+        let session = self.session.request(requested.clone());
         let mut topics: Vec<FetchTopic> = Vec::new();
-        for ((topic, index), want) in session.wanted {
+        for ((topic, index), fetch_state) in session.to_send {
             if topics.last().is_none_or(|last| last.topic_id != topic.0) {
                 topics.push(FetchTopic { topic_id: topic.0, ..Default::default() });
             }
             let partition = FetchPartition {
                 partition: index.0,
-                current_leader_epoch: want.asked.leader_epoch.0,
-                fetch_offset: want.asked.offset.0,
-                last_fetched_epoch: want.last_epoch.0,
-                log_start_offset: want.log_start.0,
+                current_leader_epoch: fetch_state.position.leader_epoch.0,
+                fetch_offset: fetch_state.position.offset.0,
+                last_fetched_epoch: fetch_state.last_epoch.0,
+                log_start_offset: fetch_state.log_start.0,
                 partition_max_bytes,
                 ..Default::default()
             };
@@ -301,51 +302,66 @@ impl<H: Host> Fetcher<H> {
         }
     }
 
-    async fn take(&mut self, partitions: &Partitions, wanted: &BTreeMap<Key, Want>, response: FetchResponse) {
-        let mut answered = Vec::new();
+    async fn handle_response(
+        &mut self,
+        partitions: &Partitions,
+        requested: &BTreeMap<Key, FetchState>,
+        response: FetchResponse,
+    ) {
+        let mut results = Vec::new();
         for topic in response.responses {
             for data in topic.partitions {
                 let key = (TopicId(topic.topic_id), PartitionIndex(data.partition_index));
-                if let (Some(partition), Some(want)) = (partitions.get(&key), wanted.get(&key)) {
-                    answered.push((key, partition.clone(), *want, data));
+                if let (Some(partition), Some(fetch_state)) = (partitions.get(&key), requested.get(&key)) {
+                    results.push((key, partition.clone(), *fetch_state, data));
                 }
             }
         }
         let mut out_of_range = Vec::new();
-        let work = answered.into_iter().map(|(key, partition, want, data)| {
+        let work = results.into_iter().map(|(key, partition, fetch_state, data)| {
             let broker = self.broker.clone();
-            async move { (key, partition.clone(), want, follow(&broker, &partition, want, data).await) }
+            async move {
+                (
+                    key,
+                    partition.clone(),
+                    fetch_state,
+                    apply_response(&broker, &partition, fetch_state, data).await,
+                )
+            }
         });
-        for (key, partition, want, done) in join_all(work).await {
-            match done {
-                Some(Done::Fine) => {
-                    self.troubled.remove(&key);
+        for (key, partition, fetch_state, outcome) in join_all(work).await {
+            match outcome {
+                Some(PartitionOutcome::Continue) => {
+                    self.failing_partitions.remove(&key);
                 }
-                Some(Done::Pause(trouble)) => {
-                    let pause_ms =
-                        if trouble.is_some() { self.backoff_ms } else { EARLY_MS.min(self.backoff_ms) };
-                    if let Some(error) = trouble
-                        && self.troubled.insert(key)
+                Some(PartitionOutcome::Pause(failure)) => {
+                    let pause_ms = if failure.is_some() {
+                        self.backoff_ms
+                    } else {
+                        NOT_LEADER_RETRY_MS.min(self.backoff_ms)
+                    };
+                    if let Some(error) = failure
+                        && self.failing_partitions.insert(key)
                     {
                         tracing::warn!(topic = %partition.topic, partition = %partition.index, error, "failed to replicate a partition; retrying");
                     }
-                    self.pause_one(key, want, pause_ms);
+                    self.pause_one(key, fetch_state, pause_ms);
                 }
-                None => out_of_range.push((key, partition, want)),
+                None => out_of_range.push((key, partition, fetch_state)),
             }
         }
 
-        for (key, partition, want) in out_of_range {
-            if let Err(error) = self.find_range(&partition, want).await {
+        for (key, partition, fetch_state) in out_of_range {
+            if let Err(error) = self.handle_out_of_range(&partition, fetch_state).await {
                 tracing::warn!(topic = %partition.topic, partition = %partition.index, %error, "failed to fetch the leader's log start and end offsets");
-                self.pause_one(key, want, self.backoff_ms);
+                self.pause_one(key, fetch_state, self.backoff_ms);
             }
         }
     }
 
-    fn pause_one(&mut self, key: Key, want: Want, pause_ms: u64) {
+    fn pause_one(&mut self, key: Key, fetch_state: FetchState, pause_ms: u64) {
         let until = self.broker.host.mono().plus_ms(pause_ms);
-        self.pauses.insert(key, (want.asked.leader_epoch, until));
+        self.pauses.insert(key, (fetch_state.position.leader_epoch, until));
     }
 }
 
@@ -353,14 +369,19 @@ impl<H: Host> Broker<H> {
     /// Resolves when `leader` takes over a partition that another broker led and that is not in `known`, or
     /// leads a partition in a later epoch than the one in `in_flight`. In the latter case the leader may be a
     /// new process, which never received the request.
-    async fn led_anew(self: Arc<Self>, leader: NodeId, known: &Partitions, asked: &BTreeMap<Key, Want>) {
+    async fn leadership_changed(
+        self: Arc<Self>,
+        leader: NodeId,
+        known: &Partitions,
+        in_flight: &BTreeMap<Key, FetchState>,
+    ) {
         loop {
-            let changed = self.shared.changed();
-            let has_changed_hands = |(key, partition): (&Key, &Arc<Partition>)| match asked.get(key) {
-                Some(want) => partition.leader_epoch() > want.asked.leader_epoch,
+            let changed = self.replicated_partitions.changed();
+            let has_new_leader = |(key, partition): (&Key, &Arc<Partition>)| match in_flight.get(key) {
+                Some(fetch_state) => partition.leader_epoch() > fetch_state.position.leader_epoch,
                 None => partition.leader_epoch() > LeaderEpoch(0) && !known.contains_key(key),
             };
-            if self.shared.copied_from(leader).iter().any(has_changed_hands) {
+            if self.replicated_partitions.followed_from(leader).iter().any(has_new_leader) {
                 return;
             }
             changed.await;
@@ -369,28 +390,33 @@ impl<H: Host> Broker<H> {
 }
 
 /// Applies one partition of a Fetch response. Returns `None` if the leader's offset range must be requested.
-async fn follow<H: Host>(
+async fn apply_response<H: Host>(
     broker: &Arc<Broker<H>>,
     partition: &Arc<Partition>,
-    want: Want,
+    fetch_state: FetchState,
     data: PartitionData,
-) -> Option<Done> {
+) -> Option<PartitionOutcome> {
     let epochs = partition.view.leader_epochs();
     let epochs: Vec<_> =
         epochs.entries().iter().map(|entry| (entry.leader_epoch, entry.start_offset)).collect();
-    let own = OwnLog { epochs: &epochs, start: want.log_start, end: want.asked.offset };
+    let own = FollowerLog { epochs: &epochs, start: fetch_state.log_start, end: fetch_state.position.offset };
     let diverging = &data.diverging_epoch;
-    let answer = Answer {
+    let response = LeaderResponse {
         error: ErrorCode::of(data.error_code),
         diverging: (diverging.epoch >= 0 || diverging.end_offset >= 0)
             .then_some((LeaderEpoch(diverging.epoch), Offset(diverging.end_offset))),
         log_start: Offset(data.log_start_offset),
         records: data.records.and_then(|records| records.as_inline().cloned()).unwrap_or_default(),
     };
-    let leader_epoch = want.asked.leader_epoch;
+    let leader_epoch = fetch_state.position.leader_epoch;
     let high_watermark = Offset(data.high_watermark);
-    let copied =
-        |from, batches| Copied { leader_epoch, from, batches, high_watermark, log_start: answer.log_start };
+    let copied = |from, batches| LeaderData {
+        leader_epoch,
+        fetch_offset: from,
+        batches,
+        high_watermark,
+        log_start: response.log_start,
+    };
     let truncate = async |truncation| {
         broker
             .dirs
@@ -398,7 +424,7 @@ async fn follow<H: Host>(
             .await
             .map_err(|error| error.to_string())
     };
-    let result = match follower::follow(want.asked, own, &answer) {
+    let result = match follower::next_step(fetch_state.position, own, &response) {
         Ok(Step::Append(batches)) => copy(broker, partition, copied(own.end, batches)).await,
         Ok(Step::ResetAndAppend(offset, batches)) => match truncate(Truncation::Reset(offset)).await {
             Ok(()) => copy(broker, partition, copied(offset, batches)).await,
@@ -410,19 +436,25 @@ async fn follow<H: Host>(
             }
             truncate(Truncation::To(to)).await
         }
-        Ok(Step::AskForRange) => return None,
-        Ok(Step::Wait) => return Some(Done::Pause(None)),
+        Ok(Step::ListOffsets) => return None,
+        Ok(Step::Wait) => return Some(PartitionOutcome::Pause(None)),
         Ok(Step::Retry(error)) => Err(error.name().to_owned()),
         Err(reason) => Err(reason),
     };
-    Some(result.map_or_else(|error| Done::Pause(Some(error)), |()| Done::Fine))
+    Some(result.map_or_else(|error| PartitionOutcome::Pause(Some(error)), |()| PartitionOutcome::Continue))
 }
 
-async fn copy<H: Host>(broker: &Broker<H>, partition: &Arc<Partition>, copied: Copied) -> Result<(), String> {
-    if let Some(removal) = partition.copy(&broker.host, copied).await.map_err(|error| error.to_string())? {
+async fn copy<H: Host>(
+    broker: &Broker<H>,
+    partition: &Arc<Partition>,
+    copied: LeaderData,
+) -> Result<(), String> {
+    if let Some(removal) =
+        partition.append_as_follower(&broker.host, copied).await.map_err(|error| error.to_string())?
+    {
         let topic = broker.topics.load().by_id(partition.topic_id).cloned();
         let delay_ms = topic.map_or(0, |topic| delete_delay_ms(&topic.config.load()));
-        broker.removals.leave(partition.clone(), removal, delay_ms);
+        broker.removals.push(partition.clone(), removal, delay_ms);
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ use klamm_storage::partition::Partition;
 const RETRY_MS: u64 = 50;
 
 /// The partitions in a request, each with its proposed ISR change.
-type Asked = BTreeMap<(TopicId, PartitionIndex), (Arc<Partition>, IsrChange)>;
+type ProposedChanges = BTreeMap<(TopicId, PartitionIndex), (Arc<Partition>, IsrChange)>;
 
 /// Runs until the broker stops.
 pub(crate) async fn run<H: Host>(
@@ -34,43 +34,43 @@ pub(crate) async fn run<H: Host>(
     identity: BrokerIdentity,
     mut stop: watch::Receiver<bool>,
 ) {
-    let lag_ms_max = broker.layers.load().integer("replica.lag.time.max.ms").unwrap_or(1);
+    let lag_ms_max = broker.config_layers.load().integer("replica.lag.time.max.ms").unwrap_or(1);
     let interval_ms = u64::try_from(lag_ms_max / 2).unwrap_or(0).max(1);
-    let mut next_look = broker.host.mono().plus_ms(interval_ms);
+    let mut next_lag_check = broker.host.mono().plus_ms(interval_ms);
     while !*stop.borrow() {
         let now = broker.host.mono();
-        let is_look = now >= next_look;
+        let is_lag_check = now >= next_lag_check;
         let mut due = broker.isr_changes.take();
-        if is_look {
-            next_look = now.plus_ms(interval_ms);
-            due.extend(broker.shared.led().values().cloned());
+        if is_lag_check {
+            next_lag_check = now.plus_ms(interval_ms);
+            due.extend(broker.replicated_partitions.led().values().cloned());
         }
-        let mut asked = Asked::new();
+        let mut proposed = ProposedChanges::new();
         for partition in due {
-            if let Some(change) = partition.isr_change(now, is_look) {
-                asked.insert((partition.topic_id, partition.index), (partition, change));
+            if let Some(change) = partition.isr_change(now, is_lag_check) {
+                proposed.insert((partition.topic_id, partition.index), (partition, change));
             }
         }
-        if !asked.is_empty() {
-            let request = to_request(identity, &asked);
-            let answer = controller.ask(controller.deadline(), &request).await.ok();
-            if take_answer(&broker, &asked, answer.as_ref()) {
+        if !proposed.is_empty() {
+            let request = to_request(identity, &proposed);
+            let response = controller.send(controller.deadline(), &request).await.ok();
+            if handle_response(&broker, &proposed, response.as_ref()) {
                 broker.host.sleep_until(broker.host.mono().plus_ms(RETRY_MS)).await;
-                asked.into_values().for_each(|(partition, _)| broker.isr_changes.leave(partition));
+                proposed.into_values().for_each(|(partition, _)| broker.isr_changes.push(partition));
             }
             continue;
         }
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            () = broker.isr_changes.arrived() => {}
-            () = broker.host.sleep_until(next_look) => {}
+            () = broker.isr_changes.notified() => {}
+            () = broker.host.sleep_until(next_lag_check) => {}
         }
     }
 }
 
-fn to_request(identity: BrokerIdentity, asked: &Asked) -> AlterPartitionRequest {
+fn to_request(identity: BrokerIdentity, proposed: &ProposedChanges) -> AlterPartitionRequest {
     let mut topics: BTreeMap<TopicId, Vec<RequestPartitionData>> = BTreeMap::new();
-    for ((topic, index), (_, change)) in asked {
+    for ((topic, index), (_, change)) in proposed {
         let epoch_of = |node: NodeId, known: Option<BrokerEpoch>| match node == identity.node {
             true => identity.epoch.0,
             false => known.map_or(-1, |epoch| epoch.0),
@@ -97,21 +97,25 @@ fn to_request(identity: BrokerIdentity, asked: &Asked) -> AlterPartitionRequest 
 }
 
 /// Applies the controller's response. Returns true if any change must be retried.
-fn take_answer<H: Host>(broker: &Broker<H>, asked: &Asked, answer: Option<&AlterPartitionResponse>) -> bool {
-    let of_all = match answer {
-        Some(answer) => ErrorCode::check(answer.error_code).err(),
+fn handle_response<H: Host>(
+    broker: &Broker<H>,
+    proposed: &ProposedChanges,
+    response: Option<&AlterPartitionResponse>,
+) -> bool {
+    let top_level_error = match response {
+        Some(response) => ErrorCode::check(response.error_code).err(),
         None => Some(ErrorCode::RequestTimedOut),
     };
     let mut states: BTreeMap<(TopicId, PartitionIndex), &ResponsePartitionData> = BTreeMap::new();
-    for topic in answer.iter().flat_map(|answer| &answer.topics) {
+    for topic in response.iter().flat_map(|response| &response.topics) {
         for partition in &topic.partitions {
             states.insert((TopicId(topic.topic_id), PartitionIndex(partition.partition_index)), partition);
         }
     }
     let now = broker.host.mono();
-    let mut is_again = false;
-    for (key, (partition, change)) in asked {
-        let answered = match (of_all, states.get(key)) {
+    let mut must_retry = false;
+    for (key, (partition, change)) in proposed {
+        let result = match (top_level_error, states.get(key)) {
             (Some(error), _) => Err(error),
             (None, None) => Err(ErrorCode::UnknownServerError),
             (None, Some(state)) if state.error_code == ErrorCode::None.code() => Ok(Assignment {
@@ -122,10 +126,10 @@ fn take_answer<H: Host>(broker: &Broker<H>, asked: &Asked, answer: Option<&Alter
             }),
             (None, Some(state)) => Err(ErrorCode::of(state.error_code)),
         };
-        if answered.is_ok() {
+        if result.is_ok() {
             broker.metrics.isr_changes.inc();
         }
-        if let Err(error) = &answered
+        if let Err(error) = &result
             && *error != ErrorCode::NewLeaderElected
         {
             tracing::info!(
@@ -133,7 +137,7 @@ fn take_answer<H: Host>(broker: &Broker<H>, asked: &Asked, answer: Option<&Alter
                 "the controller did not accept the ISR change"
             );
         }
-        is_again |= partition.isr_answered(now, change, answered);
+        must_retry |= partition.on_isr_response(now, change, result);
     }
-    is_again
+    must_retry
 }

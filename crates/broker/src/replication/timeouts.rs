@@ -16,14 +16,14 @@ const INTERVAL_MS: u64 = 500;
 /// Runs until the broker stops.
 pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
     let write_timeout_ms =
-        broker.layers.load().integer("offsets.commit.timeout.ms").unwrap_or(0).unsigned_abs();
+        broker.config_layers.load().integer("offsets.commit.timeout.ms").unwrap_or(0).unsigned_abs();
     loop {
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = broker.host.sleep_until(broker.host.mono().plus_ms(INTERVAL_MS)) => {}
         }
         let now = broker.host.mono();
-        broker.shared.led().values().for_each(|partition| partition.time_out(now));
+        broker.replicated_partitions.led().values().for_each(|partition| partition.time_out(now));
         broker.coordinators.time_out(now, write_timeout_ms);
     }
 }

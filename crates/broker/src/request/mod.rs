@@ -20,7 +20,7 @@ use klamm_protocol::wire::{
     self, DecodeError, Decoder, EncodeError, Message, Outcome, Part, Request, RequestHeader, ResponseLimits,
 };
 
-use crate::request::limits::FREE_BYTES;
+use crate::request::limits::UNCHARGED_BYTES_MAX;
 
 /// A body up to this size holds too few items to cost much more than [`UNCHARGED_BYTES_MAX`], so its cost is
 /// not estimated.
@@ -43,7 +43,7 @@ pub(crate) enum CloseReason {
     /// A frame could not be decoded.
     Malformed(String),
     /// The API or version is not supported, so no response can be encoded.
-    NotServed(String),
+    Unsupported(String),
     /// A Produce request with `acks=0` failed. Closing the connection is the only way to report that, and
     /// Kafka does the same.
     UnacknowledgedFailure,
@@ -58,13 +58,13 @@ pub(crate) enum CloseReason {
     /// The broker is shutting down.
     Stopping,
     /// The connection or request was rejected, for a reason that an operator should see.
-    Refused(String),
+    Rejected(String),
 }
 
 impl From<std::io::Error> for CloseReason {
     fn from(error: std::io::Error) -> Self {
         match error.kind() {
-            std::io::ErrorKind::InvalidData => Self::Refused(error.to_string()),
+            std::io::ErrorKind::InvalidData => Self::Rejected(error.to_string()),
             _ => Self::Io(error.to_string()),
         }
     }
@@ -76,16 +76,16 @@ impl fmt::Display for CloseReason {
             Self::PeerClosed => f.write_str("closed by the peer"),
             Self::Io(error) => write!(f, "socket error: {error}"),
             Self::FrameLength(length) => write!(f, "invalid frame length of {length} bytes"),
-            Self::Malformed(what) => write!(f, "malformed request: {what}"),
-            Self::NotServed(what) => write!(f, "unsupported request: {what}"),
+            Self::Malformed(detail) => write!(f, "malformed request: {detail}"),
+            Self::Unsupported(detail) => write!(f, "unsupported request: {detail}"),
             Self::UnacknowledgedFailure => f.write_str("a Produce request with acks=0 failed"),
-            Self::Refused(why) => f.write_str(why),
+            Self::Rejected(reason) => f.write_str(reason),
             Self::Idle => f.write_str("idle"),
             Self::Slowest => f.write_str("a request arrived too slowly while other connections needed its memory"),
             Self::Evicted => {
                 f.write_str("its user or address held more than a fair share of memory or connections while others needed them")
             }
-            Self::NoController(why) => write!(f, "no response from a controller: {why}"),
+            Self::NoController(reason) => write!(f, "no response from a controller: {reason}"),
             Self::Stopping => f.write_str("the broker is shutting down"),
         }
     }
@@ -97,7 +97,7 @@ pub(crate) struct Frame {
     pub(crate) api: ApiKey,
     pub(crate) header: RequestHeader,
     /// When handling of the request started, according to [`klamm_host::Host::mono_us`].
-    pub(crate) begun_us: u64,
+    pub(crate) started_us: u64,
     /// The minimum throttle time that the response reports.
     pub(crate) throttle_ms: u32,
     /// The amount of response memory to reserve before handling the request. It is 0 for a small request.
@@ -120,13 +120,13 @@ impl Frame {
             .map_err(|error| CloseReason::Malformed(format!("request header: {error}")))?;
         let api = ApiKey::from_code(header.api_key)
             .filter(|api| served.contains(api))
-            .ok_or_else(|| CloseReason::NotServed(format!("api key {}", header.api_key)))?;
+            .ok_or_else(|| CloseReason::Unsupported(format!("api key {}", header.api_key)))?;
         let is_served = api.versions().contains(&header.api_version) || api == ApiKey::ApiVersions;
         if !is_served {
-            return Err(CloseReason::NotServed(format!("{} version {}", api.name(), header.api_version)));
+            return Err(CloseReason::Unsupported(format!("{} version {}", api.name(), header.api_version)));
         }
         let mut frame =
-            Self { api, header, begun_us: 0, throttle_ms: 0, cost_bytes: 0, response_bytes_max, body };
+            Self { api, header, started_us: 0, throttle_ms: 0, cost_bytes: 0, response_bytes_max, body };
         if frame.body.left_bytes() > SMALL_BODY_BYTES && api.versions().contains(&frame.header.api_version) {
             frame.cost_bytes = frame.estimate_cost()?;
         }
@@ -142,19 +142,19 @@ impl Frame {
         // A waiting request retains its bytes. Records are limited on their way to the log instead.
         let kept_bytes = if self.api == ApiKey::Produce { 0 } else { self.body.left_bytes() };
         let cost_bytes = (estimate_bytes + kept_bytes).min(self.response_bytes_max);
-        Ok(if cost_bytes > FREE_BYTES { cost_bytes } else { 0 })
+        Ok(if cost_bytes > UNCHARGED_BYTES_MAX { cost_bytes } else { 0 })
     }
 
     fn malformed(&self, error: &DecodeError) -> CloseReason {
         CloseReason::Malformed(format!("{} version {}: {error}", self.api.name(), self.header.api_version))
     }
 
-    pub(crate) fn meta(&self) -> Meta {
-        Meta {
+    pub(crate) fn meta(&self) -> RequestMeta {
+        RequestMeta {
             api: self.api,
             version: self.header.api_version,
             correlation_id: self.header.correlation_id,
-            begun_us: self.begun_us,
+            started_us: self.started_us,
             throttle_ms: self.throttle_ms,
             cost_bytes: self.cost_bytes,
             response_bytes_max: self.response_bytes_max,
@@ -162,7 +162,7 @@ impl Frame {
     }
 
     /// Returns the same frame with `request` as its body.
-    pub(crate) fn with<R: Request>(self, request: &R) -> Result<Self, CloseReason> {
+    pub(crate) fn with_body<R: Request>(self, request: &R) -> Result<Self, CloseReason> {
         let bytes = wire::encode_data(request, self.header.api_version)
             .map_err(|error| CloseReason::Malformed(error.to_string()))?;
         Ok(Self { body: decoder(bytes), ..self })
@@ -182,7 +182,7 @@ impl Frame {
 }
 
 pub(crate) fn too_large(api: ApiKey, response_bytes_max: usize) -> CloseReason {
-    CloseReason::Refused(format!(
+    CloseReason::Rejected(format!(
         "the response to its {} request would take more than {response_bytes_max} bytes; split the request, or raise \
          klamm.response.max.bytes on this node",
         api.name()
@@ -196,11 +196,11 @@ fn decoder(bytes: Bytes) -> Decoder {
 
 /// The parts of a request that are needed to encode its response.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Meta {
+pub(crate) struct RequestMeta {
     pub(crate) api: ApiKey,
     pub(crate) version: i16,
     pub(crate) correlation_id: i32,
-    pub(crate) begun_us: u64,
+    pub(crate) started_us: u64,
     pub(crate) throttle_ms: u32,
     /// See [`Frame`].
     pub(crate) cost_bytes: usize,
@@ -212,14 +212,14 @@ pub(crate) struct Meta {
 pub(crate) struct Response {
     pub(crate) parts: Vec<OutPart>,
     /// The metadata of the request.
-    pub(crate) meta: Meta,
+    pub(crate) meta: RequestMeta,
     pub(crate) outcome: Outcome,
 }
 
 /// The result of handling a request that acts as a barrier on its connection.
-pub(crate) enum Handled {
+pub(crate) enum HandlerOutcome {
     Reply(Response),
-    Later(Pin<Box<dyn Future<Output = Handled> + Send>>),
+    Pending(Pin<Box<dyn Future<Output = HandlerOutcome> + Send>>),
     Close(CloseReason),
 }
 
@@ -236,13 +236,13 @@ impl Response {
     }
 }
 
-impl Handled {
+impl HandlerOutcome {
     /// Waits for the final response, however long that takes.
     pub(crate) async fn finish(mut self) -> Result<Response, CloseReason> {
         loop {
             match self {
                 Self::Reply(response) => return Ok(response),
-                Self::Later(rest) => self = rest.await,
+                Self::Pending(rest) => self = rest.await,
                 Self::Close(reason) => return Err(reason),
             }
         }
@@ -250,22 +250,22 @@ impl Handled {
 }
 
 /// Converts the controller's result to the error code and error message of a response.
-pub(crate) fn told(result: Result<(), ApiError>) -> (i16, Option<wire::WireStr>) {
+pub(crate) fn error_code_and_message(result: Result<(), ApiError>) -> (i16, Option<wire::WireStr>) {
     result.map_or_else(|error| (error.code.code(), error.message.map(Into::into)), |()| (0, None))
 }
 
-impl Meta {
+impl RequestMeta {
     /// Decodes another node's response to this request. `response` has no length prefix.
-    pub(crate) fn decode<M: Message>(self, answer: Bytes) -> Result<M, CloseReason> {
-        let decoded = wire::decode_response(answer, self.api, self.version);
+    pub(crate) fn decode<M: Message>(self, response: Bytes) -> Result<M, CloseReason> {
+        let decoded = wire::decode_response(response, self.api, self.version);
         decoded.map(|(_, body)| body).map_err(|error| CloseReason::NoController(error.to_string()))
     }
 
     /// Encodes a body without file regions.
-    pub(crate) fn reply<M: Message>(self, body: &M) -> Handled {
+    pub(crate) fn reply<M: Message>(self, body: &M) -> HandlerOutcome {
         match self.encode(body) {
-            Ok(response) => Handled::Reply(response),
-            Err(reason) => Handled::Close(reason),
+            Ok(response) => HandlerOutcome::Reply(response),
+            Err(reason) => HandlerOutcome::Close(reason),
         }
     }
 

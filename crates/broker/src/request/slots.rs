@@ -39,12 +39,12 @@ impl<P, R> Slots<P, R> {
     }
 
     /// Returns the number that the next slot will have.
-    pub(crate) fn next(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         self.first + self.queue.len() as u64
     }
 
     pub(crate) fn push_parked(&mut self, work: P) -> u64 {
-        let number = self.next();
+        let number = self.next_number();
         self.queue.push_back(Slot::Parked(work));
         number
     }
@@ -60,12 +60,16 @@ impl<P, R> Slots<P, R> {
 
     /// Completes a parked slot. If this fails, the connection must close, because every later response would
     /// wait for the missing one.
-    pub(crate) fn answer<E>(&mut self, number: u64, with: impl FnOnce(P) -> Result<R, E>) -> Result<(), E> {
+    pub(crate) fn complete<E>(
+        &mut self,
+        number: u64,
+        build_response: impl FnOnce(P) -> Result<R, E>,
+    ) -> Result<(), E> {
         let Some(index) = number.checked_sub(self.first).and_then(|index| usize::try_from(index).ok()) else {
             return Ok(());
         };
         match self.queue.remove(index) {
-            Some(Slot::Parked(work)) => self.queue.insert(index, Slot::Ready(with(work)?)),
+            Some(Slot::Parked(work)) => self.queue.insert(index, Slot::Ready(build_response(work)?)),
             Some(ready) => self.queue.insert(index, ready),
             None => {}
         }
@@ -98,15 +102,15 @@ mod tests {
         let second = slots.push_parked("b");
         let third = slots.push_parked("c");
         assert_eq!(slots.pop_ready(), None);
-        slots.answer(third, |work| Ok::<_, ()>(work.to_uppercase())).unwrap();
-        slots.answer(second, |work| Ok::<_, ()>(work.to_owned())).unwrap();
+        slots.complete(third, |work| Ok::<_, ()>(work.to_uppercase())).unwrap();
+        slots.complete(second, |work| Ok::<_, ()>(work.to_owned())).unwrap();
         assert_eq!(slots.pop_ready(), None);
-        slots.answer(first, |work| Ok::<_, ()>(work.to_uppercase())).unwrap();
+        slots.complete(first, |work| Ok::<_, ()>(work.to_uppercase())).unwrap();
         let order: Vec<_> = std::iter::from_fn(|| slots.pop_ready()).collect();
         assert_eq!(order, ["A", "b", "C"]);
-        assert_eq!(slots.next(), 3);
+        assert_eq!(slots.next_number(), 3);
         slots
-            .answer(first, |_| -> Result<String, ()> { unreachable!("the slot was already removed") })
+            .complete(first, |_| -> Result<String, ()> { unreachable!("the slot was already removed") })
             .unwrap();
     }
 }

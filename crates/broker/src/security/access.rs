@@ -10,7 +10,7 @@ use klamm_cluster::image::MetadataImage;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{TopicId, Uuid};
-use klamm_security::acl::{Asker, Authorizer};
+use klamm_security::acl::{Authorizer, ClientIdentity};
 
 use crate::config::BrokerConfig;
 use crate::request::Frame;
@@ -22,7 +22,7 @@ const LOGGED_NAME_BYTES_MAX: usize = 500;
 const LOGGED_DENIALS_MAX: u32 = 50;
 
 /// Creates the authorizer that `config` specifies, initially without ACLs.
-pub(super) fn authorizer_of(config: &BrokerConfig) -> Option<Authorizer> {
+pub(super) fn configured_authorizer(config: &BrokerConfig) -> Option<Authorizer> {
     let super_users = config.layers.text("super.users").unwrap_or_default();
     config.has_authorizer.then(|| Authorizer::new(super_users, allows_without_acl(config)))
 }
@@ -32,18 +32,18 @@ pub(super) fn allows_without_acl(config: &BrokerConfig) -> bool {
 }
 
 /// An authorizer that updates itself from the ACLs of each image that it is given.
-pub(crate) struct Authorizing(ArcSwap<InForce>);
+pub(crate) struct AuthorizerCache(ArcSwap<CurrentAuthorizer>);
 
-struct InForce {
+struct CurrentAuthorizer {
     authorizer: Authorizer,
     denial_count: Arc<AtomicU64>,
 }
 
-impl Authorizing {
+impl AuthorizerCache {
     /// Returns `None` if no authorizer is configured, in which case everything is allowed.
-    pub(crate) fn of(config: &BrokerConfig) -> Option<Self> {
-        authorizer_of(config).map(|authorizer| {
-            Self(ArcSwap::from_pointee(InForce { authorizer, denial_count: Arc::default() }))
+    pub(crate) fn from_config(config: &BrokerConfig) -> Option<Self> {
+        configured_authorizer(config).map(|authorizer| {
+            Self(ArcSwap::from_pointee(CurrentAuthorizer { authorizer, denial_count: Arc::default() }))
         })
     }
 
@@ -51,18 +51,23 @@ impl Authorizing {
         self.0.load().denial_count.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn access(&self, asker: Arc<Asker>, image: Arc<MetadataImage>, frame: &Frame) -> Access {
-        let mut in_force = self.0.load_full();
-        if !in_force.authorizer.follows(image.acls()) {
-            in_force = Arc::new(InForce {
-                authorizer: in_force.authorizer.following(image.acls()),
-                denial_count: in_force.denial_count.clone(),
+    pub(crate) fn access(
+        &self,
+        identity: Arc<ClientIdentity>,
+        image: Arc<MetadataImage>,
+        frame: &Frame,
+    ) -> Access {
+        let mut current = self.0.load_full();
+        if !current.authorizer.uses_acls(image.acls()) {
+            current = Arc::new(CurrentAuthorizer {
+                authorizer: current.authorizer.with_acls(image.acls()),
+                denial_count: current.denial_count.clone(),
             });
-            self.0.store(in_force.clone());
+            self.0.store(current.clone());
         }
         Access {
-            in_force,
-            asker,
+            current,
+            identity,
             image,
             api: frame.api,
             version: frame.header.api_version,
@@ -74,8 +79,8 @@ impl Authorizing {
 /// The authorization context of one request.
 #[derive(Clone)]
 pub(crate) struct Access {
-    in_force: Arc<InForce>,
-    asker: Arc<Asker>,
+    current: Arc<CurrentAuthorizer>,
+    identity: Arc<ClientIdentity>,
     pub(crate) image: Arc<MetadataImage>,
     api: ApiKey,
     /// The API version of the request.
@@ -97,7 +102,7 @@ impl Access {
     /// Checks an operation without logging a denial. This is for filtering results, and for checks that have
     /// a fallback.
     pub(crate) fn allows(&self, operation: Operation, kind: ResourceType, name: &str) -> bool {
-        self.in_force.authorizer.check(&self.asker, operation, kind, name).is_ok()
+        self.current.authorizer.check(&self.identity, operation, kind, name).is_ok()
     }
 
     pub(crate) fn allows_on_cluster(&self, operation: Operation) -> bool {
@@ -105,16 +110,16 @@ impl Access {
     }
 
     /// Returns whether the principal may describe `topic`, and so learn that it exists.
-    pub(crate) fn sees(&self, topic: &str) -> bool {
+    pub(crate) fn can_describe_topic(&self, topic: &str) -> bool {
         self.allows(Operation::Describe, ResourceType::Topic, topic)
     }
 
     /// Returns [`Self::can_describe_topic`] as a closure for later use, which does not retain the image.
-    pub(crate) fn sight(&self) -> impl Fn(&str) -> bool + Send + Sync + use<> {
-        let in_force = self.in_force.clone();
-        let asker = self.asker.clone();
+    pub(crate) fn topic_filter(&self) -> impl Fn(&str) -> bool + Send + Sync + use<> {
+        let current = self.current.clone();
+        let identity = self.identity.clone();
         move |topic| {
-            in_force.authorizer.check(&asker, Operation::Describe, ResourceType::Topic, topic).is_ok()
+            current.authorizer.check(&identity, Operation::Describe, ResourceType::Topic, topic).is_ok()
         }
     }
 
@@ -126,10 +131,10 @@ impl Access {
         kind: ResourceType,
         name: &str,
     ) -> Result<(), ErrorCode> {
-        self.in_force.authorizer.check(&self.asker, operation, kind, name).map_err(|rule| {
-            self.in_force.denial_count.fetch_add(1, Ordering::Relaxed);
-let principal = &self.asker.principal;
-let host = self.asker.host();
+        self.current.authorizer.check(&self.identity, operation, kind, name).map_err(|rule| {
+            self.current.denial_count.fetch_add(1, Ordering::Relaxed);
+let principal = &self.identity.principal;
+let host = self.identity.host();
 let api = self.api.name();
             let name = &name[..name.floor_char_boundary(LOGGED_NAME_BYTES_MAX)];
             match self.denials.0.fetch_add(1, Ordering::Relaxed) {
@@ -169,16 +174,16 @@ let api = self.api.name();
 
     /// Checks a topic that older versions identify by `name` and newer ones by `id`. An id that this node
     /// does not know is always rejected.
-    pub(crate) fn topic_by_either(
+    pub(crate) fn topic_by_name_or_id(
         &self,
         operation: Operation,
         name: &str,
         id: Uuid,
     ) -> Result<(), ErrorCode> {
-        self.topic(operation, self.name_of(name, id)?)
+        self.topic(operation, self.resolve_topic_name(name, id)?)
     }
 
-    pub(crate) fn name_of<'a>(&'a self, name: &'a str, id: Uuid) -> Result<&'a str, ErrorCode> {
+    pub(crate) fn resolve_topic_name<'a>(&'a self, name: &'a str, id: Uuid) -> Result<&'a str, ErrorCode> {
         match id {
             Uuid::ZERO => Ok(name),
             _ => self.image.topic(TopicId(id)).map(|topic| &*topic.name).ok_or(ErrorCode::UnknownTopicId),
@@ -192,7 +197,7 @@ let api = self.api.name();
 
     /// Checks what an idempotent producer needs: `Write` on any topic, or `IdempotentWrite` on the cluster.
     pub(crate) fn idempotent_write(&self) -> Result<(), ErrorCode> {
-        if self.in_force.authorizer.may_write_some_topic(&self.asker) {
+        if self.current.authorizer.may_write_some_topic(&self.identity) {
             Ok(())
         } else {
             self.cluster(Operation::IdempotentWrite)
@@ -200,16 +205,18 @@ let api = self.api.name();
     }
 
     pub(crate) fn is_super_user(&self) -> bool {
-        self.in_force.authorizer.is_super_user(&self.asker.principal)
+        self.current.authorizer.is_super_user(&self.identity.principal)
     }
 
     /// Reduces a resource's authorized operations (KIP-430) to those that the principal may perform. The
     /// field is left unchanged if the client did not request it.
-    pub(crate) fn narrow(&self, operations: &mut i32, kind: ResourceType, name: &str) {
+    pub(crate) fn filter_authorized_operations(&self, operations: &mut i32, kind: ResourceType, name: &str) {
         if *operations > 0 {
-            let is_told = kind != ResourceType::Cluster || self.allows_on_cluster(Operation::Describe);
-            let allowed =
-                kind.operations().iter().filter(|operation| is_told && self.allows(**operation, kind, name));
+            let may_describe = kind != ResourceType::Cluster || self.allows_on_cluster(Operation::Describe);
+            let allowed = kind
+                .operations()
+                .iter()
+                .filter(|operation| may_describe && self.allows(**operation, kind, name));
             *operations = allowed.fold(0, |bits, operation| bits | 1 << *operation as i32);
         }
     }

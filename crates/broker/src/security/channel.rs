@@ -9,18 +9,18 @@ use std::io::{self, BufRead as _, ErrorKind, IoSlice, Write as _};
 use std::sync::Arc;
 
 use bytes::{Buf as _, BytesMut};
-use klamm_host::{Host, Interest, OutPart, OutQueue, Pool, Sent, Transport};
+use klamm_host::{Host, Interest, OutPart, OutQueue, Pool, SendOutcome, Transport};
 use klamm_security::rustls::pki_types::ServerName;
 use klamm_security::rustls::{ClientConfig, ClientConnection, Connection};
 
 use crate::request::framing::send_all;
 
 /// How much is encrypted or read at a time. This much stays in the CPU cache between the steps.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// How much is read at a time during the handshake.
-const HANDSHAKE_PIECE_BYTES: usize = 4 << 10;
+const HANDSHAKE_CHUNK_BYTES: usize = 4 << 10;
 /// The first byte of a TLS handshake record and of an alert record.
-const FIRST_BYTES: [u8; 2] = [0x16, 0x15];
+const TLS_FIRST_BYTES: [u8; 2] = [0x16, 0x15];
 const READ: Interest = Interest { read: true, write: false };
 
 /// A socket, optionally wrapped in TLS.
@@ -34,9 +34,9 @@ struct Tls {
     /// Bytes read from the socket that are not yet decrypted.
     received: BytesMut,
     /// TLS records that are waiting to be written to the socket.
-    sealed: OutQueue,
+    encrypted: OutQueue,
     /// The number of bytes of the caller's queue that `encrypted` contains.
-    sealed_bytes: usize,
+    plaintext_bytes: usize,
 }
 
 impl<T: Transport> Channel<T> {
@@ -45,7 +45,7 @@ impl<T: Transport> Channel<T> {
     }
 
     /// Sets up the client side of a connection to the server `name`, with a TLS handshake if `tls` is given.
-    pub(crate) async fn to<H: Host>(
+    pub(crate) async fn client<H: Host>(
         host: &H,
         socket: T,
         name: &str,
@@ -54,53 +54,53 @@ impl<T: Transport> Channel<T> {
         let Some(settings) = tls else { return Ok(Self::plain(socket)) };
         let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
         let connection = ClientConnection::new(settings, name).map_err(io::Error::other)?;
-        Box::pin(Self::secure(host, socket, connection.into(), false, |_| Ok(()))).await
+        Box::pin(Self::handshake(host, socket, connection.into(), false, |_| Ok(()))).await
     }
 
     /// Performs the TLS handshake. If `is_signing_slow` is set, the step that signs runs on the CPU pool.
     /// `admit_bytes` is called for each chunk that arrives, and can abort the handshake.
-    pub(crate) async fn secure<H: Host>(
+    pub(crate) async fn handshake<H: Host>(
         host: &H,
         mut socket: T,
         connection: Connection,
-        is_slow: bool,
-        mut may_take: impl FnMut(usize) -> io::Result<()>,
+        is_signing_slow: bool,
+        mut admit_bytes: impl FnMut(usize) -> io::Result<()>,
     ) -> io::Result<Self> {
         let mut tls = Box::new(Tls {
             connection,
             received: BytesMut::new(),
-            sealed: OutQueue::default(),
-            sealed_bytes: 0,
+            encrypted: OutQueue::default(),
+            plaintext_bytes: 0,
         });
         tls.connection.set_buffer_limit(None);
         let mut is_first = true;
-        let mut opened = Ok(());
+        let mut processed = Ok(());
         loop {
             // Send pending records even after an error, because they may contain an alert.
             tls.take_records()?;
-            let sent = send_all(&mut socket, std::mem::take(&mut tls.sealed)).await;
-            opened.and(sent)?;
+            let sent = send_all(&mut socket, std::mem::take(&mut tls.encrypted)).await;
+            processed.and(sent)?;
             if !tls.connection.is_handshaking() {
                 return Ok(Self { socket, tls: Some(tls) });
             }
             while tls.received.is_empty() {
-                match tls.receive(&mut socket, HANDSHAKE_PIECE_BYTES) {
+                match tls.receive(&mut socket, HANDSHAKE_CHUNK_BYTES) {
                     Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
-                    Ok(count) => may_take(count)?,
+                    Ok(count) => admit_bytes(count)?,
                     Err(error) if error.kind() == ErrorKind::WouldBlock => socket.ready(READ).await?,
                     Err(error) => return Err(error),
                 }
             }
             // Fail without an alert, which a plaintext peer would misread as the length of a frame.
-            if std::mem::take(&mut is_first) && !FIRST_BYTES.contains(&tls.received[0]) {
+            if std::mem::take(&mut is_first) && !TLS_FIRST_BYTES.contains(&tls.received[0]) {
                 return Err(io::Error::new(
                     ErrorKind::InvalidData,
                     "the peer is using plaintext, but this connection requires TLS",
                 ));
             }
-            let may_sign = is_slow && tls.connection.negotiated_key_exchange_group().is_none();
-            let open = move || (tls.open(), tls);
-            (opened, tls) = if may_sign { host.offload(Pool::Cpu, open).await } else { open() };
+            let may_sign = is_signing_slow && tls.connection.negotiated_key_exchange_group().is_none();
+            let process = move || (tls.decrypt(), tls);
+            (processed, tls) = if may_sign { host.offload(Pool::Cpu, process).await } else { process() };
         }
     }
 
@@ -125,17 +125,17 @@ impl<T: Transport> Transport for Channel<T> {
         }
     }
 
-    fn try_send(&mut self, queue: &mut OutQueue, bytes_max: usize) -> io::Result<Sent> {
+    fn try_send(&mut self, queue: &mut OutQueue, bytes_max: usize) -> io::Result<SendOutcome> {
         let Some(tls) = &mut self.tls else { return self.socket.try_send(queue, bytes_max) };
-        let mut sent = Sent::default();
+        let mut sent = SendOutcome::default();
         while !queue.is_empty() && sent.bytes < bytes_max && !sent.is_full {
-            if tls.sealed.is_empty() {
-                tls.seal(queue)?;
+            if tls.encrypted.is_empty() {
+                tls.encrypt(queue)?;
             }
-            sent.is_full = self.socket.try_send(&mut tls.sealed, usize::MAX)?.is_full;
-            if tls.sealed.is_empty() {
-                queue.advance(tls.sealed_bytes);
-                sent.bytes += tls.sealed_bytes;
+            sent.is_full = self.socket.try_send(&mut tls.encrypted, usize::MAX)?.is_full;
+            if tls.encrypted.is_empty() {
+                queue.advance(tls.plaintext_bytes);
+                sent.bytes += tls.plaintext_bytes;
             }
         }
         Ok(sent)
@@ -156,23 +156,23 @@ impl Tls {
 
     /// Decrypts into `into` until it is full or the connection has ended.
     fn fill(&mut self, socket: &mut impl Transport, into: &mut BytesMut) -> io::Result<()> {
-        while let room @ 1.. = into.capacity() - into.len() {
+        while let remaining @ 1.. = into.capacity() - into.len() {
             let mut reader = self.connection.reader();
             match reader.fill_buf() {
                 Ok([]) => break,
-                Ok(opened) => {
-                    let count = opened.len().min(room);
-                    into.extend_from_slice(&opened[..count]);
+                Ok(plaintext) => {
+                    let count = plaintext.len().min(remaining);
+                    into.extend_from_slice(&plaintext[..count]);
                     reader.consume(count);
                 }
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
                 Err(_) => {
                     if self.received.is_empty()
-                        && self.receive(socket, room.clamp(HANDSHAKE_PIECE_BYTES, PIECE_BYTES))? == 0
+                        && self.receive(socket, remaining.clamp(HANDSHAKE_CHUNK_BYTES, CHUNK_BYTES))? == 0
                     {
                         break;
                     }
-                    self.open()?;
+                    self.decrypt()?;
                 }
             }
         }
@@ -186,11 +186,11 @@ impl Tls {
         socket.try_read(&mut self.received).inspect_err(|_| self.received = BytesMut::new())
     }
 
-    fn open(&mut self) -> io::Result<()> {
+    fn decrypt(&mut self) -> io::Result<()> {
         let count = self.connection.read_tls(&mut &self.received[..])?;
         self.received.advance(count);
         match self.connection.process_new_packets() {
-            Ok(state) if count > 0 && state.tls_bytes_to_write() <= PIECE_BYTES => Ok(()),
+            Ok(state) if count > 0 && state.tls_bytes_to_write() <= CHUNK_BYTES => Ok(()),
             // The peer has sent `close_notify`, or keeps provoking TLS-level responses.
             Ok(_) => Err(ErrorKind::ConnectionAborted.into()),
             Err(error) => Err(io::Error::new(ErrorKind::InvalidData, format!("TLS: {error}"))),
@@ -199,30 +199,30 @@ impl Tls {
 
     /// Encrypts the front of `queue`, up to and including one file region. The region is read into memory,
     /// because `sendfile` cannot be used with TLS.
-    fn seal(&mut self, queue: &OutQueue) -> io::Result<()> {
+    fn encrypt(&mut self, queue: &OutQueue) -> io::Result<()> {
         let mut slices = Vec::new();
-        let mut room = PIECE_BYTES;
-        let mut of_file = Vec::new();
+        let mut remaining = CHUNK_BYTES;
+        let mut file_bytes = Vec::new();
         for part in queue.parts() {
             match part {
-                _ if room == 0 => break,
+                _ if remaining == 0 => break,
                 OutPart::Bytes(bytes) => {
-                    let count = bytes.len().min(room);
+                    let count = bytes.len().min(remaining);
                     slices.push(IoSlice::new(&bytes[..count]));
-                    room -= count;
+                    remaining -= count;
                 }
                 OutPart::File(region) => {
-                    of_file = vec![0; (region.len_bytes as usize).min(room)];
-                    match region.read_at(&mut of_file, region.position)? {
+                    file_bytes = vec![0; (region.len_bytes as usize).min(remaining)];
+                    match region.read_at(&mut file_bytes, region.position)? {
                         0 => return Err(io::Error::other("the segment file ends before the region to send")),
-                        count => of_file.truncate(count),
+                        count => file_bytes.truncate(count),
                     }
                     break;
                 }
             }
         }
-        slices.push(IoSlice::new(&of_file));
-        self.sealed_bytes = self.connection.writer().write_vectored(&slices)?;
+        slices.push(IoSlice::new(&file_bytes));
+        self.plaintext_bytes = self.connection.writer().write_vectored(&slices)?;
         self.take_records()
     }
 
@@ -230,7 +230,7 @@ impl Tls {
         while self.connection.wants_write() {
             let mut records = Vec::new();
             self.connection.write_tls(&mut records)?;
-            self.sealed.push(OutPart::Bytes(records.into()));
+            self.encrypted.push(OutPart::Bytes(records.into()));
         }
         Ok(())
     }
@@ -251,9 +251,9 @@ mod tests {
 
     /// One end of a pair of pipes that deliver a limited number of bytes at a time. Each pipe holds a few
     /// bytes more, because both ends write at once during a handshake.
-    struct Narrow([Arc<Mutex<VecDeque<u8>>>; 2], usize);
+    struct NarrowPipe([Arc<Mutex<VecDeque<u8>>>; 2], usize);
 
-    impl Transport for Narrow {
+    impl Transport for NarrowPipe {
         fn reset_on_close(&mut self) -> io::Result<()> {
             Ok(())
         }
@@ -265,19 +265,19 @@ mod tests {
             if count == 0 { Err(ErrorKind::WouldBlock.into()) } else { Ok(count) }
         }
 
-        fn try_send(&mut self, queue: &mut OutQueue, _: usize) -> io::Result<Sent> {
+        fn try_send(&mut self, queue: &mut OutQueue, _: usize) -> io::Result<SendOutcome> {
             let mut pipe = self.0[1].lock().unwrap();
-            let Some(OutPart::Bytes(first)) = queue.parts().next() else { return Ok(Sent::default()) };
+            let Some(OutPart::Bytes(first)) = queue.parts().next() else { return Ok(SendOutcome::default()) };
             let bytes = first.len().min(self.1 + 8 - pipe.len());
             pipe.extend(&first[..bytes]);
             queue.advance(bytes);
-            Ok(Sent { bytes, is_full: !queue.is_empty() })
+            Ok(SendOutcome { bytes, is_full: !queue.is_empty() })
         }
 
         async fn ready(&mut self, interest: Interest) -> io::Result<()> {
             for _ in 0..1_000 {
-                let [come, going] = self.0.each_ref().map(|pipe| pipe.lock().unwrap().len());
-                if interest.read && come > 0 || interest.write && going < self.1 + 8 {
+                let [incoming, outgoing] = self.0.each_ref().map(|pipe| pipe.lock().unwrap().len());
+                if interest.read && incoming > 0 || interest.write && outgoing < self.1 + 8 {
                     return Ok(());
                 }
                 tokio::task::yield_now().await;
@@ -290,7 +290,7 @@ mod tests {
     fn records_arrive_intact_however_they_are_split() {
         // rustls validates certificates against the system clock.
         let now = RealHost::new().wall();
-        let (key, authority) = authority::found(now).unwrap();
+        let (key, authority) = authority::create(now).unwrap();
         let issued = authority::issue(&key, "a", vec!["a".to_owned()], now).unwrap();
         let trusted = Store::read(authority.as_bytes(), None, Some("")).unwrap();
         let own = Store::read(issued.as_bytes(), None, Some("")).unwrap();
@@ -301,18 +301,20 @@ mod tests {
             ("TLSv1.3", 1 << 20, 200_000),
         ] {
             let ciphers = Ciphers::new(&[protocol.to_owned()], &[]).unwrap();
-            let server =
-                ServerConnection::new(ciphers.server(&Identity::of(&own, now).unwrap(), None).unwrap());
+            let server = ServerConnection::new(
+                ciphers.server(&Identity::from_store(&own, now).unwrap(), None).unwrap(),
+            );
             let client =
                 ClientConnection::new(ciphers.client(None, &trusted, true).unwrap(), "a".try_into().unwrap());
             let body: Vec<u8> = (0..bytes).map(|at: u32| (at % 251) as u8).collect();
             let up = Arc::default();
             let down = Arc::default();
-            let ends = (Narrow([Arc::clone(&up), Arc::clone(&down)], width), Narrow([down, up], width));
+            let ends =
+                (NarrowPipe([Arc::clone(&up), Arc::clone(&down)], width), NarrowPipe([down, up], width));
             sim::run(0, |host| async move {
                 let talk = async |end, connection: Connection, turns: [bool; 2]| {
                     let mut channel =
-                        Channel::secure(&host, end, connection, false, |_| Ok(())).await.unwrap();
+                        Channel::handshake(&host, end, connection, false, |_| Ok(())).await.unwrap();
                     for sends in turns {
                         if sends {
                             let mut output = OutQueue::default();

@@ -13,56 +13,58 @@ use arc_swap::ArcSwap;
 use axum::http::Uri;
 use klamm_host::{Host, Pool};
 use klamm_log::disk::Disk;
-use klamm_security::jwt::{Expected, KeySet};
+use klamm_security::jwt::{ExpectedClaims, KeySet};
 use klamm_security::sasl::Mechanism;
 use prometheus_client::metrics::counter::Counter;
 
-use super::keys::{Keys, SecurityError};
-use super::listener::options;
+use super::keys::{SecurityConfigs, SecurityError};
+use super::listener::jaas_options;
 use crate::config::{KeyFetcher, decode_text};
 
 const KEYS_BYTES_MAX: usize = 1 << 20;
 const FETCH_MS_MAX: u64 = 10_000;
 /// How often to re-read a key file, and to check whether a token has referred to an unknown key.
-const LOOK_INTERVAL_MS: u64 = 1_000;
+const POLL_INTERVAL_MS: u64 = 1_000;
 /// The minimum interval between refreshes triggered by an unknown key id, which any unauthenticated client
 /// can send.
-const HURRY_INTERVAL_MS: u64 = 5_000;
-const URL: &str = "jwks.endpoint.url";
+const UNKNOWN_KEY_REFRESH_MS: u64 = 5_000;
+const URL_KEY: &str = "jwks.endpoint.url";
 
-pub(super) struct Issuer {
-    pub(super) expected: Arc<Expected>,
+pub(super) struct TokenIssuer {
+    pub(super) expected: Arc<ExpectedClaims>,
     pub(super) keys: ArcSwap<KeySet>,
     /// Set when a token refers to a key that is not in `keys`.
-    pub(super) lacks_key: AtomicBool,
-    source: Source,
+    pub(super) saw_unknown_key: AtomicBool,
+    source: KeySource,
     /// The config key that specifies the source, for error messages.
-    blamed: String,
+    config_key: String,
     refresh_ms: u64,
     /// The initial and the maximum backoff.
     backoff_ms: [u64; 2],
 }
 
-enum Source {
+enum KeySource {
     File(PathBuf),
     /// A URL with its `ssl.*` properties.
     Url(String, BTreeMap<String, String>, Option<KeyFetcher>),
 }
 
-impl Issuer {
+impl TokenIssuer {
     /// Creates the issuer. This reads a key file, but does not contact any server.
     pub(super) fn new(
-        keys: &Keys,
+        configs: &SecurityConfigs,
         fetcher: Option<KeyFetcher>,
         disk: &dyn Disk,
     ) -> Result<Self, SecurityError> {
-        let key = |last: &str| keys.of_mechanism(Mechanism::OAuthBearer, &format!("sasl.oauthbearer.{last}"));
-        let text = |last| keys.get(&key(last)).map(str::to_owned);
-        let number = |last| text(last).and_then(|text| text.parse().ok()).unwrap_or(0_u64);
-        let source = Source::of(keys, &key(URL), fetcher)?;
-        let expected = Expected {
+        let key = |suffix: &str| {
+            configs.mechanism_key(Mechanism::OAuthBearer, &format!("sasl.oauthbearer.{suffix}"))
+        };
+        let text = |suffix| configs.get(&key(suffix)).map(str::to_owned);
+        let number = |suffix| text(suffix).and_then(|text| text.parse().ok()).unwrap_or(0_u64);
+        let source = KeySource::from_configs(configs, &key(URL_KEY), fetcher)?;
+        let expected = ExpectedClaims {
             issuer: text("expected.issuer"),
-            audiences: keys.list(&key("expected.audience")),
+            audiences: configs.list(&key("expected.audience")),
             subject_claim: text("sub.claim.name").unwrap_or_default(),
             scope_claim: text("scope.claim.name").unwrap_or_default(),
             skew_ms: number("clock.skew.seconds") * 1_000,
@@ -70,29 +72,32 @@ impl Issuer {
         for (claim, is_missing) in
             [("issuer", expected.issuer.is_none()), ("audience", expected.audiences.is_empty())]
         {
-            if is_missing && !keys.is(&key(&format!("allow.unverified.{claim}")), "true") {
+            if is_missing && !configs.is(&key(&format!("allow.unverified.{claim}")), "true") {
                 let problem = format!(
                     "is missing, so tokens with any {claim} would be accepted; set it, or set \
                      sasl.oauthbearer.allow.unverified.{claim}=true"
                 );
-                return Err(keys.error(&key(&format!("expected.{claim}")), problem));
+                return Err(configs.error(&key(&format!("expected.{claim}")), problem));
             }
         }
         let (first, refresh_ms) = match &source {
-            Source::File(path) => {
-                (read(disk, path).map_err(|why| keys.error(&key(URL), why))?, LOOK_INTERVAL_MS)
+            KeySource::File(path) => (
+                read_key_file(disk, path).map_err(|reason| configs.error(&key(URL_KEY), reason))?,
+                POLL_INTERVAL_MS,
+            ),
+            KeySource::Url(..) => {
+                (KeySet::default(), number("jwks.endpoint.refresh.ms").max(POLL_INTERVAL_MS))
             }
-            Source::Url(..) => (KeySet::default(), number("jwks.endpoint.refresh.ms").max(LOOK_INTERVAL_MS)),
         };
         Ok(Self {
             expected: Arc::new(expected),
             keys: ArcSwap::from_pointee(first),
-            lacks_key: false.into(),
+            saw_unknown_key: false.into(),
             source,
-            blamed: keys.error(&key(URL), "").key,
+            config_key: configs.error(&key(URL_KEY), "").key,
             refresh_ms,
             backoff_ms: ["jwks.endpoint.retry.backoff.ms", "jwks.endpoint.retry.backoff.max.ms"]
-                .map(|last| number(last).max(10)),
+                .map(|suffix| number(suffix).max(10)),
         })
     }
 
@@ -105,39 +110,39 @@ impl Issuer {
     ) -> Result<(), SecurityError> {
         let deadline = host.mono().plus_ms(self.backoff_ms[1]);
         let mut failure_count = 0;
-        while let Err(why) = self.refresh(host).await {
+        while let Err(reason) = self.refresh(host).await {
             failure_count += 1;
-            let again = host.mono().plus_ms(self.pause_ms(failure_count));
-            if again > deadline {
+            let retry_at = host.mono().plus_ms(self.delay_ms(failure_count));
+            if retry_at > deadline {
                 return Err(SecurityError {
-                    key: self.blamed.clone(),
-                    problem: format!("cannot load the signing keys: {why}"),
+                    key: self.config_key.clone(),
+                    problem: format!("cannot load the signing keys: {reason}"),
                 });
             }
-            host.sleep_until(again).await;
+            host.sleep_until(retry_at).await;
         }
-        host.spawn("issuer", follow(Arc::downgrade(self), host.clone(), failures));
+        host.spawn("issuer", refresh_loop(Arc::downgrade(self), host.clone(), failures));
         Ok(())
     }
 
-    fn pause_ms(&self, failure_count: u32) -> u64 {
+    fn delay_ms(&self, failure_count: u32) -> u64 {
         let [first, longest] = self.backoff_ms;
         match failure_count {
-            0 if self.lacks_key.load(Ordering::Relaxed) => self.refresh_ms.min(HURRY_INTERVAL_MS),
+            0 if self.saw_unknown_key.load(Ordering::Relaxed) => self.refresh_ms.min(UNKNOWN_KEY_REFRESH_MS),
             0 => self.refresh_ms,
             _ => first.saturating_mul(2_u64.saturating_pow(failure_count - 1)).min(longest),
         }
     }
 
     async fn refresh<H: Host>(&self, host: &H) -> Result<(), String> {
-        self.lacks_key.store(false, Ordering::Relaxed);
+        self.saw_unknown_key.store(false, Ordering::Relaxed);
         let keys = match &self.source {
-            Source::File(path) => {
+            KeySource::File(path) => {
                 let disk = host.disk();
                 let path = path.clone();
-                host.offload(Pool::Flush, move || read(&*disk, &path)).await?
+                host.offload(Pool::Flush, move || read_key_file(&*disk, &path)).await?
             }
-            Source::Url(url, ssl, fetcher) => {
+            KeySource::Url(url, ssl, fetcher) => {
                 let KeyFetcher(fetch) = fetcher.ok_or("this program has no HTTP client; use a file: URL")?;
                 let response = tokio::select! { biased;
                     response = fetch(url.clone(), ssl.clone(), KEYS_BYTES_MAX) => response?,
@@ -158,11 +163,17 @@ impl Issuer {
     }
 }
 
-impl Source {
-    fn of(keys: &Keys, key: &str, fetcher: Option<KeyFetcher>) -> Result<Self, SecurityError> {
-        let wrong =
-            |what| keys.error(key, format!("{what}; specify the issuer's keys as https://… or file:/…"));
-        let url = keys.get(key).ok_or_else(|| wrong("is missing, and unsigned tokens are not accepted"))?;
+impl KeySource {
+    fn from_configs(
+        configs: &SecurityConfigs,
+        key: &str,
+        fetcher: Option<KeyFetcher>,
+    ) -> Result<Self, SecurityError> {
+        let invalid = |problem| {
+            configs.error(key, format!("{problem}; specify the issuer's keys as https://… or file:/…"))
+        };
+        let url =
+            configs.get(key).ok_or_else(|| invalid("is missing, and unsigned tokens are not accepted"))?;
         if let Some(path) = url.strip_prefix("file:") {
             return Ok(Self::File(path.strip_prefix("//").unwrap_or(path).replace("%20", " ").into()));
         }
@@ -174,9 +185,9 @@ impl Source {
             Some("http")
                 if host == "localhost"
                     || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-                    || keys.is(allow, "true") => {}
+                    || configs.is(allow, "true") => {}
             Some("http") => {
-                return Err(keys.error(
+                return Err(configs.error(
                     key,
                     format!(
                         "over http, an attacker on the network could substitute keys; use https, or set \
@@ -184,39 +195,39 @@ impl Source {
                     ),
                 ));
             }
-            _ => return Err(wrong("is not a URL")),
+            _ => return Err(invalid("is not a URL")),
         }
         // As in Kafka, the server is verified with the system's trust store, or with one given in the JAAS
         // options.
-        let mut ssl = options(keys, Mechanism::OAuthBearer)?;
+        let mut ssl = jaas_options(configs, Mechanism::OAuthBearer)?;
         ssl.retain(|key, _| key.starts_with("ssl."));
         Ok(Self::Url(url.to_owned(), ssl, fetcher))
     }
 }
 
-fn read(disk: &dyn Disk, path: &std::path::Path) -> Result<KeySet, String> {
+fn read_key_file(disk: &dyn Disk, path: &std::path::Path) -> Result<KeySet, String> {
     let bytes = disk
         .read_file(path, KEYS_BYTES_MAX as u64)
         .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    KeySet::parse(&decode_text(&bytes)).map_err(|why| format!("{}: {why}", path.display()))
+    KeySet::parse(&decode_text(&bytes)).map_err(|reason| format!("{}: {reason}", path.display()))
 }
 
-async fn follow<H: Host>(issuer: Weak<Issuer>, host: H, failures: Counter) {
-    let mut asked = host.mono();
+async fn refresh_loop<H: Host>(issuer: Weak<TokenIssuer>, host: H, failures: Counter) {
+    let mut last_refresh = host.mono();
     let mut failure_count = 0_u32;
     while let Some(issuer) = issuer.upgrade() {
-        let due = asked.plus_ms(issuer.pause_ms(failure_count));
+        let due = last_refresh.plus_ms(issuer.delay_ms(failure_count));
         if host.mono() < due {
-            host.sleep_until(due.min(host.mono().plus_ms(LOOK_INTERVAL_MS))).await;
+            host.sleep_until(due.min(host.mono().plus_ms(POLL_INTERVAL_MS))).await;
             continue;
         }
         let failure = issuer.refresh(&host).await.err();
-        asked = host.mono();
+        last_refresh = host.mono();
         failure_count = failure.as_ref().map_or(0, |_| failure_count.saturating_add(1));
         // A single failure may be only a partially written file or a server restart.
         failures.inc_by((failure_count >= 2).into());
-        if let Some(why) = failure.filter(|_| failure_count == 2) {
-            tracing::error!("{}: {why}; keeping the last valid keys and retrying", issuer.blamed);
+        if let Some(reason) = failure.filter(|_| failure_count == 2) {
+            tracing::error!("{}: {reason}; keeping the last valid keys and retrying", issuer.config_key);
         }
     }
 }

@@ -9,7 +9,7 @@ use klamm_log::disk::Disk;
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_security::sasl::Mechanism;
 
-use crate::config::secrets::without_embedded;
+use crate::config::secrets::redact_embedded;
 
 /// A system's entire CA bundle is about a twentieth of this size.
 const FILE_BYTES_MAX: u64 = 8 << 20;
@@ -26,7 +26,7 @@ pub struct SecurityError {
 
 /// All inputs to a listener's security. If two values are equal, nothing needs to be reloaded.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Keys {
+pub(super) struct SecurityConfigs {
     pub(super) name: String,
     layers: ConfigLayers,
     /// The contents of each file, by path.
@@ -35,7 +35,7 @@ pub(super) struct Keys {
     pub(super) java_properties: BTreeMap<String, String>,
 }
 
-impl Keys {
+impl SecurityConfigs {
     /// Collects the settings and reads the files. This may block.
     pub(super) fn read(
         name: &str,
@@ -73,14 +73,14 @@ impl Keys {
     }
 
     /// Returns the value that is set specifically for this listener.
-    pub(super) fn own(&self, key: &str) -> Option<&str> {
+    pub(super) fn listener_override(&self, key: &str) -> Option<&str> {
         self.layers.text(&self.prefixed(key)).map(str::trim)
     }
 
     /// Returns the effective value, or `None` if it is empty.
     pub(super) fn get(&self, key: &str) -> Option<&str> {
         let default = || broker_definitions().get(key)?.default;
-        self.own(key)
+        self.listener_override(key)
             .or_else(|| self.layers.text(key))
             .or_else(default)
             .map(str::trim)
@@ -89,9 +89,9 @@ impl Keys {
 
     /// Returns the effective key for a mechanism: prefixed with the mechanism's name if the listener sets
     /// that key, and otherwise `key` itself.
-    pub(super) fn of_mechanism(&self, mechanism: Mechanism, key: &str) -> String {
+    pub(super) fn mechanism_key(&self, mechanism: Mechanism, key: &str) -> String {
         let own = format!("{}.{key}", mechanism.name().to_lowercase());
-        if self.own(&own).is_some() { own } else { key.to_owned() }
+        if self.listener_override(&own).is_some() { own } else { key.to_owned() }
     }
 
     pub(super) fn is(&self, key: &str, value: &str) -> bool {
@@ -109,8 +109,8 @@ impl Keys {
 
     /// Creates an error that names the form of `key` that is in effect.
     pub(super) fn error(&self, key: &str, problem: impl std::fmt::Display) -> SecurityError {
-        let problem = without_embedded(&problem.to_string(), self.get(key).unwrap_or_default());
-        match self.own(key) {
+        let problem = redact_embedded(&problem.to_string(), self.get(key).unwrap_or_default());
+        match self.listener_override(key) {
             Some(_) => SecurityError { key: self.prefixed(key), problem },
             None => {
                 SecurityError { key: key.to_owned(), problem: format!("{problem} (listener {})", self.name) }

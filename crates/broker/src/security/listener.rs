@@ -11,28 +11,29 @@ use klamm_cluster::config::broker_definition;
 use klamm_cluster::image::{Incarnation, ScramCredential};
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::WallMs;
-use klamm_security::acl::Asker;
-use klamm_security::jaas::{self, Module, OAUTHBEARER_MODULE, PLAIN_MODULE, SCRAM_MODULE};
+use klamm_security::acl::ClientIdentity;
+use klamm_security::jaas::{self, LoginModule, OAUTHBEARER_MODULE, PLAIN_MODULE, SCRAM_MODULE};
 use klamm_security::mapping::MappingRules;
 use klamm_security::rustls::{ClientConfig, ServerConfig};
-use klamm_security::sasl::{Login, Mechanism};
+use klamm_security::sasl::{Mechanism, SaslCredentials};
 use klamm_security::stores::Store;
-use klamm_security::tls::{Ciphers, Identity, OwnCertificateError, Roles};
+use klamm_security::tls::{CertificateRoles, Ciphers, Identity, OwnCertificateError};
 
-use super::keys::{Keys, SecurityError};
+use super::keys::{SecurityConfigs, SecurityError};
 use crate::config::{SecurityProtocol, decode_text, placeholders};
 
 const CLIENT_AUTH: &str = "ssl.client.auth";
 const JAAS: &str = "sasl.jaas.config";
 const KEY_STORE: &str = "ssl.keystore.location";
 const TRUST_STORE: &str = "ssl.truststore.location";
-const SERVED: &str = "the supported mechanisms are PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER";
+const SUPPORTED_MECHANISMS: &str =
+    "the supported mechanisms are PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER";
 /// Kafka's own classes whose behaviour is built into Klamm.
 const OAUTH_PACKAGE: &str = "org.apache.kafka.common.security.oauthbearer.";
 const OAUTH_CLASSES: [&str; 3] =
     ["OAuthBearerValidatorCallbackHandler", "OAuthBearerLoginCallbackHandler", "BrokerJwtValidator"];
 /// The settings that name a class that would change how authentication works.
-const CLASSES_OF_SASL: [&str; 4] = [
+const SASL_CLASS_KEYS: [&str; 4] = [
     "sasl.client.callback.handler.class",
     "sasl.login.callback.handler.class",
     "sasl.login.class",
@@ -40,7 +41,7 @@ const CLASSES_OF_SASL: [&str; 4] = [
 ];
 
 /// How this node uses a listener.
-pub(super) struct Uses {
+pub(super) struct ListenerUsage {
     pub(super) protocol: SecurityProtocol,
     /// `Some` if this node opens the listener. The value is true if it is reachable only from this machine.
     pub(super) opens: Option<bool>,
@@ -48,7 +49,7 @@ pub(super) struct Uses {
     /// selects the SASL mechanism.
     pub(super) connects: Option<&'static str>,
     /// The host name that other nodes expect in this node's certificate.
-    pub(super) host_for_nodes: Option<String>,
+    pub(super) advertised_host: Option<String>,
 }
 
 /// The TLS and SASL state of one listener. A reload replaces it atomically.
@@ -58,9 +59,9 @@ pub(crate) struct ListenerSecurity {
     pub(super) server: Option<Arc<ServerConfig>>,
     pub(crate) client: Option<Arc<ClientConfig>>,
     /// Like `client`, but without this node's certificate, for connections made on behalf of a user.
-    pub(crate) visitor: Option<Arc<ClientConfig>>,
+    pub(crate) user_client: Option<Arc<ClientConfig>>,
     /// Whether clients must present a certificate.
-    pub(crate) wants_certificate: bool,
+    pub(crate) requires_certificate: bool,
     /// The rules that map a certificate to a principal, if certificates identify clients.
     pub(super) rules: Option<MappingRules>,
     /// The enabled SASL mechanisms. Empty if the listener does not use SASL.
@@ -71,7 +72,7 @@ pub(crate) struct ListenerSecurity {
     /// `connections.max.reauth.ms`, by mechanism name, for the mechanisms that set it.
     pub(super) session_ms_max: BTreeMap<&'static str, u64>,
     /// The credentials with which this node authenticates to other nodes.
-    pub(crate) login: Option<Login>,
+    pub(crate) credentials: Option<SaslCredentials>,
     /// The server-side SCRAM credential that corresponds to `credentials`.
     pub(super) own_credential: Option<ScramCredential>,
     pub(super) frame_bytes_max: usize,
@@ -81,16 +82,21 @@ pub(crate) struct ListenerSecurity {
 
 impl ListenerSecurity {
     /// Builds the state. This may block, because opening a key store takes milliseconds.
-    pub(super) fn new(keys: &Keys, uses: &Uses, now: WallMs, random: u128) -> Result<Self, SecurityError> {
+    pub(super) fn new(
+        configs: &SecurityConfigs,
+        usage: &ListenerUsage,
+        now: WallMs,
+        random: u128,
+    ) -> Result<Self, SecurityError> {
         let mut this = Self::default();
-        if uses.protocol != SecurityProtocol::Plaintext || keys.get("authorizer.class.name").is_some() {
-            refuse_unless_default(keys, "principal.builder.class")?;
+        if usage.protocol != SecurityProtocol::Plaintext || configs.get("authorizer.class.name").is_some() {
+            reject_custom_class(configs, "principal.builder.class")?;
         }
-        if uses.protocol.has_tls() {
-            this.add_tls(keys, uses, now)?;
+        if usage.protocol.has_tls() {
+            this.add_tls(configs, usage, now)?;
         }
-        if uses.protocol.has_sasl() {
-            this.add_sasl(keys, uses, random)?;
+        if usage.protocol.has_sasl() {
+            this.add_sasl(configs, usage, random)?;
         }
         Ok(this)
     }
@@ -98,23 +104,27 @@ impl ListenerSecurity {
     /// Returns the principal as which other nodes authenticate this node.
     pub(super) fn own_principal(&self) -> String {
         let by_certificate = || self.rules.as_ref()?.name_of(&self.identity.as_ref()?.certificate.subject);
-        let name = self.login.as_ref().map(|login| login.user.clone()).or_else(by_certificate);
-        name.map_or_else(|| Asker::ANONYMOUS.to_owned(), |name| format!("User:{name}"))
+        let name = self.credentials.as_ref().map(|login| login.user.clone()).or_else(by_certificate);
+        name.map_or_else(|| ClientIdentity::ANONYMOUS.to_owned(), |name| format!("User:{name}"))
     }
 
     /// Checks that `next` may replace `self`. Clients and ACLs identify a certificate by its names, so a
     /// renewal must keep them.
-    pub(super) fn check_successor(&self, next: &Self, keys: &Keys) -> Result<(), SecurityError> {
+    pub(super) fn check_replacement(
+        &self,
+        next: &Self,
+        configs: &SecurityConfigs,
+    ) -> Result<(), SecurityError> {
         let Some((old, new)) = self.identity.as_ref().zip(next.identity.as_ref()) else { return Ok(()) };
         let old = &old.certificate;
         let new = &new.certificate;
-        let problem = if old.subject != new.subject && !keys.is("ssl.allow.dn.changes", "true") {
+        let problem = if old.subject != new.subject && !configs.is("ssl.allow.dn.changes", "true") {
             format!(
                 "the subject changed from {} to {}; restart the node, and set ssl.allow.dn.changes to \
                  allow such changes in future",
                 old.subject, new.subject
             )
-        } else if !old.names.is_subset(&new.names) && !keys.is("ssl.allow.san.changes", "true") {
+        } else if !old.names.is_subset(&new.names) && !configs.is("ssl.allow.san.changes", "true") {
             format!(
                 "the subject alternative names changed from {:?} to {:?}; restart the node, and set \
                  ssl.allow.san.changes to allow such changes in future",
@@ -123,178 +133,201 @@ impl ListenerSecurity {
         } else {
             return Ok(());
         };
-        Err(keys.error(KEY_STORE, problem))
+        Err(configs.error(KEY_STORE, problem))
     }
 
-    fn add_tls(&mut self, keys: &Keys, uses: &Uses, now: WallMs) -> Result<(), SecurityError> {
-        refuse_unless_default(keys, "ssl.engine.factory.class")?;
-        let ciphers = Ciphers::new(&keys.list("ssl.enabled.protocols"), &keys.list("ssl.cipher.suites"));
-        let ciphers = ciphers.map_err(|(key, problem)| keys.error(key, problem))?;
-        let key_password = keys.get("ssl.key.password").or(keys.get("ssl.keystore.password")).or(Some(""));
-        self.identity = store(keys, "keystore", &["key", "certificate.chain"], key_password, |store| {
-            Identity::of(&store, now)
-        })?;
-        let trusted = store(keys, "truststore", &["certificates"], None, Ok)?;
+    fn add_tls(
+        &mut self,
+        configs: &SecurityConfigs,
+        usage: &ListenerUsage,
+        now: WallMs,
+    ) -> Result<(), SecurityError> {
+        reject_custom_class(configs, "ssl.engine.factory.class")?;
+        let ciphers =
+            Ciphers::new(&configs.list("ssl.enabled.protocols"), &configs.list("ssl.cipher.suites"));
+        let ciphers = ciphers.map_err(|(key, problem)| configs.error(key, problem))?;
+        let key_password =
+            configs.get("ssl.key.password").or(configs.get("ssl.keystore.password")).or(Some(""));
+        self.identity =
+            load_store(configs, "keystore", &["key", "certificate.chain"], key_password, |store| {
+                Identity::from_store(&store, now)
+            })?;
+        let trusted = load_store(configs, "truststore", &["certificates"], None, Ok)?;
         // A trust store is required. Without one, Java would trust every public CA.
-        let trust = |what: &str| {
+        let trust = |peers: &str| {
             trusted.as_ref().ok_or_else(|| {
-                keys.error(
+                configs.error(
                     TRUST_STORE,
-                    format!("is missing; specify the CA that signs the certificates of {what}"),
+                    format!("is missing; specify the CA that signs the certificates of {peers}"),
                 )
             })
         };
-        let unusable = |error| keys.error(TRUST_STORE, error);
-        let checks_name = keys.get("ssl.endpoint.identification.algorithm").is_some();
+        let unusable = |error| configs.error(TRUST_STORE, error);
+        let verifies_host_name = configs.get("ssl.endpoint.identification.algorithm").is_some();
         // As in Kafka, a SASL_SSL listener ignores ssl.client.auth unless it has the listener's prefix.
-        let wish = if uses.protocol.has_sasl() { keys.own(CLIENT_AUTH) } else { keys.get(CLIENT_AUTH) };
-        let wish = wish.filter(|wish| !wish.eq_ignore_ascii_case("none"));
-        if uses.opens.is_some() {
+        let client_auth = if usage.protocol.has_sasl() {
+            configs.listener_override(CLIENT_AUTH)
+        } else {
+            configs.get(CLIENT_AUTH)
+        };
+        let client_auth = client_auth.filter(|client_auth| !client_auth.eq_ignore_ascii_case("none"));
+        if usage.opens.is_some() {
             let identity = self
                 .identity
                 .as_ref()
-                .ok_or_else(|| keys.error(KEY_STORE, "is missing; TLS needs a key and its certificate"))?;
-            let clients = match wish {
-                Some(wish) => Some((trust("clients")?, !wish.eq_ignore_ascii_case("requested"))),
+                .ok_or_else(|| configs.error(KEY_STORE, "is missing; TLS needs a key and its certificate"))?;
+            let clients = match client_auth {
+                Some(client_auth) => {
+                    Some((trust("clients")?, !client_auth.eq_ignore_ascii_case("requested")))
+                }
                 None => None,
             };
-            self.wants_certificate = clients.is_some_and(|(_, is_required)| is_required);
-            self.visitor =
-                trusted.as_ref().and_then(|trusted| ciphers.client(None, trusted, checks_name).ok());
+            self.requires_certificate = clients.is_some_and(|(_, is_required)| is_required);
+            self.user_client =
+                trusted.as_ref().and_then(|trusted| ciphers.client(None, trusted, verifies_host_name).ok());
             self.server = Some(ciphers.server(identity, clients).map_err(unusable)?);
-            if clients.is_some() && !uses.protocol.has_sasl() {
+            if clients.is_some() && !usage.protocol.has_sasl() {
                 let key = "ssl.principal.mapping.rules";
                 self.rules = Some(
-                    MappingRules::parse(keys.get(key).unwrap_or("DEFAULT"))
-                        .map_err(|why| keys.error(key, why))?,
+                    MappingRules::parse(configs.get(key).unwrap_or("DEFAULT"))
+                        .map_err(|reason| configs.error(key, reason))?,
                 );
             }
         }
-        if uses.connects.is_some() {
+        if usage.connects.is_some() {
             self.client = Some(
                 ciphers
-                    .client(self.identity.as_ref(), trust("the other nodes")?, checks_name)
+                    .client(self.identity.as_ref(), trust("the other nodes")?, verifies_host_name)
                     .map_err(unusable)?,
             );
-            let roles = Roles {
-                is_server: uses.opens.is_some(),
-                server_name: uses.host_for_nodes.as_deref().filter(|_| checks_name),
-                is_client: wish.is_some(),
+            let roles = CertificateRoles {
+                is_server: usage.opens.is_some(),
+                server_name: usage.advertised_host.as_deref().filter(|_| verifies_host_name),
+                is_client: client_auth.is_some(),
             };
             let trusted = trust("the other nodes")?;
             match self.identity.as_ref().map_or(Ok(()), |own| ciphers.verify_own(own, trusted, roles, now)) {
                 Ok(()) => {}
-                Err(doubt @ OwnCertificateError::SelfSigned) => {
-                    self.warning = Some(keys.error(KEY_STORE, doubt).to_string());
+                Err(warning @ OwnCertificateError::SelfSigned) => {
+                    self.warning = Some(configs.error(KEY_STORE, warning).to_string());
                 }
-                Err(why) => {
-                    return Err(
-                        keys.error(KEY_STORE, format!("other nodes will reject this certificate: {why}"))
-                    );
+                Err(reason) => {
+                    return Err(configs
+                        .error(KEY_STORE, format!("other nodes will reject this certificate: {reason}")));
                 }
             }
         }
         Ok(())
     }
 
-    fn add_sasl(&mut self, keys: &Keys, uses: &Uses, random: u128) -> Result<(), SecurityError> {
-        let named = |key, name: &str| {
-            Mechanism::named(name).ok_or_else(|| keys.error(key, format!("contains {name:?}; {SERVED}")))
+    fn add_sasl(
+        &mut self,
+        configs: &SecurityConfigs,
+        usage: &ListenerUsage,
+        random: u128,
+    ) -> Result<(), SecurityError> {
+        let parse_mechanism = |key, name: &str| {
+            Mechanism::from_name(name)
+                .ok_or_else(|| configs.error(key, format!("contains {name:?}; {SUPPORTED_MECHANISMS}")))
         };
-        if let Some(is_loopback) = uses.opens {
+        if let Some(is_loopback) = usage.opens {
             let key = "sasl.enabled.mechanisms";
-            for name in keys.get(key).unwrap_or_default().split(',') {
-                let mechanism = named(key, name.trim())?;
-                let options = options(keys, mechanism)?;
+            for name in configs.get(key).unwrap_or_default().split(',') {
+                let mechanism = parse_mechanism(key, name.trim())?;
+                let options = jaas_options(configs, mechanism)?;
                 if mechanism == Mechanism::Plain {
-                    self.plain_users = plain_users(keys, options, is_loopback || uses.protocol.has_tls())?;
+                    self.plain_users =
+                        plain_users(configs, options, is_loopback || usage.protocol.has_tls())?;
                     let incarnations =
                         self.plain_users.keys().map(|user| (user.clone(), Incarnation::default()));
                     self.plain_incarnations = incarnations.collect_ordered();
                 }
                 self.mechanisms.push(mechanism);
-                let session_ms = keys
-                    .get(&keys.of_mechanism(mechanism, "connections.max.reauth.ms"))
+                let session_ms = configs
+                    .get(&configs.mechanism_key(mechanism, "connections.max.reauth.ms"))
                     .and_then(|text| text.parse().ok());
                 self.session_ms_max
                     .extend(session_ms.filter(|ms| *ms > 0).map(|ms: u64| (mechanism.name(), ms)));
             }
             self.frame_bytes_max =
-                keys.get("sasl.server.max.receive.size").and_then(|text| text.parse().ok()).unwrap_or(0);
+                configs.get("sasl.server.max.receive.size").and_then(|text| text.parse().ok()).unwrap_or(0);
         }
-        if let Some(key) = uses.connects {
-            let mechanism = named(key, keys.get(key).unwrap_or_default())?;
+        if let Some(key) = usage.connects {
+            let mechanism = parse_mechanism(key, configs.get(key).unwrap_or_default())?;
             if mechanism == Mechanism::OAuthBearer {
-                return Err(keys.error(
+                return Err(configs.error(
                     key,
                     "nodes cannot fetch OAuth tokens; use SCRAM or PLAIN between nodes, which can be \
                      enabled alongside OAUTHBEARER for clients",
                 ));
             }
-            let mut options = options(keys, mechanism)?;
+            let mut options = jaas_options(configs, mechanism)?;
             let (user, password) =
                 options.remove("username").zip(options.remove("password")).ok_or_else(|| {
                     jaas_error(
-                        keys,
+                        configs,
                         mechanism,
                         "must contain the username and password with which this node authenticates to \
                          other nodes",
                     )
                 })?;
             if let Mechanism::Scram(hash) = mechanism {
-                self.own_credential = Some(hash.credential_of(&password, random));
+                self.own_credential = Some(hash.credential_from_password(&password, random));
             }
-            self.login = Some(Login { mechanism, user, password });
+            self.credentials = Some(SaslCredentials { mechanism, user, password });
         }
         Ok(())
     }
 }
 
 /// Loads the store `ssl.KIND.*`, from a file or from the `inline` keys, and passes it to `convert`.
-fn store<T>(
-    keys: &Keys,
+fn load_store<T>(
+    configs: &SecurityConfigs,
     kind: &str,
     inline: &[&str],
     key_password: Option<&str>,
-    take: impl FnOnce(Store) -> Result<T, String>,
+    convert: impl FnOnce(Store) -> Result<T, String>,
 ) -> Result<Option<T>, SecurityError> {
-    let key = |last: &str| format!("ssl.{kind}.{last}");
-    let texts: Vec<&str> = inline.iter().filter_map(|last| keys.get(&key(last))).collect();
+    let key = |suffix: &str| format!("ssl.{kind}.{suffix}");
+    let texts: Vec<&str> = inline.iter().filter_map(|suffix| configs.get(&key(suffix))).collect();
     let joined = texts.join("\n");
-    let (blamed, place, bytes) = match (keys.get(&key("location")), texts.len()) {
+    let (error_key, error_prefix, bytes) = match (configs.get(&key("location")), texts.len()) {
         (None, 0) => return Ok(None),
-        (Some(path), 0) => (key("location"), format!("{path}: "), keys.file(&key("location"), path)?),
+        (Some(path), 0) => (key("location"), format!("{path}: "), configs.file(&key("location"), path)?),
         (None, count) if count == inline.len() => (key(inline[0]), String::new(), joined.as_bytes()),
         (None, _) => {
-            return Err(keys.error(
+            return Err(configs.error(
                 &key(inline[0]),
                 "must be set together with ssl.keystore.certificate.chain; set both",
             ));
         }
         (Some(_), _) => {
-            return Err(keys.error(
+            return Err(configs.error(
                 &key("location"),
                 format!("cannot be set together with {}; remove one of them", key(inline[0])),
             ));
         }
     };
     let store =
-        Store::read(bytes, keys.get(&key("password")), key_password).map_err(|error| error.to_string());
-    store.and_then(take).map(Some).map_err(|why| keys.error(&blamed, format!("{place}{why}")))
+        Store::read(bytes, configs.get(&key("password")), key_password).map_err(|error| error.to_string());
+    store
+        .and_then(convert)
+        .map(Some)
+        .map_err(|reason| configs.error(&error_key, format!("{error_prefix}{reason}")))
 }
 
 fn plain_users(
-    keys: &Keys,
+    configs: &SecurityConfigs,
     options: BTreeMap<String, String>,
     is_private: bool,
 ) -> Result<BTreeMap<String, String>, SecurityError> {
     let allow = "klamm.sasl.plain.allow.cleartext";
-    if !is_private && !keys.is(allow, "true") {
+    if !is_private && !configs.is(allow, "true") {
         let problem = format!(
             "PLAIN would send passwords over the network in clear text; use SASL_SSL or SCRAM, or set \
              {allow}=true"
         );
-        return Err(keys.error("sasl.enabled.mechanisms", problem));
+        return Err(configs.error("sasl.enabled.mechanisms", problem));
     }
     let users = options
         .into_iter()
@@ -302,7 +335,7 @@ fn plain_users(
     let users: BTreeMap<_, _> = users.collect_ordered();
     if users.is_empty() {
         return Err(jaas_error(
-            keys,
+            configs,
             Mechanism::Plain,
             format!("defines no user; use {PLAIN_MODULE} required user_NAME=\"PASSWORD\";"),
         ));
@@ -312,37 +345,41 @@ fn plain_users(
 
 /// Returns the JAAS options for a mechanism, from the listener's `sasl.jaas.config` or else from the JAAS
 /// file.
-pub(super) fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<String, String>, SecurityError> {
+pub(super) fn jaas_options(
+    configs: &SecurityConfigs,
+    mechanism: Mechanism,
+) -> Result<BTreeMap<String, String>, SecurityError> {
     let prefix = format!("{}.", mechanism.name().to_lowercase());
     let validator = (mechanism == Mechanism::OAuthBearer).then_some("sasl.oauthbearer.jwt.validator.class");
-    CLASSES_OF_SASL
+    SASL_CLASS_KEYS
         .into_iter()
         .chain(validator)
-        .try_for_each(|key| refuse_unless_default(keys, &keys.of_mechanism(mechanism, key)))?;
-    let modules: Vec<Module> = match (keys.own(&format!("{prefix}{JAAS}")), &keys.jaas_file) {
-        (Some(text), _) if placeholders(text).next().is_some() => {
-            return Err(jaas_error(
-                keys,
-                mechanism,
-                "contains a placeholder, but placeholders are resolved only at startup; specify the \
+        .try_for_each(|key| reject_custom_class(configs, &configs.mechanism_key(mechanism, key)))?;
+    let modules: Vec<LoginModule> =
+        match (configs.listener_override(&format!("{prefix}{JAAS}")), &configs.jaas_file) {
+            (Some(text), _) if placeholders(text).next().is_some() => {
+                return Err(jaas_error(
+                    configs,
+                    mechanism,
+                    "contains a placeholder, but placeholders are resolved only at startup; specify the \
                  value itself, or set it in server.properties and restart the node",
-            ));
-        }
-        (Some(text), _) => jaas::parse(text).map_err(|error| jaas_error(keys, mechanism, error))?,
-        (None, Some(path)) => {
-            let sections = jaas::parse_file(&decode_text(keys.file("KAFKA_OPTS", path)?));
-            let mut sections =
-                sections.map_err(|error| keys.error("KAFKA_OPTS", format!("{path} {error}")))?;
-            let own = sections.remove(&format!("{}.KafkaServer", keys.name.to_lowercase()));
-            let mut modules = own.or_else(|| sections.remove("KafkaServer")).unwrap_or_default();
-            for (option, value) in modules.iter_mut().flat_map(|module| &mut module.options) {
-                *value = jaas::expand(value, &keys.java_properties)
-                    .map_err(|error| keys.error("KAFKA_OPTS", format!("{path}: {option} {error}")))?;
+                ));
             }
-            modules
-        }
-        (None, None) => Vec::new(),
-    };
+            (Some(text), _) => jaas::parse(text).map_err(|error| jaas_error(configs, mechanism, error))?,
+            (None, Some(path)) => {
+                let sections = jaas::parse_file(&decode_text(configs.file("KAFKA_OPTS", path)?));
+                let mut sections =
+                    sections.map_err(|error| configs.error("KAFKA_OPTS", format!("{path} {error}")))?;
+                let own = sections.remove(&format!("{}.KafkaServer", configs.name.to_lowercase()));
+                let mut modules = own.or_else(|| sections.remove("KafkaServer")).unwrap_or_default();
+                for (option, value) in modules.iter_mut().flat_map(|module| &mut module.options) {
+                    *value = jaas::expand(value, &configs.java_properties)
+                        .map_err(|error| configs.error("KAFKA_OPTS", format!("{path}: {option} {error}")))?;
+                }
+                modules
+            }
+            (None, None) => Vec::new(),
+        };
     let class = match mechanism {
         Mechanism::Plain => PLAIN_MODULE,
         Mechanism::Scram(_) => SCRAM_MODULE,
@@ -353,7 +390,7 @@ pub(super) fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<Stri
         .find(|module| ![PLAIN_MODULE, SCRAM_MODULE, OAUTHBEARER_MODULE].contains(&module.class.as_str()))
     {
         return Err(jaas_error(
-            keys,
+            configs,
             mechanism,
             format!("Klamm does not support the class {}; use {class}", other.class),
         ));
@@ -366,25 +403,25 @@ pub(super) fn options(keys: &Keys, mechanism: Mechanism) -> Result<BTreeMap<Stri
         .unwrap_or_default())
 }
 
-fn jaas_error(keys: &Keys, mechanism: Mechanism, problem: impl ToString) -> SecurityError {
+fn jaas_error(configs: &SecurityConfigs, mechanism: Mechanism, problem: impl ToString) -> SecurityError {
     SecurityError {
-        key: keys.prefixed(&format!("{}.{JAAS}", mechanism.name().to_lowercase())),
+        key: configs.prefixed(&format!("{}.{JAAS}", mechanism.name().to_lowercase())),
         problem: problem.to_string(),
     }
 }
 
 /// Rejects a class setting unless it names the default or a built-in class. `key` may have a mechanism
 /// prefix.
-fn refuse_unless_default(keys: &Keys, key: &str) -> Result<(), SecurityError> {
-    let default = broker_definition(&keys.prefixed(key)).and_then(|it| it.default);
+fn reject_custom_class(configs: &SecurityConfigs, key: &str) -> Result<(), SecurityError> {
+    let default = broker_definition(&configs.prefixed(key)).and_then(|it| it.default);
     let is_built_in = |class: &str| {
         class
             .strip_prefix(OAUTH_PACKAGE)
             .is_some_and(|name| OAUTH_CLASSES.contains(&name.trim_start_matches("secured.")))
     };
-    match keys.get(key).filter(|class| Some(*class) != default && !is_built_in(class)) {
+    match configs.get(key).filter(|class| Some(*class) != default && !is_built_in(class)) {
         None => Ok(()),
-        Some(class) => Err(keys.error(
+        Some(class) => Err(configs.error(
             key,
             format!(
                 "Klamm does not support the class {class}; remove the setting if the default is sufficient"

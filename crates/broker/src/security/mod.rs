@@ -3,20 +3,20 @@
 //! Client, inter-broker and controller listeners all use this module. The algorithms are in `klamm-security`.
 
 mod access;
+mod authentication;
 pub(crate) mod authorization;
 mod channel;
 mod issuer;
 mod keys;
-mod lease;
 mod listener;
-mod login;
 mod node;
 mod reloading;
+mod sasl_session;
 
-pub(crate) use access::{Access, Authorizing};
+pub(crate) use access::{Access, AuthorizerCache};
+pub(crate) use authentication::{Authenticator, ClientSession};
 pub(crate) use channel::Channel;
 pub use keys::SecurityError;
-pub(crate) use lease::Lease;
-pub(crate) use login::{Entrance, Session};
 pub use node::check_security;
-pub(crate) use node::{Caller, Security};
+pub(crate) use node::{NodeSecurity, OutboundIdentity};
+pub(crate) use sasl_session::SaslSession;

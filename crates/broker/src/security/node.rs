@@ -15,18 +15,18 @@ use klamm_security::sasl::Mechanism;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
 
-use super::access::{allows_without_acl, authorizer_of};
-use super::issuer::Issuer;
-use super::keys::{Keys, SecurityError};
-use super::listener::{ListenerSecurity, Uses};
+use super::access::{allows_without_acl, configured_authorizer};
+use super::issuer::TokenIssuer;
+use super::keys::{SecurityConfigs, SecurityError};
+use super::listener::{ListenerSecurity, ListenerUsage};
 use crate::config::{BrokerConfig, Listener, SecurityProtocol};
 use crate::observability::exposition::Exposition;
 use crate::request::limits::memory::MemoryBudget;
 
 /// The total memory that unauthenticated connections may use.
-const STRANGERS_BYTES_MAX: usize = 32 << 20;
+const UNAUTHENTICATED_BYTES_MAX: usize = 32 << 20;
 /// Each listener logs at most one warning about rejected connections in this interval.
-const COMPLAINT_MS_MIN: u64 = 10_000;
+const WARNING_INTERVAL_MS: u64 = 10_000;
 
 /// Opens the key stores of `config` and validates its listeners as startup does, and returns the warnings.
 /// This may block.
@@ -34,18 +34,18 @@ const COMPLAINT_MS_MIN: u64 = 10_000;
 /// # Errors
 /// Returns the [`SecurityError`] that would stop the node from starting.
 pub fn check_security<H: Host>(host: &H, config: &BrokerConfig) -> Result<Vec<String>, SecurityError> {
-    Security::read(host, config).map(|(_, warnings)| warnings)
+    NodeSecurity::read(host, config).map(|(_, warnings)| warnings)
 }
 
 /// The security state of a node's listeners.
-pub(crate) struct Security {
-    pub(super) listeners: BTreeMap<String, Arc<Secured>>,
+pub(crate) struct NodeSecurity {
+    pub(super) listeners: BTreeMap<String, Arc<SecuredListener>>,
     jaas_file: Option<PathBuf>,
     java_properties: BTreeMap<String, String>,
-    pub(super) strangers_memory: Arc<MemoryBudget>,
+    pub(super) unauthenticated_memory: Arc<MemoryBudget>,
     /// `connection.failed.authentication.delay.ms`.
     pub(super) failure_delay_ms: u64,
-    pub(super) reload_asked: Notify,
+    pub(super) reload_requested: Notify,
     pub(crate) failed_logins: Counter,
     pub(crate) failed_reloads: Counter,
     /// `None` if delegation tokens are disabled.
@@ -55,27 +55,27 @@ pub(crate) struct Security {
 }
 
 /// The security state of one listener.
-pub(super) struct Secured {
+pub(super) struct SecuredListener {
     pub(super) name: String,
-    pub(super) uses: Uses,
+    pub(super) usage: ListenerUsage,
     /// Present if OAUTHBEARER is enabled.
-    pub(super) issuer: Option<Arc<Issuer>>,
+    pub(super) issuer: Option<Arc<TokenIssuer>>,
     /// The number of authentications, by mechanism and outcome.
     logins: Mutex<BTreeMap<[&'static str; 2], u64>>,
-    pub(super) in_force: ArcSwap<ListenerSecurity>,
+    pub(super) current: ArcSwap<ListenerSecurity>,
     /// The settings of the last reload attempt, and how often they have failed.
-    pub(super) tried: Mutex<(Keys, u32)>,
+    pub(super) last_attempt: Mutex<(SecurityConfigs, u32)>,
     quiet_until_ms: AtomicU64,
 }
 
-impl Secured {
+impl SecuredListener {
     /// Counts an authentication, and writes its principal or the reason for its failure to the audit log.
-    pub(super) fn note_login(
+    pub(super) fn record_authentication(
         &self,
         mechanism: &'static str,
         host: IpAddr,
         outcome: &'static str,
-        who: Result<&str, &str>,
+        result: Result<&str, &str>,
     ) {
         *self
             .logins
@@ -85,41 +85,41 @@ impl Secured {
             .or_default() += 1;
         let listener = &self.name;
         let host = host.to_canonical().to_string();
-        tracing::info!(target: "klamm::audit", principal = who.ok(), host, listener, mechanism, outcome, why = who.err(), "login");
+        tracing::info!(target: "klamm::audit", principal = result.ok(), host, listener, mechanism, outcome, why = result.err(), "login");
     }
 }
 
 /// The client id and security settings with which this node connects to a listener on other nodes.
 #[derive(Clone)]
-pub(crate) struct Caller {
+pub(crate) struct OutboundIdentity {
     pub(crate) client_id: String,
-    listener: Option<Arc<Secured>>,
+    listener: Option<Arc<SecuredListener>>,
 }
 
-impl Caller {
+impl OutboundIdentity {
     /// Creates an identity that uses neither TLS nor SASL.
     pub(crate) fn plain(client_id: String) -> Self {
         Self { client_id, listener: None }
     }
 
     /// Returns the same identity with a different client id.
-    pub(crate) fn named(&self, client_id: String) -> Self {
+    pub(crate) fn with_client_id(&self, client_id: String) -> Self {
         Self { client_id, listener: self.listener.clone() }
     }
 
     pub(crate) fn security(&self) -> Arc<ListenerSecurity> {
-        self.listener.as_ref().map(|listener| listener.in_force.load_full()).unwrap_or_default()
+        self.listener.as_ref().map(|listener| listener.current.load_full()).unwrap_or_default()
     }
 }
 
-impl Security {
+impl NodeSecurity {
     pub(crate) async fn open<H: Host>(host: &H, config: &BrokerConfig) -> Result<Arc<Self>, SecurityError> {
         let (security, warnings) = if config.protocols.values().all(|it| *it == SecurityProtocol::Plaintext) {
             Self::read(host, config)?
         } else {
-            let own = host.clone();
+            let job_host = host.clone();
             let config = config.clone();
-            host.offload(Pool::Flush, move || Self::read(&own, &config)).await?
+            host.offload(Pool::Flush, move || Self::read(&job_host, &config)).await?
         };
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         for listener in security.listeners.values() {
@@ -150,15 +150,15 @@ impl Security {
         }
         out.family("certificate_remaining_seconds", "gauge", "Time until a listener's certificate expires");
         for (name, listener) in &self.listeners {
-            if let Some(identity) = &listener.in_force.load().identity {
-                out.sample("", &[("listener", name)], (identity.certificate.end().0 - now.0) / 1_000);
+            if let Some(identity) = &listener.current.load().identity {
+                out.sample("", &[("listener", name)], (identity.certificate.expires_at().0 - now.0) / 1_000);
             }
         }
     }
 
     /// Returns the identity for connecting to the listener with this name on other nodes.
-    pub(crate) fn caller(&self, listener: Option<&str>) -> Caller {
-        Caller {
+    pub(crate) fn outbound_identity(&self, listener: Option<&str>) -> OutboundIdentity {
+        OutboundIdentity {
             client_id: "klamm".to_owned(),
             listener: listener.and_then(|name| self.listeners.get(name)).cloned(),
         }
@@ -169,19 +169,31 @@ impl Security {
     }
 
     /// Logs why a connection on a listener was closed, unless another such warning was logged recently.
-    pub(crate) fn complain(&self, listener: &str, peer: IpAddr, now: MonoMs, what: &dyn std::fmt::Display) {
-        let next = |until| (now.0 >= until).then_some(now.0 + COMPLAINT_MS_MIN);
+    pub(crate) fn warn_closed(
+        &self,
+        listener: &str,
+        peer: IpAddr,
+        now: MonoMs,
+        reason: &dyn std::fmt::Display,
+    ) {
+        let next = |until| (now.0 >= until).then_some(now.0 + WARNING_INTERVAL_MS);
         if self.listeners[listener]
             .quiet_until_ms
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
             .is_ok()
         {
-            tracing::warn!(listener, %peer, "connection closed: {what}");
+            tracing::warn!(listener, %peer, "connection closed: {reason}");
         }
     }
 
-    pub(super) fn keys<H: Host>(&self, host: &H, name: &str, layers: &ConfigLayers) -> Keys {
-        Keys::read(name, layers, self.jaas_file.as_deref(), self.java_properties.clone(), &*host.disk())
+    pub(super) fn configs<H: Host>(&self, host: &H, name: &str, layers: &ConfigLayers) -> SecurityConfigs {
+        SecurityConfigs::read(
+            name,
+            layers,
+            self.jaas_file.as_deref(),
+            self.java_properties.clone(),
+            &*host.disk(),
+        )
     }
 
     fn read<H: Host>(host: &H, config: &BrokerConfig) -> Result<(Self, Vec<String>), SecurityError> {
@@ -195,12 +207,12 @@ impl Security {
             listeners: BTreeMap::new(),
             jaas_file: config.jaas_file.clone(),
             java_properties: config.java_properties.clone(),
-            strangers_memory: MemoryBudget::new(STRANGERS_BYTES_MAX),
+            unauthenticated_memory: MemoryBudget::new(UNAUTHENTICATED_BYTES_MAX),
             failure_delay_ms: config
                 .layers
                 .integer("connection.failed.authentication.delay.ms")
                 .map_or(0, i64::unsigned_abs),
-            reload_asked: Notify::new(),
+            reload_requested: Notify::new(),
             failed_logins: Counter::default(),
             failed_reloads: Counter::default(),
         };
@@ -214,22 +226,28 @@ impl Security {
             );
         }
         for (name, protocol) in &config.protocols {
-            let Some(uses) = uses_of(config, name, *protocol) else { continue };
-            let keys = this.keys(host, name, &config.layers);
+            let Some(usage) = listener_usage(config, name, *protocol) else { continue };
+            let configs = this.configs(host, name, &config.layers);
             let salt = if protocol.has_sasl() { host.random() } else { 0 };
-            let security = ListenerSecurity::new(&keys, &uses, host.wall(), salt)?;
+            let security = ListenerSecurity::new(&configs, &usage, host.wall(), salt)?;
             warnings.extend(security.warning.clone());
             let key = "ssl.client.auth";
-            if *protocol == SecurityProtocol::SaslSsl && keys.own(key).is_none() && !keys.is(key, "none") {
+            if *protocol == SecurityProtocol::SaslSsl
+                && configs.listener_override(key).is_none()
+                && !configs.is(key, "none")
+            {
                 warnings.push(format!(
                     "{key} is ignored on {name} because it uses SASL; set {} instead",
-                    keys.prefixed(key)
+                    configs.prefixed(key)
                 ));
             }
             let own = security.own_principal();
-            let is_voters = uses.opens.is_some() && config.controller_listener_name.as_ref() == Some(name);
-            if is_voters && authorizer_of(config).is_some_and(|it| !it.is_super_user(&own)) {
-                return Err(keys.error(
+            let is_controller_listener =
+                usage.opens.is_some() && config.controller_listener_name.as_ref() == Some(name);
+            if is_controller_listener
+                && configured_authorizer(config).is_some_and(|it| !it.is_super_user(&own))
+            {
+                return Err(configs.error(
                     "super.users",
                     format!(
                         "does not include {own}, the principal that controllers use with each other \
@@ -237,19 +255,19 @@ impl Security {
                     ),
                 ));
             }
-            let issuer = || Issuer::new(&keys, config.key_fetcher, &*host.disk()).map(Arc::new);
+            let issuer = || TokenIssuer::new(&configs, config.key_fetcher, &*host.disk()).map(Arc::new);
             let issuer = security.mechanisms.contains(&Mechanism::OAuthBearer).then(issuer).transpose()?;
-            let in_force = ArcSwap::from_pointee(security);
-            let tried = Mutex::new((keys, 0));
+            let current = ArcSwap::from_pointee(security);
+            let last_attempt = Mutex::new((configs, 0));
             this.listeners.insert(
                 name.clone(),
-                Arc::new(Secured {
+                Arc::new(SecuredListener {
                     name: name.clone(),
-                    uses,
+                    usage,
                     issuer,
                     logins: Mutex::default(),
-                    in_force,
-                    tried,
+                    current,
+                    last_attempt,
                     quiet_until_ms: AtomicU64::new(0),
                 }),
             );
@@ -259,32 +277,32 @@ impl Security {
 }
 
 /// Returns `None` for a listener that this node neither opens nor connects to.
-fn uses_of(config: &BrokerConfig, name: &str, protocol: SecurityProtocol) -> Option<Uses> {
-    let has_others = config.controller_quorum.is_some();
+fn listener_usage(config: &BrokerConfig, name: &str, protocol: SecurityProtocol) -> Option<ListenerUsage> {
+    let is_clustered = config.controller_quorum.is_some();
     let is_loopback = |Listener { bind, .. }: &Listener| {
         bind.host == "localhost" || bind.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     };
     let mut opened =
-        config.listeners.iter().chain(config.controller_listeners.first().filter(|_| has_others));
+        config.listeners.iter().chain(config.controller_listeners.first().filter(|_| is_clustered));
     let opens = opened.find(|listener| listener.name == name).map(is_loopback);
     let connects = match name {
-        _ if !has_others => None,
+        _ if !is_clustered => None,
         _ if config.controller_listener_name.as_deref() == Some(name) => {
             Some("sasl.mechanism.controller.protocol")
         }
         _ => (config.inter_broker_listener_name == name).then_some("sasl.mechanism.inter.broker.protocol"),
     };
-    (opens.is_some() || connects.is_some()).then(|| Uses {
+    (opens.is_some() || connects.is_some()).then(|| ListenerUsage {
         protocol,
         opens,
         connects,
-        host_for_nodes: host_for_nodes(config, name),
+        advertised_host: advertised_host(config, name),
     })
 }
 
 /// Returns the host name at which other nodes connect to this node's listener, according to this node's
 /// configuration.
-fn host_for_nodes(config: &BrokerConfig, name: &str) -> Option<String> {
+fn advertised_host(config: &BrokerConfig, name: &str) -> Option<String> {
     let voters = config
         .controller_quorum
         .iter()

@@ -10,32 +10,36 @@ use klamm_cluster::config::ConfigLayers;
 use klamm_host::{Host, Pool};
 use klamm_security::sasl::Mechanism;
 
-use super::keys::{Keys, SecurityError};
+use super::keys::{SecurityConfigs, SecurityError};
 use super::listener::ListenerSecurity;
-use super::node::{Secured, Security};
+use super::node::{NodeSecurity, SecuredListener};
 use crate::config::SecurityProtocol;
 
 /// How often files and configuration are checked. A single failure may be only a half-finished renewal, so an
 /// error is logged only if the next check fails too.
-const LOOK_INTERVAL_MS: u64 = 1_000;
+const CHECK_INTERVAL_MS: u64 = 1_000;
 
-impl Security {
+impl NodeSecurity {
     /// Returns whether any listener has settings that can be reloaded.
     pub(crate) fn can_reload(&self) -> bool {
-        self.secured().next().is_some()
+        self.secured_listeners().next().is_some()
     }
 
     /// Triggers the next check immediately.
     pub(crate) fn reload_soon(&self) {
-        self.reload_asked.notify_one();
+        self.reload_requested.notify_one();
     }
 
     /// Watches files and configuration until `layers` returns `None`.
-    pub(crate) async fn follow<H: Host>(self: Arc<Self>, host: H, layers: impl Fn() -> Option<ConfigLayers>) {
+    pub(crate) async fn reload_loop<H: Host>(
+        self: Arc<Self>,
+        host: H,
+        layers: impl Fn() -> Option<ConfigLayers>,
+    ) {
         loop {
             tokio::select! { biased;
-                () = self.reload_asked.notified() => {}
-                () = host.sleep_until(host.mono().plus_ms(LOOK_INTERVAL_MS)) => {}
+                () = self.reload_requested.notified() => {}
+                () = host.sleep_until(host.mono().plus_ms(CHECK_INTERVAL_MS)) => {}
             }
             let Some(layers) = layers() else { return };
             self.reload(&host, layers).await;
@@ -45,10 +49,11 @@ impl Security {
     /// Applies any settings that have changed.
     pub(crate) async fn reload<H: Host>(self: &Arc<Self>, host: &H, layers: ConfigLayers) {
         let this = self.clone();
-        let own = host.clone();
+        let job_host = host.clone();
         let reload = move || {
-            this.secured()
-                .for_each(|(name, secured)| this.reload_one(&own, secured, this.keys(&own, name, &layers)))
+            this.secured_listeners().for_each(|(name, secured)| {
+                this.reload_one(&job_host, secured, this.configs(&job_host, name, &layers))
+            })
         };
         host.offload(Pool::Flush, reload).await;
     }
@@ -60,33 +65,34 @@ impl Security {
         layers: ConfigLayers,
     ) -> Result<(), SecurityError> {
         let this = self.clone();
-        let own = host.clone();
+        let job_host = host.clone();
         let check = move || {
-            this.secured().try_for_each(|(name, secured)| {
-                successor(&own, secured, &this.keys(&own, name, &layers)).map(drop)
+            this.secured_listeners().try_for_each(|(name, secured)| {
+                build_replacement(&job_host, secured, &this.configs(&job_host, name, &layers)).map(drop)
             })
         };
         host.offload(Pool::Flush, check).await
     }
 
-    fn secured(&self) -> impl Iterator<Item = (&String, &Arc<Secured>)> {
-        self.listeners.iter().filter(|(_, secured)| secured.uses.protocol != SecurityProtocol::Plaintext)
+    fn secured_listeners(&self) -> impl Iterator<Item = (&String, &Arc<SecuredListener>)> {
+        self.listeners.iter().filter(|(_, listener)| listener.usage.protocol != SecurityProtocol::Plaintext)
     }
 
-    fn reload_one<H: Host>(&self, host: &H, secured: &Secured, keys: Keys) {
-        let (tried, failures) = &mut *secured.tried.lock().expect("no code panics while holding this lock");
-        if *tried != keys {
-            *tried = keys;
+    fn reload_one<H: Host>(&self, host: &H, secured: &SecuredListener, configs: SecurityConfigs) {
+        let (attempted, failures) =
+            &mut *secured.last_attempt.lock().expect("no code panics while holding this lock");
+        if *attempted != configs {
+            *attempted = configs;
             *failures = 0;
         } else if *failures == 0 {
             return;
         }
         // Failed settings are retried, because a certificate may not be valid yet.
-        match successor(host, secured, tried) {
+        match build_replacement(host, secured, attempted) {
             Ok(next) => {
-                secured.in_force.store(Arc::new(next));
+                secured.current.store(Arc::new(next));
                 *failures = 0;
-                tracing::info!(listener = tried.name, "reloaded key stores and credentials");
+                tracing::info!(listener = attempted.name, "reloaded key stores and credentials");
             }
             Err(error) => {
                 *failures = failures.saturating_add(1);
@@ -99,17 +105,21 @@ impl Security {
     }
 }
 
-fn successor<H: Host>(host: &H, secured: &Secured, keys: &Keys) -> Result<ListenerSecurity, SecurityError> {
-    let mut next = ListenerSecurity::new(keys, &secured.uses, host.wall(), host.random())?;
-    let current = secured.in_force.load();
-    current.check_successor(&next, keys)?;
+fn build_replacement<H: Host>(
+    host: &H,
+    secured: &SecuredListener,
+    configs: &SecurityConfigs,
+) -> Result<ListenerSecurity, SecurityError> {
+    let mut next = ListenerSecurity::new(configs, &secured.usage, host.wall(), host.random())?;
+    let current = secured.current.load();
+    current.check_replacement(&next, configs)?;
     for (user, incarnation) in &mut next.plain_incarnations {
         if let Some(kept) = current.plain_incarnations.get(user) {
             *incarnation = kept.clone();
         }
     }
     if secured.issuer.is_none() && next.mechanisms.contains(&Mechanism::OAuthBearer) {
-        return Err(keys.error(
+        return Err(configs.error(
             "sasl.enabled.mechanisms",
             "OAUTHBEARER can only be enabled at startup; set it in server.properties",
         ));

@@ -14,7 +14,9 @@ use bytes::Bytes;
 use klamm_cluster::config::ConfigValue;
 use klamm_cluster::controller::NewTopic;
 use klamm_cluster::image::ConfigResource;
-use klamm_coordinator::share_partition::{DeadLetters, Finished, Reason, Rules, ShareConfig, SharePartition};
+use klamm_coordinator::share_partition::{
+    ArchiveReason, DeadLetters, DeliveryRules, ShareConfig, SharePartition, WriteSummary,
+};
 use klamm_host::{Host, Pool};
 use klamm_log::AppendOrigin;
 use klamm_protocol::api_key::ApiKey;
@@ -24,17 +26,17 @@ use klamm_protocol::messages::produce::{PartitionProduceData, ProduceRequest, To
 use klamm_protocol::records::{Scratch, validate_produce};
 use klamm_protocol::wire::Records;
 use klamm_storage::partition::AppendFailure;
-use klamm_storage::partition::registry::{Missing, Topic};
+use klamm_storage::partition::registry::{PartitionUnavailable, Topic};
 
-use super::letter::{Letters, Written};
+use super::dead_letter_batch::{DeadLetterBatch, PendingDeadLetters};
 use super::persister;
 use crate::broker::Broker;
-use crate::broker::share_partitions::partition::LivePartition;
+use crate::broker::share_partitions::partition::LiveSharePartition;
 use crate::kraft::topic_names;
 use crate::request::append_error_code;
 
 /// The delays between attempts. The last one repeats.
-const PAUSES_MS: [u64; 4] = [1_000, 2_000, 4_000, 8_000];
+const BACKOFF_MS: [u64; 4] = [1_000, 2_000, 4_000, 8_000];
 /// The replication factor of a dead-letter topic that this broker creates, if the cluster has that many
 /// brokers.
 const REPLICAS: usize = 3;
@@ -48,9 +50,9 @@ enum CopyError {
     #[error("{0}")]
     Setting(&'static str),
     #[error("the dead-letter topic rejected the records: {0}")]
-    Refused(ErrorCode),
+    Rejected(ErrorCode),
     #[error("cannot write to the dead-letter topic: {0}")]
-    Passing(ErrorCode),
+    Transient(ErrorCode),
 }
 
 impl From<ErrorCode> for CopyError {
@@ -59,88 +61,96 @@ impl From<ErrorCode> for CopyError {
             ErrorCode::InvalidRecord
             | ErrorCode::MessageTooLarge
             | ErrorCode::RecordListTooLarge
-            | ErrorCode::TopicAuthorizationFailed => Self::Refused(code),
-            _ => Self::Passing(code),
+            | ErrorCode::TopicAuthorizationFailed => Self::Rejected(code),
+            _ => Self::Transient(code),
         }
     }
 }
 
 /// Copies dead letters until the future is dropped.
-pub(super) async fn run<H: Host>(broker: &Broker<H>, live: &Arc<LivePartition>) {
+pub(super) async fn run<H: Host>(broker: &Broker<H>, partition: &Arc<LiveSharePartition>) {
     loop {
-        live.dead_letters_due.notified().await;
-        let taken = live.change(SharePartition::take_dead_letters).unwrap_or_default();
-        let mut left = VecDeque::from(taken.clone());
+        partition.dead_letters_due.notified().await;
+        let taken = partition.with_state(SharePartition::take_dead_letters).unwrap_or_default();
+        let mut remaining = VecDeque::from(taken.clone());
         // Box this rarely used future so that it does not enlarge the task.
-        if let Err(error) = Box::pin(copy_all(broker, live, &mut left)).await {
-            let count = count_of(&left);
-            broker.in_flight.metrics.failed_dead_letters.inc_by(count);
+        if let Err(error) = Box::pin(copy_all(broker, partition, &mut remaining)).await {
+            let count = record_count(&remaining);
+            broker.share_partitions.metrics.failed_dead_letters.inc_by(count);
             tracing::error!(
-                group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index,
-                offset = left.front().map(|first| first.offsets.start.0), count, %error,
+                group = &*partition.key.group, topic = %partition.log.topic, partition = %partition.log.index,
+                offset = remaining.front().map(|first| first.offsets.start.0), count, %error,
                 "archiving records without copying them to the dead-letter topic"
             );
         }
-        live.change(|machine| taken.into_iter().for_each(|letters| machine.copied(letters.offsets)));
+        partition.with_state(|state| {
+            taken.into_iter().for_each(|letters| state.finish_dead_letters(letters.offsets))
+        });
     }
 }
 
 /// Warns if `finished` gave up on records while dead letters are disabled, because a user who configured a
 /// dead-letter topic expects to find them there.
-pub(super) fn warn_if_switched_off<H: Host>(
+pub(super) fn warn_if_disabled<H: Host>(
     broker: &Broker<H>,
-    live: &LivePartition,
-    rules: &Rules,
-    finished: &Finished,
+    partition: &LiveSharePartition,
+    rules: &DeliveryRules,
+    finished: &WriteSummary,
 ) {
-    let is_given_up =
-        |(reason, _): &(Reason, _)| matches!(reason, Reason::Rejected | Reason::DeliveryCountExceeded);
+    let is_given_up = |(reason, _): &(ArchiveReason, _)| {
+        matches!(reason, ArchiveReason::Rejected | ArchiveReason::DeliveryCountExceeded)
+    };
     if !rules.has_dead_letters
         && finished.archived.iter().any(is_given_up)
-        && ShareConfig::of(&broker.image.load(), &live.key.group).dead_letter_topic().is_some()
-        && broker.in_flight.complaints.refused(broker.host.mono())
+        && ShareConfig::for_group(&broker.image.load(), &partition.key.group).dead_letter_topic().is_some()
+        && broker.share_partitions.log_throttle.should_log_error(broker.host.mono())
     {
         tracing::warn!(
-            group = &*live.key.group,
+            group = &*partition.key.group,
             "records are archived without dead letters; to enable them, run `kafka-features upgrade \
              --feature share.version=2`"
         );
     }
 }
 
-fn count_of(letters: &VecDeque<DeadLetters>) -> u64 {
+fn record_count(letters: &VecDeque<DeadLetters>) -> u64 {
     letters.iter().map(|it| it.offsets.end.0.abs_diff(it.offsets.start.0)).sum()
 }
 
 /// Copies the dead letters in `remaining`, removing each one once it is copied.
 async fn copy_all<H: Host>(
     broker: &Broker<H>,
-    live: &Arc<LivePartition>,
-    left: &mut VecDeque<DeadLetters>,
+    partition: &Arc<LiveSharePartition>,
+    remaining: &mut VecDeque<DeadLetters>,
 ) -> Result<(), CopyError> {
     let after = |ms| broker.host.sleep_until(broker.host.mono().plus_ms(ms));
     let mut failed_count = 0;
-    while !left.is_empty() {
+    while !remaining.is_empty() {
         let copied = tokio::select! { biased;
-            copied = copy_batch(broker, live, left.clone()) => copied,
+            copied = copy_batch(broker, partition, remaining.clone()) => copied,
             () = after(ATTEMPT_MS_MAX.into()) => Err(ErrorCode::RequestTimedOut.into()),
         };
         match copied {
             Ok(rest) => {
-                broker.in_flight.metrics.dead_letters.inc_by(count_of(left) - count_of(&rest));
-                *left = rest;
+                broker
+                    .share_partitions
+                    .metrics
+                    .dead_letters
+                    .inc_by(record_count(remaining) - record_count(&rest));
+                *remaining = rest;
                 failed_count = 0;
             }
-            Err(error @ CopyError::Passing(_)) => {
-                if failed_count >= PAUSES_MS.len() && broker.in_flight.complaints.refused(broker.host.mono())
+            Err(error @ CopyError::Transient(_)) => {
+                if failed_count >= BACKOFF_MS.len()
+                    && broker.share_partitions.log_throttle.should_log_error(broker.host.mono())
                 {
                     tracing::warn!(
-                        group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index, %error,
+                        group = &*partition.key.group, topic = %partition.log.topic, partition = %partition.log.index, %error,
                         "records are waiting for their dead-letter topic and blocking the queue; \
                          restore the topic, or unset errors.deadletterqueue.topic.name to drop them"
                     );
                 }
-                after(PAUSES_MS[failed_count.min(PAUSES_MS.len() - 1)]).await;
+                after(BACKOFF_MS[failed_count.min(BACKOFF_MS.len() - 1)]).await;
                 failed_count += 1;
             }
             Err(error) => return Err(error),
@@ -152,48 +162,48 @@ async fn copy_all<H: Host>(
 /// Copies as many dead letters as fit in one batch, and returns the rest.
 async fn copy_batch<H: Host>(
     broker: &Broker<H>,
-    live: &Arc<LivePartition>,
-    left: VecDeque<DeadLetters>,
+    partition: &Arc<LiveSharePartition>,
+    remaining: VecDeque<DeadLetters>,
 ) -> Result<VecDeque<DeadLetters>, CopyError> {
-    let topic = destination(broker, &live.key.group).await?;
+    let topic = destination(broker, &partition.key.group).await?;
     let image = broker.image.load_full();
     let config = topic.config.load_full();
     let partitions = &image.topic(topic.id).ok_or(ErrorCode::UnknownTopicOrPartition)?.partitions;
-    let index = PartitionIndex(live.log.index.0.checked_rem(partitions.len() as i32).unwrap_or(0));
+    let index = PartitionIndex(partition.log.index.0.checked_rem(partitions.len() as i32).unwrap_or(0));
     let leader = partitions.get(&index).ok_or(ErrorCode::UnknownTopicOrPartition)?.leader;
-    let letters = Letters {
-        live: live.clone(),
-        left,
-        copies_records: ShareConfig::of(&image, &live.key.group).copies_records(),
+    let letters = PendingDeadLetters {
+        live: partition.clone(),
+        remaining,
+        copies_records: ShareConfig::for_group(&image, &partition.key.group).copies_records(),
         batch_bytes_max: usize::try_from(config.max_message_bytes.min(config.segment_bytes)).unwrap_or(0),
         now: broker.host.wall(),
     };
-    let Written { batch, left, bare_offsets } =
+    let DeadLetterBatch { batch, remaining, bare_offsets } =
         broker.host.offload(Pool::ColdRead, move || letters.into_batch()).await;
     if leader == broker.config.node_id {
         append(broker, &topic, index, batch).await?;
     } else {
         produce(broker, leader, &topic, index, batch).await?;
     }
-    broker.in_flight.metrics.bare_dead_letters.inc_by(bare_offsets.len() as u64);
+    broker.share_partitions.metrics.bare_dead_letters.inc_by(bare_offsets.len() as u64);
     if let Some(first) = bare_offsets.first()
-        && broker.in_flight.complaints.refused(broker.host.mono())
+        && broker.share_partitions.log_throttle.should_log_error(broker.host.mono())
     {
         tracing::warn!(
-            group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index,
+            group = &*partition.key.group, topic = %partition.log.topic, partition = %partition.log.index,
             offset = first.0, count = bare_offsets.len(),
             "dead letters were written without key and value, because their records are deleted or \
              exceed the dead-letter topic's max.message.bytes"
         );
     }
-    Ok(left)
+    Ok(remaining)
 }
 
 /// Returns the group's dead-letter topic if brokers may write to it. Creates the topic if that is allowed.
 async fn destination<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> Result<Arc<Topic>, CopyError> {
     let image = broker.image.load_full();
-    let layers = broker.layers.load_full();
-    let name = ShareConfig::of(&image, group).dead_letter_topic();
+    let layers = broker.config_layers.load_full();
+    let name = ShareConfig::for_group(&image, group).dead_letter_topic();
     let name = name.filter(|name| topic_names::is_valid(name) && !name.starts_with("__"));
     let name =
         name.ok_or(CopyError::Setting("errors.deadletterqueue.topic.name is not a valid topic name"))?;
@@ -238,7 +248,7 @@ async fn append<H: Host>(
     index: PartitionIndex,
     batch: Bytes,
 ) -> Result<(), ErrorCode> {
-    let partition = topic.partition(index).map_err(Missing::error_code)?;
+    let partition = topic.partition(index).map_err(PartitionUnavailable::error_code)?;
     if !partition.has_enough_in_sync() {
         return Err(ErrorCode::NotEnoughReplicas);
     }
@@ -274,6 +284,6 @@ async fn produce<H: Host>(
         ..Default::default()
     };
     let response = broker.brokers.produce(&broker.image.load_full(), leader, &request).await?;
-    let answer = response.responses.first().and_then(|topic| topic.partition_responses.first());
-    ErrorCode::check(answer.ok_or(ErrorCode::UnknownServerError)?.error_code)
+    let result = response.responses.first().and_then(|topic| topic.partition_responses.first());
+    ErrorCode::check(result.ok_or(ErrorCode::UnknownServerError)?.error_code)
 }

@@ -10,21 +10,21 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use klamm_coordinator::share_partition::{Acquired, Demand, LogBatch, Reason, Rules};
+use klamm_coordinator::share_partition::{AcquireLimits, Acquired, ArchiveReason, DeliveryRules, LogBatch};
 use klamm_host::{Host, OutPart, Pool};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 use klamm_storage::partition::waiters::FetchWait;
 use klamm_storage::read::plan::ReadLimits;
-use klamm_storage::read::span::{self, Span, SpanBatch, SpanWanted};
+use klamm_storage::read::span::{self, Span, SpanBatch, SpanRequest};
 use tokio::sync::oneshot;
 
-use super::{keeper, lookup};
+use super::{lookup, partition_task};
 use crate::broker::Broker;
-use crate::broker::account::Account;
-use crate::broker::share_partitions::partition::{LivePartition, Place, isolation};
-use crate::broker::share_partitions::sessions::{Member, Resolved, TopicPartition};
+use crate::broker::account::QuotaAccount;
+use crate::broker::share_partitions::partition::{FetchQueueGuard, LiveSharePartition, isolation};
+use crate::broker::share_partitions::sessions::{ResolvedSession, ShareMember, TopicPartition};
 use crate::config::FetchCheckCrcs;
 use crate::security::Access;
 
@@ -37,15 +37,15 @@ const READS_MAX: usize = 64;
 
 /// The limits of one fetch.
 #[derive(Clone, Copy)]
-pub(crate) struct Room {
-    pub(crate) demand: Demand,
+pub(crate) struct ShareFetchLimits {
+    pub(crate) demand: AcquireLimits,
     pub(crate) bytes_min: u64,
     pub(crate) bytes_max: u64,
     pub(crate) deadline: MonoMs,
 }
 
 /// The records delivered from one partition.
-pub(crate) struct Delivered {
+pub(crate) struct DeliveredRecords {
     pub(crate) acquired: Vec<Acquired>,
     /// The batches that overlap the acquired ranges.
     pub(crate) records: OutPart,
@@ -53,50 +53,51 @@ pub(crate) struct Delivered {
 }
 
 /// The result of a fetch.
-pub(crate) struct Fetched {
-    pub(crate) delivered: Vec<(TopicPartition, Delivered)>,
+pub(crate) struct ShareFetchResult {
+    pub(crate) delivered: Vec<(TopicPartition, DeliveredRecords)>,
     pub(crate) errors: Vec<(TopicPartition, ErrorCode)>,
     /// The rules under which the records were acquired.
-    pub(crate) rules: Rules,
+    pub(crate) rules: DeliveryRules,
 }
 
 /// One member's fetch.
 pub(crate) struct ShareFetch<'a, H: Host> {
     pub(crate) broker: &'a Arc<Broker<H>>,
     pub(crate) access: Option<&'a Access>,
-    pub(crate) account: &'a Arc<Account>,
-    pub(crate) member: &'a Member,
-    pub(crate) session: &'a Resolved,
-    pub(crate) room: Room,
+    pub(crate) account: &'a Arc<QuotaAccount>,
+    pub(crate) member: &'a ShareMember,
+    pub(crate) session: &'a ResolvedSession,
+    pub(crate) limits: ShareFetchLimits,
 }
 
-fn name_of(live: &LivePartition) -> TopicPartition {
+fn topic_partition(live: &LiveSharePartition) -> TopicPartition {
     (live.key.topic, live.key.partition)
 }
 
 impl<H: Host> ShareFetch<'_, H> {
-    pub(crate) async fn run(self, rules: Rules) -> Fetched {
-        let Self { broker, member, session, room, .. } = self;
-        let mut fetched = Fetched { delivered: Vec::new(), errors: Vec::new(), rules };
+    pub(crate) async fn run(self, rules: DeliveryRules) -> ShareFetchResult {
+        let Self { broker, member, session, limits, .. } = self;
+        let mut fetched = ShareFetchResult { delivered: Vec::new(), errors: Vec::new(), rules };
         // Offsets can be altered while a group is empty, so the state is re-read when a partition joins a
         // session.
-        let known = session.joined.iter().filter_map(|of| broker.in_flight.get(&member.key(*of)));
-        let doubts = known.map(|live| live.doubt()).collect();
-        self.wait_for_state(doubts).await;
-        if room.demand.records_max <= 0 || room.bytes_max == 0 {
+        let known = session.added.iter().filter_map(|name| broker.share_partitions.get(&member.key(*name)));
+        let reloads = known.map(|live| live.revalidate()).collect();
+        self.wait_for_state(reloads).await;
+        if limits.demand.records_max <= 0 || limits.bytes_max == 0 {
             return fetched;
         }
         let mut partitions = self.open(&session.partitions, &mut fetched).await;
-        let mut places: Vec<Place> = Vec::new();
+        let mut queue_guards: Vec<FetchQueueGuard> = Vec::new();
         loop {
-            let is_late = broker.host.mono() >= room.deadline;
-            let gathering = if is_late { None } else { self.gather(&partitions, fetched.rules) };
-            if gathering.is_none() {
-                self.take(&partitions, &mut fetched).await;
+            let is_late = broker.host.mono() >= limits.deadline;
+            let min_bytes_wait =
+                if is_late { None } else { self.wait_for_min_bytes(&partitions, fetched.rules) };
+            if min_bytes_wait.is_none() {
+                self.acquire_all(&partitions, &mut fetched).await;
             }
             // Leave the queues only now, so that the next fetch in line is woken if this one has left any
             // records.
-            places.clear();
+            queue_guards.clear();
             // Clients back off after the other errors, but retry immediately after this one.
             let has_no_state =
                 fetched.errors.iter().any(|(_, error)| *error == ErrorCode::UnknownServerError);
@@ -104,23 +105,23 @@ impl<H: Host> ShareFetch<'_, H> {
             {
                 return fetched;
             }
-            let wait = gathering.unwrap_or_else(|| {
+            let wait = min_bytes_wait.unwrap_or_else(|| {
                 let wait = FetchWait::new(1);
-                places.extend(partitions.iter().map(|live| live.line_up(&wait)));
+                queue_guards.extend(partitions.iter().map(|live| live.enqueue(&wait)));
                 wait
             });
-            partitions.iter().for_each(|live| live.log.hurry_commit(&broker.host));
+            partitions.iter().for_each(|live| live.log.expedite_commit(&broker.host));
             // Yield, because the awaited condition may already be true on every iteration.
             tokio::task::consume_budget().await;
             tokio::select! { biased;
-                () = wait.enough() => { broker.in_flight.metrics.fetch_wakeups.inc(); }
-                () = broker.host.sleep_until(room.deadline) => {}
+                () = wait.ready() => { broker.share_partitions.metrics.fetch_wakeups.inc(); }
+                () = broker.host.sleep_until(limits.deadline) => {}
             }
             fetched.rules = lookup::rules(broker, &member.group);
             if !partitions.iter().all(|live| live.is_current()) {
-                places.clear();
+                queue_guards.clear();
                 fetched.drop_failed(&mut partitions);
-                let names: Vec<_> = partitions.iter().map(|live| name_of(live)).collect();
+                let names: Vec<_> = partitions.iter().map(|live| topic_partition(live)).collect();
                 partitions = self.open(&names, &mut fetched).await;
             }
         }
@@ -128,20 +129,25 @@ impl<H: Host> ShareFetch<'_, H> {
 
     /// Returns the share partitions for `names`, loading them if necessary. Records an error for each one
     /// that is unavailable.
-    async fn open(&self, names: &[TopicPartition], fetched: &mut Fetched) -> Vec<Arc<LivePartition>> {
+    async fn open(
+        &self,
+        names: &[TopicPartition],
+        fetched: &mut ShareFetchResult,
+    ) -> Vec<Arc<LiveSharePartition>> {
         let mut partitions = Vec::with_capacity(names.len());
         let mut loads = Vec::new();
-        for of in names {
-            match lookup::led_log(self.broker, self.access, *of) {
+        for name in names {
+            match lookup::leader_partition(self.broker, self.access, *name) {
                 Ok(log) => {
-                    let (live, is_new) = self.broker.in_flight.get_or_add(&self.member.key(*of), log);
+                    let (live, is_new) =
+                        self.broker.share_partitions.get_or_add(&self.member.key(*name), log);
                     if is_new {
-                        loads.push(live.doubt());
-                        keeper::start(self.broker, &live);
+                        loads.push(live.revalidate());
+                        partition_task::start(self.broker, &live);
                     }
                     partitions.push(live);
                 }
-                Err(error) => fetched.errors.push((*of, error)),
+                Err(error) => fetched.errors.push((*name, error)),
             }
         }
         self.wait_for_state(loads).await;
@@ -160,44 +166,49 @@ impl<H: Host> ShareFetch<'_, H> {
     }
 
     /// Returns a wait if fewer than `MinBytes` are available. No records are acquired during that wait.
-    fn gather(&self, partitions: &[Arc<LivePartition>], rules: Rules) -> Option<Arc<FetchWait>> {
-        let bytes_min = Some(self.room.bytes_min).filter(|bytes| *bytes > 1)?;
+    fn wait_for_min_bytes(
+        &self,
+        partitions: &[Arc<LiveSharePartition>],
+        rules: DeliveryRules,
+    ) -> Option<Arc<FetchWait>> {
+        let bytes_min = Some(self.limits.bytes_min).filter(|bytes| *bytes > 1)?;
         let wait = FetchWait::new(bytes_min.cast_signed());
         let mut bytes = 0u64;
         for live in partitions {
-            live.watchers.register(&wait);
+            live.min_bytes_waiters.register(&wait);
             live.log.waiters.register(&wait);
-            let found =
-                live.wanted(rules, 1).map(|it| span::bytes_from(&live.log, it.start, isolation(&rules)));
-            bytes = bytes.saturating_add(found.unwrap_or(0));
+            let available = live
+                .range_to_read(rules, 1)
+                .map(|it| span::bytes_from(&live.log, it.start, isolation(&rules)));
+            bytes = bytes.saturating_add(available.unwrap_or(0));
         }
-        wait.found(bytes);
+        wait.add_available(bytes);
         (bytes < bytes_min && partitions.iter().all(|live| live.is_current())).then_some(wait)
     }
 
     /// Acquires records, dividing the byte limit evenly among the partitions that have any. The first
     /// partition always returns at least one batch.
-    async fn take(&self, partitions: &[Arc<LivePartition>], fetched: &mut Fetched) {
+    async fn acquire_all(&self, partitions: &[Arc<LiveSharePartition>], fetched: &mut ShareFetchResult) {
         let ready: Vec<_> =
-            partitions.iter().filter(|live| live.wanted(fetched.rules, 1).is_some()).collect();
-        let Room { mut demand, bytes_max: mut bytes_left, .. } = self.room;
-        for (place, live) in ready.iter().enumerate() {
-            let share_bytes = bytes_left / (ready.len() - place) as u64;
-            match self.take_from(live, demand, share_bytes, fetched).await {
+            partitions.iter().filter(|live| live.range_to_read(fetched.rules, 1).is_some()).collect();
+        let ShareFetchLimits { mut demand, bytes_max: mut bytes_left, .. } = self.limits;
+        for (position, live) in ready.iter().enumerate() {
+            let share_bytes = bytes_left / (ready.len() - position) as u64;
+            match self.acquire_from(live, demand, share_bytes, fetched).await {
                 Ok(None) => {}
                 Ok(Some(delivered)) => {
                     let count: i64 =
                         delivered.acquired.iter().map(|it| it.offsets.end.0 - it.offsets.start.0).sum();
-                    self.broker.in_flight.metrics.delivered.inc_by(count.unsigned_abs());
+                    self.broker.share_partitions.metrics.delivered.inc_by(count.unsigned_abs());
                     demand.records_max -= count;
                     bytes_left = bytes_left.saturating_sub(delivered.len_bytes.into());
-                    fetched.delivered.push((name_of(live), delivered));
+                    fetched.delivered.push((topic_partition(live), delivered));
                 }
                 // The partition existed a moment ago, so make the member refresh its metadata.
                 Err(ErrorCode::UnknownTopicId | ErrorCode::UnknownTopicOrPartition) => {
-                    fetched.errors.push((name_of(live), ErrorCode::NotLeaderOrFollower));
+                    fetched.errors.push((topic_partition(live), ErrorCode::NotLeaderOrFollower));
                 }
-                Err(error) => fetched.errors.push((name_of(live), error)),
+                Err(error) => fetched.errors.push((topic_partition(live), error)),
             }
             if demand.records_max <= 0 || bytes_left == 0 {
                 break;
@@ -205,13 +216,13 @@ impl<H: Host> ShareFetch<'_, H> {
         }
     }
 
-    async fn take_from(
+    async fn acquire_from(
         &self,
-        live: &LivePartition,
-        demand: Demand,
+        live: &LiveSharePartition,
+        demand: AcquireLimits,
         bytes_max: u64,
-        so_far: &Fetched,
-    ) -> Result<Option<Delivered>, ErrorCode> {
+        so_far: &ShareFetchResult,
+    ) -> Result<Option<DeliveredRecords>, ErrorCode> {
         let broker = self.broker;
         let is_first = so_far.delivered.is_empty();
         let checks_always = broker.config.fetch_check_crcs == FetchCheckCrcs::Always;
@@ -223,13 +234,13 @@ impl<H: Host> ShareFetch<'_, H> {
         };
         for _ in 0..READS_MAX {
             let Some(offsets) =
-                live.wanted(so_far.rules, demand.records_max).filter(|_| self.session.is_open())
+                live.range_to_read(so_far.rules, demand.records_max).filter(|_| self.session.is_open())
             else {
                 break;
             };
             let readable = offsets.start..limits.isolation.limit(&live.log.view.limits()).offset;
-            let wanted = SpanWanted { partition: live.log.clone(), offsets, limits };
-            let hot = wanted.read(&broker.topics.load());
+            let request = SpanRequest { partition: live.log.clone(), offsets, limits };
+            let hot = request.read(&broker.topics.load());
             let (read, _reservation) = match hot {
                 Some(read) => (read, None),
                 None => {
@@ -238,7 +249,7 @@ impl<H: Host> ShareFetch<'_, H> {
                     let Some(reservation) = is_first.then(|| live.reserve()).flatten() else { break };
                     let index = broker.topics.load_full();
                     let buffers = broker.read_buffers.clone();
-                    let read = move || wanted.read_from_disk(&index, &buffers);
+                    let read = move || request.read_from_disk(&index, &buffers);
                     (self.account.offload(&broker.host, Pool::ColdRead, read).await, Some(reservation))
                 }
             };
@@ -247,13 +258,13 @@ impl<H: Host> ShareFetch<'_, H> {
                 return Err(ErrorCode::NotLeaderOrFollower);
             }
             match read {
-                Ok(Some(span)) if !is_first && u64::from(span.batches[0].place.end) > bytes_max => break,
+                Ok(Some(span)) if !is_first && u64::from(span.batches[0].byte_range.end) > bytes_max => break,
                 Ok(Some(span)) => {
                     if let Some(delivered) = self.acquire(live, demand, readable.start, span) {
                         return Ok(Some(delivered));
                     }
                 }
-                Ok(None) => live.found_nothing(readable),
+                Ok(None) => live.mark_empty(readable),
                 // Retention has just deleted this offset, and the in-flight window will advance past it.
                 Err(ErrorCode::OffsetOutOfRange) => {}
                 Err(error) => return Err(error),
@@ -262,42 +273,49 @@ impl<H: Host> ShareFetch<'_, H> {
         Ok(None)
     }
 
-    fn acquire(&self, live: &LivePartition, demand: Demand, from: Offset, span: Span) -> Option<Delivered> {
+    fn acquire(
+        &self,
+        live: &LiveSharePartition,
+        demand: AcquireLimits,
+        from: Offset,
+        span: Span,
+    ) -> Option<DeliveredRecords> {
         let batch = |batch: &SpanBatch| LogBatch {
             offsets: batch.offsets.clone(),
-            passed_over: batch
+            skip_reason: batch
                 .is_control
-                .then_some(Reason::Gap)
-                .or(batch.is_aborted.then_some(Reason::Aborted)),
+                .then_some(ArchiveReason::Gap)
+                .or(batch.is_aborted.then_some(ArchiveReason::Aborted)),
         };
         let batches: Vec<_> = span.batches.iter().map(batch).collect();
         let now = self.broker.host.mono();
         // Check the session under the lock, because a closing session releases its records only after it is
         // marked closed.
-        let acquired = live.lock_records(now, |machine| {
-            self.session.is_open().then(|| machine.acquire(now, &self.member.id, demand, from, &batches))
+        let acquired = live.lock_records(now, |state| {
+            self.session.is_open().then(|| state.acquire(now, &self.member.id, demand, from, &batches))
         })??;
         let (records, len_bytes) =
-            span.cut_to(&(acquired.first()?.offsets.start..acquired.last()?.offsets.end));
-        Some(Delivered { acquired, records, len_bytes })
+            span.slice_to(&(acquired.first()?.offsets.start..acquired.last()?.offsets.end));
+        Some(DeliveredRecords { acquired, records, len_bytes })
     }
 }
 
-impl Fetched {
+impl ShareFetchResult {
     /// Returns true if the response should be sent without waiting. Persistent errors do not count, because a
     /// member with one such partition among others would then fetch in a tight loop.
     fn is_urgent(&self) -> bool {
         use ErrorCode::{
             TopicAuthorizationFailed, UnknownServerError, UnknownTopicId, UnknownTopicOrPartition,
         };
-        let staying = [TopicAuthorizationFailed, UnknownServerError, UnknownTopicId, UnknownTopicOrPartition];
-        !self.delivered.is_empty() || self.errors.iter().any(|(_, error)| !staying.contains(error))
+        let persistent =
+            [TopicAuthorizationFailed, UnknownServerError, UnknownTopicId, UnknownTopicOrPartition];
+        !self.delivered.is_empty() || self.errors.iter().any(|(_, error)| !persistent.contains(error))
     }
 
     /// Removes the partitions that failed to load, and records their errors.
-    fn drop_failed(&mut self, partitions: &mut Vec<Arc<LivePartition>>) {
+    fn drop_failed(&mut self, partitions: &mut Vec<Arc<LiveSharePartition>>) {
         partitions.retain(|live| {
-            live.failure().inspect(|error| self.errors.push((name_of(live), *error))).is_none()
+            live.failure().inspect(|error| self.errors.push((topic_partition(live), *error))).is_none()
         });
     }
 }

@@ -3,23 +3,23 @@
 use std::sync::Arc;
 
 use klamm_cluster::acl::Operation::Read;
-use klamm_coordinator::share_partition::{Rules, ShareConfig};
+use klamm_coordinator::share_partition::{DeliveryRules, ShareConfig};
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_storage::partition::Partition;
-use klamm_storage::partition::registry::Missing;
+use klamm_storage::partition::registry::PartitionUnavailable;
 
 use crate::broker::Broker;
 use crate::broker::share_partitions::sessions::TopicPartition;
 use crate::security::Access;
 
 /// Returns the current rules of `group`.
-pub(crate) fn rules<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> Rules {
-    ShareConfig::of(&broker.image.load(), group).rules(&broker.layers.load())
+pub(crate) fn rules<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> DeliveryRules {
+    ShareConfig::for_group(&broker.image.load(), group).rules(&broker.config_layers.load())
 }
 
 /// Returns a partition that this broker leads, after checking that the client may read its topic.
-pub(crate) fn led_log<H: Host>(
+pub(crate) fn leader_partition<H: Host>(
     broker: &Broker<H>,
     access: Option<&Access>,
     (topic, partition): TopicPartition,
@@ -27,6 +27,6 @@ pub(crate) fn led_log<H: Host>(
     let index = broker.topics.load();
     let topic = index.by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
     access.map_or(Ok(()), |access| access.topic(Read, &topic.name))?;
-    let log = topic.partition(partition).map_err(Missing::error_code)?;
+    let log = topic.partition(partition).map_err(PartitionUnavailable::error_code)?;
     if log.is_closed() || broker.is_stopping() { Err(ErrorCode::NotLeaderOrFollower) } else { Ok(log) }
 }

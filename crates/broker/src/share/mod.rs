@@ -19,11 +19,11 @@
 //! - No record is held by two members while its acquisition lock is valid.
 
 pub(crate) mod acknowledge;
+mod dead_letter_batch;
 mod dead_letters;
+pub(crate) mod effects;
 pub(crate) mod fetch;
-mod keeper;
-mod letter;
 pub(crate) mod lookup;
-pub(crate) mod performer;
+mod partition_task;
 pub(crate) mod persister;
 mod remote;

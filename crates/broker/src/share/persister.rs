@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use klamm_cluster::controller::{ApiError, CreateTopics, NewTopic, questions};
-use klamm_coordinator::share_state::{self, Operated, Operation, ShareKey, ShareState};
+use klamm_cluster::controller::{ApiError, CreateTopics, NewTopic, requests};
+use klamm_coordinator::share_state::{self, Operation, OperationResult, ShareKey, ShareState};
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 
@@ -22,63 +22,63 @@ const RETRY_MS_MAX: u64 = 250;
 
 /// Executes `operation`, with retries. Returns `COORDINATOR_NOT_AVAILABLE` once
 /// `share.coordinator.write.timeout.ms` has elapsed, in which case the operation may still have taken effect.
-pub(crate) async fn operate<H: Host>(
+pub(crate) async fn execute<H: Host>(
     broker: &Arc<Broker<H>>,
     key: &ShareKey,
     operation: Operation,
-) -> Operated {
-    let trying = async {
+) -> OperationResult {
+    let retrying = async {
         let name = key.to_string();
-        let mut pause_ms = RETRY_MS_MIN;
+        let mut backoff_ms = RETRY_MS_MIN;
         loop {
-            let operated = match broker.coordinators.shares.leader_of(&name) {
+            let result = match broker.coordinators.shares.leader_of(&name) {
                 Some(node) if node == broker.config.node_id => {
-                    ask_shard(broker, &name, key, operation.clone()).await
+                    execute_on_shard(broker, &name, key, operation.clone()).await
                 }
-                Some(node) if node.0 >= 0 => remote::operate(broker, node, key, operation.clone()).await,
+                Some(node) if node.0 >= 0 => remote::execute(broker, node, key, operation.clone()).await,
                 // If the state topic does not exist, there is no state.
                 None if matches!(operation, Operation::Delete | Operation::Summarize) => {
                     Ok(ShareState::default())
                 }
                 _ => Err(ErrorCode::CoordinatorNotAvailable.into()),
             };
-            match operated {
-                Err(error) if is_passing(broker, key, error.code) => {}
-                operated => return operated,
+            match result {
+                Err(error) if is_retriable(broker, key, error.code) => {}
+                result => return result,
             }
             if broker.is_stopping() {
                 return Err(ErrorCode::CoordinatorNotAvailable.into());
             }
-            broker.host.sleep_until(broker.host.mono().plus_ms(pause_ms)).await;
-            pause_ms = RETRY_MS_MAX.min(2 * pause_ms);
+            broker.host.sleep_until(broker.host.mono().plus_ms(backoff_ms)).await;
+            backoff_ms = RETRY_MS_MAX.min(2 * backoff_ms);
         }
     };
-    in_time(broker, trying).await
+    with_timeout(broker, retrying).await
 }
 
 /// Executes `operation` once, and only if the coordinator is on this broker. This serves requests from other
 /// brokers.
-pub(crate) async fn operate_here<H: Host>(
+pub(crate) async fn execute_locally<H: Host>(
     broker: &Broker<H>,
     key: ShareKey,
     operation: Operation,
-) -> Operated {
-    in_time(broker, ask_shard(broker, &key.to_string(), &key, operation)).await
+) -> OperationResult {
+    with_timeout(broker, execute_on_shard(broker, &key.to_string(), &key, operation)).await
 }
 
 /// Describes the `__share_group_state` topic. It has no retention, because its coordinators prune it
 /// themselves.
 pub(crate) fn state_topic(config: &BrokerConfig) -> NewTopic {
-    let shape = &config.share_coordinator_state_topic;
+    let settings = &config.share_coordinator_state_topic;
     let configs = [
         ("cleanup.policy", "delete"),
         ("compression.type", "producer"),
-        ("min.insync.replicas", &shape.min_insync_replicas.to_string()),
+        ("min.insync.replicas", &settings.min_insync_replicas.to_string()),
         ("retention.ms", "-1"),
-        ("segment.bytes", &shape.segment_bytes.to_string()),
+        ("segment.bytes", &settings.segment_bytes.to_string()),
     ];
-    let partition_count = shape.num_partitions;
-    let replication_factor = shape.replication_factor;
+    let partition_count = settings.num_partitions;
+    let replication_factor = settings.replication_factor;
     NewTopic { partition_count, replication_factor, ..new_topic(SHARE_STATE_TOPIC, &configs) }
 }
 
@@ -98,11 +98,11 @@ pub(super) async fn create_topic<H: Host>(broker: &Broker<H>, topic: NewTopic) {
     if broker.image.load().topic_by_name(&topic.name).is_some() {
         return;
     }
-    let question = questions::create_topics(CreateTopics { topics: vec![topic], validate_only: false });
-    for (topic, result) in broker.controller.ask(question).await.unwrap_or_default() {
+    let request = requests::create_topics(CreateTopics { topics: vec![topic], validate_only: false });
+    for (topic, result) in broker.controller.call(request).await.unwrap_or_default() {
         if let Err(ApiError { code, message }) = result
             && code != ErrorCode::TopicAlreadyExists
-            && broker.creation_complaints.refused(broker.host.mono())
+            && broker.creation_log_throttle.should_log_error(broker.host.mono())
         {
             let cause = message.as_deref().unwrap_or(code.name());
             tracing::warn!(topic, cause, "cannot create a topic that a share group needs");
@@ -110,27 +110,30 @@ pub(super) async fn create_topic<H: Host>(broker: &Broker<H>, topic: NewTopic) {
     }
 }
 
-async fn ask_shard<H: Host>(
+async fn execute_on_shard<H: Host>(
     broker: &Broker<H>,
     name: &str,
     key: &ShareKey,
     operation: Operation,
-) -> Operated {
-    broker.coordinators.shares.ask(name, share_state::operate(key.clone(), operation)).await?
+) -> OperationResult {
+    broker.coordinators.shares.call(name, share_state::operate(key.clone(), operation)).await?
 }
 
-async fn in_time<H: Host>(broker: &Broker<H>, work: impl Future<Output = Operated>) -> Operated {
-    let late = async {
+async fn with_timeout<H: Host>(
+    broker: &Broker<H>,
+    work: impl Future<Output = OperationResult>,
+) -> OperationResult {
+    let timeout = async {
         let timeout_ms = broker.coordinators.shares.settings().write_timeout_ms;
         broker.host.sleep_until(broker.host.mono().plus_ms(timeout_ms)).await;
     };
     tokio::select! { biased;
         result = work => result,
-        () = late => Err(ErrorCode::CoordinatorNotAvailable.into()),
+        () = timeout => Err(ErrorCode::CoordinatorNotAvailable.into()),
     }
 }
 
-fn is_passing<H: Host>(broker: &Broker<H>, key: &ShareKey, error: ErrorCode) -> bool {
+fn is_retriable<H: Host>(broker: &Broker<H>, key: &ShareKey, error: ErrorCode) -> bool {
     match error {
         ErrorCode::CoordinatorNotAvailable
         | ErrorCode::CoordinatorLoadInProgress

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use klamm_cluster::controller::ApiError;
-use klamm_coordinator::share_state::{Operated, Operation, Progress, ShareKey, ShareState, UNKNOWN_COUNT};
+use klamm_coordinator::share_state::{
+    Operation, OperationResult, Progress, ShareKey, ShareState, UNKNOWN_COUNT,
+};
 use klamm_host::Host;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::error_code::ErrorCode;
@@ -19,18 +21,18 @@ use klamm_protocol::messages::{
 use tokio::sync::oneshot;
 
 use crate::broker::Broker;
-use crate::broker::share_partitions::outbox::{Lane, Outgoing};
+use crate::broker::share_partitions::outbox::{BatchKey, QueuedOperation};
 
 /// The result of each operation, by topic id and partition.
-type OperationResults = BTreeMap<(Uuid, i32), Operated>;
+type OperationResults = BTreeMap<(Uuid, i32), OperationResult>;
 
 /// Executes `operation` on `node`. Returns `NETWORK_EXCEPTION` if no response arrives.
-pub(super) async fn operate<H: Host>(
+pub(super) async fn execute<H: Host>(
     broker: &Arc<Broker<H>>,
     node: NodeId,
     key: &ShareKey,
     operation: Operation,
-) -> Operated {
+) -> OperationResult {
     let api = match operation {
         Operation::Initialize { .. } => ApiKey::InitializeShareGroupState,
         Operation::Read(_) => ApiKey::ReadShareGroupState,
@@ -38,31 +40,33 @@ pub(super) async fn operate<H: Host>(
         Operation::Delete => ApiKey::DeleteShareGroupState,
         Operation::Summarize => ApiKey::ReadShareGroupStateSummary,
     };
-    let lane = Lane { node, group: key.group.clone(), api_key: api.code() };
-    let (asker, answer) = oneshot::channel();
-    if let Some(connections) =
-        broker.in_flight.outbox.push(&lane, Outgoing { key: key.clone(), operation, asker })
+    let batch_key = BatchKey { node, group: key.group.clone(), api_key: api.code() };
+    let (reply, receiver) = oneshot::channel();
+    if let Some(connections) = broker
+        .share_partitions
+        .outbox
+        .push(&batch_key, QueuedOperation { key: key.clone(), operation, reply })
     {
-        let of_task = broker.clone();
+        let task_broker = broker.clone();
         broker.host.spawn("share state", async move {
             let _connection = connections.acquire().await;
-            send(&of_task, &lane).await;
+            send(&task_broker, &batch_key).await;
         });
     }
-    answer.await.unwrap_or_else(|_| Err(ErrorCode::NetworkException.into()))
+    receiver.await.unwrap_or_else(|_| Err(ErrorCode::NetworkException.into()))
 }
 
-async fn send<H: Host>(broker: &Broker<H>, lane: &Lane) {
-    let mut all = broker.in_flight.outbox.take(lane);
+async fn send<H: Host>(broker: &Broker<H>, batch_key: &BatchKey) {
+    let mut operations = broker.share_partitions.outbox.take(batch_key);
     // A response lists each partition only once. A second caller for the same partition gets no result, and
     // retries.
-    all.sort_by(|one, other| one.key.cmp(&other.key));
-    all.dedup_by(|one, other| one.key == other.key);
-    let mut answers = exchange(broker, lane, &all).await.unwrap_or_default();
-    for Outgoing { key, asker, .. } in all {
-        if let Some(answer) = answers.remove(&(key.topic.0, key.partition.0)) {
+    operations.sort_by(|one, other| one.key.cmp(&other.key));
+    operations.dedup_by(|one, other| one.key == other.key);
+    let mut results = exchange(broker, batch_key, &operations).await.unwrap_or_default();
+    for QueuedOperation { key, reply, .. } in operations {
+        if let Some(result) = results.remove(&(key.topic.0, key.partition.0)) {
             // The caller may have gone away.
-            let _ = asker.send(answer);
+            let _ = reply.send(result);
         }
     }
 }
@@ -73,21 +77,21 @@ macro_rules! exchange {
     ($($operation:pat => $api:ident::{$request:ident, $topic:ident} { $($field:ident: $value:expr),* },
         |$result:pat_param| $state:expr;)*) => {
         #[allow(unused_variables, reason = "the first operation is matched only to select the API")]
-        async fn exchange<H: Host>(broker: &Broker<H>, lane: &Lane, all: &[Outgoing]) -> Option<OperationResults> {
+        async fn exchange<H: Host>(broker: &Broker<H>, lane: &BatchKey, all: &[QueuedOperation]) -> Option<OperationResults> {
             let mut results = OperationResults::new();
             match &all.first()?.operation {$($operation => {
-                let partition = |outgoing: &Outgoing| {
+                let partition = |outgoing: &QueuedOperation| {
                     let $operation = &outgoing.operation else { unreachable!("all operations in a batch use the same API") };
                     let partition = outgoing.key.partition.0;
                     $api::PartitionData { partition, $($field: $value,)* ..Default::default() }
                 };
-                let topic = |same: &[Outgoing]| $api::$topic {
+                let topic = |same: &[QueuedOperation]| $api::$topic {
                     topic_id: same[0].key.topic.0,
                     partitions: same.iter().map(partition).collect(),
                 };
                 let topics = all.chunk_by(|one, next| one.key.topic == next.key.topic).map(topic).collect();
                 let request = $api::$request { group_id: lane.group.to_string().into(), topics };
-                let response = broker.brokers.ask(&broker.image.load_full(), lane.node, &request, 0).await;
+                let response = broker.brokers.send(&broker.image.load_full(), lane.node, &request, 0).await;
                 for topic in response.ok()?.results {
                     for result in topic.partitions {
                         let $result = &result;

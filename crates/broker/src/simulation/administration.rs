@@ -47,7 +47,7 @@ pub(super) async fn administration(client: &mut Client, tried: &mut Vec<i16>) {
     all_versions(client, tried, |_| RenewDelegationTokenRequest::default()).await;
     all_versions(client, tried, |_| ExpireDelegationTokenRequest::default()).await;
     all_versions(client, tried, |_| DescribeDelegationTokenRequest::default()).await;
-    for topic_partitions in [None, Some(vec![of_topic("t"), of_topic("absent")])] {
+    for topic_partitions in [None, Some(vec![topic_partitions_of("t"), topic_partitions_of("absent")])] {
         all_versions(client, tried, |_| ElectLeadersRequest {
             topic_partitions: topic_partitions.clone(),
             ..Default::default()
@@ -90,12 +90,12 @@ pub(super) async fn administration(client: &mut Client, tried: &mut Vec<i16>) {
     all_versions(client, tried, |_| SaslHandshakeRequest::default()).await;
     all_versions(client, tried, |_| SaslAuthenticateRequest::default()).await;
     for topic in ["__cluster_metadata", "t"] {
-        all_versions(client, tried, |_| quorum_of(topic)).await;
+        all_versions(client, tried, |_| describe_quorum_request(topic)).await;
     }
     all_versions(client, tried, |_| ListConfigResourcesRequest::default()).await;
 }
 
-fn of_topic(name: &str) -> TopicPartitions {
+fn topic_partitions_of(name: &str) -> TopicPartitions {
     TopicPartitions { topic: name.to_owned().into(), partitions: vec![0, 9] }
 }
 
@@ -105,7 +105,7 @@ fn reassign(name: &str, index: i32, replicas: Option<Vec<i32>>) -> AlterPartitio
     AlterPartitionReassignmentsRequest { topics: vec![topic], ..Default::default() }
 }
 
-fn quorum_of(topic: &str) -> DescribeQuorumRequest {
+fn describe_quorum_request(topic: &str) -> DescribeQuorumRequest {
     let partitions = vec![RequestPartitionData { partition_index: 0 }];
     DescribeQuorumRequest {
         topics: vec![RequestTopicData { topic_name: topic.to_owned().into(), partitions }],
@@ -126,15 +126,15 @@ fn reassignments_and_elections_on_a_single_node_return_kafkas_errors() {
             ("t", 9, Some(vec![1]), ErrorCode::UnknownTopicOrPartition),
             ("absent", 0, None, ErrorCode::UnknownTopicOrPartition),
         ] {
-            let answer = client.call(&reassign(topic, index, replicas.clone()), 1).await;
-            let found = answer.responses[0].partitions[0].error_code;
-            assert_eq!(found, error.code(), "{topic}-{index} to {replicas:?}");
+            let response = client.call(&reassign(topic, index, replicas.clone()), 1).await;
+            let actual = response.responses[0].partitions[0].error_code;
+            assert_eq!(actual, error.code(), "{topic}-{index} to {replicas:?}");
         }
-        let asked = ElectLeadersRequest {
-            topic_partitions: Some(vec![of_topic("t"), of_topic("absent")]),
+        let request = ElectLeadersRequest {
+            topic_partitions: Some(vec![topic_partitions_of("t"), topic_partitions_of("absent")]),
             ..Default::default()
         };
-        let elected = client.call(&asked, 2).await.replica_election_results;
+        let elected = client.call(&request, 2).await.replica_election_results;
         let codes = |index: usize| -> Vec<i16> {
             elected[index].partition_result.iter().map(|result| result.error_code).collect()
         };
@@ -148,14 +148,18 @@ fn describes_the_single_node_quorum_and_lists_config_resources() {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
-        let quorum = client.call(&quorum_of("__cluster_metadata"), 2).await;
-        let led = &quorum.topics[0].partitions[0];
-        assert_eq!((led.leader_id, led.leader_epoch, led.current_voters.len()), (1, 1, 1));
-        assert!(led.high_watermark > 0 && led.current_voters[0].log_end_offset == led.high_watermark);
+        let quorum = client.call(&describe_quorum_request("__cluster_metadata"), 2).await;
+        let partition = &quorum.topics[0].partitions[0];
+        assert_eq!((partition.leader_id, partition.leader_epoch, partition.current_voters.len()), (1, 1, 1));
+        assert!(
+            partition.high_watermark > 0
+                && partition.current_voters[0].log_end_offset == partition.high_watermark
+        );
         assert_eq!(quorum.nodes[0].listeners[0].name, "CONTROLLER");
-        assert_eq!(client.call(&quorum_of("t"), 2).await.topics[0].partitions[0].error_code, 3);
+        assert_eq!(client.call(&describe_quorum_request("t"), 2).await.topics[0].partitions[0].error_code, 3);
         let listed = client.call(&ListConfigResourcesRequest::default(), 1).await.config_resources;
-        let listed: Vec<_> = listed.iter().map(|one| (one.resource_type, &*one.resource_name)).collect();
+        let listed: Vec<_> =
+            listed.iter().map(|resource| (resource.resource_type, &*resource.resource_name)).collect();
         assert_eq!(listed, [(2, "t"), (4, "1"), (8, "1")]);
     });
 }
@@ -180,15 +184,15 @@ fn telemetry_push_size_is_limited_before_and_after_decompression_cve_2026_111073
             for (bytes, error) in
                 [(1 << 20, ErrorCode::InvalidRecord), ((1 << 20) + 1, ErrorCode::TelemetryTooLarge)]
             {
-                let told = client.call(&GetTelemetrySubscriptionsRequest::default(), 0).await;
-                let mut packed = Vec::new();
-                compress(codec, 1, &vec![0; bytes], &mut packed, &mut Scratch::default());
+                let subscription = client.call(&GetTelemetrySubscriptionsRequest::default(), 0).await;
+                let mut compressed = Vec::new();
+                compress(codec, 1, &vec![0; bytes], &mut compressed, &mut Scratch::default());
                 let push = PushTelemetryRequest {
-                    client_instance_id: told.client_instance_id,
-                    subscription_id: told.subscription_id,
+                    client_instance_id: subscription.client_instance_id,
+                    subscription_id: subscription.subscription_id,
                     terminating: false,
                     compression_type: codec as i8,
-                    metrics: packed.into(),
+                    metrics: compressed.into(),
                 };
                 assert_eq!(client.call(&push, 0).await.error_code, error.code(), "{codec:?}");
             }

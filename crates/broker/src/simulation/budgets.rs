@@ -39,17 +39,17 @@ fn long_poll(count: usize, max_wait_ms: i32) -> FetchRequest {
 fn a_large_request_waits_for_memory_and_small_ones_do_not() {
     with_small_budget(async |broker, connect| {
         let all = take_all_memory(broker);
-        let began = broker.host.mono();
+        let started = broker.host.mono();
         connect().call(&long_poll(100, 0), 11).await;
-        assert!(broker.host.mono().since_ms(began) < 500);
+        assert!(broker.host.mono().since_ms(started) < 500);
         let mut client = connect();
         client.send(&long_poll(1_800, 0), 11).await;
         tokio::select! {
             _ = client.receive() => panic!("the request was served although no memory was available"),
-            () = broker.host.sleep_until(began.plus_ms(1_000)) => drop(all),
+            () = broker.host.sleep_until(started.plus_ms(1_000)) => drop(all),
         }
         assert!(client.receive().await.is_some());
-        assert!(broker.host.mono().since_ms(began) < 1_500);
+        assert!(broker.host.mono().since_ms(started) < 1_500);
         assert_eq!(broker.response_memory.used(), 0);
     });
 }
@@ -70,14 +70,14 @@ fn pipelined_large_produce_requests_release_their_memory() {
         let mut client = connect();
         let mut request = produce_request("t", 0, batch(&["a"]));
         request.topic_data[0].partition_data = vec![request.topic_data[0].partition_data[0].clone(); 1_000];
-        let began = broker.host.mono();
+        let started = broker.host.mono();
         for acks in [-1, 0, 0, 0, 0, 0, -1, -1, -1, -1] {
             client.send(&ProduceRequest { acks, ..request.clone() }, 9).await;
         }
         for _ in 0..5 {
             assert!(client.receive().await.is_some());
         }
-        assert!(broker.host.mono().since_ms(began) < 2_000);
+        assert!(broker.host.mono().since_ms(started) < 2_000);
         assert_eq!(broker.response_memory.used(), 0);
     });
 }
@@ -104,9 +104,9 @@ fn many_stalled_requests_do_not_delay_another_address() {
         let transport = other.connect("broker", 9092).await.unwrap();
         let mut client = Client { transport, inbox: BytesMut::new(), next_correlation_id: 1 };
         client.create_topic("t", 1).await;
-        let began = host.mono();
+        let started = host.mono();
         assert_eq!(base_offset(&client.call(&quotas::records(300_000), 9).await), 0);
-        assert!(host.mono().since_ms(began) < 400, "{}", host.mono().since_ms(began));
+        assert!(host.mono().since_ms(started) < 400, "{}", host.mono().since_ms(started));
     });
 }
 
@@ -168,11 +168,11 @@ fn recompression_waits_for_memory_and_a_request_grows_by_no_more_than_the_limit(
         assert!(client.receive().await.is_none());
 
         let _all = take_all_memory(broker);
-        let began = broker.host.mono();
+        let started = broker.host.mono();
         let response = connect().call(&with_batches(4), 9).await;
         let offsets = response.responses[0].partition_responses.iter().map(|it| it.base_offset);
         assert_eq!(Vec::from_iter(offsets), [0, 1, 2, 3]);
-        assert!(broker.host.mono().since_ms(began) >= 2_000);
+        assert!(broker.host.mono().since_ms(started) >= 2_000);
         assert_eq!(broker.response_memory.used(), 0);
     });
 }

@@ -32,12 +32,12 @@ use crate::node::boot::RunningController;
 const NODES: [i32; 3] = [1, 2, 3];
 /// The node that [`Cluster::use_dedicated_controller`] adds.
 const CONTROLLER: i32 = 4;
-const STATIC: &str = "controller.quorum.voters=1@n1:9093,2@n2:9093,3@n3:9093";
-const DYNAMIC: &str = "controller.quorum.bootstrap.servers=n1:9093,n2:9093,n3:9093";
+const STATIC_QUORUM: &str = "controller.quorum.voters=1@n1:9093,2@n2:9093,3@n3:9093";
+const DYNAMIC_QUORUM: &str = "controller.quorum.bootstrap.servers=n1:9093,n2:9093,n3:9093";
 /// The longest time that the cluster may take to recover after all faults have ended.
-const CALM_MS_MAX: u64 = 180_000;
+const RECOVERY_MS_MAX: u64 = 180_000;
 
-fn name(node: i32) -> String {
+fn host_name(node: i32) -> String {
     format!("n{node}")
 }
 
@@ -58,15 +58,15 @@ struct Machine {
     /// Settings for this machine only. They override those of the cluster.
     settings: Vec<String>,
     process: Option<Process>,
-    presence: Rc<Presence>,
+    status: Rc<ProcessStatus>,
     /// The reason why the machine's last process exited without being killed.
-    last_words: String,
+    exit_reason: String,
 }
 
 struct Process {
     host: SimHost,
     /// Starts and runs the node as the binary does, and resolves to the exit reason.
-    life: Pin<Box<dyn Future<Output = String>>>,
+    node_future: Pin<Box<dyn Future<Output = String>>>,
     progress: Progress,
     sigterm: Arc<Notify>,
 }
@@ -82,7 +82,7 @@ enum Phase {
 
 /// The state of a machine's process. Clients use it to distinguish a hang from an outage.
 #[derive(Default)]
-struct Presence {
+struct ProcessStatus {
     phase: Cell<Phase>,
     is_suspended: Cell<bool>,
     /// The number of changes to `phase` and `is_suspended`.
@@ -90,8 +90,8 @@ struct Presence {
     broker: RefCell<Weak<Broker<SimHost>>>,
 }
 
-impl Presence {
-    fn enter(&self, phase: Phase) {
+impl ProcessStatus {
+    fn set_phase(&self, phase: Phase) {
         self.phase.set(phase);
         self.changes.update(|count| count + 1);
         if phase == Phase::Down {
@@ -109,7 +109,7 @@ impl Machine {
     /// Removes the process from the machine. The caller must terminate it.
     fn take_process(&mut self) -> Option<Process> {
         let process = self.process.take()?;
-        self.presence.enter(Phase::Down);
+        self.status.set_phase(Phase::Down);
         Some(process)
     }
 }
@@ -130,12 +130,12 @@ async fn run_in<T>(world: SimWorld, settings: &[&str], scenario: impl AsyncFnOnc
 }
 
 /// Runs a node as the binary does, and returns the reason why it exited.
-async fn live(
+async fn run_node(
     host: SimHost,
     config: BrokerConfig,
     progress: Progress,
     sigterm: Arc<Notify>,
-    presence: Rc<Presence>,
+    status: Rc<ProcessStatus>,
 ) -> String {
     if !config.is_broker {
         let running = match Box::pin(RunningController::start(host, &config, &progress)).await {
@@ -143,7 +143,7 @@ async fn live(
             Err(error) => return error.to_string(),
         };
         tokio::select! { biased;
-            why = running.lost() => return why,
+            reason = running.fatal_error() => return reason,
             () = sigterm.notified() => {}
         }
         return format!("stopped cleanly: {}", running.stop().await);
@@ -152,13 +152,13 @@ async fn live(
         Ok(running) => running,
         Err(error) => return error.to_string(),
     };
-    presence.enter(Phase::Serving);
-    presence.broker.replace(Arc::downgrade(running.broker()));
+    status.set_phase(Phase::Serving);
+    status.broker.replace(Arc::downgrade(running.broker()));
     tokio::select! { biased;
-        why = running.lost() => return why,
+        reason = running.fatal_error() => return reason,
         () = sigterm.notified() => {}
     }
-    presence.enter(Phase::Stopping);
+    status.set_phase(Phase::Stopping);
     format!("stopped cleanly: {}", running.stop().await)
 }
 
@@ -186,7 +186,7 @@ impl Cluster {
 
     /// Returns the broker of a node that is serving.
     fn broker(&mut self, node: i32) -> Arc<Broker<SimHost>> {
-        self.machine(node).presence.broker.borrow().upgrade().expect("the node should be serving")
+        self.machine(node).status.broker.borrow().upgrade().expect("the node should be serving")
     }
 
     fn start(&mut self, node: i32) {
@@ -197,11 +197,11 @@ impl Cluster {
         self.nodes.clone().into_iter().for_each(|node| self.start(node));
     }
 
-    fn config(&mut self, node: i32, more: &[&str]) -> BrokerConfig {
+    fn config(&mut self, node: i32, overrides: &[&str]) -> BrokerConfig {
         let mut set = vec![
             format!("node.id={node}"),
             "listeners=PLAINTEXT://:9092,CONTROLLER://:9093".to_owned(),
-            format!("advertised.listeners=PLAINTEXT://{}:9092", name(node)),
+            format!("advertised.listeners=PLAINTEXT://{}:9092", host_name(node)),
             "controller.listener.names=CONTROLLER".to_owned(),
             "log.dirs=/data".to_owned(),
             "offsets.topic.num.partitions=1".to_owned(),
@@ -209,7 +209,7 @@ impl Cluster {
         ];
         set.extend(self.settings.iter().cloned());
         set.extend(self.machine(node).settings.iter().cloned());
-        set.extend(more.iter().map(|setting| (*setting).to_owned()));
+        set.extend(overrides.iter().map(|setting| (*setting).to_owned()));
         let mut config = config::load(&Sources { set, ..Default::default() }, Some("here"))
             .expect("the config should be valid")
             .config;
@@ -217,33 +217,33 @@ impl Cluster {
         config
     }
 
-    fn start_with(&mut self, node: i32, more: &[&str]) {
+    fn start_with(&mut self, node: i32, overrides: &[&str]) {
         if self.machine(node).process.is_some() {
             return;
         }
-        let config = self.config(node, more);
+        let config = self.config(node, overrides);
         let disk = self.machine(node).disk.clone();
-        let presence = self.machine(node).presence.clone();
-        let host = self.world.start(&name(node), disk);
+        let status = self.machine(node).status.clone();
+        let host = self.world.start(&host_name(node), disk);
         let progress = Progress::default();
         let sigterm = Arc::<Notify>::default();
-        presence.enter(Phase::Starting);
-        let life = Box::pin(live(host.clone(), config, progress.clone(), sigterm.clone(), presence));
-        self.machine(node).process = Some(Process { host, life, progress, sigterm });
+        status.set_phase(Phase::Starting);
+        let node_future = Box::pin(run_node(host.clone(), config, progress.clone(), sigterm.clone(), status));
+        self.machine(node).process = Some(Process { host, node_future, progress, sigterm });
     }
 
     /// Runs `work` to completion while polling the nodes, and returns its output.
-    async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+    async fn drive<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         std::future::poll_fn(|cx| {
             for machine in &mut self.machines {
                 if let Some(process) = &mut machine.process
-                    && !machine.presence.is_suspended.get()
-                    && let std::task::Poll::Ready(last_words) = process.life.as_mut().poll(cx)
+                    && !machine.status.is_suspended.get()
+                    && let std::task::Poll::Ready(exit_reason) = process.node_future.as_mut().poll(cx)
                 {
                     process.host.kill();
                     machine.take_process();
-                    machine.last_words = last_words;
+                    machine.exit_reason = exit_reason;
                 }
             }
             work.as_mut().poll(cx)
@@ -252,35 +252,43 @@ impl Cluster {
     }
 
     /// Lets the cluster run for `ms` milliseconds of simulated time.
-    async fn pass(&mut self, ms: u64) {
-        self.during(self.client.sleep_until(self.client.mono().plus_ms(ms))).await;
+    async fn sleep(&mut self, ms: u64) {
+        self.drive(self.client.sleep_until(self.client.mono().plus_ms(ms))).await;
     }
 
     /// Waits until `condition` holds, and returns the time that this took in milliseconds. Panics after
     /// [`RECOVERY_MS_MAX`].
-    async fn until(&mut self, what: &str, mut holds: impl AsyncFnMut(&mut Self) -> bool) -> u64 {
-        let began = self.client.mono();
-        while !holds(self).await {
-            if self.client.mono().since_ms(began) > CALM_MS_MAX {
+    async fn wait_until(
+        &mut self,
+        description: &str,
+        mut condition: impl AsyncFnMut(&mut Self) -> bool,
+    ) -> u64 {
+        let start = self.client.mono();
+        while !condition(self).await {
+            if self.client.mono().since_ms(start) > RECOVERY_MS_MAX {
                 for node in self.nodes.clone() {
-                    println!("{node}: {:?}, {:?}", self.look(node).await, self.quorum(node).await);
-                    let Machine { process, last_words, .. } = self.machine(node);
                     println!(
-                        "   {:?}; last exit reason: {last_words}",
+                        "{node}: {:?}, {:?}",
+                        self.describe_partition(node).await,
+                        self.describe_quorum(node).await
+                    );
+                    let Machine { process, exit_reason, .. } = self.machine(node);
+                    println!(
+                        "   {:?}; last exit reason: {exit_reason}",
                         process.as_ref().map(|it| it.progress.text())
                     );
                 }
-                panic!("timed out waiting until {what}");
+                panic!("timed out waiting until {description}");
             }
-            self.pass(50).await;
+            self.sleep(50).await;
         }
-        self.client.mono().since_ms(began)
+        self.client.mono().since_ms(start)
     }
 
     /// Waits for a node's process to exit, and returns the reason.
-    async fn last_words(&mut self, node: i32) -> String {
-        self.until("the process exits", async |cluster| cluster.machine(node).process.is_none()).await;
-        self.machine(node).last_words.clone()
+    async fn wait_for_exit(&mut self, node: i32) -> String {
+        self.wait_until("the process exits", async |cluster| cluster.machine(node).process.is_none()).await;
+        self.machine(node).exit_reason.clone()
     }
 
     fn terminate(&mut self, node: i32) {
@@ -305,30 +313,30 @@ impl Cluster {
     }
 
     fn set_suspended(&mut self, node: i32, is_suspended: bool) {
-        let Machine { process: Some(process), presence, .. } = self.machine(node) else { return };
-        if presence.is_suspended.replace(is_suspended) != is_suspended {
-            presence.changes.update(|count| count + 1);
+        let Machine { process: Some(process), status, .. } = self.machine(node) else { return };
+        if status.is_suspended.replace(is_suspended) != is_suspended {
+            status.changes.update(|count| count + 1);
             if is_suspended { process.host.suspend() } else { process.host.resume() }
         }
     }
 
     /// Disconnects two machines from each other in both directions.
-    fn separate(&self, node: i32, other: i32) {
-        self.world.cut(&name(node), &name(other));
-        self.world.cut(&name(other), &name(node));
+    fn disconnect(&self, node: i32, other: i32) {
+        self.world.cut(&host_name(node), &host_name(other));
+        self.world.cut(&host_name(other), &host_name(node));
     }
 
     /// Returns whether the node's `/syncedz` endpoint would return 200.
     fn is_synced(&mut self, node: i32) -> bool {
-        let broker = self.machine(node).presence.broker.borrow().upgrade();
-        broker.is_some_and(|broker| broker.not_synced_because().is_none())
+        let broker = self.machine(node).status.broker.borrow().upgrade();
+        broker.is_some_and(|broker| broker.not_synced_reason().is_none())
     }
 
     /// Ends all faults, but does not restart processes that have died.
     fn heal(&mut self) {
         for node in self.nodes.clone() {
             let others = self.nodes.iter().filter(|to| **to != node);
-            others.for_each(|to| self.world.heal(&name(node), &name(*to)));
+            others.for_each(|to| self.world.heal(&host_name(node), &host_name(*to)));
             self.set_suspended(node, false);
             self.machine(node).disk.clear_faults();
             self.machine(node).disk.set_capacity_bytes(None);

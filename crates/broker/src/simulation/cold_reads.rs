@@ -73,102 +73,106 @@ fn has_records(partition: &PartitionData) -> bool {
 
 /// Reads all nine records, one segment per fetch.
 async fn read_all(client: &mut Client, isolation_level: i8) -> Vec<String> {
-    let mut seen = Vec::new();
-    while seen.len() < 9 {
-        let offset = i64::try_from(seen.len()).expect("the offset should fit in an i64");
+    let mut records = Vec::new();
+    while records.len() < 9 {
+        let offset = i64::try_from(records.len()).expect("the offset should fit in an i64");
         let request = FetchRequest { isolation_level, ..fetch_request("t", 0, offset, 0) };
-        let found = values(&client.call(&request, FETCH_VERSION).await);
-        assert!(!found.is_empty(), "no records at offset {offset}");
-        seen.extend(found);
+        let fetched = values(&client.call(&request, FETCH_VERSION).await);
+        assert!(!fetched.is_empty(), "no records at offset {offset}");
+        records.extend(fetched);
     }
-    seen
+    records
 }
 
 #[test]
 fn cold_read_never_blocks_a_worker_and_hot_read_is_not_offloaded() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), fill);
-    let evicted = disk.clone();
-    let (seen, trace) = sim::run_on(2, disk, |host| async move {
+    let shared_disk = disk.clone();
+    let (records, trace) = sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
-        let mut seen = Vec::new();
+        let mut records = Vec::new();
         // Evict the batches, the index, or both.
         for suffix in [".log", ".index", ""] {
             for isolation_level in [0, READ_COMMITTED] {
-                evict(&evicted, suffix);
-                host.note(format_args!("cold"));
-                seen.push(read_all(&mut client, isolation_level).await);
-                host.note(format_args!("hot"));
-                seen.push(read_all(&mut client, isolation_level).await);
-                host.note(format_args!("done"));
+                evict(&shared_disk, suffix);
+                host.trace(format_args!("cold"));
+                records.push(read_all(&mut client, isolation_level).await);
+                host.trace(format_args!("hot"));
+                records.push(read_all(&mut client, isolation_level).await);
+                host.trace(format_args!("done"));
             }
         }
         drop(client);
         assert!(running.stop().await);
-        seen
+        records
     });
-    assert_eq!(seen.len(), 12);
-    for values in seen {
+    assert_eq!(records.len(), 12);
+    for values in records {
         assert_eq!(values, ["0", "1", "2", "3", "4", "5", "6", "7", "8"]);
     }
-    let offloaded = |state: &str| {
-        let runs = trace.iter().skip_while(|line| !line.ends_with(state));
-        runs.take_while(|line| !line.ends_with("done"))
+    let offload_count = |state: &str| {
+        let lines = trace.iter().skip_while(|line| !line.ends_with(state));
+        lines
+            .take_while(|line| !line.ends_with("done"))
             .filter(|line| line.contains("offload ColdRead"))
             .count()
     };
-    assert!(offloaded(" cold") >= 5, "{trace:#?}");
-    assert_eq!(offloaded(" hot"), 0, "{trace:#?}");
+    assert!(offload_count(" cold") >= 5, "{trace:#?}");
+    assert_eq!(offload_count(" hot"), 0, "{trace:#?}");
 }
 
 #[test]
 fn partition_is_not_read_from_disk_once_the_response_is_full() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), fill);
-    let evicted = disk.clone();
+    let shared_disk = disk.clone();
     let (response, trace) = sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         client.create_topic("hot", 1).await;
         base_offset(&client.call(&produce_request("hot", 0, batch(&["h"])), 9).await);
-        evict(&evicted, "");
+        evict(&shared_disk, "");
         let mut request = fetch_request("hot", 0, 0, 0);
         request.topics.extend(fetch_request("t", 0, 0, 0).topics);
         request.max_bytes = 1;
-        host.note(format_args!("before the fetch"));
+        host.trace(format_args!("before the fetch"));
         let response = client.call(&request, FETCH_VERSION).await;
         drop(client);
         assert!(running.stop().await);
         response
     });
     assert_eq!(values(&response), ["h"]);
-    let without_room = &response.responses[1].partitions[0];
-    assert_eq!((without_room.error_code, without_room.high_watermark), (0, 9));
-    let mut asked = trace.iter().skip_while(|line| !line.ends_with("before the fetch"));
-    assert!(!asked.any(|line| line.contains("offload ColdRead")), "{trace:#?}");
+    let skipped_partition = &response.responses[1].partitions[0];
+    assert_eq!((skipped_partition.error_code, skipped_partition.high_watermark), (0, 9));
+    let mut fetch_trace = trace.iter().skip_while(|line| !line.ends_with("before the fetch"));
+    assert!(!fetch_trace.any(|line| line.contains("offload ColdRead")), "{trace:#?}");
 }
 
 #[test]
 fn reading_an_old_segment_does_not_fill_the_page_cache() {
     let disk = Arc::new(MemoryDisk::default());
     // Each value is longer than the range that a search for a batch brings into memory.
-    let values_of: Vec<String> = (0..9).map(|number| number.to_string().repeat(20_000)).collect();
-    let filled = values_of.clone();
+    let large_values: Vec<String> = (0..9).map(|number| number.to_string().repeat(20_000)).collect();
+    let filled = large_values.clone();
     sim::run_on(1, disk.clone(), |host| async move { fill_with(host, 1, "50000", &filled).await });
     for isolation_level in [0, READ_COMMITTED] {
-        let shared = disk.fork();
-        let read = Arc::new(shared.clone());
-        let ((seen, cold_count), _) = sim::run_on(2, read, |host| async move {
+        let shared_disk = disk.fork();
+        let run_disk = Arc::new(shared_disk.clone());
+        let ((records, cold_count), _) = sim::run_on(2, run_disk, |host| async move {
             let running = start(&host).await;
             let mut client = Client::connect(&host, &running);
-            evict(&shared, ".log");
-            let seen = read_all(&mut client, isolation_level).await;
+            evict(&shared_disk, ".log");
+            let records = read_all(&mut client, isolation_level).await;
             drop(client);
             assert!(running.stop().await);
-            (seen, files(&shared, 0, ".log").iter().filter(|path| is_cold(&shared, path)).count())
+            (
+                records,
+                files(&shared_disk, 0, ".log").iter().filter(|path| is_cold(&shared_disk, path)).count(),
+            )
         });
-        assert_eq!(seen, values_of);
+        assert_eq!(records, large_values);
         assert_eq!(cold_count, 4, "all segments except the active one should still be cold");
     }
 }
@@ -177,34 +181,34 @@ fn reading_an_old_segment_does_not_fill_the_page_cache() {
 fn request_reads_through_the_page_cache_once_it_has_used_its_buffers() {
     const PARTITIONS: i32 = 6;
     let disk = Arc::new(MemoryDisk::default());
-    let values_of: Vec<String> = (0..3).map(|number| number.to_string().repeat(20_000)).collect();
+    let large_values: Vec<String> = (0..3).map(|number| number.to_string().repeat(20_000)).collect();
     sim::run_on(
         1,
         disk.clone(),
-        |host| async move { fill_with(host, PARTITIONS, "50000", &values_of).await },
+        |host| async move { fill_with(host, PARTITIONS, "50000", &large_values).await },
     );
-    let shared = disk.clone();
-    let (past_cache, _) = sim::run_on(2, disk, |host| async move {
+    let shared_disk = disk.clone();
+    let (uncached_count, _) = sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
-        let first: Vec<PathBuf> =
-            (0..PARTITIONS).map(|index| files(&shared, index, ".log").remove(0)).collect();
-        first.iter().for_each(|path| shared.evict(path));
+        let first_segments: Vec<PathBuf> =
+            (0..PARTITIONS).map(|index| files(&shared_disk, index, ".log").remove(0)).collect();
+        first_segments.iter().for_each(|path| shared_disk.evict(path));
         let mut request = fetch_request("t", 0, 0, 0);
         let others =
             (1..PARTITIONS).flat_map(|index| fetch_request("t", index, 0, 0).topics.remove(0).partitions);
         request.topics[0].partitions.extend(others);
         let response = client.call(&request, FETCH_VERSION).await;
         let partitions = &response.responses[0].partitions;
-        assert_eq!(partitions.len(), first.len());
+        assert_eq!(partitions.len(), first_segments.len());
         for partition in partitions {
             assert!(matches!(&partition.records, Some(Records::Inline(bytes)) if bytes.len() > 40_000));
         }
         drop(client);
         assert!(running.stop().await);
-        first.iter().filter(|path| is_cold(&shared, path)).count()
+        first_segments.iter().filter(|path| is_cold(&shared_disk, path)).count()
     });
-    assert_eq!(past_cache, BUFFERS_PER_REQUEST_MAX);
+    assert_eq!(uncached_count, BUFFERS_PER_REQUEST_MAX);
 }
 
 /// The size of a cold partition's data is unknown until it has been looked up. That must not keep later
@@ -213,13 +217,19 @@ fn request_reads_through_the_page_cache_once_it_has_used_its_buffers() {
 fn cold_partition_uses_only_the_response_space_that_it_fills() {
     const PARTITIONS: i32 = 5;
     let disk = Arc::new(MemoryDisk::default());
-    let one = ["1".to_owned()];
-    sim::run_on(1, disk.clone(), |host| async move { fill_with(host, PARTITIONS, "50000", &one).await });
-    let shared = disk.clone();
-    let (answered, _) = sim::run_on(2, disk, |host| async move {
+    let single_value = ["1".to_owned()];
+    sim::run_on(
+        1,
+        disk.clone(),
+        |host| async move { fill_with(host, PARTITIONS, "50000", &single_value).await },
+    );
+    let shared_disk = disk.clone();
+    let (partitions_with_records, _) = sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
-        (0..PARTITIONS).flat_map(|index| files(&shared, index, "")).for_each(|path| shared.evict(&path));
+        (0..PARTITIONS)
+            .flat_map(|index| files(&shared_disk, index, ""))
+            .for_each(|path| shared_disk.evict(&path));
         let mut request = fetch_request("t", 0, 0, 0);
         let others =
             (1..PARTITIONS).flat_map(|index| fetch_request("t", index, 0, 0).topics.remove(0).partitions);
@@ -228,23 +238,23 @@ fn cold_partition_uses_only_the_response_space_that_it_fills() {
         let response = client.call(&request, FETCH_VERSION).await;
         response.responses[0].partitions.iter().filter(|partition| has_records(partition)).count()
     });
-    assert_eq!(answered, PARTITIONS as usize);
+    assert_eq!(partitions_with_records, PARTITIONS as usize);
 }
 
 #[test]
 fn cold_read_counts_its_actual_size_towards_min_bytes() {
     let disk = Arc::new(MemoryDisk::default());
-    let one = ["1".to_owned()];
-    sim::run_on(1, disk.clone(), |host| async move { fill_with(host, 1, "50000", &one).await });
-    let shared = disk.clone();
+    let single_value = ["1".to_owned()];
+    sim::run_on(1, disk.clone(), |host| async move { fill_with(host, 1, "50000", &single_value).await });
+    let shared_disk = disk.clone();
     sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
-        evict(&shared, "");
-        let began = host.mono();
+        evict(&shared_disk, "");
+        let start_time = host.mono();
         let request = FetchRequest { min_bytes: 10_000, ..fetch_request("t", 0, 0, 300) };
         assert_eq!(values(&client.call(&request, FETCH_VERSION).await), ["1"]);
-        assert!(host.mono().since_ms(began) >= 300);
+        assert!(host.mono().since_ms(start_time) >= 300);
     });
 }
 
@@ -255,7 +265,7 @@ fn fetch_that_is_catching_up_does_not_wait_for_min_bytes() {
     sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
-        let began = host.mono();
+        let start_time = host.mono();
         // `min_bytes` is first larger than a segment, and then larger than the maximum size of a response.
         for min_bytes in [10_000, i32::MAX] {
             let request = FetchRequest { min_bytes, ..fetch_request("t", 0, 0, 5_000) };
@@ -263,6 +273,6 @@ fn fetch_that_is_catching_up_does_not_wait_for_min_bytes() {
         }
         let request = FetchRequest { min_bytes: i32::MAX, max_bytes: 50, ..fetch_request("t", 0, 8, 5_000) };
         assert_eq!(values(&client.call(&request, FETCH_VERSION).await), ["8"]);
-        assert!(host.mono().since_ms(began) < 1_000);
+        assert!(host.mono().since_ms(start_time) < 1_000);
     });
 }

@@ -36,33 +36,35 @@ async fn fill(client: &mut Client, topic: &str, rounds: std::ops::Range<i32>) {
     }
 }
 
-async fn seen(client: &mut Client, topic: &str) -> Vec<String> {
-    let mut seen = Vec::new();
+async fn read_all(client: &mut Client, topic: &str) -> Vec<String> {
+    let mut records = Vec::new();
     let mut offset = 0;
     loop {
         let response = client.call(&fetch_request(topic, 0, offset, 0), 11).await;
         let Some(Records::Inline(bytes)) = &response.responses[0].partitions[0].records else { break };
         let before = offset;
         for scanned in scan_batches(bytes) {
-            let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch with magic 2") };
+            let Ok(ScannedEntry::Batch(batch)) = scanned else {
+                panic!("expected a complete batch with magic 2")
+            };
             offset = batch.header.next_offset().0;
         }
-        seen.extend(values(&response).iter().map(|value| value.split(' ').next().unwrap().to_owned()));
+        records.extend(values(&response).iter().map(|value| value.split(' ').next().unwrap().to_owned()));
         if offset == before {
             break;
         }
     }
-    seen
+    records
 }
 
-fn metric(running: &Running<SimHost>, name: &str) -> i64 {
+fn metric(running: &RunningBroker<SimHost>, name: &str) -> i64 {
     let text = running.broker().render_metrics();
     let line = text.lines().find(|line| line.split(' ').next() == Some(name));
     line.and_then(|line| line.split(' ').nth(1)?.parse().ok())
         .unwrap_or_else(|| panic!("metric {name} not found in {text}"))
 }
 
-async fn pass_ms(host: &SimHost, ms: u64) {
+async fn sleep_ms(host: &SimHost, ms: u64) {
     host.sleep_until(MonoMs(host.mono().0 + ms)).await;
 }
 
@@ -71,49 +73,49 @@ const CHECKPOINT: &str = "/data/cleaner-offset-checkpoint";
 #[test]
 fn a_compacted_topic_keeps_the_last_values() {
     let disk = Arc::new(MemoryDisk::default());
-    let reading = disk.clone();
+    let shared_disk = disk.clone();
     sim::run_on(1, disk.clone(), |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         create_compacted(&mut client, "t").await;
         fill(&mut client, "t", 0..30).await;
-        assert_eq!(seen(&mut client, "t").await.len(), 150);
-        pass_ms(&host, 16_000).await;
-        let left = seen(&mut client, "t").await;
-        assert!(left.len() < 20, "{left:?}");
+        assert_eq!(read_all(&mut client, "t").await.len(), 150);
+        sleep_ms(&host, 16_000).await;
+        let remaining = read_all(&mut client, "t").await;
+        assert!(remaining.len() < 20, "{remaining:?}");
         let last: Vec<String> = (0..5).map(|key| format!("{key}=29")).collect();
-        assert_eq!(left[left.len() - 5..], last);
+        assert_eq!(remaining[remaining.len() - 5..], last);
         assert_eq!(metric(&running, "klamm_cleaner_cleanings_total"), 1);
         assert_eq!(metric(&running, "klamm_cleaner_uncleanable_partitions"), 0);
         assert!(metric(&running, "klamm_cleaner_removed_bytes_total") > 10_000);
         assert!(metric(&running, "klamm_cleaner_since_last_run_ms") < 16_000);
-        let text = String::from_utf8(reading.read_file(Path::new(CHECKPOINT), 999).unwrap()).unwrap();
+        let text = String::from_utf8(shared_disk.read_file(Path::new(CHECKPOINT), 999).unwrap()).unwrap();
         let end: i64 = text.strip_prefix("0\n1\nt 0 ").unwrap().trim().parse().unwrap();
         assert!((140..=150).contains(&end), "{text}");
         drop(client);
         assert!(running.stop().await);
     });
-    let found: Vec<PathBuf> =
+    let file_names: Vec<PathBuf> =
         disk.list_dir(Path::new("/data/t-0")).unwrap().into_iter().map(|entry| entry.name.into()).collect();
-    assert!(
-        !found.iter().any(|name| name.extension().is_some_and(|end| end == "cleaned" || end == "deleted"))
-    );
+    assert!(!file_names.iter().any(|name| {
+        name.extension().is_some_and(|extension| extension == "cleaned" || extension == "deleted")
+    }));
     sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         // The cleaner checkpoint has been reloaded, so there is nothing new to clean.
-        pass_ms(&host, 60_000).await;
+        sleep_ms(&host, 60_000).await;
         assert_eq!(metric(&running, "klamm_cleaner_cleanings_total"), 0);
         fill(&mut client, "t", 30..31).await;
-        let left = seen(&mut client, "t").await;
-        assert!(left.len() < 25 && left.last().unwrap() == "4=30", "{left:?}");
+        let remaining = read_all(&mut client, "t").await;
+        assert!(remaining.len() < 25 && remaining.last().unwrap() == "4=30", "{remaining:?}");
     });
 }
 
 #[test]
 fn uncleanable_log_is_skipped_and_other_logs_are_still_cleaned() {
     let disk = Arc::new(MemoryDisk::default());
-    let breaking = disk.clone();
+    let shared_disk = disk.clone();
     sim::run_on(1, disk, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -122,11 +124,11 @@ fn uncleanable_log_is_skipped_and_other_logs_are_still_cleaned() {
             fill(&mut client, topic, 0..30).await;
         }
         let path = Path::new("/data/broken-0/00000000000000000000.log");
-        breaking.tamper(path, |bytes| bytes[100] ^= 1).unwrap();
-        pass_ms(&host, 40_000).await;
+        shared_disk.tamper(path, |bytes| bytes[100] ^= 1).unwrap();
+        sleep_ms(&host, 40_000).await;
         assert_eq!(metric(&running, "klamm_cleaner_uncleanable_partitions"), 1);
         assert_eq!(metric(&running, "klamm_cleaner_cleanings_total"), 1);
-        assert!(seen(&mut client, "whole").await.len() < 20);
+        assert!(read_all(&mut client, "whole").await.len() < 20);
         fill(&mut client, "broken", 30..31).await;
         drop(client);
         assert!(running.stop().await);
@@ -142,9 +144,9 @@ fn cleaner_can_be_throttled_and_disabled() {
         create_compacted(&mut client, "t").await;
         fill(&mut client, "t", 0..30).await;
         // The cleaner reads 20 kB twice, one segment at a time.
-        pass_ms(&host, 60_000).await;
+        sleep_ms(&host, 60_000).await;
         assert_eq!(metric(&running, "klamm_cleaner_cleanings_total"), 0);
-        pass_ms(&host, 900_000).await;
+        sleep_ms(&host, 900_000).await;
         assert_eq!(metric(&running, "klamm_cleaner_cleanings_total"), 1);
     });
     sim::run(1, |host| async move {
@@ -152,8 +154,8 @@ fn cleaner_can_be_throttled_and_disabled() {
         let mut client = Client::connect(&host, &running);
         create_compacted(&mut client, "t").await;
         fill(&mut client, "t", 0..30).await;
-        pass_ms(&host, 300_000).await;
-        assert_eq!(seen(&mut client, "t").await.len(), 150);
+        sleep_ms(&host, 300_000).await;
+        assert_eq!(read_all(&mut client, "t").await.len(), 150);
     });
 }
 
@@ -161,12 +163,12 @@ fn cleaner_can_be_throttled_and_disabled() {
 #[test]
 fn previously_compacted_log_loses_no_records_when_recovery_points_are_lost() {
     let disk = Arc::new(MemoryDisk::default());
-    let (left, _) = sim::run_on(1, disk.clone(), |host| async move {
+    let (remaining, _) = sim::run_on(1, disk.clone(), |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         create_compacted(&mut client, "t").await;
         fill(&mut client, "t", 0..30).await;
-        pass_ms(&host, 16_000).await;
+        sleep_ms(&host, 16_000).await;
         let config = AlterableConfig {
             name: "cleanup.policy".into(),
             value: Some("delete".into()),
@@ -180,16 +182,16 @@ fn previously_compacted_log_loses_no_records_when_recovery_points_are_lost() {
         };
         let request = IncrementalAlterConfigsRequest { resources: vec![resource], ..Default::default() };
         assert_eq!(client.call(&request, 1).await.responses[0].error_code, 0);
-        seen(&mut client, "t").await
+        read_all(&mut client, "t").await
     });
-    assert!((5..20).contains(&left.len()), "{left:?}");
+    assert!((5..20).contains(&remaining.len()), "{remaining:?}");
     for damage in [Vec::clear, |bytes: &mut Vec<u8>| bytes.fill(0xa5)] {
         let disk = disk.fork();
         disk.tamper(Path::new("/data/recovery-point-offset-checkpoint"), damage).unwrap();
-        let (found, _) = sim::run_on(2, Arc::new(disk), |host| async move {
+        let (recovered, _) = sim::run_on(2, Arc::new(disk), |host| async move {
             let running = start(&host).await;
-            seen(&mut Client::connect(&host, &running), "t").await
+            read_all(&mut Client::connect(&host, &running), "t").await
         });
-        assert_eq!(found, left);
+        assert_eq!(recovered, remaining);
     }
 }

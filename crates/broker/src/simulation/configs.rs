@@ -42,17 +42,19 @@ fn per_broker_config_is_altered_and_described_without_documentation() {
     });
 }
 
-async fn describe(client: &mut Client, resource_type: i8, name: &str, text: bool) -> DescribeConfigsResult {
+async fn describe(
+    client: &mut Client,
+    resource_type: i8,
+    name: &str,
+    include_documentation: bool,
+) -> DescribeConfigsResult {
     let resource = DescribeConfigsResource {
         resource_type,
         resource_name: name.to_owned().into(),
         ..Default::default()
     };
-    let request = DescribeConfigsRequest {
-        resources: vec![resource],
-        include_documentation: text,
-        ..Default::default()
-    };
+    let request =
+        DescribeConfigsRequest { resources: vec![resource], include_documentation, ..Default::default() };
     client.call(&request, 4).await.results.remove(0)
 }
 

@@ -15,14 +15,14 @@ use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRe
 use klamm_protocol::time::MonoMs;
 
 use crate::node::boot::StartError;
-use crate::node::running::Running;
+use crate::node::running::RunningBroker;
 use crate::simulation::{Client, batch, fetch_request, produce_request, start, try_start, values};
 use klamm_host::Host;
 use klamm_host::sim::{self, SimHost};
 use klamm_storage::log_dirs::LogDirsError;
 
-const OTHER: TopicId = TopicId(Uuid(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef));
-const MARKER: &str = "/data/.kafka_cleanshutdown";
+const OTHER_TOPIC_ID: TopicId = TopicId(Uuid(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef));
+const CLEAN_SHUTDOWN_FILE: &str = "/data/.kafka_cleanshutdown";
 
 async fn delete_records(client: &mut Client, offset: i64) {
     let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset, ..Default::default() }];
@@ -41,20 +41,20 @@ async fn produce(client: &mut Client, value: &str) -> i16 {
     response.responses[0].partition_responses[0].error_code
 }
 
-async fn log_start(client: &mut Client) -> i64 {
+async fn log_start_offset(client: &mut Client) -> i64 {
     let partitions = vec![ListOffsetsPartition { timestamp: -2, ..Default::default() }];
     let topics = vec![ListOffsetsTopic { name: "t".into(), partitions, ..Default::default() }];
     let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
     client.call(&request, 4).await.topics[0].partitions[0].offset
 }
 
-async fn started(host: &SimHost) -> (Running<SimHost>, Client) {
+async fn start_and_connect(host: &SimHost) -> (RunningBroker<SimHost>, Client) {
     let running = start(host).await;
     let client = Client::connect(host, &running);
     (running, client)
 }
 
-fn names(disk: &MemoryDisk) -> Vec<String> {
+fn data_dir_entries(disk: &MemoryDisk) -> Vec<String> {
     disk.list_dir(Path::new("/data")).unwrap().into_iter().map(|entry| entry.name).collect()
 }
 
@@ -62,7 +62,7 @@ fn names(disk: &MemoryDisk) -> Vec<String> {
 fn recreated_topic_does_not_inherit_the_old_log_start_offset() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
-        let (_running, mut client) = started(&host).await;
+        let (_running, mut client) = start_and_connect(&host).await;
         client.create_topic("t", 1).await;
         for value in ["a", "b", "c"] {
             assert_eq!(produce(&mut client, value).await, 0);
@@ -74,7 +74,7 @@ fn recreated_topic_does_not_inherit_the_old_log_start_offset() {
         // The broker is killed here, without a clean stop.
     });
     sim::run_on(2, disk, |host| async move {
-        let (_running, mut client) = started(&host).await;
+        let (_running, mut client) = start_and_connect(&host).await;
         assert_eq!(values(&client.call(&fetch_request("t", 0, 0, 0), 11).await), ["x"]);
     });
 }
@@ -83,33 +83,36 @@ fn recreated_topic_does_not_inherit_the_old_log_start_offset() {
 fn directory_left_by_an_interrupted_deletion_is_set_aside_and_the_name_can_be_reused() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
-        let (running, mut client) = started(&host).await;
+        let (running, mut client) = start_and_connect(&host).await;
         client.create_topic("other", 1).await;
         drop(client);
         assert!(running.stop().await);
     });
     // The topic has been removed from the metadata, but its directory has not been renamed yet.
-    let stray = |disk: &MemoryDisk| {
+    let create_stray_dir = |disk: &MemoryDisk| {
         disk.create_dir_all(Path::new("/data/t-0")).unwrap();
-        partition_metadata::write(disk, Path::new("/data/t-0"), OTHER).unwrap();
+        partition_metadata::write(disk, Path::new("/data/t-0"), OTHER_TOPIC_ID).unwrap();
     };
-    stray(&disk);
-    let second = disk.clone();
+    create_stray_dir(&disk);
+    let shared_disk = disk.clone();
     sim::run_on(2, disk.clone(), |host| async move {
-        let (running, mut client) = started(&host).await;
-        assert!(!second.exists(Path::new("/data/t-0")).unwrap());
-        assert!(names(&second).iter().any(|name| name.starts_with("t-0.") && name.ends_with("-stray")));
+        let (running, mut client) = start_and_connect(&host).await;
+        assert!(!shared_disk.exists(Path::new("/data/t-0")).unwrap());
+        assert!(
+            data_dir_entries(&shared_disk)
+                .iter()
+                .any(|name| name.starts_with("t-0.") && name.ends_with("-stray"))
+        );
         client.create_topic("t", 1).await;
         assert_eq!(produce(&mut client, "x").await, 0);
         delete_topic(&mut client).await;
         // Repeat this while the broker is running, as if removing the directory had failed.
-        second
-            .remove_dir_all(
-                &PathBuf::from("/data")
-                    .join(names(&second).into_iter().find(|name| name.ends_with("-stray")).unwrap()),
-            )
+        shared_disk
+            .remove_dir_all(&PathBuf::from("/data").join(
+                data_dir_entries(&shared_disk).into_iter().find(|name| name.ends_with("-stray")).unwrap(),
+            ))
             .unwrap();
-        stray(&second);
+        create_stray_dir(&shared_disk);
         client.create_topic("t", 1).await;
         assert_eq!(produce(&mut client, "y").await, 0);
         drop(client);
@@ -122,7 +125,7 @@ fn log_that_cannot_be_opened_keeps_its_start_offset_and_prevents_a_clean_shutdow
     let disk = Arc::new(MemoryDisk::default());
     let metadata = Path::new("/data/t-0/partition.metadata");
     sim::run_on(1, disk.clone(), |host| async move {
-        let (running, mut client) = started(&host).await;
+        let (running, mut client) = start_and_connect(&host).await;
         client.create_topic("t", 1).await;
         for value in ["a", "b", "c"] {
             assert_eq!(produce(&mut client, value).await, 0);
@@ -131,28 +134,28 @@ fn log_that_cannot_be_opened_keeps_its_start_offset_and_prevents_a_clean_shutdow
         drop(client);
         assert!(running.stop().await);
     });
-    assert!(disk.exists(Path::new(MARKER)).unwrap());
-    let right = disk.read_file(metadata, 999).unwrap();
+    assert!(disk.exists(Path::new(CLEAN_SHUTDOWN_FILE)).unwrap());
+    let original = disk.read_file(metadata, 999).unwrap();
     // Make the file unreadable. If it only had invalid contents, the broker would rewrite it.
     disk.remove_file(metadata).unwrap();
     disk.create_dir_all(metadata).unwrap();
     sim::run_on(2, disk.clone(), |host| async move {
-        let (running, mut client) = started(&host).await;
+        let (running, mut client) = start_and_connect(&host).await;
         assert_eq!(produce(&mut client, "x").await, 56, "KAFKA_STORAGE_ERROR");
         drop(client);
         assert!(!running.stop().await);
     });
-    assert!(!disk.exists(Path::new(MARKER)).unwrap());
+    assert!(!disk.exists(Path::new(CLEAN_SHUTDOWN_FILE)).unwrap());
     disk.remove_dir_all(metadata).unwrap();
-    disk.write_file_atomically(metadata, &right).unwrap();
+    disk.write_file_atomically(metadata, &original).unwrap();
     sim::run_on(3, disk.clone(), |host| async move {
-        let (running, mut client) = started(&host).await;
-        assert_eq!(log_start(&mut client).await, 2);
+        let (running, mut client) = start_and_connect(&host).await;
+        assert_eq!(log_start_offset(&mut client).await, 2);
         assert_eq!(produce(&mut client, "d").await, 0);
         drop(client);
         assert!(running.stop().await);
     });
-    assert!(disk.exists(Path::new(MARKER)).unwrap());
+    assert!(disk.exists(Path::new(CLEAN_SHUTDOWN_FILE)).unwrap());
 }
 
 #[test]
@@ -160,7 +163,7 @@ fn failed_flush_prevents_a_clean_shutdown() {
     let disk = Arc::new(MemoryDisk::default());
     let faulty = disk.clone();
     sim::run_on(1, disk.clone(), |host| async move {
-        let (running, mut client) = started(&host).await;
+        let (running, mut client) = start_and_connect(&host).await;
         client.create_topic("t", 1).await;
         assert_eq!(produce(&mut client, "a").await, 0);
         faulty.inject(Fault::Sync(std::io::ErrorKind::Other));
@@ -170,34 +173,34 @@ fn failed_flush_prevents_a_clean_shutdown() {
         drop(client);
         assert!(!running.stop().await);
     });
-    assert!(!disk.exists(Path::new(MARKER)).unwrap());
+    assert!(!disk.exists(Path::new(CLEAN_SHUTDOWN_FILE)).unwrap());
 }
 
 #[test]
 fn panic_while_holding_the_log_closes_the_partition_and_requests_do_not_hang() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
-        let (running, mut client) = started(&host).await;
+        let (running, mut client) = start_and_connect(&host).await;
         client.create_topic("t", 1).await;
         let partition = {
             let topics = running.broker().topics.load();
             topics.by_name("t").unwrap().partition(PartitionIndex(0)).unwrap()
         };
-        let culprit = partition.clone();
-        let culprits_host = host.clone();
+        let task_partition = partition.clone();
+        let task_host = host.clone();
         host.spawn("panics", async move {
-            culprit.with_log(&culprits_host, |_| panic!("intentional panic for this test")).await;
+            task_partition.with_log(&task_host, |_| panic!("intentional panic for this test")).await;
         });
         host.sleep_until(MonoMs(host.mono().0 + 10)).await;
         assert_eq!(produce(&mut client, "a").await, 6, "NOT_LEADER_OR_FOLLOWER");
-        delete_records_of_closed(&mut client).await;
+        assert_delete_records_fails(&mut client).await;
         drop(client);
         assert!(!running.stop().await);
     });
-    assert!(!disk.exists(Path::new(MARKER)).unwrap());
+    assert!(!disk.exists(Path::new(CLEAN_SHUTDOWN_FILE)).unwrap());
 }
 
-async fn delete_records_of_closed(client: &mut Client) {
+async fn assert_delete_records_fails(client: &mut Client) {
     let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 0, ..Default::default() }];
     let topics = vec![DeleteRecordsTopic { name: "t".into(), partitions, ..Default::default() }];
     let response = client.call(&DeleteRecordsRequest { topics, ..Default::default() }, 1).await;
@@ -211,15 +214,18 @@ async fn delete_records_of_closed(client: &mut Client) {
 fn a_topic_that_is_offline_can_be_deleted_with_its_files() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
-        let (_running, mut client) = started(&host).await;
+        let (_running, mut client) = start_and_connect(&host).await;
         client.create_topic("t", 1).await;
     });
     disk.write_file_atomically(Path::new("/data/t-0/partition.metadata"), b"nonsense").unwrap();
     sim::run_on(2, disk.clone(), |host| async move {
-        let (_running, mut client) = started(&host).await;
+        let (_running, mut client) = start_and_connect(&host).await;
         delete_topic(&mut client).await;
-        assert!(!names(&disk).contains(&"t-0".to_owned()), "the directory should be renamed immediately");
-        let has_files = || names(&disk).iter().any(|name| name.starts_with("t-0"));
+        assert!(
+            !data_dir_entries(&disk).contains(&"t-0".to_owned()),
+            "the directory should be renamed immediately"
+        );
+        let has_files = || data_dir_entries(&disk).iter().any(|name| name.starts_with("t-0"));
         host.sleep_until(MonoMs(host.mono().0 + 59_000)).await;
         assert!(has_files(), "the files should remain for a while, in case the wrong topic was deleted");
         host.sleep_until(MonoMs(host.mono().0 + 2_000)).await;
@@ -233,15 +239,18 @@ fn a_topic_that_is_offline_can_be_deleted_with_its_files() {
 fn broker_does_not_start_a_new_cluster_over_partitions_without_metadata() {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
-        let (_running, mut client) = started(&host).await;
+        let (_running, mut client) = start_and_connect(&host).await;
         client.create_topic("t", 1).await;
     });
     disk.rename(Path::new("/data/__cluster_metadata-0"), Path::new("/elsewhere")).unwrap();
     sim::run_on(2, disk.clone(), |host| async move {
-        let refused = try_start(&host).await.err();
-        assert!(matches!(refused, Some(StartError::LogDirs(LogDirsError::NoMetadata { .. }))), "{refused:?}");
+        let error = try_start(&host).await.err();
+        assert!(matches!(error, Some(StartError::LogDirs(LogDirsError::NoMetadata { .. }))), "{error:?}");
     });
-    assert!(names(&disk).contains(&"t-0".to_owned()), "the partition directory should be untouched");
+    assert!(
+        data_dir_entries(&disk).contains(&"t-0".to_owned()),
+        "the partition directory should be untouched"
+    );
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::groups::{commit, offset_request, prepare};
-use super::transactional_client::{Level, TransactionalClient};
+use super::transactional_client::{TransactionVersion, TransactionalClient};
 use super::transactions::read_committed;
 use super::*;
 
@@ -20,7 +20,7 @@ fn one_partition_each() -> Vec<String> {
     ["offsets.topic.num.partitions=1", "transaction.state.log.num.partitions=1"].map(str::to_owned).into()
 }
 
-fn log_of(topic: &str) -> PathBuf {
+fn first_segment_of(topic: &str) -> PathBuf {
     Path::new("/data").join(format!("{topic}-0/00000000000000000000.log"))
 }
 
@@ -30,7 +30,7 @@ fn batches(disk: &MemoryDisk, log: &Path) -> Vec<Range<usize>> {
     disk.tamper(log, |bytes| {
         ranges = scan_batches(bytes)
             .map_while(|entry| match entry {
-                Ok(Scanned::Batch(batch)) => Some(batch.range),
+                Ok(ScannedEntry::Batch(batch)) => Some(batch.range),
                 _ => None,
             })
             .collect();
@@ -41,7 +41,7 @@ fn batches(disk: &MemoryDisk, log: &Path) -> Vec<Range<usize>> {
 
 /// Returns a disk with three offset commits in separate batches: 5 for group `g`, 3 for `other`, and 7 for
 /// `g`.
-fn with_offsets() -> Arc<MemoryDisk> {
+fn disk_with_offsets() -> Arc<MemoryDisk> {
     let disk = Arc::new(MemoryDisk::default());
     sim::run_on(1, disk.clone(), |host| async move {
         let running = start_with(&host, &one_partition_each()).await.expect("the broker should start");
@@ -57,7 +57,7 @@ fn with_offsets() -> Arc<MemoryDisk> {
 }
 
 /// Starts a broker and gives its coordinators time to load.
-async fn loaded(host: &SimHost, configs: &[String]) -> (Running<SimHost>, Client) {
+async fn start_and_load(host: &SimHost, configs: &[String]) -> (RunningBroker<SimHost>, Client) {
     let running = start_with(host, configs).await.expect("the broker should start");
     host.sleep_until(host.mono().plus_ms(LOAD_MS)).await;
     let client = Client::connect(host, &running);
@@ -65,62 +65,63 @@ async fn loaded(host: &SimHost, configs: &[String]) -> (Running<SimHost>, Client
 }
 
 /// Returns the group's committed offset, or the error code.
-async fn position(client: &mut Client, group: &str) -> Result<i64, i16> {
-    let answer = client.call(&offset_request(group, false), 8).await.groups.remove(0);
-    if answer.error_code == 0 {
-        Ok(answer.topics[0].partitions[0].committed_offset)
+async fn committed_offset(client: &mut Client, group: &str) -> Result<i64, i16> {
+    let response = client.call(&offset_request(group, false), 8).await.groups.remove(0);
+    if response.error_code == 0 {
+        Ok(response.topics[0].partitions[0].committed_offset)
     } else {
-        Err(answer.error_code)
+        Err(response.error_code)
     }
 }
 
 /// Overwrites the first occurrence of `pattern` in a batch's records.
-fn spoil(disk: &MemoryDisk, log: &Path, batch: &Range<usize>, what: &[u8]) {
+fn corrupt(disk: &MemoryDisk, log: &Path, batch: &Range<usize>, pattern: &[u8]) {
     disk.tamper(log, |bytes| {
         let records = batch.start + BATCH_HEADER_BYTES;
-        let place = bytes[records..batch.end].windows(what.len()).position(|window| window == what);
-        let at = records + place.expect("the pattern should be in the batch");
-        bytes[at..at + what.len()].fill(0xa5);
+        let relative_position =
+            bytes[records..batch.end].windows(pattern.len()).position(|window| window == pattern);
+        let start_position = records + relative_position.expect("the pattern should be in the batch");
+        bytes[start_position..start_position + pattern.len()].fill(0xa5);
     })
     .expect("the log should exist");
 }
 
 #[test]
 fn flipped_bit_loses_no_committed_offset() {
-    let disk = with_offsets();
-    let log = log_of("__consumer_offsets");
+    let disk = disk_with_offsets();
+    let log = first_segment_of("__consumer_offsets");
     let batches = batches(&disk, &log);
     assert_eq!(batches.len(), 3);
     // Flip bits in the latest commit of each group. A step of 61 reaches every bit position within a byte.
     for bit in (batches[1].start * 8..batches[2].end * 8).step_by(61) {
         let disk = Arc::new(disk.fork());
         disk.tamper(&log, |bytes| bytes[bit / 8] ^= 1 << (bit % 8)).expect("the log should exist");
-        let (found, _) = sim::run_on(2, disk, |host| async move {
-            let (_running, mut client) = loaded(&host, &one_partition_each()).await;
-            let g_offset = position(&mut client, "g").await;
-            let other_offset = position(&mut client, "other").await;
+        let (offsets, _) = sim::run_on(2, disk, |host| async move {
+            let (_running, mut client) = start_and_load(&host, &one_partition_each()).await;
+            let g_offset = committed_offset(&mut client, "g").await;
+            let other_offset = committed_offset(&mut client, "other").await;
             (g_offset, other_offset)
         });
-        assert_eq!(found, (Ok(7), Ok(3)), "bit {bit}");
+        assert_eq!(offsets, (Ok(7), Ok(3)), "bit {bit}");
     }
 }
 
 #[test]
 fn corruption_blocks_loading_only_if_not_superseded_and_the_operator_can_skip_it() {
-    let disk = with_offsets();
-    let log = log_of("__consumer_offsets");
+    let disk = disk_with_offsets();
+    let log = first_segment_of("__consumer_offsets");
     let batches = batches(&disk, &log);
-    spoil(&disk, &log, &batches[0], b"why");
-    let replaced = Arc::new(disk.fork());
-    sim::run_on(2, replaced, |host| async move {
-        let (_running, mut client) = loaded(&host, &one_partition_each()).await;
-        assert_eq!(position(&mut client, "g").await, Ok(7));
+    corrupt(&disk, &log, &batches[0], b"why");
+    let superseded = Arc::new(disk.fork());
+    sim::run_on(2, superseded, |host| async move {
+        let (_running, mut client) = start_and_load(&host, &one_partition_each()).await;
+        assert_eq!(committed_offset(&mut client, "g").await, Ok(7));
     });
-    spoil(&disk, &log, &batches[1], b"why");
+    corrupt(&disk, &log, &batches[1], b"why");
     sim::run_on(2, disk, |host| async move {
-        let (_running, mut client) = loaded(&host, &one_partition_each()).await;
-        assert_eq!(position(&mut client, "g").await, Err(LOADING));
-        let let_go = AlterConfigsResource {
+        let (_running, mut client) = start_and_load(&host, &one_partition_each()).await;
+        assert_eq!(committed_offset(&mut client, "g").await, Err(LOADING));
+        let skip_corrupt = AlterConfigsResource {
             resource_type: 4,
             configs: vec![AlterableConfig {
                 name: SKIP_CORRUPT.into(),
@@ -129,11 +130,11 @@ fn corruption_blocks_loading_only_if_not_superseded_and_the_operator_can_skip_it
             }],
             ..Default::default()
         };
-        let request = IncrementalAlterConfigsRequest { resources: vec![let_go], ..Default::default() };
+        let request = IncrementalAlterConfigsRequest { resources: vec![skip_corrupt], ..Default::default() };
         assert_eq!(client.call(&request, 1).await.responses[0].error_code, 0);
         host.sleep_until(host.mono().plus_ms(LOAD_MS)).await;
-        assert_eq!(position(&mut client, "g").await, Ok(7));
-        assert_eq!(position(&mut client, "other").await, Ok(-1), "the corrupt commit should be lost");
+        assert_eq!(committed_offset(&mut client, "g").await, Ok(7));
+        assert_eq!(committed_offset(&mut client, "other").await, Ok(-1), "the corrupt commit should be lost");
         assert_eq!(commit(&mut client, "other", 4).await, 0);
     });
 }
@@ -143,14 +144,14 @@ fn corruption_blocks_loading_only_if_not_superseded_and_the_operator_can_skip_it
 #[test]
 fn skipping_a_corrupt_record_forgets_its_transactional_id() {
     let disk = Arc::new(MemoryDisk::default());
-    let log = log_of("__transaction_state");
+    let log = first_segment_of("__transaction_state");
     let (ids, _) = sim::run_on(1, disk.clone(), |host| async move {
         let running = start_with(&host, &one_partition_each()).await.expect("the broker should start");
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
         let mut ids = Vec::new();
         for id in ["kept", "lost"] {
-            let mut producer = TransactionalClient::begin(&host, &running, id, Level::Two).await;
+            let mut producer = TransactionalClient::begin(&host, &running, id, TransactionVersion::V2).await;
             assert_eq!(producer.write("t", 0, &[id]).await, 0);
             producer.end(true).await;
             ids.push(producer.producer_id);
@@ -161,19 +162,19 @@ fn skipping_a_corrupt_record_forgets_its_transactional_id() {
         ids
     });
     let last = batches(&disk, &log).pop().expect("the log should have batches");
-    spoil(&disk, &log, &last, &ids[1].to_be_bytes());
+    corrupt(&disk, &log, &last, &ids[1].to_be_bytes());
     sim::run_on(2, disk, |host| async move {
         let mut configs = one_partition_each();
         configs.push(format!("{SKIP_CORRUPT}=__transaction_state-0"));
-        let (_running, mut client) = loaded(&host, &configs).await;
+        let (_running, mut client) = start_and_load(&host, &configs).await;
         let mut init = async |id: &'static str| {
             let request = InitProducerIdRequest {
                 transactional_id: Some(id.into()),
                 transaction_timeout_ms: 60_000,
                 ..Default::default()
             };
-            let answer = client.call(&request, 5).await;
-            (answer.error_code, answer.producer_id)
+            let response = client.call(&request, 5).await;
+            (response.error_code, response.producer_id)
         };
         assert_eq!(init("kept").await, (0, ids[0]));
         let (error, producer_id) = init("lost").await;

@@ -37,7 +37,7 @@ fn path(file: &str) -> PathBuf {
 }
 
 /// Returns a disk with nine records in two leader epochs. The first four records have been deleted.
-fn filled(is_killed: bool) -> Arc<MemoryDisk> {
+fn populated_disk(is_killed: bool) -> Arc<MemoryDisk> {
     let disk = Arc::new(MemoryDisk::default());
     for run in 0..2 {
         sim::run_on(run, disk.clone(), |host| async move {
@@ -72,45 +72,47 @@ fn filled(is_killed: bool) -> Arc<MemoryDisk> {
 }
 
 /// Starts a broker, produces `extra_value`, and returns all values from `LOG_START` onwards.
-fn read_and_go_on(disk: Arc<MemoryDisk>, what: &str, more: &str) -> Vec<String> {
-    let (seen, _) = sim::run_on(7, disk, |host| async move {
-        let running = try_start(&host).await.unwrap_or_else(|error| panic!("{what}: {error}"));
+fn produce_and_read(disk: Arc<MemoryDisk>, context: &str, extra_value: &str) -> Vec<String> {
+    let (fetched_values, _) = sim::run_on(7, disk, |host| async move {
+        let running = try_start(&host).await.unwrap_or_else(|error| panic!("{context}: {error}"));
         let mut client = Client::connect(&host, &running);
-        let produced = client.call(&produce_request("t", 0, batch(&[more])), 9).await;
-        assert_eq!(produced.responses[0].partition_responses[0].error_code, 0, "{what}");
+        let produced = client.call(&produce_request("t", 0, batch(&[extra_value])), 9).await;
+        assert_eq!(produced.responses[0].partition_responses[0].error_code, 0, "{context}");
         let fetched = client.call(&fetch_request("t", 0, LOG_START, 0), 11).await;
         drop(client);
-        assert!(running.stop().await, "{what}");
+        assert!(running.stop().await, "{context}");
         values(&fetched)
     });
-    seen
+    fetched_values
 }
 
 #[test]
 fn acknowledged_records_survive_damage_to_any_metadata_file() {
-    let mut damaged = 0;
+    let mut case_count = 0;
     for is_killed in [false, true] {
-        let origin = filled(is_killed);
-        for file in FILES.iter().filter(|file| origin.exists(&path(file)).expect("checks the path")) {
-            for (how, damage) in
-                DAMAGES.map(|(how, damage)| (how, Some(damage))).into_iter().chain([("lost", None)])
+        let original = populated_disk(is_killed);
+        for file in FILES.iter().filter(|file| original.exists(&path(file)).expect("checks the path")) {
+            for (damage_name, damage) in DAMAGES
+                .map(|(damage_name, damage)| (damage_name, Some(damage)))
+                .into_iter()
+                .chain([("lost", None)])
             {
-                let what = format!("{file} {how}, killed: {is_killed}");
-                let disk = Arc::new(origin.fork());
+                let context = format!("{file} {damage_name}, killed: {is_killed}");
+                let disk = Arc::new(original.fork());
                 match damage {
                     Some(damage) => disk.tamper(&path(file), damage).expect("the file exists"),
                     None => disk.remove_file(&path(file)).expect("the file exists"),
                 }
-                damaged += 1;
-                let seen = read_and_go_on(disk.clone(), &what, "once");
-                assert_eq!(seen, ["4", "5", "6", "7", "8", "once"], "{what}");
-                let seen = read_and_go_on(disk, &what, "twice");
-                assert_eq!(seen, ["4", "5", "6", "7", "8", "once", "twice"], "{what}");
+                case_count += 1;
+                let seen = produce_and_read(disk.clone(), &context, "once");
+                assert_eq!(seen, ["4", "5", "6", "7", "8", "once"], "{context}");
+                let seen = produce_and_read(disk, &context, "twice");
+                assert_eq!(seen, ["4", "5", "6", "7", "8", "once", "twice"], "{context}");
             }
         }
     }
     // The producer snapshot and the clean shutdown marker exist only after a clean shutdown.
-    assert!(damaged >= 6 * FILES.len(), "{damaged}");
+    assert!(case_count >= 6 * FILES.len(), "{case_count}");
 }
 
 /// If no log start offset ever moves, nothing else would rewrite the checkpoint, and every startup would

@@ -15,13 +15,14 @@ const BROKER: i8 = 4;
 const DIRS: &str = "log.dirs=/a,/b";
 const STORAGE_ERROR: i16 = 56;
 
-async fn start_on(host: &SimHost, more: &[&str]) -> Running<SimHost> {
-    try_start_on(host, more).await.expect("starts")
+async fn start_on(host: &SimHost, overrides: &[&str]) -> RunningBroker<SimHost> {
+    try_start_on(host, overrides).await.expect("starts")
 }
 
-async fn try_start_on(host: &SimHost, more: &[&str]) -> Result<Running<SimHost>, StartError> {
-    let more: Vec<String> = [DIRS].iter().chain(more).map(|&property| property.to_owned()).collect();
-    start_with(host, &more).await
+async fn try_start_on(host: &SimHost, overrides: &[&str]) -> Result<RunningBroker<SimHost>, StartError> {
+    let overrides: Vec<String> =
+        [DIRS].iter().chain(overrides).map(|&property| property.to_owned()).collect();
+    start_with(host, &overrides).await
 }
 
 async fn produce(client: &mut Client, partition: i32) -> i16 {
@@ -34,13 +35,16 @@ async fn describe(client: &mut Client) -> DescribeLogDirsResponse {
 }
 
 /// Returns each log directory with the partitions that it holds, or with its error code.
-async fn places(client: &mut Client) -> Vec<(String, Result<Vec<i32>, i16>)> {
-    let of = |result: &klamm_protocol::messages::describe_log_dirs::DescribeLogDirsResult| {
+async fn partitions_by_dir(client: &mut Client) -> Vec<(String, Result<Vec<i32>, i16>)> {
+    let summarize = |result: &klamm_protocol::messages::describe_log_dirs::DescribeLogDirsResult| {
         let listed = result.topics.iter().flat_map(|topic| &topic.partitions);
-        let found = listed.map(|partition| partition.partition_index).collect();
-        (result.log_dir.to_string(), if result.error_code == 0 { Ok(found) } else { Err(result.error_code) })
+        let indexes = listed.map(|partition| partition.partition_index).collect();
+        (
+            result.log_dir.to_string(),
+            if result.error_code == 0 { Ok(indexes) } else { Err(result.error_code) },
+        )
     };
-    describe(client).await.results.iter().map(of).collect()
+    describe(client).await.results.iter().map(summarize).collect()
 }
 
 async fn leaders(client: &mut Client) -> Vec<(i32, Vec<i32>)> {
@@ -75,8 +79,8 @@ fn partitions_are_spread_and_only_a_failed_directory_goes_offline_until_a_restar
         let running = start_on(&host, &[]).await;
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 4).await;
-        let both = vec![("/a".to_owned(), Ok(vec![0, 2])), ("/b".to_owned(), Ok(vec![1, 3]))];
-        assert_eq!(places(&mut client).await, both);
+        let both_online = vec![("/a".to_owned(), Ok(vec![0, 2])), ("/b".to_owned(), Ok(vec![1, 3]))];
+        assert_eq!(partitions_by_dir(&mut client).await, both_online);
         for partition in 0..4 {
             assert_eq!(produce(&mut client, partition).await, 0);
         }
@@ -88,11 +92,11 @@ fn partitions_are_spread_and_only_a_failed_directory_goes_offline_until_a_restar
         assert_eq!(fetched.responses[0].partitions[0].error_code, STORAGE_ERROR);
         assert_eq!((produce(&mut client, 0).await, produce(&mut client, 2).await), (0, 0));
         wait_ms(&host, 20).await;
-        let half = vec![("/a".to_owned(), Ok(vec![0, 2])), ("/b".to_owned(), Err(STORAGE_ERROR))];
-        assert_eq!(places(&mut client).await, half);
-        let led = leaders(&mut client).await;
-        assert_eq!(led.iter().map(|(leader, _)| *leader).collect::<Vec<_>>(), [1, -1, 1, -1]);
-        assert_eq!(led[1].1, [1], "the replica is offline");
+        let one_offline = vec![("/a".to_owned(), Ok(vec![0, 2])), ("/b".to_owned(), Err(STORAGE_ERROR))];
+        assert_eq!(partitions_by_dir(&mut client).await, one_offline);
+        let partition_leaders = leaders(&mut client).await;
+        assert_eq!(partition_leaders.iter().map(|(leader, _)| *leader).collect::<Vec<_>>(), [1, -1, 1, -1]);
+        assert_eq!(partition_leaders[1].1, [1], "the replica is offline");
         client.create_topic("later", 2).await;
         assert_eq!(running.broker().topics.load().by_name("later").unwrap().partitions.load().len(), 2);
         drop(client);
@@ -123,7 +127,7 @@ fn failure_of_the_metadata_log_directory_stops_the_broker() {
         client.create_topic("t", 2).await;
         faulty.inject(Fault::Write(io::ErrorKind::Other));
         assert_eq!(produce(&mut client, 0).await, STORAGE_ERROR);
-        let reason = running.lost().await;
+        let reason = running.fatal_error().await;
         assert_eq!(reason, "the log directory /a with the metadata log has failed");
     });
 }
@@ -147,8 +151,8 @@ fn a_directory_that_cannot_be_read_at_start_is_offline_and_hides_its_partitions(
         let running = start_on(&host, &[]).await;
         let mut client = Client::connect(&host, &running);
         assert_eq!((produce(&mut client, 0).await, produce(&mut client, 1).await), (0, STORAGE_ERROR));
-        let seen = vec![("/a".to_owned(), Ok(vec![0])), ("/b".to_owned(), Err(STORAGE_ERROR))];
-        assert_eq!(places(&mut client).await, seen);
+        let expected = vec![("/a".to_owned(), Ok(vec![0])), ("/b".to_owned(), Err(STORAGE_ERROR))];
+        assert_eq!(partitions_by_dir(&mut client).await, expected);
         assert_eq!(leaders(&mut client).await[1].0, -1);
         client.create_topic("new", 3).await;
         drop(client);
@@ -170,8 +174,8 @@ fn the_directory_with_the_metadata_log_must_be_readable_at_start() {
     let disk = Arc::new(MemoryDisk::default());
     disk.open(Path::new("/a"), klamm_log::disk::OpenMode::Create).unwrap();
     sim::run_on(1, disk, |host| async move {
-        let refused = try_start_on(&host, &[]).await.err().expect("startup should fail").to_string();
-        assert!(refused.contains("/a"), "{refused}");
+        let error = try_start_on(&host, &[]).await.err().expect("startup should fail").to_string();
+        assert!(error.contains("/a"), "{error}");
     });
 }
 
@@ -190,12 +194,12 @@ fn one_partition_in_two_directories_is_refused() {
     });
     assert!(!disk.exists(Path::new("/b/t-0")).unwrap(), "the empty directory should be moved aside");
     disk.create_dir_all(Path::new("/b/t-0")).unwrap();
-    let of = disk.read_file(Path::new("/a/t-0/partition.metadata"), 99).unwrap();
-    disk.write_file_atomically(Path::new("/b/t-0/partition.metadata"), &of).unwrap();
+    let metadata = disk.read_file(Path::new("/a/t-0/partition.metadata"), 99).unwrap();
+    disk.write_file_atomically(Path::new("/b/t-0/partition.metadata"), &metadata).unwrap();
     disk.write_file_atomically(Path::new("/b/t-0/00000000000000000000.log"), b"").unwrap();
     sim::run_on(3, disk, |host| async move {
-        let refused = try_start_on(&host, &[]).await.err();
-        assert!(matches!(refused, Some(StartError::LogDirs(LogDirsError::Duplicate { .. }))), "{refused:?}");
+        let error = try_start_on(&host, &[]).await.err();
+        assert!(matches!(error, Some(StartError::LogDirs(LogDirsError::Duplicate { .. }))), "{error:?}");
     });
 }
 
@@ -224,8 +228,8 @@ fn a_cordoned_directory_gets_no_new_partitions_and_is_reported_as_cordoned() {
         assert_eq!(cordon(&mut client, "/a").await, 0);
         wait_ms(&host, 20).await;
         client.create_topic("t", 3).await;
-        let seen = vec![("/a".to_owned(), Ok(vec![])), ("/b".to_owned(), Ok(vec![0, 1, 2]))];
-        assert_eq!(places(&mut client).await, seen);
+        let expected = vec![("/a".to_owned(), Ok(vec![])), ("/b".to_owned(), Ok(vec![0, 1, 2]))];
+        assert_eq!(partitions_by_dir(&mut client).await, expected);
         let flags: Vec<bool> =
             describe(&mut client).await.results.iter().map(|dir| dir.is_cordoned).collect();
         assert_eq!(flags, [true, false]);
@@ -238,17 +242,17 @@ fn a_cordoned_directory_gets_no_new_partitions_and_is_reported_as_cordoned() {
             ..Default::default()
         };
         let request = CreateTopicsRequest { topics: vec![topic], ..Default::default() };
-        let refused = client.call(&request, 5).await;
-        assert_eq!(refused.topics[0].error_code, ErrorCode::InvalidReplicationFactor.code());
+        let response = client.call(&request, 5).await;
+        assert_eq!(response.topics[0].error_code, ErrorCode::InvalidReplicationFactor.code());
         drop(client);
         assert!(running.stop().await);
     });
     sim::run_on(2, disk, |host| async move {
         let running = start_on(&host, &[]).await;
         let image = running.broker().image.load();
-        let known = image.brokers().values().next().and_then(|broker| broker.cordoned_directories.clone());
+        let cordoned = image.brokers().values().next().and_then(|broker| broker.cordoned_directories.clone());
         assert_eq!(
-            known,
+            cordoned,
             Some(running.broker().dirs.online()),
             "the broker should register its cordoned directories"
         );
@@ -259,19 +263,19 @@ fn a_cordoned_directory_gets_no_new_partitions_and_is_reported_as_cordoned() {
 fn partition_creation_is_retried_after_running_out_of_space_or_file_descriptors() {
     for is_full in [true, false] {
         let disk = Arc::new(MemoryDisk::default());
-        let poor = disk.clone();
+        let faulty = disk.clone();
         sim::run_on(1, disk.clone(), |host| async move {
             let running = start_on(&host, &[]).await;
             let mut client = Client::connect(&host, &running);
             if is_full {
                 // The next file to be created belongs to the topic.
-                poor.inject(Fault::Create(io::ErrorKind::StorageFull));
+                faulty.inject(Fault::Create(io::ErrorKind::StorageFull));
             } else {
-                poor.deny_descriptors(true);
+                faulty.deny_descriptors(true);
             }
             client.create_topic("t", 1).await;
             assert_eq!(produce(&mut client, 0).await, STORAGE_ERROR);
-            poor.clear_faults();
+            faulty.clear_faults();
             wait_ms(&host, 5_100).await;
             assert_eq!(produce(&mut client, 0).await, 0, "the creation should have been retried");
             drop(client);
@@ -331,9 +335,12 @@ fn many_partitions_survive_a_clean_shutdown_followed_by_a_power_cut() {
         assert!(running.stop().await, "stops cleanly");
     });
     for seed in 0..20 {
-        let cut = Arc::new(disk.after_power_cut(seed));
-        assert!(cut.exists(std::path::Path::new("/data/.kafka_cleanshutdown")).unwrap(), "{seed}");
-        sim::run_on(seed, cut, |host| async move {
+        let after_power_cut = Arc::new(disk.after_power_cut(seed));
+        assert!(
+            after_power_cut.exists(std::path::Path::new("/data/.kafka_cleanshutdown")).unwrap(),
+            "{seed}"
+        );
+        sim::run_on(seed, after_power_cut, |host| async move {
             let running = start(&host).await;
             let mut client = Client::connect(&host, &running);
             for partition in 0..60 {
@@ -347,15 +354,20 @@ fn many_partitions_survive_a_clean_shutdown_followed_by_a_power_cut() {
 fn cluster_id_from_the_environment_applies_only_to_an_empty_directory() {
     const FIRST: &str = "5L6g3nShT-eMCtK--X86sw";
     let disk = Arc::new(MemoryDisk::default());
-    for given in [FIRST, "kLaMmPeErKaFkA0000000A", "not an id"] {
+    for cluster_id in [FIRST, "kLaMmPeErKaFkA0000000A", "not an id"] {
         sim::run_on(1, disk.clone(), move |host| async move {
             let sources = Sources {
-                environment: vec![("CLUSTER_ID".to_owned(), given.to_owned())],
+                environment: vec![("CLUSTER_ID".to_owned(), cluster_id.to_owned())],
                 set: vec!["klamm.http.listener=".to_owned(), "log.dirs=/data".to_owned()],
                 ..Default::default()
             };
             let loaded = config::load(&sources, None).expect("a valid configuration");
-            assert_eq!(loaded.warnings.len(), usize::from(given == "not an id"), "{:?}", loaded.warnings);
+            assert_eq!(
+                loaded.warnings.len(),
+                usize::from(cluster_id == "not an id"),
+                "{:?}",
+                loaded.warnings
+            );
             let running = Broker::start(host.clone(), loaded.config).await.expect("starts");
             assert_eq!(running.cluster_id(), FIRST);
             assert!(running.stop().await);

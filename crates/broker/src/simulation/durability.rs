@@ -8,7 +8,7 @@ use super::*;
 const KAFKA_STORAGE_ERROR: i16 = 56;
 const LATEST: i64 = -1;
 
-async fn started(host: &SimHost, properties: &[&str]) -> (Running<SimHost>, Client) {
+async fn start_and_connect(host: &SimHost, properties: &[&str]) -> (RunningBroker<SimHost>, Client) {
     let properties: Vec<_> = properties.iter().map(|property| (*property).to_owned()).collect();
     let running = start_with(host, &properties).await.expect("starts");
     let client = Client::connect(host, &running);
@@ -20,7 +20,7 @@ async fn produce(client: &mut Client, acks: i16, value: &str) -> i16 {
     client.call(&request, 9).await.responses[0].partition_responses[0].error_code
 }
 
-async fn latest(client: &mut Client) -> i64 {
+async fn latest_offset(client: &mut Client) -> i64 {
     let partitions = vec![ListOffsetsPartition { timestamp: LATEST, ..Default::default() }];
     let topics = vec![ListOffsetsTopic { name: "t".into(), partitions, ..Default::default() }];
     let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
@@ -28,60 +28,60 @@ async fn latest(client: &mut Client) -> i64 {
 }
 
 /// Returns the values in the topic after `scenario` and a power cut that loses unflushed data.
-fn left_by<F: Future<Output = ()>>(scenario: impl FnOnce(SimHost) -> F) -> Vec<String> {
+fn surviving_values<F: Future<Output = ()>>(scenario: impl FnOnce(SimHost) -> F) -> Vec<String> {
     let disk = Arc::new(MemoryDisk::default());
     let ((), _) = sim::run_on(1, disk.clone(), scenario);
     // A power cut may keep some unflushed data, so only the shortest result of ten power cuts counts as
     // durable.
-    let left = (0..10).map(|seed| {
+    let survivors = (0..10).map(|seed| {
         let after = Arc::new(disk.after_power_cut(seed));
         let read = |host: SimHost| async move {
-            let (_running, mut client) = started(&host, &[]).await;
+            let (_running, mut client) = start_and_connect(&host, &[]).await;
             values(&client.call(&fetch_request("t", 0, 0, 0), 11).await)
         };
         sim::run_on(2, after, read).0
     });
-    left.min_by_key(Vec::len).expect("ten results")
+    survivors.min_by_key(Vec::len).expect("ten results")
 }
 
 #[test]
 fn records_acknowledged_with_acks_all_survive_a_power_cut() {
-    let left = left_by(|host| async move {
-        let (_running, mut client) = started(&host, &[]).await;
+    let survivors = surviving_values(|host| async move {
+        let (_running, mut client) = start_and_connect(&host, &[]).await;
         client.create_topic("t", 1).await;
         for value in ["a", "b", "c"] {
             assert_eq!(produce(&mut client, -1, value).await, 0);
         }
     });
-    assert_eq!(left, ["a", "b", "c"]);
+    assert_eq!(survivors, ["a", "b", "c"]);
 }
 
 #[test]
 fn page_cache_durability_can_lose_the_last_second() {
-    let left = left_by(|host| async move {
-        let (_running, mut client) = started(&host, &["klamm.durability=page_cache"]).await;
+    let survivors = surviving_values(|host| async move {
+        let (_running, mut client) = start_and_connect(&host, &["klamm.durability=page_cache"]).await;
         client.create_topic("t", 1).await;
         assert_eq!(produce(&mut client, -1, "a").await, 0);
         host.sleep_until(host.mono().plus_ms(1_100)).await;
         assert_eq!(produce(&mut client, -1, "b").await, 0);
     });
-    assert_eq!(left, ["a"]);
+    assert_eq!(survivors, ["a"]);
 }
 
 #[test]
 fn flush_messages_delays_the_response_and_flush_ms_bounds_the_unflushed_time() {
-    let by_count = left_by(|host| async move {
+    let by_count = surviving_values(|host| async move {
         let properties = ["klamm.durability=page_cache", "log.flush.interval.messages=2"];
-        let (_running, mut client) = started(&host, &properties).await;
+        let (_running, mut client) = start_and_connect(&host, &properties).await;
         client.create_topic("t", 1).await;
         for value in ["a", "b", "c"] {
             assert_eq!(produce(&mut client, 1, value).await, 0);
         }
     });
     assert_eq!(by_count, ["a", "b"]);
-    let by_time = left_by(|host| async move {
+    let by_time = surviving_values(|host| async move {
         let properties = ["klamm.durability=page_cache", "log.flush.interval.ms=100"];
-        let (_running, mut client) = started(&host, &properties).await;
+        let (_running, mut client) = start_and_connect(&host, &properties).await;
         client.create_topic("t", 1).await;
         assert_eq!(produce(&mut client, 1, "a").await, 0);
         host.sleep_until(host.mono().plus_ms(120)).await;
@@ -93,14 +93,14 @@ fn flush_messages_delays_the_response_and_flush_ms_bounds_the_unflushed_time() {
 #[test]
 fn list_offsets_covers_acknowledged_records_and_fetch_hides_unflushed_ones() {
     sim::run(1, |host| async move {
-        let (running, mut client) = started(&host, &[]).await;
+        let (running, mut client) = start_and_connect(&host, &[]).await;
         client.create_topic("t", 1).await;
         assert_eq!(produce(&mut client, 1, "a").await, 0);
         // The record is not flushed yet. It stays invisible until a ListOffsets request for the latest offset
         // waits for the flush.
         let mut other = Client::connect(&host, &running);
         assert!(values(&other.call(&fetch_request("t", 0, 0, 0), 11).await).is_empty());
-        assert_eq!(latest(&mut client).await, 1);
+        assert_eq!(latest_offset(&mut client).await, 1);
         assert_eq!(values(&other.call(&fetch_request("t", 0, 0, 0), 11).await), ["a"]);
     });
 }
@@ -108,16 +108,16 @@ fn list_offsets_covers_acknowledged_records_and_fetch_hides_unflushed_ones() {
 #[test]
 fn a_background_flush_wakes_a_waiting_fetch() {
     sim::run(1, |host| async move {
-        let (running, mut client) = started(&host, &[]).await;
+        let (running, mut client) = start_and_connect(&host, &[]).await;
         client.create_topic("t", 1).await;
         let mut consumer = Client::connect(&host, &running);
         consumer.send(&fetch_request("t", 0, 0, 10_000), 11).await;
         host.sleep_until(host.mono().plus_ms(50)).await;
-        let begun = host.mono();
+        let started_at = host.mono();
         assert_eq!(produce(&mut client, 1, "a").await, 0);
         consumer.receive().await.expect("receives a response");
         assert!(
-            host.mono().since_ms(begun) < 100,
+            host.mono().since_ms(started_at) < 100,
             "the fetch should complete within milliseconds, not at its timeout"
         );
     });
@@ -128,7 +128,7 @@ fn a_failed_flush_returns_a_storage_error_to_every_waiting_producer() {
     let disk = Arc::new(MemoryDisk::default());
     let faulty = disk.clone();
     sim::run_on(1, disk, |host| async move {
-        let (running, mut client) = started(&host, &[]).await;
+        let (running, mut client) = start_and_connect(&host, &[]).await;
         client.create_topic("t", 1).await;
         assert_eq!(produce(&mut client, -1, "a").await, 0);
         faulty.inject(Fault::Sync(std::io::ErrorKind::Other));

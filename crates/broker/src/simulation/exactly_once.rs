@@ -8,102 +8,112 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
-use super::transactional_client::{Level, TransactionalClient, small_internal_topics};
+use super::transactional_client::{TransactionVersion, TransactionalClient, small_internal_topics};
 use super::transactions::read_committed;
 use super::*;
 
 const PARTITIONS: u64 = 2;
 const PRODUCERS: [&str; 3] = ["x", "y", "z"];
-const LIVES: u64 = 3;
+const INCARNATIONS: u64 = 3;
 const SEEDS: u64 = 4;
 /// Bounds on the time from startup to the power cut, which falls somewhere among the transactions.
-const LIFE_MS_MIN: u64 = 20;
-const LIFE_MS_MAX: u64 = 300;
+const UPTIME_MS_MIN: u64 = 20;
+const UPTIME_MS_MAX: u64 = 300;
 
 /// The outcome of a transaction, as far as its producer knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Outcome {
     /// The producer never requested a commit.
-    Lost,
+    NotCommitted,
     /// The producer requested a commit but received no response.
     Unknown,
     Committed,
 }
 
-struct Written {
+struct RecordedTransaction {
     producer: usize,
     /// The values for each partition, in write order.
     values: BTreeMap<i32, Vec<String>>,
-    fate: Fate,
+    outcome: Outcome,
 }
 
 /// The test state that is kept across power cuts.
 struct Ledger {
-    random: u64,
-    transactions: Vec<Written>,
+    rng_state: u64,
+    transactions: Vec<RecordedTransaction>,
 }
 
 impl Ledger {
     /// Returns a pseudorandom number less than `bound`, using SplitMix64.
-    fn draw(&mut self, below: u64) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.random;
+    fn random_below(&mut self, bound: u64) -> u64 {
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.rng_state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % below
+        (z ^ (z >> 31)) % bound
     }
 }
 
-type Shared = Arc<Mutex<Ledger>>;
+type SharedLedger = Arc<Mutex<Ledger>>;
 
-fn locked(ledger: &Shared) -> MutexGuard<'_, Ledger> {
+fn locked(ledger: &SharedLedger) -> MutexGuard<'_, Ledger> {
     ledger.lock().expect("the lock is not poisoned")
 }
 
 /// Runs transactions until the power cut.
-async fn produce(host: &SimHost, running: &Running<SimHost>, ledger: &Shared, producer: usize, level: Level) {
+async fn produce(
+    host: &SimHost,
+    running: &RunningBroker<SimHost>,
+    ledger: &SharedLedger,
+    producer: usize,
+    level: TransactionVersion,
+) {
     let mut client = TransactionalClient::begin(host, running, PRODUCERS[producer], level).await;
     loop {
         let number = {
             let mut ledger = locked(ledger);
-            ledger.transactions.push(Written { producer, values: BTreeMap::new(), fate: Fate::Lost });
+            ledger.transactions.push(RecordedTransaction {
+                producer,
+                values: BTreeMap::new(),
+                outcome: Outcome::NotCommitted,
+            });
             ledger.transactions.len() - 1
         };
-        let write_count = 1 + locked(ledger).draw(4);
+        let write_count = 1 + locked(ledger).random_below(4);
         for write in 0..write_count {
             // Simulated time does not advance while any task is runnable, so the producer has to sleep.
-            let pause_ms = locked(ledger).draw(3);
+            let pause_ms = locked(ledger).random_below(3);
             host.sleep_until(host.mono().plus_ms(pause_ms)).await;
             let value = format!("{number} {write}");
             let (partition, is_repeated) = {
                 let mut ledger = locked(ledger);
-                let partition = ledger.draw(PARTITIONS) as i32;
-                let is_repeated = ledger.draw(3) == 0;
+                let partition = ledger.random_below(PARTITIONS) as i32;
+                let is_repeated = ledger.random_below(3) == 0;
                 let values = &mut ledger.transactions[number].values;
                 values.entry(partition).or_default().push(value.clone());
                 (partition, is_repeated)
             };
-            client.write_again_and_again("t", partition, &[&value], is_repeated).await;
+            client.write_with_retries("t", partition, &[&value], is_repeated).await;
         }
-        let pause_ms = 1 + locked(ledger).draw(3);
+        let pause_ms = 1 + locked(ledger).random_below(3);
         host.sleep_until(host.mono().plus_ms(pause_ms)).await;
-        if locked(ledger).draw(3) == 0 {
+        if locked(ledger).random_below(3) == 0 {
             client.end(false).await;
         } else {
-            locked(ledger).transactions[number].fate = Fate::Unknown;
+            locked(ledger).transactions[number].outcome = Outcome::Unknown;
             client.end(true).await;
-            locked(ledger).transactions[number].fate = Fate::Committed;
+            locked(ledger).transactions[number].outcome = Outcome::Committed;
         }
     }
 }
 
-async fn life(host: SimHost, ledger: Shared, level: Level) {
+async fn run_incarnation(host: SimHost, ledger: SharedLedger, level: TransactionVersion) {
     let running = start_with(&host, &small_internal_topics()).await.expect("starts");
     let mut admin = Client::connect(&host, &running);
-    admin.create_topic_unless_there("t", PARTITIONS as i32).await;
-    let life_ms = LIFE_MS_MIN + locked(&ledger).draw(LIFE_MS_MAX - LIFE_MS_MIN);
+    admin.create_topic_if_missing("t", PARTITIONS as i32).await;
+    let uptime_ms = UPTIME_MS_MIN + locked(&ledger).random_below(UPTIME_MS_MAX - UPTIME_MS_MIN);
     tokio::select! { biased;
-        () = host.sleep_until(host.mono().plus_ms(life_ms)) => {}
+        () = host.sleep_until(host.mono().plus_ms(uptime_ms)) => {}
         () = produce(&host, &running, &ledger, 0, level) => {}
         () = produce(&host, &running, &ledger, 1, level) => {}
         () = produce(&host, &running, &ledger, 2, level) => {}
@@ -111,7 +121,7 @@ async fn life(host: SimHost, ledger: Shared, level: Level) {
 }
 
 /// Returns, for each partition, the values that a `read_committed` consumer sees once no transaction is open.
-async fn seen(host: SimHost, level: Level) -> Vec<Vec<String>> {
+async fn read_all_committed(host: SimHost, level: TransactionVersion) -> Vec<Vec<String>> {
     let running = start_with(&host, &small_internal_topics()).await.expect("starts");
     for id in PRODUCERS {
         // Initializing the producer ends any transaction that its previous instance left open.
@@ -120,18 +130,18 @@ async fn seen(host: SimHost, level: Level) -> Vec<Vec<String>> {
     let mut reader = Client::connect(&host, &running);
     let mut seen = Vec::new();
     for partition in 0..PARTITIONS as i32 {
-        let mut end = -1;
+        let mut high_watermark = -1;
         for _ in 0..1_000 {
             let fetched = reader.call(&fetch_request("t", partition, 0, 0), 11).await;
-            end = fetched.responses[0].partitions[0].high_watermark;
-            let (values, stable) = read_committed(&mut reader, "t", partition).await;
-            if stable == end {
+            high_watermark = fetched.responses[0].partitions[0].high_watermark;
+            let (values, last_stable_offset) = read_committed(&mut reader, "t", partition).await;
+            if last_stable_offset == high_watermark {
                 seen.push(values);
                 break;
             }
             host.sleep_until(host.mono().plus_ms(10)).await;
         }
-        assert_eq!(seen.len() as i32, partition + 1, "the last stable offset never reaches {end}");
+        assert_eq!(seen.len() as i32, partition + 1, "the last stable offset never reaches {high_watermark}");
     }
     seen
 }
@@ -145,23 +155,23 @@ fn check(ledger: &Ledger, seen: &[Vec<String>]) {
             .expect("the value starts with a transaction number")
     };
     for (number, transaction) in ledger.transactions.iter().enumerate() {
-        let found: BTreeMap<i32, Vec<String>> = (0..)
+        let visible: BTreeMap<i32, Vec<String>> = (0..)
             .zip(seen)
             .map(|(partition, values)| {
                 (partition, values.iter().filter(|v| number_of(v) == number).cloned().collect())
             })
             .filter(|(_, values): &(i32, Vec<String>)| !values.is_empty())
             .collect();
-        let is_whole = found == transaction.values;
-        let is_right = match transaction.fate {
-            Fate::Lost => found.is_empty(),
-            Fate::Unknown => is_whole || found.is_empty(),
-            Fate::Committed => is_whole,
+        let is_complete = visible == transaction.values;
+        let is_valid = match transaction.outcome {
+            Outcome::NotCommitted => visible.is_empty(),
+            Outcome::Unknown => is_complete || visible.is_empty(),
+            Outcome::Committed => is_complete,
         };
         assert!(
-            is_right,
-            "{number}: {:?}, written {:?}, seen {found:?}",
-            transaction.fate, transaction.values
+            is_valid,
+            "{number}: {:?}, written {:?}, seen {visible:?}",
+            transaction.outcome, transaction.values
         );
     }
     for values in seen {
@@ -176,22 +186,28 @@ fn check(ledger: &Ledger, seen: &[Vec<String>]) {
 fn committed_transactions_are_seen_exactly_once_despite_retries_and_power_cuts() {
     let mut committed_count = 0;
     for seed in 0..SEEDS {
-        for level in [Level::One, Level::Two] {
-            let ledger = Shared::new(Mutex::new(Ledger { random: seed, transactions: Vec::new() }));
+        for level in [TransactionVersion::V1, TransactionVersion::V2] {
+            let ledger = SharedLedger::new(Mutex::new(Ledger { rng_state: seed, transactions: Vec::new() }));
             let mut disk = Arc::new(MemoryDisk::default());
-            for number in 0..LIVES {
-                let of_life = ledger.clone();
-                sim::run_on(seed * LIVES + number, disk.clone(), move |host| life(host, of_life, level));
+            for number in 0..INCARNATIONS {
+                let shared_ledger = ledger.clone();
+                sim::run_on(seed * INCARNATIONS + number, disk.clone(), move |host| {
+                    run_incarnation(host, shared_ledger, level)
+                });
                 disk = Arc::new(disk.after_power_cut(seed + number));
             }
-            let (seen, _) = sim::run_on(seed, disk, move |host| seen(host, level));
+            let (seen, _) = sim::run_on(seed, disk, move |host| read_all_committed(host, level));
             let ledger = locked(&ledger);
             check(&ledger, &seen);
-            committed_count += ledger.transactions.iter().filter(|one| one.fate == Fate::Committed).count();
+            committed_count += ledger
+                .transactions
+                .iter()
+                .filter(|transaction| transaction.outcome == Outcome::Committed)
+                .count();
         }
     }
     assert!(
-        committed_count as u64 > SEEDS * LIVES * 4,
+        committed_count as u64 > SEEDS * INCARNATIONS * 4,
         "only {committed_count} transactions committed, which is too few for a meaningful test"
     );
 }

@@ -20,7 +20,7 @@ fn rebooted<T, F: Future<Output = T>>(
     sim::run_on(1, Arc::new(disk.after_power_cut(seed)), scenario).0
 }
 
-async fn produced(client: &mut Client, value: &str) -> i16 {
+async fn produce_value(client: &mut Client, value: &str) -> i16 {
     let request = produce_request("t", 0, batch(&[value]));
     client.call(&request, 9).await.responses[0].partition_responses[0].error_code
 }
@@ -33,9 +33,9 @@ fn records_acknowledged_after_a_failed_flush_and_a_restart_survive_a_reboot() {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
-        assert_eq!(produced(&mut client, "a").await, 0);
+        assert_eq!(produce_value(&mut client, "a").await, 0);
         faulty.inject(Fault::Sync(std::io::ErrorKind::Other));
-        assert_eq!(produced(&mut client, "b").await, ErrorCode::KafkaStorageError.code());
+        assert_eq!(produce_value(&mut client, "b").await, ErrorCode::KafkaStorageError.code());
     });
     let read = |host: SimHost| async move {
         let running = start(&host).await;
@@ -56,16 +56,16 @@ fn a_failed_write_is_detected_even_if_the_next_batch_is_rejected_as_invalid() {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
-        assert_eq!(produced(&mut client, "a").await, 0);
+        assert_eq!(produce_value(&mut client, "a").await, 0);
         faulty.inject(Fault::Write(std::io::ErrorKind::Other));
-        let of_producer = |sequence| {
+        let request_with_sequence = |sequence| {
             let mut batch = BatchBuilder::new().producer(ProducerId(5), ProducerEpoch(0), sequence);
             batch.push(sim::WALL_START_MS, None, Some(b"b"), &[]);
             produce_request("t", 0, batch.build())
         };
         // Both requests are appended in the same round. The second one is out of sequence.
-        client.send(&of_producer(0), 9).await;
-        client.send(&of_producer(7), 9).await;
+        client.send(&request_with_sequence(0), 9).await;
+        client.send(&request_with_sequence(7), 9).await;
         let _ = client.receive().await;
         let _ = client.receive().await;
         assert!(running.broker().dirs.states().all(|dir| dir.is_offline()));
@@ -83,8 +83,8 @@ fn topics_created_after_a_failed_flush_of_the_metadata_log_survive_a_reboot() {
         faulty.inject(Fault::Sync(std::io::ErrorKind::Other));
         let topic = CreatableTopic { num_partitions: 1, replication_factor: 1, ..Default::default() };
         let topics = vec![CreatableTopic { name: "doubtful".into(), ..topic }];
-        let answer = client.call(&CreateTopicsRequest { topics, ..Default::default() }, 5).await;
-        assert_ne!(answer.topics[0].error_code, 0);
+        let response = client.call(&CreateTopicsRequest { topics, ..Default::default() }, 5).await;
+        assert_ne!(response.topics[0].error_code, 0);
     });
     restarted(&disk, |host| async move {
         let running = start(&host).await;
@@ -94,8 +94,8 @@ fn topics_created_after_a_failed_flush_of_the_metadata_log_survive_a_reboot() {
         let names = rebooted(&disk, seed, |host: SimHost| async move {
             let running = start(&host).await;
             let mut client = Client::connect(&host, &running);
-            let found = client.call(&MetadataRequest { topics: None, ..Default::default() }, 9).await;
-            found
+            let metadata = client.call(&MetadataRequest { topics: None, ..Default::default() }, 9).await;
+            metadata
                 .topics
                 .into_iter()
                 .filter_map(|topic| topic.name)
@@ -103,7 +103,7 @@ fn topics_created_after_a_failed_flush_of_the_metadata_log_survive_a_reboot() {
                 .collect::<Vec<_>>()
         });
         assert!(
-            ["t", "later"].iter().all(|name| names.iter().any(|one| one == name)),
+            ["t", "later"].iter().all(|name| names.iter().any(|listed| listed == name)),
             "seed {seed}: {names:?}"
         );
     }

@@ -11,7 +11,7 @@ use klamm_protocol::messages::init_producer_id::InitProducerIdRequest;
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
 use klamm_protocol::messages::sync_group::SyncGroupRequest;
 
-use super::groups::{commit, committed, few_partitions, find, prepare};
+use super::groups::{commit, committed, few_partitions, find_coordinator, prepare};
 use super::*;
 
 const UNKNOWN_SERVER_ERROR: i16 = -1;
@@ -21,7 +21,7 @@ const MEMBER_ID_REQUIRED: i16 = 79;
 const MINUTE_MS: u64 = 60_000;
 
 /// Sends a ConsumerGroupHeartbeat for group `new`. Returns the error code and the member epoch.
-async fn beat(client: &mut Client, epoch: i32) -> (i16, i32) {
+async fn consumer_heartbeat(client: &mut Client, epoch: i32) -> (i16, i32) {
     let is_joining = epoch == 0;
     let request = ConsumerGroupHeartbeatRequest {
         group_id: "new".into(),
@@ -32,8 +32,8 @@ async fn beat(client: &mut Client, epoch: i32) -> (i16, i32) {
         topic_partitions: is_joining.then(Vec::new),
         ..Default::default()
     };
-    let answer = client.call(&request, 1).await;
-    (answer.error_code, answer.member_epoch)
+    let response = client.call(&request, 1).await;
+    (response.error_code, response.member_epoch)
 }
 
 async fn join(client: &mut Client, group: &str, member_id: &str) -> JoinGroupResponse {
@@ -72,10 +72,10 @@ async fn heartbeat(client: &mut Client, group: &str, member_id: &str, generation
 }
 
 /// Forms a stable group with a single member. Returns the member ID and the generation.
-async fn stable(client: &mut Client, group: &str) -> (String, i32) {
-    let asked = join(client, group, "").await;
-    assert_eq!(asked.error_code, MEMBER_ID_REQUIRED);
-    let joined = join(client, group, &asked.member_id).await;
+async fn form_stable_group(client: &mut Client, group: &str) -> (String, i32) {
+    let first_join = join(client, group, "").await;
+    assert_eq!(first_join.error_code, MEMBER_ID_REQUIRED);
+    let joined = join(client, group, &first_join.member_id).await;
     assert_eq!(sync(client, group, &joined.member_id, joined.generation_id).await, 0);
     (joined.member_id.to_string(), joined.generation_id)
 }
@@ -83,58 +83,58 @@ async fn stable(client: &mut Client, group: &str) -> (String, i32) {
 #[test]
 fn groups_keep_their_coordinator_and_members_through_a_minute_of_full_disk() {
     let disk = Arc::new(MemoryDisk::default());
-    let small = disk.clone();
+    let limited_disk = disk.clone();
     sim::run_on(1, disk.clone(), move |host| async move {
         let configs = [&few_partitions()[..], &["group.initial.rebalance.delay.ms=0".to_owned()]].concat();
         let running = start_with(&host, &configs).await.expect("starts");
         let mut client = Client::connect(&host, &running);
         prepare(&host, &mut client).await;
         assert_eq!(commit(&mut client, "g", 5).await, 0);
-        let (calm, calm_generation) = stable(&mut client, "calm").await;
-        let (member, first) = stable(&mut client, "old").await;
-        let (error, epoch) = beat(&mut client, 0).await;
+        let (idle_member, idle_generation) = form_stable_group(&mut client, "calm").await;
+        let (member, first_generation) = form_stable_group(&mut client, "old").await;
+        let (error, epoch) = consumer_heartbeat(&mut client, 0).await;
         assert_eq!(error, 0);
 
-        small.set_capacity_bytes(Some(0));
-        let mut refused = BTreeMap::<i16, u32>::new();
+        limited_disk.set_capacity_bytes(Some(0));
+        let mut error_counts = BTreeMap::<i16, u32>::new();
         let full_until = host.mono().plus_ms(MINUTE_MS);
-        let mut generation = first;
+        let mut generation = first_generation;
         while host.mono() < full_until {
             for group in ["a", "b", "c", "g"] {
-                *refused.entry(commit(&mut client, group, 6).await).or_default() += 1;
+                *error_counts.entry(commit(&mut client, group, 6).await).or_default() += 1;
             }
             let deleted = DeleteGroupsRequest { groups_names: vec!["g".into()] };
             let deleted = client.call(&deleted, 2).await.results[0].error_code;
-            *refused.entry(deleted).or_default() += 1;
+            *error_counts.entry(deleted).or_default() += 1;
             // The group leader triggers a rebalance, whose result cannot be written.
             let joined = join(&mut client, "old", &member).await;
             assert_eq!((joined.error_code, joined.generation_id), (0, generation + 1));
             generation = joined.generation_id;
-            *refused.entry(sync(&mut client, "old", &member, generation).await).or_default() += 1;
+            *error_counts.entry(sync(&mut client, "old", &member, generation).await).or_default() += 1;
             // If the coordinator were reloading, these requests would return an error.
             assert_eq!(committed(&host, &mut client, "g").await, Ok(5));
-            assert_eq!(beat(&mut client, epoch).await, (0, epoch));
-            assert_eq!(heartbeat(&mut client, "calm", &calm, calm_generation).await, 0);
+            assert_eq!(consumer_heartbeat(&mut client, epoch).await, (0, epoch));
+            assert_eq!(heartbeat(&mut client, "calm", &idle_member, idle_generation).await, 0);
             host.sleep_until(host.mono().plus_ms(1_000)).await;
         }
-        assert_eq!(refused.keys().copied().collect::<Vec<_>>(), [NOT_COORDINATOR], "{refused:?}");
-        small.set_capacity_bytes(None);
+        assert_eq!(error_counts.keys().copied().collect::<Vec<_>>(), [NOT_COORDINATOR], "{error_counts:?}");
+        limited_disk.set_capacity_bytes(None);
 
-        assert_eq!(beat(&mut client, epoch).await, (0, epoch));
-        assert_eq!(heartbeat(&mut client, "calm", &calm, calm_generation).await, 0);
+        assert_eq!(consumer_heartbeat(&mut client, epoch).await, (0, epoch));
+        assert_eq!(heartbeat(&mut client, "calm", &idle_member, idle_generation).await, 0);
         let joined = join(&mut client, "old", &member).await;
         assert_eq!(sync(&mut client, "old", &member, joined.generation_id).await, 0);
         assert_eq!(commit(&mut client, "g", 7).await, 0);
         assert_eq!(committed(&host, &mut client, "g").await, Ok(7));
     });
     for seed in 0..5 {
-        let (left, _) = sim::run_on(2, Arc::new(disk.after_power_cut(seed)), |host| async move {
+        let (offsets, _) = sim::run_on(2, Arc::new(disk.after_power_cut(seed)), |host| async move {
             let running = start_with(&host, &few_partitions()).await.expect("starts");
             let mut client = Client::connect(&host, &running);
             (committed(&host, &mut client, "g").await, committed(&host, &mut client, "a").await)
         });
         assert_eq!(
-            left,
+            offsets,
             (Ok(7), Ok(-1)),
             "acknowledged commits should survive, and rejected ones should not"
         );
@@ -148,9 +148,9 @@ fn a_heartbeat_whose_records_exceed_a_batch_does_not_unload_the_coordinator() {
         let running = start_with(&host, &configs).await.expect("starts");
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
-        assert_eq!(find(&mut client, "g").await, (0, 1));
+        assert_eq!(find_coordinator(&mut client, "g").await, (0, 1));
         assert_eq!(committed(&host, &mut client, "new").await, Ok(-1));
-        let (error, epoch) = beat(&mut client, 0).await;
+        let (error, epoch) = consumer_heartbeat(&mut client, 0).await;
         assert_eq!(error, 0);
         let names = (0..100).map(|index| format!("topic-that-is-not-there-{index}").into()).collect();
         let request = ConsumerGroupHeartbeatRequest {
@@ -162,7 +162,7 @@ fn a_heartbeat_whose_records_exceed_a_batch_does_not_unload_the_coordinator() {
             ..Default::default()
         };
         assert_eq!(client.call(&request, 1).await.error_code, UNKNOWN_SERVER_ERROR);
-        assert_eq!(beat(&mut client, epoch).await, (0, epoch));
+        assert_eq!(consumer_heartbeat(&mut client, epoch).await, (0, epoch));
     });
 }
 
@@ -171,7 +171,7 @@ fn a_heartbeat_whose_records_exceed_a_batch_does_not_unload_the_coordinator() {
 #[test]
 fn the_transaction_coordinator_backs_off_on_a_full_disk_and_recovers_soon_after() {
     let disk = Arc::new(MemoryDisk::default());
-    let small = disk.clone();
+    let limited_disk = disk.clone();
     sim::run_on(1, disk, move |host| async move {
         let configs = ["transaction.state.log.num.partitions=1".to_owned()];
         let running = start_with(&host, &configs).await.expect("starts");
@@ -187,17 +187,21 @@ fn the_transaction_coordinator_backs_off_on_a_full_disk_and_recovers_soon_after(
         while client.call(&request, 4).await.error_code != 0 {
             host.sleep_until(host.mono().plus_ms(10)).await;
         }
-        small.set_capacity_bytes(Some(0));
-        let mut refused = BTreeMap::<i16, u32>::new();
+        limited_disk.set_capacity_bytes(Some(0));
+        let mut error_counts = BTreeMap::<i16, u32>::new();
         let full_until = host.mono().plus_ms(MINUTE_MS);
         while host.mono() < full_until {
-            *refused.entry(client.call(&request, 4).await.error_code).or_default() += 1;
+            *error_counts.entry(client.call(&request, 4).await.error_code).or_default() += 1;
             host.sleep_until(host.mono().plus_ms(100)).await;
         }
-        small.set_capacity_bytes(None);
-        assert_eq!(refused.keys().copied().collect::<Vec<_>>(), [LOADING, NOT_COORDINATOR], "{refused:?}");
+        limited_disk.set_capacity_bytes(None);
+        assert_eq!(
+            error_counts.keys().copied().collect::<Vec<_>>(),
+            [LOADING, NOT_COORDINATOR],
+            "{error_counts:?}"
+        );
         // Each `NOT_COORDINATOR` caused a reload. Without backoff, all 600 requests would cause one.
-        assert!(refused[&NOT_COORDINATOR] <= 12, "{refused:?}");
+        assert!(error_counts[&NOT_COORDINATOR] <= 12, "{error_counts:?}");
         host.sleep_until(host.mono().plus_ms(8_000)).await;
         assert_eq!(client.call(&request, 4).await.error_code, 0);
     });

@@ -71,7 +71,7 @@ pub(super) async fn groups(host: &SimHost, client: &mut Client, id: Uuid, tried:
 
 async fn streams(client: &mut Client, tried: &mut Vec<i16>) {
     let changelog = TopicInfo { name: "app-changelog".into(), ..Default::default() };
-    let part = Subtopology {
+    let subtopology = Subtopology {
         source_topics: vec!["t".into()],
         state_changelog_topics: vec![changelog],
         ..Default::default()
@@ -81,7 +81,7 @@ async fn streams(client: &mut Client, tried: &mut Vec<i16>) {
             group_id: group.into(),
             member_id: "m".into(),
             rebalance_timeout_ms: 1_000,
-            topology: Some(Topology { epoch: 0, subtopologies: vec![part.clone()] }),
+            topology: Some(Topology { epoch: 0, subtopologies: vec![subtopology.clone()] }),
             active_tasks: Some(Vec::new()),
             standby_tasks: Some(Vec::new()),
             warmup_tasks: Some(Vec::new()),
@@ -120,7 +120,7 @@ async fn offsets(client: &mut Client, id: Uuid, tried: &mut Vec<i16>) {
         })
         .await;
         all_versions(client, tried, |version| {
-            let of_one = OffsetFetchRequest {
+            let single_group = OffsetFetchRequest {
                 group_id: group.into(),
                 topics: Some(
                     TOPICS
@@ -132,7 +132,7 @@ async fn offsets(client: &mut Client, id: Uuid, tried: &mut Vec<i16>) {
                 ),
                 ..Default::default()
             };
-            let of_many = OffsetFetchRequestGroup {
+            let batched_group = OffsetFetchRequestGroup {
                 group_id: group.into(),
                 topics: Some(
                     TOPICS
@@ -149,8 +149,8 @@ async fn offsets(client: &mut Client, id: Uuid, tried: &mut Vec<i16>) {
             };
             let all = OffsetFetchRequestGroup { group_id: group.into(), topics: None, ..Default::default() };
             match version {
-                ..8 => of_one,
-                _ => OffsetFetchRequest { groups: vec![of_many, all], ..Default::default() },
+                ..8 => single_group,
+                _ => OffsetFetchRequest { groups: vec![batched_group, all], ..Default::default() },
             }
         })
         .await;

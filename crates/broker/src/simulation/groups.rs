@@ -18,11 +18,11 @@ pub(super) fn few_partitions() -> [String; 1] {
     ["offsets.topic.num.partitions=3".to_owned()]
 }
 
-pub(super) async fn find(client: &mut Client, group: &str) -> (i16, i32) {
+pub(super) async fn find_coordinator(client: &mut Client, group: &str) -> (i16, i32) {
     let request =
         FindCoordinatorRequest { coordinator_keys: vec![group.to_owned().into()], ..Default::default() };
-    let found = client.call(&request, 4).await.coordinators.remove(0);
-    (found.error_code, found.node_id)
+    let coordinator = client.call(&request, 4).await.coordinators.remove(0);
+    (coordinator.error_code, coordinator.node_id)
 }
 
 /// Commits an offset for `t-0` without being a group member.
@@ -48,12 +48,12 @@ pub(super) async fn commit(client: &mut Client, group: &str, offset: i64) -> i16
 pub(super) fn offset_request(group: &str, require_stable: bool) -> OffsetFetchRequest {
     let topic =
         OffsetFetchRequestTopics { name: "t".into(), partition_indexes: vec![0], ..Default::default() };
-    let asked = OffsetFetchRequestGroup {
+    let requested_group = OffsetFetchRequestGroup {
         group_id: group.to_owned().into(),
         topics: Some(vec![topic]),
         ..Default::default()
     };
-    OffsetFetchRequest { groups: vec![asked], require_stable, ..Default::default() }
+    OffsetFetchRequest { groups: vec![requested_group], require_stable, ..Default::default() }
 }
 
 /// Returns the committed offset of `t-0`. Retries while the coordinator is loading.
@@ -72,7 +72,7 @@ pub(super) async fn committed(host: &SimHost, client: &mut Client, group: &str) 
 /// Creates topic `t` and waits until the coordinator of group `g` has loaded.
 pub(super) async fn prepare(host: &SimHost, client: &mut Client) {
     client.create_topic("t", 1).await;
-    assert_eq!(find(client, "g").await, (0, 1));
+    assert_eq!(find_coordinator(client, "g").await, (0, 1));
     assert_eq!(committed(host, client, "g").await, Ok(-1));
     // Give the coordinators of the other partitions time to load as well.
     host.sleep_until(host.mono().plus_ms(100)).await;
@@ -83,7 +83,7 @@ fn the_first_find_coordinator_request_creates_the_offsets_topic_and_succeeds() {
     sim::run(1, |host| async move {
         let running = start_with(&host, &few_partitions()).await.expect("starts");
         let mut client = Client::connect(&host, &running);
-        assert_eq!(find(&mut client, "g").await, (0, 1));
+        assert_eq!(find_coordinator(&mut client, "g").await, (0, 1));
         let topic = MetadataRequestTopic { name: Some("__consumer_offsets".into()), ..Default::default() };
         let request = MetadataRequest { topics: Some(vec![topic]), ..Default::default() };
         let topic = client.call(&request, 9).await.topics.remove(0);
@@ -109,12 +109,12 @@ fn a_committed_offset_survives_a_power_cut_and_a_clean_stop() {
             }
         });
         for seed in 0..10 {
-            let (left, _) = sim::run_on(2, Arc::new(disk.after_power_cut(seed)), |host| async move {
+            let (recovered, _) = sim::run_on(2, Arc::new(disk.after_power_cut(seed)), |host| async move {
                 let running = start_with(&host, &few_partitions()).await.expect("starts");
                 let mut client = Client::connect(&host, &running);
                 committed(&host, &mut client, "g").await
             });
-            assert_eq!(left, Ok(6));
+            assert_eq!(recovered, Ok(6));
         }
     }
 }
@@ -124,7 +124,7 @@ fn a_commit_for_an_unknown_partition_fails_and_an_unknown_group_has_no_offsets()
     sim::run(1, |host| async move {
         let running = start_with(&host, &few_partitions()).await.expect("starts");
         let mut client = Client::connect(&host, &running);
-        assert_eq!(find(&mut client, "g").await, (0, 1));
+        assert_eq!(find_coordinator(&mut client, "g").await, (0, 1));
         assert_eq!(commit(&mut client, "g", 1).await, 3, "no such topic");
         assert_eq!(committed(&host, &mut client, "other").await, Ok(-1));
     });
@@ -148,15 +148,15 @@ fn deleting_a_topic_deletes_its_committed_offsets() {
 #[test]
 fn a_commit_fails_on_a_full_disk_and_later_commits_succeed() {
     let disk = Arc::new(MemoryDisk::default());
-    let small = disk.clone();
+    let limited_disk = disk.clone();
     sim::run_on(1, disk, move |host| async move {
         let running = start_with(&host, &few_partitions()).await.expect("starts");
         let mut client = Client::connect(&host, &running);
         prepare(&host, &mut client).await;
         assert_eq!(commit(&mut client, "g", 5).await, 0);
-        small.set_capacity_bytes(Some(0));
+        limited_disk.set_capacity_bytes(Some(0));
         assert_ne!(commit(&mut client, "g", 6).await, 0);
-        small.set_capacity_bytes(None);
+        limited_disk.set_capacity_bytes(None);
         host.sleep_until(host.mono().plus_ms(1_000)).await;
         assert_eq!(committed(&host, &mut client, "g").await, Ok(5));
         assert_eq!(commit(&mut client, "g", 7).await, 0);
@@ -183,9 +183,9 @@ fn an_oversized_commit_is_rejected_without_unloading_the_coordinator() {
                 topics: vec![topic],
                 ..Default::default()
             };
-            let answered = client.call(&request, 8).await.topics.remove(0).partitions;
-            assert_eq!(answered.len(), count as usize);
-            assert!(answered.iter().all(|partition| partition.error_code == error), "{count} times");
+            let results = client.call(&request, 8).await.topics.remove(0).partitions;
+            assert_eq!(results.len(), count as usize);
+            assert!(results.iter().all(|partition| partition.error_code == error), "{count} times");
             // If the coordinator were reloading, this commit would return an error.
             assert_eq!(commit(&mut client, "other", 1).await, 0);
         }
@@ -202,7 +202,7 @@ fn duplicates_in_offset_requests_appear_once_in_the_response() {
         let running = start_with(&host, &few_partitions()).await.expect("starts");
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
-        assert_eq!(find(&mut client, "g").await, (0, 1));
+        assert_eq!(find_coordinator(&mut client, "g").await, (0, 1));
         assert_eq!(committed(&host, &mut client, "g").await, Ok(-1));
         assert_eq!(commit(&mut client, "g", 5).await, 0);
         let topic = |index: usize| OffsetCommitRequestTopic {
@@ -216,26 +216,28 @@ fn duplicates_in_offset_requests_appear_once_in_the_response() {
             topics: (0..40_000).map(topic).collect(),
             ..Default::default()
         };
-        let answered = client.call(&request, 8).await.topics;
-        assert_eq!(answered.len(), 20_000);
-        assert!(answered.iter().all(|topic| topic.partitions.len() == 2));
+        let results = client.call(&request, 8).await.topics;
+        assert_eq!(results.len(), 20_000);
+        assert!(results.iter().all(|topic| topic.partitions.len() == 2));
 
         let topic = |name: &'static str, indexes: &[i32]| OffsetFetchRequestTopics {
             name: name.into(),
             partition_indexes: indexes.to_vec(),
             ..Default::default()
         };
-        let asked = |topics| OffsetFetchRequestGroup { group_id: "g".into(), topics, ..Default::default() };
-        let some = asked(Some(vec![topic("t", &[0; 100]), topic("u", &[1]), topic("t", &[0, 1])]));
-        let request = OffsetFetchRequest { groups: vec![some; 100], ..Default::default() };
-        let told = client.call(&request, 8).await.groups;
-        let told: Vec<(&str, Vec<i64>)> = told
+        let group_request =
+            |topics| OffsetFetchRequestGroup { group_id: "g".into(), topics, ..Default::default() };
+        let with_duplicates =
+            group_request(Some(vec![topic("t", &[0; 100]), topic("u", &[1]), topic("t", &[0, 1])]));
+        let request = OffsetFetchRequest { groups: vec![with_duplicates; 100], ..Default::default() };
+        let fetched = client.call(&request, 8).await.groups;
+        let fetched: Vec<(&str, Vec<i64>)> = fetched
             .iter()
             .flat_map(|group| &group.topics)
             .map(|topic| {
                 (&*topic.name, topic.partitions.iter().map(|partition| partition.committed_offset).collect())
             })
             .collect();
-        assert_eq!(told, [("t", vec![5]), ("u", vec![-1]), ("t", vec![-1])]);
+        assert_eq!(fetched, [("t", vec![5]), ("u", vec![-1]), ("t", vec![-1])]);
     });
 }

@@ -19,7 +19,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use klamm_log::disk::{Draw, Fault};
+use klamm_log::disk::{Fault, SeededRng};
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::alter_replica_log_dirs::{
     AlterReplicaLogDir, AlterReplicaLogDirTopic, AlterReplicaLogDirsRequest,
@@ -35,51 +35,51 @@ use self::ledger::Ledger;
 use super::*;
 
 const SEEDS: u64 = 6;
-const LIVES: u64 = 5;
-const NAMES: [&str; 2] = ["x", "y"];
+const INCARNATIONS: u64 = 5;
+const TOPIC_NAMES: [&str; 2] = ["x", "y"];
 /// The metadata log is in a separate directory, because the broker exits if that directory fails.
 const DIRS: [&str; 3] = ["/a", "/b", "/c"];
 const PRODUCERS: usize = 3;
 const OPERATORS: usize = 4;
-const LIFE_MS_MIN: u64 = 50;
-const LIFE_MS_MAX: u64 = 1_500;
+const UPTIME_MS_MIN: u64 = 50;
+const UPTIME_MS_MAX: u64 = 1_500;
 /// Once the faults have stopped, every partition must accept writes within this time.
-const PATIENCE_MS: u64 = 20_000;
+const RECOVERY_TIMEOUT_MS: u64 = 20_000;
 const EARLIEST: i64 = -2;
 const NONE: i16 = 0;
 
 /// The state shared by the tasks of one broker incarnation, from its startup to its shutdown or crash.
 #[derive(Clone)]
-struct Life {
+struct Incarnation {
     host: SimHost,
     disk: Arc<MemoryDisk>,
-    broker: Arc<Running<SimHost>>,
-    history: Arc<History>,
+    broker: Arc<RunningBroker<SimHost>>,
+    run_state: Arc<RunState>,
     tasks: Arc<Tasks>,
 }
 
 /// The state of a simulation run that is kept across broker restarts.
-struct History {
+struct RunState {
     seed: u64,
-    draw: Mutex<Draw>,
+    rng: Mutex<SeededRng>,
     ledger: Mutex<Ledger>,
 }
 
 #[derive(Default)]
 struct Tasks {
-    shall_end: AtomicBool,
+    should_stop: AtomicBool,
     /// Whether a sync failure was injected. The affected directory stays offline until the next startup.
-    has_broken: AtomicBool,
+    has_failed_dir: AtomicBool,
     running: AtomicUsize,
 }
 
-impl History {
-    fn draw(&self, below: u64) -> u64 {
-        self.draw.lock().expect("the lock is not poisoned").below(below)
+impl RunState {
+    fn random_below(&self, bound: u64) -> u64 {
+        self.rng.lock().expect("the lock is not poisoned").below(bound)
     }
 
-    fn pick<'a, T>(&self, of: &'a [T]) -> Option<&'a T> {
-        (!of.is_empty()).then(|| &of[self.draw(of.len() as u64) as usize])
+    fn pick<'a, T>(&self, items: &'a [T]) -> Option<&'a T> {
+        (!items.is_empty()).then(|| &items[self.random_below(items.len() as u64) as usize])
     }
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
@@ -93,8 +93,8 @@ impl History {
     }
 }
 
-impl Life {
-    async fn pass(&self, ms: u64) {
+impl Incarnation {
+    async fn sleep_ms(&self, ms: u64) {
         self.host.sleep_until(self.host.mono().plus_ms(ms)).await;
     }
 
@@ -105,78 +105,83 @@ impl Life {
     fn spawn<F: Future<Output = ()> + Send + 'static>(
         &self,
         name: &'static str,
-        step: impl Fn(Life) -> F + Send + 'static,
+        step: impl Fn(Incarnation) -> F + Send + 'static,
     ) {
-        let life = self.clone();
-        life.tasks.running.fetch_add(1, Ordering::Relaxed);
+        let incarnation = self.clone();
+        incarnation.tasks.running.fetch_add(1, Ordering::Relaxed);
         self.host.spawn(name, async move {
-            while !life.tasks.shall_end.load(Ordering::Relaxed) {
-                step(life.clone()).await;
+            while !incarnation.tasks.should_stop.load(Ordering::Relaxed) {
+                step(incarnation.clone()).await;
             }
-            life.tasks.running.fetch_sub(1, Ordering::Relaxed);
+            incarnation.tasks.running.fetch_sub(1, Ordering::Relaxed);
         });
     }
 
-    async fn end_tasks(&self) {
-        self.tasks.shall_end.store(true, Ordering::Relaxed);
+    async fn stop_tasks(&self) {
+        self.tasks.should_stop.store(true, Ordering::Relaxed);
         while self.tasks.running.load(Ordering::Relaxed) > 0 {
-            self.pass(10).await;
+            self.sleep_ms(10).await;
         }
     }
 }
 
 /// Makes one attempt to produce the partition's unacknowledged record, or a new record if there is none.
 /// Returns the error code, or `None` if another attempt is in progress or the topic is gone.
-async fn produce(life: &Life, client: &mut Client, id: Uuid, partition: usize) -> Option<i16> {
-    if std::mem::replace(&mut life.history.ledger().of(id, partition)?.is_busy, true) {
+async fn produce(incarnation: &Incarnation, client: &mut Client, id: Uuid, partition: usize) -> Option<i16> {
+    if std::mem::replace(&mut incarnation.run_state.ledger().partition_mut(id, partition)?.is_busy, true) {
         return None;
     }
-    let result = produce_alone(life, client, id, partition).await;
-    life.history.ledger().of(id, partition)?.is_busy = false;
+    let result = produce_exclusively(incarnation, client, id, partition).await;
+    incarnation.run_state.ledger().partition_mut(id, partition)?.is_busy = false;
     result
 }
 
-async fn produce_alone(life: &Life, client: &mut Client, id: Uuid, partition: usize) -> Option<i16> {
-    let known = life.history.ledger().of(id, partition)?.producer;
-    let (producer, epoch) = match known {
+async fn produce_exclusively(
+    incarnation: &Incarnation,
+    client: &mut Client,
+    id: Uuid,
+    partition: usize,
+) -> Option<i16> {
+    let existing_producer = incarnation.run_state.ledger().partition_mut(id, partition)?.producer;
+    let (producer, epoch) = match existing_producer {
         Some(producer) => producer,
         None => {
             let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
-            let new = client.call(&request, 1).await;
-            if new.error_code != NONE {
-                return Some(new.error_code);
+            let initialized = client.call(&request, 1).await;
+            if initialized.error_code != NONE {
+                return Some(initialized.error_code);
             }
-            let producer = (new.producer_id, new.producer_epoch);
-            *life.history.ledger().of(id, partition)?.producer.get_or_insert(producer)
+            let producer = (initialized.producer_id, initialized.producer_epoch);
+            *incarnation.run_state.ledger().partition_mut(id, partition)?.producer.get_or_insert(producer)
         }
     };
     let (value, sequence) = {
-        let mut ledger = life.history.ledger();
-        let new = ledger.new_value();
-        let records = ledger.of(id, partition)?;
-        (records.pending.get_or_insert(new).clone(), records.next_sequence)
+        let mut ledger = incarnation.run_state.ledger();
+        let new_value = ledger.new_value();
+        let records = ledger.partition_mut(id, partition)?;
+        (records.pending.get_or_insert(new_value).clone(), records.next_sequence)
     };
     let mut builder = BatchBuilder::new().producer(ProducerId(producer), ProducerEpoch(epoch), sequence);
-    builder.push(life.host.wall().0, None, Some(value.as_bytes()), &[]);
+    builder.push(incarnation.host.wall().0, None, Some(value.as_bytes()), &[]);
     let mut request = produce_request("", i32::try_from(partition).expect("fits in i32"), builder.build());
     request.topic_data[0].topic_id = id;
-    let answer = client.call(&request, 13).await;
-    let answer = &answer.responses[0].partition_responses[0];
-    if answer.error_code == NONE
-        && let Some(records) = life.history.ledger().of(id, partition)
+    let response = client.call(&request, 13).await;
+    let response = &response.responses[0].partition_responses[0];
+    if response.error_code == NONE
+        && let Some(records) = incarnation.run_state.ledger().partition_mut(id, partition)
     {
-        records.acknowledge(answer.base_offset);
+        records.acknowledge(response.base_offset);
     }
-    Some(answer.error_code)
+    Some(response.error_code)
 }
 
-async fn create(life: &Life, client: &mut Client, name: &str) {
+async fn create(incarnation: &Incarnation, client: &mut Client, name: &str) {
     let config = |name: &str, value: &str| CreatableTopicConfig {
         name: name.to_owned().into(),
         value: Some(value.to_owned().into()),
         ..Default::default()
     };
-    let partition_count = 1 + life.history.draw(3) as i32;
+    let partition_count = 1 + incarnation.run_state.random_below(3) as i32;
     let topic = CreatableTopic {
         name: name.to_owned().into(),
         num_partitions: partition_count,
@@ -189,189 +194,197 @@ async fn create(life: &Life, client: &mut Client, name: &str) {
         ..Default::default()
     };
     let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 1_000, ..Default::default() };
-    let answer = client.call(&request, 7).await;
-    let created = &answer.topics[0];
+    let response = client.call(&request, 7).await;
+    let created = &response.topics[0];
     if created.error_code == NONE {
-        life.history.ledger().created(name, created.topic_id, partition_count as usize);
+        incarnation.run_state.ledger().add_topic(name, created.topic_id, partition_count as usize);
     }
 }
 
-async fn delete(life: &Life, client: &mut Client, name: &str, id: Uuid) {
-    if let Some(topic) = life.history.ledger().topics.get_mut(name) {
-        topic.is_doubtful = true;
+async fn delete(incarnation: &Incarnation, client: &mut Client, name: &str, id: Uuid) {
+    if let Some(topic) = incarnation.run_state.ledger().topics.get_mut(name) {
+        topic.may_be_deleted = true;
     }
     let topics = vec![DeleteTopicState { topic_id: id, name: None }];
     let request = DeleteTopicsRequest { topics, timeout_ms: 1_000, ..Default::default() };
-    let answer = client.call(&request, 6).await.responses[0].error_code;
-    let mut ledger = life.history.ledger();
-    if answer == NONE && ledger.topics.get(name).is_some_and(|topic| topic.id == id) {
+    let response = client.call(&request, 6).await.responses[0].error_code;
+    let mut ledger = incarnation.run_state.ledger();
+    if response == NONE && ledger.topics.get(name).is_some_and(|topic| topic.id == id) {
         ledger.topics.remove(name);
     }
 }
 
 /// Deletes a random prefix of every partition with a single DeleteRecords request.
-async fn cut(life: &Life, client: &mut Client) {
-    let mut asked = Vec::new();
+async fn delete_random_records(incarnation: &Incarnation, client: &mut Client) {
+    let mut requested = Vec::new();
     let mut topics: Vec<DeleteRecordsTopic> = Vec::new();
     {
-        let mut ledger = life.history.ledger();
-        for (name, partition, end) in ledger.ends() {
-            let cut = (name, partition, life.history.draw(end as u64 + 1) as i64);
-            if topics.last().is_none_or(|topic| *topic.name != *cut.0) {
-                topics.push(DeleteRecordsTopic { name: cut.0.clone().into(), ..Default::default() });
+        let mut ledger = incarnation.run_state.ledger();
+        for (name, partition, end) in ledger.end_offsets() {
+            let deletion = (name, partition, incarnation.run_state.random_below(end as u64 + 1) as i64);
+            if topics.last().is_none_or(|topic| *topic.name != *deletion.0) {
+                topics.push(DeleteRecordsTopic { name: deletion.0.clone().into(), ..Default::default() });
             }
             topics.last_mut().expect("a topic was pushed above").partitions.push(DeleteRecordsPartition {
                 partition_index: i32::try_from(partition).expect("fits in i32"),
-                offset: cut.2,
+                offset: deletion.2,
                 ..Default::default()
             });
-            let id = ledger.begin_cut(cut.clone()).expect("the partition exists");
-            asked.push((cut, id));
+            let id = ledger.begin_deletion(deletion.clone()).expect("the partition exists");
+            requested.push((deletion, id));
         }
     }
     let request = DeleteRecordsRequest { topics, timeout_ms: 1_000, ..Default::default() };
     // Often slow down the write of the log start offset checkpoint, so that the topics can change while the
     // request is in progress.
-    if life.history.draw(2) == 0 {
-        life.disk.set_slow("log-start", 1 + life.history.draw(100));
+    if incarnation.run_state.random_below(2) == 0 {
+        incarnation.disk.set_slow("log-start", 1 + incarnation.run_state.random_below(100));
     }
-    let answer = client.call(&request, 2).await;
-    life.disk.set_slow("log-start", 0);
-    let mut answers =
-        answer.topics.iter().flat_map(|topic| topic.partitions.iter().map(|of| (&topic.name, of)));
-    for (cut, id) in &asked {
-        let (name, partition) = answers.next().expect("the response lists every partition");
+    let response = client.call(&request, 2).await;
+    incarnation.disk.set_slow("log-start", 0);
+    let mut results =
+        response.topics.iter().flat_map(|topic| topic.partitions.iter().map(|result| (&topic.name, result)));
+    for (deletion, id) in &requested {
+        let (name, partition) = results.next().expect("the response lists every partition");
         assert_eq!(
             (&**name, partition.partition_index as usize),
-            (&*cut.0, cut.1),
+            (&*deletion.0, deletion.1),
             "the response should be in request order"
         );
-        life.history.ledger().end_cut(cut, *id, partition.error_code == NONE);
+        incarnation.run_state.ledger().finish_deletion(deletion, *id, partition.error_code == NONE);
     }
 }
 
 /// Performs one random admin operation: creates or deletes a topic, moves a partition, or deletes records.
-async fn operate(life: Life) {
-    life.pass(life.history.draw(100)).await;
-    let mut client = life.connect();
-    let name = *life.history.pick(&NAMES).expect("not empty");
-    if !life.history.ledger().topics.contains_key(name) {
-        return create(&life, &mut client, name).await;
+async fn run_admin_operation(incarnation: Incarnation) {
+    incarnation.sleep_ms(incarnation.run_state.random_below(100)).await;
+    let mut client = incarnation.connect();
+    let name = *incarnation.run_state.pick(&TOPIC_NAMES).expect("not empty");
+    if !incarnation.run_state.ledger().topics.contains_key(name) {
+        return create(&incarnation, &mut client, name).await;
     }
-    let Some((name, id, partition)) = life.history.any_partition() else { return };
-    match life.history.draw(9) {
+    let Some((name, id, partition)) = incarnation.run_state.any_partition() else { return };
+    match incarnation.run_state.random_below(9) {
         0..2 => {
-            delete(&life, &mut client, &name, id).await;
-            if life.history.draw(4) > 0 && !life.history.ledger().topics.contains_key(&name) {
-                create(&life, &mut client, &name).await;
+            delete(&incarnation, &mut client, &name, id).await;
+            if incarnation.run_state.random_below(4) > 0
+                && !incarnation.run_state.ledger().topics.contains_key(&name)
+            {
+                create(&incarnation, &mut client, &name).await;
             }
         }
         2..6 => {
-            let dir = *life.history.pick(&DIRS).expect("not empty");
-            if life.history.draw(10) == 0 {
-                break_one(&life, dir, 5);
+            let dir = *incarnation.run_state.pick(&DIRS).expect("not empty");
+            if incarnation.run_state.random_below(10) == 0 {
+                inject_sync_failure(&incarnation, dir, 5);
             }
             let partitions = vec![i32::try_from(partition).expect("fits in i32")];
             let topics = vec![AlterReplicaLogDirTopic { name: name.into(), partitions }];
             let dirs = vec![AlterReplicaLogDir { path: dir.to_owned().into(), topics }];
             client.call(&AlterReplicaLogDirsRequest { dirs }, 2).await;
         }
-        _ => cut(&life, &mut client).await,
+        _ => delete_random_records(&incarnation, &mut client).await,
     }
 }
 
 /// Makes one of the next syncs in `dir` fail, which takes the directory offline until the next startup. This
 /// happens at most once for each incarnation, because the broker exits when no directory is left.
-fn break_one(life: &Life, dir: &str, syncs_max: u64) {
-    if life.tasks.has_broken.swap(true, Ordering::Relaxed) {
+fn inject_sync_failure(incarnation: &Incarnation, dir: &str, syncs_max: u64) {
+    if incarnation.tasks.has_failed_dir.swap(true, Ordering::Relaxed) {
         return;
     }
-    tracing::info!(at = %life.host.mono().0, dir, "injecting a sync failure");
+    tracing::info!(at = %incarnation.host.mono().0, dir, "injecting a sync failure");
     let kind = std::io::ErrorKind::Other;
-    let fault = if life.history.draw(3) == 0 { Fault::Sync(kind) } else { Fault::SyncDir(kind) };
-    life.disk.inject_at(dir, life.history.draw(syncs_max) as u32, fault);
+    let fault =
+        if incarnation.run_state.random_below(3) == 0 { Fault::Sync(kind) } else { Fault::SyncDir(kind) };
+    incarnation.disk.inject_at(dir, incarnation.run_state.random_below(syncs_max) as u32, fault);
 }
 
 /// Injects one random, temporary fault into a disk or the process.
-async fn storm(life: Life) {
-    const SLOW: [&str; 9] =
+async fn inject_random_fault(incarnation: Incarnation) {
+    const SLOW_PATH_PATTERNS: [&str; 9] =
         ["/a", "/b", "/c", "-future", "log-start", "recovery-point", "partition.metadata", ".log", "/m"];
-    life.pass(life.history.draw(300)).await;
-    let lasts_ms = 1 + life.history.draw(300);
-    let tell = |what: &str, of: &str| tracing::info!(at = %life.host.mono().0, what, of, lasts_ms, "injecting a fault");
-    match life.history.draw(8) {
-        0 => break_one(&life, life.history.pick(&DIRS).expect("not empty"), 20),
+    incarnation.sleep_ms(incarnation.run_state.random_below(300)).await;
+    let lasts_ms = 1 + incarnation.run_state.random_below(300);
+    let log_fault = |what: &str, of: &str| tracing::info!(at = %incarnation.host.mono().0, what, of, lasts_ms, "injecting a fault");
+    match incarnation.run_state.random_below(8) {
+        0 => inject_sync_failure(&incarnation, incarnation.run_state.pick(&DIRS).expect("not empty"), 20),
         1..5 => {
-            let part = life.history.pick(&SLOW).expect("not empty");
-            tell("slow", part);
-            life.disk.set_slow(part, 1 + life.history.draw(150));
-            life.pass(lasts_ms).await;
-            life.disk.set_slow(part, 0);
+            let pattern = incarnation.run_state.pick(&SLOW_PATH_PATTERNS).expect("not empty");
+            log_fault("slow", pattern);
+            incarnation.disk.set_slow(pattern, 1 + incarnation.run_state.random_below(150));
+            incarnation.sleep_ms(lasts_ms).await;
+            incarnation.disk.set_slow(pattern, 0);
         }
         5..7 => {
-            let dir = life.history.pick(&DIRS).expect("not empty");
-            tell("full", dir);
+            let dir = incarnation.run_state.pick(&DIRS).expect("not empty");
+            log_fault("full", dir);
             let dir = Path::new(dir);
-            let room_bytes = life.history.draw(500);
-            life.disk.set_capacity_bytes_of(dir, Some(life.disk.used_bytes_of(dir) + room_bytes));
-            life.pass(lasts_ms).await;
-            life.disk.set_capacity_bytes_of(dir, None);
+            let free_bytes = incarnation.run_state.random_below(500);
+            incarnation
+                .disk
+                .set_capacity_bytes_of(dir, Some(incarnation.disk.used_bytes_of(dir) + free_bytes));
+            incarnation.sleep_ms(lasts_ms).await;
+            incarnation.disk.set_capacity_bytes_of(dir, None);
         }
         _ => {
-            tell("no descriptors", "the process");
-            life.disk.deny_descriptors(true);
-            life.pass(lasts_ms).await;
-            life.disk.deny_descriptors(false);
+            log_fault("no descriptors", "the process");
+            incarnation.disk.deny_descriptors(true);
+            incarnation.sleep_ms(lasts_ms).await;
+            incarnation.disk.deny_descriptors(false);
         }
     }
 }
 
 /// Checks that every acknowledged record is present and that every partition accepts a new record.
-async fn look_at_all(life: &Life) {
-    let mut client = life.connect();
-    let seed = life.history.seed;
-    learn_of_unanswered(life, &mut client).await;
-    let online = life.broker.broker().dirs.online().len();
+async fn verify_all_partitions(incarnation: &Incarnation) {
+    let mut client = incarnation.connect();
+    let seed = incarnation.run_state.seed;
+    reconcile_topics(incarnation, &mut client).await;
+    let online = incarnation.broker.broker().dirs.online().len();
     assert_eq!(online, DIRS.len(), "seed {seed}: a healthy directory is offline");
-    let partitions = life.history.ledger().partitions();
+    let partitions = incarnation.run_state.ledger().partitions();
     for (name, id, partition) in partitions {
-        let until = life.host.mono().plus_ms(PATIENCE_MS);
+        let deadline = incarnation.host.mono().plus_ms(RECOVERY_TIMEOUT_MS);
         loop {
-            let error = produce(life, &mut client, id, partition).await;
+            let error = produce(incarnation, &mut client, id, partition).await;
             if error == Some(NONE) {
                 break;
             }
             assert!(
-                life.host.mono() < until,
+                incarnation.host.mono() < deadline,
                 "seed {seed}: {name}-{partition} does not accept writes: {error:?}"
             );
-            life.pass(100).await;
+            incarnation.sleep_ms(100).await;
         }
-        let (log_start, found) = read(&mut client, id, &name, partition).await;
-        let fault =
-            life.history.ledger().of(id, partition).and_then(|records| records.fault(log_start, &found));
-        assert_eq!(fault, None, "seed {seed}: {name}-{partition}");
+        let (log_start, fetched) = read(&mut client, id, &name, partition).await;
+        let violation = incarnation
+            .run_state
+            .ledger()
+            .partition_mut(id, partition)
+            .and_then(|records| records.find_violation(log_start, &fetched));
+        assert_eq!(violation, None, "seed {seed}: {name}-{partition}");
     }
 }
 
 /// Updates the ledger from the broker's metadata for topics whose creation or deletion got no response.
-async fn learn_of_unanswered(life: &Life, client: &mut Client) {
-    let all = client.call(&MetadataRequest { topics: None, ..Default::default() }, 12).await;
-    let mut ledger = life.history.ledger();
-    let there: BTreeSet<Uuid> = all.topics.iter().map(|topic| topic.topic_id).collect();
+async fn reconcile_topics(incarnation: &Incarnation, client: &mut Client) {
+    let metadata = client.call(&MetadataRequest { topics: None, ..Default::default() }, 12).await;
+    let mut ledger = incarnation.run_state.ledger();
+    let existing_ids: BTreeSet<Uuid> = metadata.topics.iter().map(|topic| topic.topic_id).collect();
     ledger.topics.retain(|name, topic| {
         assert!(
-            topic.is_doubtful || there.contains(&topic.id),
+            topic.may_be_deleted || existing_ids.contains(&topic.id),
             "seed {}: topic {name} has disappeared",
-            life.history.seed
+            incarnation.run_state.seed
         );
-        topic.is_doubtful = false;
-        there.contains(&topic.id)
+        topic.may_be_deleted = false;
+        existing_ids.contains(&topic.id)
     });
-    for topic in &all.topics {
+    for topic in &metadata.topics {
         let name = topic.name.as_deref().unwrap_or_default();
         if ledger.topics.get(name).is_none_or(|known| known.id != topic.topic_id) {
-            ledger.created(name, topic.topic_id, topic.partitions.len());
+            ledger.add_topic(name, topic.topic_id, topic.partitions.len());
         }
     }
 }
@@ -384,38 +397,40 @@ async fn read(client: &mut Client, id: Uuid, name: &str, partition: usize) -> (i
     let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
     let log_start = client.call(&request, 4).await.topics[0].partitions[0].offset;
     let mut next = log_start;
-    let mut found = Vec::new();
+    let mut fetched = Vec::new();
     loop {
         let mut request = fetch_request("", index, next, 0);
         request.topics[0].topic_id = id;
         let response = client.call(&request, 13).await;
         let partition = &response.responses[0].partitions[0];
         assert_eq!(partition.error_code, NONE, "{name}-{index} from {next}");
-        let Some(Records::Inline(bytes)) = &partition.records else { return (log_start, found) };
-        let before = found.len();
+        let Some(Records::Inline(bytes)) = &partition.records else { return (log_start, fetched) };
+        let before = fetched.len();
         for scanned in scan_batches(bytes) {
-            let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch with magic 2") };
+            let Ok(ScannedEntry::Batch(batch)) = scanned else {
+                panic!("expected a complete batch with magic 2")
+            };
             for record in RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..]) {
                 let record = record.expect("a valid record");
                 let value = String::from_utf8(record.value.expect("a value").to_vec()).expect("text");
                 if record.offset.0 >= next {
-                    found.push((record.offset.0, value));
+                    fetched.push((record.offset.0, value));
                 }
             }
         }
-        if found.len() == before {
-            return (log_start, found);
+        if fetched.len() == before {
+            return (log_start, fetched);
         }
-        next = found.last().expect("not empty").0 + 1;
+        next = fetched.last().expect("not empty").0 + 1;
     }
 }
 
-enum End {
+enum Termination {
     Killed,
     Stopped,
 }
 
-async fn live(host: SimHost, disk: Arc<MemoryDisk>, history: Arc<History>) -> End {
+async fn run_incarnation(host: SimHost, disk: Arc<MemoryDisk>, run_state: Arc<RunState>) -> Termination {
     let configs = [
         format!("log.dirs={}", DIRS.join(",")),
         "metadata.log.dir=/m".to_owned(),
@@ -426,51 +441,55 @@ async fn live(host: SimHost, disk: Arc<MemoryDisk>, history: Arc<History>) -> En
     ];
     let broker = start_with(&host, &configs).await;
     let broker =
-        broker.unwrap_or_else(|error| panic!("seed {}: the broker failed to start: {error}", history.seed));
-    let life = Life { host, disk, broker: Arc::new(broker), history, tasks: Arc::default() };
-    life.history.ledger().restart();
-    look_at_all(&life).await;
+        broker.unwrap_or_else(|error| panic!("seed {}: the broker failed to start: {error}", run_state.seed));
+    let incarnation = Incarnation { host, disk, broker: Arc::new(broker), run_state, tasks: Arc::default() };
+    incarnation.run_state.ledger().restart();
+    verify_all_partitions(&incarnation).await;
     for _ in 0..PRODUCERS {
-        life.spawn("producer", |life| async move {
-            life.pass(life.history.draw(20)).await;
-            if let Some((_, id, partition)) = life.history.any_partition() {
-                let mut client = life.connect();
-                produce(&life, &mut client, id, partition).await;
+        incarnation.spawn("producer", |incarnation| async move {
+            incarnation.sleep_ms(incarnation.run_state.random_below(20)).await;
+            if let Some((_, id, partition)) = incarnation.run_state.any_partition() {
+                let mut client = incarnation.connect();
+                produce(&incarnation, &mut client, id, partition).await;
             }
         });
     }
     for _ in 0..OPERATORS {
-        life.spawn("operator", operate);
+        incarnation.spawn("operator", run_admin_operation);
     }
-    life.spawn("storm", storm);
-    tracing::info!(at = %life.host.mono().0, "verified all acknowledged records");
-    life.pass(LIFE_MS_MIN + life.history.draw(LIFE_MS_MAX - LIFE_MS_MIN)).await;
-    if life.history.draw(3) > 0 {
-        return End::Killed;
+    incarnation.spawn("storm", inject_random_fault);
+    tracing::info!(at = %incarnation.host.mono().0, "verified all acknowledged records");
+    incarnation
+        .sleep_ms(UPTIME_MS_MIN + incarnation.run_state.random_below(UPTIME_MS_MAX - UPTIME_MS_MIN))
+        .await;
+    if incarnation.run_state.random_below(3) > 0 {
+        return Termination::Killed;
     }
-    life.end_tasks().await;
-    if life.tasks.has_broken.load(Ordering::Relaxed) {
-        return End::Killed;
+    incarnation.stop_tasks().await;
+    if incarnation.tasks.has_failed_dir.load(Ordering::Relaxed) {
+        return Termination::Killed;
     }
-    look_at_all(&life).await;
-    let Life { broker, .. } = life;
+    verify_all_partitions(&incarnation).await;
+    let Incarnation { broker, .. } = incarnation;
     let Ok(broker) = Arc::try_unwrap(broker) else { panic!("all tasks should have stopped") };
     broker.stop().await;
-    End::Stopped
+    Termination::Stopped
 }
 
-fn run_history(seed: u64) {
-    let draw = Mutex::new(Draw::new(seed));
-    let history = Arc::new(History { seed, draw, ledger: Mutex::default() });
+fn run_simulation(seed: u64) {
+    let rng = Mutex::new(SeededRng::new(seed));
+    let run_state = Arc::new(RunState { seed, rng, ledger: Mutex::default() });
     let mut disk = Arc::new(MemoryDisk::default());
-    for number in 0..LIVES {
+    for number in 0..INCARNATIONS {
         let broker_disk = disk.clone();
-        let shared_state = history.clone();
-        let life = |host| live(host, broker_disk, shared_state);
-        let (end, _) = sim::run_interleaved(seed * LIVES + number, disk.clone(), life);
+        let shared_state = run_state.clone();
+        let incarnation = |host| run_incarnation(host, broker_disk, shared_state);
+        let (termination, _) = sim::run_interleaved(seed * INCARNATIONS + number, disk.clone(), incarnation);
         // A file system that has lost directory entries accepts no more writes until it is remounted.
-        if matches!(end, End::Killed) && (history.draw(2) == 0 || disk.has_lost_names()) {
-            disk = Arc::new(disk.after_power_cut(history.draw(u64::MAX)));
+        if matches!(termination, Termination::Killed)
+            && (run_state.random_below(2) == 0 || disk.has_failed_dir_sync())
+        {
+            disk = Arc::new(disk.after_power_cut(run_state.random_below(u64::MAX)));
         }
         DIRS.iter().for_each(|dir| disk.set_capacity_bytes_of(Path::new(dir), None));
         disk.clear_faults();
@@ -483,8 +502,8 @@ fn acknowledged_records_are_stored_exactly_once_and_partitions_stay_writable_und
     match number("KLAMM_HISTORY") {
         Some(seed) => {
             tracing_subscriber::fmt().without_time().with_ansi(false).init();
-            run_history(seed);
+            run_simulation(seed);
         }
-        None => (0..number("KLAMM_HISTORIES").unwrap_or(SEEDS)).for_each(run_history),
+        None => (0..number("KLAMM_HISTORIES").unwrap_or(SEEDS)).for_each(run_simulation),
     }
 }

@@ -72,18 +72,18 @@ fn markers_succeed_or_fail_independently_and_their_producers_are_described() {
         assert_eq!(written, [0, 0, UNKNOWN_PARTITION, UNKNOWN_PARTITION]);
         assert_eq!(write(&mut client, vec![marker("t", &[0], 2, 9)]).await, [INVALID_PRODUCER_EPOCH]);
         assert_eq!(write(&mut client, vec![marker("t", &[0], 3, 8)]).await, [COORDINATOR_FENCED]);
-        let impossible = [
+        let invalid = [
             WritableTxnMarker { producer_id: -1, ..marker("t", &[0, 1], 3, 9) },
             marker("t", &[0], -1, 9),
             WritableTxnMarker { transaction_version: -1, ..marker("t", &[0], 3, 9) },
         ];
-        assert_eq!(write(&mut client, impossible.into()).await, [INVALID_REQUEST; 4]);
+        assert_eq!(write(&mut client, invalid.into()).await, [INVALID_REQUEST; 4]);
         let internal = vec![marker("__transaction_state", &[0], 3, 9)];
         assert_eq!(write(&mut client, internal).await, [UNKNOWN_PARTITION], "the topic does not exist yet");
         assert_eq!(produce(&mut client, 40).await, 1, "the record should follow the marker");
         let described = describe(&mut client, "t", 0).await;
-        let told = |at: usize| {
-            let producer = &described.active_producers[at];
+        let producer_state = |index: usize| {
+            let producer = &described.active_producers[index];
             (
                 producer.producer_id,
                 producer.producer_epoch,
@@ -91,7 +91,10 @@ fn markers_succeed_or_fail_independently_and_their_producers_are_described() {
                 producer.coordinator_epoch,
             )
         };
-        assert_eq!((described.error_code, told(0), told(1)), (0, (7, 3, -1, 9), (8, 1, 40, -1)));
+        assert_eq!(
+            (described.error_code, producer_state(0), producer_state(1)),
+            (0, (7, 3, -1, 9), (8, 1, 40, -1))
+        );
         assert_eq!(described.active_producers[1].last_timestamp, sim::WALL_START_MS);
         assert!(described.active_producers.iter().all(|producer| producer.current_txn_start_offset == -1));
         assert_eq!(describe(&mut client, "t", 2).await.error_code, UNKNOWN_PARTITION);
@@ -113,35 +116,35 @@ fn duplicates_in_a_request_are_processed_and_reported_once() {
             TopicRequest { name: "t".into(), partition_indexes: [1, 0].repeat(1_000), ..Default::default() };
         let request = DescribeProducersRequest { topics: vec![topic.clone(), topic], ..Default::default() };
         let described = client.call(&request, 0).await;
-        let told = described.topics.iter().flat_map(|topic| &topic.partitions);
-        let told: Vec<_> =
-            told.map(|partition| (partition.partition_index, partition.active_producers.len())).collect();
-        assert_eq!(told, [(0, 2), (1, 1)]);
+        let reported = described.topics.iter().flat_map(|topic| &topic.partitions);
+        let reported: Vec<_> =
+            reported.map(|partition| (partition.partition_index, partition.active_producers.len())).collect();
+        assert_eq!(reported, [(0, 2), (1, 1)]);
         let ids = ["y", "x", "y"].map(WireStr::from_static);
         let request = DescribeTransactionsRequest {
             transactional_ids: vec![ids; 1_000].concat(),
             ..Default::default()
         };
         let described = client.call(&request, 0).await;
-        let told: Vec<_> =
+        let reported: Vec<_> =
             described.transaction_states.iter().map(|state| &*state.transactional_id).collect();
-        assert_eq!(told, ["y", "x"]);
+        assert_eq!(reported, ["y", "x"]);
     });
 }
 
 #[test]
 fn a_marker_rejected_by_a_full_disk_does_not_unload_the_group_coordinator() {
     let disk = Arc::new(MemoryDisk::default());
-    let small = disk.clone();
+    let limited_disk = disk.clone();
     sim::run_on(1, disk, move |host| async move {
         let running = start_with(&host, &few_partitions()).await.expect("starts");
         let mut client = Client::connect(&host, &running);
         prepare(&host, &mut client).await;
         let all = || vec![marker("__consumer_offsets", &[0, 1, 2], 3, 9)];
         assert_eq!(write(&mut client, all()).await, [0; 3]);
-        small.set_capacity_bytes(Some(0));
+        limited_disk.set_capacity_bytes(Some(0));
         assert_eq!(write(&mut client, all()).await, [UNKNOWN_PARTITION; 3], "the error should match Kafka's");
-        small.set_capacity_bytes(None);
+        limited_disk.set_capacity_bytes(None);
         // If the coordinator were reloading, this commit would return an error.
         assert_eq!(commit(&mut client, "g", 9).await, 0);
         assert_eq!(write(&mut client, all()).await, [0; 3]);

@@ -3,6 +3,7 @@
 //! The same seed always produces the same trace, so every failure found here is reproducible.
 
 mod administration;
+mod authentication;
 mod budgets;
 mod cluster;
 mod cold_reads;
@@ -15,19 +16,18 @@ mod damaged_coordinators;
 mod damaged_files;
 mod directories;
 mod durability;
-mod emptying;
 mod exactly_once;
 mod failed_flushes;
 mod full_disk;
 mod group_versions;
 mod groups;
 mod histories;
-mod logins;
 mod markers;
 mod moves;
-mod namesakes;
 mod odd_requests;
 mod quotas;
+mod reclaiming_space;
+mod recreated_topics;
 mod retention;
 mod share;
 mod transaction_versions;
@@ -52,14 +52,14 @@ use klamm_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use klamm_protocol::messages::produce::{
     PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData,
 };
-use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchBuilder, RecordIter, Scanned, scan_batches};
+use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchBuilder, RecordIter, ScannedEntry, scan_batches};
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::{self, Records, Request};
 
 use crate::broker::Broker;
 use crate::config::{self, Sources};
 use crate::node::boot::StartError;
-use crate::node::running::Running;
+use crate::node::running::RunningBroker;
 use klamm_host::sim::{self, SimHost, SimTransport};
 use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
 
@@ -71,7 +71,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn connect(host: &SimHost, running: &Running<SimHost>) -> Self {
+    pub(crate) fn connect(host: &SimHost, running: &RunningBroker<SimHost>) -> Self {
         let transport =
             host.connect_client(running.addresses()[0].1).expect("the broker should be listening");
         Self { transport, inbox: BytesMut::new(), next_correlation_id: 1 }
@@ -129,9 +129,9 @@ impl Client {
     pub(crate) async fn call<R: Request>(&mut self, request: &R, version: i16) -> R::Response {
         let correlation_id = self.send(request, version).await;
         let frame = self.receive().await.expect("the broker should respond");
-        let (answered, body) =
+        let (response_correlation_id, body) =
             wire::decode_response(frame, R::API_KEY, version).expect("the response should decode");
-        assert_eq!(answered, correlation_id);
+        assert_eq!(response_correlation_id, correlation_id);
         body
     }
 
@@ -146,7 +146,7 @@ impl Client {
         assert_eq!(response.topics[0].error_code, 0, "{:?}", response.topics[0].error_message);
     }
 
-    pub(crate) async fn create_topic_unless_there(&mut self, name: &str, partition_count: i32) {
+    pub(crate) async fn create_topic_if_missing(&mut self, name: &str, partition_count: i32) {
         let topic = MetadataRequestTopic { name: Some(name.to_owned().into()), ..Default::default() };
         let request = MetadataRequest {
             topics: Some(vec![topic]),
@@ -211,7 +211,9 @@ pub(crate) fn values(response: &FetchResponse) -> Vec<String> {
     };
     let mut values = Vec::new();
     for scanned in scan_batches(bytes) {
-        let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch with magic 2") };
+        let Ok(ScannedEntry::Batch(batch)) = scanned else {
+            panic!("expected a complete batch with magic 2")
+        };
         for record in RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..]) {
             let record = record.expect("the record should be valid");
             values.push(
@@ -223,18 +225,21 @@ pub(crate) fn values(response: &FetchResponse) -> Vec<String> {
     values
 }
 
-pub(crate) async fn start(host: &SimHost) -> Running<SimHost> {
+pub(crate) async fn start(host: &SimHost) -> RunningBroker<SimHost> {
     try_start(host).await.expect("the broker should start")
 }
 
-pub(crate) async fn try_start(host: &SimHost) -> Result<Running<SimHost>, StartError> {
+pub(crate) async fn try_start(host: &SimHost) -> Result<RunningBroker<SimHost>, StartError> {
     start_with(host, &[]).await
 }
 
 /// Starts a broker with `overrides` added to the properties that every simulation uses.
-pub(crate) async fn start_with(host: &SimHost, more: &[String]) -> Result<Running<SimHost>, StartError> {
+pub(crate) async fn start_with(
+    host: &SimHost,
+    overrides: &[String],
+) -> Result<RunningBroker<SimHost>, StartError> {
     let mut set = vec!["klamm.http.listener=".to_owned(), "log.dirs=/data".to_owned()];
-    set.extend_from_slice(more);
+    set.extend_from_slice(overrides);
     let sources = Sources { set, ..Default::default() };
     let loaded = config::load(&sources, None).expect("the configuration should be valid");
     Broker::start(host.clone(), loaded.config).await
@@ -332,9 +337,9 @@ fn a_waiting_fetch_completes_when_the_broker_stops() {
         client.create_topic("t", 1).await;
         client.send(&fetch_request("t", 0, 0, 60_000), 11).await;
         host.sleep_until(host.mono().plus_ms(50)).await;
-        let begun = host.mono();
+        let started = host.mono();
         assert!(running.stop().await);
-        assert!(host.mono().since_ms(begun) < 1_000, "the shutdown should not wait for the fetch");
+        assert!(host.mono().since_ms(started) < 1_000, "the shutdown should not wait for the fetch");
         assert!(client.receive().await.is_some(), "the fetch should get an empty response");
     });
 }
@@ -363,8 +368,8 @@ fn an_auto_created_topic_appears_in_the_second_metadata_response() {
         let request = || MetadataRequest { topics: Some(vec![topic()]), ..Default::default() };
         let mut seen = Vec::new();
         for _ in 0..2 {
-            let answer = client.call(&request(), 9).await;
-            seen.push((answer.topics[0].error_code, answer.topics[0].partitions.len()));
+            let response = client.call(&request(), 9).await;
+            seen.push((response.topics[0].error_code, response.topics[0].partitions.len()));
         }
         assert_eq!(seen, [(ErrorCode::UnknownTopicOrPartition.code(), 0), (0, 1)]);
     });
@@ -398,9 +403,9 @@ fn a_snapshot_bounds_the_metadata_replayed_at_startup() {
             client.create_topic(&name, 1).await;
         }
     });
-    let found =
+    let entries =
         disk.list_dir("/data/__cluster_metadata-0".as_ref()).expect("the metadata directory should exist");
-    let snapshots: Vec<_> = found.iter().filter(|entry| entry.name.ends_with(".checkpoint")).collect();
+    let snapshots: Vec<_> = entries.iter().filter(|entry| entry.name.ends_with(".checkpoint")).collect();
     assert_eq!(snapshots.len(), 2, "expected the newest snapshot and one fallback: {snapshots:?}");
     let (seen, _) = sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
@@ -435,8 +440,8 @@ fn max_connections_can_be_changed_dynamically() {
         let response = first.call(&request, 1).await;
         assert_eq!(response.responses[0].error_code, 0, "{:?}", response.responses[0].error_message);
         let mut second = Client::connect(&host, &running);
-        let asked = ApiVersionsRequest::default();
-        second.send(&asked, 2).await;
+        let api_versions = ApiVersionsRequest::default();
+        second.send(&api_versions, 2).await;
         let later = host.mono().plus_ms(3_000);
         tokio::select! { biased;
             _ = second.receive() => panic!("a connection beyond the limit was served"),
@@ -457,16 +462,16 @@ fn a_fetch_waits_even_if_one_of_its_topics_is_unknown() {
         client.create_topic("t", 1).await;
         let mut request = fetch_request("t", 0, 0, 500);
         request.topics.extend(fetch_request("gone", 0, 0, 500).topics);
-        let began = host.mono();
+        let started = host.mono();
         let both = client.call(&request, 11).await;
         assert!(
-            host.mono().since_ms(began) >= 500,
+            host.mono().since_ms(started) >= 500,
             "an immediate response would make the client fetch in a tight loop"
         );
         assert_eq!(both.responses[1].partitions[0].error_code, 3, "UNKNOWN_TOPIC_OR_PARTITION");
-        let began = host.mono();
+        let started = host.mono();
         let alone = client.call(&fetch_request("gone", 0, 0, 500), 11).await;
-        assert!(host.mono().since_ms(began) < 500, "a fetch of only unknown topics should not wait");
+        assert!(host.mono().since_ms(started) < 500, "a fetch of only unknown topics should not wait");
         assert_eq!(alone.responses[0].partitions[0].error_code, 3);
     });
 }

@@ -13,13 +13,13 @@ use klamm_protocol::messages::offset_for_leader_epoch::{OffsetForLeaderEpochRequ
 use super::retention::{alter, delete_records};
 use super::*;
 
-pub(super) async fn start_on(host: &SimHost) -> Running<SimHost> {
-    let more =
+pub(super) async fn start_on(host: &SimHost) -> RunningBroker<SimHost> {
+    let overrides =
         ["log.dirs=/a,/b", "log.segment.bytes=1048576", "log.segment.delete.delay.ms=0"].map(str::to_owned);
-    start_with(host, &more).await.expect("starts")
+    start_with(host, &overrides).await.expect("starts")
 }
 
-pub(super) async fn ask(client: &mut Client, partition: i32, path: &str) -> i16 {
+pub(super) async fn request_move(client: &mut Client, partition: i32, path: &str) -> i16 {
     let topic = AlterReplicaLogDirTopic { name: "t".into(), partitions: vec![partition] };
     let dir = AlterReplicaLogDir { path: path.to_owned().into(), topics: vec![topic] };
     let response = client.call(&AlterReplicaLogDirsRequest { dirs: vec![dir] }, 2).await;
@@ -32,14 +32,14 @@ pub(super) async fn produce(client: &mut Client, value: &str) -> bool {
 }
 
 /// Returns each directory that lists `t-0`, and whether it lists it as a future replica.
-async fn places(client: &mut Client) -> Vec<(String, bool)> {
+async fn replica_dirs(client: &mut Client) -> Vec<(String, bool)> {
     let described = client.call(&DescribeLogDirsRequest { topics: None }, 5).await;
-    let mut found = Vec::new();
+    let mut dirs = Vec::new();
     for dir in &described.results {
         let listed = dir.topics.iter().flat_map(|topic| &topic.partitions);
-        found.extend(listed.map(|one| (dir.log_dir.to_string(), one.is_future_key)));
+        dirs.extend(listed.map(|partition| (dir.log_dir.to_string(), partition.is_future_key)));
     }
-    found
+    dirs
 }
 
 pub(super) async fn all_values(client: &mut Client) -> Vec<String> {
@@ -48,11 +48,11 @@ pub(super) async fn all_values(client: &mut Client) -> Vec<String> {
         let offset = i64::try_from(all.len()).expect("fits in i64");
         let response = client.call(&fetch_request("t", 0, offset, 0), 11).await;
         assert_eq!(response.responses[0].partitions[0].error_code, 0);
-        let found = values(&response);
-        if found.is_empty() {
+        let fetched = values(&response);
+        if fetched.is_empty() {
             return all;
         }
-        all.extend(found);
+        all.extend(fetched);
     }
 }
 
@@ -66,12 +66,12 @@ fn a_new_empty_partition_can_be_moved_immediately_and_keeps_its_leader_epoch() {
         let running = start_on(&host).await;
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
-        assert_eq!(ask(&mut client, 0, "/b").await, 0);
+        assert_eq!(request_move(&mut client, 0, "/b").await, 0);
         wait_ms(&host, 1_000).await;
-        assert_eq!(places(&mut client).await, [("/b".to_owned(), false)]);
+        assert_eq!(replica_dirs(&mut client).await, [("/b".to_owned(), false)]);
         let topics = vec![OffsetForLeaderTopic { topic: "t".into(), partitions: vec![Default::default()] }];
-        let answer = client.call(&OffsetForLeaderEpochRequest { topics, ..Default::default() }, 4).await;
-        let end = &answer.topics[0].partitions[0];
+        let response = client.call(&OffsetForLeaderEpochRequest { topics, ..Default::default() }, 4).await;
+        let end = &response.topics[0].partitions[0];
         assert_eq!((end.leader_epoch, end.end_offset), (0, 0));
     });
 }
@@ -79,7 +79,7 @@ fn a_new_empty_partition_can_be_moved_immediately_and_keeps_its_leader_epoch() {
 #[test]
 fn a_partition_moves_with_all_its_segments_while_it_is_written() {
     let disk = Arc::new(MemoryDisk::default());
-    let names = disk.clone();
+    let shared_disk = disk.clone();
     sim::run_on(1, disk.clone(), |host| async move {
         let running = start_on(&host).await;
         let mut client = Client::connect(&host, &running);
@@ -90,12 +90,12 @@ fn a_partition_moves_with_all_its_segments_while_it_is_written() {
             assert!(produce(&mut client, &big).await);
             expected.push(big.clone());
         }
-        assert_eq!(ask(&mut client, 0, "/b").await, 0);
+        assert_eq!(request_move(&mut client, 0, "/b").await, 0);
         let mut number = 0;
         let mut was_seen_moving = false;
-        while places(&mut client).await != [("/b".to_owned(), false)] {
+        while replica_dirs(&mut client).await != [("/b".to_owned(), false)] {
             number += 1;
-            was_seen_moving |= places(&mut client).await.contains(&("/b".to_owned(), true));
+            was_seen_moving |= replica_dirs(&mut client).await.contains(&("/b".to_owned(), true));
             let value = number.to_string();
             if produce(&mut client, &value).await {
                 expected.push(value);
@@ -111,8 +111,8 @@ fn a_partition_moves_with_all_its_segments_while_it_is_written() {
             "every record should be present once and in order"
         );
         wait_ms(&host, 20).await;
-        let left: Vec<_> = names.list_dir(Path::new("/a")).unwrap();
-        assert!(left.iter().all(|entry| !entry.name.starts_with("t-0")), "{left:?}");
+        let remaining: Vec<_> = shared_disk.list_dir(Path::new("/a")).unwrap();
+        assert!(remaining.iter().all(|entry| !entry.name.starts_with("t-0")), "{remaining:?}");
         let image = running.broker().image.load();
         let partition = &image.topic_by_name("t").unwrap().partitions[&PartitionIndex(0)];
         assert_eq!(partition.directories, [running.broker().dirs.online()[1]]);
@@ -123,7 +123,7 @@ fn a_partition_moves_with_all_its_segments_while_it_is_written() {
     sim::run_on(2, disk, |host| async move {
         let running = start_on(&host).await;
         let mut client = Client::connect(&host, &running);
-        assert_eq!(places(&mut client).await, [("/b".to_owned(), false)]);
+        assert_eq!(replica_dirs(&mut client).await, [("/b".to_owned(), false)]);
         assert_eq!(all_values(&mut client).await.last().map(String::as_str), Some("last"));
         assert!(produce(&mut client, "more").await);
     });
@@ -135,12 +135,12 @@ fn invalid_moves_are_rejected_and_a_move_can_be_cancelled() {
         let running = start_on(&host).await;
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
-        assert_eq!(ask(&mut client, 0, "/c").await, ErrorCode::LogDirNotFound.code());
-        assert_eq!(ask(&mut client, 7, "/b").await, ErrorCode::UnknownTopicOrPartition.code());
-        assert_eq!(ask(&mut client, 0, "/b").await, 0);
-        assert_eq!(ask(&mut client, 0, "/a").await, 0);
+        assert_eq!(request_move(&mut client, 0, "/c").await, ErrorCode::LogDirNotFound.code());
+        assert_eq!(request_move(&mut client, 7, "/b").await, ErrorCode::UnknownTopicOrPartition.code());
+        assert_eq!(request_move(&mut client, 0, "/b").await, 0);
+        assert_eq!(request_move(&mut client, 0, "/a").await, 0);
         wait_ms(&host, 100).await;
-        assert_eq!(places(&mut client).await, [("/a".to_owned(), false)]);
+        assert_eq!(replica_dirs(&mut client).await, [("/a".to_owned(), false)]);
         assert!(produce(&mut client, "v").await);
     });
 }
@@ -148,16 +148,16 @@ fn invalid_moves_are_rejected_and_a_move_can_be_cancelled() {
 #[test]
 fn a_stale_directory_at_the_destination_of_a_move_is_set_aside() {
     let disk = Arc::new(MemoryDisk::default());
-    let left = disk.clone();
+    let shared_disk = disk.clone();
     sim::run_on(1, disk, |host| async move {
         let running = start_on(&host).await;
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
         assert!(produce(&mut client, "a").await);
-        left.create_dir_all(Path::new("/b/t-0")).unwrap();
-        assert_eq!(ask(&mut client, 0, "/b").await, 0);
+        shared_disk.create_dir_all(Path::new("/b/t-0")).unwrap();
+        assert_eq!(request_move(&mut client, 0, "/b").await, 0);
         wait_ms(&host, 200).await;
-        assert_eq!(places(&mut client).await, [("/b".to_owned(), false)]);
+        assert_eq!(replica_dirs(&mut client).await, [("/b".to_owned(), false)]);
         assert_eq!(all_values(&mut client).await, ["a"]);
     });
 }
@@ -174,12 +174,12 @@ fn a_move_that_fails_leaves_the_partition_where_it_was() {
             assert!(produce(&mut client, "a").await);
             wait_ms(&host, 2_000).await;
             faulty.inject_after(calls, Fault::Write(std::io::ErrorKind::StorageFull));
-            assert_eq!(ask(&mut client, 0, "/b").await, 0);
+            assert_eq!(request_move(&mut client, 0, "/b").await, 0);
             wait_ms(&host, 200).await;
             faulty.clear_faults();
             assert_eq!(all_values(&mut client).await, ["a"], "{calls}");
             assert!(produce(&mut client, "b").await, "{calls}");
-            assert_eq!(places(&mut client).await.len(), 1);
+            assert_eq!(replica_dirs(&mut client).await.len(), 1);
         });
     }
 }
@@ -196,11 +196,11 @@ async fn move_under_load(host: SimHost, disk: Arc<MemoryDisk>, cut_after: Option
         acknowledged.push(value.to_owned());
     }
     wait_ms(&host, 50).await;
-    let began = disk.steps_done();
+    let steps_before = disk.steps_done();
     if let Some(steps) = cut_after {
         disk.cut_power_after(steps);
     }
-    ask(&mut client, 0, "/b").await;
+    request_move(&mut client, 0, "/b").await;
     for number in 0..30 {
         let value = number.to_string();
         if produce(&mut client, &value).await {
@@ -211,31 +211,31 @@ async fn move_under_load(host: SimHost, disk: Arc<MemoryDisk>, cut_after: Option
         }
         wait_ms(&host, 2).await;
     }
-    (acknowledged, disk.steps_done() - began)
+    (acknowledged, disk.steps_done() - steps_before)
 }
 
 #[test]
 fn a_power_cut_at_any_step_of_a_move_loses_no_acknowledged_records() {
     let disk = Arc::new(MemoryDisk::default());
-    let of_run = disk.clone();
-    let ((_, steps), _) = sim::run_on(1, disk, |host| move_under_load(host, of_run, None));
+    let shared_disk = disk.clone();
+    let ((_, steps), _) = sim::run_on(1, disk, |host| move_under_load(host, shared_disk, None));
     assert!(steps > 30, "{steps}");
     for cut in 0..steps {
         let disk = Arc::new(MemoryDisk::default());
-        let of_run = disk.clone();
+        let shared_disk = disk.clone();
         let ((acknowledged, _), _) =
-            sim::run_on(1, disk.clone(), |host| move_under_load(host, of_run, Some(cut)));
-        let found = Arc::new(disk.after_power_cut(cut));
-        sim::run_on(2, found, |host| async move {
+            sim::run_on(1, disk.clone(), |host| move_under_load(host, shared_disk, Some(cut)));
+        let recovered_disk = Arc::new(disk.after_power_cut(cut));
+        sim::run_on(2, recovered_disk, |host| async move {
             let running = start_on(&host).await;
             let mut client = Client::connect(&host, &running);
             let all = all_values(&mut client).await;
-            let is_there = |value: &String| all.contains(value);
-            assert!(acknowledged.iter().all(is_there), "cut at {cut}: {acknowledged:?} in {all:?}");
+            let is_present = |value: &String| all.contains(value);
+            assert!(acknowledged.iter().all(is_present), "cut at {cut}: {acknowledged:?} in {all:?}");
             // The interrupted move restarts, unless it had finished or had not begun.
             wait_ms(&host, 200).await;
             assert!(produce(&mut client, "after").await, "cut at {cut}");
-            assert_eq!(places(&mut client).await.len(), 1, "cut at {cut}");
+            assert_eq!(replica_dirs(&mut client).await.len(), 1, "cut at {cut}");
             assert_eq!(all_values(&mut client).await.len(), all.len() + 1, "cut at {cut}");
         });
     }
@@ -245,21 +245,21 @@ fn a_power_cut_at_any_step_of_a_move_loses_no_acknowledged_records() {
 /// long as it exists.
 #[test]
 fn a_flush_failure_at_the_destination_of_a_move_loses_no_acknowledged_records() {
-    let apart = ["log.dirs=/a,/b", "metadata.log.dir=/m"].map(str::to_owned);
+    let configs = ["log.dirs=/a,/b", "metadata.log.dir=/m"].map(str::to_owned);
     for (calls, is_power_cut) in (0..30).flat_map(|calls| [(calls, false), (calls, true)]) {
         let disk = Arc::new(MemoryDisk::default());
         let faulty = disk.clone();
         let (acknowledged, _) = sim::run_on(1, disk.clone(), |host| {
-            let apart = apart.clone();
+            let configs = configs.clone();
             async move {
-                let running = start_with(&host, &apart).await.expect("starts");
+                let running = start_with(&host, &configs).await.expect("starts");
                 let mut client = Client::connect(&host, &running);
                 client.create_topic("t", 1).await;
                 let mut acknowledged = Vec::new();
                 assert!(produce(&mut client, "a").await);
                 acknowledged.push("a".to_owned());
                 faulty.inject_at("/b", calls, Fault::Sync(std::io::ErrorKind::Other));
-                assert_eq!(ask(&mut client, 0, "/b").await, 0);
+                assert_eq!(request_move(&mut client, 0, "/b").await, 0);
                 for number in 0..40 {
                     wait_ms(&host, 5).await;
                     let value = number.to_string();
@@ -271,10 +271,11 @@ fn a_flush_failure_at_the_destination_of_a_move_loses_no_acknowledged_records() 
                 acknowledged
             }
         });
-        let found = if is_power_cut { Arc::new(disk.after_power_cut(u64::from(calls))) } else { disk };
-        sim::run_on(2, found, |host| async {
+        let recovered_disk =
+            if is_power_cut { Arc::new(disk.after_power_cut(u64::from(calls))) } else { disk };
+        sim::run_on(2, recovered_disk, |host| async {
             let host = host;
-            let running = start_with(&host, &apart).await.expect("starts");
+            let running = start_with(&host, &configs).await.expect("starts");
             let mut client = Client::connect(&host, &running);
             let mut all = all_values(&mut client).await;
             // Records whose produce request failed may still be in the log.
@@ -296,14 +297,18 @@ fn a_move_respects_its_throttle_and_continues_after_copied_records_are_deleted()
         }
         let rate = "replica.alter.log.dirs.io.max.bytes.per.second";
         alter(&mut client, 4, "1", rate, "1000000").await;
-        let began = host.mono();
-        assert_eq!(ask(&mut client, 0, "/b").await, 0);
+        let started_at = host.mono();
+        assert_eq!(request_move(&mut client, 0, "/b").await, 0);
         wait_ms(&host, 5_000).await;
         let moving = [("/a".to_owned(), false), ("/b".to_owned(), true)];
-        assert_eq!(places(&mut client).await, moving, "moving 12 MB should take more than five seconds");
+        assert_eq!(
+            replica_dirs(&mut client).await,
+            moving,
+            "moving 12 MB should take more than five seconds"
+        );
         assert_eq!(delete_records(&mut client, 20).await.0, 0);
-        while places(&mut client).await != [("/b".to_owned(), false)] {
-            assert!(host.mono().since_ms(began) < 60_000, "the move is stuck");
+        while replica_dirs(&mut client).await != [("/b".to_owned(), false)] {
+            assert!(host.mono().since_ms(started_at) < 60_000, "the move is stuck");
             wait_ms(&host, 500).await;
         }
     });

@@ -6,7 +6,7 @@ use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRe
 
 use super::*;
 
-fn metadata_of(names: &[&str]) -> MetadataRequest {
+fn metadata_request(names: &[&str]) -> MetadataRequest {
     let topic =
         |name: &&str| MetadataRequestTopic { name: Some((*name).to_owned().into()), ..Default::default() };
     MetadataRequest { topics: Some(names.iter().map(topic).collect()), ..Default::default() }
@@ -19,7 +19,7 @@ fn a_duplicate_topic_or_partition_appears_once_in_the_response() {
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 2).await;
         client.call(&produce_request("t", 0, batch(&["a", "b"])), 9).await;
-        assert_eq!(client.call(&metadata_of(&["t", "t"]), 9).await.topics.len(), 1);
+        assert_eq!(client.call(&metadata_request(&["t", "t"]), 9).await.topics.len(), 1);
 
         // Fetch uses the last entry for a partition, whether or not the first one is valid.
         let mut fetch = fetch_request("t", 0, 9, 0);
@@ -41,9 +41,9 @@ fn a_duplicate_topic_or_partition_appears_once_in_the_response() {
             ..Default::default()
         };
         let listed = client.call(&request, 7).await.topics;
-        let found: Vec<_> =
-            listed[0].partitions.iter().map(|one| (one.partition_index, one.error_code)).collect();
-        assert_eq!((listed.len(), found), (1, vec![(0, ErrorCode::InvalidRequest.code()), (1, 0)]));
+        let errors: Vec<_> =
+            listed[0].partitions.iter().map(|result| (result.partition_index, result.error_code)).collect();
+        assert_eq!((listed.len(), errors), (1, vec![(0, ErrorCode::InvalidRequest.code()), (1, 0)]));
     });
 }
 
@@ -57,10 +57,10 @@ fn a_topic_in_a_metadata_request_is_auto_created_or_reported_as_unknown() {
         client.create_topic("a.b", 1).await;
         let names = ["a_b", "new", "__consumer_offsets"];
         for expected in [[3, 3, 3], [3, 0, 0]] {
-            let topics = client.call(&metadata_of(&names), 9).await.topics;
+            let topics = client.call(&metadata_request(&names), 9).await.topics;
             assert_eq!(topics.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), expected);
         }
-        let offsets = client.call(&metadata_of(&["__consumer_offsets"]), 9).await.topics.remove(0);
+        let offsets = client.call(&metadata_request(&["__consumer_offsets"]), 9).await.topics.remove(0);
         assert_eq!(
             offsets.partitions.len(),
             50,
@@ -96,14 +96,14 @@ fn a_client_that_expects_another_broker_is_told_to_rebootstrap() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
-        let own = running.cluster_id().to_owned();
+        let own_cluster_id = running.cluster_id().to_owned();
         for (cluster, node, error) in [
             (None, -1, ErrorCode::None),
-            (Some(&*own), 1, ErrorCode::None),
-            (Some(&*own), 2, ErrorCode::RebootstrapRequired),
+            (Some(&*own_cluster_id), 1, ErrorCode::None),
+            (Some(&*own_cluster_id), 2, ErrorCode::RebootstrapRequired),
             (Some("another"), 1, ErrorCode::RebootstrapRequired),
             (Some(""), 1, ErrorCode::RebootstrapRequired),
-            (Some(&*own), -1, ErrorCode::InvalidRequest),
+            (Some(&*own_cluster_id), -1, ErrorCode::InvalidRequest),
             (None, 1, ErrorCode::InvalidRequest),
         ] {
             let request = ApiVersionsRequest {
@@ -112,9 +112,9 @@ fn a_client_that_expects_another_broker_is_told_to_rebootstrap() {
                 cluster_id: cluster.map(|id| id.to_owned().into()),
                 node_id: node,
             };
-            let answer = client.call(&request, 5).await;
-            assert_eq!(answer.error_code, error.code(), "{cluster:?} {node}");
-            assert_eq!(answer.api_keys.is_empty(), error != ErrorCode::None);
+            let response = client.call(&request, 5).await;
+            assert_eq!(response.error_code, error.code(), "{cluster:?} {node}");
+            assert_eq!(response.api_keys.is_empty(), error != ErrorCode::None);
         }
     });
 }

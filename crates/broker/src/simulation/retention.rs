@@ -19,11 +19,12 @@ const POLICY_VIOLATION: i16 = 44;
 const KAFKA_STORAGE_ERROR: i16 = 56;
 /// A segment size that fits two batches of one record each.
 const SEGMENT_BYTES: (&str, &str) = ("internal.segment.bytes", "150");
-pub(super) const FOR_EVER: (&str, &str) = ("retention.ms", "-1");
+pub(super) const INFINITE_RETENTION: (&str, &str) = ("retention.ms", "-1");
 
-async fn started(host: &SimHost) -> (Running<SimHost>, Client) {
-    let often = ["log.retention.check.interval.ms=1000".to_owned(), "log.initial.task.delay.ms=0".to_owned()];
-    let running = start_with(host, &often).await.expect("starts");
+async fn start_and_connect(host: &SimHost) -> (RunningBroker<SimHost>, Client) {
+    let frequent_retention =
+        ["log.retention.check.interval.ms=1000".to_owned(), "log.initial.task.delay.ms=0".to_owned()];
+    let running = start_with(host, &frequent_retention).await.expect("starts");
     let client = Client::connect(host, &running);
     (running, client)
 }
@@ -67,7 +68,7 @@ async fn produce(client: &mut Client, count: usize) {
     }
 }
 
-async fn offset(client: &mut Client, timestamp: i64) -> i64 {
+async fn list_offset(client: &mut Client, timestamp: i64) -> i64 {
     let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
     let topics = vec![ListOffsetsTopic { name: "t".into(), partitions, ..Default::default() }];
     let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
@@ -75,7 +76,7 @@ async fn offset(client: &mut Client, timestamp: i64) -> i64 {
 }
 
 async fn log_start(client: &mut Client) -> i64 {
-    offset(client, -2).await
+    list_offset(client, -2).await
 }
 
 pub(super) async fn delete_records(client: &mut Client, offset: i64) -> (i16, i64) {
@@ -86,16 +87,16 @@ pub(super) async fn delete_records(client: &mut Client, offset: i64) -> (i16, i6
     (partition.error_code, partition.low_watermark)
 }
 
-pub(super) async fn pass(host: &SimHost, ms: u64) {
+pub(super) async fn sleep_ms(host: &SimHost, ms: u64) {
     host.sleep_until(host.mono().plus_ms(ms)).await;
 }
 
-fn names(disk: &MemoryDisk, suffix: &str) -> Vec<String> {
-    let found = disk.list_dir(Path::new("/data/t-0")).expect("the directory exists");
-    found.into_iter().map(|entry| entry.name).filter(|name| name.ends_with(suffix)).collect()
+fn files_ending_with(disk: &MemoryDisk, suffix: &str) -> Vec<String> {
+    let entries = disk.list_dir(Path::new("/data/t-0")).expect("the directory exists");
+    entries.into_iter().map(|entry| entry.name).filter(|name| name.ends_with(suffix)).collect()
 }
 
-fn log_starts(disk: &MemoryDisk) -> String {
+fn log_start_checkpoint(disk: &MemoryDisk) -> String {
     let file = disk.read_file(Path::new("/data/log-start-offset-checkpoint"), 1_000).unwrap_or_default();
     String::from_utf8(file).expect("text")
 }
@@ -103,24 +104,27 @@ fn log_starts(disk: &MemoryDisk) -> String {
 #[test]
 fn an_idle_topic_expires_and_its_files_are_deleted_after_the_delay() {
     let disk = Arc::new(MemoryDisk::default());
-    let seen = disk.clone();
+    let shared_disk = disk.clone();
     sim::run_on(1, disk.clone(), |host| async move {
-        let (running, mut client) = started(&host).await;
+        let (running, mut client) = start_and_connect(&host).await;
         create(&mut client, &[("retention.ms", "60000"), ("file.delete.delay.ms", "20000")]).await;
         produce(&mut client, 3).await;
-        pass(&host, 58_000).await;
+        sleep_ms(&host, 58_000).await;
         assert_eq!(log_start(&mut client).await, 0);
-        pass(&host, 6_000).await;
-        assert_eq!((log_start(&mut client).await, offset(&mut client, -1).await), (3, 3));
-        assert_eq!(log_starts(&seen), "0\n1\nt 0 3\n");
-        assert_eq!(names(&seen, ".log"), ["00000000000000000003.log"]);
-        assert_eq!(names(&seen, ".log.deleted"), ["00000000000000000000.log.deleted"]);
+        sleep_ms(&host, 6_000).await;
+        assert_eq!((log_start(&mut client).await, list_offset(&mut client, -1).await), (3, 3));
+        assert_eq!(log_start_checkpoint(&shared_disk), "0\n1\nt 0 3\n");
+        assert_eq!(files_ending_with(&shared_disk, ".log"), ["00000000000000000003.log"]);
+        assert_eq!(files_ending_with(&shared_disk, ".log.deleted"), ["00000000000000000000.log.deleted"]);
         let fetched = client.call(&fetch_request("t", 0, 0, 0), 11).await;
         assert_eq!(fetched.responses[0].partitions[0].error_code, OFFSET_OUT_OF_RANGE);
-        pass(&host, 12_000).await;
-        assert!(!names(&seen, ".deleted").is_empty(), "the files should remain until the delay has passed");
-        pass(&host, 10_000).await;
-        assert!(names(&seen, ".deleted").is_empty());
+        sleep_ms(&host, 12_000).await;
+        assert!(
+            !files_ending_with(&shared_disk, ".deleted").is_empty(),
+            "the files should remain until the delay has passed"
+        );
+        sleep_ms(&host, 10_000).await;
+        assert!(files_ending_with(&shared_disk, ".deleted").is_empty());
         let response = client.call(&produce_request("t", 0, batch(&["next"])), 9).await;
         assert_eq!(base_offset(&response), 3);
         drop(client);
@@ -129,29 +133,29 @@ fn an_idle_topic_expires_and_its_files_are_deleted_after_the_delay() {
     sim::run_on(2, disk, |host| async move {
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
-        assert_eq!((log_start(&mut client).await, offset(&mut client, -1).await), (3, 4));
+        assert_eq!((log_start(&mut client).await, list_offset(&mut client, -1).await), (3, 4));
     });
 }
 
 #[test]
 fn changes_to_size_and_time_retention_take_effect() {
     let ((), _) = sim::run(1, |host| async move {
-        let (_running, mut client) = started(&host).await;
+        let (_running, mut client) = start_and_connect(&host).await;
         create(&mut client, &[SEGMENT_BYTES]).await;
         produce(&mut client, 10).await;
-        pass(&host, 3_000).await;
+        sleep_ms(&host, 3_000).await;
         assert_eq!(
             log_start(&mut client).await,
             0,
             "no record is older than the default retention of a week"
         );
         alter(&mut client, TOPIC, "t", "retention.bytes", "400").await;
-        pass(&host, 3_000).await;
+        sleep_ms(&host, 3_000).await;
         let start = log_start(&mut client).await;
         assert!((2..10).contains(&start), "{start}");
         // The broker's default applies to topics that do not override it.
         alter(&mut client, BROKER, "", "log.retention.ms", "1").await;
-        pass(&host, 3_000).await;
+        sleep_ms(&host, 3_000).await;
         assert_eq!(log_start(&mut client).await, 10);
     });
 }
@@ -160,7 +164,7 @@ fn changes_to_size_and_time_retention_take_effect() {
 fn retention_applies_only_if_the_cleanup_policy_includes_delete() {
     for policy in ["compact", ""] {
         let ((), _) = sim::run(1, |host| async move {
-            let (_running, mut client) = started(&host).await;
+            let (_running, mut client) = start_and_connect(&host).await;
             let limits = [("retention.ms", "1"), ("retention.bytes", "0")];
             create(&mut client, &[SEGMENT_BYTES, limits[0], limits[1], ("cleanup.policy", policy)]).await;
             let mut keyed = BatchBuilder::new();
@@ -169,13 +173,13 @@ fn retention_applies_only_if_the_cleanup_policy_includes_delete() {
             for _ in 0..10 {
                 base_offset(&client.call(&produce_request("t", 0, keyed.clone()), 9).await);
             }
-            pass(&host, 5_000).await;
+            sleep_ms(&host, 5_000).await;
             assert_eq!(log_start(&mut client).await, 0, "{policy:?}");
             // As in Kafka, an empty cleanup policy keeps all records but still allows DeleteRecords.
-            let by_hand = if policy == "compact" { (POLICY_VIOLATION, -1) } else { (0, 1) };
-            assert_eq!(delete_records(&mut client, 1).await, by_hand);
+            let expected = if policy == "compact" { (POLICY_VIOLATION, -1) } else { (0, 1) };
+            assert_eq!(delete_records(&mut client, 1).await, expected);
             alter(&mut client, TOPIC, "t", "cleanup.policy", "compact,delete").await;
-            pass(&host, 3_000).await;
+            sleep_ms(&host, 3_000).await;
             assert_eq!(log_start(&mut client).await, 10, "{policy:?}");
         });
     }
@@ -184,15 +188,15 @@ fn retention_applies_only_if_the_cleanup_policy_includes_delete() {
 #[test]
 fn a_timestamp_in_the_future_keeps_its_segment() {
     let ((), _) = sim::run(1, |host| async move {
-        let (_running, mut client) = started(&host).await;
+        let (_running, mut client) = start_and_connect(&host).await;
         create(&mut client, &[SEGMENT_BYTES, ("retention.ms", "1000")]).await;
         let mut builder = BatchBuilder::new();
         builder.push(sim::WALL_START_MS + 50_000, None, Some(b"ahead"), &[]);
         base_offset(&client.call(&produce_request("t", 0, builder.build()), 9).await);
         produce(&mut client, 10).await;
-        pass(&host, 49_000).await;
+        sleep_ms(&host, 49_000).await;
         assert_eq!(log_start(&mut client).await, 0);
-        pass(&host, 5_000).await;
+        sleep_ms(&host, 5_000).await;
         assert_eq!(log_start(&mut client).await, 11);
     });
 }
@@ -200,10 +204,10 @@ fn a_timestamp_in_the_future_keeps_its_segment() {
 #[test]
 fn deleted_records_stay_deleted_after_an_immediate_kill() {
     let disk = Arc::new(MemoryDisk::default());
-    let first = disk.clone();
+    let shared_disk = disk.clone();
     sim::run_on(1, disk.clone(), |host| async move {
-        let (_running, mut client) = started(&host).await;
-        create(&mut client, &[SEGMENT_BYTES, FOR_EVER]).await;
+        let (_running, mut client) = start_and_connect(&host).await;
+        create(&mut client, &[SEGMENT_BYTES, INFINITE_RETENTION]).await;
         produce(&mut client, 10).await;
         assert_eq!(delete_records(&mut client, 11).await.0, OFFSET_OUT_OF_RANGE);
         assert_eq!(delete_records(&mut client, 5).await, (0, 5));
@@ -213,22 +217,25 @@ fn deleted_records_stay_deleted_after_an_immediate_kill() {
             "the log start offset should never decrease"
         );
         assert_eq!(
-            log_starts(&first),
+            log_start_checkpoint(&shared_disk),
             "0\n1\nt 0 5\n",
             "the checkpoint should be written before the response"
         );
-        pass(&host, 100).await;
-        assert!(!names(&first, ".log.deleted").is_empty());
+        sleep_ms(&host, 100).await;
+        assert!(!files_ending_with(&shared_disk, ".log.deleted").is_empty());
         // Returning without a shutdown kills the broker.
     });
     sim::run_on(2, disk.clone(), |host| async move {
-        let (_running, mut client) = started(&host).await;
+        let (_running, mut client) = start_and_connect(&host).await;
         assert_eq!(log_start(&mut client).await, 5);
         let fetched = client.call(&fetch_request("t", 0, 5, 0), 11).await;
         assert_eq!(fetched.responses[0].partitions[0].error_code, 0);
         assert!(!values(&fetched).is_empty());
     });
-    assert!(names(&disk, ".deleted").is_empty(), "startup should have removed the deleted segments");
+    assert!(
+        files_ending_with(&disk, ".deleted").is_empty(),
+        "startup should have removed the deleted segments"
+    );
 }
 
 #[test]
@@ -239,36 +246,39 @@ fn delete_records_fails_if_the_checkpoint_cannot_be_written_and_a_retry_succeeds
         // Use the default settings, so that no retention check runs during the test.
         let running = start(&host).await;
         let mut client = Client::connect(&host, &running);
-        create(&mut client, &[SEGMENT_BYTES, FOR_EVER]).await;
+        create(&mut client, &[SEGMENT_BYTES, INFINITE_RETENTION]).await;
         produce(&mut client, 10).await;
         // Fail two checkpoint writes: the one before the response, and the one before the segments are
         // deleted.
         faulty.inject(Fault::Create(std::io::ErrorKind::StorageFull));
         faulty.inject(Fault::Create(std::io::ErrorKind::StorageFull));
         assert_eq!(delete_records(&mut client, 8).await, (KAFKA_STORAGE_ERROR, -1));
-        pass(&host, 100).await;
-        assert!(!names(&faulty, ".log.deleted").is_empty(), "segments should be deleted even on a full disk");
+        sleep_ms(&host, 100).await;
+        assert!(
+            !files_ending_with(&faulty, ".log.deleted").is_empty(),
+            "segments should be deleted even on a full disk"
+        );
         assert_eq!(delete_records(&mut client, 8).await, (0, 8));
-        assert_eq!(log_starts(&faulty), "0\n1\nt 0 8\n");
+        assert_eq!(log_start_checkpoint(&faulty), "0\n1\nt 0 8\n");
     });
 }
 
 #[test]
 fn a_fetch_in_progress_completes_although_its_segment_is_deleted() {
     let disk = Arc::new(MemoryDisk::default());
-    let seen = disk.clone();
+    let shared_disk = disk.clone();
     sim::run_on(1, disk, |host| async move {
-        let (running, mut client) = started(&host).await;
-        create(&mut client, &[FOR_EVER, ("file.delete.delay.ms", "0")]).await;
+        let (running, mut client) = start_and_connect(&host).await;
+        create(&mut client, &[INFINITE_RETENTION, ("file.delete.delay.ms", "0")]).await;
         let long = "y".repeat(400_000);
         base_offset(&client.call(&produce_request("t", 0, batch(&[&long])), 9).await);
         let mut reader = Client::connect(&host, &running);
         reader.send(&fetch_request("t", 0, 0, 0), 11).await;
-        pass(&host, 100).await;
+        sleep_ms(&host, 100).await;
         alter(&mut client, TOPIC, "t", "retention.ms", "1").await;
-        pass(&host, 5_000).await;
+        sleep_ms(&host, 5_000).await;
         assert_eq!(log_start(&mut client).await, 1);
-        let files = names(&seen, "");
+        let files = files_ending_with(&shared_disk, "");
         assert!(!files.iter().any(|name| name.starts_with("00000000000000000000.")), "{files:?}");
         let frame = reader.receive().await.expect("receives a response");
         let (_, fetched) =
@@ -286,12 +296,12 @@ fn retention_of_a_compacted_topic_runs_as_often_as_the_cleaner() {
         let limits = [SEGMENT_BYTES, ("retention.ms", "1000"), ("cleanup.policy", "compact,delete")];
         create(&mut client, &limits).await;
         // Wait until after the first retention check of all logs, which runs after 30 seconds.
-        pass(&host, 31_000).await;
+        sleep_ms(&host, 31_000).await;
         let mut keyed = BatchBuilder::new();
         keyed.push(sim::WALL_START_MS, Some(b"k"), Some(b"v"), &[]);
         base_offset(&client.call(&produce_request("t", 0, keyed.build()), 9).await);
         assert_eq!(log_start(&mut client).await, 0);
-        pass(&host, 16_000).await;
+        sleep_ms(&host, 16_000).await;
         assert_eq!(log_start(&mut client).await, 1);
     });
 }

@@ -39,19 +39,19 @@ use klamm_protocol::messages::update_features::UpdateFeaturesRequest;
 
 use super::transactional_client::small_internal_topics;
 use super::*;
-pub(super) use administration::all_their_versions;
+pub(super) use administration::try_share_api_versions;
 
 pub(super) const ACCEPT: i8 = 1;
 pub(super) const RELEASE: i8 = 2;
 pub(super) const REJECT: i8 = 3;
 const RENEW: i8 = 4;
 /// Config resource types.
-pub(super) const OF_TOPIC: i8 = 2;
-const OF_BROKER: i8 = 4;
-pub(super) const OF_GROUP: i8 = 32;
+pub(super) const TOPIC_RESOURCE: i8 = 2;
+const BROKER_RESOURCE: i8 = 4;
+pub(super) const GROUP_RESOURCE: i8 = 32;
 const LOCK_MS: u64 = 30_000;
 
-pub(super) fn finding(key_type: i8, key: &str) -> FindCoordinatorRequest {
+pub(super) fn find_coordinator_request(key_type: i8, key: &str) -> FindCoordinatorRequest {
     FindCoordinatorRequest { key_type, coordinator_keys: vec![key.to_owned().into()], ..Default::default() }
 }
 
@@ -62,7 +62,7 @@ pub(super) fn heartbeat(member_epoch: i32) -> ShareGroupHeartbeatRequest {
     })
 }
 
-pub(super) fn setting(
+pub(super) fn set_config_request(
     kind: i8,
     resource: &'static str,
     key: &'static str,
@@ -79,13 +79,13 @@ pub(super) fn share_version(level: i16) -> UpdateFeaturesRequest {
     })
 }
 
-pub(super) fn describing() -> DescribeShareGroupOffsetsRequest {
+pub(super) fn describe_offsets_request() -> DescribeShareGroupOffsetsRequest {
     message!(describe_share_group_offsets::DescribeShareGroupOffsetsRequest {
         groups [group_id = "g".into(), topics = None]
     })
 }
 
-pub(super) fn altering(start_offset: i64) -> AlterShareGroupOffsetsRequest {
+pub(super) fn alter_offsets_request(start_offset: i64) -> AlterShareGroupOffsetsRequest {
     message!(alter_share_group_offsets::AlterShareGroupOffsetsRequest {
         group_id = "g".into(), topics [topic_name = "t".into(), partitions [start_offset = start_offset]]
     })
@@ -128,62 +128,65 @@ pub(super) fn partitions(response: &ShareFetchResponse) -> impl Iterator<Item = 
 /// Returns the first offset, last offset and delivery count of each acquired range.
 pub(super) fn acquired(response: &ShareFetchResponse) -> Vec<(i64, i64, i16)> {
     let acquired = partitions(response).flat_map(|partition| &partition.acquired_records);
-    acquired.map(|it| (it.first_offset, it.last_offset, it.delivery_count)).collect()
+    acquired.map(|range| (range.first_offset, range.last_offset, range.delivery_count)).collect()
 }
 
 /// Returns the offset of each record, with its value followed by its header values.
 pub(super) fn contents(records: &Option<Records>) -> Vec<(i64, Vec<String>)> {
-    let mut found = Vec::new();
+    let mut decoded = Vec::new();
     for scanned in scan_batches(records.as_ref().and_then(Records::as_inline).expect("not null")) {
-        let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch") };
+        let Ok(ScannedEntry::Batch(batch)) = scanned else { panic!("expected a complete batch") };
         for record in RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..]).map(Result::unwrap) {
             let values = [record.value].into_iter().chain(record.headers.map(|(_, value)| value));
-            found.push((
+            decoded.push((
                 record.offset.0,
-                values.map(|it| String::from_utf8_lossy(it.unwrap_or(b"-")).into()).collect(),
+                values.map(|value| String::from_utf8_lossy(value.unwrap_or(b"-")).into()).collect(),
             ));
         }
     }
-    found
+    decoded
 }
 
 /// A running broker with topic `t` and share group `g`.
-struct Queue {
+struct ShareFixture {
     host: SimHost,
     disk: Arc<MemoryDisk>,
-    running: Running<SimHost>,
+    running: RunningBroker<SimHost>,
     admin: Client,
     topic: Uuid,
 }
 
 /// Runs `scenario` and returns the disk as a power cut at its end leaves it.
-fn run(settings: &[&str], scenario: impl AsyncFnOnce(&mut Queue)) -> MemoryDisk {
+fn run(settings: &[&str], scenario: impl AsyncFnOnce(&mut ShareFixture)) -> MemoryDisk {
     run_on(MemoryDisk::default(), settings, scenario)
 }
 
-fn run_on(disk: MemoryDisk, settings: &[&str], scenario: impl AsyncFnOnce(&mut Queue)) -> MemoryDisk {
+fn run_on(disk: MemoryDisk, settings: &[&str], scenario: impl AsyncFnOnce(&mut ShareFixture)) -> MemoryDisk {
     let disk = Arc::new(disk);
-    let mut all = small_internal_topics();
-    all.extend(
-        ["share.coordinator.state.topic.num.partitions=1"].iter().chain(settings).map(|it| (*it).to_owned()),
+    let mut all_settings = small_internal_topics();
+    all_settings.extend(
+        ["share.coordinator.state.topic.num.partitions=1"]
+            .iter()
+            .chain(settings)
+            .map(|setting| (*setting).to_owned()),
     );
-    let life = async |host| {
-        let mut queue = Box::pin(Queue::start(host, disk.clone(), &all)).await;
+    let simulation = async |host| {
+        let mut queue = Box::pin(ShareFixture::start(host, disk.clone(), &all_settings)).await;
         Box::pin(scenario(&mut queue)).await;
         disk.after_power_cut(1)
     };
-    sim::run_interleaved(1, disk.clone(), life).0
+    sim::run_interleaved(1, disk.clone(), simulation).0
 }
 
-impl Queue {
+impl ShareFixture {
     async fn start(host: SimHost, disk: Arc<MemoryDisk>, settings: &[String]) -> Self {
         let running = start_with(&host, settings).await.expect("starts");
         let mut admin = Client::connect(&host, &running);
-        admin.create_topic_unless_there("t", 2).await;
-        admin.call(&finding(0, "g"), 6).await;
+        admin.create_topic_if_missing("t", 2).await;
+        admin.call(&find_coordinator_request(0, "g"), 6).await;
         let topic = running.broker().image.load().topic_by_name("t").unwrap().id.0;
         let mut queue = Self { host, disk, running, admin, topic };
-        queue.pass(200).await;
+        queue.sleep_ms(200).await;
         queue.join_and_leave().await;
         queue
     }
@@ -203,7 +206,7 @@ impl Queue {
     /// Returns a member whose first fetch has returned no records.
     async fn member(&self, id: &str) -> Member {
         let mut member = self.connect(id);
-        assert_eq!(member.take(1).await, []);
+        assert_eq!(member.acquire(1).await, []);
         member
     }
 
@@ -211,21 +214,23 @@ impl Queue {
         base_offset(&self.admin.call(&produce_request("t", partition, batch(values)), 9).await);
     }
 
-    async fn configure(&mut self, kind: i8, of: &'static str, key: &'static str, value: &'static str) {
-        let answer = self.admin.call(&setting(kind, of, key, value), 1).await.responses.remove(0);
-        assert_eq!(answer.error_code, 0, "{answer:?}");
+    async fn configure(&mut self, kind: i8, resource: &'static str, key: &'static str, value: &'static str) {
+        let response =
+            self.admin.call(&set_config_request(kind, resource, key, value), 1).await.responses.remove(0);
+        assert_eq!(response.error_code, 0, "{response:?}");
     }
 
-    async fn set(&mut self, key: &'static str, value: &'static str) {
-        self.configure(OF_GROUP, "g", key, value).await;
+    async fn set_group_config(&mut self, key: &'static str, value: &'static str) {
+        self.configure(GROUP_RESOURCE, "g", key, value).await;
     }
 
     async fn start_and_lag(&mut self) -> (i64, i64) {
-        let described = &self.admin.call(&describing(), 1).await.groups[0].topics[0].partitions[0];
+        let described =
+            &self.admin.call(&describe_offsets_request(), 1).await.groups[0].topics[0].partitions[0];
         (described.start_offset, described.lag)
     }
 
-    async fn pass(&self, ms: u64) {
+    async fn sleep_ms(&self, ms: u64) {
         self.host.sleep_until(self.host.mono().plus_ms(ms)).await;
     }
 
@@ -249,25 +254,25 @@ impl Member {
     }
 
     /// Acquires up to `count` records. Waits briefly, so that writes in progress can finish.
-    async fn take(&mut self, count: i32) -> Vec<(i64, i64, i16)> {
+    async fn acquire(&mut self, count: i32) -> Vec<(i64, i64, i16)> {
         let response = self.client.call(&self.session.fetch(count, 100), 2).await;
         assert!(
-            response.error_code == 0 && partitions(&response).all(|it| it.error_code == 0),
+            response.error_code == 0 && partitions(&response).all(|partition| partition.error_code == 0),
             "{response:?}"
         );
         acquired(&response)
     }
 
-    async fn begin_to_wait(&mut self, count: i32) {
+    async fn send_waiting_fetch(&mut self, count: i32) {
         self.client.send(&self.session.fetch(count, 600_000), 2).await;
     }
 
-    async fn answer(&mut self) -> ShareFetchResponse {
+    async fn receive_fetch(&mut self) -> ShareFetchResponse {
         wire::decode_response(self.client.receive().await.unwrap(), ShareFetchRequest::API_KEY, 2).unwrap().1
     }
 
     /// Acknowledges a range of offsets. Returns the top-level error or the partition's error, if any.
-    async fn say(&mut self, first: i64, last: i64, kind: i8) -> Result<(), ErrorCode> {
+    async fn acknowledge(&mut self, first: i64, last: i64, kind: i8) -> Result<(), ErrorCode> {
         let response = self.client.call(&self.session.acknowledge(first, last, kind), 2).await;
         ErrorCode::check(response.error_code)?;
         ErrorCode::check(response.responses[0].partitions[0].error_code)

@@ -15,19 +15,19 @@ use klamm_protocol::messages::write_txn_markers::{
     WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest,
 };
 
-use super::transactional_client::{Level, TransactionalClient};
+use super::transactional_client::{TransactionVersion, TransactionalClient};
 use super::versions::{NAMES, all_versions};
 use super::*;
 
 pub(super) async fn transactions(
     host: &SimHost,
-    running: &Running<SimHost>,
+    running: &RunningBroker<SimHost>,
     client: &mut Client,
     tried: &mut Vec<i16>,
 ) {
-    let producer = TransactionalClient::begin(host, running, "x", Level::Two).await;
+    let producer = TransactionalClient::begin(host, running, "x", TransactionVersion::V2).await;
     for producer_id in [producer.producer_id, 77] {
-        of_clients(client, tried, producer_id).await;
+        producer_apis(client, tried, producer_id).await;
     }
     all_versions(client, tried, |_| DescribeTransactionsRequest {
         transactional_ids: vec!["x".into(), "y".into(), "".into()],
@@ -68,7 +68,7 @@ pub(super) async fn transactions(
     .await;
 }
 
-async fn of_clients(client: &mut Client, tried: &mut Vec<i16>, producer_id: i64) {
+async fn producer_apis(client: &mut Client, tried: &mut Vec<i16>, producer_id: i64) {
     let topics = || {
         NAMES.map(|name| AddPartitionsToTxnTopic {
             name: name.into(),

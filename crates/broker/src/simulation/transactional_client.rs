@@ -12,19 +12,19 @@ use klamm_protocol::messages::txn_offset_commit::{
 
 use super::*;
 
-const OF_TRANSACTIONS: i8 = 1;
+const TRANSACTION_KEY_TYPE: i8 = 1;
 /// `COORDINATOR_LOAD_IN_PROGRESS`, `COORDINATOR_NOT_AVAILABLE`, `NOT_COORDINATOR` and
 /// `CONCURRENT_TRANSACTIONS`.
-const SOON: [i16; 4] = [14, 15, 16, 51];
+const RETRIABLE_ERRORS: [i16; 4] = [14, 15, 16, 51];
 const RETRY_MS: u64 = 10;
 
 /// The version of the transaction protocol that a client uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Level {
+pub(super) enum TransactionVersion {
     /// The client adds partitions to the transaction before it writes to them.
-    One,
+    V1,
     /// A write adds its partition implicitly, and each transaction has a new epoch (KIP-890).
-    Two,
+    V2,
 }
 
 pub(super) struct TransactionalClient {
@@ -33,7 +33,7 @@ pub(super) struct TransactionalClient {
     pub(super) epoch: i16,
     host: SimHost,
     id: &'static str,
-    level: Level,
+    level: TransactionVersion,
     sequences: BTreeMap<(String, i32), i32>,
 }
 
@@ -45,16 +45,16 @@ pub(super) fn small_internal_topics() -> Vec<String> {
 impl TransactionalClient {
     pub(super) async fn begin(
         host: &SimHost,
-        running: &Running<SimHost>,
+        running: &RunningBroker<SimHost>,
         id: &'static str,
-        level: Level,
+        level: TransactionVersion,
     ) -> Self {
         let client = Client::connect(host, running);
         let host = host.clone();
         let sequences = BTreeMap::new();
         let mut this = Self { client, producer_id: -1, epoch: -1, host, id, level, sequences };
         let request = FindCoordinatorRequest {
-            key_type: OF_TRANSACTIONS,
+            key_type: TRANSACTION_KEY_TYPE,
             coordinator_keys: vec![id.into()],
             ..Default::default()
         };
@@ -65,11 +65,11 @@ impl TransactionalClient {
             ..Default::default()
         };
         loop {
-            let answer = this.client.call(&request, 5).await;
-            if !SOON.contains(&answer.error_code) {
-                assert_eq!(answer.error_code, 0);
-                this.producer_id = answer.producer_id;
-                this.epoch = answer.producer_epoch;
+            let response = this.client.call(&request, 5).await;
+            if !RETRIABLE_ERRORS.contains(&response.error_code) {
+                assert_eq!(response.error_code, 0);
+                this.producer_id = response.producer_id;
+                this.epoch = response.producer_epoch;
                 return this;
             }
             this.pause().await;
@@ -82,7 +82,7 @@ impl TransactionalClient {
 
     /// Adds a partition to the transaction and returns the error code. Does nothing in transaction version 2.
     pub(super) async fn add(&mut self, topic: &str, partition: i32) -> i16 {
-        if self.level == Level::Two {
+        if self.level == TransactionVersion::V2 {
             return 0;
         }
         let request = AddPartitionsToTxnRequest {
@@ -97,9 +97,10 @@ impl TransactionalClient {
             ..Default::default()
         };
         loop {
-            let answer = self.client.call(&request, 3).await;
-            let error = answer.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code;
-            if !SOON.contains(&error) {
+            let response = self.client.call(&request, 3).await;
+            let error =
+                response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code;
+            if !RETRIABLE_ERRORS.contains(&error) {
                 return error;
             }
             self.pause().await;
@@ -107,7 +108,7 @@ impl TransactionalClient {
     }
 
     pub(super) fn produce_version(&self) -> i16 {
-        if self.level == Level::Two { 12 } else { 9 }
+        if self.level == TransactionVersion::V2 { 12 } else { 9 }
     }
 
     /// Builds a Produce request with this transaction's next batch for a partition.
@@ -132,9 +133,9 @@ impl TransactionalClient {
         let request = self.request(topic, partition, values);
         let version = self.produce_version();
         loop {
-            let answer = self.client.call(&request, version).await;
-            let error = answer.responses[0].partition_responses[0].error_code;
-            if !SOON.contains(&error) {
+            let response = self.client.call(&request, version).await;
+            let error = response.responses[0].partition_responses[0].error_code;
+            if !RETRIABLE_ERRORS.contains(&error) {
                 return error;
             }
             self.pause().await;
@@ -143,7 +144,7 @@ impl TransactionalClient {
 
     /// Retries a write until it succeeds, and checks that the batch is appended only once. If `is_repeated`
     /// is true, each attempt sends the request twice, as a client does after a lost response.
-    pub(super) async fn write_again_and_again(
+    pub(super) async fn write_with_retries(
         &mut self,
         topic: &str,
         partition: i32,
@@ -153,8 +154,8 @@ impl TransactionalClient {
         assert_eq!(self.add(topic, partition).await, 0);
         let request = self.request(topic, partition, values);
         let version = self.produce_version();
-        let mut placed = None;
-        while placed.is_none() {
+        let mut appended_at = None;
+        while appended_at.is_none() {
             let count = if is_repeated { 2 } else { 1 };
             for _ in 0..count {
                 self.client.send(&request, version).await;
@@ -162,14 +163,14 @@ impl TransactionalClient {
             for _ in 0..count {
                 let frame = self.client.receive().await.expect("receives a response");
                 let decoded = wire::decode_response(frame, ProduceRequest::API_KEY, version);
-                let (_, answer): (_, ProduceResponse) = decoded.expect("decodes");
-                let answer = &answer.responses[0].partition_responses[0];
-                if !SOON.contains(&answer.error_code) {
-                    assert_eq!(answer.error_code, 0, "{:?}", answer.error_message);
-                    assert_eq!(*placed.get_or_insert(answer.base_offset), answer.base_offset);
+                let (_, response): (_, ProduceResponse) = decoded.expect("decodes");
+                let response = &response.responses[0].partition_responses[0];
+                if !RETRIABLE_ERRORS.contains(&response.error_code) {
+                    assert_eq!(response.error_code, 0, "{:?}", response.error_message);
+                    assert_eq!(*appended_at.get_or_insert(response.base_offset), response.base_offset);
                 }
             }
-            if placed.is_none() {
+            if appended_at.is_none() {
                 self.pause().await;
             }
         }
@@ -177,7 +178,7 @@ impl TransactionalClient {
 
     /// Commits an offset of partition 0 in the transaction and returns the error code.
     pub(super) async fn send_offset(&mut self, group: &str, topic: &str, offset: i64) -> i16 {
-        if self.level == Level::One {
+        if self.level == TransactionVersion::V1 {
             let request = AddOffsetsToTxnRequest {
                 transactional_id: self.id.into(),
                 producer_id: self.producer_id,
@@ -185,16 +186,16 @@ impl TransactionalClient {
                 group_id: group.to_owned().into(),
                 ..Default::default()
             };
-            while SOON.contains(&self.client.call(&request, 3).await.error_code) {
+            while RETRIABLE_ERRORS.contains(&self.client.call(&request, 3).await.error_code) {
                 self.pause().await;
             }
         }
         let request = self.offset_request(group, topic, offset);
-        let version = if self.level == Level::Two { 5 } else { 3 };
+        let version = if self.level == TransactionVersion::V2 { 5 } else { 3 };
         loop {
-            let answer = self.client.call(&request, version).await;
-            let error = answer.topics[0].partitions[0].error_code;
-            if !SOON.contains(&error) {
+            let response = self.client.call(&request, version).await;
+            let error = response.topics[0].partitions[0].error_code;
+            if !RETRIABLE_ERRORS.contains(&error) {
                 return error;
             }
             self.pause().await;
@@ -232,17 +233,20 @@ impl TransactionalClient {
             committed: is_commit,
             ..Default::default()
         };
-        let version = if self.level == Level::Two { 5 } else { 4 };
+        let version = if self.level == TransactionVersion::V2 { 5 } else { 4 };
         loop {
-            let answer = self.client.call(&request, version).await;
-            if SOON.contains(&answer.error_code) {
+            let response = self.client.call(&request, version).await;
+            if RETRIABLE_ERRORS.contains(&response.error_code) {
                 self.pause().await;
                 continue;
             }
-            assert_eq!(answer.error_code, 0);
-            if self.level == Level::Two {
-                assert_eq!((answer.producer_id, answer.producer_epoch), (self.producer_id, self.epoch + 1));
-                self.epoch = answer.producer_epoch;
+            assert_eq!(response.error_code, 0);
+            if self.level == TransactionVersion::V2 {
+                assert_eq!(
+                    (response.producer_id, response.producer_epoch),
+                    (self.producer_id, self.epoch + 1)
+                );
+                self.epoch = response.producer_epoch;
                 self.sequences.clear();
             }
             return;

@@ -4,9 +4,9 @@
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::txn_offset_commit::TxnOffsetCommitRequest;
 
-use super::groups::{commit, committed, find, offset_request, prepare};
+use super::groups::{commit, committed, find_coordinator, offset_request, prepare};
 use super::share::message;
-use super::transactional_client::{Level, TransactionalClient, small_internal_topics};
+use super::transactional_client::{TransactionVersion, TransactionalClient, small_internal_topics};
 use super::*;
 
 const READ_COMMITTED: i8 = 1;
@@ -21,40 +21,42 @@ const TRANSACTION_ABORTABLE: i16 = 120;
 pub(super) async fn read_committed(client: &mut Client, topic: &str, partition: i32) -> (Vec<String>, i64) {
     let request = FetchRequest { isolation_level: READ_COMMITTED, ..fetch_request(topic, partition, 0, 0) };
     let response = client.call(&request, 11).await;
-    let answer = &response.responses[0].partitions[0];
-    assert_eq!(answer.error_code, 0);
-    let mut aborted: Vec<(i64, i64)> = answer
+    let fetched = &response.responses[0].partitions[0];
+    assert_eq!(fetched.error_code, 0);
+    let mut aborted: Vec<(i64, i64)> = fetched
         .aborted_transactions
         .iter()
         .flatten()
         .map(|transaction| (transaction.first_offset, transaction.producer_id))
         .collect();
     aborted.sort_unstable();
-    let mut inside: Vec<i64> = Vec::new();
+    let mut aborted_producers: Vec<i64> = Vec::new();
     let mut values = Vec::new();
-    let Some(Records::Inline(bytes)) = &answer.records else {
-        return (values, answer.last_stable_offset);
+    let Some(Records::Inline(bytes)) = &fetched.records else {
+        return (values, fetched.last_stable_offset);
     };
     for scanned in scan_batches(bytes) {
-        let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch with magic 2") };
+        let Ok(ScannedEntry::Batch(batch)) = scanned else {
+            panic!("expected a complete batch with magic 2")
+        };
         let header = &batch.header;
         let id = batch.header.producer_id.0;
         while aborted.first().is_some_and(|(first, _)| *first <= header.last_offset().0) {
-            inside.push(aborted.remove(0).1);
+            aborted_producers.push(aborted.remove(0).1);
         }
         if header.attributes.is_control() {
-            inside.retain(|other| *other != id);
-        } else if !(header.attributes.is_transactional() && inside.contains(&id)) {
+            aborted_producers.retain(|other| *other != id);
+        } else if !(header.attributes.is_transactional() && aborted_producers.contains(&id)) {
             for record in RecordIter::new(header, &batch.bytes[BATCH_HEADER_BYTES..]) {
                 let value = record.expect("a valid record").value.expect("a value");
                 values.push(String::from_utf8(value.to_vec()).expect("text"));
             }
         }
     }
-    (values, answer.last_stable_offset)
+    (values, fetched.last_stable_offset)
 }
 
-async fn start_without_verification(host: &SimHost) -> Running<SimHost> {
+async fn start_without_verification(host: &SimHost) -> RunningBroker<SimHost> {
     let mut configs = small_internal_topics();
     configs.push("transaction.partition.verification.enable=false".to_owned());
     start_with(host, &configs).await.expect("starts")
@@ -62,17 +64,17 @@ async fn start_without_verification(host: &SimHost) -> Running<SimHost> {
 
 /// Waits until the last stable offset is exactly `stable`, and returns the committed values.
 async fn read_up_to(host: &SimHost, client: &mut Client, partition: i32, stable: i64) -> Vec<String> {
-    let (values, found) = read_beyond(host, client, partition, stable).await;
-    assert_eq!(found, stable);
+    let (values, last_stable_offset) = read_beyond(host, client, partition, stable).await;
+    assert_eq!(last_stable_offset, stable);
     values
 }
 
 /// Waits until the last stable offset is at least `stable`, and returns the committed values and that offset.
 async fn read_beyond(host: &SimHost, client: &mut Client, partition: i32, stable: i64) -> (Vec<String>, i64) {
     for _ in 0..1_000 {
-        let (values, found) = read_committed(client, "t", partition).await;
-        if found >= stable {
-            return (values, found);
+        let (values, last_stable_offset) = read_committed(client, "t", partition).await;
+        if last_stable_offset >= stable {
+            return (values, last_stable_offset);
         }
         host.sleep_until(host.mono().plus_ms(10)).await;
     }
@@ -81,7 +83,7 @@ async fn read_beyond(host: &SimHost, client: &mut Client, partition: i32, stable
 
 #[test]
 fn committed_transactions_are_fully_visible_and_aborted_ones_are_invisible() {
-    for level in [Level::One, Level::Two] {
+    for level in [TransactionVersion::V1, TransactionVersion::V2] {
         sim::run(1, move |host| async move {
             let running = start_with(&host, &small_internal_topics()).await.expect("starts");
             let mut reader = Client::connect(&host, &running);
@@ -114,16 +116,16 @@ fn pipelined_batches_keep_their_order_while_the_first_waits_for_the_coordinator(
         let running = start_with(&host, &small_internal_topics()).await.expect("starts");
         let mut reader = Client::connect(&host, &running);
         reader.create_topic("t", 1).await;
-        let mut producer = TransactionalClient::begin(&host, &running, "x", Level::Two).await;
+        let mut producer = TransactionalClient::begin(&host, &running, "x", TransactionVersion::V2).await;
         for round in 0..3 {
             for value in ["a", "b", "c", "d", "e"] {
                 let request = producer.request("t", 0, &[value]);
                 producer.client.send(&request, 12).await;
             }
-            for place in 0..5 {
+            for index in 0..5 {
                 let frame = producer.client.receive().await.expect("receives a response");
                 let (_, body) = wire::decode_response(frame, ProduceRequest::API_KEY, 12).expect("decodes");
-                assert_eq!(base_offset(&body), round * 6 + place);
+                assert_eq!(base_offset(&body), round * 6 + index);
             }
             producer.end(true).await;
             let values = read_up_to(&host, &mut reader, 0, (round + 1) * 6).await;
@@ -136,7 +138,7 @@ fn pipelined_batches_keep_their_order_while_the_first_waits_for_the_coordinator(
 fn batches_outside_a_transaction_are_rejected_with_the_error_of_their_version() {
     sim::run(1, |host| async move {
         let running = start_with(&host, &small_internal_topics()).await.expect("starts");
-        let mut producer = TransactionalClient::begin(&host, &running, "x", Level::One).await;
+        let mut producer = TransactionalClient::begin(&host, &running, "x", TransactionVersion::V1).await;
         producer.client.create_topic("t", 1).await;
         let request = producer.request("t", 0, &["a"]);
         let error = |response: ProduceResponse| response.responses[0].partition_responses[0].error_code;
@@ -145,12 +147,12 @@ fn batches_outside_a_transaction_are_rejected_with_the_error_of_their_version() 
         {
             assert_eq!(error(producer.client.call(&request, version).await), expected, "version {version}");
         }
-        let nameless = ProduceRequest { transactional_id: None, ..request.clone() };
-        assert_eq!(error(producer.client.call(&nameless, 9).await), TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
+        let without_id = ProduceRequest { transactional_id: None, ..request.clone() };
+        assert_eq!(error(producer.client.call(&without_id, 9).await), TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
         let other = ProduceRequest { transactional_id: Some("y".into()), ..request.clone() };
         assert_eq!(error(producer.client.call(&other, 12).await), INVALID_PRODUCER_ID_MAPPING);
         // A new instance of the producer starts and fences this one.
-        TransactionalClient::begin(&host, &running, "x", Level::One).await;
+        TransactionalClient::begin(&host, &running, "x", TransactionVersion::V1).await;
         assert_eq!(error(producer.client.call(&request, 12).await), INVALID_PRODUCER_EPOCH);
         let (values, stable) = read_committed(&mut producer.client, "t", 0).await;
         assert_eq!((values, stable), (Vec::new(), 0), "no batch should be in the log");
@@ -161,7 +163,7 @@ fn batches_outside_a_transaction_are_rejected_with_the_error_of_their_version() 
 fn without_verification_an_old_clients_batch_is_appended_unchecked() {
     sim::run(1, |host| async move {
         let running = start_without_verification(&host).await;
-        let mut producer = TransactionalClient::begin(&host, &running, "x", Level::One).await;
+        let mut producer = TransactionalClient::begin(&host, &running, "x", TransactionVersion::V1).await;
         producer.client.create_topic("t", 1).await;
         let request = producer.request("t", 0, &["a"]);
         assert_eq!(base_offset(&producer.client.call(&request, 9).await), 0);
@@ -172,14 +174,14 @@ fn without_verification_an_old_clients_batch_is_appended_unchecked() {
 fn offsets_with_an_invalid_producer_id_are_rejected_even_without_verification() {
     sim::run(1, |host| async move {
         let running = start_without_verification(&host).await;
-        let mut producer = TransactionalClient::begin(&host, &running, "x", Level::One).await;
+        let mut producer = TransactionalClient::begin(&host, &running, "x", TransactionVersion::V1).await;
         prepare(&host, &mut producer.client).await;
         producer.producer_id = -1;
         producer.epoch = -1;
         for version in 0..=5 {
             let request = producer.offset_request("g", "t", 5);
-            let answer = producer.client.call(&request, version).await;
-            assert_eq!(answer.topics[0].partitions[0].error_code, INVALID_PRODUCER_ID_MAPPING, "{version}");
+            let response = producer.client.call(&request, version).await;
+            assert_eq!(response.topics[0].partitions[0].error_code, INVALID_PRODUCER_ID_MAPPING, "{version}");
         }
         assert_eq!(stable_offset(&mut producer.client, "g").await, (0, -1), "no offset should be pending");
     });
@@ -189,14 +191,14 @@ fn offsets_with_an_invalid_producer_id_are_rejected_even_without_verification() 
 fn txn_offset_commit_by_topic_id_reports_unknown_topics_partitions_and_groups() {
     sim::run(1, |host| async move {
         let running = start(&host).await;
-        let mut producer = TransactionalClient::begin(&host, &running, "x", Level::Two).await;
+        let mut producer = TransactionalClient::begin(&host, &running, "x", TransactionVersion::V2).await;
         prepare(&host, &mut producer.client).await;
         assert_eq!(producer.send_offset("g", "t", 4).await, 0);
         let topic = MetadataRequestTopic { name: Some("t".into()), ..Default::default() };
         let request = MetadataRequest { topics: Some(vec![topic]), ..Default::default() };
-        let known = producer.client.call(&request, 12).await.topics[0].topic_id;
+        let known_id = producer.client.call(&request, 12).await.topics[0].topic_id;
         let mut request = producer.offset_request("g", "t", 5);
-        let mut with = |topic_id, partition_index, generation_id| {
+        let mut request_with = |topic_id, partition_index, generation_id| {
             request.generation_id = generation_id;
             request.topics[0].name = Default::default();
             request.topics[0].topic_id = topic_id;
@@ -204,19 +206,19 @@ fn txn_offset_commit_by_topic_id_reports_unknown_topics_partitions_and_groups() 
             request.clone()
         };
         for (request, error) in [
-            (with(known, 0, -1), ErrorCode::None),
-            (with(known, 7, -1), ErrorCode::UnknownTopicOrPartition),
-            (with(Uuid(77), 0, -1), ErrorCode::UnknownTopicId),
-            (with(Uuid::ZERO, 0, -1), ErrorCode::UnknownTopicId),
+            (request_with(known_id, 0, -1), ErrorCode::None),
+            (request_with(known_id, 7, -1), ErrorCode::UnknownTopicOrPartition),
+            (request_with(Uuid(77), 0, -1), ErrorCode::UnknownTopicId),
+            (request_with(Uuid::ZERO, 0, -1), ErrorCode::UnknownTopicId),
             // A generation implies group membership, which is impossible if the group does not exist.
             (
-                TxnOffsetCommitRequest { group_id: "absent".into(), ..with(known, 0, 3) },
+                TxnOffsetCommitRequest { group_id: "absent".into(), ..request_with(known_id, 0, 3) },
                 ErrorCode::GroupIdNotFound,
             ),
         ] {
-            let answer = producer.client.call(&request, 6).await;
-            assert_eq!(answer.topics[0].partitions[0].error_code, error.code(), "{request:?}");
-            assert_eq!(answer.topics[0].topic_id, request.topics[0].topic_id);
+            let response = producer.client.call(&request, 6).await;
+            assert_eq!(response.topics[0].partitions[0].error_code, error.code(), "{request:?}");
+            assert_eq!(response.topics[0].topic_id, request.topics[0].topic_id);
         }
     });
 }
@@ -225,14 +227,14 @@ fn txn_offset_commit_by_topic_id_reports_unknown_topics_partitions_and_groups() 
 fn a_batch_that_waits_for_its_coordinator_stays_within_the_memory_budget() {
     sim::run(1, |host| async move {
         let running = start_with(&host, &small_internal_topics()).await.expect("starts");
-        let mut producer = TransactionalClient::begin(&host, &running, "x", Level::Two).await;
+        let mut producer = TransactionalClient::begin(&host, &running, "x", TransactionVersion::V2).await;
         producer.client.create_topic("t", 1).await;
         let value = "x".repeat(300_000);
         let request = producer.request("t", 0, &[&value]);
         let topics = running.broker().topics.load();
-        let of_coordinator = topics.by_name("__transaction_state").expect("created");
-        let slow: Vec<_> = (0..2)
-            .map(|index| of_coordinator.partition(PartitionIndex(index)).expect("open"))
+        let state_topic = topics.by_name("__transaction_state").expect("created");
+        let held_logs: Vec<_> = (0..2)
+            .map(|index| state_topic.partition(PartitionIndex(index)).expect("open"))
             .map(|partition| (partition.take_free_log(), partition))
             .collect();
         let version = producer.produce_version();
@@ -240,7 +242,7 @@ fn a_batch_that_waits_for_its_coordinator_stays_within_the_memory_budget() {
         host.sleep_until(host.mono().plus_ms(50)).await;
         let claimed = running.broker().memory.used_bytes();
         assert!(claimed >= value.len(), "{claimed} bytes are claimed");
-        slow.into_iter().for_each(|(log, partition)| partition.give_log_back(&host, log));
+        held_logs.into_iter().for_each(|(log, partition)| partition.give_log_back(&host, log));
         producer.client.receive().await.expect("receives a response");
         host.sleep_until(host.mono().plus_ms(50)).await;
         assert_eq!(running.broker().memory.used_bytes(), 0);
@@ -257,7 +259,7 @@ async fn stable_offset(client: &mut Client, group: &str) -> (i16, i64) {
 
 #[test]
 fn transactional_offsets_take_effect_when_the_transaction_commits() {
-    for level in [Level::One, Level::Two] {
+    for level in [TransactionVersion::V1, TransactionVersion::V2] {
         sim::run(1, move |host| async move {
             let running = start_with(&host, &small_internal_topics()).await.expect("starts");
             let mut reader = Client::connect(&host, &running);
@@ -266,22 +268,22 @@ fn transactional_offsets_take_effect_when_the_transaction_commits() {
             // The group was never added to the transaction.
             let stray = producer.offset_request("g", "t", 3);
             for (version, expected) in [(0, INVALID_TXN_STATE), (4, TRANSACTION_ABORTABLE)] {
-                let answer = producer.client.call(&stray, version).await;
-                assert_eq!(answer.topics[0].partitions[0].error_code, expected, "version {version}");
+                let response = producer.client.call(&stray, version).await;
+                assert_eq!(response.topics[0].partitions[0].error_code, expected, "version {version}");
             }
-            for (is_commit, offset, left) in [(true, 5, 5), (false, 6, 5), (true, 7, 7)] {
+            for (is_commit, offset, expected_offset) in [(true, 5, 5), (false, 6, 5), (true, 7, 7)] {
                 assert_eq!(producer.send_offset("g", "t", offset).await, 0);
                 assert_eq!(stable_offset(&mut reader, "g").await.0, UNSTABLE_OFFSET_COMMIT);
-                let before = producer.offset_request("g", "t", 99);
+                let stale_request = producer.offset_request("g", "t", 99);
                 producer.end(is_commit).await;
                 while stable_offset(&mut reader, "g").await.0 == UNSTABLE_OFFSET_COMMIT {
                     host.sleep_until(host.mono().plus_ms(5)).await;
                 }
-                assert_eq!(stable_offset(&mut reader, "g").await, (0, left));
+                assert_eq!(stable_offset(&mut reader, "g").await, (0, expected_offset));
                 // A late request must not cause the group's coordinator to be unloaded.
-                let late = producer.client.call(&before, 3).await.topics[0].partitions[0].error_code;
+                let late = producer.client.call(&stale_request, 3).await.topics[0].partitions[0].error_code;
                 assert!([INVALID_TXN_STATE, INVALID_PRODUCER_EPOCH].contains(&late), "{late}");
-                assert_eq!(stable_offset(&mut reader, "g").await, (0, left));
+                assert_eq!(stable_offset(&mut reader, "g").await, (0, expected_offset));
             }
             assert_eq!(commit(&mut reader, "g", 9).await, 0);
             assert_eq!(stable_offset(&mut reader, "g").await, (0, 9));
@@ -291,13 +293,13 @@ fn transactional_offsets_take_effect_when_the_transaction_commits() {
 
 #[test]
 fn committed_transactions_survive_a_power_cut_and_uncommitted_ones_stay_invisible() {
-    for level in [Level::One, Level::Two] {
+    for level in [TransactionVersion::V1, TransactionVersion::V2] {
         let disk = Arc::new(MemoryDisk::default());
         sim::run_on(1, disk.clone(), move |host| async move {
             let running = start_with(&host, &small_internal_topics()).await.expect("starts");
             let mut reader = Client::connect(&host, &running);
             reader.create_topic("t", 2).await;
-            assert_eq!(find(&mut reader, "g").await, (0, 1));
+            assert_eq!(find_coordinator(&mut reader, "g").await, (0, 1));
             let mut producer = TransactionalClient::begin(&host, &running, "x", level).await;
             assert_eq!(producer.write("t", 0, &["a"]).await, 0);
             producer.end(false).await;
@@ -342,7 +344,7 @@ fn committed_transactions_survive_a_power_cut_and_uncommitted_ones_stay_invisibl
 fn add_offsets_to_txn_creates_the_offsets_topic_on_a_new_broker() {
     let ((), _) = sim::run(1, |host| async move {
         let running = start_with(&host, &small_internal_topics()).await.expect("starts");
-        let mut producer = TransactionalClient::begin(&host, &running, "id", Level::One).await;
+        let mut producer = TransactionalClient::begin(&host, &running, "id", TransactionVersion::V1).await;
         let request = message!(add_offsets_to_txn::AddOffsetsToTxnRequest {
             transactional_id = "id".into(), producer_id = producer.producer_id, producer_epoch = producer.epoch,
             group_id = "g".into()

@@ -38,10 +38,10 @@ pub(super) const NAMES: [&str; 3] = ["t", "missing", "bad name"];
 pub(super) async fn all_versions<R: Request>(
     client: &mut Client,
     tried: &mut Vec<i16>,
-    make: impl Fn(i16) -> R,
+    build_request: impl Fn(i16) -> R,
 ) {
     for version in R::API_KEY.versions() {
-        client.call(&make(version), version).await;
+        client.call(&build_request(version), version).await;
     }
     tried.push(R::API_KEY.code());
 }
@@ -61,7 +61,7 @@ fn every_version_of_every_api_responds_on_success_and_failure() {
         administration(&mut client, &mut tried).await;
         groups(&host, &mut client, id, &mut tried).await;
         transactions(&host, &running, &mut client, &mut tried).await;
-        share::all_their_versions(&mut client, id, &mut tried).await;
+        share::try_share_api_versions(&mut client, id, &mut tried).await;
         let untried: Vec<_> = SERVED.iter().filter(|api| !tried.contains(&api.code())).collect();
         assert!(untried.is_empty(), "these APIs were not tested: {untried:?}");
     });
@@ -157,9 +157,9 @@ fn delete_records(name: &str, offset: i64) -> DeleteRecordsTopic {
 }
 
 async fn topics(client: &mut Client, tried: &mut Vec<i16>) {
-    for wanted in [Some(NAMES.as_slice()), Some(&[]), None] {
+    for requested in [Some(NAMES.as_slice()), Some(&[]), None] {
         all_versions(client, tried, |version| MetadataRequest {
-            topics: wanted.map(|names| names.iter().map(|name| metadata_topic(name)).collect()).or_else(
+            topics: requested.map(|names| names.iter().map(|name| metadata_topic(name)).collect()).or_else(
                 || {
                     // In version 0 the topic list is not nullable.
                     (version == 0).then(Vec::new)
@@ -279,9 +279,9 @@ async fn cluster(client: &mut Client, tried: &mut Vec<i16>) {
     })
     .await;
     all_versions(client, tried, |_| {
-        let wanted =
+        let requested_topic =
             |topic: &'static str| DescribableLogDirTopic { topic: topic.into(), partitions: vec![0, 9] };
-        DescribeLogDirsRequest { topics: Some(vec![wanted("t"), wanted("absent")]) }
+        DescribeLogDirsRequest { topics: Some(vec![requested_topic("t"), requested_topic("absent")]) }
     })
     .await;
     for endpoint_type in [2, 9] {

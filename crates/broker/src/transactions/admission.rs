@@ -13,7 +13,7 @@ use klamm_coordinator::transaction::{Partitions, Producer};
 use klamm_log::{TransactionClaim, VerificationTicket};
 use klamm_protocol::error_code::ErrorCode;
 
-use super::add_anywhere;
+use super::add_or_verify;
 use crate::broker::Broker;
 use crate::coordinator;
 use crate::request;
@@ -32,7 +32,7 @@ pub(crate) enum ClientLevel {
 }
 
 impl ClientLevel {
-    pub(crate) fn of_produce(version: i16) -> Self {
+    pub(crate) fn for_produce(version: i16) -> Self {
         match version {
             ..11 => Self::Old,
             11 => Self::KnowsAbortable,
@@ -40,7 +40,7 @@ impl ClientLevel {
         }
     }
 
-    pub(crate) fn of_txn_offset_commit(version: i16) -> Self {
+    pub(crate) fn for_txn_offset_commit(version: i16) -> Self {
         match version {
             ..4 => Self::Old,
             4 => Self::KnowsAbortable,
@@ -49,8 +49,8 @@ impl ClientLevel {
     }
 
     /// Returns whether this client's writes must be checked against the log and the coordinator.
-    pub(crate) fn asks<H: Host>(self, broker: &Broker<H>) -> bool {
-        self == Self::AddsPartitions || coordinator::are_transactions_verified(&broker.layers.load())
+    pub(crate) fn needs_verification<H: Host>(self, broker: &Broker<H>) -> bool {
+        self == Self::AddsPartitions || coordinator::are_transactions_verified(&broker.config_layers.load())
     }
 }
 
@@ -69,27 +69,27 @@ pub(crate) async fn admit<H: Host>(
     claims: &[Claim],
     level: ClientLevel,
 ) -> Vec<Result<(), ErrorCode>> {
-    if !level.asks(broker) {
+    if !level.needs_verification(broker) {
         return claims.iter().map(|_| Ok(())).collect();
     }
-    let mut begun = Vec::with_capacity(claims.len());
-    let mut asked = Partitions::default();
+    let mut tickets = Vec::with_capacity(claims.len());
+    let mut unverified = Partitions::default();
     for claim in claims {
-        let ticket = begin(broker, producer, claim, level).await;
+        let ticket = begin_verification(broker, producer, claim, level).await;
         if let Ok(Some(_)) = ticket {
-            asked.insert(&claim.partition.topic, claim.partition.index);
+            unverified.insert(&claim.partition.topic, claim.partition.index);
         }
-        begun.push(ticket);
+        tickets.push(ticket);
     }
-    if asked.is_empty() {
-        return begun.into_iter().map(|ticket| ticket.map(drop)).collect();
+    if unverified.is_empty() {
+        return tickets.into_iter().map(|ticket| ticket.map(drop)).collect();
     }
     let verify_only = level != ClientLevel::AddsPartitions;
-    let answer = add_anywhere(broker, transactional_id, producer, asked, verify_only).await;
+    let response = add_or_verify(broker, transactional_id, producer, unverified, verify_only).await;
     let mut admitted = Vec::with_capacity(claims.len());
-    for (claim, ticket) in claims.iter().zip(begun) {
+    for (claim, ticket) in claims.iter().zip(tickets) {
         let Partition { topic, index, .. } = &*claim.partition;
-        let said = match (&ticket, &answer) {
+        let outcome = match (&ticket, &response) {
             (Ok(Some(_)), Err(error)) => Err(*error),
             (Ok(Some(_)), Ok(missing)) if missing.contains(topic, *index) => {
                 Err(ErrorCode::TransactionAbortable)
@@ -98,52 +98,53 @@ pub(crate) async fn admit<H: Host>(
             (Err(error), _) => Err(*error),
         };
         if let Ok(Some(ticket)) = ticket {
-            note(broker, producer, &claim.partition, ticket, said).await;
+            finish_verification(broker, producer, &claim.partition, ticket, outcome).await;
         }
-        admitted.push(said.map_err(|error| for_client(error, level)));
+        admitted.push(outcome.map_err(|error| to_client_error(error, level)));
     }
     admitted
 }
 
-async fn begin<H: Host>(
+async fn begin_verification<H: Host>(
     broker: &Broker<H>,
     producer: Producer,
     claim: &Claim,
     level: ClientLevel,
 ) -> Result<Option<VerificationTicket>, ErrorCode> {
-    let asked = TransactionClaim {
+    let transaction_claim = TransactionClaim {
         producer_id: producer.id,
         producer_epoch: producer.epoch,
         base_sequence: claim.base_sequence,
         bumps_epoch: level == ClientLevel::AddsPartitions,
     };
     let now = broker.host.wall();
-    let begun = claim.partition.with_log(&broker.host, move |log| log.begin_verification(&asked, now));
-    match begun.await {
+    let verification =
+        claim.partition.with_log(&broker.host, move |log| log.begin_verification(&transaction_claim, now));
+    match verification.await {
         None => Err(ErrorCode::NotLeaderOrFollower),
-        Some(begun) => begun.map_err(|error| request::append_error_code(&error)),
+        Some(verification) => verification.map_err(|error| request::append_error_code(&error)),
     }
 }
 
-async fn note<H: Host>(
+async fn finish_verification<H: Host>(
     broker: &Broker<H>,
     producer: Producer,
     partition: &Arc<Partition>,
     ticket: VerificationTicket,
-    said: Result<(), ErrorCode>,
+    outcome: Result<(), ErrorCode>,
 ) {
     let Producer { id, epoch } = producer;
-    let noted = partition.with_log(&broker.host, move |log| match said {
+    let recorded = partition.with_log(&broker.host, move |log| match outcome {
         Ok(()) => log.confirm_verification(id, epoch, ticket),
-        Err(error) if may_change(error) => {}
-        Err(_) => log.refuse_verification(id, epoch, ticket),
+        Err(error) if is_transient(error) => {}
+        Err(_) => log.reject_verification(id, epoch, ticket),
     });
     // If the log is gone, the append that follows fails and reports the error.
-    let _ = noted.await;
+    let _ = recorded.await;
 }
 
 /// Returns whether a retry of the same request may soon get a different response.
-fn may_change(error: ErrorCode) -> bool {
+fn is_transient(error: ErrorCode) -> bool {
     matches!(
         error,
         ErrorCode::CoordinatorLoadInProgress
@@ -155,7 +156,7 @@ fn may_change(error: ErrorCode) -> bool {
 }
 
 /// Maps a coordinator error to the error that a producer expects in response to a write.
-fn for_client(error: ErrorCode, level: ClientLevel) -> ErrorCode {
+fn to_client_error(error: ErrorCode, level: ClientLevel) -> ErrorCode {
     match error {
         ErrorCode::ProducerFenced => ErrorCode::InvalidProducerEpoch,
         ErrorCode::TransactionAbortable if level == ClientLevel::Old => ErrorCode::InvalidTxnState,

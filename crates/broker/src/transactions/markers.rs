@@ -10,9 +10,9 @@ use klamm_protocol::ids::{LeaderEpoch, PartitionIndex, ProducerEpoch, ProducerId
 use klamm_protocol::records::BatchBuilder;
 
 use crate::broker::Broker;
-use crate::coordinator::{OFFSETS_TOPIC, Unavailable};
+use crate::coordinator::{CoordinatorUnavailable, OFFSETS_TOPIC};
 use klamm_host::Host;
-use klamm_storage::partition::registry::Missing;
+use klamm_storage::partition::registry::PartitionUnavailable;
 use klamm_storage::partition::{AppendFailure, Ticket};
 
 /// A commit or abort marker, which ends a transaction in one partition.
@@ -46,10 +46,12 @@ pub(crate) async fn write_marker<H: Host>(
     index: PartitionIndex,
     marker: &Marker,
 ) -> Result<(), MarkerError> {
-    let known = broker.topics.load().by_name(topic).cloned().ok_or(MarkerError::UnknownPartition)?;
-    let partition = known.partition(index).map_err(|missing| match missing {
-        Missing::Unknown => MarkerError::UnknownPartition,
-        Missing::Offline | Missing::NotLeader => MarkerError::Unavailable(missing.error_code()),
+    let local_topic = broker.topics.load().by_name(topic).cloned().ok_or(MarkerError::UnknownPartition)?;
+    let partition = local_topic.partition(index).map_err(|missing| match missing {
+        PartitionUnavailable::Unknown => MarkerError::UnknownPartition,
+        PartitionUnavailable::Offline | PartitionUnavailable::NotLeader => {
+            MarkerError::Unavailable(missing.error_code())
+        }
     })?;
     if !partition.has_enough_in_sync() {
         return Err(MarkerError::Unavailable(ErrorCode::NotEnoughReplicas));
@@ -64,12 +66,12 @@ pub(crate) async fn write_marker<H: Host>(
     let batch = trusted_batch(batch.build()).expect("a newly built batch is valid");
     let transaction_version = marker.transaction_version;
     let result = if topic == OFFSETS_TOPIC {
-        let shard = broker.coordinators.groups.of_partition(index);
+        let shard = broker.coordinators.groups.shard_for_partition(index);
         // A transaction coordinator treats `NOT_LEADER_OR_FOLLOWER` as temporary and retries.
-        let not_ready = |_: Unavailable| MarkerError::Unavailable(ErrorCode::NotLeaderOrFollower);
-        let shard = shard.ok_or(Unavailable::Lost).map_err(not_ready)?;
+        let not_ready = |_: CoordinatorUnavailable| MarkerError::Unavailable(ErrorCode::NotLeaderOrFollower);
+        let shard = shard.ok_or(CoordinatorUnavailable::NotCoordinator).map_err(not_ready)?;
         shard.end_transaction(batch, transaction_version, marker.is_commit).await.map_err(not_ready)?
-    } else if known.is_internal {
+    } else if local_topic.is_internal {
         // The other internal topics hold coordinator state and never take part in transactions.
         return Err(MarkerError::Refused(ErrorCode::InvalidTopicException));
     } else {
@@ -80,11 +82,11 @@ pub(crate) async fn write_marker<H: Host>(
         AppendFailure::Closed | AppendFailure::TimedOut => {
             MarkerError::Unavailable(ErrorCode::NotLeaderOrFollower)
         }
-        AppendFailure::Refused(error) => refused(&error),
+        AppendFailure::Refused(error) => to_marker_error(&error),
     })
 }
 
-fn refused(error: &AppendError) -> MarkerError {
+fn to_marker_error(error: &AppendError) -> MarkerError {
     match error {
         AppendError::InvalidProducerEpoch(_) => MarkerError::Refused(ErrorCode::InvalidProducerEpoch),
         AppendError::TransactionCoordinatorFenced(_) => {

@@ -6,14 +6,14 @@
 
 pub(crate) mod admission;
 pub(crate) mod chunks;
-mod elsewhere;
+pub(crate) mod effects;
 pub(crate) mod markers;
-pub(crate) mod performer;
+mod remote;
 
 use std::sync::Arc;
 
-use klamm_coordinator::contract::Question;
-use klamm_coordinator::transaction::questions::{self, NextProducer};
+use klamm_coordinator::contract::CoordinatorRequest;
+use klamm_coordinator::transaction::requests::{self, NextProducer};
 use klamm_coordinator::transaction::{
     AddPartitions, EPOCH_BUMP_LEVEL, Partitions, Producer, TransactionCoordinator,
 };
@@ -21,7 +21,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::ProducerId;
 
 use crate::broker::Broker;
-use crate::coordinator::Unavailable;
+use crate::coordinator::CoordinatorUnavailable;
 use klamm_host::Host;
 
 /// Returns the coordinator's response to a producer's request, or `NOT_COORDINATOR` if another broker may
@@ -30,35 +30,36 @@ use klamm_host::Host;
 /// Many responses need no write, for example when a partition is already in the transaction. A deposed
 /// coordinator would base them on an earlier transaction, and the producer's next records would end up in
 /// that transaction.
-async fn ask_as_leader<H: Host, A>(
+async fn call_as_leader<H: Host, A>(
     broker: &Broker<H>,
     transactional_id: &str,
-    question: Question<TransactionCoordinator, A>,
+    request: CoordinatorRequest<TransactionCoordinator, A>,
 ) -> Result<A, ErrorCode> {
     let since = broker.host.mono();
-    let shard = broker.coordinators.transactions.of_key(transactional_id).ok_or(ErrorCode::NotCoordinator)?;
-    let answer = shard.answer(question).await.map_err(Unavailable::error_code)?;
+    let shard =
+        broker.coordinators.transactions.shard_for_key(transactional_id).ok_or(ErrorCode::NotCoordinator)?;
+    let response = shard.call(request).await.map_err(CoordinatorUnavailable::error_code)?;
     if !broker.confirm_leadership(shard.partition(), since).await {
         return Err(ErrorCode::NotCoordinator);
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Sends a request that returns the producer's ID and epoch. If the coordinator needs a new producer ID, this
 /// allocates one and sends the request again.
-pub(crate) async fn ask_with_fresh_id<H: Host>(
+pub(crate) async fn call_with_fresh_id<H: Host>(
     broker: &Broker<H>,
     transactional_id: &str,
-    question: impl Fn(Option<ProducerId>) -> Question<TransactionCoordinator, NextProducer>,
+    build_request: impl Fn(Option<ProducerId>) -> CoordinatorRequest<TransactionCoordinator, NextProducer>,
 ) -> Result<Producer, ErrorCode> {
-    if let Some(result) = ask_as_leader(broker, transactional_id, question(None)).await? {
+    if let Some(result) = call_as_leader(broker, transactional_id, build_request(None)).await? {
         return result;
     }
     // If no ID can be allocated, return an error that the client retries.
     let fresh = broker.producer_ids.next(&broker.controller).await;
     let fresh = fresh.map_err(|_| ErrorCode::CoordinatorNotAvailable)?;
-    let answer = ask_as_leader(broker, transactional_id, question(Some(fresh))).await?;
-    answer.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
+    let response = call_as_leader(broker, transactional_id, build_request(Some(fresh))).await?;
+    response.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
 }
 
 /// Returns those of `partitions` that are not in the transaction of `producer`. The producer may not write to
@@ -72,9 +73,9 @@ pub(crate) async fn verify<H: Host>(
     producer: Producer,
     partitions: Partitions,
 ) -> Result<Partitions, ErrorCode> {
-    let id = not_empty(transactional_id)?;
-    let question = questions::verify_partitions(id, producer, partitions);
-    ask_as_leader(broker, transactional_id, question).await?
+    let id = require_non_empty(transactional_id)?;
+    let request = requests::verify_partitions(id, producer, partitions);
+    call_as_leader(broker, transactional_id, request).await?
 }
 
 /// Adds `partitions` to the transaction of `producer`. `client_version` is the transaction version that the
@@ -89,26 +90,26 @@ pub(crate) async fn add<H: Host>(
     partitions: Partitions,
     client_version: i16,
 ) -> Result<(), ErrorCode> {
-    let id = not_empty(transactional_id)?;
+    let id = require_non_empty(transactional_id)?;
     let request = AddPartitions { transactional_id: id, producer, partitions, client_version };
-    ask_as_leader(broker, transactional_id, questions::add_partitions(request)).await?
+    call_as_leader(broker, transactional_id, requests::add_partitions(request)).await?
 }
 
 /// Like [`add`] or [`verify`], but works whether the coordinator of `transactional_id` is on this broker or
 /// on another. With `verify_only`, returns the partitions that are not in the transaction.
-async fn add_anywhere<H: Host>(
+async fn add_or_verify<H: Host>(
     broker: &Broker<H>,
     transactional_id: &str,
     producer: Producer,
     partitions: Partitions,
     verify_only: bool,
 ) -> Result<Partitions, ErrorCode> {
-    let own = broker.config.node_id;
+    let own_id = broker.config.node_id;
     let coordinator = broker.coordinators.transactions.leader_of(transactional_id);
-    match coordinator.filter(|leader| leader.0 >= 0 && *leader != own) {
+    match coordinator.filter(|leader| leader.0 >= 0 && *leader != own_id) {
         Some(node) => {
-            not_empty(transactional_id)?;
-            elsewhere::add(broker, node, transactional_id, producer, &partitions, verify_only).await
+            require_non_empty(transactional_id)?;
+            remote::add(broker, node, transactional_id, producer, &partitions, verify_only).await
         }
         None if verify_only => verify(broker, transactional_id, producer, partitions).await,
         None => {
@@ -118,6 +119,6 @@ async fn add_anywhere<H: Host>(
     }
 }
 
-fn not_empty(transactional_id: &str) -> Result<Arc<str>, ErrorCode> {
+fn require_non_empty(transactional_id: &str) -> Result<Arc<str>, ErrorCode> {
     if transactional_id.is_empty() { Err(ErrorCode::InvalidRequest) } else { Ok(transactional_id.into()) }
 }

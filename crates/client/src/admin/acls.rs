@@ -3,9 +3,9 @@
 use klamm_protocol::messages::{create_acls, delete_acls, describe_acls};
 
 use super::scatter::{Route, item};
-use super::{Admin, Call, Each, coded};
+use super::{Admin, AdminResults, Call, coded};
 use crate::error::Error;
-use crate::partition::text;
+use crate::partition::to_wire_str;
 
 coded! {
     /// The type of resource that an ACL applies to.
@@ -88,15 +88,15 @@ pub struct AclFilter {
 
 /// Creates a filter that selects exactly this ACL.
 impl From<Acl> for AclFilter {
-    fn from(it: Acl) -> Self {
+    fn from(acl: Acl) -> Self {
         Self {
-            resource_type: Some(it.resource_type),
-            name: Some(it.name),
-            pattern_type: Some(it.pattern_type),
-            principal: Some(it.principal),
-            host: Some(it.host),
-            operation: Some(it.operation),
-            permission: Some(it.permission),
+            resource_type: Some(acl.resource_type),
+            name: Some(acl.name),
+            pattern_type: Some(acl.pattern_type),
+            principal: Some(acl.principal),
+            host: Some(acl.host),
+            operation: Some(acl.operation),
+            permission: Some(acl.permission),
         }
     }
 }
@@ -106,10 +106,10 @@ macro_rules! filter {
     ($type:ident, $it:expr) => {
         $type {
             resource_type_filter: $it.resource_type.map_or(ANY, |it| it as i8),
-            resource_name_filter: $it.name.as_ref().map(text),
+            resource_name_filter: $it.name.as_ref().map(to_wire_str),
             pattern_type_filter: $it.pattern_type.map_or(ANY, |it| it as i8),
-            principal_filter: $it.principal.as_ref().map(text),
-            host_filter: $it.host.as_ref().map(text),
+            principal_filter: $it.principal.as_ref().map(to_wire_str),
+            host_filter: $it.host.as_ref().map(to_wire_str),
             operation: $it.operation.map_or(ANY, |it| it as i8),
             permission_type: $it.permission.map_or(ANY, |it| it as i8),
         }
@@ -139,45 +139,48 @@ impl Admin {
     fn describe_acls_boxed<'a>(&'a self, filter: &'a AclFilter) -> Call<'a, Vec<Acl>> {
         Box::pin(async move {
             use describe_acls::DescribeAclsRequest;
-            self.one(Route::Any, filter!(DescribeAclsRequest, filter), |answer| {
-                let mut all: Vec<_> = answer
+            self.call_one(Route::Any, filter!(DescribeAclsRequest, filter), |response| {
+                let mut all: Vec<_> = response
                     .resources
                     .iter()
                     .flat_map(|resource| resource.acls.iter().map(|it| acl!(resource, it)))
                     .collect();
                 all.sort();
-                item("ACLs", answer.error_code, answer.error_message.as_deref(), all).1
+                item("ACLs", response.error_code, response.error_message.as_deref(), all).1
             })
             .await
         })
     }
 
     /// Creates ACLs. Creating an ACL that already exists is not an error.
-    pub async fn create_acls(&self, acls: impl IntoIterator<Item = Acl>) -> Result<Each<Acl, ()>, Error> {
+    pub async fn create_acls(
+        &self,
+        acls: impl IntoIterator<Item = Acl>,
+    ) -> Result<AdminResults<Acl, ()>, Error> {
         self.create_acls_boxed(acls.into_iter().collect()).await
     }
 
-    fn create_acls_boxed(&self, acls: Vec<Acl>) -> Call<'_, Each<Acl, ()>> {
+    fn create_acls_boxed(&self, acls: Vec<Acl>) -> Call<'_, AdminResults<Acl, ()>> {
         Box::pin(async move {
             let creation = |it: &Acl| create_acls::AclCreation {
                 resource_type: it.resource_type as i8,
-                resource_name: text(&it.name),
+                resource_name: to_wire_str(&it.name),
                 resource_pattern_type: it.pattern_type as i8,
-                principal: text(&it.principal),
-                host: text(&it.host),
+                principal: to_wire_str(&it.principal),
+                host: to_wire_str(&it.host),
                 operation: it.operation as i8,
                 permission_type: it.permission as i8,
             };
             let build =
                 |all: &[_]| create_acls::CreateAclsRequest { creations: all.iter().map(creation).collect() };
-            self.each(
+            self.call_each(
                 acls,
                 |_| Route::Any,
                 build,
-                |asked, answer| {
-                    Ok(asked
+                |requested, response| {
+                    Ok(requested
                         .iter()
-                        .zip(answer.results)
+                        .zip(response.results)
                         .map(|(acl, it)| item(acl.clone(), it.error_code, it.error_message.as_deref(), ()))
                         .collect())
                 },
@@ -190,11 +193,11 @@ impl Admin {
     pub async fn delete_acls(
         &self,
         filters: impl IntoIterator<Item = AclFilter>,
-    ) -> Result<Each<AclFilter, Vec<Acl>>, Error> {
+    ) -> Result<AdminResults<AclFilter, Vec<Acl>>, Error> {
         self.delete_acls_boxed(filters.into_iter().collect()).await
     }
 
-    fn delete_acls_boxed(&self, filters: Vec<AclFilter>) -> Call<'_, Each<AclFilter, Vec<Acl>>> {
+    fn delete_acls_boxed(&self, filters: Vec<AclFilter>) -> Call<'_, AdminResults<AclFilter, Vec<Acl>>> {
         Box::pin(async move {
             use delete_acls::*;
             let build = |all: &[AclFilter]| DeleteAclsRequest {
@@ -210,12 +213,12 @@ impl Admin {
                     })
                     .collect()
             };
-            self.each(
+            self.call_each(
                 filters,
                 |_| Route::Any,
                 build,
-                |asked, answer| {
-                    Ok(asked.iter().cloned().zip(answer.filter_results.iter().map(deleted)).collect())
+                |requested, response| {
+                    Ok(requested.iter().cloned().zip(response.filter_results.iter().map(deleted)).collect())
                 },
             )
             .await

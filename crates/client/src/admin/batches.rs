@@ -9,9 +9,9 @@ use klamm_protocol::records::Scratch;
 use super::scatter::Route;
 use super::{Admin, Call};
 use crate::core::consumer::Settings;
-use crate::core::consumer::chunk::{Chunk, Mark};
+use crate::core::consumer::chunk::{Chunk, OffsetAndEpoch};
 use crate::error::Error;
-use crate::partition::{TopicPartition, text};
+use crate::partition::{TopicPartition, to_wire_str};
 use crate::records::{Records, RunList};
 
 /// The size limit of one fetch. The broker still returns a larger batch in full.
@@ -22,15 +22,23 @@ impl Admin {
     /// follows them.
     ///
     /// The call does not wait for new records to arrive. This method is not covered by semver.
-    pub async fn read_batches(&self, at: &TopicPartition, offset: i64) -> Result<(Records, i64), Error> {
-        self.read_batches_boxed(at, offset).await
+    pub async fn read_batches(
+        &self,
+        topic_partition: &TopicPartition,
+        offset: i64,
+    ) -> Result<(Records, i64), Error> {
+        self.read_batches_boxed(topic_partition, offset).await
     }
 
-    fn read_batches_boxed<'a>(&'a self, at: &'a TopicPartition, offset: i64) -> Call<'a, (Records, i64)> {
+    fn read_batches_boxed<'a>(
+        &'a self,
+        topic_partition: &'a TopicPartition,
+        offset: i64,
+    ) -> Call<'a, (Records, i64)> {
         Box::pin(async move {
-            let settings = Settings::of(&self.cluster.values)?;
+            let settings = Settings::from_values(&self.cluster.values)?;
             let partition = FetchPartition {
-                partition: at.partition,
+                partition: topic_partition.partition,
                 fetch_offset: offset,
                 partition_max_bytes: FETCH_BYTES,
                 ..Default::default()
@@ -39,25 +47,29 @@ impl Admin {
                 max_bytes: FETCH_BYTES,
                 isolation_level: settings.reads_committed.into(),
                 topics: vec![FetchTopic {
-                    topic: text(&at.topic),
+                    topic: to_wire_str(&topic_partition.topic),
                     partitions: vec![partition],
                     ..Default::default()
                 }],
                 ..Default::default()
             };
-            let fetching = self.one(Route::Leader(at.clone()), request, |mut answer| {
-                Error::check(answer.error_code, at, None)?;
+            let fetching = self.call_one(Route::Leader(topic_partition.clone()), request, |mut response| {
+                Error::check(response.error_code, topic_partition, None)?;
                 // A throttling broker responds without any partition.
                 let data =
-                    answer.responses.pop().and_then(|mut topic| topic.partitions.pop()).unwrap_or_default();
-                Error::check(data.error_code, at, None).map(|()| data)
+                    response.responses.pop().and_then(|mut topic| topic.partitions.pop()).unwrap_or_default();
+                Error::check(data.error_code, topic_partition, None).map(|()| data)
             });
             let data = fetching.await?;
             let bytes =
                 data.records.as_ref().and_then(|records| records.as_inline()).cloned().unwrap_or_default();
-            let mut chunk =
-                Chunk::new(at.clone(), (0, 0), bytes, data.aborted_transactions.unwrap_or_default());
-            let mut next = Mark { offset, epoch: -1 };
+            let mut chunk = Chunk::new(
+                topic_partition.clone(),
+                (0, 0),
+                bytes,
+                data.aborted_transactions.unwrap_or_default(),
+            );
+            let mut next = OffsetAndEpoch { offset, epoch: -1 };
             let mut records = RunList::default();
             let mut scratch = Scratch::new();
             while !chunk.is_done() {
@@ -73,30 +85,34 @@ impl Admin {
     ///
     /// A retry may send the batch more than once, so it should carry a producer ID. This method is not
     /// covered by semver.
-    pub async fn append_batch(&self, at: &TopicPartition, batch: Bytes) -> Result<(), Error> {
-        self.append_batch_boxed(at, batch).await
+    pub async fn append_batch(&self, topic_partition: &TopicPartition, batch: Bytes) -> Result<(), Error> {
+        self.append_batch_boxed(topic_partition, batch).await
     }
 
-    fn append_batch_boxed<'a>(&'a self, at: &'a TopicPartition, batch: Bytes) -> Call<'a, ()> {
+    fn append_batch_boxed<'a>(&'a self, topic_partition: &'a TopicPartition, batch: Bytes) -> Call<'a, ()> {
         Box::pin(async move {
             let records = Some(klamm_protocol::wire::Records::Inline(batch));
-            let partition_data =
-                vec![PartitionProduceData { index: at.partition, records, ..Default::default() }];
+            let partition_data = vec![PartitionProduceData {
+                index: topic_partition.partition,
+                records,
+                ..Default::default()
+            }];
             let request = ProduceRequest {
                 transactional_id: None,
                 acks: -1,
                 timeout_ms: self.timeout_ms(),
                 topic_data: vec![TopicProduceData {
-                    name: text(&at.topic),
+                    name: to_wire_str(&topic_partition.topic),
                     partition_data,
                     ..Default::default()
                 }],
                 ..Default::default()
             };
-            self.one(Route::Leader(at.clone()), request, |answer| {
-                let partition = answer.responses.first().and_then(|topic| topic.partition_responses.first());
-                let partition = partition.ok_or_else(|| Error::left_out(at))?;
-                Error::check(partition.error_code, at, partition.error_message.as_deref())
+            self.call_one(Route::Leader(topic_partition.clone()), request, |response| {
+                let partition =
+                    response.responses.first().and_then(|topic| topic.partition_responses.first());
+                let partition = partition.ok_or_else(|| Error::missing_from_response(topic_partition))?;
+                Error::check(partition.error_code, topic_partition, partition.error_message.as_deref())
             })
             .await
         })

@@ -7,9 +7,9 @@ use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::messages::{describe_quorum, unregister_broker, update_features};
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::scatter::{Route, item, metadata_of};
-use super::{Admin, Call, DryRun, Each, known};
-use crate::core::api::greeting;
+use super::scatter::{Route, item, metadata_request};
+use super::{Admin, AdminResults, Call, DryRun, non_negative};
+use crate::core::api::api_versions_request;
 use crate::error::Error;
 
 /// A cluster's ID and brokers, as returned by [`Admin::describe_cluster`].
@@ -115,7 +115,7 @@ pub struct QuorumReplica {
     pub endpoints: Vec<String>,
 }
 
-type Levels = BTreeMap<String, (i16, Upgrade)>;
+type FeatureLevels = BTreeMap<String, (i16, Upgrade)>;
 
 impl Admin {
     /// Returns the cluster's ID and its live brokers.
@@ -125,9 +125,9 @@ impl Admin {
 
     fn describe_cluster_boxed(&self) -> Call<'_, ClusterDescription> {
         Box::pin(async move {
-            self.one(Route::Any, metadata_of([""; 0]), |mut answer| {
-                answer.brokers.sort_by_key(|it| it.node_id);
-                let brokers = answer.brokers.iter().map(|it| Broker {
+            self.call_one(Route::Any, metadata_request([""; 0]), |mut response| {
+                response.brokers.sort_by_key(|it| it.node_id);
+                let brokers = response.brokers.iter().map(|it| Broker {
                     id: it.node_id,
                     host: it.host.to_string(),
                     port: it.port,
@@ -135,10 +135,10 @@ impl Admin {
                 });
                 item(
                     "the cluster",
-                    answer.error_code,
+                    response.error_code,
                     None,
                     ClusterDescription {
-                        cluster_id: answer.cluster_id.unwrap_or_default().to_string(),
+                        cluster_id: response.cluster_id.unwrap_or_default().to_string(),
                         brokers: brokers.collect(),
                     },
                 )
@@ -152,20 +152,20 @@ impl Admin {
     ///
     /// A broker's list is sorted by API key. It contains the APIs that the broker serves, and also the broker
     /// APIs that it does not serve.
-    pub async fn api_versions(&self) -> Result<Each<i32, Vec<ApiVersion>>, Error> {
+    pub async fn api_versions(&self) -> Result<AdminResults<i32, Vec<ApiVersion>>, Error> {
         self.api_versions_boxed().await
     }
 
-    fn api_versions_boxed(&self) -> Call<'_, Each<i32, Vec<ApiVersion>>> {
+    fn api_versions_boxed(&self) -> Call<'_, AdminResults<i32, Vec<ApiVersion>>> {
         Box::pin(async move {
-            self.everywhere(greeting(), |id, answer| {
+            self.call_all_brokers(api_versions_request(), |id, response| {
                 let mut served: BTreeMap<_, _> = ApiKey::ALL
                     .iter()
                     .filter(|api| api.is_for_brokers())
                     .map(|api| (api.code(), None))
                     .collect_ordered();
                 served.extend(
-                    answer.api_keys.iter().map(|it| (it.api_key, Some(it.min_version..=it.max_version))),
+                    response.api_keys.iter().map(|it| (it.api_key, Some(it.min_version..=it.max_version))),
                 );
                 let all = served.into_iter().map(|(key, served)| {
                     let api = ApiKey::from_code(key);
@@ -176,7 +176,7 @@ impl Admin {
                         known: api.map(ApiKey::versions),
                     }
                 });
-                item(id, answer.error_code, None, all.collect()).1
+                item(id, response.error_code, None, all.collect()).1
             })
             .await
         })
@@ -189,15 +189,15 @@ impl Admin {
 
     fn describe_features_boxed(&self) -> Call<'_, Features> {
         Box::pin(async move {
-            self.one(Route::Any, greeting(), |answer| {
+            self.call_one(Route::Any, api_versions_request(), |response| {
                 let level = |name| {
-                    answer
+                    response
                         .finalized_features
                         .iter()
                         .find(|it| &it.name == name)
                         .map_or(0, |it| it.max_version_level)
                 };
-                let features = answer.supported_features.iter().map(|it| {
+                let features = response.supported_features.iter().map(|it| {
                     (
                         it.name.to_string(),
                         Feature { supported: it.min_version..=it.max_version, level: level(&it.name) },
@@ -205,11 +205,11 @@ impl Admin {
                 });
                 item(
                     "features",
-                    answer.error_code,
+                    response.error_code,
                     None,
                     Features {
                         features: features.collect_ordered(),
-                        epoch: known(answer.finalized_features_epoch),
+                        epoch: non_negative(response.finalized_features_epoch),
                     },
                 )
                 .1
@@ -222,28 +222,28 @@ impl Admin {
     ///
     /// `levels` maps a feature's name to its new level and the direction in which the level may change. Kafka
     /// 4.0 and later apply either all of the updates or none.
-    pub async fn update_features(&self, levels: Levels) -> Result<(), Error> {
-        self.level(levels, false).await
+    pub async fn update_features(&self, levels: FeatureLevels) -> Result<(), Error> {
+        self.update_features_boxed(levels, false).await
     }
 
-    fn level(&self, levels: Levels, validate_only: bool) -> Call<'_, ()> {
+    fn update_features_boxed(&self, levels: FeatureLevels, validate_only: bool) -> Call<'_, ()> {
         Box::pin(async move {
             use update_features::*;
             let feature_updates = levels
                 .into_iter()
-                .map(|(name, (new_level, way))| FeatureUpdateKey {
+                .map(|(name, (new_level, upgrade))| FeatureUpdateKey {
                     feature: name.into(),
                     max_version_level: new_level,
-                    upgrade_type: way as i8,
+                    upgrade_type: upgrade as i8,
                     ..Default::default()
                 })
                 .collect();
-            self.one(
+            self.call_one(
                 Route::Any,
                 UpdateFeaturesRequest { timeout_ms: self.timeout_ms(), feature_updates, validate_only },
-                |answer| {
-                    Error::check(answer.error_code, "features", answer.error_message.as_deref())?;
-                    answer.results.iter().try_for_each(|it| {
+                |response| {
+                    Error::check(response.error_code, "features", response.error_message.as_deref())?;
+                    response.results.iter().try_for_each(|it| {
                         Error::check(it.error_code, &it.feature, it.error_message.as_deref())
                     })
                 },
@@ -264,16 +264,16 @@ impl Admin {
                 topic_name: "__cluster_metadata".into(),
                 partitions: vec![Default::default()],
             }];
-            self.one(Route::Any, DescribeQuorumRequest { topics }, |answer| {
-                Error::check(answer.error_code, "the quorum", answer.error_message.as_deref())?;
-                let own = answer
+            self.call_one(Route::Any, DescribeQuorumRequest { topics }, |response| {
+                Error::check(response.error_code, "the quorum", response.error_message.as_deref())?;
+                let metadata_partition = response
                     .topics
                     .iter()
                     .flat_map(|it| &it.partitions)
                     .next()
-                    .ok_or_else(|| Error::left_out("the quorum"))?;
+                    .ok_or_else(|| Error::missing_from_response("the quorum"))?;
                 let listeners = |id| {
-                    answer
+                    response
                         .nodes
                         .iter()
                         .filter(move |node| node.node_id == id)
@@ -283,22 +283,28 @@ impl Admin {
                     id: it.replica_id,
                     directory_id: it.replica_directory_id.to_string(),
                     log_end_offset: it.log_end_offset,
-                    last_fetch_ms: known(it.last_fetch_timestamp),
-                    last_caught_up_ms: known(it.last_caught_up_timestamp),
+                    last_fetch_ms: non_negative(it.last_fetch_timestamp),
+                    last_caught_up_ms: non_negative(it.last_caught_up_timestamp),
                     endpoints: listeners(it.replica_id)
                         .map(|it| format!("{}://{}:{}", it.name, it.host, it.port))
                         .collect(),
                 };
-                let voters = own.current_voters.iter().map(replica).collect();
-                let observers = own.observers.iter().map(replica).collect();
+                let voters = metadata_partition.current_voters.iter().map(replica).collect();
+                let observers = metadata_partition.observers.iter().map(replica).collect();
                 let quorum = Quorum {
-                    leader_id: own.leader_id,
-                    leader_epoch: own.leader_epoch,
-                    high_watermark: own.high_watermark,
+                    leader_id: metadata_partition.leader_id,
+                    leader_epoch: metadata_partition.leader_epoch,
+                    high_watermark: metadata_partition.high_watermark,
                     voters,
                     observers,
                 };
-                item("the quorum", own.error_code, own.error_message.as_deref(), quorum).1
+                item(
+                    "the quorum",
+                    metadata_partition.error_code,
+                    metadata_partition.error_message.as_deref(),
+                    quorum,
+                )
+                .1
             })
             .await
         })
@@ -311,11 +317,11 @@ impl Admin {
 
     fn unregister_broker_boxed(&self, broker_id: i32) -> Call<'_, ()> {
         Box::pin(async move {
-            self.one(Route::Any, unregister_broker::UnregisterBrokerRequest { broker_id }, |answer| {
+            self.call_one(Route::Any, unregister_broker::UnregisterBrokerRequest { broker_id }, |response| {
                 Error::check(
-                    answer.error_code,
+                    response.error_code,
                     format_args!("broker {broker_id}"),
-                    answer.error_message.as_deref(),
+                    response.error_message.as_deref(),
                 )
             })
             .await
@@ -325,7 +331,7 @@ impl Admin {
 
 impl DryRun<'_> {
     /// Validates a call to [`Admin::update_features`] without applying it.
-    pub async fn update_features(self, levels: Levels) -> Result<(), Error> {
-        self.0.level(levels, true).await
+    pub async fn update_features(self, levels: FeatureLevels) -> Result<(), Error> {
+        self.0.update_features_boxed(levels, true).await
     }
 }

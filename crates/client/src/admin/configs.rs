@@ -6,9 +6,9 @@ use klamm_protocol::messages::{describe_configs, incremental_alter_configs, list
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::scatter::{Route, item};
-use super::{Admin, Call, DryRun, Each, coded};
+use super::{Admin, AdminResults, Call, DryRun, coded};
 use crate::error::Error;
-use crate::partition::text;
+use crate::partition::to_wire_str;
 
 coded! {
     /// A type of resource that has configuration.
@@ -124,14 +124,14 @@ impl std::fmt::Debug for ConfigChange {
     }
 }
 
-type Changes = BTreeMap<ConfigResource, BTreeMap<String, ConfigChange>>;
+type ConfigChanges = BTreeMap<ConfigResource, BTreeMap<String, ConfigChange>>;
 
 impl Admin {
     /// Returns the complete configuration of each resource, by key.
     pub async fn describe_configs(
         &self,
         resources: impl IntoIterator<Item = ConfigResource>,
-    ) -> Result<Each<ConfigResource, BTreeMap<String, ConfigEntry>>, Error> {
+    ) -> Result<AdminResults<ConfigResource, BTreeMap<String, ConfigEntry>>, Error> {
         self.describe_config_keys(resources.into_iter().collect(), &[]).await
     }
 
@@ -142,7 +142,7 @@ impl Admin {
         &self,
         resources: Vec<ConfigResource>,
         keys: &[&str],
-    ) -> Result<Each<ConfigResource, BTreeMap<String, ConfigEntry>>, Error> {
+    ) -> Result<AdminResults<ConfigResource, BTreeMap<String, ConfigEntry>>, Error> {
         self.describe_config_keys_boxed(resources, keys).await
     }
 
@@ -150,13 +150,13 @@ impl Admin {
         &'a self,
         resources: Vec<ConfigResource>,
         keys: &'a [&'a str],
-    ) -> Call<'a, Each<ConfigResource, BTreeMap<String, ConfigEntry>>> {
+    ) -> Call<'a, AdminResults<ConfigResource, BTreeMap<String, ConfigEntry>>> {
         Box::pin(async move {
             use describe_configs::*;
             let resource = |it: &ConfigResource| DescribeConfigsResource {
                 resource_type: it.kind as i8,
-                resource_name: text(&it.name),
-                configuration_keys: (!keys.is_empty()).then(|| keys.iter().map(text).collect()),
+                resource_name: to_wire_str(&it.name),
+                configuration_keys: (!keys.is_empty()).then(|| keys.iter().map(to_wire_str).collect()),
             };
             let entry = |it: &DescribeConfigsResourceResult| ConfigEntry {
                 value: it.value.as_ref().map(String::from),
@@ -180,8 +180,8 @@ impl Admin {
                 include_synonyms: keys.is_empty(),
                 ..Default::default()
             };
-            self.each(resources, ConfigResource::route, build, |_, answer| {
-                let all = answer.results.iter().map(|it| {
+            self.call_each(resources, ConfigResource::route, build, |_, response| {
+                let all = response.results.iter().map(|it| {
                     let entries =
                         it.configs.iter().map(|it| (it.name.to_string(), entry(it))).collect_ordered();
                     item(
@@ -200,11 +200,18 @@ impl Admin {
     /// Changes the given keys of each resource, and leaves all other keys unchanged.
     ///
     /// The changes to one resource are atomic: either all of them are applied or none.
-    pub async fn alter_configs(&self, changes: Changes) -> Result<Each<ConfigResource, ()>, Error> {
-        self.configure(changes, false).await
+    pub async fn alter_configs(
+        &self,
+        changes: ConfigChanges,
+    ) -> Result<AdminResults<ConfigResource, ()>, Error> {
+        self.alter_configs_boxed(changes, false).await
     }
 
-    fn configure(&self, changes: Changes, validate_only: bool) -> Call<'_, Each<ConfigResource, ()>> {
+    fn alter_configs_boxed(
+        &self,
+        changes: ConfigChanges,
+        validate_only: bool,
+    ) -> Call<'_, AdminResults<ConfigResource, ()>> {
         Box::pin(async move {
             use incremental_alter_configs::*;
             let config = |(name, change): (&String, &ConfigChange)| {
@@ -214,19 +221,19 @@ impl Admin {
                     ConfigChange::Append(value) => (2, Some(value)),
                     ConfigChange::Subtract(value) => (3, Some(value)),
                 };
-                AlterableConfig { name: text(name), config_operation, value: value.map(text) }
+                AlterableConfig { name: to_wire_str(name), config_operation, value: value.map(to_wire_str) }
             };
             let resource = |it: &ConfigResource| AlterConfigsResource {
                 resource_type: it.kind as i8,
-                resource_name: text(&it.name),
+                resource_name: to_wire_str(&it.name),
                 configs: changes[it].iter().map(config).collect(),
             };
             let build = |all: &[_]| IncrementalAlterConfigsRequest {
                 resources: all.iter().map(resource).collect(),
                 validate_only,
             };
-            self.each(changes.keys().cloned().collect(), ConfigResource::route, build, |_, answer| {
-                Ok(answer
+            self.call_each(changes.keys().cloned().collect(), ConfigResource::route, build, |_, response| {
+                Ok(response
                     .responses
                     .iter()
                     .map(|it| {
@@ -262,12 +269,12 @@ impl Admin {
                     let request = list_config_resources::ListConfigResourcesRequest {
                         resource_types: vec![kind as i8],
                     };
-                    self.one(Route::Any, request, |answer| {
+                    self.call_one(Route::Any, request, |response| {
                         item(
                             kind,
-                            answer.error_code,
+                            response.error_code,
                             None,
-                            answer.config_resources.iter().map(|it| it.resource_name.to_string()).collect(),
+                            response.config_resources.iter().map(|it| it.resource_name.to_string()).collect(),
                         )
                         .1
                     })
@@ -281,7 +288,10 @@ impl Admin {
 
 impl DryRun<'_> {
     /// Validates a call to [`Admin::alter_configs`] without applying it.
-    pub async fn alter_configs(self, changes: Changes) -> Result<Each<ConfigResource, ()>, Error> {
-        self.0.configure(changes, true).await
+    pub async fn alter_configs(
+        self,
+        changes: ConfigChanges,
+    ) -> Result<AdminResults<ConfigResource, ()>, Error> {
+        self.0.alter_configs_boxed(changes, true).await
     }
 }

@@ -8,9 +8,9 @@ use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, 
 use klamm_protocol::records::{BatchHeader, Scratch};
 
 use super::scatter::{Route, partitions};
-use super::{Admin, Call, Each};
+use super::{Admin, AdminResults, Call};
 use crate::core::consumer::Settings;
-use crate::core::consumer::chunk::{Chunk, Mark};
+use crate::core::consumer::chunk::{Chunk, OffsetAndEpoch};
 use crate::error::Error;
 use crate::partition::{TopicPartition, by_topic};
 use crate::records::{Records, RunList};
@@ -25,7 +25,7 @@ pub struct Fetched {
     chunk: Option<Chunk>,
     settings: Arc<Settings>,
     wanted: Range<i64>,
-    next: Mark,
+    next: OffsetAndEpoch,
     /// The high watermark, or the last stable offset when reading committed records only.
     readable_end: i64,
     /// Whether this is the first partition of its request. If that partition has any data, the broker returns
@@ -45,7 +45,7 @@ impl Admin {
         &self,
         wanted: BTreeMap<TopicPartition, (Range<i64>, i32)>,
         reads_committed: bool,
-    ) -> Result<Each<TopicPartition, Fetched>, Error> {
+    ) -> Result<AdminResults<TopicPartition, Fetched>, Error> {
         self.fetch_boxed(wanted, reads_committed).await
     }
 
@@ -53,17 +53,17 @@ impl Admin {
         &self,
         wanted: BTreeMap<TopicPartition, (Range<i64>, i32)>,
         reads_committed: bool,
-    ) -> Call<'_, Each<TopicPartition, Fetched>> {
+    ) -> Call<'_, AdminResults<TopicPartition, Fetched>> {
         Box::pin(async move {
-            let settings = Arc::new(Settings::of(&self.cluster.values)?);
+            let settings = Arc::new(Settings::from_values(&self.cluster.values)?);
             let build = |all: &[TopicPartition]| {
-                let partitions = all.iter().map(|at| {
+                let partitions = all.iter().map(|topic_partition| {
                     (
-                        at,
+                        topic_partition,
                         FetchPartition {
-                            partition: at.partition,
-                            fetch_offset: wanted[at].0.start,
-                            partition_max_bytes: wanted[at].1,
+                            partition: topic_partition.partition,
+                            fetch_offset: wanted[topic_partition].0.start,
+                            partition_max_bytes: wanted[topic_partition].1,
                             ..Default::default()
                         },
                     )
@@ -79,42 +79,50 @@ impl Admin {
                     ..Default::default()
                 }
             };
-            let fetched = |at: &TopicPartition, is_first, data: &PartitionData| {
+            let fetched = |topic_partition: &TopicPartition, is_first, data: &PartitionData| {
                 let bytes = data
                     .records
                     .as_ref()
                     .and_then(|records| records.as_inline())
                     .cloned()
                     .unwrap_or_default();
-                let is_whole =
+                let has_complete_batch =
                     BatchHeader::parse(&bytes).is_ok_and(|first| first.batch_bytes as usize <= bytes.len());
                 Fetched {
-                    chunk: (is_whole || is_first).then(|| {
+                    chunk: (has_complete_batch || is_first).then(|| {
                         Chunk::new(
-                            at.clone(),
+                            topic_partition.clone(),
                             (0, 0),
                             bytes,
                             data.aborted_transactions.clone().unwrap_or_default(),
                         )
                     }),
                     settings: settings.clone(),
-                    wanted: wanted[at].0.clone(),
-                    next: Mark { offset: wanted[at].0.start, epoch: -1 },
+                    wanted: wanted[topic_partition].0.clone(),
+                    next: OffsetAndEpoch { offset: wanted[topic_partition].0.start, epoch: -1 },
                     readable_end: if reads_committed { data.last_stable_offset } else { data.high_watermark },
                     is_first,
                 }
             };
-            self.each(
+            self.call_each(
                 wanted.keys().cloned().collect(),
-                |at| Route::Leader(at.clone()),
+                |topic_partition| Route::Leader(topic_partition.clone()),
                 build,
-                |asked, answer| {
-                    Error::check(answer.error_code, "a fetch", None)?;
+                |requested, response| {
+                    Error::check(response.error_code, "a fetch", None)?;
                     let all: Result<Vec<_>, Error> =
-                        partitions!(answer.responses, topic, partitions, |it| it.partition_index, None, it);
-                    let own = all?.into_iter().filter(|(at, _)| wanted.contains_key(at));
-                    Ok(own
-                        .map(|(at, data)| (at.clone(), data.map(|data| fetched(&at, at == asked[0], data))))
+                        partitions!(response.responses, topic, partitions, |it| it.partition_index, None, it);
+                    let requested_partitions =
+                        all?.into_iter().filter(|(topic_partition, _)| wanted.contains_key(topic_partition));
+                    Ok(requested_partitions
+                        .map(|(topic_partition, data)| {
+                            (
+                                topic_partition.clone(),
+                                data.map(|data| {
+                                    fetched(&topic_partition, topic_partition == requested[0], data)
+                                }),
+                            )
+                        })
                         .collect())
                 },
             )

@@ -10,14 +10,14 @@ use klamm_protocol::messages::{
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
-use super::items::Told;
+use super::items::ItemResults;
 use super::scatter::{Route, item, partitions};
-use super::{Admin, Broker, Call, Each, owned};
-use crate::core::api::Ask;
+use super::{Admin, AdminResults, Broker, Call, owned_names};
+use crate::core::api::ClientRequest;
 use crate::core::consumer::{commits, embedded};
 use crate::driver::cluster::KeyType;
 use crate::error::Error;
-use crate::partition::{Offsets, Partitions, TopicPartition, by_topic, of_topic, text};
+use crate::partition::{Offsets, Partitions, TopicPartition, by_topic, to_wire_str, topic_partitions};
 
 /// A summary of one group, as returned by [`Admin::list_groups`].
 #[derive(Clone, Debug)]
@@ -75,19 +75,19 @@ pub struct GroupMember {
 
 /// The per-partition fetch size of [`Admin::record_times`]. The broker truncates or omits a larger batch,
 /// unless it is the first batch in the response.
-const USUAL_BATCH_BYTES: i32 = 20 << 10;
+const TYPICAL_BATCH_BYTES: i32 = 20 << 10;
 
 impl Admin {
     /// Lists all groups that the caller is authorized to see, keyed by the ID of the broker that coordinates
     /// them.
-    pub async fn list_groups(&self) -> Result<Each<i32, Vec<GroupListing>>, Error> {
+    pub async fn list_groups(&self) -> Result<AdminResults<i32, Vec<GroupListing>>, Error> {
         self.list_groups_boxed().await
     }
 
-    fn list_groups_boxed(&self) -> Call<'_, Each<i32, Vec<GroupListing>>> {
+    fn list_groups_boxed(&self) -> Call<'_, AdminResults<i32, Vec<GroupListing>>> {
         Box::pin(async move {
-            self.everywhere(list_groups::ListGroupsRequest::default(), |id, answer| {
-                Error::check(answer.error_code, format_args!("broker {id}"), None)?;
+            self.call_all_brokers(list_groups::ListGroupsRequest::default(), |id, response| {
+                Error::check(response.error_code, format_args!("broker {id}"), None)?;
                 let listing = |it: &list_groups::ListedGroup| GroupListing {
                     group_id: it.group_id.to_string(),
                     group_type: if it.group_type.is_empty() {
@@ -98,7 +98,7 @@ impl Admin {
                     protocol_type: it.protocol_type.to_string(),
                     state: it.group_state.to_string(),
                 };
-                Ok(answer.groups.iter().map(listing).collect())
+                Ok(response.groups.iter().map(listing).collect())
             })
             .await
         })
@@ -106,18 +106,18 @@ impl Admin {
 
     /// Returns the broker that coordinates a group. The group does not have to exist.
     pub async fn group_coordinator(&self, group_id: &str) -> Result<Broker, Error> {
-        self.coordinator(KeyType::Group, group_id).await
+        self.find_coordinator_boxed(KeyType::Group, group_id).await
     }
 
-    pub(super) fn coordinator<'a>(&'a self, key_type: KeyType, key: &'a str) -> Call<'a, Broker> {
+    pub(super) fn find_coordinator_boxed<'a>(&'a self, key_type: KeyType, key: &'a str) -> Call<'a, Broker> {
         Box::pin(async move {
             let request = find_coordinator::FindCoordinatorRequest {
                 key_type: key_type as i8,
-                coordinator_keys: vec![text(key)],
+                coordinator_keys: vec![to_wire_str(key)],
                 ..Default::default()
             };
-            self.one(Route::Any, request, |answer| {
-                let it = answer.coordinators.first().ok_or_else(|| Error::left_out(key))?;
+            self.call_one(Route::Any, request, |response| {
+                let it = response.coordinators.first().ok_or_else(|| Error::missing_from_response(key))?;
                 item(
                     key,
                     it.error_code,
@@ -134,46 +134,46 @@ impl Admin {
     pub async fn describe_groups(
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
-    ) -> Result<Each<String, GroupDescription>, Error> {
-        self.describe_groups_boxed(owned(ids)).await
+    ) -> Result<AdminResults<String, GroupDescription>, Error> {
+        self.describe_groups_boxed(owned_names(ids)).await
     }
 
-    fn describe_groups_boxed(&self, ids: Vec<String>) -> Call<'_, Each<String, GroupDescription>> {
+    fn describe_groups_boxed(&self, ids: Vec<String>) -> Call<'_, AdminResults<String, GroupDescription>> {
         Box::pin(async move {
             let build = |ids: &[String]| describe_groups::DescribeGroupsRequest {
-                groups: ids.iter().map(text).collect(),
+                groups: ids.iter().map(to_wire_str).collect(),
                 ..Default::default()
             };
             let mut all = self
-                .each(
+                .call_each(
                     ids,
                     |id| Route::group(id),
                     build,
-                    |_, answer| Ok(answer.groups.into_iter().map(classic).collect()),
+                    |_, response| Ok(response.groups.into_iter().map(classic_group_description).collect()),
                 )
                 .await?;
             let build = |group_ids| consumer_group_describe::ConsumerGroupDescribeRequest {
                 group_ids,
                 ..Default::default()
             };
-            self.describe_absent(&mut all, build, |answer| {
-                Ok(answer.groups.into_iter().map(consumer).collect())
+            self.describe_missing_groups(&mut all, build, |response| {
+                Ok(response.groups.into_iter().map(consumer_group_description).collect())
             })
             .await?;
             let build = |group_ids| share_group_describe::ShareGroupDescribeRequest {
                 group_ids,
                 ..Default::default()
             };
-            self.describe_absent(&mut all, build, |answer| {
-                Ok(answer.groups.into_iter().map(share).collect())
+            self.describe_missing_groups(&mut all, build, |response| {
+                Ok(response.groups.into_iter().map(share_group_description).collect())
             })
             .await?;
             let build = |group_ids| streams_group_describe::StreamsGroupDescribeRequest {
                 group_ids,
                 ..Default::default()
             };
-            self.describe_absent(&mut all, build, |answer| {
-                Ok(answer.groups.into_iter().map(streams).collect())
+            self.describe_missing_groups(&mut all, build, |response| {
+                Ok(response.groups.into_iter().map(streams_group_description).collect())
             })
             .await?;
             Ok(all)
@@ -183,23 +183,23 @@ impl Admin {
     /// Describes the groups that have not been found yet, using the API for another group type.
     ///
     /// Each group type has its own describe API, which reports groups of other types as not found.
-    async fn describe_absent<R: Ask>(
+    async fn describe_missing_groups<R: ClientRequest>(
         &self,
-        all: &mut Each<String, GroupDescription>,
+        all: &mut AdminResults<String, GroupDescription>,
         build: impl Fn(Vec<WireStr>) -> R + Sync,
-        read: impl Fn(R::Response) -> Told<String, GroupDescription> + Sync,
+        read: impl Fn(R::Response) -> ItemResults<String, GroupDescription> + Sync,
     ) -> Result<(), Error> {
-        let is_absent = |result: &Result<_, Error>| {
+        let is_missing = |result: &Result<_, Error>| {
             result.as_ref().is_err_and(|error| {
                 matches!(error.wire_code(), Code::GroupIdNotFound | Code::UnsupportedVersion)
                     || matches!(error, Error::Unsupported { .. })
             })
         };
-        let ids = all.iter().filter(|(_, result)| is_absent(result)).map(|(id, _)| id.clone()).collect();
-        let build = |ids: &[String]| build(ids.iter().map(text).collect());
-        match self.each(ids, |id| Route::group(id), build, |_, answer| read(answer)).await {
+        let ids = all.iter().filter(|(_, result)| is_missing(result)).map(|(id, _)| id.clone()).collect();
+        let build = |ids: &[String]| build(ids.iter().map(to_wire_str).collect());
+        match self.call_each(ids, |id| Route::group(id), build, |_, response| read(response)).await {
             Err(Error::Unsupported { .. }) => {}
-            newer => all.0.extend(newer?.into_iter().filter(|(_, result)| !is_absent(result))),
+            newer => all.0.extend(newer?.into_iter().filter(|(_, result)| !is_missing(result))),
         }
         Ok(())
     }
@@ -208,21 +208,21 @@ impl Admin {
     pub async fn delete_groups(
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
-    ) -> Result<Each<String, ()>, Error> {
-        self.delete_groups_boxed(owned(ids)).await
+    ) -> Result<AdminResults<String, ()>, Error> {
+        self.delete_groups_boxed(owned_names(ids)).await
     }
 
-    fn delete_groups_boxed(&self, ids: Vec<String>) -> Call<'_, Each<String, ()>> {
+    fn delete_groups_boxed(&self, ids: Vec<String>) -> Call<'_, AdminResults<String, ()>> {
         Box::pin(async move {
             let build = |ids: &[String]| delete_groups::DeleteGroupsRequest {
-                groups_names: ids.iter().map(text).collect(),
+                groups_names: ids.iter().map(to_wire_str).collect(),
             };
-            self.each(
+            self.call_each(
                 ids,
                 |id| Route::group(id),
                 build,
-                |_, answer| {
-                    Ok(answer
+                |_, response| {
+                    Ok(response
                         .results
                         .iter()
                         .map(|it| {
@@ -239,25 +239,28 @@ impl Admin {
     pub async fn group_offsets(
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
-    ) -> Result<Each<String, Offsets>, Error> {
-        self.group_offsets_boxed(owned(ids)).await
+    ) -> Result<AdminResults<String, Offsets>, Error> {
+        self.group_offsets_boxed(owned_names(ids)).await
     }
 
-    fn group_offsets_boxed(&self, ids: Vec<String>) -> Call<'_, Each<String, Offsets>> {
+    fn group_offsets_boxed(&self, ids: Vec<String>) -> Call<'_, AdminResults<String, Offsets>> {
         Box::pin(async move {
             let build = |ids: &[String]| offset_fetch::OffsetFetchRequest {
-                groups: ids.iter().map(|id| commits::lookup(text(id), None)).collect(),
+                groups: ids.iter().map(|id| commits::offset_fetch_group(to_wire_str(id), None)).collect(),
                 ..Default::default()
             };
-            self.each(
+            self.call_each(
                 ids,
                 |id| Route::group(id),
                 build,
-                |ids, answer| {
-                    let groups = answer.groups.iter().map(|group| {
+                |ids, response| {
+                    let groups = response.groups.iter().map(|group| {
                         let id = if ids.len() == 1 { ids[0].clone() } else { group.group_id.to_string() };
-                        let offsets = commits::found(&id, group).map(|found| {
-                            found.into_iter().filter_map(|(at, it)| Some((at, it.ok()??))).collect_ordered()
+                        let offsets = commits::decode_fetched_offsets(&id, group).map(|found| {
+                            found
+                                .into_iter()
+                                .filter_map(|(topic_partition, it)| Some((topic_partition, it.ok()??)))
+                                .collect_ordered()
                         });
                         (id, offsets)
                     });
@@ -273,7 +276,7 @@ impl Admin {
         &self,
         group_id: &str,
         offsets: Offsets,
-    ) -> Result<Each<TopicPartition, ()>, Error> {
+    ) -> Result<AdminResults<TopicPartition, ()>, Error> {
         self.alter_group_offsets_boxed(group_id, offsets).await
     }
 
@@ -281,26 +284,29 @@ impl Admin {
         &'a self,
         group_id: &'a str,
         offsets: Offsets,
-    ) -> Call<'a, Each<TopicPartition, ()>> {
+    ) -> Call<'a, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
             let build = |all: &[TopicPartition]| {
-                commits::commit_request(text(group_id), all.iter().map(|at| (at, &offsets[at])))
+                commits::commit_request(
+                    to_wire_str(group_id),
+                    all.iter().map(|topic_partition| (topic_partition, &offsets[topic_partition])),
+                )
             };
-            self.each(
+            self.call_each(
                 offsets.keys().cloned().collect(),
                 |_| Route::group(group_id),
                 build,
-                |_, answer| {
-                    let why = |code| {
+                |_, response| {
+                    let advice = |code| {
                         (code == Code::UnknownMemberId.code())
                             .then_some("the group has members; stop them first")
                     };
                     partitions!(
-                        answer.topics,
+                        response.topics,
                         name,
                         partitions,
                         |it| it.partition_index,
-                        why(it.error_code),
+                        advice(it.error_code),
                         ()
                     )
                 },
@@ -316,7 +322,7 @@ impl Admin {
         &self,
         group_id: &str,
         partitions: Partitions,
-    ) -> Result<Each<TopicPartition, ()>, Error> {
+    ) -> Result<AdminResults<TopicPartition, ()>, Error> {
         self.delete_group_offsets_boxed(group_id, partitions).await
     }
 
@@ -324,27 +330,31 @@ impl Admin {
         &'a self,
         group_id: &'a str,
         partitions: Partitions,
-    ) -> Call<'a, Each<TopicPartition, ()>> {
+    ) -> Call<'a, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
             use offset_delete::*;
             let build = |all: &[TopicPartition]| {
-                let partitions =
-                    all.iter().map(|at| (at, OffsetDeleteRequestPartition { partition_index: at.partition }));
+                let partitions = all.iter().map(|topic_partition| {
+                    (
+                        topic_partition,
+                        OffsetDeleteRequestPartition { partition_index: topic_partition.partition },
+                    )
+                });
                 OffsetDeleteRequest {
-                    group_id: text(group_id),
+                    group_id: to_wire_str(group_id),
                     topics: by_topic(partitions, |name, partitions| OffsetDeleteRequestTopic {
                         name,
                         partitions,
                     }),
                 }
             };
-            self.each(
+            self.call_each(
                 partitions.into_iter().collect(),
                 |_| Route::group(group_id),
                 build,
-                |_, answer| {
-                    Error::check(answer.error_code, group_id, None)?;
-                    partitions!(answer.topics, name, partitions, |it| it.partition_index, None, ())
+                |_, response| {
+                    Error::check(response.error_code, group_id, None)?;
+                    partitions!(response.topics, name, partitions, |it| it.partition_index, None, ())
                 },
             )
             .await
@@ -359,47 +369,53 @@ impl Admin {
     /// Each lookup is a small fetch, so the caller needs the `Read` permission on the topic.
     pub async fn record_times(
         &self,
-        places: Vec<(TopicPartition, i64)>,
-    ) -> Result<Each<(TopicPartition, i64), Option<i64>>, Error> {
-        self.record_times_boxed(places).await
+        positions: Vec<(TopicPartition, i64)>,
+    ) -> Result<AdminResults<(TopicPartition, i64), Option<i64>>, Error> {
+        self.record_times_boxed(positions).await
     }
 
     fn record_times_boxed(
         &self,
-        places: Vec<(TopicPartition, i64)>,
-    ) -> Call<'_, Each<(TopicPartition, i64), Option<i64>>> {
+        positions: Vec<(TopicPartition, i64)>,
+    ) -> Call<'_, AdminResults<(TopicPartition, i64), Option<i64>>> {
         Box::pin(async move {
-            let mut open: BTreeMap<_, _> =
-                places.into_iter().map(|place| (place.clone(), place.1)).collect_ordered();
+            let mut pending: BTreeMap<_, _> =
+                positions.into_iter().map(|position| (position.clone(), position.1)).collect_ordered();
             let mut times = BTreeMap::new();
-            while !open.is_empty() {
+            while !pending.is_empty() {
                 // A request can name each partition only once.
-                let round: BTreeMap<_, _> =
-                    open.iter().map(|(place, from)| (place.0.clone(), (place.1, *from))).collect_ordered();
+                let round: BTreeMap<_, _> = pending
+                    .iter()
+                    .map(|(position, from)| (position.0.clone(), (position.1, *from)))
+                    .collect_ordered();
                 let wanted = round
                     .iter()
-                    .map(|(at, it)| (at.clone(), (it.1..i64::MAX, USUAL_BATCH_BYTES)))
+                    .map(|(topic_partition, it)| {
+                        (topic_partition.clone(), (it.1..i64::MAX, TYPICAL_BATCH_BYTES))
+                    })
                     .collect_ordered();
-                for (at, fetched) in self.fetch(wanted, self.reads_committed()).await? {
-                    let place = (at.clone(), round[&at].0);
-                    open.remove(&place);
+                for (topic_partition, fetched) in self.fetch(wanted, self.reads_committed()).await? {
+                    let position = (topic_partition.clone(), round[&topic_partition].0);
+                    pending.remove(&position);
                     match fetched.and_then(|mut it| Ok((it.next().transpose()?, it.next_offset()))) {
-                        Ok((None, next)) if next < i64::MAX => _ = open.insert(place, next),
+                        Ok((None, next)) if next < i64::MAX => _ = pending.insert(position, next),
                         found => {
                             _ = times.insert(
-                                place,
+                                position,
                                 found.map(|(records, _)| Some(records?.iter().next()?.timestamp())),
                             )
                         }
                     }
                 }
             }
-            Ok(Each(times))
+            Ok(AdminResults(times))
         })
     }
 }
 
-fn classic(group: describe_groups::DescribedGroup) -> (String, Result<GroupDescription, Error>) {
+fn classic_group_description(
+    group: describe_groups::DescribedGroup,
+) -> (String, Result<GroupDescription, Error>) {
     let members = group.members.into_iter().map(|it| GroupMember {
         member_id: it.member_id.to_string(),
         instance_id: it.group_instance_id.as_ref().map(String::from),
@@ -428,11 +444,13 @@ fn classic(group: describe_groups::DescribedGroup) -> (String, Result<GroupDescr
     item(group.group_id.to_string(), code, group.error_message.as_deref(), described)
 }
 
-fn consumer(group: consumer_group_describe::DescribedGroup) -> (String, Result<GroupDescription, Error>) {
-    let flat = |it: consumer_group_describe::Assignment| {
+fn consumer_group_description(
+    group: consumer_group_describe::DescribedGroup,
+) -> (String, Result<GroupDescription, Error>) {
+    let partitions_of = |it: consumer_group_describe::Assignment| {
         it.topic_partitions
             .into_iter()
-            .flat_map(|it| of_topic(&it.topic_name, it.partitions))
+            .flat_map(|it| topic_partitions(&it.topic_name, it.partitions))
             .collect_ordered()
     };
     let members = group.members.into_iter().map(|it| GroupMember {
@@ -440,8 +458,8 @@ fn consumer(group: consumer_group_describe::DescribedGroup) -> (String, Result<G
         instance_id: it.instance_id.as_ref().map(String::from),
         client_id: it.client_id.to_string(),
         host: it.client_host.to_string(),
-        assignment: flat(it.assignment),
-        target: Some(flat(it.target_assignment)),
+        assignment: partitions_of(it.assignment),
+        target: Some(partitions_of(it.target_assignment)),
         epoch: Some(it.member_epoch),
         is_classic: it.member_type == 0,
     });
@@ -456,7 +474,9 @@ fn consumer(group: consumer_group_describe::DescribedGroup) -> (String, Result<G
     item(group.group_id.to_string(), group.error_code, group.error_message.as_deref(), described)
 }
 
-fn share(group: share_group_describe::DescribedGroup) -> (String, Result<GroupDescription, Error>) {
+fn share_group_description(
+    group: share_group_describe::DescribedGroup,
+) -> (String, Result<GroupDescription, Error>) {
     let members = group.members.into_iter().map(|it| GroupMember {
         member_id: it.member_id.to_string(),
         instance_id: None,
@@ -466,7 +486,7 @@ fn share(group: share_group_describe::DescribedGroup) -> (String, Result<GroupDe
             .assignment
             .topic_partitions
             .into_iter()
-            .flat_map(|it| of_topic(&it.topic_name, it.partitions))
+            .flat_map(|it| topic_partitions(&it.topic_name, it.partitions))
             .collect_ordered(),
         target: None,
         epoch: Some(it.member_epoch),
@@ -482,16 +502,18 @@ fn share(group: share_group_describe::DescribedGroup) -> (String, Result<GroupDe
     item(group.group_id.to_string(), group.error_code, group.error_message.as_deref(), described)
 }
 
-fn streams(group: streams_group_describe::DescribedGroup) -> (String, Result<GroupDescription, Error>) {
+fn streams_group_description(
+    group: streams_group_describe::DescribedGroup,
+) -> (String, Result<GroupDescription, Error>) {
     let subtopologies = group.topology.iter().flat_map(|it| &it.subtopologies).flatten();
     let subtopologies: BTreeMap<_, _> = subtopologies.map(|it| (&*it.subtopology_id, it)).collect_ordered();
-    let read_by = |assignment: streams_group_describe::Assignment| {
+    let source_partitions = |assignment: streams_group_describe::Assignment| {
         let mut all = Partitions::new();
         for tasks in assignment.active_tasks {
             let Some(it) = subtopologies.get(&*tasks.subtopology_id) else { continue };
             let topics =
                 it.source_topics.iter().chain(it.repartition_source_topics.iter().map(|it| &it.name));
-            all.extend(topics.flat_map(|topic| of_topic(topic, tasks.partitions.clone())));
+            all.extend(topics.flat_map(|topic| topic_partitions(topic, tasks.partitions.clone())));
         }
         all
     };
@@ -500,8 +522,8 @@ fn streams(group: streams_group_describe::DescribedGroup) -> (String, Result<Gro
         instance_id: it.instance_id.as_ref().map(String::from),
         client_id: it.client_id.to_string(),
         host: it.client_host.to_string(),
-        assignment: read_by(it.assignment),
-        target: Some(read_by(it.target_assignment)),
+        assignment: source_partitions(it.assignment),
+        target: Some(source_partitions(it.target_assignment)),
         epoch: Some(it.member_epoch),
         is_classic: it.is_classic,
     });

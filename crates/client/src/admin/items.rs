@@ -8,12 +8,12 @@ use std::sync::Mutex;
 
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::Each;
+use super::AdminResults;
 use crate::core::promise::lock;
 use crate::error::Error;
 
 /// The per-item results in one response. An outer error applies to all items of the request.
-pub(super) type Told<K, T> = Result<Vec<(K, Result<T, Error>)>, Error>;
+pub(super) type ItemResults<K, T> = Result<Vec<(K, Result<T, Error>)>, Error>;
 
 pub(super) struct Items<K, T> {
     /// Sorted, without duplicates.
@@ -36,7 +36,7 @@ impl<K: Ord + Clone, T> Items<K, T> {
     /// Stores the values of one response, and returns the error, if any, of each requested item.
     ///
     /// Results for keys that the request did not name are ignored. If a key appears twice, the last result counts.
-    pub(super) fn record(&self, indexes: &[usize], response: Told<K, T>) -> Vec<Option<Error>> {
+    pub(super) fn record(&self, indexes: &[usize], response: ItemResults<K, T>) -> Vec<Option<Error>> {
         let results = match response {
             Ok(results) => results,
             Err(error) => return vec![Some(error); indexes.len()],
@@ -54,14 +54,14 @@ impl<K: Ord + Clone, T> Items<K, T> {
         }
         for (index, error) in indexes.iter().zip(&mut errors) {
             if error.is_none() && values[*index].is_none() {
-                *error = Some(Error::left_out("an item"));
+                *error = Some(Error::missing_from_response("an item"));
             }
         }
         errors
     }
 
     /// Combines the stored values with the final errors, which are keyed by index.
-    pub(super) fn finish(&self, mut failures: BTreeMap<usize, Error>) -> Each<K, T> {
+    pub(super) fn finish(&self, mut failures: BTreeMap<usize, Error>) -> AdminResults<K, T> {
         let values = std::mem::take(&mut *lock(&self.values));
         let mut results = BTreeMap::new();
         for (index, value) in values.into_iter().enumerate() {
@@ -71,7 +71,7 @@ impl<K: Ord + Clone, T> Items<K, T> {
             };
             results.insert(self.keys[index].clone(), result);
         }
-        Each(results)
+        AdminResults(results)
     }
 }
 
@@ -84,7 +84,7 @@ mod tests {
         let items = Items::new(vec!["c", "a", "b", "a"]);
         assert_eq!(items.keys, ["a", "b", "c"]);
         let errors = items.record(&[0, 2], Ok(vec![("c", Ok(1)), ("b", Ok(2)), ("x", Ok(3)), ("c", Ok(4))]));
-        assert_eq!(errors, [Some(Error::left_out("an item")), None]);
+        assert_eq!(errors, [Some(Error::missing_from_response("an item")), None]);
         assert_eq!(items.record(&[0, 1], Err(Error::Closed)), [Some(Error::Closed), Some(Error::Closed)]);
         assert_eq!(items.record(&[1], Ok(vec![("b", Ok(5))])), [None]);
         let results = items.finish([(0, Error::Closed)].into());

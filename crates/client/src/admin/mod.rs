@@ -1,7 +1,7 @@
 //! The admin client, which manages topics, groups, configuration, ACLs and the cluster itself.
 //!
 //! Start with [`Admin`]. A call sends one request to each broker that it concerns. A call that takes several
-//! items returns an [`Each`], which holds a separate result for every item.
+//! items returns an [`AdminResults`], which holds a separate result for every item.
 //!
 //! The body of an `async fn` is compiled again in every crate that awaits it. Each public method therefore only converts
 //! its arguments and awaits a private, non-generic function that returns a boxed future, which is compiled once, here.
@@ -11,13 +11,13 @@ mod acls;
 mod batches;
 mod cluster;
 mod configs;
-mod each;
 mod fetch;
 mod groups;
 mod items;
 mod operations;
 mod quotas;
 mod replicas;
+mod results;
 mod scatter;
 mod share_offsets;
 mod topics;
@@ -32,13 +32,13 @@ pub use self::cluster::{
     ApiVersion, Broker, ClusterDescription, Feature, Features, Quorum, QuorumReplica, Upgrade,
 };
 pub use self::configs::{ConfigChange, ConfigEntry, ConfigKind, ConfigResource, ConfigSource};
-pub use self::each::Each;
 pub use self::fetch::Fetched;
 pub use self::groups::{GroupDescription, GroupListing, GroupMember};
 pub use self::quotas::QuotaEntity;
 pub use self::replicas::{LogDir, Reassignment, ReplicaSize};
+pub use self::results::AdminResults;
 pub use self::share_offsets::ShareOffset;
-pub use self::topics::{FoundOffset, NewPartitions, NewTopic, PartitionDescription, TopicDescription};
+pub use self::topics::{ListedOffset, NewPartitions, NewTopic, PartitionDescription, TopicDescription};
 pub use self::transactions::{HangingTransaction, ProducerState, TransactionDescription, TransactionListing};
 #[cfg(feature = "tls")]
 pub use self::users::{ScramChange, ScramMechanism};
@@ -60,8 +60,8 @@ type Call<'a, T> = BoxFuture<'a, Result<T, Error>>;
 /// Every call retries transient errors until `default.api.timeout.ms` has passed.
 ///
 /// A call that takes several items can fail in two ways. It returns `Err` if no broker responded, or if no
-/// broker supports the API. Otherwise it returns an [`Each`], in which individual items may still have
-/// failed. Call [`Each::all`] to treat any failed item as an error.
+/// broker supports the API. Otherwise it returns an [`AdminResults`], in which individual items may still have
+/// failed. Call [`AdminResults::all`] to treat any failed item as an error.
 ///
 /// # Examples
 ///
@@ -93,10 +93,10 @@ impl Admin {
     pub async fn connect(to: impl Into<Bootstrap>) -> Result<Self, Error> {
         let to = to.into();
         let values = to.values(Role::Any)?;
-        to.connect(values).await.map(Self::over)
+        to.connect(values).await.map(Self::from_cluster)
     }
 
-    pub(crate) fn over(cluster: Arc<Cluster>) -> Self {
+    pub(crate) fn from_cluster(cluster: Arc<Cluster>) -> Self {
         Self { cluster }
     }
 
@@ -115,7 +115,7 @@ pub struct DryRun<'a>(&'a Admin);
 
 impl From<&Admin> for Bootstrap {
     fn from(admin: &Admin) -> Self {
-        Self::of(&admin.cluster)
+        Self::from_cluster(&admin.cluster)
     }
 }
 
@@ -160,11 +160,11 @@ macro_rules! coded {
 }
 use coded;
 
-fn owned(names: impl IntoIterator<Item: AsRef<str>>) -> Vec<String> {
+fn owned_names(names: impl IntoIterator<Item: AsRef<str>>) -> Vec<String> {
     names.into_iter().map(|name| name.as_ref().to_owned()).collect()
 }
 
 /// Converts a negative number, which the protocol uses for "none", to `None`.
-fn known<T: PartialOrd + Default>(number: T) -> Option<T> {
+fn non_negative<T: PartialOrd + Default>(number: T) -> Option<T> {
     Some(number).filter(|number| *number >= T::default())
 }

@@ -2,8 +2,8 @@
 
 use klamm_protocol::messages::metadata::MetadataRequest;
 
-use super::scatter::{Route, metadata_of};
-use super::{Admin, Call, Each, Operation, owned};
+use super::scatter::{Route, metadata_request};
+use super::{Admin, AdminResults, Call, Operation, owned_names};
 use crate::error::Error;
 
 impl Admin {
@@ -14,27 +14,27 @@ impl Admin {
     pub async fn topic_operations(
         &self,
         names: impl IntoIterator<Item: AsRef<str>>,
-    ) -> Result<Each<String, Vec<Operation>>, Error> {
-        self.topic_operations_boxed(owned(names)).await
+    ) -> Result<AdminResults<String, Vec<Operation>>, Error> {
+        self.topic_operations_boxed(owned_names(names)).await
     }
 
-    fn topic_operations_boxed(&self, names: Vec<String>) -> Call<'_, Each<String, Vec<Operation>>> {
+    fn topic_operations_boxed(&self, names: Vec<String>) -> Call<'_, AdminResults<String, Vec<Operation>>> {
         Box::pin(async move {
             let build = |names: &[String]| MetadataRequest {
                 include_topic_authorized_operations: true,
-                ..metadata_of(names)
+                ..metadata_request(names)
             };
-            self.each(
+            self.call_each(
                 names,
                 |_| Route::Any,
                 build,
-                |_, answer| {
-                    let all = answer.topics.into_iter();
+                |_, response| {
+                    let all = response.topics.into_iter();
                     Ok(all
                         .map(|it| {
                             (
                                 it.name.unwrap_or_default().to_string(),
-                                Ok(operations(it.topic_authorized_operations)),
+                                Ok(operations_from_bits(it.topic_authorized_operations)),
                             )
                         })
                         .collect())
@@ -54,12 +54,15 @@ impl Admin {
     fn cluster_operations_boxed(&self) -> Call<'_, Vec<Operation>> {
         Box::pin(async move {
             let request =
-                MetadataRequest { include_cluster_authorized_operations: true, ..metadata_of([""; 0]) };
-            self.one(Route::Any, request, |answer| Ok(operations(answer.cluster_authorized_operations))).await
+                MetadataRequest { include_cluster_authorized_operations: true, ..metadata_request([""; 0]) };
+            self.call_one(Route::Any, request, |response| {
+                Ok(operations_from_bits(response.cluster_authorized_operations))
+            })
+            .await
         })
     }
 }
 
-fn operations(bits: i32) -> Vec<Operation> {
+fn operations_from_bits(bits: i32) -> Vec<Operation> {
     Operation::ALL.iter().copied().filter(|operation| bits >> *operation as i32 & 1 == 1).collect()
 }

@@ -7,9 +7,9 @@ use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
 use super::scatter::{Route, item};
-use super::{Admin, Call, DryRun, Each};
+use super::{Admin, AdminResults, Call, DryRun};
 use crate::error::Error;
-use crate::partition::text;
+use crate::partition::to_wire_str;
 
 /// The entity that a quota applies to.
 ///
@@ -19,7 +19,7 @@ use crate::partition::text;
 pub struct QuotaEntity(pub BTreeMap<String, Option<String>>);
 
 impl QuotaEntity {
-    fn of<'a>(parts: impl Iterator<Item = (&'a WireStr, &'a Option<WireStr>)>) -> Self {
+    fn from_parts<'a>(parts: impl Iterator<Item = (&'a WireStr, &'a Option<WireStr>)>) -> Self {
         Self(parts.map(|(kind, name)| (kind.into(), name.as_ref().map(String::from))).collect_ordered())
     }
 }
@@ -35,7 +35,7 @@ impl std::fmt::Display for QuotaEntity {
     }
 }
 
-type Changes = BTreeMap<QuotaEntity, BTreeMap<String, Option<f64>>>;
+type QuotaChanges = BTreeMap<QuotaEntity, BTreeMap<String, Option<f64>>>;
 
 impl Admin {
     /// Returns the quotas of every entity that contains all parts of `filter`.
@@ -59,23 +59,25 @@ impl Admin {
                 .0
                 .iter()
                 .map(|(kind, name)| ComponentData {
-                    entity_type: text(kind),
+                    entity_type: to_wire_str(kind),
                     match_type: name.is_none().into(),
-                    r#match: name.as_ref().map(text),
+                    r#match: name.as_ref().map(to_wire_str),
                 })
                 .collect();
-            self.one(Route::Any, DescribeClientQuotasRequest { components, strict: false }, |answer| {
+            self.call_one(Route::Any, DescribeClientQuotasRequest { components, strict: false }, |response| {
                 let entry = |it: &EntryData| {
                     (
-                        QuotaEntity::of(it.entity.iter().map(|it| (&it.entity_type, &it.entity_name))),
+                        QuotaEntity::from_parts(
+                            it.entity.iter().map(|it| (&it.entity_type, &it.entity_name)),
+                        ),
                         it.values.iter().map(|it| (it.key.to_string(), it.value)).collect_ordered(),
                     )
                 };
                 item(
                     "quotas",
-                    answer.error_code,
-                    answer.error_message.as_deref(),
-                    answer.entries.iter().flatten().map(entry).collect_ordered(),
+                    response.error_code,
+                    response.error_message.as_deref(),
+                    response.entries.iter().flatten().map(entry).collect_ordered(),
                 )
                 .1
             })
@@ -84,11 +86,15 @@ impl Admin {
     }
 
     /// Changes the quotas of each entity. A value of `Some` sets a quota, and `None` removes it.
-    pub async fn alter_quotas(&self, changes: Changes) -> Result<Each<QuotaEntity, ()>, Error> {
-        self.limit(changes, false).await
+    pub async fn alter_quotas(&self, changes: QuotaChanges) -> Result<AdminResults<QuotaEntity, ()>, Error> {
+        self.alter_quotas_boxed(changes, false).await
     }
 
-    fn limit(&self, changes: Changes, validate_only: bool) -> Call<'_, Each<QuotaEntity, ()>> {
+    fn alter_quotas_boxed(
+        &self,
+        changes: QuotaChanges,
+        validate_only: bool,
+    ) -> Call<'_, AdminResults<QuotaEntity, ()>> {
         Box::pin(async move {
             use alter_client_quotas::*;
             let entry = |it: &QuotaEntity| RequestEntryData {
@@ -96,14 +102,14 @@ impl Admin {
                     .0
                     .iter()
                     .map(|(kind, name)| RequestEntityData {
-                        entity_type: text(kind),
-                        entity_name: name.as_ref().map(text),
+                        entity_type: to_wire_str(kind),
+                        entity_name: name.as_ref().map(to_wire_str),
                     })
                     .collect(),
                 ops: changes[it]
                     .iter()
                     .map(|(key, value)| OpData {
-                        key: text(key),
+                        key: to_wire_str(key),
                         value: value.unwrap_or(0.0),
                         remove: value.is_none(),
                     })
@@ -113,17 +119,17 @@ impl Admin {
                 entries: all.iter().map(entry).collect(),
                 validate_only,
             };
-            self.each(
+            self.call_each(
                 changes.keys().cloned().collect(),
                 |_| Route::Any,
                 build,
-                |_, answer| {
-                    Ok(answer
+                |_, response| {
+                    Ok(response
                         .entries
                         .iter()
                         .map(|it| {
                             item(
-                                QuotaEntity::of(
+                                QuotaEntity::from_parts(
                                     it.entity.iter().map(|it| (&it.entity_type, &it.entity_name)),
                                 ),
                                 it.error_code,
@@ -141,7 +147,7 @@ impl Admin {
 
 impl DryRun<'_> {
     /// Validates a call to [`Admin::alter_quotas`] without applying it.
-    pub async fn alter_quotas(self, changes: Changes) -> Result<Each<QuotaEntity, ()>, Error> {
-        self.0.limit(changes, true).await
+    pub async fn alter_quotas(self, changes: QuotaChanges) -> Result<AdminResults<QuotaEntity, ()>, Error> {
+        self.0.alter_quotas_boxed(changes, true).await
     }
 }

@@ -9,9 +9,9 @@ use klamm_protocol::messages::{
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::scatter::{Route, item, partitions};
-use super::{Admin, Call, Each, known};
+use super::{Admin, AdminResults, Call, non_negative};
 use crate::error::Error;
-use crate::partition::{Partitions, TopicPartition, by_topic, numbers_by_topic, text};
+use crate::partition::{Partitions, TopicPartition, by_topic, indexes_by_topic, to_wire_str};
 
 /// One of a broker's `log.dirs`.
 #[derive(Clone, Debug)]
@@ -55,11 +55,11 @@ pub struct Reassignment {
 
 impl Admin {
     /// Returns the log directories of each broker, keyed by broker ID.
-    pub async fn describe_log_dirs(&self) -> Result<Each<i32, Vec<LogDir>>, Error> {
+    pub async fn describe_log_dirs(&self) -> Result<AdminResults<i32, Vec<LogDir>>, Error> {
         self.describe_log_dirs_boxed().await
     }
 
-    fn describe_log_dirs_boxed(&self) -> Call<'_, Each<i32, Vec<LogDir>>> {
+    fn describe_log_dirs_boxed(&self) -> Call<'_, AdminResults<i32, Vec<LogDir>>> {
         Box::pin(async move {
             use describe_log_dirs::*;
             let size = |it: &DescribeLogDirsPartition| ReplicaSize {
@@ -70,8 +70,8 @@ impl Admin {
             let dir = |it: &DescribeLogDirsResult| LogDir {
                 path: it.log_dir.to_string(),
                 error: Error::check(it.error_code, &it.log_dir, None).err(),
-                total_bytes: known(it.total_bytes),
-                usable_bytes: known(it.usable_bytes),
+                total_bytes: non_negative(it.total_bytes),
+                usable_bytes: non_negative(it.usable_bytes),
                 replicas: it
                     .topics
                     .iter()
@@ -83,12 +83,12 @@ impl Admin {
                     })
                     .collect_ordered(),
             };
-            self.everywhere(DescribeLogDirsRequest { topics: None }, |id, answer| {
+            self.call_all_brokers(DescribeLogDirsRequest { topics: None }, |id, response| {
                 item(
                     format_args!("broker {id}"),
-                    answer.error_code,
+                    response.error_code,
                     None,
-                    answer.results.iter().map(dir).collect(),
+                    response.results.iter().map(dir).collect(),
                 )
                 .1
             })
@@ -102,7 +102,7 @@ impl Admin {
         broker_id: i32,
         path: &str,
         partitions: Partitions,
-    ) -> Result<Each<TopicPartition, ()>, Error> {
+    ) -> Result<AdminResults<TopicPartition, ()>, Error> {
         self.move_to_log_dir_boxed(broker_id, path, partitions).await
     }
 
@@ -111,20 +111,22 @@ impl Admin {
         broker_id: i32,
         path: &'a str,
         partitions: Partitions,
-    ) -> Call<'a, Each<TopicPartition, ()>> {
+    ) -> Call<'a, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
             use alter_replica_log_dirs::*;
             let build = |all: &[TopicPartition]| {
                 let topics =
-                    numbers_by_topic(all, |name, partitions| AlterReplicaLogDirTopic { name, partitions });
-                AlterReplicaLogDirsRequest { dirs: vec![AlterReplicaLogDir { path: text(path), topics }] }
+                    indexes_by_topic(all, |name, partitions| AlterReplicaLogDirTopic { name, partitions });
+                AlterReplicaLogDirsRequest {
+                    dirs: vec![AlterReplicaLogDir { path: to_wire_str(path), topics }],
+                }
             };
-            self.each(
+            self.call_each(
                 partitions.into_iter().collect(),
                 |_| Route::Broker(broker_id),
                 build,
-                |_, answer| {
-                    partitions!(answer.results, topic_name, partitions, |it| it.partition_index, None, ())
+                |_, response| {
+                    partitions!(response.results, topic_name, partitions, |it| it.partition_index, None, ())
                 },
             )
             .await
@@ -139,7 +141,7 @@ impl Admin {
         &self,
         partitions: Partitions,
         is_unclean: bool,
-    ) -> Result<Each<TopicPartition, ()>, Error> {
+    ) -> Result<AdminResults<TopicPartition, ()>, Error> {
         self.elect_leaders_boxed(partitions, is_unclean).await
     }
 
@@ -147,26 +149,26 @@ impl Admin {
         &self,
         partitions: Partitions,
         is_unclean: bool,
-    ) -> Call<'_, Each<TopicPartition, ()>> {
+    ) -> Call<'_, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
             use elect_leaders::*;
             let build = |all: &[TopicPartition]| {
                 let topic_partitions =
-                    Some(numbers_by_topic(all, |topic, partitions| TopicPartitions { topic, partitions }));
+                    Some(indexes_by_topic(all, |topic, partitions| TopicPartitions { topic, partitions }));
                 ElectLeadersRequest {
                     election_type: is_unclean.into(),
                     topic_partitions,
                     timeout_ms: self.timeout_ms(),
                 }
             };
-            self.each(
+            self.call_each(
                 partitions.into_iter().collect(),
                 |_| Route::Any,
                 build,
-                |_, answer| {
-                    Error::check(answer.error_code, "the election", None)?;
+                |_, response| {
+                    Error::check(response.error_code, "the election", None)?;
                     partitions!(
-                        answer.replica_election_results,
+                        response.replica_election_results,
                         topic,
                         partition_result,
                         |it| it.partition_id,
@@ -186,23 +188,23 @@ impl Admin {
     pub async fn reassign(
         &self,
         replicas: BTreeMap<TopicPartition, Option<Vec<i32>>>,
-    ) -> Result<Each<TopicPartition, ()>, Error> {
+    ) -> Result<AdminResults<TopicPartition, ()>, Error> {
         self.reassign_boxed(replicas).await
     }
 
     fn reassign_boxed(
         &self,
         replicas: BTreeMap<TopicPartition, Option<Vec<i32>>>,
-    ) -> Call<'_, Each<TopicPartition, ()>> {
+    ) -> Call<'_, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
             use alter_partition_reassignments::*;
             let build = |all: &[TopicPartition]| {
-                let partitions = all.iter().map(|at| {
+                let partitions = all.iter().map(|topic_partition| {
                     (
-                        at,
+                        topic_partition,
                         ReassignablePartition {
-                            partition_index: at.partition,
-                            replicas: replicas[at].clone(),
+                            partition_index: topic_partition.partition,
+                            replicas: replicas[topic_partition].clone(),
                         },
                     )
                 });
@@ -212,14 +214,14 @@ impl Admin {
                     ..Default::default()
                 }
             };
-            self.each(
+            self.call_each(
                 replicas.keys().cloned().collect(),
                 |_| Route::Any,
                 build,
-                |_, answer| {
-                    Error::check(answer.error_code, "the reassignment", answer.error_message.as_deref())?;
+                |_, response| {
+                    Error::check(response.error_code, "the reassignment", response.error_message.as_deref())?;
                     partitions!(
-                        answer.responses,
+                        response.responses,
                         name,
                         partitions,
                         |it| it.partition_index,
@@ -239,11 +241,11 @@ impl Admin {
 
     fn list_reassignments_boxed(&self) -> Call<'_, BTreeMap<TopicPartition, Reassignment>> {
         Box::pin(async move {
-            self.one(
+            self.call_one(
                 Route::Any,
                 list_partition_reassignments::ListPartitionReassignmentsRequest::default(),
-                |answer| {
-                    let all = answer.topics.into_iter().flat_map(|topic| {
+                |response| {
+                    let all = response.topics.into_iter().flat_map(|topic| {
                         topic.partitions.into_iter().map(move |it| {
                             (
                                 TopicPartition::new(&topic.name, it.partition_index),
@@ -257,8 +259,8 @@ impl Admin {
                     });
                     item(
                         "reassignments",
-                        answer.error_code,
-                        answer.error_message.as_deref(),
+                        response.error_code,
+                        response.error_message.as_deref(),
                         all.collect_ordered(),
                     )
                     .1

@@ -12,15 +12,15 @@ use klamm_protocol::messages::find_coordinator::FindCoordinatorRequest;
 use klamm_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::items::{Items, Told};
-use super::{Admin, Each};
-use crate::core::api::Ask;
+use super::items::{ItemResults, Items};
+use super::{Admin, AdminResults};
+use crate::core::api::ClientRequest;
 use crate::core::metadata::{Address, Hints};
 use crate::core::promise::lock;
-use crate::driver::cluster::{KeyType, Lane, Target};
+use crate::driver::cluster::{ConnectionKind, KeyType, Target};
 use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
-use crate::partition::{TopicPartition, text};
+use crate::partition::{TopicPartition, to_wire_str};
 
 /// The broker that must handle an item.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,18 +54,18 @@ impl Admin {
     ///
     /// `route` picks the broker for a key. `build` creates the request for one broker and `read` decodes its
     /// response; both receive that broker's keys in sorted order.
-    pub(super) async fn each<K: Ord + Clone + Send + Sync, T: Send, R: Ask>(
+    pub(super) async fn call_each<K: Ord + Clone + Send + Sync, T: Send, R: ClientRequest>(
         &self,
         keys: Vec<K>,
         route: impl Fn(&K) -> Route,
         build: impl Fn(&[K]) -> R + Sync,
-        read: impl Fn(&[K], R::Response) -> Told<K, T> + Sync,
-    ) -> Result<Each<K, T>, Error> {
+        read: impl Fn(&[K], R::Response) -> ItemResults<K, T> + Sync,
+    ) -> Result<AdminResults<K, T>, Error> {
         let items = Items::new(keys);
         let routes: Vec<_> = items.keys.iter().map(route).collect();
         let attempt = |target, indexes: Vec<usize>| -> BoxFuture<'_, _> {
             let keys = items.keys_at(&indexes);
-            let response = self.cluster.ask(target, Lane::Other, build(&keys));
+            let response = self.cluster.send(target, ConnectionKind::Other, build(&keys));
             let items = &items;
             let read = &read;
             Box::pin(async move {
@@ -78,7 +78,7 @@ impl Admin {
     }
 
     /// Sends a single request, with retries, and decodes its response with `read`.
-    pub(super) async fn one<T: Send, R: Ask + Clone + Sync>(
+    pub(super) async fn call_one<T: Send, R: ClientRequest + Clone + Sync>(
         &self,
         route: Route,
         request: R,
@@ -86,7 +86,7 @@ impl Admin {
     ) -> Result<T, Error> {
         let value = Mutex::new(None);
         let attempt = |target, _| -> BoxFuture<'_, _> {
-            let response = self.cluster.ask(target, Lane::Other, request.clone());
+            let response = self.cluster.send(target, ConnectionKind::Other, request.clone());
             let value = &value;
             let read = &read;
             Box::pin(
@@ -100,17 +100,17 @@ impl Admin {
     }
 
     /// Sends the same request to every live broker.
-    pub(super) async fn everywhere<T: Send, R: Ask + Clone + Sync>(
+    pub(super) async fn call_all_brokers<T: Send, R: ClientRequest + Clone + Sync>(
         &self,
         request: R,
         read: impl Fn(i32, R::Response) -> Result<T, Error> + Sync,
-    ) -> Result<Each<i32, T>, Error> {
+    ) -> Result<AdminResults<i32, T>, Error> {
         let ids = self.describe_cluster().await?.brokers.iter().map(|broker| broker.id).collect();
-        self.each(
+        self.call_each(
             ids,
             |id| Route::Broker(*id),
             |_| request.clone(),
-            |ids, answer| Ok(vec![(ids[0], read(ids[0], answer))]),
+            |ids, response| Ok(vec![(ids[0], read(ids[0], response))]),
         )
         .await
     }
@@ -127,50 +127,53 @@ impl Admin {
         Box::pin(async move {
             let runtime = &self.cluster.runtime;
             let limit_ms = self.cluster.values.number("default.api.timeout.ms");
-            let open = Mutex::new((0..routes.len()).map(|index| (index, None)).collect_ordered());
-            runtime.until(runtime.mono().plus_ms(limit_ms), self.rounds(routes, attempt, &open)).await;
-            let at_last = |last: Option<Error>| match last {
-                Some(error) if !can_pass(&error) => error,
+            let pending = Mutex::new((0..routes.len()).map(|index| (index, None)).collect_ordered());
+            runtime
+                .timeout_at(runtime.mono().plus_ms(limit_ms), self.run_rounds(routes, attempt, &pending))
+                .await;
+            let final_error = |last: Option<Error>| match last {
+                Some(error) if !is_transient(&error) => error,
                 last => Error::timed_out(
                     "default.api.timeout.ms",
                     limit_ms,
                     last.or_else(|| self.cluster.view().failure.clone()),
                 ),
             };
-            let failures: BTreeMap<_, _> = std::mem::take(&mut *lock(&open))
+            let failures: BTreeMap<_, _> = std::mem::take(&mut *lock(&pending))
                 .into_iter()
-                .map(|(index, last)| (index, at_last(last)))
+                .map(|(index, last)| (index, final_error(last)))
                 .collect_ordered();
-            let is_whole =
+            let call_failed =
                 failures.len() == routes.len() && failures.values().all(|error| error.code().is_none());
-            failures.values().next().filter(|_| is_whole).cloned().map_or(Ok(failures), Err)
+            failures.values().next().filter(|_| call_failed).cloned().map_or(Ok(failures), Err)
         })
     }
 
     /// Sends rounds of requests until no item is left to retry.
     ///
     /// `pending` holds the items that have no value yet, each with its most recent error.
-    async fn rounds(
+    async fn run_rounds(
         &self,
         routes: &[Route],
         attempt: &Attempt<'_>,
-        open: &Mutex<BTreeMap<usize, Option<Error>>>,
+        pending: &Mutex<BTreeMap<usize, Option<Error>>>,
     ) {
         let mut backoff = self.cluster.backoff("retry.backoff");
-        let note = |index, error: Option<Error>| {
-            if error.is_some() { lock(open).insert(index, error) } else { lock(open).remove(&index) }
+        let record_outcome = |index, error: Option<Error>| {
+            if error.is_some() { lock(pending).insert(index, error) } else { lock(pending).remove(&index) }
         };
         loop {
-            let hopeful = |(index, last): (&usize, &Option<Error>)| {
-                last.as_ref().is_none_or(can_pass).then(|| (*index, last.as_ref().map(Error::wire_code)))
+            let should_attempt = |(index, last): (&usize, &Option<Error>)| {
+                last.as_ref().is_none_or(is_transient).then(|| (*index, last.as_ref().map(Error::wire_code)))
             };
-            let items: Vec<_> = lock(open).iter().filter_map(hopeful).collect();
+            let items: Vec<_> = lock(pending).iter().filter_map(should_attempt).collect();
             match items.first() {
                 None => return,
                 Some((_, None)) => {}
                 Some(_) => self.cluster.runtime.sleep_until(backoff.fail(self.cluster.runtime.mono())).await,
             }
-            let found = self.find(items.iter().map(|item| routes[item.0].clone()).collect_ordered()).await;
+            let addresses =
+                self.resolve_routes(items.iter().map(|item| routes[item.0].clone()).collect_ordered()).await;
             let mut batches = BTreeMap::<_, Vec<_>>::new();
             for (index, last) in items {
                 let target = match &routes[index] {
@@ -181,14 +184,14 @@ impl Admin {
                     }
                     Route::Any => Ok(Target::Any),
                     Route::Broker(id) => Ok(Target::Broker(*id)),
-                    other => found[other].clone().map(Target::At),
+                    other => addresses[other].clone().map(Target::Address),
                 };
                 match target {
                     Ok(target) => batches.entry(target).or_default().push(index),
-                    Err(error) => _ = note(index, Some(error)),
+                    Err(error) => _ = record_outcome(index, Some(error)),
                 }
             }
-            let ask = |(target, indexes): (Target, Vec<usize>)| async move {
+            let send_batch = |(target, indexes): (Target, Vec<usize>)| async move {
                 let mut errors = attempt(target.clone(), indexes.clone()).await;
                 // Old versions of some requests accept only one item, so send the items one by one.
                 if let [Some(Error::Unsupported { .. }), _, ..] = errors[..] {
@@ -198,78 +201,89 @@ impl Admin {
                     .await
                     .concat();
                 }
-                indexes.into_iter().zip(errors).for_each(|(index, error)| _ = note(index, error));
+                indexes.into_iter().zip(errors).for_each(|(index, error)| _ = record_outcome(index, error));
             };
-            join_all(batches.into_iter().map(ask)).await;
+            join_all(batches.into_iter().map(send_batch)).await;
         }
     }
 
     /// Looks up the current addresses of partition leaders and coordinators.
-    async fn find(&self, routes: BTreeSet<Route>) -> BTreeMap<Route, Result<Address, Error>> {
+    async fn resolve_routes(&self, routes: BTreeSet<Route>) -> BTreeMap<Route, Result<Address, Error>> {
         let mut partitions = Vec::new();
         let mut keys = BTreeMap::<_, Vec<_>>::new();
-        let mut found = BTreeMap::new();
+        let mut resolved = BTreeMap::new();
         for route in routes {
             match route {
-                Route::Leader(at) => partitions.push(at),
+                Route::Leader(topic_partition) => partitions.push(topic_partition),
                 Route::Coordinator(key_type, key) => keys.entry(key_type).or_default().push(key),
                 Route::Any | Route::Broker(_) => {}
             }
         }
         if !partitions.is_empty() {
-            found = self.find_leaders(partitions).await;
+            resolved = self.find_leaders(partitions).await;
         }
         for (key_type, keys) in keys {
             let mut addresses = self.find_coordinators(key_type, &keys).await;
             if let [Err(Error::Unsupported { .. }), _, ..] = addresses[..] {
-                let singly: Vec<_> =
+                let single_lookups: Vec<_> =
                     keys.chunks(1).map(|key| self.find_coordinators(key_type, key)).collect();
-                addresses = join_all(singly).await.concat();
+                addresses = join_all(single_lookups).await.concat();
             }
-            found.extend(keys.into_iter().map(|key| Route::Coordinator(key_type, key)).zip(addresses));
+            resolved.extend(keys.into_iter().map(|key| Route::Coordinator(key_type, key)).zip(addresses));
         }
-        found
+        resolved
     }
 
     async fn find_leaders(&self, partitions: Vec<TopicPartition>) -> BTreeMap<Route, Result<Address, Error>> {
-        let request = metadata_of(partitions.iter().map(|at| &at.topic).collect_ordered::<BTreeSet<_>>());
-        let answer = self.cluster.ask(Target::Any, Lane::Other, request).await;
-        let topics = answer.iter().flat_map(|answer| &answer.topics).map(|topic| {
+        let request = metadata_request(
+            partitions.iter().map(|topic_partition| &topic_partition.topic).collect_ordered::<BTreeSet<_>>(),
+        );
+        let response = self.cluster.send(Target::Any, ConnectionKind::Other, request).await;
+        let topics = response.iter().flat_map(|response| &response.topics).map(|topic| {
             let leaders: BTreeMap<_, _> =
                 topic.partitions.iter().map(|it| (it.partition_index, it.leader_id)).collect_ordered();
             (topic.name.as_deref().unwrap_or_default(), (topic.error_code, leaders))
         });
         let topics: BTreeMap<_, _> = topics.collect_ordered();
-        let leader = |at: &TopicPartition| {
-            let brokers = &answer.as_ref().map_err(Clone::clone)?.brokers;
-            let (code, leaders) = topics.get(&*at.topic).ok_or_else(|| Error::left_out(at))?;
-            Error::check(*code, at, None)?;
+        let leader = |topic_partition: &TopicPartition| {
+            let brokers = &response.as_ref().map_err(Clone::clone)?.brokers;
+            let (code, leaders) = topics
+                .get(&*topic_partition.topic)
+                .ok_or_else(|| Error::missing_from_response(topic_partition))?;
+            Error::check(*code, topic_partition, None)?;
             let id = leaders
-                .get(&at.partition)
-                .ok_or_else(|| Error::refused(Code::UnknownTopicOrPartition, at, None))?;
+                .get(&topic_partition.partition)
+                .ok_or_else(|| Error::refused(Code::UnknownTopicOrPartition, topic_partition, None))?;
             let broker = brokers
                 .iter()
                 .find(|it| it.node_id == *id)
-                .ok_or_else(|| Error::refused(Code::LeaderNotAvailable, at, None))?;
+                .ok_or_else(|| Error::refused(Code::LeaderNotAvailable, topic_partition, None))?;
             Ok(Address::new(&broker.host, broker.port))
         };
-        partitions.iter().map(|at| (Route::Leader(at.clone()), leader(at))).collect_ordered()
+        partitions
+            .iter()
+            .map(|topic_partition| (Route::Leader(topic_partition.clone()), leader(topic_partition)))
+            .collect_ordered()
     }
 
     async fn find_coordinators(&self, key_type: KeyType, keys: &[String]) -> Vec<Result<Address, Error>> {
         let request = FindCoordinatorRequest {
             key_type: key_type as i8,
-            coordinator_keys: keys.iter().map(text).collect(),
+            coordinator_keys: keys.iter().map(to_wire_str).collect(),
             ..Default::default()
         };
-        let answer = self.cluster.ask(Target::Any, Lane::Other, request).await;
-        let all: BTreeMap<_, _> =
-            answer.iter().flat_map(|answer| &answer.coordinators).map(|it| (&*it.key, it)).collect_ordered();
+        let response = self.cluster.send(Target::Any, ConnectionKind::Other, request).await;
+        let all: BTreeMap<_, _> = response
+            .iter()
+            .flat_map(|response| &response.coordinators)
+            .map(|it| (&*it.key, it))
+            .collect_ordered();
         let address = |key: &String| {
-            answer.as_ref().map_err(Clone::clone)?;
-            let found = all.get(&**key).or(all.get("")).ok_or_else(|| Error::left_out(key))?;
-            Error::check(found.error_code, key, found.error_message.as_deref())
-                .map(|()| Address::new(&found.host, found.port))
+            response.as_ref().map_err(Clone::clone)?;
+            let coordinator =
+                all.get(&**key).or(all.get("")).ok_or_else(|| Error::missing_from_response(key))?;
+            Error::check(coordinator.error_code, key, coordinator.error_message.as_deref())
+                .map(|()| Address::new(&coordinator.host, coordinator.port))
         };
         keys.iter().map(address).collect()
     }
@@ -279,7 +293,7 @@ impl Admin {
 ///
 /// Some errors that other clients retry, such as an unknown topic or a failed disk, are a final result for an
 /// administrator.
-fn can_pass(error: &Error) -> bool {
+fn is_transient(error: &Error) -> bool {
     error.is_retriable()
         && !matches!(
             error.wire_code(),
@@ -292,9 +306,10 @@ fn can_pass(error: &Error) -> bool {
 }
 
 /// Builds a metadata request for these topics that does not create them automatically.
-pub(super) fn metadata_of(topics: impl IntoIterator<Item: AsRef<str>>) -> MetadataRequest {
-    let topics =
-        topics.into_iter().map(|name| MetadataRequestTopic { name: Some(text(name)), ..Default::default() });
+pub(super) fn metadata_request(topics: impl IntoIterator<Item: AsRef<str>>) -> MetadataRequest {
+    let topics = topics
+        .into_iter()
+        .map(|name| MetadataRequestTopic { name: Some(to_wire_str(name)), ..Default::default() });
     MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false, ..Default::default() }
 }
 

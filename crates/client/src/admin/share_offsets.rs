@@ -11,9 +11,9 @@ use klamm_protocol::messages::{
 use klamm_protocol::ordered::TryCollectOrdered;
 
 use super::scatter::{Route, item, partitions};
-use super::{Admin, Call, Each, known, owned};
+use super::{Admin, AdminResults, Call, non_negative, owned_names};
 use crate::error::Error;
-use crate::partition::{TopicPartition, by_topic, text};
+use crate::partition::{TopicPartition, by_topic, to_wire_str};
 
 /// The progress of a share group in one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,20 +31,23 @@ impl Admin {
     pub async fn share_group_offsets(
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
-    ) -> Result<Each<String, BTreeMap<TopicPartition, ShareOffset>>, Error> {
-        self.share_group_offsets_boxed(owned(ids)).await
+    ) -> Result<AdminResults<String, BTreeMap<TopicPartition, ShareOffset>>, Error> {
+        self.share_group_offsets_boxed(owned_names(ids)).await
     }
 
     fn share_group_offsets_boxed(
         &self,
         ids: Vec<String>,
-    ) -> Call<'_, Each<String, BTreeMap<TopicPartition, ShareOffset>>> {
+    ) -> Call<'_, AdminResults<String, BTreeMap<TopicPartition, ShareOffset>>> {
         Box::pin(async move {
             use describe_share_group_offsets::*;
             let build = |ids: &[String]| DescribeShareGroupOffsetsRequest {
                 groups: ids
                     .iter()
-                    .map(|id| DescribeShareGroupOffsetsRequestGroup { group_id: text(id), topics: None })
+                    .map(|id| DescribeShareGroupOffsetsRequestGroup {
+                        group_id: to_wire_str(id),
+                        topics: None,
+                    })
                     .collect(),
             };
             let offsets = |group: &DescribeShareGroupOffsetsResponseGroup| {
@@ -52,16 +55,22 @@ impl Admin {
                 let all =
                     group.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
                 all.map(|(topic, it)| {
-                    let at = TopicPartition::new(&topic.topic_name, it.partition_index);
-                    Error::check(it.error_code, &at, it.error_message.as_deref())?;
-                    Ok((at, ShareOffset { start_offset: known(it.start_offset), lag: known(it.lag) }))
+                    let topic_partition = TopicPartition::new(&topic.topic_name, it.partition_index);
+                    Error::check(it.error_code, &topic_partition, it.error_message.as_deref())?;
+                    Ok((
+                        topic_partition,
+                        ShareOffset {
+                            start_offset: non_negative(it.start_offset),
+                            lag: non_negative(it.lag),
+                        },
+                    ))
                 })
                 .try_collect_ordered()
             };
-            let read = |_: &[String], answer: DescribeShareGroupOffsetsResponse| {
-                Ok(answer.groups.iter().map(|group| (group.group_id.to_string(), offsets(group))).collect())
+            let read = |_: &[String], response: DescribeShareGroupOffsetsResponse| {
+                Ok(response.groups.iter().map(|group| (group.group_id.to_string(), offsets(group))).collect())
             };
-            self.each(ids, |id| Route::group(id), build, read).await
+            self.call_each(ids, |id| Route::group(id), build, read).await
         })
     }
 
@@ -72,7 +81,7 @@ impl Admin {
         &self,
         group_id: &str,
         offsets: BTreeMap<TopicPartition, i64>,
-    ) -> Result<Each<TopicPartition, ()>, Error> {
+    ) -> Result<AdminResults<TopicPartition, ()>, Error> {
         self.alter_share_group_offsets_boxed(group_id, offsets).await
     }
 
@@ -80,28 +89,28 @@ impl Admin {
         &'a self,
         group_id: &'a str,
         offsets: BTreeMap<TopicPartition, i64>,
-    ) -> Call<'a, Each<TopicPartition, ()>> {
+    ) -> Call<'a, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
             use alter_share_group_offsets::*;
             let build = |all: &[TopicPartition]| {
-                let partitions = all.iter().map(|at| {
+                let partitions = all.iter().map(|topic_partition| {
                     (
-                        at,
+                        topic_partition,
                         AlterShareGroupOffsetsRequestPartition {
-                            partition_index: at.partition,
-                            start_offset: offsets[at],
+                            partition_index: topic_partition.partition,
+                            start_offset: offsets[topic_partition],
                         },
                     )
                 });
                 let topics = by_topic(partitions, |topic_name, partitions| {
                     AlterShareGroupOffsetsRequestTopic { topic_name, partitions }
                 });
-                AlterShareGroupOffsetsRequest { group_id: text(group_id), topics }
+                AlterShareGroupOffsetsRequest { group_id: to_wire_str(group_id), topics }
             };
-            let read = |_: &[TopicPartition], answer: AlterShareGroupOffsetsResponse| {
-                Error::check(answer.error_code, group_id, answer.error_message.as_deref())?;
+            let read = |_: &[TopicPartition], response: AlterShareGroupOffsetsResponse| {
+                Error::check(response.error_code, group_id, response.error_message.as_deref())?;
                 partitions!(
-                    answer.responses,
+                    response.responses,
                     topic_name,
                     partitions,
                     |it| it.partition_index,
@@ -109,7 +118,7 @@ impl Admin {
                     ()
                 )
             };
-            self.each(offsets.keys().cloned().collect(), |_| Route::group(group_id), build, read).await
+            self.call_each(offsets.keys().cloned().collect(), |_| Route::group(group_id), build, read).await
         })
     }
 
@@ -118,32 +127,32 @@ impl Admin {
         &self,
         group_id: &str,
         topics: impl IntoIterator<Item: AsRef<str>>,
-    ) -> Result<Each<String, ()>, Error> {
-        self.delete_share_group_offsets_boxed(group_id, owned(topics)).await
+    ) -> Result<AdminResults<String, ()>, Error> {
+        self.delete_share_group_offsets_boxed(group_id, owned_names(topics)).await
     }
 
     fn delete_share_group_offsets_boxed<'a>(
         &'a self,
         group_id: &'a str,
         topics: Vec<String>,
-    ) -> Call<'a, Each<String, ()>> {
+    ) -> Call<'a, AdminResults<String, ()>> {
         Box::pin(async move {
             use delete_share_group_offsets::*;
             let build = |all: &[String]| DeleteShareGroupOffsetsRequest {
-                group_id: text(group_id),
+                group_id: to_wire_str(group_id),
                 topics: all
                     .iter()
-                    .map(|name| DeleteShareGroupOffsetsRequestTopic { topic_name: text(name) })
+                    .map(|name| DeleteShareGroupOffsetsRequestTopic { topic_name: to_wire_str(name) })
                     .collect(),
             };
-            let read = |_: &[String], answer: DeleteShareGroupOffsetsResponse| {
-                Error::check(answer.error_code, group_id, answer.error_message.as_deref())?;
-                let topics = answer.responses.iter();
+            let read = |_: &[String], response: DeleteShareGroupOffsetsResponse| {
+                Error::check(response.error_code, group_id, response.error_message.as_deref())?;
+                let topics = response.responses.iter();
                 Ok(topics
                     .map(|it| item(it.topic_name.to_string(), it.error_code, it.error_message.as_deref(), ()))
                     .collect())
             };
-            self.each(topics, |_| Route::group(group_id), build, read).await
+            self.call_each(topics, |_| Route::group(group_id), build, read).await
         })
     }
 }

@@ -8,10 +8,10 @@ use klamm_protocol::messages::{
 };
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::scatter::{Route, item, metadata_of, partitions};
-use super::{Admin, Call, DryRun, Each, known, owned};
+use super::scatter::{Route, item, metadata_request, partitions};
+use super::{Admin, AdminResults, Call, DryRun, non_negative, owned_names};
 use crate::error::Error;
-use crate::partition::{Position, TopicPartition, by_topic, of_topic, text};
+use crate::partition::{Position, TopicPartition, by_topic, to_wire_str, topic_partitions};
 
 /// The specification of a topic, for [`Admin::create_topics`].
 ///
@@ -96,7 +96,7 @@ pub struct TopicDescription {
 impl TopicDescription {
     /// Returns a [`TopicPartition`] for each partition of the topic.
     pub fn topic_partitions(&self) -> impl Iterator<Item = TopicPartition> + use<> {
-        of_topic(&self.name, 0..self.partitions.len() as i32)
+        topic_partitions(&self.name, 0..self.partitions.len() as i32)
     }
 }
 
@@ -117,7 +117,7 @@ pub struct PartitionDescription {
 /// The result of an offset lookup, as returned by [`Admin::offsets_for_times`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct FoundOffset {
+pub struct ListedOffset {
     /// The offset.
     pub offset: i64,
     /// The timestamp of the record at this offset, if the lookup was by timestamp.
@@ -128,7 +128,7 @@ pub struct FoundOffset {
 
 /// The delays between checks that a new topic is visible. A broker learns of the topic from the metadata log,
 /// shortly after the controller has responded.
-const VISIBLE_WITHIN_MS: [u64; 8] = [2, 4, 10, 30, 100, 200, 500, 1_000];
+const VISIBILITY_CHECK_DELAYS_MS: [u64; 8] = [2, 4, 10, 30, 100, 200, 500, 1_000];
 
 impl Admin {
     /// Creates topics, and returns the ID of each.
@@ -138,19 +138,19 @@ impl Admin {
     pub async fn create_topics(
         &self,
         topics: impl IntoIterator<Item = NewTopic>,
-    ) -> Result<Each<String, String>, Error> {
+    ) -> Result<AdminResults<String, String>, Error> {
         self.create_topics_boxed(topics.into_iter().collect()).await
     }
 
-    fn create_topics_boxed(&self, topics: Vec<NewTopic>) -> Call<'_, Each<String, String>> {
+    fn create_topics_boxed(&self, topics: Vec<NewTopic>) -> Call<'_, AdminResults<String, String>> {
         Box::pin(async move {
-            let created = self.create(topics, false).await?;
+            let created = self.send_create_topics(topics, false).await?;
             let names: Vec<_> = created.clone().successes().into_keys().collect();
-            for ms in VISIBLE_WITHIN_MS {
+            for ms in VISIBILITY_CHECK_DELAYS_MS {
                 if !self
                     .describe_topics(&names)
                     .await
-                    .and_then(Each::all)
+                    .and_then(AdminResults::all)
                     .is_err_and(|error| error.code().is_some() && error.is_retriable())
                 {
                     break;
@@ -161,7 +161,11 @@ impl Admin {
         })
     }
 
-    fn create(&self, topics: Vec<NewTopic>, validate_only: bool) -> Call<'_, Each<String, String>> {
+    fn send_create_topics(
+        &self,
+        topics: Vec<NewTopic>,
+        validate_only: bool,
+    ) -> Call<'_, AdminResults<String, String>> {
         Box::pin(async move {
             use create_topics::*;
             let topic = |it: NewTopic| CreatableTopic {
@@ -193,12 +197,12 @@ impl Admin {
                 timeout_ms: self.timeout_ms(),
                 validate_only,
             };
-            self.each(
+            self.call_each(
                 all.keys().cloned().collect(),
                 |_| Route::Any,
                 build,
-                |_, answer| {
-                    Ok(answer
+                |_, response| {
+                    Ok(response
                         .topics
                         .iter()
                         .map(|it| {
@@ -220,23 +224,23 @@ impl Admin {
     pub async fn delete_topics(
         &self,
         names: impl IntoIterator<Item: AsRef<str>>,
-    ) -> Result<Each<String, ()>, Error> {
-        self.delete_topics_boxed(owned(names)).await
+    ) -> Result<AdminResults<String, ()>, Error> {
+        self.delete_topics_boxed(owned_names(names)).await
     }
 
-    fn delete_topics_boxed(&self, names: Vec<String>) -> Call<'_, Each<String, ()>> {
+    fn delete_topics_boxed(&self, names: Vec<String>) -> Call<'_, AdminResults<String, ()>> {
         Box::pin(async move {
             let build = |names: &[String]| delete_topics::DeleteTopicsRequest {
-                topic_names: names.iter().map(text).collect(),
+                topic_names: names.iter().map(to_wire_str).collect(),
                 timeout_ms: self.timeout_ms(),
                 ..Default::default()
             };
-            self.each(
+            self.call_each(
                 names,
                 |_| Route::Any,
                 build,
-                |_, answer| {
-                    Ok(answer
+                |_, response| {
+                    Ok(response
                         .responses
                         .into_iter()
                         .map(|it| {
@@ -261,11 +265,15 @@ impl Admin {
     pub async fn create_partitions(
         &self,
         topics: impl IntoIterator<Item = NewPartitions>,
-    ) -> Result<Each<String, ()>, Error> {
-        self.grow(topics.into_iter().collect(), false).await
+    ) -> Result<AdminResults<String, ()>, Error> {
+        self.create_partitions_boxed(topics.into_iter().collect(), false).await
     }
 
-    fn grow(&self, topics: Vec<NewPartitions>, validate_only: bool) -> Call<'_, Each<String, ()>> {
+    fn create_partitions_boxed(
+        &self,
+        topics: Vec<NewPartitions>,
+        validate_only: bool,
+    ) -> Call<'_, AdminResults<String, ()>> {
         Box::pin(async move {
             use create_partitions::*;
             let topic = |it: NewPartitions| CreatePartitionsTopic {
@@ -285,12 +293,12 @@ impl Admin {
                 timeout_ms: self.timeout_ms(),
                 validate_only,
             };
-            self.each(
+            self.call_each(
                 all.keys().cloned().collect(),
                 |_| Route::Any,
                 build,
-                |_, answer| {
-                    Ok(answer
+                |_, response| {
+                    Ok(response
                         .results
                         .iter()
                         .map(|it| item(it.name.to_string(), it.error_code, it.error_message.as_deref(), ()))
@@ -308,8 +316,8 @@ impl Admin {
 
     fn list_topics_boxed(&self) -> Call<'_, BTreeMap<String, TopicDescription>> {
         Box::pin(async move {
-            self.one(Route::Any, MetadataRequest { topics: None, ..Default::default() }, |answer| {
-                Ok(Each(described(answer).collect_ordered()).successes())
+            self.call_one(Route::Any, MetadataRequest { topics: None, ..Default::default() }, |response| {
+                Ok(AdminResults(topic_descriptions(response).collect_ordered()).successes())
             })
             .await
         })
@@ -320,17 +328,17 @@ impl Admin {
     pub async fn describe_topics(
         &self,
         names: impl IntoIterator<Item: AsRef<str>>,
-    ) -> Result<Each<String, TopicDescription>, Error> {
-        self.describe_topics_boxed(owned(names)).await
+    ) -> Result<AdminResults<String, TopicDescription>, Error> {
+        self.describe_topics_boxed(owned_names(names)).await
     }
 
-    fn describe_topics_boxed(&self, names: Vec<String>) -> Call<'_, Each<String, TopicDescription>> {
+    fn describe_topics_boxed(&self, names: Vec<String>) -> Call<'_, AdminResults<String, TopicDescription>> {
         Box::pin(async move {
-            self.each(
+            self.call_each(
                 names,
                 |_| Route::Any,
-                |names| metadata_of(names),
-                |_, answer| Ok(described(answer).collect()),
+                |names| metadata_request(names),
+                |_, response| Ok(topic_descriptions(response).collect()),
             )
             .await
         })
@@ -343,7 +351,7 @@ impl Admin {
         &self,
         names: impl IntoIterator<Item: AsRef<str>>,
     ) -> Result<BTreeMap<TopicPartition, [Vec<i32>; 2]>, Error> {
-        self.eligible_leaders_boxed(owned(names)).await
+        self.eligible_leaders_boxed(owned_names(names)).await
     }
 
     fn eligible_leaders_boxed(
@@ -352,22 +360,25 @@ impl Admin {
     ) -> Call<'_, BTreeMap<TopicPartition, [Vec<i32>; 2]>> {
         Box::pin(async move {
             use describe_topic_partitions::*;
-            let topics = names.into_iter().map(|name| TopicRequest { name: text(name) }).collect();
+            let topics = names.into_iter().map(|name| TopicRequest { name: to_wire_str(name) }).collect();
             let mut request = DescribeTopicPartitionsRequest { topics, ..Default::default() };
             let mut all = BTreeMap::new();
             loop {
-                let answer = self.one(Route::Any, request.clone(), Ok).await?;
-                let before = all.len();
-                for topic in answer.topics {
-                    let at = |index| TopicPartition::new(topic.name.as_deref().unwrap_or_default(), index);
+                let response = self.call_one(Route::Any, request.clone(), Ok).await?;
+                let count_before = all.len();
+                for topic in response.topics {
+                    let topic_partition =
+                        |index| TopicPartition::new(topic.name.as_deref().unwrap_or_default(), index);
                     all.extend(topic.partitions.into_iter().map(|it| {
                         (
-                            at(it.partition_index),
+                            topic_partition(it.partition_index),
                             [it.eligible_leader_replicas, it.last_known_elr].map(Option::unwrap_or_default),
                         )
                     }));
                 }
-                let Some(next) = answer.next_cursor.filter(|_| all.len() > before) else { return Ok(all) };
+                let Some(next) = response.next_cursor.filter(|_| all.len() > count_before) else {
+                    return Ok(all);
+                };
                 request.cursor = Some(RequestCursor {
                     topic_name: next.topic_name,
                     partition_index: next.partition_index,
@@ -382,36 +393,43 @@ impl Admin {
     pub async fn offsets(
         &self,
         partitions: impl IntoIterator<Item = TopicPartition>,
-        place: Position,
-    ) -> Result<Each<TopicPartition, i64>, Error> {
-        self.offsets_boxed(partitions.into_iter().collect(), place).await
+        position: Position,
+    ) -> Result<AdminResults<TopicPartition, i64>, Error> {
+        self.offsets_boxed(partitions.into_iter().collect(), position).await
     }
 
     fn offsets_boxed(
         &self,
         partitions: Vec<TopicPartition>,
-        place: Position,
-    ) -> Call<'_, Each<TopicPartition, i64>> {
+        position: Position,
+    ) -> Call<'_, AdminResults<TopicPartition, i64>> {
         Box::pin(async move {
-            let time = match place {
+            let time = match position {
                 Position::Offset(offset) => {
-                    return Ok(Each(partitions.into_iter().map(|at| (at, Ok(offset))).collect_ordered()));
+                    return Ok(AdminResults(
+                        partitions
+                            .into_iter()
+                            .map(|topic_partition| (topic_partition, Ok(offset)))
+                            .collect_ordered(),
+                    ));
                 }
                 Position::Beginning => -2,
                 Position::End => -1,
                 Position::Time(ms) => ms.max(0),
             };
             let mut found = self
-                .offsets_for_times(partitions.into_iter().map(|at| (at, time)).collect_ordered())
+                .offsets_for_times(
+                    partitions.into_iter().map(|topic_partition| (topic_partition, time)).collect_ordered(),
+                )
                 .await?
                 .0;
-            let without = found
+            let without_match = found
                 .iter()
                 .filter(|(_, it)| **it == Ok(None))
-                .map(|(at, _)| (at.clone(), -1))
+                .map(|(topic_partition, _)| (topic_partition.clone(), -1))
                 .collect_ordered();
-            found.extend(self.offsets_for_times(without).await?);
-            Ok(bare(Each(found)))
+            found.extend(self.offsets_for_times(without_match).await?);
+            Ok(offsets_only(AdminResults(found)))
         })
     }
 
@@ -426,7 +444,7 @@ impl Admin {
     pub async fn offsets_for_times(
         &self,
         times: BTreeMap<TopicPartition, i64>,
-    ) -> Result<Each<TopicPartition, Option<FoundOffset>>, Error> {
+    ) -> Result<AdminResults<TopicPartition, Option<ListedOffset>>, Error> {
         self.list_offsets(times, self.reads_committed()).await
     }
 
@@ -437,14 +455,21 @@ impl Admin {
     pub async fn stable_offsets(
         &self,
         partitions: Vec<TopicPartition>,
-    ) -> Result<Each<TopicPartition, i64>, Error> {
+    ) -> Result<AdminResults<TopicPartition, i64>, Error> {
         self.stable_offsets_boxed(partitions).await
     }
 
-    fn stable_offsets_boxed(&self, partitions: Vec<TopicPartition>) -> Call<'_, Each<TopicPartition, i64>> {
+    fn stable_offsets_boxed(
+        &self,
+        partitions: Vec<TopicPartition>,
+    ) -> Call<'_, AdminResults<TopicPartition, i64>> {
         Box::pin(async move {
-            Ok(bare(
-                self.list_offsets(partitions.into_iter().map(|at| (at, -1)).collect_ordered(), true).await?,
+            Ok(offsets_only(
+                self.list_offsets(
+                    partitions.into_iter().map(|topic_partition| (topic_partition, -1)).collect_ordered(),
+                    true,
+                )
+                .await?,
             ))
         })
     }
@@ -453,16 +478,16 @@ impl Admin {
         &self,
         times: BTreeMap<TopicPartition, i64>,
         reads_committed: bool,
-    ) -> Call<'_, Each<TopicPartition, Option<FoundOffset>>> {
+    ) -> Call<'_, AdminResults<TopicPartition, Option<ListedOffset>>> {
         Box::pin(async move {
             use list_offsets::*;
             let build = |all: &[TopicPartition]| {
-                let partitions = all.iter().map(|at| {
+                let partitions = all.iter().map(|topic_partition| {
                     (
-                        at,
+                        topic_partition,
                         ListOffsetsPartition {
-                            partition_index: at.partition,
-                            timestamp: times[at],
+                            partition_index: topic_partition.partition,
+                            timestamp: times[topic_partition],
                             ..Default::default()
                         },
                     )
@@ -474,20 +499,20 @@ impl Admin {
                     timeout_ms: self.timeout_ms(),
                 }
             };
-            self.each(
+            self.call_each(
                 times.keys().cloned().collect(),
-                |at| Route::Leader(at.clone()),
+                |topic_partition| Route::Leader(topic_partition.clone()),
                 build,
-                |_, answer| {
+                |_, response| {
                     let found = |offset, time, epoch| {
-                        Some(FoundOffset {
-                            offset: known(offset)?,
-                            timestamp_ms: known(time),
-                            leader_epoch: known(epoch),
+                        Some(ListedOffset {
+                            offset: non_negative(offset)?,
+                            timestamp_ms: non_negative(time),
+                            leader_epoch: non_negative(epoch),
                         })
                     };
                     partitions!(
-                        answer.topics,
+                        response.topics,
                         name,
                         partitions,
                         |it| it.partition_index,
@@ -506,32 +531,38 @@ impl Admin {
     pub async fn delete_records(
         &self,
         before: BTreeMap<TopicPartition, i64>,
-    ) -> Result<Each<TopicPartition, i64>, Error> {
+    ) -> Result<AdminResults<TopicPartition, i64>, Error> {
         self.delete_records_boxed(before).await
     }
 
     fn delete_records_boxed(
         &self,
         before: BTreeMap<TopicPartition, i64>,
-    ) -> Call<'_, Each<TopicPartition, i64>> {
+    ) -> Call<'_, AdminResults<TopicPartition, i64>> {
         Box::pin(async move {
             use delete_records::*;
             let build = |all: &[TopicPartition]| {
-                let partitions = all.iter().map(|at| {
-                    (at, DeleteRecordsPartition { partition_index: at.partition, offset: before[at] })
+                let partitions = all.iter().map(|topic_partition| {
+                    (
+                        topic_partition,
+                        DeleteRecordsPartition {
+                            partition_index: topic_partition.partition,
+                            offset: before[topic_partition],
+                        },
+                    )
                 });
                 DeleteRecordsRequest {
                     topics: by_topic(partitions, |name, partitions| DeleteRecordsTopic { name, partitions }),
                     timeout_ms: self.timeout_ms(),
                 }
             };
-            self.each(
+            self.call_each(
                 before.keys().cloned().collect(),
-                |at| Route::Leader(at.clone()),
+                |topic_partition| Route::Leader(topic_partition.clone()),
                 build,
-                |_, answer| {
+                |_, response| {
                     partitions!(
-                        answer.topics,
+                        response.topics,
                         name,
                         partitions,
                         |it| it.partition_index,
@@ -550,25 +581,27 @@ impl DryRun<'_> {
     pub async fn create_topics(
         self,
         topics: impl IntoIterator<Item = NewTopic>,
-    ) -> Result<Each<String, String>, Error> {
-        self.0.create(topics.into_iter().collect(), true).await
+    ) -> Result<AdminResults<String, String>, Error> {
+        self.0.send_create_topics(topics.into_iter().collect(), true).await
     }
 
     /// Validates a call to [`Admin::create_partitions`] without adding the partitions.
     pub async fn create_partitions(
         self,
         topics: impl IntoIterator<Item = NewPartitions>,
-    ) -> Result<Each<String, ()>, Error> {
-        self.0.grow(topics.into_iter().collect(), true).await
+    ) -> Result<AdminResults<String, ()>, Error> {
+        self.0.create_partitions_boxed(topics.into_iter().collect(), true).await
     }
 }
 
-fn described(answer: MetadataResponse) -> impl Iterator<Item = (String, Result<TopicDescription, Error>)> {
-    answer.topics.into_iter().map(|mut topic| {
+fn topic_descriptions(
+    response: MetadataResponse,
+) -> impl Iterator<Item = (String, Result<TopicDescription, Error>)> {
+    response.topics.into_iter().map(|mut topic| {
         topic.partitions.sort_by_key(|it| it.partition_index);
         let partitions = topic.partitions.into_iter().map(|it| PartitionDescription {
             partition: it.partition_index,
-            leader: known(it.leader_id),
+            leader: non_negative(it.leader_id),
             replicas: it.replica_nodes,
             isr: it.isr_nodes,
         });
@@ -587,11 +620,20 @@ fn described(answer: MetadataResponse) -> impl Iterator<Item = (String, Result<T
     })
 }
 
-fn bare(found: Each<TopicPartition, Option<FoundOffset>>) -> Each<TopicPartition, i64> {
-    Each(
+fn offsets_only(
+    found: AdminResults<TopicPartition, Option<ListedOffset>>,
+) -> AdminResults<TopicPartition, i64> {
+    AdminResults(
         found
             .into_iter()
-            .map(|(at, it)| (at.clone(), it.and_then(|it| Ok(it.ok_or_else(|| Error::left_out(at))?.offset))))
+            .map(|(topic_partition, it)| {
+                (
+                    topic_partition.clone(),
+                    it.and_then(|it| {
+                        Ok(it.ok_or_else(|| Error::missing_from_response(topic_partition))?.offset)
+                    }),
+                )
+            })
             .collect_ordered(),
     )
 }

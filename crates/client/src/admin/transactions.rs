@@ -8,10 +8,10 @@ use klamm_protocol::messages::{
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::scatter::{Route, item, partitions};
-use super::{Admin, Broker, Call, Each, known, owned};
+use super::{Admin, AdminResults, Broker, Call, non_negative, owned_names};
 use crate::driver::cluster::KeyType;
 use crate::error::{Error, ErrorCode};
-use crate::partition::{Partitions, TopicPartition, numbers_by_topic, of_topic, text};
+use crate::partition::{Partitions, TopicPartition, indexes_by_topic, to_wire_str, topic_partitions};
 
 /// A summary of one transactional ID, as returned by [`Admin::list_transactions`].
 #[derive(Clone, Debug)]
@@ -72,22 +72,22 @@ pub struct HangingTransaction {
     pub producer: ProducerState,
 }
 
-fn coordinator(id: &str) -> Route {
+fn coordinator_route(id: &str) -> Route {
     Route::Coordinator(KeyType::Transaction, id.to_owned())
 }
 
 impl Admin {
     /// Lists all transactional IDs that the caller is authorized to see, keyed by the ID of the broker that
     /// coordinates them.
-    pub async fn list_transactions(&self) -> Result<Each<i32, Vec<TransactionListing>>, Error> {
+    pub async fn list_transactions(&self) -> Result<AdminResults<i32, Vec<TransactionListing>>, Error> {
         self.list_transactions_boxed().await
     }
 
-    fn list_transactions_boxed(&self) -> Call<'_, Each<i32, Vec<TransactionListing>>> {
+    fn list_transactions_boxed(&self) -> Call<'_, AdminResults<i32, Vec<TransactionListing>>> {
         Box::pin(async move {
-            self.everywhere(list_transactions::ListTransactionsRequest::default(), |id, answer| {
-                Error::check(answer.error_code, format_args!("broker {id}"), None)?;
-                Ok(answer
+            self.call_all_brokers(list_transactions::ListTransactionsRequest::default(), |id, response| {
+                Error::check(response.error_code, format_args!("broker {id}"), None)?;
+                Ok(response
                     .transaction_states
                     .iter()
                     .map(|it| TransactionListing {
@@ -103,41 +103,41 @@ impl Admin {
 
     /// Returns the broker that coordinates a transactional ID. The ID does not have to exist.
     pub async fn transaction_coordinator(&self, transactional_id: &str) -> Result<Broker, Error> {
-        self.coordinator(KeyType::Transaction, transactional_id).await
+        self.find_coordinator_boxed(KeyType::Transaction, transactional_id).await
     }
 
     /// Returns the most recent transaction of each transactional ID.
     pub async fn describe_transactions(
         &self,
         ids: impl IntoIterator<Item: AsRef<str>>,
-    ) -> Result<Each<String, TransactionDescription>, Error> {
-        self.describe_transactions_boxed(owned(ids)).await
+    ) -> Result<AdminResults<String, TransactionDescription>, Error> {
+        self.describe_transactions_boxed(owned_names(ids)).await
     }
 
     fn describe_transactions_boxed(
         &self,
         ids: Vec<String>,
-    ) -> Call<'_, Each<String, TransactionDescription>> {
+    ) -> Call<'_, AdminResults<String, TransactionDescription>> {
         Box::pin(async move {
             let build = |ids: &[String]| describe_transactions::DescribeTransactionsRequest {
-                transactional_ids: ids.iter().map(text).collect(),
+                transactional_ids: ids.iter().map(to_wire_str).collect(),
             };
-            self.each(
+            self.call_each(
                 ids,
-                |id| coordinator(id),
+                |id| coordinator_route(id),
                 build,
-                |_, answer| {
-                    let all = answer.transaction_states.into_iter().map(|it| {
+                |_, response| {
+                    let all = response.transaction_states.into_iter().map(|it| {
                         let described = TransactionDescription {
                             state: it.transaction_state.to_string(),
                             producer_id: it.producer_id,
                             producer_epoch: it.producer_epoch,
                             timeout_ms: it.transaction_timeout_ms,
-                            start_time_ms: known(it.transaction_start_time_ms),
+                            start_time_ms: non_negative(it.transaction_start_time_ms),
                             partitions: it
                                 .topics
                                 .into_iter()
-                                .flat_map(|it| of_topic(&it.topic, it.partitions))
+                                .flat_map(|it| topic_partitions(&it.topic, it.partitions))
                                 .collect_ordered(),
                         };
                         item(it.transactional_id.to_string(), it.error_code, None, described)
@@ -153,7 +153,7 @@ impl Admin {
     pub async fn describe_producers(
         &self,
         partitions: Partitions,
-    ) -> Result<Each<TopicPartition, Vec<ProducerState>>, Error> {
+    ) -> Result<AdminResults<TopicPartition, Vec<ProducerState>>, Error> {
         self.describe_producers_on(None, partitions).await
     }
 
@@ -164,7 +164,7 @@ impl Admin {
         &self,
         broker_id: Option<i32>,
         partitions: Partitions,
-    ) -> Result<Each<TopicPartition, Vec<ProducerState>>, Error> {
+    ) -> Result<AdminResults<TopicPartition, Vec<ProducerState>>, Error> {
         self.describe_producers_on_boxed(broker_id, partitions).await
     }
 
@@ -172,11 +172,11 @@ impl Admin {
         &self,
         broker_id: Option<i32>,
         partitions: Partitions,
-    ) -> Call<'_, Each<TopicPartition, Vec<ProducerState>>> {
+    ) -> Call<'_, AdminResults<TopicPartition, Vec<ProducerState>>> {
         Box::pin(async move {
             use describe_producers::{DescribeProducersRequest, TopicRequest};
             let build = |all: &[TopicPartition]| DescribeProducersRequest {
-                topics: numbers_by_topic(all, |name, partition_indexes| TopicRequest {
+                topics: indexes_by_topic(all, |name, partition_indexes| TopicRequest {
                     name,
                     partition_indexes,
                 }),
@@ -187,15 +187,17 @@ impl Admin {
                 last_sequence: it.last_sequence,
                 last_timestamp_ms: it.last_timestamp,
                 coordinator_epoch: it.coordinator_epoch,
-                transaction_start_offset: known(it.current_txn_start_offset),
+                transaction_start_offset: non_negative(it.current_txn_start_offset),
             };
-            self.each(
+            self.call_each(
                 partitions.into_iter().collect(),
-                |at| broker_id.map_or_else(|| Route::Leader(at.clone()), Route::Broker),
+                |topic_partition| {
+                    broker_id.map_or_else(|| Route::Leader(topic_partition.clone()), Route::Broker)
+                },
                 build,
-                |_, answer| {
+                |_, response| {
                     partitions!(
-                        answer.topics,
+                        response.topics,
                         name,
                         partitions,
                         |it| it.partition_index,
@@ -229,12 +231,12 @@ impl Admin {
         age_ms: i64,
     ) -> Call<'_, Vec<HangingTransaction>> {
         Box::pin(async move {
-            let before_ms = self.cluster.runtime.wall().0.saturating_sub(age_ms);
+            let cutoff_ms = self.cluster.runtime.wall().0.saturating_sub(age_ms);
             let mut open = Vec::new();
             for (partition, producers) in self.describe_producers(partitions).await?.all()? {
                 let old = producers
                     .into_iter()
-                    .filter(|it| it.transaction_start_offset.is_some() && it.last_timestamp_ms <= before_ms);
+                    .filter(|it| it.transaction_start_offset.is_some() && it.last_timestamp_ms <= cutoff_ms);
                 open.extend(
                     old.map(|producer| HangingTransaction { partition: partition.clone(), producer }),
                 );
@@ -251,9 +253,9 @@ impl Admin {
                 open.iter().filter_map(|it| ids.get(&it.producer.producer_id).cloned()).collect();
             for (_, described) in self.describe_transactions(suspects).await? {
                 match described {
-                    Ok(known) => open.retain(|it| {
-                        it.producer.producer_id != known.producer_id
-                            || !known.partitions.contains(&it.partition)
+                    Ok(transaction) => open.retain(|it| {
+                        it.producer.producer_id != transaction.producer_id
+                            || !transaction.partitions.contains(&it.partition)
                     }),
                     Err(error) if error.code() == Some(ErrorCode::TRANSACTIONAL_ID_NOT_FOUND) => {}
                     Err(error) => return Err(error),
@@ -261,11 +263,11 @@ impl Admin {
             }
             // A transaction that has ended since the first lookup is also unknown to its coordinator, so
             // check the producers again.
-            let still = self
+            let current_producers = self
                 .describe_producers(open.iter().map(|it| it.partition.clone()).collect_ordered())
                 .await?
                 .all()?;
-            open.retain(|it| still[&it.partition].contains(&it.producer));
+            open.retain(|it| current_producers[&it.partition].contains(&it.producer));
             Ok(open)
         })
     }
@@ -293,19 +295,27 @@ impl Admin {
                 producer_id: producer.producer_id,
                 producer_epoch: producer.producer_epoch as i16,
                 coordinator_epoch: producer.coordinator_epoch.max(0),
-                topics: numbers_by_topic([partition], |name, partition_indexes| WritableTxnMarkerTopic {
+                topics: indexes_by_topic([partition], |name, partition_indexes| WritableTxnMarkerTopic {
                     name,
                     partition_indexes,
                 }),
                 ..Default::default()
             };
-            self.one(
+            self.call_one(
                 Route::Leader(partition.clone()),
                 WriteTxnMarkersRequest { markers: vec![marker] },
-                |answer| {
-                    let own =
-                        answer.markers.iter().flat_map(|it| &it.topics).flat_map(|it| &it.partitions).next();
-                    Error::check(own.ok_or_else(|| Error::left_out(partition))?.error_code, partition, None)
+                |response| {
+                    let result = response
+                        .markers
+                        .iter()
+                        .flat_map(|it| &it.topics)
+                        .flat_map(|it| &it.partitions)
+                        .next();
+                    Error::check(
+                        result.ok_or_else(|| Error::missing_from_response(partition))?.error_code,
+                        partition,
+                        None,
+                    )
                 },
             )
             .await
@@ -320,12 +330,12 @@ impl Admin {
     fn fence_producer_boxed<'a>(&'a self, transactional_id: &'a str) -> Call<'a, ()> {
         Box::pin(async move {
             let request = init_producer_id::InitProducerIdRequest {
-                transactional_id: Some(text(transactional_id)),
+                transactional_id: Some(to_wire_str(transactional_id)),
                 transaction_timeout_ms: self.timeout_ms(),
                 ..Default::default()
             };
-            self.one(coordinator(transactional_id), request, |answer| {
-                Error::check(answer.error_code, transactional_id, None)
+            self.call_one(coordinator_route(transactional_id), request, |response| {
+                Error::check(response.error_code, transactional_id, None)
             })
             .await
         })

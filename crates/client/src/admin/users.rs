@@ -11,9 +11,9 @@ use klamm_protocol::ordered::CollectOrdered;
 use klamm_security::scram::{self, Hash};
 
 use super::scatter::{Route, item};
-use super::{Admin, Call, Each, coded};
+use super::{Admin, AdminResults, Call, coded};
 use crate::error::Error;
-use crate::partition::text;
+use crate::partition::to_wire_str;
 
 coded! {
     /// The hash function of a SCRAM credential. A user can have one credential for each mechanism.
@@ -51,18 +51,28 @@ impl Admin {
         Box::pin(async move {
             // A null list also means "all users". But where Kafka 4.4 should reject such a request, it fails
             // on the null and never responds.
-            self.one(Route::Any, DescribeUserScramCredentialsRequest { users: Some(Vec::new()) }, |answer| {
-                let users = answer.results.iter().map(|it| {
-                    (
-                        it.user.to_string(),
-                        it.credential_infos
-                            .iter()
-                            .map(|it| (ScramMechanism::of(it.mechanism), it.iterations))
-                            .collect_ordered(),
+            self.call_one(
+                Route::Any,
+                DescribeUserScramCredentialsRequest { users: Some(Vec::new()) },
+                |response| {
+                    let users = response.results.iter().map(|it| {
+                        (
+                            it.user.to_string(),
+                            it.credential_infos
+                                .iter()
+                                .map(|it| (ScramMechanism::of(it.mechanism), it.iterations))
+                                .collect_ordered(),
+                        )
+                    });
+                    item(
+                        "users",
+                        response.error_code,
+                        response.error_message.as_deref(),
+                        users.collect_ordered(),
                     )
-                });
-                item("users", answer.error_code, answer.error_message.as_deref(), users.collect_ordered()).1
-            })
+                    .1
+                },
+            )
             .await
         })
     }
@@ -74,15 +84,18 @@ impl Admin {
     pub async fn alter_users(
         &self,
         changes: BTreeMap<String, ScramChange>,
-    ) -> Result<Each<String, ()>, Error> {
+    ) -> Result<AdminResults<String, ()>, Error> {
         self.alter_users_boxed(changes).await
     }
 
-    fn alter_users_boxed(&self, changes: BTreeMap<String, ScramChange>) -> Call<'_, Each<String, ()>> {
+    fn alter_users_boxed(
+        &self,
+        changes: BTreeMap<String, ScramChange>,
+    ) -> Call<'_, AdminResults<String, ()>> {
         Box::pin(async move {
             let build = |users: &[String]| {
                 let mut request = AlterUserScramCredentialsRequest::default();
-                for (name, change) in users.iter().map(|user| (text(user), &changes[user])) {
+                for (name, change) in users.iter().map(|user| (to_wire_str(user), &changes[user])) {
                     match *change {
                         ScramChange::Delete(mechanism) => request
                             .deletions
@@ -94,7 +107,7 @@ impl Admin {
                             // Do not hash more than the maximum: the broker rejects a higher count, and its
                             // error explains why.
                             let salted_password = hash
-                                .salted(
+                                .salted_password(
                                     password,
                                     salt.as_bytes(),
                                     iterations.clamp(1, *scram::ITERATIONS.end()),
@@ -112,12 +125,12 @@ impl Admin {
                 }
                 request
             };
-            self.each(
+            self.call_each(
                 changes.keys().cloned().collect(),
                 |_| Route::Any,
                 build,
-                |_, answer| {
-                    Ok(answer
+                |_, response| {
+                    Ok(response
                         .results
                         .iter()
                         .map(|it| item(it.user.to_string(), it.error_code, it.error_message.as_deref(), ()))

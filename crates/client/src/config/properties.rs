@@ -106,8 +106,8 @@ impl Properties {
 
     /// Adds all properties of `overrides`, which take precedence over the existing ones.
     #[must_use]
-    pub fn and(mut self, stronger: &Self) -> Self {
-        self.entries.extend_from_slice(&stronger.entries);
+    pub fn and(mut self, overrides: &Self) -> Self {
+        self.entries.extend_from_slice(&overrides.entries);
         self
     }
 

@@ -27,9 +27,9 @@ pub(super) enum Kind {
 /// The key, kind and default of a property. An empty default means that there is none.
 pub(super) type Definition = (&'static str, Kind, &'static str);
 
-const INT: i64 = i32::MAX as i64;
-const COUNT: Kind = Number(0, INT);
-const POSITIVE: Kind = Number(1, INT);
+const INT_MAX: i64 = i32::MAX as i64;
+const COUNT: Kind = Number(0, INT_MAX);
+const POSITIVE: Kind = Number(1, INT_MAX);
 const LONG: Kind = Number(0, i64::MAX);
 
 pub(super) const TABLE: [(Role, &[Definition]); 3] =
@@ -49,8 +49,8 @@ const COMMON: &[Definition] = &[
     ("socket.connection.setup.timeout.max.ms", LONG, "30000"),
     ("connections.max.idle.ms", Number(-1, i64::MAX), "540000"),
     // The Java client's defaults of 128 KiB and 64 KiB would disable the kernel's automatic tuning.
-    ("send.buffer.bytes", Number(-1, INT), "-1"),
-    ("receive.buffer.bytes", Number(-1, INT), "-1"),
+    ("send.buffer.bytes", Number(-1, INT_MAX), "-1"),
+    ("receive.buffer.bytes", Number(-1, INT_MAX), "-1"),
     ("metadata.max.age.ms", LONG, "300000"),
     ("metadata.recovery.strategy", OneOf(&["rebootstrap", "none"]), "rebootstrap"),
     ("metadata.recovery.rebootstrap.trigger.ms", LONG, "300000"),
@@ -58,7 +58,7 @@ const COMMON: &[Definition] = &[
     // These two come from librdkafka. The Java client keeps waiting for a topic that does not exist, and
     // trusts any response length.
     ("topic.metadata.propagation.max.ms", COUNT, "10000"),
-    ("receive.message.max.bytes", Number(1000, INT), "268435456"),
+    ("receive.message.max.bytes", Number(1000, INT_MAX), "268435456"),
     ("client.dns.lookup", OneOf(&["use_all_dns_ips"]), "use_all_dns_ips"),
     ("security.protocol", OneOf(&["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]), "PLAINTEXT"),
     ("ssl.truststore.location", Text, ""),

@@ -16,12 +16,12 @@ pub(crate) type Provider<'a> = &'a dyn Fn(&str, &str) -> Option<Result<String, S
 ///
 /// Java uses `config.providers` to declare providers that are built in here. The other keys belong to the
 /// command line and the serializers.
-const PASSED_OVER: [&str; 5] =
+const IGNORED_PREFIXES: [&str; 5] =
     ["config.providers", "klamm.monitor", "schema.registry.", "basic.auth.", "bearer.auth."];
 
 #[derive(Clone, Default)]
-pub(crate) struct Values {
-    given: BTreeMap<&'static str, Entry>,
+pub(crate) struct ConfigValues {
+    explicit: BTreeMap<&'static str, Entry>,
     /// The unknown keys that came from files, each with its warning.
     pub(crate) unknown: BTreeMap<String, Error>,
 }
@@ -30,17 +30,17 @@ fn definitions() -> impl Iterator<Item = (Role, &'static Definition)> {
     TABLE.into_iter().flat_map(|(role, all)| all.iter().map(move |definition| (role, definition)))
 }
 
-impl Values {
+impl ConfigValues {
     pub(crate) fn check(properties: &Properties, role: Role, provider: Provider<'_>) -> Result<Self, Error> {
         let mut this = Self::default();
-        let mut last = BTreeMap::new();
+        let mut latest_entries = BTreeMap::new();
         for entry in &properties.entries {
-            last.insert(
+            latest_entries.insert(
                 ALIASES.iter().find(|alias| alias.0 == entry.key).map_or(&*entry.key, |alias| alias.1),
                 entry,
             );
         }
-        for (key, entry) in last {
+        for (key, entry) in latest_entries {
             let value = entry.value.trim();
             if let Some((reader, (key, kind, _))) = definitions().find(|(_, definition)| definition.0 == key)
             {
@@ -48,10 +48,10 @@ impl Values {
                     let value = if entry.is_verbatim {
                         Ok(entry.value.clone())
                     } else {
-                        substituted(value, provider)
+                        resolve_references(value, provider)
                     };
-                    let value = value.and_then(|value| normal(*kind, value));
-                    this.given.insert(
+                    let value = value.and_then(|value| normalize(*kind, value));
+                    this.explicit.insert(
                         key,
                         Entry {
                             value: value.map_err(|problem| entry.error(problem))?,
@@ -67,7 +67,7 @@ impl Values {
                         "{value} is a Java class, which this client cannot load; remove the property"
                     )));
                 }
-            } else if !PASSED_OVER.iter().any(|prefix| key.starts_with(prefix)) {
+            } else if !IGNORED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
                 let nearest = nearest_key(key, definitions().map(|(_, definition)| definition.0));
                 let hint = nearest.map_or(String::new(), |key| format!("; did you mean {key}?"));
                 // A lone word on a line of a file may be the continuation of a password, so do not show it.
@@ -94,7 +94,7 @@ impl Values {
         Properties {
             entries: common
                 .filter_map(|(_, (key, ..))| {
-                    Some(Entry { key: (*key).to_owned(), ..self.given.get(key)?.clone() })
+                    Some(Entry { key: (*key).to_owned(), ..self.explicit.get(key)?.clone() })
                 })
                 .collect(),
         }
@@ -103,12 +103,12 @@ impl Values {
     /// Returns a copy in which `key` has its default value.
     pub(crate) fn without(&self, key: &str) -> Self {
         let mut copy = self.clone();
-        copy.given.remove(key);
+        copy.explicit.remove(key);
         copy
     }
 
-    pub(crate) fn is_given(&self, key: &str) -> bool {
-        self.given.contains_key(key)
+    pub(crate) fn is_set(&self, key: &str) -> bool {
+        self.explicit.contains_key(key)
     }
 
     pub(crate) fn text(&self, key: &str) -> &str {
@@ -119,7 +119,7 @@ impl Values {
                 .1
                 .2
         };
-        match self.given.get(key) {
+        match self.explicit.get(key) {
             Some(entry) => &entry.value,
             None => default(),
         }
@@ -142,14 +142,14 @@ impl Values {
     }
 
     pub(crate) fn error(&self, key: &str, problem: impl ToString) -> Error {
-        match self.given.get(key) {
+        match self.explicit.get(key) {
             Some(entry) => entry.error(problem.to_string()),
             None => Error::Config { origin: None, key: key.to_owned(), problem: problem.to_string() },
         }
     }
 
     #[cfg(test)]
-    pub(crate) fn of(role: Role, text: &str) -> Result<Self, Error> {
+    pub(crate) fn from_text(role: Role, text: &str) -> Result<Self, Error> {
         let provider = |provider: &str, name: &str| (provider == "env").then(|| Ok(name.len().to_string()));
         Self::check(&Properties::parse("f", text.replace(' ', "\n").as_bytes())?, role, &provider)
     }
@@ -162,35 +162,35 @@ fn items(list: &str) -> impl Iterator<Item = &str> {
 /// Validates `value` and converts it to the canonical form that the getters expect.
 ///
 /// A `Text` value is always valid, so a secret never appears in an error message.
-fn normal(kind: Kind, value: String) -> Result<String, String> {
-    let refused = |allowed: String| format!("{value:?} is not allowed; allowed: {allowed}");
+fn normalize(kind: Kind, value: String) -> Result<String, String> {
+    let invalid = |allowed: String| format!("{value:?} is not allowed; allowed: {allowed}");
     match kind {
         Kind::Text => Ok(value),
-        Kind::Flag => normal(Kind::OneOf(&["true", "false"]), value),
-        Kind::Number(least, most) => match value.parse::<i64>() {
-            Ok(number) if (least..=most).contains(&number) => Ok(number.to_string()),
-            _ => Err(refused(format!("integers from {least} to {most}"))),
+        Kind::Flag => normalize(Kind::OneOf(&["true", "false"]), value),
+        Kind::Number(min, max) => match value.parse::<i64>() {
+            Ok(number) if (min..=max).contains(&number) => Ok(number.to_string()),
+            _ => Err(invalid(format!("integers from {min} to {max}"))),
         },
         Kind::OneOf(all) => {
-            let found = all.iter().find(|one| one.eq_ignore_ascii_case(&value));
-            found.map(|one| (*one).to_owned()).ok_or_else(|| refused(all.join(", ")))
+            let found = all.iter().find(|choice| choice.eq_ignore_ascii_case(&value));
+            found.map(|choice| (*choice).to_owned()).ok_or_else(|| invalid(all.join(", ")))
         }
         Kind::Classes(all) => {
             let name = |item: &str| {
                 let class = item.strip_prefix("org.apache.kafka.").and_then(|path| path.rsplit('.').next());
-                all.iter().find(|one| one.0 == item || class == Some(one.1)).map(|one| one.0)
+                all.iter().find(|choice| choice.0 == item || class == Some(choice.1)).map(|choice| choice.0)
             };
             let names: Option<Vec<_>> = items(&value).map(name).collect();
             let allowed = || {
-                all.iter().map(|one| one.0).collect::<Vec<_>>().join(", ")
+                all.iter().map(|choice| choice.0).collect::<Vec<_>>().join(", ")
                     + ", or the corresponding Kafka class"
             };
-            names.map(|names| names.join(",")).ok_or_else(|| refused(allowed()))
+            names.map(|names| names.join(",")).ok_or_else(|| invalid(allowed()))
         }
     }
 }
 
-fn substituted(mut rest: &str, provider: Provider<'_>) -> Result<String, String> {
+fn resolve_references(mut rest: &str, provider: Provider<'_>) -> Result<String, String> {
     let mut out = String::new();
     while let Some((before, after)) = rest.split_once("${") {
         out.push_str(before);
@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn verbatim_values_stay_verbatim_when_another_client_inherits_them() {
         let check = |properties| {
-            Values::check(&properties, Role::Any, &|_, _| Some(Ok("secret".to_owned()))).unwrap()
+            ConfigValues::check(&properties, Role::Any, &|_, _| Some(Ok("secret".to_owned()))).unwrap()
         };
         let first = check(Properties::new().set_verbatim("sasl.password", " ${env:A}"));
         assert_eq!(check(first.common()).text("sasl.password"), " ${env:A}");
@@ -242,29 +242,37 @@ mod tests {
 
     #[test]
     fn an_invalid_property_is_reported_with_its_line_and_the_allowed_values() {
-        let told = |text| {
-            Values::of(Role::Producer, text)
+        let message_for = |text| {
+            ConfigValues::from_text(Role::Producer, text)
                 .map_or_else(|error| error, |values| values.unknown["linger.sm"].clone())
                 .to_string()
         };
-        assert_eq!(told("retries=1 acks=2"), "f:2: acks: \"2\" is not allowed; allowed: all, -1, 0, 1");
         assert_eq!(
-            told("linger.sm=2"),
+            message_for("retries=1 acks=2"),
+            "f:2: acks: \"2\" is not allowed; allowed: all, -1, 0, 1"
+        );
+        assert_eq!(
+            message_for("linger.sm=2"),
             "f:1: linger.sm: this client has no such property; did you mean linger.ms?"
         );
         assert!(
-            told("message.timeout.ms=1s")
+            message_for("message.timeout.ms=1s")
                 .starts_with("f:1: message.timeout.ms: \"1s\" is not allowed; allowed: integers")
         );
-        assert!(told("value.serializer=com.example.Avro").contains("com.example.Avro is a Java class"));
-        assert!(Values::check(&Properties::new().set("linger.sm", 2), Role::Producer, &|_, _| None).is_err());
+        assert!(
+            message_for("value.serializer=com.example.Avro").contains("com.example.Avro is a Java class")
+        );
+        assert!(
+            ConfigValues::check(&Properties::new().set("linger.sm", 2), Role::Producer, &|_, _| None)
+                .is_err()
+        );
     }
 
     #[test]
     fn java_and_librdkafka_spellings_are_equivalent() {
         let text = "partition.assignment.strategy=org.apache.kafka.clients.consumer.StickyAssignor,range check.crcs=FALSE acks=7 \
                     fetch.wait.max.ms=1${env:AB} client.id=${x:y}${ security.protocol=sasl_ssl";
-        let values = Values::of(Role::Consumer, text).unwrap();
+        let values = ConfigValues::from_text(Role::Consumer, text).unwrap();
         let keys = [
             "partition.assignment.strategy",
             "check.crcs",
@@ -283,7 +291,7 @@ mod tests {
     fn the_documentation_lists_every_property_with_its_default() {
         let page = include_str!("../../PROPERTIES.md");
         for (_, (key, kind, default)) in definitions() {
-            assert!(default.is_empty() || normal(*kind, (*default).to_owned()).as_deref() == Ok(default));
+            assert!(default.is_empty() || normalize(*kind, (*default).to_owned()).as_deref() == Ok(default));
             let row = page
                 .lines()
                 .find(|row| row.split('|').nth(1).is_some_and(|keys| keys.contains(&format!("`{key}`"))));

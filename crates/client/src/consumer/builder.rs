@@ -68,7 +68,7 @@ impl ConsumerBuilder {
     fn connect_boxed(self) -> BoxFuture<'static, Result<Consumer, Error>> {
         Box::pin(async move {
             let values = self.bootstrap.values(Role::Consumer)?;
-            let settings = Settings::of(&values)?;
+            let settings = Settings::from_values(&values)?;
             let handle = ConsumerHandle(Shared::start(self.bootstrap.connect(values).await?, settings));
             let mut consumer = Consumer { handle, scratch: Default::default() };
             self.topics.map_or(Ok(()), |topics| consumer.subscribe(topics))?;

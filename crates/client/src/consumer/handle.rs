@@ -10,7 +10,7 @@ use klamm_protocol::time::MonoMs;
 
 use super::task::Shared;
 use crate::admin::Admin;
-use crate::core::consumer::commits::Done;
+use crate::core::consumer::commits::CommitPromise;
 use crate::core::consumer::state::Core;
 use crate::error::Error;
 use crate::partition::{Offsets, Partitions, TopicPartition};
@@ -33,7 +33,7 @@ impl ConsumerHandle {
     /// The future fails with a retriable error if the group has rebalanced without this consumer, or if no
     /// coordinator responds within `default.api.timeout.ms`. It also fails if the broker rejects the commit.
     pub fn commit(&self) -> Commit {
-        Commit::of(self.change(|core, now| {
+        Commit::new(self.change(|core, now| {
             core.positions().mark_handled();
             core.commit(now, None)
         }))
@@ -49,7 +49,7 @@ impl ConsumerHandle {
     /// The future fails in the same cases as [`commit`](Self::commit). For a member of a group, the whole
     /// commit also fails if any of the partitions is not assigned to it.
     pub fn commit_offsets(&self, offsets: Offsets) -> Commit {
-        Commit::of(self.change(|core, now| core.commit(now, Some(offsets))))
+        Commit::new(self.change(|core, now| core.commit(now, Some(offsets))))
     }
 
     /// Stops returning records from a partition until it is resumed or assigned again.
@@ -82,7 +82,7 @@ impl ConsumerHandle {
     /// Returns the partitions that are assigned to the consumer.
     #[must_use]
     pub fn assignment(&self) -> Partitions {
-        self.0.quietly(|core| core.positions().cursors.keys().cloned().collect_ordered())
+        self.0.with_core(|core| core.positions().cursors.keys().cloned().collect_ordered())
     }
 
     /// Returns, for each partition, the number of offsets between the consumer's position and the end.
@@ -90,11 +90,13 @@ impl ConsumerHandle {
     /// The values are as of the last fetch; this method sends no request.
     #[must_use]
     pub fn lag(&self) -> BTreeMap<TopicPartition, i64> {
-        self.0.quietly(|core| {
+        self.0.with_core(|core| {
             core.positions()
                 .cursors
                 .iter()
-                .filter_map(|(at, it)| Some((at.clone(), (it.log_end? - it.next?.offset).max(0))))
+                .filter_map(|(topic_partition, it)| {
+                    Some((topic_partition.clone(), (it.log_end? - it.next?.offset).max(0)))
+                })
                 .collect_ordered()
         })
     }
@@ -105,7 +107,7 @@ impl ConsumerHandle {
     /// to look up committed offsets.
     #[must_use]
     pub fn admin(&self) -> Admin {
-        Admin::over(self.0.cluster.clone())
+        Admin::from_cluster(self.0.cluster.clone())
     }
 
     /// Returns a snapshot of the consumer's metrics.
@@ -115,7 +117,7 @@ impl ConsumerHandle {
     #[must_use]
     pub fn metrics(&self) -> BTreeMap<&'static str, u64> {
         let lag_max = self.lag().into_values().max().unwrap_or(0) as u64;
-        self.0.quietly(|core| {
+        self.0.with_core(|core| {
             let fetcher = &core.fetcher;
             let more = [
                 ("records-lag-max", lag_max),
@@ -129,9 +131,9 @@ impl ConsumerHandle {
 
     /// Changes the core, and then wakes both the background task and any waiting poll.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Core, MonoMs) -> T) -> T {
-        let result = self.0.quietly(|core| change(core, self.0.cluster.runtime.mono()));
+        let result = self.0.with_core(|core| change(core, self.0.cluster.runtime.mono()));
         self.0.cluster.signal.raise();
-        self.0.news.raise();
+        self.0.poll_signal.raise();
         result
     }
 }
@@ -150,11 +152,11 @@ impl std::fmt::Debug for ConsumerHandle {
 /// Dropping the future does not cancel the commit. If the future is dropped and the commit fails, the error
 /// is logged.
 #[derive(Debug)]
-pub struct Commit(Result<Option<Done>, Error>);
+pub struct Commit(Result<Option<CommitPromise>, Error>);
 
 impl Commit {
-    pub(crate) fn of(begun: Result<Option<Done>, Error>) -> Self {
-        Self(begun)
+    pub(crate) fn new(started: Result<Option<CommitPromise>, Error>) -> Self {
+        Self(started)
     }
 }
 

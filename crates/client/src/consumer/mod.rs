@@ -24,7 +24,7 @@ use crate::partition::{Position, TopicPartition};
 use crate::records::{Records, RunList};
 
 /// A poll stops after the batch that takes its size past this limit, however few records it has.
-const POLL_BYTES: usize = 4 << 20;
+const POLL_BYTES_MAX: usize = 4 << 20;
 
 /// A client that reads records, alone or as a member of a consumer group.
 ///
@@ -107,11 +107,11 @@ impl Consumer {
         // otherwise starve heartbeats and fetches.
         tokio::task::coop::consume_budget().await;
         let Self { handle: ConsumerHandle(shared), scratch } = self;
-        let _polling = task::Polling(shared);
+        let _polling = task::PollGuard(shared);
         loop {
-            let event = shared.quietly(|core| {
+            let event = shared.with_core(|core| {
                 if core.is_stopped {
-                    core.positions().handed_out.begin_last_poll();
+                    core.positions().returned.begin_last_poll();
                     return None;
                 }
                 Some(core.poll_event(shared.cluster.runtime.mono()))
@@ -120,17 +120,17 @@ impl Consumer {
             if let Some(event) = event? {
                 return Ok(Some(event));
             }
-            match read(
+            match read_buffered(
                 shared,
                 scratch.get_mut().expect("the scratch mutex is never locked, so it cannot be poisoned"),
             ) {
                 Some(runs) => {
                     if let Some(records) = runs.finish() {
-                        shared.quietly(|core| core.positions().handed_out.push(&records));
+                        shared.with_core(|core| core.positions().returned.push(&records));
                         return Ok(Some(Event::Records(records)));
                     }
                 }
-                None => shared.news.raised().await,
+                None => shared.poll_signal.raised().await,
             }
         }
     }
@@ -223,22 +223,22 @@ impl Consumer {
             let limit_ms = shared.settings.api_timeout_ms;
             let deadline = runtime.mono().plus_ms(limit_ms);
             loop {
-                let known = shared.quietly(|core| {
-                    core.place();
+                let position = shared.with_core(|core| {
+                    core.resolve_positions();
                     let next = core.positions().cursor(partition)?.next;
                     core.positions().errors.pop_front_if(|_| next.is_none()).map_or(Ok(next), Err)
                 });
-                if let Some(mark) = known? {
+                if let Some(mark) = position? {
                     return Ok(mark.offset);
                 }
-                let late = || {
+                let timeout_error = || {
                     Error::timed_out(
                         "default.api.timeout.ms",
                         limit_ms,
-                        Some(shared.cluster.view().obstacle(partition)),
+                        Some(shared.cluster.view().missing_leader_error(partition)),
                     )
                 };
-                runtime.until(deadline, shared.news.raised()).await.ok_or_else(late)?;
+                runtime.timeout_at(deadline, shared.poll_signal.raised()).await.ok_or_else(timeout_error)?;
             }
         })
     }
@@ -264,7 +264,7 @@ impl Consumer {
 
     /// Closes the consumer, for a caller that cannot give up ownership.
     pub(crate) async fn finish(&self) -> Result<(), Error> {
-        let committed = Commit::of(self.change(|core, now| {
+        let committed = Commit::new(self.change(|core, now| {
             core.positions().mark_handled();
             core.is_closing = true;
             core.check_member()
@@ -279,21 +279,21 @@ impl Consumer {
 /// Decodes the records for one poll from the fetch buffer.
 ///
 /// Returns `None` if nothing is buffered, and an empty list if the buffered data contained no records.
-fn read(shared: &task::Shared, scratch: &mut Scratch) -> Option<RunList> {
+fn read_buffered(shared: &task::Shared, scratch: &mut Scratch) -> Option<RunList> {
     let settings = &shared.settings;
     let mut records = RunList::default();
     let mut size_bytes = 0;
     let (mut next, tracking) =
-        shared.quietly(|core| (core.positions().lend(), core.positions().handed_out.tracking));
+        shared.with_core(|core| (core.positions().check_out(), core.positions().returned.tracking));
     next.as_ref()?;
     // A stream of single records buffers none, so that a pause or a rebalance takes effect at once.
     let records_max = if tracking == Tracking::Records { 1 } else { settings.poll_records_max };
     while let Some(mut lent) = next {
-        let before = records.len();
+        let count_before = records.len();
         let mut failure = None;
-        let mut has_room = true;
+        let mut has_capacity = true;
         let first_run = records.runs().len();
-        while has_room && failure.is_none() && !lent.chunk.is_done() && lent.next.offset < lent.end {
+        while has_capacity && failure.is_none() && !lent.chunk.is_done() && lent.next.offset < lent.end {
             match lent.chunk.read(&mut lent.next, lent.end, records_max - records.len(), settings, scratch) {
                 Ok(run) => run.into_iter().for_each(|run| {
                     size_bytes += run.bytes.len();
@@ -302,17 +302,17 @@ fn read(shared: &task::Shared, scratch: &mut Scratch) -> Option<RunList> {
                 }),
                 Err(error) => failure = Some(error),
             }
-            has_room = records.len() < records_max && size_bytes < POLL_BYTES;
+            has_capacity = records.len() < records_max && size_bytes < POLL_BYTES_MAX;
         }
-        next = shared.quietly(|core| {
+        next = shared.with_core(|core| {
             let source = lent.chunk.source;
-            if !core.positions().give_back(lent, failure) {
-                records.truncate(before);
+            if !core.positions().check_in(lent, failure) {
+                records.truncate(count_before);
             }
             core.positions().await_acknowledgements(&records.runs()[first_run..]);
-            core.count("records-consumed-total", records.len() - before);
+            core.count("records-consumed-total", records.len() - count_before);
             core.needs_poll |= core.fetcher.is_held_back && core.positions().is_consumed(source);
-            has_room.then(|| core.positions().lend())?
+            has_capacity.then(|| core.positions().check_out())?
         });
     }
     Some(records)
@@ -341,6 +341,6 @@ impl std::fmt::Debug for Consumer {
 
 impl From<&Consumer> for Bootstrap {
     fn from(consumer: &Consumer) -> Self {
-        Self::of(&consumer.handle.0.cluster)
+        Self::from_cluster(&consumer.handle.0.cluster)
     }
 }

@@ -52,7 +52,7 @@ impl Consumer {
         tracking: Tracking,
         in_use: Arc<()>,
     ) -> impl Stream<Item = Result<Records, Error>> + Send + Unpin {
-        self.change(|core, _| core.positions().handed_out.tracking = tracking);
+        self.change(|core, _| core.positions().returned.tracking = tracking);
         Box::pin(futures_util::stream::unfold(Some((self, in_use)), async |state| {
             let (mut this, in_use) = state?;
             loop {
@@ -65,7 +65,7 @@ impl Consumer {
                 }
             }
             this.drain(&in_use).await;
-            this.0.quietly(|core| core.positions().handed_out.begin_last_poll());
+            this.0.with_core(|core| core.positions().returned.begin_last_poll());
             Some((Err(this.close().await.err()?), None))
         }))
     }
@@ -75,7 +75,7 @@ impl Consumer {
         let runtime = &self.0.cluster.runtime;
         let deadline = runtime.mono().plus_ms(DRAIN_MS_MAX.min(self.0.settings.poll_interval_ms_max / 2));
         let is_in_use = || {
-            Arc::strong_count(in_use) > 1 || self.0.quietly(|core| core.positions().handed_out.is_in_use())
+            Arc::strong_count(in_use) > 1 || self.0.with_core(|core| core.positions().returned.is_in_use())
         };
         while is_in_use() && runtime.mono() < deadline {
             runtime.sleep_until(runtime.mono().plus_ms(DRAIN_INTERVAL_MS)).await;
@@ -98,7 +98,7 @@ impl StreamRecord {
         let record = self.record.get();
         self.consumer
             .0
-            .quietly(|core| core.positions().acknowledge(record.topic_partition(), record.offset()));
+            .with_core(|core| core.positions().acknowledge(record.topic_partition(), record.offset()));
     }
 }
 

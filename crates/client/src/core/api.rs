@@ -15,7 +15,7 @@ use klamm_protocol::wire::Request;
 use crate::error::Error;
 
 /// A request that the client sends.
-pub(crate) trait Ask: Request<Response: Send> + Send + 'static {
+pub(crate) trait ClientRequest: Request<Response: Send> + Send + 'static {
     /// The first Kafka release that has this API.
     const SINCE: &'static str;
 
@@ -25,21 +25,21 @@ pub(crate) trait Ask: Request<Response: Send> + Send + 'static {
     }
 
     /// Converts the request from the newest form to the form of `version`.
-    fn fit(&mut self, _version: i16) {}
+    fn downgrade(&mut self, _version: i16) {}
 
     /// Converts a response from the form of `version` to the newest form.
-    fn lift(_answer: &mut Self::Response, _version: i16) {}
+    fn upgrade_response(_response: &mut Self::Response, _version: i16) {}
 
     /// Returns how long the broker may delay its response, in addition to `request.timeout.ms`.
-    fn patience_ms(&self) -> i32 {
+    fn extra_timeout_ms(&self) -> i32 {
         0
     }
 
     /// Returns how long the broker wants the client to wait before it sends another request (KIP-219).
-    fn throttle_ms(answer: &Self::Response) -> i32;
+    fn throttle_ms(response: &Self::Response) -> i32;
 
     /// Returns the error code with which a broker would report that it is not the coordinator.
-    fn coordinator_code(_answer: &Self::Response) -> Option<i16> {
+    fn coordinator_code(_response: &Self::Response) -> Option<i16> {
         None
     }
 }
@@ -48,7 +48,7 @@ const ANY: RangeInclusive<i16> = 0..=i16::MAX;
 
 macro_rules! client_requests {
     ($($request:ty, $since:literal $(, |$response:ident| $code:expr)? $(=> { $($more:item)* })?;)*) => {$(
-        impl Ask for $request {
+        impl ClientRequest for $request {
             const SINCE: &'static str = $since;
             fn throttle_ms(response: &Self::Response) -> i32 {
                 response.throttle_time_ms
@@ -90,7 +90,7 @@ client_requests! {
         fn versions(&self) -> RangeInclusive<i16> {
             if self.topics.iter().any(|topic| topic.topic_id == Uuid::ZERO) { 0..=12 } else { ANY }
         }
-        fn patience_ms(&self) -> i32 {
+        fn extra_timeout_ms(&self) -> i32 {
             self.max_wait_ms
         }
     };
@@ -113,12 +113,12 @@ client_requests! {
         }
     };
     find_coordinator::FindCoordinatorRequest, "0.9" => {
-        fn fit(&mut self, version: i16) {
+        fn downgrade(&mut self, version: i16) {
             if version < 4 && self.coordinator_keys.len() == 1 {
                 self.key = self.coordinator_keys.remove(0);
             }
         }
-        fn lift(response: &mut Self::Response, version: i16) {
+        fn upgrade_response(response: &mut Self::Response, version: i16) {
             if version < 4 {
                 let Self::Response { node_id, host, port, error_code, error_message, .. } = response.clone();
                 let key = Default::default();
@@ -127,14 +127,14 @@ client_requests! {
         }
     };
     join_group::JoinGroupRequest, "0.9", |it| it.error_code => {
-        fn patience_ms(&self) -> i32 {
+        fn extra_timeout_ms(&self) -> i32 {
             self.rebalance_timeout_ms
         }
     };
     sync_group::SyncGroupRequest, "0.9", |it| it.error_code;
     heartbeat::HeartbeatRequest, "0.9", |it| it.error_code;
     leave_group::LeaveGroupRequest, "0.9", |it| it.error_code => {
-        fn fit(&mut self, version: i16) {
+        fn downgrade(&mut self, version: i16) {
             if version < 3 && self.members.len() == 1 {
                 self.member_id = self.members.remove(0).member_id;
             }
@@ -147,7 +147,7 @@ client_requests! {
         fn versions(&self) -> RangeInclusive<i16> {
             2..=i16::MAX
         }
-        fn patience_ms(&self) -> i32 {
+        fn extra_timeout_ms(&self) -> i32 {
             self.max_wait_ms
         }
     };
@@ -157,11 +157,11 @@ client_requests! {
     txn_offset_commit::TxnOffsetCommitRequest, "0.11", |it| it.topics.first()?.partitions.first()?.error_code => { up_to!(5); };
     offset_fetch::OffsetFetchRequest, "0.9", |it| it.groups.first()?.error_code => {
         up_to!(9);
-        fn fit(&mut self, version: i16) {
-            fit_offset_fetch(self, version);
+        fn downgrade(&mut self, version: i16) {
+            downgrade_offset_fetch(self, version);
         }
-        fn lift(response: &mut Self::Response, version: i16) {
-            lift_offset_fetch(response, version);
+        fn upgrade_response(response: &mut Self::Response, version: i16) {
+            upgrade_offset_fetch_response(response, version);
         }
     };
     init_producer_id::InitProducerIdRequest, "0.11", |it| it.error_code;
@@ -210,7 +210,7 @@ client_requests! {
 
 macro_rules! never_throttled {
     ($($request:ty, $since:literal;)*) => {$(
-        impl Ask for $request {
+        impl ClientRequest for $request {
             const SINCE: &'static str = $since;
             fn throttle_ms(_: &Self::Response) -> i32 {
                 0
@@ -226,7 +226,7 @@ never_throttled! {
     write_txn_markers::WriteTxnMarkersRequest, "2.8";
 }
 
-fn fit_offset_fetch(request: &mut offset_fetch::OffsetFetchRequest, version: i16) {
+fn downgrade_offset_fetch(request: &mut offset_fetch::OffsetFetchRequest, version: i16) {
     request.require_stable &= version >= 7;
     if version < 8 && request.groups.len() == 1 {
         let group = request.groups.remove(0);
@@ -239,7 +239,7 @@ fn fit_offset_fetch(request: &mut offset_fetch::OffsetFetchRequest, version: i16
     }
 }
 
-fn lift_offset_fetch(answer: &mut offset_fetch::OffsetFetchResponse, version: i16) {
+fn upgrade_offset_fetch_response(response: &mut offset_fetch::OffsetFetchResponse, version: i16) {
     use offset_fetch::*;
     if version >= 8 {
         return;
@@ -251,20 +251,20 @@ fn lift_offset_fetch(answer: &mut offset_fetch::OffsetFetchResponse, version: i1
         metadata: it.metadata,
         error_code: it.error_code,
     };
-    let topics = answer.topics.drain(..).map(|it| OffsetFetchResponseTopics {
+    let topics = response.topics.drain(..).map(|it| OffsetFetchResponseTopics {
         name: it.name,
         partitions: it.partitions.into_iter().map(partition).collect(),
         ..Default::default()
     });
-    answer.groups = vec![OffsetFetchResponseGroup {
+    response.groups = vec![OffsetFetchResponseGroup {
         topics: topics.collect(),
-        error_code: answer.error_code,
+        error_code: response.error_code,
         ..Default::default()
     }];
 }
 
 /// Builds the `ApiVersions` request, which is the first request on every connection.
-pub(crate) fn greeting() -> api_versions::ApiVersionsRequest {
+pub(crate) fn api_versions_request() -> api_versions::ApiVersionsRequest {
     api_versions::ApiVersionsRequest {
         client_software_name: "klamm-client".into(),
         client_software_version: env!("CARGO_PKG_VERSION").into(),
@@ -274,17 +274,18 @@ pub(crate) fn greeting() -> api_versions::ApiVersionsRequest {
 
 /// The API versions that one broker supports.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Served {
+pub(crate) struct BrokerVersions {
     versions: BTreeMap<i16, RangeInclusive<i16>>,
     /// The finalized level of the feature `transaction.version`.
     transaction_version: i16,
 }
 
-impl Served {
-    pub(crate) fn of(answer: &api_versions::ApiVersionsResponse) -> Self {
-        let feature = answer.finalized_features.iter().find(|feature| feature.name == "transaction.version");
+impl BrokerVersions {
+    pub(crate) fn from_response(response: &api_versions::ApiVersionsResponse) -> Self {
+        let feature =
+            response.finalized_features.iter().find(|feature| feature.name == "transaction.version");
         Self {
-            versions: answer
+            versions: response
                 .api_keys
                 .iter()
                 .map(|api| (api.api_key, api.min_version..=api.max_version))
@@ -294,7 +295,7 @@ impl Served {
     }
 
     /// Returns the highest version of the request that both sides support, up to `version_max`.
-    pub(crate) fn choose<R: Ask>(&self, request: &R, version_max: i16) -> Result<i16, Error> {
+    pub(crate) fn choose<R: ClientRequest>(&self, request: &R, version_max: i16) -> Result<i16, Error> {
         self.choose_among(R::API_KEY, R::SINCE, request.versions(), version_max)
     }
 
@@ -302,20 +303,20 @@ impl Served {
         &self,
         api: ApiKey,
         since: &str,
-        fitting: RangeInclusive<i16>,
+        usable: RangeInclusive<i16>,
         version_max: i16,
     ) -> Result<i16, Error> {
         let unsupported = |reason| Error::Unsupported { api: api.name(), reason };
         let served = self.versions.get(&api.code());
         let served = served.ok_or_else(|| unsupported(format!(", which requires Kafka {since} or later")))?;
         let known = api.versions();
-        let least = *known.start().max(fitting.start());
-        let most = version_max.min(*known.end().min(fitting.end()));
-        let version = most.min(*served.end());
-        match version >= least.max(*served.start()) {
+        let lowest = *known.start().max(usable.start());
+        let highest = version_max.min(*known.end().min(usable.end()));
+        let version = highest.min(*served.end());
+        match version >= lowest.max(*served.start()) {
             true => Ok(version),
             false => Err(unsupported(format!(
-                " in versions {least} to {most}, only {} to {}",
+                " in versions {lowest} to {highest}, only {} to {}",
                 served.start(),
                 served.end()
             ))),

@@ -26,7 +26,7 @@ const READ_BYTES: usize = 16 << 10;
 /// The promise of a response frame, without its length prefix.
 ///
 /// For a request that has no response, it resolves to an empty frame once the request has been written.
-pub(crate) type Reply = Arc<Promise<Result<Bytes, Error>>>;
+pub(crate) type ResponsePromise = Arc<Promise<Result<Bytes, Error>>>;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Limits {
@@ -43,13 +43,13 @@ pub(crate) struct Connection {
     queued_bytes: u64,
     written_bytes: u64,
     in_flight: VecDeque<InFlight>,
-    answer_count: u64,
+    response_count: u64,
     throttled_until: MonoMs,
-    used_at: MonoMs,
-    ended: Option<Error>,
+    last_used_at: MonoMs,
+    close_reason: Option<Error>,
     /// The size of the largest frame received in full. It determines how far the length prefix of the next
     /// frame is trusted.
-    proven_bytes: usize,
+    largest_frame_bytes: usize,
 }
 
 struct InFlight {
@@ -57,7 +57,7 @@ struct InFlight {
     /// For a request without a response, the value of `written_bytes` at which it is complete.
     done_at_bytes: Option<u64>,
     deadline: MonoMs,
-    reply: Reply,
+    promise: ResponsePromise,
 }
 
 impl Connection {
@@ -70,20 +70,20 @@ impl Connection {
             queued_bytes: 0,
             written_bytes: 0,
             in_flight: VecDeque::new(),
-            answer_count: 0,
+            response_count: 0,
             throttled_until: now,
-            used_at: now,
-            ended: None,
-            proven_bytes: 0,
+            last_used_at: now,
+            close_reason: None,
+            largest_frame_bytes: 0,
         }
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.ended.is_none()
+        self.close_reason.is_none()
     }
 
-    pub(crate) fn answer_count(&self) -> u64 {
-        self.answer_count
+    pub(crate) fn response_count(&self) -> u64 {
+        self.response_count
     }
 
     /// Assigns a correlation ID, and queues the frame that `encode` builds for it.
@@ -91,31 +91,40 @@ impl Connection {
         &mut self,
         now: MonoMs,
         timeout_ms: u64,
-        has_answer: bool,
+        expects_response: bool,
         encode: impl FnOnce(i32) -> Result<Vec<Bytes>, Error>,
-    ) -> Result<Reply, Error> {
-        self.ended.clone().map_or(Ok(()), Err)?;
+    ) -> Result<ResponsePromise, Error> {
+        self.close_reason.clone().map_or(Ok(()), Err)?;
         let correlation_id = self.next_correlation_id;
         let parts = encode(correlation_id)?;
         self.next_correlation_id = correlation_id.wrapping_add(1) & i32::MAX;
         self.queued_bytes += parts.iter().map(|part| part.len() as u64).sum::<u64>();
         self.out.extend(parts);
         // A broker responds in order, so a request must not time out before the previous one does.
-        let before = self.in_flight.back().map_or(now, |before| before.deadline);
-        let deadline = now.max(self.throttled_until).plus_ms(timeout_ms).max(before);
-        let reply = Reply::default();
-        let done_at_bytes = (!has_answer).then_some(self.queued_bytes);
-        self.in_flight.push_back(InFlight { correlation_id, done_at_bytes, deadline, reply: reply.clone() });
-        self.used_at = now;
-        Ok(reply)
+        let previous = self.in_flight.back().map_or(now, |previous| previous.deadline);
+        let deadline = now.max(self.throttled_until).plus_ms(timeout_ms).max(previous);
+        let promise = ResponsePromise::default();
+        let done_at_bytes = (!expects_response).then_some(self.queued_bytes);
+        self.in_flight.push_back(InFlight {
+            correlation_id,
+            done_at_bytes,
+            deadline,
+            promise: promise.clone(),
+        });
+        self.last_used_at = now;
+        Ok(promise)
     }
 
     /// Moves the bytes that are ready to be written to `out`. Closes the connection if a request has timed
     /// out or the connection has been idle for too long.
     pub(crate) fn poll(&mut self, timer: &mut Timer, out: &mut VecDeque<Bytes>) {
         match self.in_flight.front() {
-            Some(first) if timer.is_due(first.deadline) => self.lose("no response within request.timeout.ms"),
-            None if timer.is_due(self.used_at.plus_ms(self.limits.idle_ms_max)) => self.lose("idle"),
+            Some(first) if timer.is_due(first.deadline) => {
+                self.close_with_reason("no response within request.timeout.ms")
+            }
+            None if timer.is_due(self.last_used_at.plus_ms(self.limits.idle_ms_max)) => {
+                self.close_with_reason("idle")
+            }
             _ if timer.is_due(self.throttled_until) => out.extend(self.out.drain(..)),
             _ => {}
         }
@@ -125,7 +134,7 @@ impl Connection {
         self.written_bytes += count as u64;
         let is_done = |it: &mut InFlight| it.done_at_bytes.is_some_and(|bytes| bytes <= self.written_bytes);
         while let Some(done) = self.in_flight.pop_front_if(is_done) {
-            done.reply.keep(Ok(Bytes::new()));
+            done.promise.fulfill(Ok(Bytes::new()));
         }
     }
 
@@ -138,40 +147,41 @@ impl Connection {
                 break;
             }
             if input.len() < 4 + length {
-                let believed = READ_BYTES.max(4 * input.len()).max(2 * self.proven_bytes);
-                return believed.min(4 + length - input.len());
+                let trusted_bytes = READ_BYTES.max(4 * input.len()).max(2 * self.largest_frame_bytes);
+                return trusted_bytes.min(4 + length - input.len());
             }
             input.advance(4);
-            let asked = self.in_flight.pop_front().expect("`check` has verified that a request is in flight");
-            asked.reply.keep(Ok(input.split_to(length).freeze()));
-            self.answer_count += 1;
-            self.used_at = now;
-            self.proven_bytes = self.proven_bytes.max(length);
+            let request =
+                self.in_flight.pop_front().expect("`check` has verified that a request is in flight");
+            request.promise.fulfill(Ok(input.split_to(length).freeze()));
+            self.response_count += 1;
+            self.last_used_at = now;
+            self.largest_frame_bytes = self.largest_frame_bytes.max(length);
             self.handle_written(0);
         }
         if input.capacity() - input.len() < READ_BYTES / 16 { READ_BYTES } else { 1 }
     }
 
     fn check(&self, input: &[u8], length: usize) -> Result<(), Error> {
-        let speaks = match input {
-            _ if self.answer_count > 0 => None,
+        let wrong_protocol = match input {
+            _ if self.response_count > 0 => None,
             [0x15 | 0x16, 0x03, ..] => Some("the port speaks TLS: set security.protocol to SSL or SASL_SSL"),
             [b'H', b'T', b'T', b'P', ..] | [b'<', ..] => {
                 Some("the port speaks HTTP: set bootstrap.servers to the Kafka port, usually 9092")
             }
             _ => None,
         };
-        if let Some(reason) = speaks {
+        if let Some(reason) = wrong_protocol {
             return Err(Error::NotLetIn { address: self.address.clone(), reason: reason.to_owned() });
         }
-        let most = self.limits.frame_bytes_max;
-        if !(4..=most).contains(&length) {
+        let length_max = self.limits.frame_bytes_max;
+        if !(4..=length_max).contains(&length) {
             return Err(self.malformed(format!(
-                "invalid frame length of {length} bytes; receive.message.max.bytes is {most}"
+                "invalid frame length of {length} bytes; receive.message.max.bytes is {length_max}"
             )));
         }
         match (self.in_flight.front(), input.get(4..8)) {
-            (Some(asked), id) if id.is_none_or(|id| id == asked.correlation_id.to_be_bytes()) => Ok(()),
+            (Some(request), id) if id.is_none_or(|id| id == request.correlation_id.to_be_bytes()) => Ok(()),
             _ => Err(self.malformed("the response does not match the oldest request in flight".to_owned())),
         }
     }
@@ -184,17 +194,17 @@ impl Connection {
     /// requests in flight by the same time.
     pub(crate) fn handle_throttle(&mut self, now: MonoMs, ms: u64) {
         self.throttled_until = now.plus_ms(ms);
-        self.in_flight.iter_mut().for_each(|asked| asked.deadline = asked.deadline.plus_ms(ms));
+        self.in_flight.iter_mut().for_each(|request| request.deadline = request.deadline.plus_ms(ms));
     }
 
-    pub(crate) fn lose(&mut self, reason: &str) {
+    pub(crate) fn close_with_reason(&mut self, reason: &str) {
         self.end(Error::Network { address: self.address.clone(), reason: reason.to_owned() });
     }
 
     pub(crate) fn end(&mut self, error: Error) {
         self.out.clear();
-        self.in_flight.drain(..).for_each(|asked| asked.reply.keep(Err(error.clone())));
-        self.ended.get_or_insert(error);
+        self.in_flight.drain(..).for_each(|request| request.promise.fulfill(Err(error.clone())));
+        self.close_reason.get_or_insert(error);
     }
 }
 
@@ -204,7 +214,7 @@ mod tests {
 
     use super::*;
 
-    fn asking(count: usize) -> (Connection, Vec<Reply>) {
+    fn connection_with_requests(count: usize) -> (Connection, Vec<ResponsePromise>) {
         let mut connection = Connection::new(
             "b:1".to_owned(),
             Limits { frame_bytes_max: 1 << 28, idle_ms_max: 900 },
@@ -225,17 +235,23 @@ mod tests {
             (b"\0\0\0\x01", "invalid frame length"),
             (b"\0\0\0\x09\0\0\0\0", "does not match"),
         ];
-        for (bytes, words) in cases {
-            let (mut connection, replies) = asking(1);
+        for (bytes, expected) in cases {
+            let (mut connection, replies) = connection_with_requests(1);
             connection.handle_read(MonoMs(1), &mut bytes.into());
-            assert!(replies[0].get().unwrap().clone().unwrap_err().to_string().contains(words), "{words}");
+            assert!(
+                replies[0].get().unwrap().clone().unwrap_err().to_string().contains(expected),
+                "{expected}"
+            );
         }
-        assert_eq!(asking(1).0.handle_read(MonoMs(1), &mut b"\x0f\0\0\0\r\n\r\n"[..].into()), READ_BYTES);
+        assert_eq!(
+            connection_with_requests(1).0.handle_read(MonoMs(1), &mut b"\x0f\0\0\0\r\n\r\n"[..].into()),
+            READ_BYTES
+        );
     }
 
     #[test]
     fn throttling_delays_requests_without_timing_them_out() {
-        let (mut connection, _) = asking(1);
+        let (mut connection, _) = connection_with_requests(1);
         connection.handle_throttle(MonoMs(0), 500);
         let mut out = VecDeque::new();
         let states = [499, 500, 600].map(|ms| {
@@ -243,7 +259,7 @@ mod tests {
             (out.len(), connection.is_open())
         });
         assert_eq!(states, [(0, true), (1, true), (1, false)]);
-        let (mut idle, _) = asking(0);
+        let (mut idle, _) = connection_with_requests(0);
         idle.poll(&mut Timer::at(MonoMs(900)), &mut out);
         assert!(!idle.is_open());
     }
@@ -251,7 +267,7 @@ mod tests {
     proptest! {
         #[test]
         fn responses_match_their_requests_however_the_bytes_are_split(bodies: Vec<Vec<u8>>, piece in 1..200_usize) {
-            let (mut connection, replies) = asking(bodies.len());
+            let (mut connection, replies) = connection_with_requests(bodies.len());
             let frames = bodies.iter().zip(FIRST_CORRELATION_ID..);
             let frames = frames.flat_map(|(body, id)| [&(body.len() as i32 + 4).to_be_bytes(), &id.to_be_bytes(), &body[..]].concat());
             let mut input = BytesMut::new();

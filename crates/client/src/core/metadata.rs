@@ -16,9 +16,9 @@ use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
 use super::timing::{Backoff, Timer};
-use crate::config::Values;
+use crate::config::ConfigValues;
 use crate::error::Error;
-use crate::partition::{TopicPartition, text};
+use crate::partition::{TopicPartition, to_wire_str};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Address {
@@ -93,18 +93,22 @@ pub(crate) struct Leader {
 impl View {
     /// Returns whether a producer should stop waiting for a topic or one of its partitions, after
     /// `view_count` fresh views without it.
-    pub(crate) fn is_hopeless(&self, topic: &str, view_count: u64, now: MonoMs) -> bool {
+    pub(crate) fn should_stop_waiting(&self, topic: &str, view_count: u64, now: MonoMs) -> bool {
         /// Partitions that were just added reach every broker within this many views, which take 1.5 s.
-        const VIEWS_FOR_A_PARTITION: u64 = 5;
+        const NEW_PARTITION_VIEWS_MAX: u64 = 5;
         match (&self.failure, self.missing.get(topic)) {
             (Some(error), _) => view_count > 0 && !error.is_retriable(),
             (None, Some((_, final_at))) => view_count > 0 && *final_at <= now,
-            (None, None) => view_count >= VIEWS_FOR_A_PARTITION && self.tells_of(topic),
+            (None, None) => view_count >= NEW_PARTITION_VIEWS_MAX && self.has_result_for(topic),
         }
     }
 
-    pub(crate) fn leader(&self, at: &TopicPartition) -> Option<Leader> {
-        let leader = self.topics.get(&at.topic)?.leaders.get(usize::try_from(at.partition).ok()?)?;
+    pub(crate) fn leader(&self, topic_partition: &TopicPartition) -> Option<Leader> {
+        let leader = self
+            .topics
+            .get(&topic_partition.topic)?
+            .leaders
+            .get(usize::try_from(topic_partition.partition).ok()?)?;
         self.brokers.contains_key(&leader.node).then_some(*leader)
     }
 
@@ -117,21 +121,21 @@ impl View {
     }
 
     /// Returns whether a broker has reported on the topic, either with its metadata or with an error.
-    pub(crate) fn tells_of(&self, topic: &str) -> bool {
+    pub(crate) fn has_result_for(&self, topic: &str) -> bool {
         self.topics.contains_key(topic) || self.missing.contains_key(topic)
     }
 
     /// Returns the error that explains why [`View::leader`] has no leader for this partition.
-    pub(crate) fn obstacle(&self, at: &TopicPartition) -> Error {
-        let count = self.partition_count(&at.topic);
-        match (&self.failure, self.missing.get(&at.topic)) {
+    pub(crate) fn missing_leader_error(&self, topic_partition: &TopicPartition) -> Error {
+        let count = self.partition_count(&topic_partition.topic);
+        match (&self.failure, self.missing.get(&topic_partition.topic)) {
             (Some(error), _) | (_, Some((error, _))) => error.clone(),
-            _ if count == 0 || (0..count).contains(&at.partition) => {
-                Error::refused(Code::LeaderNotAvailable, at, None)
+            _ if count == 0 || (0..count).contains(&topic_partition.partition) => {
+                Error::refused(Code::LeaderNotAvailable, topic_partition, None)
             }
             _ => Error::refused(
                 Code::UnknownTopicOrPartition,
-                at,
+                topic_partition,
                 Some(&format!("the topic's partitions are 0 to {}", count - 1)),
             ),
         }
@@ -139,7 +143,7 @@ impl View {
 
     /// Creates a view with brokers 1 and 2, in which broker 1 leads all of these topics in `epoch`.
     #[cfg(test)]
-    pub(crate) fn of(topics: &[(&str, usize)], epoch: i32) -> Arc<Self> {
+    pub(crate) fn with_topics(topics: &[(&str, usize)], epoch: i32) -> Arc<Self> {
         let topics = topics.iter().zip(1..).map(|((name, count), id)| {
             (
                 (*name).into(),
@@ -176,9 +180,15 @@ impl Hints {
 
     /// Records that a broker has rejected a request for a partition. Uses the leader that the broker named if
     /// it is newer, and otherwise marks the metadata as stale.
-    pub(crate) fn moved(&mut self, view: &View, at: &TopicPartition, node: i32, epoch: i32) {
-        match node >= 0 && view.leader(at).is_some_and(|known| known.epoch < epoch) {
-            true => self.leaders.push((at.clone(), Leader { node, epoch })),
+    pub(crate) fn record_leader_change(
+        &mut self,
+        view: &View,
+        topic_partition: &TopicPartition,
+        node: i32,
+        epoch: i32,
+    ) {
+        match node >= 0 && view.leader(topic_partition).is_some_and(|known| known.epoch < epoch) {
+            true => self.leaders.push((topic_partition.clone(), Leader { node, epoch })),
             false => self.is_stale = true,
         }
     }
@@ -189,14 +199,14 @@ pub(crate) struct Metadata {
     pub(crate) bootstrap: Vec<Address>,
     /// The broker that receives metadata requests. It is the one that responded last, until it fails.
     pub(crate) source: Address,
-    turn: usize,
+    source_index: usize,
     wanted: BTreeSet<Arc<str>>,
     wants_all: bool,
-    asked_for_all: bool,
+    requested_all: bool,
     /// Whether a new topic is needed, in which case the next request does not wait.
     is_urgent: bool,
     is_stale: bool,
-    answered_at: MonoMs,
+    refreshed_at: MonoMs,
     failing_since: Option<MonoMs>,
     backoff: Backoff,
     age_ms_max: u64,
@@ -206,10 +216,10 @@ pub(crate) struct Metadata {
 }
 
 /// After this long without a request, the next failure counts as a new problem and the backoff is reset.
-const CALM_MS: u64 = 5_000;
+const BACKOFF_RESET_MS: u64 = 5_000;
 
 impl Metadata {
-    pub(crate) fn new(values: &Values, seed: u64) -> Result<Self, Error> {
+    pub(crate) fn new(values: &ConfigValues, seed: u64) -> Result<Self, Error> {
         let key = "bootstrap.servers";
         let parse = |text| {
             Address::parse(text)
@@ -225,15 +235,15 @@ impl Metadata {
                 .clone(),
             bootstrap,
             view: Arc::default(),
-            turn: 0,
+            source_index: 0,
             wanted: BTreeSet::new(),
             wants_all: false,
-            asked_for_all: false,
+            requested_all: false,
             is_urgent: false,
             is_stale: false,
-            answered_at: MonoMs(0),
+            refreshed_at: MonoMs(0),
             failing_since: None,
-            backoff: Backoff::of(values, "retry.backoff", seed),
+            backoff: Backoff::from_values(values, "retry.backoff", seed),
             age_ms_max: values.number("metadata.max.age.ms"),
             propagation_ms: values.number("topic.metadata.propagation.max.ms"),
             rebootstrap_ms: rebootstraps.then(|| values.number("metadata.recovery.rebootstrap.trigger.ms")),
@@ -253,11 +263,11 @@ impl Metadata {
         }
         let mut view = View::clone(&self.view);
         view.brokers.extend(hints.brokers);
-        for (at, leader) in hints.leaders {
+        for (topic_partition, leader) in hints.leaders {
             let known = view
                 .topics
-                .get_mut(&at.topic)
-                .and_then(|topic| Arc::make_mut(topic).leaders.get_mut(at.partition as usize));
+                .get_mut(&topic_partition.topic)
+                .and_then(|topic| Arc::make_mut(topic).leaders.get_mut(topic_partition.partition as usize));
             if let Some(known) = known.filter(|known| known.epoch < leader.epoch) {
                 *known = leader;
             }
@@ -268,11 +278,11 @@ impl Metadata {
     /// Returns the request to send to [`Metadata::source`], if one is due. The caller must have only one in
     /// flight at a time.
     pub(crate) fn poll(&mut self, timer: &mut Timer) -> Option<MetadataRequest> {
-        let due = if self.is_stale { MonoMs(0) } else { self.answered_at.plus_ms(self.age_ms_max) };
+        let due = if self.is_stale { MonoMs(0) } else { self.refreshed_at.plus_ms(self.age_ms_max) };
         if !self.is_urgent && !timer.is_due(due.max(self.backoff.until)) {
             return None;
         }
-        if self.is_urgent || timer.now.since_ms(self.backoff.until) > CALM_MS {
+        if self.is_urgent || timer.now.since_ms(self.backoff.until) > BACKOFF_RESET_MS {
             self.backoff.reset();
         }
         Some(self.request())
@@ -281,11 +291,11 @@ impl Metadata {
     pub(crate) fn request(&mut self) -> MetadataRequest {
         self.is_urgent = false;
         self.is_stale = false;
-        self.asked_for_all = self.wants_all;
+        self.requested_all = self.wants_all;
         let topics = self
             .wanted
             .iter()
-            .map(|name| MetadataRequestTopic { name: Some(text(name)), ..Default::default() });
+            .map(|name| MetadataRequestTopic { name: Some(to_wire_str(name)), ..Default::default() });
         MetadataRequest {
             topics: (!self.wants_all).then(|| topics.collect()),
             allow_auto_topic_creation: self.creates_topics,
@@ -297,80 +307,80 @@ impl Metadata {
     ///
     /// The flag in `response` says whether its leader epochs can be trusted. Before version 9, they may be
     /// stale during a reassignment (KAFKA-9212).
-    pub(crate) fn handle_answer(&mut self, now: MonoMs, answer: Result<(MetadataResponse, bool), Error>) {
+    pub(crate) fn handle_response(&mut self, now: MonoMs, response: Result<(MetadataResponse, bool), Error>) {
         self.backoff.fail(now);
-        let answer = answer.and_then(|(answer, has_epochs)| {
-            Error::check(answer.error_code, &self.source, None)?;
-            match answer.brokers.is_empty() {
+        let response = response.and_then(|(response, has_epochs)| {
+            Error::check(response.error_code, &self.source, None)?;
+            match response.brokers.is_empty() {
                 true => Err(Error::refused(
                     Code::BrokerNotAvailable,
                     &self.source,
                     Some("the metadata response lists no brokers yet"),
                 )),
-                false => Ok((answer, has_epochs)),
+                false => Ok((response, has_epochs)),
             }
         });
-        let (answer, has_epochs) = match answer {
-            Ok(answer) => answer,
+        let (response, has_epochs) = match response {
+            Ok(response) => response,
             Err(error) => return self.handle_failure(now, error),
         };
-        self.answered_at = now;
+        self.refreshed_at = now;
         self.failing_since = None;
         let brokers =
-            answer.brokers.iter().map(|it| (it.node_id, Address::new(&it.host, it.port))).collect_ordered();
+            response.brokers.iter().map(|it| (it.node_id, Address::new(&it.host, it.port))).collect_ordered();
         let mut view = View {
             brokers,
-            controller: answer.controller_id,
-            has_all_topics: self.asked_for_all,
+            controller: response.controller_id,
+            has_all_topics: self.requested_all,
             ..View::default()
         };
-        for topic in &answer.topics {
+        for topic in &response.topics {
             let name: Arc<str> = topic.name.as_deref().unwrap_or_default().into();
             if topic.error_code == 0 && !topic.partitions.is_empty() {
-                view.topics.insert(name.clone(), Arc::new(self.merged(&name, topic, has_epochs)));
+                view.topics.insert(name.clone(), Arc::new(self.merge_topic(&name, topic, has_epochs)));
             } else {
                 let code =
                     if topic.error_code == 0 { Code::LeaderNotAvailable.code() } else { topic.error_code };
-                self.miss(&mut view, now, name, code);
+                self.record_missing(&mut view, now, name, code);
             }
         }
-        for name in self.wanted.iter().filter(|_| self.asked_for_all) {
-            if !view.tells_of(name) {
-                self.miss(&mut view, now, name.clone(), Code::UnknownTopicOrPartition.code());
+        for name in self.wanted.iter().filter(|_| self.requested_all) {
+            if !view.has_result_for(name) {
+                self.record_missing(&mut view, now, name.clone(), Code::UnknownTopicOrPartition.code());
             }
         }
         self.view = Arc::new(view);
     }
 
-    fn miss(&self, view: &mut View, now: MonoMs, name: Arc<str>, code: i16) {
+    fn record_missing(&self, view: &mut View, now: MonoMs, name: Arc<str>, code: i16) {
         let error = Error::refused(code, format_args!("topic {name}"), None);
         // A topic that is being created is also briefly unknown, so the error is not final at once.
         let final_at =
-            self.view.missing.get(&name).map_or(now.plus_ms(self.propagation_ms), |before| before.1);
+            self.view.missing.get(&name).map_or(now.plus_ms(self.propagation_ms), |previous| previous.1);
         let final_at = if error.is_retriable() { final_at } else { now };
         view.missing.insert(name, (error, final_at));
     }
 
-    fn merged(&self, name: &str, topic: &MetadataResponseTopic, has_epochs: bool) -> Topic {
+    fn merge_topic(&self, name: &str, topic: &MetadataResponseTopic, has_epochs: bool) -> Topic {
         // Without topic IDs, a lower epoch may belong to a recreated topic, so the previous epochs cannot be
         // used.
-        let before = self
+        let previous = self
             .view
             .topics
             .get(name)
-            .filter(|before| before.id == topic.topic_id && before.id != Uuid::ZERO);
-        let mut leaders = before.map_or(Vec::new(), |before| before.leaders.clone());
+            .filter(|previous| previous.id == topic.topic_id && previous.id != Uuid::ZERO);
+        let mut leaders = previous.map_or(Vec::new(), |previous| previous.leaders.clone());
         leaders.resize(leaders.len().max(topic.partitions.len()), Leader { node: -1, epoch: -1 });
         for partition in &topic.partitions {
-            let told = Leader {
+            let reported = Leader {
                 node: partition.leader_id,
                 epoch: if has_epochs { partition.leader_epoch } else { -1 },
             };
             if let Some(known) = leaders
                 .get_mut(partition.partition_index as usize)
-                .filter(|known| told.epoch < 0 || known.epoch <= told.epoch)
+                .filter(|known| reported.epoch < 0 || known.epoch <= reported.epoch)
             {
-                *known = told;
+                *known = reported;
             }
         }
         Topic { id: topic.topic_id, is_internal: topic.is_internal, leaders }
@@ -388,19 +398,19 @@ impl Metadata {
         view.failure = Some(error);
         self.view = Arc::new(view);
         self.is_stale = true;
-        self.pass_over(&self.source.clone());
+        self.skip_source(&self.source.clone());
     }
 
     /// Switches to the next broker if `failed` is the current source. After the last broker, it falls back to
     /// the bootstrap addresses (KIP-899).
-    pub(crate) fn pass_over(&mut self, failed: &Address) {
+    pub(crate) fn skip_source(&mut self, failed: &Address) {
         let bootstrap =
             self.bootstrap.iter().filter(|_| self.rebootstrap_ms.is_some() || self.view.brokers.is_empty());
         let all: Vec<_> = self.view.brokers.values().chain(bootstrap).collect();
         for _ in 0..all.len() {
             if self.source == *failed {
-                self.turn += 1;
-                self.source = all[self.turn % all.len()].clone();
+                self.source_index += 1;
+                self.source = all[self.source_index % all.len()].clone();
             }
         }
     }
@@ -413,7 +423,7 @@ mod tests {
     use super::*;
     use crate::config::Role;
 
-    fn tell(metadata: &mut Metadata, id: u128, leader_id: i32, leader_epoch: i32) -> i32 {
+    fn report_leader(metadata: &mut Metadata, id: u128, leader_id: i32, leader_epoch: i32) -> i32 {
         let brokers = [1, 2].map(|node_id| MetadataResponseBroker {
             node_id,
             host: "b".into(),
@@ -427,7 +437,7 @@ mod tests {
             partitions,
             ..Default::default()
         }];
-        metadata.handle_answer(
+        metadata.handle_response(
             MonoMs(0),
             Ok((MetadataResponse { brokers: brokers.into(), topics, ..Default::default() }, true)),
         );
@@ -435,39 +445,50 @@ mod tests {
     }
 
     fn metadata() -> Metadata {
-        Metadata::new(&Values::of(Role::Any, "bootstrap.servers=SSL://[::1]").unwrap(), 1).unwrap()
+        Metadata::new(&ConfigValues::from_text(Role::Any, "bootstrap.servers=SSL://[::1]").unwrap(), 1)
+            .unwrap()
     }
 
     #[test]
     fn an_older_epoch_is_ignored_unless_the_topic_is_new() {
         let mut it = metadata();
-        assert_eq!([tell(&mut it, 7, 1, 5), tell(&mut it, 7, 2, 4), tell(&mut it, 8, 2, 0)], [1, 1, 2]);
+        assert_eq!(
+            [
+                report_leader(&mut it, 7, 1, 5),
+                report_leader(&mut it, 7, 2, 4),
+                report_leader(&mut it, 8, 2, 0)
+            ],
+            [1, 1, 2]
+        );
     }
 
     #[test]
     fn a_leader_hint_avoids_a_metadata_request() {
         let mut it = metadata();
         let mut hints = Hints::default();
-        let at = TopicPartition::new("t", 0);
-        tell(&mut it, 7, 1, 5);
-        hints.moved(&it.view, &at, 2, 6);
+        let topic_partition = TopicPartition::new("t", 0);
+        report_leader(&mut it, 7, 1, 5);
+        hints.record_leader_change(&it.view, &topic_partition, 2, 6);
         it.handle_hints(hints);
-        assert_eq!(it.view.leader(&at), Some(Leader { node: 2, epoch: 6 }));
+        assert_eq!(it.view.leader(&topic_partition), Some(Leader { node: 2, epoch: 6 }));
         assert_eq!([299_999, 300_000].map(|ms| it.poll(&mut Timer::at(MonoMs(ms))).is_some()), [false, true]);
     }
 
     #[test]
     fn rebootstraps_when_required_or_after_five_minutes_of_failures() {
-        for (ms, code, is_again) in [
+        for (ms, code, expects_rebootstrap) in [
             (299_999, Code::RequestTimedOut, false),
             (300_000, Code::RequestTimedOut, true),
             (1, Code::RebootstrapRequired, true),
         ] {
             let mut it = metadata();
-            tell(&mut it, 7, 1, 5);
-            it.handle_answer(MonoMs(0), Err(Error::left_out("all")));
-            it.handle_answer(MonoMs(ms), Err(Error::refused(code, "", None)));
-            assert_eq!(it.view.brokers.is_empty() && it.source.to_string() == "[::1]:9092", is_again);
+            report_leader(&mut it, 7, 1, 5);
+            it.handle_response(MonoMs(0), Err(Error::missing_from_response("all")));
+            it.handle_response(MonoMs(ms), Err(Error::refused(code, "", None)));
+            assert_eq!(
+                it.view.brokers.is_empty() && it.source.to_string() == "[::1]:9092",
+                expects_rebootstrap
+            );
         }
     }
 }

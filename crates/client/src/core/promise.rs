@@ -17,7 +17,7 @@ impl<T> Default for Promise<T> {
 
 impl<T> Promise<T> {
     /// Sets the value and wakes all waiters. Panics if the value is already set.
-    pub(crate) fn keep(&self, value: T) {
+    pub(crate) fn fulfill(&self, value: T) {
         assert!(self.value.set(value).is_ok(), "a promise must be fulfilled only once");
         let wakers = std::mem::take(&mut *lock(&self.wakers));
         wakers.into_iter().for_each(Waker::wake);

@@ -2,13 +2,13 @@
 
 use klamm_protocol::time::MonoMs;
 
-use crate::config::Values;
+use crate::config::ConfigValues;
 
 /// A seeded pseudo-random number generator (SplitMix64).
 #[derive(Clone, Debug)]
-pub(crate) struct Dice(pub(crate) u64);
+pub(crate) struct Rng(pub(crate) u64);
 
-impl Dice {
+impl Rng {
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -21,9 +21,9 @@ impl Dice {
 /// do not all retry at the same time (KIP-580).
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
-    first_ms: u64,
-    most_ms: u64,
-    dice: Dice,
+    initial_ms: u64,
+    max_ms: u64,
+    rng: Rng,
     failures: u32,
     /// The earliest time of the next attempt.
     pub(crate) until: MonoMs,
@@ -31,16 +31,16 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     /// Creates a backoff from the properties `<prefix>.ms` and `<prefix>.max.ms`.
-    pub(crate) fn of(values: &Values, stem: &str, seed: u64) -> Self {
-        let initial_ms = values.number(&format!("{stem}.ms"));
-        let max_ms = values.number(&format!("{stem}.max.ms"));
-        Self { first_ms: initial_ms, most_ms: max_ms, dice: Dice(seed), failures: 0, until: MonoMs(0) }
+    pub(crate) fn from_values(values: &ConfigValues, prefix: &str, seed: u64) -> Self {
+        let initial_ms = values.number(&format!("{prefix}.ms"));
+        let max_ms = values.number(&format!("{prefix}.max.ms"));
+        Self { initial_ms, max_ms, rng: Rng(seed), failures: 0, until: MonoMs(0) }
     }
 
     pub(crate) fn fail(&mut self, now: MonoMs) -> MonoMs {
-        let ms = self.first_ms.saturating_mul(1 << self.failures.min(32)).min(self.most_ms);
+        let ms = self.initial_ms.saturating_mul(1 << self.failures.min(32)).min(self.max_ms);
         self.failures = self.failures.saturating_add(1);
-        self.until = now.plus_ms((ms.saturating_mul(80 + self.dice.below(41)) / 100).max(1));
+        self.until = now.plus_ms((ms.saturating_mul(80 + self.rng.below(41)) / 100).max(1));
         self.until
     }
 
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_backoff_doubles_to_its_limit_with_jitter() {
-        let mut backoff = Backoff::of(&Values::default(), "retry.backoff", 1);
+        let mut backoff = Backoff::from_values(&ConfigValues::default(), "retry.backoff", 1);
         let waits = [100, 200, 400, 800, 1_000, 1_000].map(|ms| backoff.fail(MonoMs(0)).0 * 100 / ms);
         assert!(
             waits.iter().all(|percent| (80..=120).contains(percent)) && waits[4] != waits[5],

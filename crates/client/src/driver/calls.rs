@@ -48,7 +48,7 @@ impl Wake for Signal {
 pub(crate) struct Alarm(Option<(MonoMs, BoxFuture<'static, ()>)>);
 
 impl Alarm {
-    pub(crate) fn has_rung(&mut self, context: &mut Context<'_>, runtime: &dyn Runtime, at: MonoMs) -> bool {
+    pub(crate) fn has_fired(&mut self, context: &mut Context<'_>, runtime: &dyn Runtime, at: MonoMs) -> bool {
         if at < self.0.as_ref().map_or(NEVER, |set| set.0) {
             self.0 = Some((at, runtime.sleep_until(at)));
         }
@@ -57,16 +57,16 @@ impl Alarm {
 }
 
 /// A response, bound to the handler that applies it to the state machine `C`.
-pub(crate) type Answered<C> = Box<dyn FnOnce(&mut C, MonoMs) + Send>;
+pub(crate) type CompletedCall<C> = Box<dyn FnOnce(&mut C, MonoMs) + Send>;
 
 pub(crate) struct Calls<C> {
-    under_way: FuturesUnordered<BoxFuture<'static, Answered<C>>>,
+    in_flight: FuturesUnordered<BoxFuture<'static, CompletedCall<C>>>,
     alarm: Alarm,
 }
 
 impl<C> Calls<C> {
     pub(crate) fn new() -> Self {
-        Self { under_way: FuturesUnordered::new(), alarm: Alarm::default() }
+        Self { in_flight: FuturesUnordered::new(), alarm: Alarm::default() }
     }
 
     pub(crate) fn start<T: Send + 'static>(
@@ -74,9 +74,9 @@ impl<C> Calls<C> {
         call: impl Future<Output = T> + Send + 'static,
         handle: impl FnOnce(&mut C, MonoMs, T) + Send + 'static,
     ) {
-        self.under_way.push(Box::pin(async move {
-            let answer = call.await;
-            Box::new(move |core: &mut C, now| handle(core, now, answer)) as Answered<C>
+        self.in_flight.push(Box::pin(async move {
+            let response = call.await;
+            Box::new(move |core: &mut C, now| handle(core, now, response)) as CompletedCall<C>
         }));
     }
 
@@ -87,14 +87,15 @@ impl<C> Calls<C> {
         runtime: &dyn Runtime,
         signal: &Signal,
         at: MonoMs,
-    ) -> Vec<Answered<C>> {
+    ) -> Vec<CompletedCall<C>> {
         std::future::poll_fn(|context| {
-            let mut answered = Vec::new();
-            while let Poll::Ready(Some(one)) = self.under_way.poll_next_unpin(context) {
-                answered.push(one);
+            let mut completed = Vec::new();
+            while let Poll::Ready(Some(call)) = self.in_flight.poll_next_unpin(context) {
+                completed.push(call);
             }
-            match signal.take(context) || !answered.is_empty() || self.alarm.has_rung(context, runtime, at) {
-                true => Poll::Ready(answered),
+            match signal.take(context) || !completed.is_empty() || self.alarm.has_fired(context, runtime, at)
+            {
+                true => Poll::Ready(completed),
                 false => Poll::Pending,
             }
         })

@@ -11,8 +11,8 @@ use klamm_protocol::wire::WireStr;
 use super::calls::Signal;
 use super::dialer::{Dialer, Link};
 use super::runtime::{BoxFuture, Runtime, TokenSource};
-use crate::config::Values;
-use crate::core::api::Ask;
+use crate::config::ConfigValues;
+use crate::core::api::ClientRequest;
 use crate::core::metadata::{Address, Hints, Metadata, View};
 use crate::core::promise::lock;
 use crate::core::timing::{Backoff, Timer};
@@ -24,7 +24,7 @@ const BOOTSTRAP_RETRY_MS: u64 = 50;
 /// The purpose of a connection. A broker responds in order, so requests that can wait at the broker use
 /// separate connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Lane {
+pub(crate) enum ConnectionKind {
     /// Produce or Fetch requests.
     Records,
     /// The requests of a member to its group coordinator.
@@ -37,7 +37,7 @@ pub(crate) enum Lane {
 pub(crate) enum Target {
     Any,
     Broker(i32),
-    At(Address),
+    Address(Address),
     Coordinator(KeyType, WireStr),
 }
 
@@ -49,25 +49,25 @@ pub(crate) enum KeyType {
 
 pub(crate) struct Cluster {
     pub(crate) runtime: Arc<dyn Runtime>,
-    pub(crate) values: Values,
+    pub(crate) values: ConfigValues,
     pub(crate) tokens: Option<TokenSource>,
     /// Wakes the task of the producer or consumer. It is also raised for every new metadata view.
     pub(crate) signal: Arc<Signal>,
     dialer: Dialer,
     metadata: Mutex<Metadata>,
     metadata_signal: Arc<Signal>,
-    slots: Mutex<BTreeMap<(Address, Lane), Arc<Slot>>>,
+    slots: Mutex<BTreeMap<(Address, ConnectionKind), Arc<ConnectionSlot>>>,
     coordinators: Mutex<BTreeMap<Target, Address>>,
 }
 
 /// The state of one connection. The caller that connects holds the lock, and callers that wait for the lock
 /// share the outcome.
-type Slot = tokio::sync::Mutex<Dialing>;
+type ConnectionSlot = tokio::sync::Mutex<SlotState>;
 
-struct Dialing {
+struct SlotState {
     link: Option<Link>,
     failure: Option<(Error, klamm_protocol::time::MonoMs)>,
-    was_ever_reached: bool,
+    has_ever_connected: bool,
     reconnect: Backoff,
     setup: Backoff,
 }
@@ -76,7 +76,7 @@ impl Cluster {
     /// Tries each bootstrap address until one responds. If none does, repeats the round for up to
     /// `klamm.connect.wait.ms`.
     pub(crate) async fn connect(
-        values: Values,
+        values: ConfigValues,
         runtime: Arc<dyn Runtime>,
         tokens: Option<TokenSource>,
     ) -> Result<Arc<Self>, Error> {
@@ -108,7 +108,7 @@ impl Cluster {
                 this.runtime.sleep_until(now.plus_ms(BOOTSTRAP_RETRY_MS)).await;
             }
         }
-        this.runtime.spawn(Box::pin(follow(
+        this.runtime.spawn(Box::pin(refresh_metadata_loop(
             Arc::downgrade(&this),
             this.runtime.clone(),
             this.metadata_signal.clone(),
@@ -136,8 +136,8 @@ impl Cluster {
         lock(&self.metadata).view.clone()
     }
 
-    pub(crate) fn backoff(&self, stem: &str) -> Backoff {
-        Backoff::of(&self.values, stem, self.runtime.random() as u64)
+    pub(crate) fn backoff(&self, prefix: &str) -> Backoff {
+        Backoff::from_values(&self.values, prefix, self.runtime.random() as u64)
     }
 
     pub(crate) fn hint(&self, hints: Hints) {
@@ -152,64 +152,67 @@ impl Cluster {
 
     async fn refresh(&self, request: MetadataRequest) {
         let address = lock(&self.metadata).source.clone();
-        let answer = async {
-            let link = self.link_to(&address, Lane::Other).await?;
-            let has_epochs = link.served.choose(&request, i16::MAX)? >= 9;
-            Ok((link.ask(request, i16::MAX).await?, has_epochs))
+        let response = async {
+            let link = self.link_to(&address, ConnectionKind::Other).await?;
+            let has_epochs = link.api_versions.choose(&request, i16::MAX)? >= 9;
+            Ok((link.send(request, i16::MAX).await?, has_epochs))
         };
-        let answer = answer.await;
-        lock(&self.metadata).handle_answer(self.runtime.mono(), answer);
+        let response = response.await;
+        lock(&self.metadata).handle_response(self.runtime.mono(), response);
         self.signal.raise();
     }
 
     /// Sends `request` once. The caller decides whether to retry.
-    pub(crate) fn ask<R: Ask>(
+    pub(crate) fn send<R: ClientRequest>(
         self: &Arc<Self>,
         target: Target,
-        lane: Lane,
+        kind: ConnectionKind,
         request: R,
     ) -> BoxFuture<'static, Result<R::Response, Error>> {
-        self.ask_up_to(target, lane, request, i16::MAX)
+        self.send_with_max_version(target, kind, request, i16::MAX)
     }
 
-    pub(crate) fn ask_up_to<R: Ask>(
+    pub(crate) fn send_with_max_version<R: ClientRequest>(
         self: &Arc<Self>,
         target: Target,
-        lane: Lane,
+        kind: ConnectionKind,
         request: R,
         version_max: i16,
     ) -> BoxFuture<'static, Result<R::Response, Error>> {
         let this = self.clone();
         Box::pin(async move {
-            let (address, link) = this.link(&target, lane).await?;
-            let answer =
-                link.ask(request, version_max).await.inspect_err(|error| this.doubt(&address, error))?;
+            let (address, link) = this.link(&target, kind).await?;
+            let response = link
+                .send(request, version_max)
+                .await
+                .inspect_err(|error| this.invalidate(&address, error))?;
             if let Some(Code::NotCoordinator | Code::CoordinatorNotAvailable) =
-                R::coordinator_code(&answer).map(Code::of)
+                R::coordinator_code(&response).map(Code::of)
             {
                 lock(&this.coordinators).remove(&target);
             }
-            Ok(answer)
+            Ok(response)
         })
     }
 
     pub(crate) fn link<'a>(
         self: &'a Arc<Self>,
         target: &'a Target,
-        lane: Lane,
+        kind: ConnectionKind,
     ) -> BoxFuture<'a, Result<(Address, Link), Error>> {
         Box::pin(async move {
             let address = self.address_of(target).await?;
-            let link = self.link_to(&address, lane).await.inspect_err(|error| self.doubt(&address, error))?;
+            let link =
+                self.link_to(&address, kind).await.inspect_err(|error| self.invalidate(&address, error))?;
             Ok((address, link))
         })
     }
 
     /// After a retriable error, invalidates the cached coordinators and metadata that point to `address`.
-    fn doubt(&self, address: &Address, error: &Error) {
+    fn invalidate(&self, address: &Address, error: &Error) {
         if error.is_retriable() {
             lock(&self.coordinators).retain(|_, known| known != address);
-            lock(&self.metadata).pass_over(address);
+            lock(&self.metadata).skip_source(address);
             self.hint(Hints { is_stale: true, ..Hints::default() });
         }
     }
@@ -217,7 +220,7 @@ impl Cluster {
     async fn address_of(self: &Arc<Self>, target: &Target) -> Result<Address, Error> {
         let (key_type, key) = match target {
             Target::Any => return Ok(lock(&self.metadata).source.clone()),
-            Target::At(address) => return Ok(address.clone()),
+            Target::Address(address) => return Ok(address.clone()),
             Target::Broker(id) => {
                 return self.view().brokers.get(id).cloned().ok_or_else(|| {
                     self.hint(Hints { is_stale: true, ..Hints::default() });
@@ -231,55 +234,55 @@ impl Cluster {
         }
         let request =
             FindCoordinatorRequest { key_type, coordinator_keys: vec![key.clone()], ..Default::default() };
-        let found = self
-            .ask(Target::Any, Lane::Other, request)
+        let coordinator = self
+            .send(Target::Any, ConnectionKind::Other, request)
             .await?
             .coordinators
             .pop()
-            .ok_or_else(|| Error::left_out(key))?;
-        Error::check(found.error_code, key, found.error_message.as_deref())?;
-        let address = Address::new(&found.host, found.port);
+            .ok_or_else(|| Error::missing_from_response(key))?;
+        Error::check(coordinator.error_code, key, coordinator.error_message.as_deref())?;
+        let address = Address::new(&coordinator.host, coordinator.port);
         tracing::debug!(%key, %address, "coordinator found");
         lock(&self.coordinators).insert(target.clone(), address.clone());
         Ok(address)
     }
 
-    async fn link_to(&self, address: &Address, lane: Lane) -> Result<Link, Error> {
-        let fresh = || {
+    async fn link_to(&self, address: &Address, kind: ConnectionKind) -> Result<Link, Error> {
+        let new_slot = || {
             let reconnect = self.backoff("reconnect.backoff");
             let setup = self.backoff("socket.connection.setup.timeout");
-            Arc::new(Slot::new(Dialing {
+            Arc::new(ConnectionSlot::new(SlotState {
                 link: None,
                 failure: None,
-                was_ever_reached: false,
+                has_ever_connected: false,
                 reconnect,
                 setup,
             }))
         };
-        let slot = lock(&self.slots).entry((address.clone(), lane)).or_insert_with(fresh).clone();
-        let asked_at = self.runtime.mono();
+        let slot = lock(&self.slots).entry((address.clone(), kind)).or_insert_with(new_slot).clone();
+        let requested_at = self.runtime.mono();
         let mut slot = slot.lock().await;
         match (&slot.link, &slot.failure) {
-            (Some(link), _) if link.is_ready(asked_at) => Ok(link.clone()),
-            (_, Some((error, failed_at))) if *failed_at > asked_at => Err(error.clone()),
+            (Some(link), _) if link.is_ready(requested_at) => Ok(link.clone()),
+            (_, Some((error, failed_at))) if *failed_at > requested_at => Err(error.clone()),
             _ => Box::pin(self.dial(address, &mut slot)).await,
         }
     }
 
-    async fn dial(&self, address: &Address, slot: &mut Dialing) -> Result<Link, Error> {
+    async fn dial(&self, address: &Address, slot: &mut SlotState) -> Result<Link, Error> {
         if slot.reconnect.until > self.runtime.mono() {
             self.runtime.sleep_until(slot.reconnect.until).await;
         }
         let deadline = slot.setup.fail(self.runtime.mono());
-        let silent = || Error::Network {
+        let timed_out = || Error::Network {
             address: address.to_string(),
             reason: "no response within socket.connection.setup.timeout.ms".to_owned(),
         };
         let mut dialed = self
             .runtime
-            .until(deadline, self.dialer.dial(address, slot.link.take()))
+            .timeout_at(deadline, self.dialer.dial(address, slot.link.take()))
             .await
-            .unwrap_or_else(|| Err(silent()));
+            .unwrap_or_else(|| Err(timed_out()));
         let now = self.runtime.mono();
         match &mut dialed {
             Ok(link) => {
@@ -288,12 +291,12 @@ impl Cluster {
                 slot.setup.reset();
                 slot.link = Some(link.clone());
                 slot.failure = None;
-                slot.was_ever_reached = true;
+                slot.has_ever_connected = true;
             }
             Err(error) => {
                 let metadata = lock(&self.metadata);
                 if let Error::Network { reason, .. } = error
-                    && !slot.was_ever_reached
+                    && !slot.has_ever_connected
                     && !metadata.bootstrap.contains(address)
                 {
                     let first = &metadata.bootstrap[0];
@@ -334,7 +337,7 @@ impl Drop for Cluster {
 }
 
 /// Keeps the metadata up to date until the last reference to the cluster is dropped.
-async fn follow(cluster: Weak<Cluster>, runtime: Arc<dyn Runtime>, signal: Arc<Signal>) {
+async fn refresh_metadata_loop(cluster: Weak<Cluster>, runtime: Arc<dyn Runtime>, signal: Arc<Signal>) {
     while let Some(cluster) = cluster.upgrade() {
         let mut timer = Timer::at(runtime.mono());
         let request = lock(&cluster.metadata).poll(&mut timer);
@@ -342,7 +345,7 @@ async fn follow(cluster: Weak<Cluster>, runtime: Arc<dyn Runtime>, signal: Arc<S
             Some(request) => cluster.refresh(request).await,
             None => {
                 drop(cluster);
-                runtime.until(timer.next, signal.raised()).await;
+                runtime.timeout_at(timer.next, signal.raised()).await;
             }
         }
     }

@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 use super::calls::{Alarm, Signal};
 use super::runtime::{Runtime, Stream};
 use super::tls;
-use crate::core::connection::{Connection as Core, Limits, Reply};
+use crate::core::connection::{Connection as Core, Limits, ResponsePromise};
 use crate::core::promise::lock;
 use crate::core::timing::Timer;
 use crate::error::Error;
@@ -57,13 +57,13 @@ struct Shared {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.0.change(|core| core.end(Error::Closed));
+        self.0.update(|core| core.end(Error::Closed));
     }
 }
 
 impl Shared {
-    fn change<T>(&self, change: impl FnOnce(&mut Core) -> T) -> T {
-        let result = change(&mut lock(&self.core));
+    fn update<T>(&self, update: impl FnOnce(&mut Core) -> T) -> T {
+        let result = update(&mut lock(&self.core));
         self.signal.raise();
         result
     }
@@ -76,7 +76,7 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Connection {
-    pub(crate) fn over(
+    pub(crate) fn spawn(
         stream: Box<dyn Stream>,
         runtime: &Arc<dyn Runtime>,
         address: String,
@@ -114,23 +114,23 @@ impl Connection {
         request: &R,
         version: i16,
     ) -> impl Future<Output = Result<R::Response, Error>> + use<R> {
-        self.call_patiently(request, version, 0)
+        self.call_with_extra_timeout(request, version, 0)
     }
 
-    pub(crate) fn call_patiently<R: Request>(
+    pub(crate) fn call_with_extra_timeout<R: Request>(
         &self,
         request: &R,
         version: i16,
-        patience_ms: u64,
+        extra_timeout_ms: u64,
     ) -> impl Future<Output = Result<R::Response, Error>> + use<R> {
         let this = self.clone();
-        let reply = self.send(request, version, patience_ms, true);
+        let reply = self.send(request, version, extra_timeout_ms, true);
         async move { this.decode::<R>(reply?.wait().await.clone()?, version) }
     }
 
     /// Sends a Produce request with `acks=0`, which gets no response. The future completes when the request
     /// has been written.
-    pub fn tell(
+    pub fn send_without_response(
         &self,
         request: &ProduceRequest,
         version: i16,
@@ -144,23 +144,23 @@ impl Connection {
         &self,
         request: &R,
         version: i16,
-        patience_ms: u64,
-        has_answer: bool,
-    ) -> Result<Reply, Error> {
+        extra_timeout_ms: u64,
+        expects_response: bool,
+    ) -> Result<ResponsePromise, Error> {
         let encode = |correlation_id, client_id: &WireStr| {
             encode_request_parts(request, version, correlation_id, client_id)
         };
-        self.send_encoded(R::API_KEY, version, patience_ms, has_answer, &encode)
+        self.send_encoded(R::API_KEY, version, extra_timeout_ms, expects_response, &encode)
     }
 
     fn send_encoded(
         &self,
         api: ApiKey,
         version: i16,
-        patience_ms: u64,
-        has_answer: bool,
+        extra_timeout_ms: u64,
+        expects_response: bool,
         encode_parts: &EncodeParts<'_>,
-    ) -> Result<Reply, Error> {
+    ) -> Result<ResponsePromise, Error> {
         let Shared { runtime, settings, address, .. } = self.shared();
         tracing::debug!(%address, api = %api.name(), version, "sending a request");
         let encode = |correlation_id| {
@@ -177,8 +177,9 @@ impl Connection {
                 error => Error::Invalid(format!("cannot encode the {} request: {error}", api.name())),
             })
         };
-        self.shared()
-            .change(|core| core.send(runtime.mono(), settings.timeout_ms + patience_ms, has_answer, encode))
+        self.shared().update(|core| {
+            core.send(runtime.mono(), settings.timeout_ms + extra_timeout_ms, expects_response, encode)
+        })
     }
 
     pub(crate) fn decode<R: Request>(&self, frame: Bytes, version: i16) -> Result<R::Response, Error> {
@@ -190,7 +191,7 @@ impl Connection {
 
     #[cold]
     fn close_malformed(&self, api: ApiKey, version: i16, error: DecodeError) -> Error {
-        self.shared().change(|core| {
+        self.shared().update(|core| {
             let error = core.malformed(format!("{} {version}: {error}", api.name()));
             core.end(error.clone());
             error
@@ -198,11 +199,11 @@ impl Connection {
     }
 
     pub(crate) fn throttle(&self, ms: u64) {
-        self.shared().change(|core| core.handle_throttle(self.shared().runtime.mono(), ms));
+        self.shared().update(|core| core.handle_throttle(self.shared().runtime.mono(), ms));
     }
 
     #[cfg(feature = "tls")]
-    pub(crate) fn not_let_in(&self, reason: String) -> Error {
+    pub(crate) fn authentication_error(&self, reason: String) -> Error {
         Error::NotLetIn { address: self.shared().address.clone(), reason }
     }
 }
@@ -221,7 +222,7 @@ impl Task {
         if let Err(error) = std::task::ready!(self.exchange(context)) {
             let Shared { core, address, settings, .. } = &*self.shared.0;
             let mut core = lock(core);
-            let advice = settings.advice.get(core.answer_count() as usize).copied().unwrap_or_default();
+            let advice = settings.advice.get(core.response_count() as usize).copied().unwrap_or_default();
             tracing::info!(address, %error, "connection lost");
             core.end(tls::explain(address, &error, advice));
         }
@@ -240,11 +241,11 @@ impl Task {
                     return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
                 }
                 let mut core = lock(core);
-                let room_bytes = core.handle_read(timer.now, &mut self.input);
+                let reserve_bytes = core.handle_read(timer.now, &mut self.input);
                 if !core.is_open() {
                     break;
                 }
-                self.input.reserve(room_bytes);
+                self.input.reserve(reserve_bytes);
             }
             {
                 let mut core = lock(core);
@@ -257,7 +258,7 @@ impl Task {
             if written_bytes > 0 {
                 lock(core).handle_written(written_bytes);
             }
-            if !self.alarm.has_rung(context, &**runtime, timer.next) {
+            if !self.alarm.has_fired(context, &**runtime, timer.next) {
                 return Poll::Pending;
             }
         }
@@ -280,8 +281,8 @@ fn write(
             break;
         };
         total += count;
-        while let Some(whole) = out.pop_front_if(|part| part.len() <= count) {
-            count -= whole.len();
+        while let Some(written) = out.pop_front_if(|part| part.len() <= count) {
+            count -= written.len();
         }
         out.front_mut().into_iter().for_each(|part| part.advance(count));
     }

@@ -9,54 +9,55 @@ use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::messages::api_versions::ApiVersionsRequest;
 use klamm_protocol::time::MonoMs;
 
-use super::connection::{Connection, Settings};
 #[cfg(feature = "tls")]
-use super::login::Authenticator;
+use super::authenticator::Authenticator;
+use super::connection::{Connection, Settings};
 use super::runtime::{BoxFuture, Runtime, SocketBuffers, TokenSource};
 #[cfg(not(feature = "tls"))]
 use super::tls::Authenticator;
 use super::tls::Tls;
-use crate::config::Values;
-use crate::core::api::{Ask, Served, greeting};
+use crate::config::ConfigValues;
+use crate::core::api::{BrokerVersions, ClientRequest, api_versions_request};
 use crate::core::connection::Limits;
 use crate::core::metadata::Address;
 use crate::core::promise::lock;
 use crate::core::timing::NEVER;
 use crate::error::Error;
-use crate::partition::text;
+use crate::partition::to_wire_str;
 
 /// How long to wait before retrying a broker that has rejected the password. Quick retries can lock a user
 /// out, but the rejection may be temporary, for example while the user is being recreated.
-const REFUSAL_PAUSE_MS: u64 = 30_000;
+const AUTH_FAILURE_BACKOFF_MS: u64 = 30_000;
 
 pub(crate) struct Dialer {
     runtime: Arc<dyn Runtime>,
     settings: Settings,
     buffers: SocketBuffers,
     tls: Option<Tls>,
-    login: Option<Authenticator>,
+    authenticator: Option<Authenticator>,
     /// The brokers that have rejected the password, each with its error and the time of the next attempt.
-    refusals: Mutex<BTreeMap<Address, (Error, MonoMs)>>,
+    auth_failures: Mutex<BTreeMap<Address, (Error, MonoMs)>>,
 }
 
 /// A connection that has negotiated API versions and authenticated.
 #[derive(Clone)]
 pub(crate) struct Link {
     pub(crate) connection: Connection,
-    pub(crate) served: Arc<Served>,
+    pub(crate) api_versions: Arc<BrokerVersions>,
     /// The time from which the connection must re-authenticate before it sends another request.
-    renew_at: MonoMs,
+    reauthenticate_at: MonoMs,
 }
 
 impl Dialer {
     pub(crate) fn new(
-        values: &Values,
+        values: &ConfigValues,
         runtime: Arc<dyn Runtime>,
         tokens: Option<TokenSource>,
     ) -> Result<Self, Error> {
         let protocol = values.text("security.protocol");
         let tls = protocol.ends_with("SSL").then(|| Tls::of(values, runtime.wall())).transpose()?;
-        let login = protocol.starts_with("SASL").then(|| Authenticator::new(values, tokens)).transpose()?;
+        let authenticator =
+            protocol.starts_with("SASL").then(|| Authenticator::new(values, tokens)).transpose()?;
         let advice = [
             match tls {
                 None => {
@@ -66,7 +67,7 @@ impl Dialer {
                     " before any response; if it requires a client certificate, set ssl.keystore.location"
                 }
             },
-            match login {
+            match authenticator {
                 None => {
                     " at the first request; if it requires authentication, set security.protocol to SASL_SSL or SASL_PLAINTEXT"
                 }
@@ -79,7 +80,7 @@ impl Dialer {
             idle_ms_max: positive("connections.max.idle.ms").unwrap_or(u64::MAX),
         };
         let settings = Settings {
-            client_id: text(values.text("client.id")),
+            client_id: to_wire_str(values.text("client.id")),
             timeout_ms: values.number("request.timeout.ms"),
             limits,
             advice,
@@ -91,8 +92,8 @@ impl Dialer {
             settings,
             buffers: SocketBuffers { send_bytes, receive_bytes },
             tls,
-            login,
-            refusals: Mutex::default(),
+            authenticator,
+            auth_failures: Mutex::default(),
         })
     }
 
@@ -103,7 +104,7 @@ impl Dialer {
         old: Option<Link>,
     ) -> BoxFuture<'a, Result<Link, Error>> {
         Box::pin(async move {
-            if let Some((error, until)) = lock(&self.refusals).get(address)
+            if let Some((error, until)) = lock(&self.auth_failures).get(address)
                 && self.runtime.mono() < *until
             {
                 return Err(error.clone());
@@ -112,20 +113,21 @@ impl Dialer {
                 Some(old) => old,
                 None => self.open(address).await?,
             };
-            if let Some(login) = &self.login {
-                let began = self.runtime.mono();
-                let lifetime_ms = login
-                    .authenticate(&link.connection, &link.served, &*self.runtime)
+            if let Some(authenticator) = &self.authenticator {
+                let started_at = self.runtime.mono();
+                let lifetime_ms = authenticator
+                    .authenticate(&link.connection, &link.api_versions, &*self.runtime)
                     .await
                     .inspect_err(|error| {
-                        if !error.is_retriable() && login.uses_password() {
-                            let until = self.runtime.mono().plus_ms(REFUSAL_PAUSE_MS);
-                            lock(&self.refusals).insert(address.clone(), (error.clone(), until));
+                        if !error.is_retriable() && authenticator.uses_password() {
+                            let until = self.runtime.mono().plus_ms(AUTH_FAILURE_BACKOFF_MS);
+                            lock(&self.auth_failures).insert(address.clone(), (error.clone(), until));
                         }
                     })?;
                 // Kafka closes a connection that re-authenticates within one second.
-                link.renew_at = lifetime_ms
-                    .map_or(NEVER, |ms| began.plus_ms(ms / 100 * 85).max(self.runtime.mono().plus_ms(1_000)));
+                link.reauthenticate_at = lifetime_ms.map_or(NEVER, |ms| {
+                    started_at.plus_ms(ms / 100 * 85).max(self.runtime.mono().plus_ms(1_000))
+                });
             }
             Ok(link)
         })
@@ -140,50 +142,61 @@ impl Dialer {
         if let Some(tls) = &self.tls {
             stream = tls.wrap(stream, address).await?;
         }
-        let connection = Connection::over(stream, &self.runtime, address.to_string(), self.settings.clone());
+        let connection = Connection::spawn(stream, &self.runtime, address.to_string(), self.settings.clone());
         // Version 5 only adds fields for a client that knows which node it is connecting to, and it would
         // cost an extra round trip with every older broker.
         let mut version = 4;
         loop {
-            let frame = connection.send(&greeting(), version, 0, true)?.wait().await.clone()?;
+            let frame = connection.send(&api_versions_request(), version, 0, true)?.wait().await.clone()?;
             if version == 0 || frame.get(4..6) != Some(&Code::UnsupportedVersion.code().to_be_bytes()) {
-                let answer = connection.decode::<ApiVersionsRequest>(frame, version)?;
-                Error::check(answer.error_code, address, None)?;
-                return Ok(Link { connection, served: Arc::new(Served::of(&answer)), renew_at: NEVER });
+                let response = connection.decode::<ApiVersionsRequest>(frame, version)?;
+                Error::check(response.error_code, address, None)?;
+                return Ok(Link {
+                    connection,
+                    api_versions: Arc::new(BrokerVersions::from_response(&response)),
+                    reauthenticate_at: NEVER,
+                });
             }
             // The error response is encoded in version 0. Since Kafka 2.4 it lists the highest supported
             // version (KIP-511).
-            let offered = connection.decode::<ApiVersionsRequest>(frame, 0)?.api_keys;
-            let own = offered.iter().find(|api| api.api_key == ApiKey::ApiVersions.code());
-            version = own.map_or(0, |own| own.max_version.clamp(0, version - 1));
+            let supported = connection.decode::<ApiVersionsRequest>(frame, 0)?.api_keys;
+            let range = supported.iter().find(|api| api.api_key == ApiKey::ApiVersions.code());
+            version = range.map_or(0, |range| range.max_version.clamp(0, version - 1));
         }
     }
 }
 
 impl Link {
     pub(crate) fn is_ready(&self, now: MonoMs) -> bool {
-        now < self.renew_at && self.connection.is_open()
+        now < self.reauthenticate_at && self.connection.is_open()
     }
 
     /// Sends `request` immediately, in the highest version that both sides support, up to `version_max`.
-    pub(crate) fn ask<R: Ask>(
+    pub(crate) fn send<R: ClientRequest>(
         &self,
         mut request: R,
         version_max: i16,
     ) -> impl Future<Output = Result<R::Response, Error>> + use<R> {
         let connection = self.connection.clone();
-        let sent = self.served.choose(&request, version_max).map(|version| {
-            request.fit(version);
-            (version, connection.call_patiently(&request, version, request.patience_ms().max(0) as u64))
+        let sent = self.api_versions.choose(&request, version_max).map(|version| {
+            request.downgrade(version);
+            (
+                version,
+                connection.call_with_extra_timeout(
+                    &request,
+                    version,
+                    request.extra_timeout_ms().max(0) as u64,
+                ),
+            )
         });
         async move {
-            let (version, answer) = sent?;
-            let mut answer = answer.await?;
-            if let Ok(ms @ 1..) = u64::try_from(R::throttle_ms(&answer)) {
+            let (version, response) = sent?;
+            let mut response = response.await?;
+            if let Ok(ms @ 1..) = u64::try_from(R::throttle_ms(&response)) {
                 connection.throttle(ms);
             }
-            R::lift(&mut answer, version);
-            Ok(answer)
+            R::upgrade_response(&mut response, version);
+            Ok(response)
         }
     }
 }

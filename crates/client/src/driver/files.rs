@@ -38,7 +38,7 @@ impl Properties {
 
 /// Resolves a reference to one of Kafka's config providers (KIP-297). Returns `None` if the provider is
 /// unknown or the argument is malformed.
-pub(crate) fn provide(provider: &str, argument: &str) -> Option<Result<String, String>> {
+pub(crate) fn resolve_config_provider(provider: &str, argument: &str) -> Option<Result<String, String>> {
     match provider {
         "env" => Some(
             std::env::var(argument).map_err(|_| format!("the environment variable {argument} is not set")),

@@ -9,26 +9,26 @@ use klamm_protocol::time::WallMs;
 
 use super::runtime::{BoxFuture, Runtime, SocketBuffers};
 use super::tls::Tls;
-use crate::config::{Properties, Role, Values};
+use crate::config::{ConfigValues, Properties, Role};
 use crate::core::metadata::Address;
 use crate::error::Error;
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
 /// An HTTP client for one URL. The URL may contain a token, so errors show only its host and port.
-pub struct Http {
+pub struct HttpClient {
     url: Uri,
     pub(super) address: Address,
     tls: Option<Tls>,
 }
 
-impl std::fmt::Debug for Http {
+impl std::fmt::Debug for HttpClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("HttpClient").field("address", &self.address).finish_non_exhaustive()
     }
 }
 
-impl Http {
+impl HttpClient {
     /// Creates a client for `url`. For an `https:` URL, `ssl` supplies the `ssl.*` properties. If it has
     /// none, the system's certificate authorities are trusted.
     ///
@@ -53,7 +53,9 @@ impl Http {
         Ok(Self {
             url,
             address,
-            tls: is_tls.then(|| Tls::of(&Values::check(ssl, Role::Any, &|_, _| None)?, now)).transpose()?,
+            tls: is_tls
+                .then(|| Tls::of(&ConfigValues::check(ssl, Role::Any, &|_, _| None)?, now))
+                .transpose()?,
         })
     }
 
@@ -69,10 +71,10 @@ impl Http {
         runtime: &dyn Runtime,
         headers: &[(&str, &str)],
         body: Option<&str>,
-        answer_bytes_max: usize,
+        response_bytes_max: usize,
     ) -> Result<(u16, Bytes), Error> {
         let target = self.url.path_and_query().map_or("/", |it| it.as_str());
-        self.send(runtime, (body.map_or("GET", |_| "POST"), target), headers, body, answer_bytes_max).await
+        self.send(runtime, (body.map_or("GET", |_| "POST"), target), headers, body, response_bytes_max).await
     }
 
     /// Returns the path of the URL.
@@ -94,20 +96,22 @@ impl Http {
         (method, target): (&str, &str),
         headers: &[(&str, &str)],
         body: Option<&str>,
-        answer_bytes_max: usize,
+        response_bytes_max: usize,
     ) -> Result<(u16, Bytes), Error> {
         let authority = self.url.authority().map_or("", |it| it.as_str());
-        let (login, host) =
-            authority.rsplit_once('@').map_or((None, authority), |(login, host)| (Some(login), host));
+        let (credentials, host) = authority
+            .rsplit_once('@')
+            .map_or((None, authority), |(credentials, host)| (Some(credentials), host));
         let mut request = Request::builder().method(method).uri(target).header("host", host);
-        request =
-            login.into_iter().fold(request, |request, login| request.header("authorization", basic(login)));
+        request = credentials.into_iter().fold(request, |request, credentials| {
+            request.header("authorization", basic_auth_header(credentials))
+        });
         let request = headers
             .iter()
             .fold(request, |request, (name, value)| request.header(*name, *value))
             .body(body.unwrap_or_default().to_owned());
-        let answer = async { self.exchange(runtime, request?, answer_bytes_max).await };
-        answer
+        let response = async { self.exchange(runtime, request?, response_bytes_max).await };
+        response
             .await
             .map_err(|error| Error::Network { address: self.address.to_string(), reason: error.to_string() })
     }
@@ -116,7 +120,7 @@ impl Http {
         &'a self,
         runtime: &'a dyn Runtime,
         request: Request<String>,
-        answer_bytes_max: usize,
+        response_bytes_max: usize,
     ) -> BoxFuture<'a, Result<(u16, Bytes), AnyError>> {
         Box::pin(async move {
             let mut stream =
@@ -128,12 +132,12 @@ impl Http {
                 hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(stream)).await?;
             runtime.spawn(Box::pin(async { drop(connection.await) }));
             let (head, body) = sender.send_request(request).await?.into_parts();
-            Ok((head.status.as_u16(), Limited::new(body, answer_bytes_max).collect().await?.to_bytes()))
+            Ok((head.status.as_u16(), Limited::new(body, response_bytes_max).collect().await?.to_bytes()))
         })
     }
 }
 
 /// Returns the `Authorization` header value for credentials in the form `user:password`.
-pub(crate) fn basic(login: impl AsRef<[u8]>) -> String {
-    format!("Basic {}", BASE64_STANDARD.encode(login))
+pub(crate) fn basic_auth_header(credentials: impl AsRef<[u8]>) -> String {
+    format!("Basic {}", BASE64_STANDARD.encode(credentials))
 }

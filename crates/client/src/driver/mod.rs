@@ -1,6 +1,8 @@
 //! The I/O layer around the state machines in `core`. It moves bytes and sleeps, and makes no decisions about
 //! records, offsets or groups.
 
+#[cfg(feature = "tls")]
+mod authenticator;
 pub(crate) mod calls;
 pub(crate) mod cluster;
 pub(crate) mod connection;
@@ -9,11 +11,9 @@ mod files;
 #[cfg(feature = "http")]
 pub(crate) mod http;
 #[cfg(feature = "tls")]
-mod login;
-#[cfg(feature = "tls")]
 mod oauth;
 pub(crate) mod runtime;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;
 
-pub(crate) use self::files::provide;
+pub(crate) use self::files::resolve_config_provider;

@@ -7,8 +7,8 @@ use klamm_protocol::time::WallMs;
 
 use super::connection::Connection;
 use super::runtime::{Runtime, Stream, TokenSource};
-use crate::config::Values;
-use crate::core::api::Served;
+use crate::config::ConfigValues;
+use crate::core::api::BrokerVersions;
 use crate::core::metadata::Address;
 use crate::error::Error;
 
@@ -20,7 +20,7 @@ pub(super) enum Tls {}
 pub(super) enum Authenticator {}
 
 impl Tls {
-    pub(super) fn of(values: &Values, _: WallMs) -> Result<Self, Error> {
+    pub(super) fn of(values: &ConfigValues, _: WallMs) -> Result<Self, Error> {
         Err(values.error("security.protocol", PROBLEM))
     }
 
@@ -30,7 +30,7 @@ impl Tls {
 }
 
 impl Authenticator {
-    pub(super) fn new(values: &Values, _: Option<TokenSource>) -> Result<Self, Error> {
+    pub(super) fn new(values: &ConfigValues, _: Option<TokenSource>) -> Result<Self, Error> {
         Err(values.error("security.protocol", PROBLEM))
     }
 
@@ -41,7 +41,7 @@ impl Authenticator {
     pub(super) async fn authenticate(
         &self,
         _: &Connection,
-        _: &Served,
+        _: &BrokerVersions,
         _: &dyn Runtime,
     ) -> Result<Option<u64>, Error> {
         match *self {}

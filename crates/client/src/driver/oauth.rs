@@ -7,73 +7,77 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use klamm_protocol::time::MonoMs;
 
 use super::files;
-use super::http::{Http, basic};
+use super::http::{HttpClient, basic_auth_header};
 use super::runtime::{Runtime, TokenSource};
-use crate::config::{Properties, Values};
+use crate::config::{ConfigValues, Properties};
 use crate::error::Error;
 
-const URL: &str = "sasl.oauthbearer.token.endpoint.url";
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const ENDPOINT_URL_KEY: &str = "sasl.oauthbearer.token.endpoint.url";
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-pub(super) enum Tokens {
-    Own(TokenSource),
+pub(super) enum TokenProvider {
+    Callback(TokenSource),
     Endpoint(Box<Endpoint>),
     File(String),
     Unsigned { subject: String, lifetime_s: i64 },
 }
 
 pub(super) struct Endpoint {
-    http: Http,
+    http: HttpClient,
     authorization: String,
     form: String,
     /// The most recent token, and the time until which it is reused.
-    kept: tokio::sync::Mutex<(String, MonoMs)>,
+    cached: tokio::sync::Mutex<(String, MonoMs)>,
 }
 
-impl Tokens {
+impl TokenProvider {
     /// Creates the provider that the properties select. `options` are the options in `sasl.jaas.config`.
-    pub(super) fn of(values: &Values, options: &BTreeMap<String, String>) -> Result<Self, Error> {
-        let Some(url) = values.optional(URL) else {
+    pub(super) fn from_values(
+        values: &ConfigValues,
+        options: &BTreeMap<String, String>,
+    ) -> Result<Self, Error> {
+        let Some(url) = values.optional(ENDPOINT_URL_KEY) else {
             let subject = options.get("unsecuredLoginStringClaim_sub").cloned();
-            let subject =
-                subject.ok_or_else(|| values.error(URL, "is not set, but OAUTHBEARER requires a token"))?;
+            let subject = subject.ok_or_else(|| {
+                values.error(ENDPOINT_URL_KEY, "is not set, but OAUTHBEARER requires a token")
+            })?;
             let lifetime_s = options.get("unsecuredLoginLifetimeSeconds").and_then(|text| text.parse().ok());
             return Ok(Self::Unsigned { subject, lifetime_s: lifetime_s.unwrap_or(3_600) });
         };
         if let Some(path) = url.strip_prefix("file:") {
             return Ok(Self::File(path.strip_prefix("//").unwrap_or(path).to_owned()));
         }
-        let either =
+        let lookup =
             |key: &str, option: &str| values.optional(key).or(options.get(option).map(String::as_str));
-        let needed = |key, option| {
-            either(key, option)
+        let required = |key, option| {
+            lookup(key, option)
                 .ok_or_else(|| values.error(key, "is not set, but the token endpoint requires it"))
         };
-        let id = needed("sasl.oauthbearer.client.credentials.client.id", "clientId")?;
-        let secret = needed("sasl.oauthbearer.client.credentials.client.secret", "clientSecret")?;
+        let id = required("sasl.oauthbearer.client.credentials.client.id", "clientId")?;
+        let secret = required("sasl.oauthbearer.client.credentials.client.secret", "clientSecret")?;
         let escape = |byte: u8| {
             if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("%{byte:02X}") }
         };
-        let scope = either("sasl.oauthbearer.scope", "scope")
+        let scope = lookup("sasl.oauthbearer.scope", "scope")
             .map(|scope| format!("&scope={}", scope.bytes().map(escape).collect::<String>()));
         // As in the Java client, the endpoint does not use the brokers' trust store. It uses the `ssl.*` JAAS
         // options, or else the system's trust store.
-        let own = options
+        let ssl = options
             .iter()
             .filter(|(key, _)| key.starts_with("ssl."))
             .fold(Properties::new(), |all, (key, value)| all.set(key, value));
         Ok(Self::Endpoint(Box::new(Endpoint {
-            http: Http::new(url, &own).map_err(|error| values.error(URL, error))?,
-            authorization: basic(format!("{id}:{secret}")),
+            http: HttpClient::new(url, &ssl).map_err(|error| values.error(ENDPOINT_URL_KEY, error))?,
+            authorization: basic_auth_header(format!("{id}:{secret}")),
             form: format!("grant_type=client_credentials{}", scope.unwrap_or_default()),
-            kept: tokio::sync::Mutex::default(),
+            cached: tokio::sync::Mutex::default(),
         })))
     }
 
     pub(super) async fn get(&self, runtime: &dyn Runtime) -> Result<String, Error> {
         let failed = |reason: String| Error::Network { address: "the token provider".to_owned(), reason };
         match self {
-            Self::Own(source) => source().await.map_err(|error| failed(error.to_string())),
+            Self::Callback(source) => source().await.map_err(|error| failed(error.to_string())),
             Self::Endpoint(endpoint) => endpoint.token(runtime).await,
             Self::File(path) => {
                 Ok(String::from_utf8_lossy(&files::read(path).map_err(failed)?).trim().to_owned())
@@ -91,23 +95,23 @@ impl Tokens {
 
 impl Endpoint {
     async fn token(&self, runtime: &dyn Runtime) -> Result<String, Error> {
-        let mut kept = self.kept.lock().await;
-        let asked_at = runtime.mono();
+        let mut cached = self.cached.lock().await;
+        let requested_at = runtime.mono();
         let address = self.http.address.to_string();
-        if asked_at < kept.1 {
-            return Ok(kept.0.clone());
+        if requested_at < cached.1 {
+            return Ok(cached.0.clone());
         }
         let headers = [
             ("authorization", &*self.authorization),
             ("accept", "application/json"),
             ("content-type", "application/x-www-form-urlencoded"),
         ];
-        let (status, body) = self.http.call(runtime, &headers, Some(&self.form), ANSWER_BYTES_MAX).await?;
-        let answer: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-        let Some(token) = answer["access_token"].as_str() else {
+        let (status, body) = self.http.call(runtime, &headers, Some(&self.form), RESPONSE_BYTES_MAX).await?;
+        let response: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+        let Some(token) = response["access_token"].as_str() else {
             let reason = format!(
                 "the token endpoint returned status {status} and no token: {}",
-                answer["error"].as_str().unwrap_or("no reason given")
+                response["error"].as_str().unwrap_or("no reason given")
             );
             return Err(match status {
                 400 | 401 | 403 => Error::NotLetIn {
@@ -119,9 +123,9 @@ impl Endpoint {
         };
         // Reuse the token for 80% of its lifetime, which is the default of Java's
         // `sasl.login.refresh.window.factor`.
-        *kept = (
+        *cached = (
             token.to_owned(),
-            asked_at.plus_ms(answer["expires_in"].as_u64().unwrap_or(0).saturating_mul(800)),
+            requested_at.plus_ms(response["expires_in"].as_u64().unwrap_or(0).saturating_mul(800)),
         );
         Ok(token.to_owned())
     }

@@ -22,7 +22,7 @@ pub(crate) type TokenSource = Arc<
 >;
 
 /// A task for [`Runtime::run_after_shutdown`]. It receives the runtime that it runs on.
-pub type LastWork = Box<dyn FnOnce(Arc<dyn Runtime>) -> BoxFuture<'static, ()> + Send>;
+pub type ShutdownTask = Box<dyn FnOnce(Arc<dyn Runtime>) -> BoxFuture<'static, ()> + Send>;
 
 /// How long dropping a client, or shutting down its runtime, may block a thread.
 const BLOCK_TIME_MAX: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ pub trait Runtime: Send + Sync + 'static {
     ) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
     /// Runs `work` on another runtime because this one is shutting down, and waits briefly for it to finish.
     /// The default implementation drops `work`.
-    fn run_after_shutdown(&self, _work: LastWork) {}
+    fn run_after_shutdown(&self, _work: ShutdownTask) {}
     /// Blocks briefly until `done` completes if the calling thread is outside the runtime, because that
     /// thread may be about to exit the process. The default implementation returns immediately.
     fn block_if_outside(&self, _done: BoxFuture<'_, ()>) {}
@@ -71,7 +71,7 @@ pub trait Runtime: Send + Sync + 'static {
 
 impl dyn Runtime {
     /// Awaits `work` and returns its output, or returns `None` if `deadline` passes first.
-    pub async fn until<T>(&self, deadline: MonoMs, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn timeout_at<T>(&self, deadline: MonoMs, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             result = work => Some(result),
@@ -80,13 +80,13 @@ impl dyn Runtime {
     }
 
     /// Returns the time that is `duration` from now.
-    pub fn after(&self, duration: Duration) -> MonoMs {
+    pub fn deadline_after(&self, duration: Duration) -> MonoMs {
         self.mono().plus_ms(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
     }
 }
 
 /// The [`Runtime`] that uses tokio with the real clock and network.
-pub struct Tokio {
+pub struct TokioRuntime {
     handle: tokio::runtime::Handle,
     started: tokio::time::Instant,
     connector: Option<Connector>,
@@ -96,10 +96,10 @@ type Connector = Box<dyn Fn(&str, u16) -> BoxFuture<'static, io::Result<Box<dyn 
 
 /// The delay between connection attempts to the addresses of one host (RFC 8305). The attempts overlap, so an
 /// unresponsive address does not block the others.
-const HEAD_START: Duration = Duration::from_millis(250);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
-impl Tokio {
+impl TokioRuntime {
     /// Returns a runtime that uses the current tokio runtime.
     ///
     /// # Panics
@@ -117,7 +117,7 @@ impl Tokio {
     /// Replaces TCP with a custom connector, for example to reach a broker in the same process.
     #[cfg(feature = "wire")]
     #[must_use]
-    pub fn connecting_by<F>(self, connect: impl Fn(&str, u16) -> F + Send + Sync + 'static) -> Self
+    pub fn with_connector<F>(self, connect: impl Fn(&str, u16) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = io::Result<Box<dyn Stream>>> + Send + 'static,
     {
@@ -125,7 +125,7 @@ impl Tokio {
     }
 }
 
-impl Runtime for Tokio {
+impl Runtime for TokioRuntime {
     fn mono(&self) -> MonoMs {
         MonoMs(self.started.elapsed().as_millis() as u64)
     }
@@ -160,11 +160,11 @@ impl Runtime for Tokio {
         }
         Box::pin(async move {
             let mut addresses = tokio::net::lookup_host((host, port)).await?;
-            let mut tries = FuturesUnordered::new();
+            let mut attempts = FuturesUnordered::new();
             let mut failure = io::Error::other("the host name did not resolve to any address");
             loop {
-                tries.extend(addresses.next().map(|address| connected(address, buffers)));
-                match tokio::time::timeout(HEAD_START, tries.next()).await {
+                attempts.extend(addresses.next().map(|address| connect_tcp(address, buffers)));
+                match tokio::time::timeout(CONNECTION_ATTEMPT_DELAY, attempts.next()).await {
                     Ok(Some(Ok(stream))) => return Ok(Box::new(stream) as Box<dyn Stream>),
                     Ok(Some(Err(error))) => failure = error,
                     Ok(None) => return Err(failure),
@@ -174,15 +174,15 @@ impl Runtime for Tokio {
         })
     }
 
-    fn run_after_shutdown(&self, work: LastWork) {
+    fn run_after_shutdown(&self, work: ShutdownTask) {
         // A custom connector leads to a peer in this process, which is shutting down too.
         if self.connector.is_some() {
             return;
         }
         // A runtime's clients are dropped one after another. They must not each wait for the same
         // unresponsive broker.
-        static GAVE_UP_AT: Mutex<Option<Instant>> = Mutex::new(None);
-        if lock(&GAVE_UP_AT).is_some_and(|at| at.elapsed() < BLOCK_TIME_MAX) {
+        static TIMED_OUT_AT: Mutex<Option<Instant>> = Mutex::new(None);
+        if lock(&TIMED_OUT_AT).is_some_and(|at| at.elapsed() < BLOCK_TIME_MAX) {
             return;
         }
         let run = move || {
@@ -193,7 +193,7 @@ impl Runtime for Tokio {
                 tokio::time::timeout(BLOCK_TIME_MAX, work(Arc::new(Self::current()))).await
             });
             if outcome.is_err() {
-                *lock(&GAVE_UP_AT) = Some(Instant::now());
+                *lock(&TIMED_OUT_AT) = Some(Instant::now());
             }
             // Do not wait for a DNS lookup that is still running.
             runtime.shutdown_background();
@@ -209,15 +209,15 @@ impl Runtime for Tokio {
             return;
         }
         let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-        let began = Instant::now();
+        let started_at = Instant::now();
         while done.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
-            let Some(left) = BLOCK_TIME_MAX.checked_sub(began.elapsed()) else { return };
-            std::thread::park_timeout(left);
+            let Some(remaining) = BLOCK_TIME_MAX.checked_sub(started_at.elapsed()) else { return };
+            std::thread::park_timeout(remaining);
         }
     }
 }
 
-impl std::fmt::Debug for Tokio {
+impl std::fmt::Debug for TokioRuntime {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TokioRuntime").finish_non_exhaustive()
     }
@@ -231,7 +231,7 @@ impl Wake for Unpark {
     }
 }
 
-async fn connected(address: SocketAddr, buffers: SocketBuffers) -> io::Result<TcpStream> {
+async fn connect_tcp(address: SocketAddr, buffers: SocketBuffers) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     buffers.send_bytes.map_or(Ok(()), |bytes| socket.set_send_buffer_size(bytes))?;
     buffers.receive_bytes.map_or(Ok(()), |bytes| socket.set_recv_buffer_size(bytes))?;

@@ -12,7 +12,7 @@ use tokio_rustls::TlsConnector;
 
 use super::files;
 use super::runtime::Stream;
-use crate::config::Values;
+use crate::config::ConfigValues;
 use crate::core::metadata::Address;
 use crate::error::Error;
 
@@ -27,7 +27,7 @@ const SYSTEM_STORES: [&str; 4] = [
 pub(super) struct Tls(TlsConnector);
 
 impl Tls {
-    pub(super) fn of(values: &Values, now: WallMs) -> Result<Self, Error> {
+    pub(super) fn of(values: &ConfigValues, now: WallMs) -> Result<Self, Error> {
         // Old configuration files also list earlier TLS versions. They are ignored, because Java has disabled
         // them too.
         let is_allowed = |name: &&str| {
@@ -41,14 +41,14 @@ impl Tls {
         let suites: Vec<_> = values.list("ssl.cipher.suites").map(str::to_owned).collect();
         let ciphers =
             Ciphers::new(&protocols, &suites).map_err(|(key, problem)| values.error(key, problem))?;
-        let checks_name = values.text("ssl.endpoint.identification.algorithm") == "https";
-        if !checks_name {
+        let verify_hostname = values.text("ssl.endpoint.identification.algorithm") == "https";
+        if !verify_hostname {
             tracing::warn!(
                 "ssl.endpoint.identification.algorithm is empty, so host names are not verified and \
                  any trusted certificate is accepted for any broker"
             );
         }
-        let config = ciphers.client(identity(values, now)?.as_ref(), &trust(values)?, checks_name);
+        let config = ciphers.client(identity(values, now)?.as_ref(), &trust_store(values)?, verify_hostname);
         Ok(Self(config.map_err(|error| values.error("ssl.truststore.location", error))?.into()))
     }
 
@@ -68,7 +68,10 @@ impl Tls {
 
 /// Concatenates the values of all `keys` that are set, reading the file for each `.location` key. Returns the
 /// bytes together with the first key that is set.
-fn content<'a>(values: &Values, keys: &[&'a str]) -> Result<Option<(&'a str, Vec<u8>)>, Error> {
+fn read_store_bytes<'a>(
+    values: &ConfigValues,
+    keys: &[&'a str],
+) -> Result<Option<(&'a str, Vec<u8>)>, Error> {
     let mut found: Option<(&str, Vec<u8>)> = None;
     for (key, value) in keys.iter().filter_map(|key| Some((*key, values.optional(key)?))) {
         let bytes = if key.ends_with(".location") {
@@ -81,20 +84,20 @@ fn content<'a>(values: &Values, keys: &[&'a str]) -> Result<Option<(&'a str, Vec
     Ok(found)
 }
 
-fn trust(values: &Values) -> Result<Store, Error> {
+fn trust_store(values: &ConfigValues) -> Result<Store, Error> {
     let location = "ssl.truststore.location";
-    let of_system = || {
+    let system_store = || {
         let mut paths = std::env::var("SSL_CERT_FILE").into_iter().chain(SYSTEM_STORES.map(str::to_owned));
         Some((location, paths.find_map(|path| files::read(path).ok())?))
     };
-    let found = content(values, &[location, "ssl.truststore.certificates"])?.or_else(of_system);
+    let found = read_store_bytes(values, &[location, "ssl.truststore.certificates"])?.or_else(system_store);
     let (key, bytes) =
         found.ok_or_else(|| values.error(location, "is not set, and no system CA bundle was found"))?;
     Store::read(&bytes, values.optional("ssl.truststore.password"), None)
         .map_err(|error| values.error(key, error))
 }
 
-fn identity(values: &Values, now: WallMs) -> Result<Option<Identity>, Error> {
+fn identity(values: &ConfigValues, now: WallMs) -> Result<Option<Identity>, Error> {
     let keys = [
         "ssl.keystore.location",
         "ssl.keystore.key",
@@ -102,12 +105,12 @@ fn identity(values: &Values, now: WallMs) -> Result<Option<Identity>, Error> {
         "ssl.key.location",
         "ssl.certificate.location",
     ];
-    let Some((key, bytes)) = content(values, &keys)? else { return Ok(None) };
+    let Some((key, bytes)) = read_store_bytes(values, &keys)? else { return Ok(None) };
     let password = values.optional("ssl.keystore.password");
     let key_password = values.optional("ssl.key.password").or(password).unwrap_or_default();
     let store =
         Store::read(&bytes, password, Some(key_password)).map_err(|error| values.error(key, error))?;
-    Identity::of(&store, now).map(Some).map_err(|problem| values.error(key, problem))
+    Identity::from_store(&store, now).map(Some).map_err(|problem| values.error(key, problem))
 }
 
 /// Converts the I/O error that ended a connection into an [`Error`]. `advice` is appended if the peer simply
@@ -125,19 +128,19 @@ pub(super) fn explain(address: &str, error: &io::Error, advice: &str) -> Error {
              ssl.truststore.location"
                 .to_owned()
         }
-        Some(InvalidCertificate(why @ (NotValidForName | NotValidForNameContext { .. }))) => {
+        Some(InvalidCertificate(cause @ (NotValidForName | NotValidForNameContext { .. }))) => {
             format!(
-                "{why}; connect with a host name that the certificate lists, or set \
+                "{cause}; connect with a host name that the certificate lists, or set \
                  ssl.endpoint.identification.algorithm to an empty value"
             )
         }
-        Some(InvalidCertificate(why)) => format!("the server's certificate is invalid: {why}"),
+        Some(InvalidCertificate(cause)) => format!("the server's certificate is invalid: {cause}"),
         Some(AlertReceived(
-            why @ (BadCertificate | CertificateExpired | CertificateRequired | CertificateUnknown
+            cause @ (BadCertificate | CertificateExpired | CertificateRequired | CertificateUnknown
             | DecryptError | UnknownCA),
         )) => {
             format!(
-                "the server requires a client certificate that it trusts ({why:?}); check \
+                "the server requires a client certificate that it trusts ({cause:?}); check \
                  ssl.keystore.location"
             )
         }

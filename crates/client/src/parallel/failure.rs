@@ -14,8 +14,8 @@ pub struct Failure {
 
 impl Failure {
     /// Creates a permanent failure. The record is not retried.
-    pub fn reject(why: impl ToString) -> Self {
-        Self { message: why.to_string(), is_final: true }
+    pub fn reject(reason: impl ToString) -> Self {
+        Self { message: reason.to_string(), is_final: true }
     }
 }
 
@@ -57,7 +57,7 @@ impl Retry {
     }
 
     /// Sets the first pause and the longest pause. Pass the same duration twice for a fixed pause.
-    pub fn pauses(self, first: Duration, longest: Duration) -> Self {
+    pub fn backoff(self, first: Duration, longest: Duration) -> Self {
         Self { first, longest, ..self }
     }
 

@@ -2,7 +2,7 @@
 //! one individually.
 
 mod failure;
-mod letters;
+mod forward;
 mod run;
 mod shared;
 mod work;
@@ -49,7 +49,7 @@ pub enum Order {
 #[must_use]
 pub struct Parallel {
     source: Source,
-    plan: Plan,
+    config: ParallelConfig,
 }
 
 enum Source {
@@ -57,16 +57,16 @@ enum Source {
     Share(ShareConsumer),
 }
 
-struct Plan {
+struct ParallelConfig {
     order: Order,
     concurrency: usize,
     buffer_records: usize,
     retry: Retry,
     retry_topics: Option<(Producer, Vec<Duration>)>,
-    last_resort: LastResort,
+    failure_policy: FailurePolicy,
 }
 
-enum LastResort {
+enum FailurePolicy {
     Stop,
     Skip,
     DeadLetter(Producer, String),
@@ -75,8 +75,8 @@ enum LastResort {
 impl std::fmt::Debug for Parallel {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Parallel")
-            .field("order", &self.plan.order)
-            .field("concurrency", &self.plan.concurrency)
+            .field("order", &self.config.order)
+            .field("concurrency", &self.config.concurrency)
             .finish_non_exhaustive()
     }
 }
@@ -88,7 +88,7 @@ impl Parallel {
     /// first record that fails. To be able to stop it yourself, call [`Consumer::handle`] first and keep the
     /// handle.
     pub fn new(consumer: Consumer) -> Self {
-        Self::of(Source::Consumer(consumer), Order::Key)
+        Self::with_defaults(Source::Consumer(consumer), Order::Key)
     }
 
     /// Creates a parallel consumer for a share group, where the broker tracks each record individually.
@@ -105,31 +105,31 @@ impl Parallel {
     /// [`buffer_records`](Self::buffer_records) if that is less. It renews their locks for up to
     /// `max.poll.interval.ms`.
     pub fn shared(consumer: ShareConsumer) -> Self {
-        Self::of(Source::Share(consumer), Order::None)
+        Self::with_defaults(Source::Share(consumer), Order::None)
     }
 
-    fn of(source: Source, order: Order) -> Self {
-        let plan = Plan {
+    fn with_defaults(source: Source, order: Order) -> Self {
+        let config = ParallelConfig {
             order,
             concurrency: 16,
             buffer_records: 10_000,
             retry: Retry::exponential(1),
             retry_topics: None,
-            last_resort: LastResort::Stop,
+            failure_policy: FailurePolicy::Stop,
         };
-        Self { source, plan }
+        Self { source, config }
     }
 
     /// Sets which records are processed in order.
     pub fn order(self, order: Order) -> Self {
-        Self { plan: Plan { order, ..self.plan }, ..self }
+        Self { config: ParallelConfig { order, ..self.config }, ..self }
     }
 
     /// Sets the maximum number of handlers that run at the same time. The default is 16.
     ///
     /// A record that is waiting for a retry does not count towards this limit.
     pub fn concurrency(self, handlers: usize) -> Self {
-        Self { plan: Plan { concurrency: handlers.max(1), ..self.plan }, ..self }
+        Self { config: ParallelConfig { concurrency: handlers.max(1), ..self.config }, ..self }
     }
 
     /// Sets the maximum number of records held in memory. The default is 10,000.
@@ -137,14 +137,14 @@ impl Parallel {
     /// A partition is paused when it has used its share of the limit, which can be exceeded by the records of
     /// one poll. The limit does not consider the size of the records, so lower it if they are large.
     pub fn buffer_records(self, count: usize) -> Self {
-        Self { plan: Plan { buffer_records: count.max(1), ..self.plan }, ..self }
+        Self { config: ParallelConfig { buffer_records: count.max(1), ..self.config }, ..self }
     }
 
     /// Sets how a failed record is retried in this process. By default it is not retried.
     ///
     /// While a record waits for its retry, it delays only the records that are ordered after it.
     pub fn retry(self, retry: Retry) -> Self {
-        Self { plan: Plan { retry, ..self.plan }, ..self }
+        Self { config: ParallelConfig { retry, ..self.config }, ..self }
     }
 
     /// Forwards records that have used up their [retries](Self::retry) to retry topics.
@@ -156,7 +156,10 @@ impl Parallel {
     /// subscribe to topics by name, and must not be a share consumer.
     pub fn retry_topics(self, producer: &Producer, delays: impl IntoIterator<Item = Duration>) -> Self {
         Self {
-            plan: Plan { retry_topics: Some((producer.clone(), delays.into_iter().collect())), ..self.plan },
+            config: ParallelConfig {
+                retry_topics: Some((producer.clone(), delays.into_iter().collect())),
+                ..self.config
+            },
             ..self
         }
     }
@@ -172,9 +175,9 @@ impl Parallel {
     /// epoch.
     pub fn dead_letter(self, producer: &Producer, topic: &str) -> Self {
         Self {
-            plan: Plan {
-                last_resort: LastResort::DeadLetter(producer.clone(), topic.to_owned()),
-                ..self.plan
+            config: ParallelConfig {
+                failure_policy: FailurePolicy::DeadLetter(producer.clone(), topic.to_owned()),
+                ..self.config
             },
             ..self
         }
@@ -182,7 +185,7 @@ impl Parallel {
 
     /// Logs records that have failed permanently and treats them as complete.
     pub fn skip(self) -> Self {
-        Self { plan: Plan { last_resort: LastResort::Skip, ..self.plan }, ..self }
+        Self { config: ParallelConfig { failure_policy: FailurePolicy::Skip, ..self.config }, ..self }
     }
 
     /// Calls `handler` for each record until the consumer is stopped. Each call runs as a separate task.
@@ -225,8 +228,10 @@ impl Parallel {
         let handler: (_, work::Handler) =
             (count_max.max(1), Arc::new(move |records| Box::pin(handler(records))));
         match self.source {
-            Source::Consumer(consumer) => run::Run::new(consumer, self.plan, handler)?.until_stopped().await,
-            Source::Share(consumer) => shared::run(consumer, self.plan, handler).await,
+            Source::Consumer(consumer) => {
+                run::GroupRunner::new(consumer, self.config, handler)?.until_stopped().await
+            }
+            Source::Share(consumer) => shared::run(consumer, self.config, handler).await,
         }
     }
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-use super::Plan;
-use super::letters;
-use super::work::{Handler, Work};
+use super::ParallelConfig;
+use super::forward;
+use super::work::{Handler, HandlerPool};
 use crate::consumer::{Commit, Consumer};
 use crate::core::consumer::state::Event;
 use crate::core::timing::Timer;
@@ -19,9 +19,9 @@ use crate::records::ConsumedRecord;
 /// Kafka's default for `offset.metadata.max.bytes`.
 const METADATA_BYTES_MAX: usize = 4_096;
 
-pub(super) struct Run {
+pub(super) struct GroupRunner {
     consumer: Consumer,
-    work: Work,
+    work: HandlerPool,
     /// The partitions to commit. A revoked partition stays in the consumer's assignment a little longer, but
     /// once the scheduler has dropped it, its position no longer shows which records are complete.
     owned: Partitions,
@@ -33,22 +33,26 @@ pub(super) struct Run {
     commit_interval_ms: u64,
 }
 
-impl Run {
-    pub(super) fn new(mut consumer: Consumer, plan: Plan, handler: (usize, Handler)) -> Result<Self, Error> {
+impl GroupRunner {
+    pub(super) fn new(
+        mut consumer: Consumer,
+        config: ParallelConfig,
+        handler: (usize, Handler),
+    ) -> Result<Self, Error> {
         let (group, topics) = consumer.change(|core, _| {
             core.auto_commit_ms = None;
             (core.group_id(), core.subscribed_names())
         });
         let cluster = consumer.0.cluster.clone();
-        let mut work = Work::new(plan, handler, cluster.runtime.clone(), group?.to_string());
-        if let Some((_, delays)) = &work.plan.retry_topics {
+        let mut work = HandlerPool::new(config, handler, cluster.runtime.clone(), group?.to_string());
+        if let Some((_, delays)) = &work.config.retry_topics {
             topics.first().ok_or_else(|| {
                 Error::Invalid("retry topics require a consumer that subscribes to topics by name".to_owned())
             })?;
-            work.steps.extend(topics.iter().flat_map(|topic| {
-                (0..delays.len()).map(|step| (letters::retry_topic(topic, step), (topic.clone(), step + 1)))
+            work.retry_steps.extend(topics.iter().flat_map(|topic| {
+                (0..delays.len()).map(|step| (forward::retry_topic(topic, step), (topic.clone(), step + 1)))
             }));
-            consumer.subscribe(topics.iter().chain(work.steps.keys()))?;
+            consumer.subscribe(topics.iter().chain(work.retry_steps.keys()))?;
         }
         Ok(Self {
             owned: consumer.assignment(),
@@ -63,17 +67,17 @@ impl Run {
 
     pub(super) fn until_stopped(mut self) -> BoxFuture<'static, Result<(), Error>> {
         Box::pin(async move {
-            let mut commits_at = self.work.runtime.mono().plus_ms(self.commit_interval_ms);
+            let mut next_commit_at = self.work.runtime.mono().plus_ms(self.commit_interval_ms);
             while self.work.failure.is_none() {
                 let mut timer = Timer::at(self.work.runtime.mono());
-                while timer.is_due(commits_at) {
-                    commits_at = timer.now.plus_ms(self.commit_interval_ms);
-                    self.name_what_blocks();
+                while timer.is_due(next_commit_at) {
+                    next_commit_at = timer.now.plus_ms(self.commit_interval_ms);
+                    self.warn_about_stuck_partitions();
                     let commit = self.commit();
                     self.commits.push(commit);
                 }
                 self.work.start_handlers(&mut timer);
-                self.regulate(&mut timer);
+                self.apply_backpressure(&mut timer);
                 tokio::select! {
                     biased;
                     event = self.consumer.next() => match event {
@@ -82,7 +86,7 @@ impl Run {
                         Err(error) if error.is_retriable() => tracing::warn!("{error}"),
                         Err(error) => self.work.failure = Some(error),
                     },
-                    Some(finished) = self.work.under_way.next() => self.work.handle_finished(finished),
+                    Some(finished) = self.work.in_flight.next() => self.work.handle_finished(finished),
                     Some(committed) = self.commits.next() => self.handle_committed(committed),
                     () = self.work.runtime.sleep_until(timer.next) => {}
                 }
@@ -96,38 +100,38 @@ impl Run {
 
     async fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Records(records) => records.iter().for_each(|record| self.take_in(&record)),
+            Event::Records(records) => records.iter().for_each(|record| self.schedule_record(&record)),
             // A record may be written to a retry topic before its partition is first read, so start from the
             // beginning.
             Event::Assigned(new) => self.consumer.change(|core, _| {
                 self.owned.extend(new.iter().cloned());
-                for at in new.iter().filter(|at| self.work.steps.contains_key(&*at.topic)) {
+                for at in new.iter().filter(|at| self.work.retry_steps.contains_key(&*at.topic)) {
                     let _ = core.positions().cursor(at).map(|cursor| cursor.resets_to_beginning = true);
                 }
             }),
-            Event::Revoking(going) => {
-                let committed = self.drain(&going).await;
+            Event::Revoking(revoked) => {
+                let committed = self.drain(&revoked).await;
                 self.handle_committed(committed);
             }
-            Event::Lost(gone) => self.forget(&gone),
+            Event::Lost(lost) => self.forget(&lost),
             Event::Ended(_) => {}
         }
     }
 
-    fn take_in(&mut self, record: &ConsumedRecord<'_>) {
+    fn schedule_record(&mut self, record: &ConsumedRecord<'_>) {
         let at = record.topic_partition();
         let offset = record.offset();
         let mut due = self.work.runtime.mono();
-        self.work.scheduler.reach(at, offset, || {
-            self.consumer.0.quietly(|core| core.positions().cursor(at).ok()?.committed.clone())
+        self.work.scheduler.advance_to(at, offset, || {
+            self.consumer.0.with_core(|core| core.positions().cursor(at).ok()?.committed.clone())
         });
-        if self.work.steps.contains_key(record.topic()) {
+        if self.work.retry_steps.contains_key(record.topic()) {
             // Groups that read the same topic share its retry topics, so skip the records of other groups.
-            if letters::told(record, "group").is_some_and(|group| group != self.work.group) {
+            if forward::dlq_header(record, "group").is_some_and(|group| group != self.work.group) {
                 return;
             }
             due = due.plus_ms(
-                letters::due_ms(record)
+                forward::due_ms(record)
                     .map_or(0, |ms| ms.saturating_sub(self.work.runtime.wall().0).max(0) as u64),
             );
         }
@@ -136,10 +140,10 @@ impl Run {
 
     /// Pauses and resumes partitions. A partition is paused when it fills its share of the buffer, so a stuck
     /// partition leaves space for the others.
-    fn regulate(&mut self, timer: &mut Timer) {
-        let share = self.work.plan.buffer_records.div_ceil(self.work.scheduler.lanes.len().max(1));
-        for (at, lane) in &self.work.scheduler.lanes {
-            let should_pause = lane.progress.open.len() >= share || !timer.is_due(lane.rests_until);
+    fn apply_backpressure(&mut self, timer: &mut Timer) {
+        let share = self.work.config.buffer_records.div_ceil(self.work.scheduler.partitions.len().max(1));
+        for (at, lane) in &self.work.scheduler.partitions {
+            let should_pause = lane.progress.pending.len() >= share || !timer.is_due(lane.last_due_at);
             match (should_pause, self.paused.contains_key(at)) {
                 (true, false) => {
                     _ = self.consumer.pause(at);
@@ -154,9 +158,11 @@ impl Run {
         }
     }
 
-    fn name_what_blocks(&mut self) {
-        for (at, seen) in self.paused.iter_mut().filter(|(at, _)| !self.work.steps.contains_key(&*at.topic)) {
-            let first = self.work.scheduler.lanes[at].progress.open.first().copied().unwrap_or(-1);
+    fn warn_about_stuck_partitions(&mut self) {
+        for (at, seen) in
+            self.paused.iter_mut().filter(|(at, _)| !self.work.retry_steps.contains_key(&*at.topic))
+        {
+            let first = self.work.scheduler.partitions[at].progress.pending.first().copied().unwrap_or(-1);
             *seen = (first, if seen.0 == first { seen.1 + 1 } else { 0 });
             if seen.1 == 1 {
                 tracing::warn!(
@@ -168,32 +174,32 @@ impl Run {
     }
 
     fn handle_committed(&mut self, committed: Result<(), Error>) {
-        if let Some(error) = committed.err().filter(|error| !self.shrinks_metadata(error)) {
+        if let Some(error) = committed.err().filter(|error| !self.try_shrink_metadata(error)) {
             tracing::warn!("failed to commit offsets: {error}");
         }
     }
 
     /// Stops starting handlers for these partitions, waits for the running ones, commits, and drops the
     /// partitions.
-    async fn drain(&mut self, going: &Partitions) -> Result<(), Error> {
-        self.work.drain(|at| going.contains(at), self.consumer.0.settings.poll_interval_ms_max).await;
+    async fn drain(&mut self, revoked: &Partitions) -> Result<(), Error> {
+        self.work.drain(|at| revoked.contains(at), self.consumer.0.settings.poll_interval_ms_max).await;
         let mut committed = self.commit().await;
-        while committed.as_ref().is_err_and(|error| self.shrinks_metadata(error)) {
+        while committed.as_ref().is_err_and(|error| self.try_shrink_metadata(error)) {
             committed = self.commit().await;
         }
-        self.forget(going);
+        self.forget(revoked);
         committed
     }
 
     fn forget(&mut self, partitions: &Partitions) {
-        partitions.iter().for_each(|at| self.work.scheduler.forget(at));
+        partitions.iter().for_each(|at| self.work.scheduler.remove_partition(at));
         self.owned = &self.owned - partitions;
         self.paused.retain(|at, _| !partitions.contains(at));
     }
 
     /// Halves the metadata limit and returns `true` if the broker rejected the commit's metadata as too
     /// large.
-    fn shrinks_metadata(&mut self, error: &Error) -> bool {
+    fn try_shrink_metadata(&mut self, error: &Error) -> bool {
         let is_too_large =
             error.code() == Some(ErrorCode::OFFSET_METADATA_TOO_LARGE) && self.metadata_bytes_max > 0;
         self.metadata_bytes_max >>= u8::from(is_too_large);
@@ -201,7 +207,7 @@ impl Run {
     }
 
     fn commit(&mut self) -> Commit {
-        let offsets = self.consumer.0.quietly(|core| {
+        let offsets = self.consumer.0.with_core(|core| {
             let mut offsets = Offsets::new();
             let mut unrecorded = 0;
             // Use the consumer's position, because it also advances past transaction markers and is known
@@ -210,13 +216,13 @@ impl Run {
                 core.fetcher.positions.cursors.iter().filter(|(at, _)| self.owned.contains(at))
             {
                 let Some(next) = cursor.next else { continue };
-                let (offset, left_out) = self
+                let (offset, omitted) = self
                     .work
                     .scheduler
-                    .reach(at, next.offset, || cursor.committed.clone())
+                    .advance_to(at, next.offset, || cursor.committed.clone())
                     .progress
                     .commit(self.metadata_bytes_max);
-                unrecorded += left_out;
+                unrecorded += omitted;
                 offsets.insert(at.clone(), offset);
             }
             core.counts.insert("parallel-unrecorded-records", unrecorded);
@@ -228,7 +234,7 @@ impl Run {
 
 /// A cancelled run still commits the completed records. The consumer sends that commit before it leaves its
 /// group.
-impl Drop for Run {
+impl Drop for GroupRunner {
     fn drop(&mut self) {
         if !self.owned.is_empty() {
             drop(self.commit());

@@ -3,8 +3,8 @@
 
 use futures_util::stream::StreamExt;
 
-use super::Plan;
-use super::work::{Handler, Work};
+use super::ParallelConfig;
+use super::work::{Handler, HandlerPool};
 use crate::core::timing::Timer;
 use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
@@ -12,11 +12,11 @@ use crate::share::ShareConsumer;
 
 pub(super) fn run(
     mut consumer: ShareConsumer,
-    plan: Plan,
+    config: ParallelConfig,
     handler: (usize, Handler),
 ) -> BoxFuture<'static, Result<(), Error>> {
     Box::pin(async move {
-        if plan.retry_topics.is_some() {
+        if config.retry_topics.is_some() {
             return Err(Error::Invalid(
                 "retry topics cannot be used with a share group, which redelivers failed records itself"
                     .to_owned(),
@@ -24,39 +24,44 @@ pub(super) fn run(
         }
         let shared = consumer.0.clone();
         let handle = consumer.handle();
-        shared.change(|core, _| {
+        shared.update(|core, _| {
             core.is_implicit = false;
             core.is_strict = true;
-            core.renews = true;
+            core.auto_renew = true;
         });
-        let mut work =
-            Work::new(plan, handler, shared.cluster.runtime.clone(), shared.settings.group_id.to_string());
+        let mut work = HandlerPool::new(
+            config,
+            handler,
+            shared.cluster.runtime.clone(),
+            shared.settings.group_id.to_string(),
+        );
         work.share = Some(handle.clone());
-        let Plan { concurrency, buffer_records, .. } = work.plan;
-        let at_once = concurrency.saturating_mul(work.batch_records);
-        let held_max = buffer_records.min(at_once.saturating_mul(2));
+        let ParallelConfig { concurrency, buffer_records, .. } = work.config;
+        let handler_capacity = concurrency.saturating_mul(work.batch_records);
+        let held_max = buffer_records.min(handler_capacity.saturating_mul(2));
         while work.failure.is_none() {
             let mut timer = Timer::at(work.runtime.mono());
             work.start_handlers(&mut timer);
-            let open: usize = work.scheduler.lanes.values().map(|lane| lane.progress.open.len()).sum();
-            let held = open.saturating_sub(work.set_aside_count.min(buffer_records - held_max));
+            let incomplete: usize =
+                work.scheduler.partitions.values().map(|lane| lane.progress.pending.len()).sum();
+            let held = incomplete.saturating_sub(work.set_aside_count.min(buffer_records - held_max));
             // While all handlers are busy and a full round of records is waiting, a fetch after each
             // completed record would be wasteful.
-            let has_room = held < held_max && (held <= at_once || work.running < concurrency);
+            let should_poll = held < held_max && (held <= handler_capacity || work.running < concurrency);
             consumer.set_max_poll_records(
                 held_max.saturating_sub(held).min(shared.settings.consumer.poll_records_max),
             );
             tokio::select! {
                 biased;
                 () = handle.stopped() => break,
-                Some(finished) = work.under_way.next() => work.handle_finished(finished),
-                polled = consumer.poll(), if has_room => match polled {
+                Some(finished) = work.in_flight.next() => work.handle_finished(finished),
+                polled = consumer.poll(), if should_poll => match polled {
                     Ok(Some(records)) => {
                         for record in &records {
                             // Offsets arrive in any order. A record that is redelivered while it is being
                             // processed here is not started twice.
-                            if !work.scheduler.lanes.contains_key(record.topic_partition()) {
-                                work.scheduler.reach(record.topic_partition(), 0, || None);
+                            if !work.scheduler.partitions.contains_key(record.topic_partition()) {
+                                work.scheduler.advance_to(record.topic_partition(), 0, || None);
                             }
                             work.push(&record, work.runtime.mono());
                         }

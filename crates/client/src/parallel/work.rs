@@ -7,9 +7,9 @@ use std::sync::Arc;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use klamm_protocol::time::MonoMs;
 
-use super::letters::{self, Letter};
-use super::{BatchFailure, Failure, LastResort, Order, Plan};
-use crate::core::parallel::{Item, Scheduler, Strand};
+use super::forward::{self, FailedRecord};
+use super::{BatchFailure, Failure, FailurePolicy, Order, ParallelConfig};
+use crate::core::parallel::{Item, OrderingKey, Scheduler};
 use crate::core::producer::partitioner::murmur2;
 use crate::core::share::acknowledgements::Acknowledge;
 use crate::core::timing::Timer;
@@ -29,27 +29,27 @@ const SET_ASIDE_CREDIT_MAX: usize = 32;
 pub(super) type Handler =
     Arc<dyn Fn(Vec<OwnedRecord>) -> BoxFuture<'static, Result<(), BatchFailure>> + Send + Sync>;
 
-pub(super) enum Finished {
+pub(super) enum Completion {
     /// A handler has ended. The result is `None` if it panicked.
     Handler(Vec<Item<OwnedRecord>>, Option<Result<(), BatchFailure>>),
-    Letter(Box<Item<OwnedRecord>>, Result<(), Error>),
+    Forwarded(Box<Item<OwnedRecord>>, Result<(), Error>),
     /// The pause before a failed record's release in a share group is over. The flag tells whether
     /// `set_aside_count` includes the record.
     ReleasePause(Box<Item<OwnedRecord>>, bool),
 }
 
-pub(super) struct Work {
-    pub(super) plan: Plan,
+pub(super) struct HandlerPool {
+    pub(super) config: ParallelConfig,
     pub(super) batch_records: usize,
     handler: Handler,
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) group: String,
     /// Maps each retry topic to its original topic and the index of the next retry step.
-    pub(super) steps: BTreeMap<String, (String, usize)>,
+    pub(super) retry_steps: BTreeMap<String, (String, usize)>,
     /// The handle for acknowledging each record, if the records come from a share group.
     pub(super) share: Option<ShareHandle>,
     pub(super) scheduler: Scheduler<OwnedRecord>,
-    pub(super) under_way: FuturesUnordered<BoxFuture<'static, Finished>>,
+    pub(super) in_flight: FuturesUnordered<BoxFuture<'static, Completion>>,
     pub(super) running: usize,
     /// The number of failed records in a share group that are set aside. They are waiting to be released, and
     /// other records may use their slots until then.
@@ -61,32 +61,32 @@ pub(super) struct Work {
     set_aside_credit: usize,
     /// The number of upcoming handler calls that get a single record, to isolate the record that made a batch
     /// panic.
-    singly: usize,
+    single_record_calls: usize,
     pub(super) failure: Option<Error>,
 }
 
-impl Work {
+impl HandlerPool {
     pub(super) fn new(
-        plan: Plan,
+        config: ParallelConfig,
         (batch_records, handler): (usize, Handler),
         runtime: Arc<dyn Runtime>,
         group: String,
     ) -> Self {
         Self {
-            plan,
+            config,
             batch_records,
             handler,
             runtime,
             group,
-            steps: BTreeMap::new(),
+            retry_steps: BTreeMap::new(),
             share: None,
             scheduler: Scheduler::new(),
-            under_way: FuturesUnordered::new(),
+            in_flight: FuturesUnordered::new(),
             running: 0,
             set_aside_count: 0,
             set_aside: BTreeSet::new(),
             set_aside_credit: 0,
-            singly: 0,
+            single_record_calls: 0,
             failure: None,
         }
     }
@@ -96,48 +96,49 @@ impl Work {
     pub(super) fn push(&mut self, record: &ConsumedRecord<'_>, due: MonoMs) {
         let at = record.topic_partition();
         let offset = record.offset();
-        let strand = match (self.plan.order, record.key()) {
-            (Order::Key, Some(key)) => Strand::Hash(murmur2(key)),
-            (Order::Partition, _) => Strand::Hash(0),
-            _ => Strand::Offset(offset),
+        let strand = match (self.config.order, record.key()) {
+            (Order::Key, Some(key)) => OrderingKey::Hash(murmur2(key)),
+            (Order::Partition, _) => OrderingKey::Hash(0),
+            _ => OrderingKey::Offset(offset),
         };
         self.scheduler.push(at, offset, strand, due, record.detach());
     }
 
     pub(super) fn start_handlers(&mut self, timer: &mut Timer) {
-        while self.running < self.plan.concurrency && self.failure.is_none() {
-            let items = self.scheduler.take(timer, if self.singly > 0 { 1 } else { self.batch_records });
+        while self.running < self.config.concurrency && self.failure.is_none() {
+            let items =
+                self.scheduler.take(timer, if self.single_record_calls > 0 { 1 } else { self.batch_records });
             if items.is_empty() {
                 return;
             }
             let handler = self.handler.clone();
             let records = items.iter().map(|item| item.record.clone()).collect();
-            let (mut tell, told) = tokio::sync::oneshot::channel();
+            let (mut result_sender, result_receiver) = tokio::sync::oneshot::channel();
             self.runtime.spawn(Box::pin(async move {
                 // Dropping the parallel consumer drops the receiver, which cancels the handler.
                 let result = tokio::select! {
                     biased;
-                    () = tell.closed() => return,
+                    () = result_sender.closed() => return,
                     result = handler(records) => result,
                 };
-                drop(tell.send(result));
+                drop(result_sender.send(result));
             }));
-            self.under_way.push(Box::pin(async { Finished::Handler(items, told.await.ok()) }));
+            self.in_flight.push(Box::pin(async { Completion::Handler(items, result_receiver.await.ok()) }));
             self.running += 1;
-            self.singly = self.singly.saturating_sub(1);
+            self.single_record_calls = self.single_record_calls.saturating_sub(1);
         }
     }
 
     /// Stops starting handlers for the revoked partitions, and waits for their running handlers.
     pub(super) async fn drain(
         &mut self,
-        is_going: impl Fn(&TopicPartition) -> bool,
+        is_revoked: impl Fn(&TopicPartition) -> bool,
         poll_interval_ms_max: u64,
     ) {
-        self.scheduler.lanes.iter_mut().for_each(|(at, lane)| lane.is_closing = is_going(at));
+        self.scheduler.partitions.iter_mut().for_each(|(at, lane)| lane.is_closing = is_revoked(at));
         let deadline = self.runtime.mono().plus_ms(DRAIN_MS_MAX.min(poll_interval_ms_max / 2));
-        while self.scheduler.lanes.values().any(|lane| lane.is_closing && lane.out > 0) {
-            let Some(Some(finished)) = self.runtime.until(deadline, self.under_way.next()).await else {
+        while self.scheduler.partitions.values().any(|lane| lane.is_closing && lane.running > 0) {
+            let Some(Some(finished)) = self.runtime.timeout_at(deadline, self.in_flight.next()).await else {
                 break;
             };
             self.handle_finished(finished);
@@ -145,14 +146,14 @@ impl Work {
         }
     }
 
-    pub(super) fn handle_finished(&mut self, finished: Finished) {
+    pub(super) fn handle_finished(&mut self, finished: Completion) {
         match finished {
-            Finished::Handler(items, None) if items.len() > 1 => {
+            Completion::Handler(items, None) if items.len() > 1 => {
                 self.running -= 1;
-                self.singly += items.len();
-                items.into_iter().rev().for_each(|item| self.scheduler.give_back(item, false));
+                self.single_record_calls += items.len();
+                items.into_iter().rev().for_each(|item| self.scheduler.release(item, false));
             }
-            Finished::Handler(mut items, result) => {
+            Completion::Handler(mut items, result) => {
                 self.running -= 1;
                 if let Err(BatchFailure { index, failure }) =
                     result.unwrap_or_else(|| Err(BatchFailure::at(0, "the handler panicked")))
@@ -160,7 +161,7 @@ impl Work {
                     items
                         .drain(index.min(items.len() - 1) + 1..)
                         .rev()
-                        .for_each(|item| self.scheduler.give_back(item, false));
+                        .for_each(|item| self.scheduler.release(item, false));
                     self.handle_failure(
                         items.pop().expect("a handler call has at least one record"),
                         failure,
@@ -168,13 +169,13 @@ impl Work {
                 }
                 items.into_iter().for_each(|item| self.finish(item, Acknowledge::Accept));
             }
-            Finished::ReleasePause(item, was_set_aside) => {
+            Completion::ReleasePause(item, was_set_aside) => {
                 self.set_aside_count -= usize::from(was_set_aside);
                 self.finish(*item, Acknowledge::Release);
             }
-            Finished::Letter(item, Ok(())) => self.finish(*item, Acknowledge::Accept),
-            Finished::Letter(item, Err(error)) => {
-                self.scheduler.give_back(*item, false);
+            Completion::Forwarded(item, Ok(())) => self.finish(*item, Acknowledge::Accept),
+            Completion::Forwarded(item, Err(error)) => {
+                self.scheduler.release(*item, false);
                 self.failure.get_or_insert(error);
             }
         }
@@ -182,45 +183,47 @@ impl Work {
 
     fn handle_failure(&mut self, mut item: Item<OwnedRecord>, Failure { message, is_final }: Failure) {
         item.failures += 1;
-        let pause = self.plan.retry.pause_after(item.failures).filter(|_| !is_final);
-        if pause.is_some() || !self.scheduler.counts(&item) {
-            item.not_before = pause.map_or(MonoMs(0), |pause| self.runtime.after(pause));
-            return self.scheduler.give_back(item, false);
+        let pause = self.config.retry.pause_after(item.failures).filter(|_| !is_final);
+        if pause.is_some() || !self.scheduler.is_current(&item) {
+            item.not_before = pause.map_or(MonoMs(0), |pause| self.runtime.deadline_after(pause));
+            return self.scheduler.release(item, false);
         }
         let record = item.record.get();
-        let (origin, step) =
-            self.steps.get(record.topic()).map_or((record.topic(), 0), |(origin, step)| (origin, *step));
-        let next = self
-            .plan
+        let (origin, step) = self
+            .retry_steps
+            .get(record.topic())
+            .map_or((record.topic(), 0), |(origin, step)| (origin, *step));
+        let next_retry = self
+            .config
             .retry_topics
             .as_ref()
             .filter(|_| !is_final)
             .and_then(|(producer, delays)| Some((producer, delays.get(step)?)));
-        let (producer, topic, due_ms) = match (next, &self.plan.last_resort) {
+        let (producer, topic, due_ms) = match (next_retry, &self.config.failure_policy) {
             (Some((producer, delay)), _) => (
                 producer,
-                letters::retry_topic(origin, step),
+                forward::retry_topic(origin, step),
                 Some(self.runtime.wall().plus_ms(delay.as_millis() as u64).0),
             ),
-            (None, LastResort::DeadLetter(producer, topic)) => (producer, topic.clone(), None),
-            (None, LastResort::Skip) => {
+            (None, FailurePolicy::DeadLetter(producer, topic)) => (producer, topic.clone(), None),
+            (None, FailurePolicy::Skip) => {
                 tracing::warn!("skipped {}", record.error(message));
                 return self.finish(item, Acknowledge::Accept);
             }
-            (None, LastResort::Stop) if self.share.is_some() && is_final => {
+            (None, FailurePolicy::Stop) if self.share.is_some() && is_final => {
                 tracing::warn!("rejected {}", record.error(message));
                 return self.finish(item, Acknowledge::Reject);
             }
-            (None, LastResort::Stop) if self.share.is_some() => {
+            (None, FailurePolicy::Stop) if self.share.is_some() => {
                 tracing::warn!("releasing {}", record.error(message));
                 return self.release_after_pause(item);
             }
-            (None, LastResort::Stop) => {
+            (None, FailurePolicy::Stop) => {
                 self.failure.get_or_insert(record.error(message));
-                return self.scheduler.give_back(item, false);
+                return self.scheduler.release(item, false);
             }
         };
-        let letter = Letter {
+        let failed_record = FailedRecord {
             record: item.record.clone(),
             is_retry: step > 0,
             group: self.group.clone(),
@@ -228,8 +231,8 @@ impl Work {
             message,
             due_ms,
         };
-        let sending = letter.send(producer.clone(), topic);
-        self.under_way.push(Box::pin(async { Finished::Letter(Box::new(item), sending.await) }));
+        let sending = failed_record.send(producer.clone(), topic);
+        self.in_flight.push(Box::pin(async { Completion::Forwarded(Box::new(item), sending.await) }));
     }
 
     /// Releases the record after a pause, or as soon as the consumer is stopped.
@@ -238,19 +241,19 @@ impl Work {
         let pause_ms = (RELEASE_PAUSE_MS << earlier_deliveries.min(16)).min(RELEASE_PAUSE_MS_MAX);
         let share = self.share.clone().expect("only a share group releases records");
         let runtime = self.runtime.clone();
-        let until = runtime.mono().plus_ms(pause_ms);
-        let place = (item.record.get().topic_partition().clone(), item.record.get().offset());
-        if self.set_aside_credit > 0 && self.set_aside.insert(place.clone()) {
+        let release_at = runtime.mono().plus_ms(pause_ms);
+        let record_id = (item.record.get().topic_partition().clone(), item.record.get().offset());
+        if self.set_aside_credit > 0 && self.set_aside.insert(record_id.clone()) {
             self.set_aside_credit -= 1;
         }
-        let is_set_aside = self.set_aside.contains(&place);
-        if self.set_aside.len() > self.plan.buffer_records {
+        let is_set_aside = self.set_aside.contains(&record_id);
+        if self.set_aside.len() > self.config.buffer_records {
             self.set_aside.pop_first();
         }
         self.set_aside_count += usize::from(is_set_aside);
-        self.under_way.push(Box::pin(async move {
-            runtime.until(until, share.stopped()).await;
-            Finished::ReleasePause(Box::new(item), is_set_aside)
+        self.in_flight.push(Box::pin(async move {
+            runtime.timeout_at(release_at, share.stopped()).await;
+            Completion::ReleasePause(Box::new(item), is_set_aside)
         }));
     }
 
@@ -261,6 +264,6 @@ impl Work {
         // Errors are ignored: a record that this member no longer holds is redelivered, and the consumer has
         // already reported the cause.
         self.share.iter().for_each(|share| _ = share.acknowledge(&item.record.get(), kind));
-        self.scheduler.give_back(item, true);
+        self.scheduler.release(item, true);
     }
 }

@@ -7,7 +7,7 @@ use super::{Owner, Producer};
 use crate::bootstrap::Bootstrap;
 use crate::config::Role;
 use crate::core::producer::Settings;
-use crate::core::producer::partitioner::{Own, Partitioner};
+use crate::core::producer::partitioner::{CustomPartitioner, Partitioner};
 use crate::core::producer::receipt::BatchReport;
 use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
@@ -17,7 +17,7 @@ use crate::record::EncodedRecord;
 #[must_use]
 pub struct ProducerBuilder {
     bootstrap: Bootstrap,
-    partitioner: Option<Own>,
+    partitioner: Option<CustomPartitioner>,
     hooks: Hooks,
 }
 
@@ -65,8 +65,8 @@ impl ProducerBuilder {
     /// Sets a callback that receives a report for each batch when the batch is acknowledged or has failed.
     ///
     /// The callback runs before `flush` returns. It must not block.
-    pub fn on_delivery(mut self, tell: impl Fn(&BatchReport) + Send + Sync + 'static) -> Self {
-        self.hooks.on_delivery = Some(Box::new(tell));
+    pub fn on_delivery(mut self, callback: impl Fn(&BatchReport) + Send + Sync + 'static) -> Self {
+        self.hooks.on_delivery = Some(Box::new(callback));
         self
     }
 
@@ -85,14 +85,14 @@ impl ProducerBuilder {
     pub(crate) fn start(self, is_transactional: bool) -> BoxFuture<'static, Result<Producer, Error>> {
         Box::pin(async move {
             let values = self.bootstrap.values(Role::Producer)?;
-            let mut settings = Settings::of(&values)?;
+            let mut settings = Settings::from_values(&values)?;
             if settings.transactional_id.is_some() != is_transactional {
                 return Err(values.error(
                     "transactional.id",
                     "is required for a TransactionalProducer, and not allowed for any other producer",
                 ));
             }
-            settings.partitioner = self.partitioner.map_or(settings.partitioner, Partitioner::Own);
+            settings.partitioner = self.partitioner.map_or(settings.partitioner, Partitioner::Custom);
             let shared = Shared::start(self.bootstrap.connect(values).await?, settings, self.hooks);
             Ok(Producer { owner: Arc::new(Owner(shared)), known_failures: 0.into() })
         })

@@ -18,7 +18,7 @@ pub use self::sink::ProducerSink;
 use self::task::Shared;
 use crate::bootstrap::Bootstrap;
 use crate::core::producer::receipt::{Delivery, Outcome};
-use crate::core::producer::sender::{Refusal, Sender};
+use crate::core::producer::sender::{AppendError, Sender};
 use crate::core::promise::lock;
 use crate::driver::runtime::BoxFuture;
 use crate::encoding::Encode;
@@ -69,7 +69,10 @@ pub struct Producer {
 
 impl Clone for Producer {
     fn clone(&self) -> Self {
-        Self { owner: self.owner.clone(), known_failures: self.change(|sender| sender.untold.count).into() }
+        Self {
+            owner: self.owner.clone(),
+            known_failures: self.update(|sender| sender.unreported.count).into(),
+        }
     }
 }
 
@@ -153,8 +156,8 @@ impl Producer {
     /// waiting for memory or metadata.
     pub fn try_enqueue<K: Encode, V: Encode>(&self, record: Record<'_, K, V>) -> Result<Delivery, Error> {
         let mut scratch = Scratch::take();
-        let (record, more) = self.encode(&record, &mut scratch)?;
-        match self.append(&record, &more, false)? {
+        let (record, extra_headers) = self.encode(&record, &mut scratch)?;
+        match self.append(&record, &extra_headers, false)? {
             Accepted::Batched { delivery, .. } => Ok(delivery),
             Accepted::Waiting(_) => unreachable!("append cannot queue a record when may_wait is false"),
         }
@@ -177,16 +180,16 @@ impl Producer {
             let mut view_count = 0;
             loop {
                 let new_view = new_view.notified();
-                let at = match self.change(|sender| sender.partition_count(topic, runtime.mono())) {
+                let at = match self.update(|sender| sender.partition_count(topic, runtime.mono())) {
                     Ok(count) => return Ok(count),
-                    Err(Refusal::NoMetadata(at)) => at,
-                    Err(refusal) => return Err(self.change(|sender| sender.explain(refusal))),
+                    Err(AppendError::NoMetadata(at)) => at,
+                    Err(refusal) => return Err(self.update(|sender| sender.to_error(refusal))),
                 };
-                if cluster.view().is_hopeless(topic, view_count, runtime.mono()) {
-                    return Err(cluster.view().obstacle(&at));
+                if cluster.view().should_stop_waiting(topic, view_count, runtime.mono()) {
+                    return Err(cluster.view().missing_leader_error(&at));
                 }
-                if runtime.until(deadline, new_view).await.is_none() {
-                    let last = cluster.view().obstacle(&at);
+                if runtime.timeout_at(deadline, new_view).await.is_none() {
+                    let last = cluster.view().missing_leader_error(&at);
                     return Err(Error::timed_out("max.block.ms", *block_ms_max, Some(last)));
                 }
                 view_count += 1;
@@ -204,14 +207,14 @@ impl Producer {
     /// own clone, so that each task sees the error.
     pub async fn flush(&self) -> Result<(), FlushError> {
         let known = self.known_failures.load(Relaxed);
-        let admissions = self.change(|sender| {
+        let admissions = self.update(|sender| {
             sender.close_all();
             sender.admissions()
         });
         for admission in admissions {
             admission.wait().await;
         }
-        let mut receipts: Vec<_> = self.change(|sender| {
+        let mut receipts: Vec<_> = self.update(|sender| {
             sender.close_all();
             sender.unsettled().map(|batch| batch.receipt.clone()).collect()
         });
@@ -221,7 +224,7 @@ impl Producer {
             }
         }
         self.shared().report();
-        self.change(|sender| sender.untold.beyond(known))
+        self.update(|sender| sender.unreported.check_since(known))
             .inspect_err(|error| _ = self.known_failures.fetch_max(known + error.count, Relaxed))
     }
 
@@ -238,8 +241,8 @@ impl Producer {
     fn close_boxed(self, within: Duration) -> BoxFuture<'static, Result<(), FlushError>> {
         Box::pin(async move {
             let runtime = &self.shared().cluster.runtime;
-            let flushed = runtime.until(runtime.after(within), self.flush()).await;
-            self.change(Sender::give_up);
+            let flushed = runtime.timeout_at(runtime.deadline_after(within), self.flush()).await;
+            self.update(Sender::shut_down);
             self.shared().abandon();
             flushed.unwrap_or(Ok(())).and(self.flush().await)
         })
@@ -256,8 +259,8 @@ impl Producer {
         &self.owner.0
     }
 
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Sender) -> T) -> T {
-        self.shared().change(change).0
+    pub(crate) fn update<T>(&self, update: impl FnOnce(&mut Sender) -> T) -> T {
+        self.shared().update(update).0
     }
 
     #[inline]
@@ -265,44 +268,44 @@ impl Producer {
         &self,
         record: &'a Record<'_, K, V>,
         scratch: &'a mut Scratch,
-    ) -> Result<(EncodedRecord<'a>, MoreHeaders), Error> {
+    ) -> Result<(EncodedRecord<'a>, ExtraHeaders), Error> {
         let failed = |what| move |error| Error::Invalid(format!("failed to encode the {what}: {error}"));
-        let [for_key, for_value] = &mut scratch.0;
-        let key = record.key.encode(for_key).map_err(failed("key"))?;
-        let value = record.value.encode(for_value).map_err(failed("value"))?;
+        let [key_scratch, value_scratch] = &mut scratch.0;
+        let key = record.key.encode(key_scratch).map_err(failed("key"))?;
+        let value = record.value.encode(value_scratch).map_err(failed("value"))?;
         let record = record.encoded(key, value, || self.shared().cluster.runtime.wall().0);
-        let mut more = Vec::new();
-        self.shared().hooks.interceptors.iter().for_each(|intercept| intercept(&record, &mut more));
-        Ok((record, more))
+        let mut extra_headers = Vec::new();
+        self.shared().hooks.interceptors.iter().for_each(|intercept| intercept(&record, &mut extra_headers));
+        Ok((record, extra_headers))
     }
 
     /// Puts a record into its batch, or into its topic's wait queue.
     #[inline]
     fn accept<K: Encode, V: Encode>(&self, record: &Record<'_, K, V>) -> Result<Accepted, Error> {
         let mut scratch = Scratch::take();
-        let (record, more) = self.encode(record, &mut scratch)?;
-        self.append(&record, &more, true)
+        let (record, extra_headers) = self.encode(record, &mut scratch)?;
+        self.append(&record, &extra_headers, true)
     }
 
     fn append(
         &self,
         record: &EncodedRecord<'_>,
-        more: &[(String, Vec<u8>)],
+        extra_headers: &[(String, Vec<u8>)],
         may_wait: bool,
     ) -> Result<Accepted, Error> {
-        if !more.is_empty() {
-            let more = more.iter().map(|(name, value)| (name.as_bytes(), Some(&value[..])));
-            let headers: Vec<_> = record.headers.iter().copied().chain(more).collect();
+        if !extra_headers.is_empty() {
+            let extra_headers = extra_headers.iter().map(|(name, value)| (name.as_bytes(), Some(&value[..])));
+            let headers: Vec<_> = record.headers.iter().copied().chain(extra_headers).collect();
             return self.append(&EncodedRecord { headers: &headers, ..*record }, &[], may_wait);
         }
         let now = || self.shared().cluster.runtime.mono();
-        let (mut accepted, has_woken) = self.shared().change(|sender| match sender.append(record, now) {
+        let (mut accepted, has_woken) = self.shared().update(|sender| match sender.append(record, now) {
             Ok(delivery) => Ok(Accepted::Batched { delivery, has_woken_task: false }),
-            Err(refusal @ (Refusal::NoMetadata(_) | Refusal::NoMemory)) if may_wait => {
+            Err(refusal @ (AppendError::NoMetadata(_) | AppendError::NoMemory)) if may_wait => {
                 let (id, admission) = sender.wait(record, refusal, now());
                 Ok(Accepted::Waiting(PendingRecord { shared: self.owner.0.clone(), id, admission }))
             }
-            Err(refusal) => Err(sender.explain(refusal)),
+            Err(refusal) => Err(sender.to_error(refusal)),
         });
         if let Ok(Accepted::Batched { has_woken_task, .. }) = &mut accepted {
             *has_woken_task = has_woken;
@@ -325,11 +328,11 @@ impl std::fmt::Debug for Producer {
 
 impl From<&Producer> for Bootstrap {
     fn from(producer: &Producer) -> Self {
-        Self::of(&producer.shared().cluster)
+        Self::from_cluster(&producer.shared().cluster)
     }
 }
 
-type MoreHeaders = Vec<(String, Vec<u8>)>;
+type ExtraHeaders = Vec<(String, Vec<u8>)>;
 
 /// The buffers into which a key and a value are encoded. They are borrowed from a thread-local, so encoding
 /// does not allocate.
@@ -351,7 +354,7 @@ impl Drop for Scratch {
     fn drop(&mut self) {
         if (1..=1 << 20).contains(&(self.0[0].capacity() + self.0[1].capacity())) {
             self.0.iter_mut().for_each(Vec::clear);
-            let _ = SCRATCH.try_with(|kept| kept.set(std::mem::take(&mut self.0)));
+            let _ = SCRATCH.try_with(|cached| cached.set(std::mem::take(&mut self.0)));
         }
     }
 }

@@ -30,7 +30,7 @@ impl Future for PendingRecord {
 impl Drop for PendingRecord {
     fn drop(&mut self) {
         if self.admission.get().is_none() {
-            self.shared.change(|sender| sender.withdraw(self.id));
+            self.shared.update(|sender| sender.withdraw(self.id));
         }
     }
 }

@@ -90,7 +90,7 @@ impl<K: Encode, V: Encode> Sink<Record<'_, K, V>> for ProducerSink<K, V> {
             Accepted::Batched { delivery, .. } => state.deliveries.push_back(delivery),
             // The sink has accepted the record, so dropping the sink must not withdraw it.
             Accepted::Waiting(pending) => {
-                state.producer.change(|sender| sender.detach(pending.id));
+                state.producer.update(|sender| sender.detach(pending.id));
                 state.pending = Some(pending);
             }
         }
@@ -104,7 +104,7 @@ impl<K: Encode, V: Encode> Sink<Record<'_, K, V>> for ProducerSink<K, V> {
     fn poll_close(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
         let state = &mut self.get_mut().state;
         ready!(state.poll_ready(context))?;
-        state.producer.change(|sender| sender.close_all());
+        state.producer.update(|sender| sender.close_all());
         state.poll_flush(context)
     }
 }

@@ -11,11 +11,11 @@ use tokio::sync::Notify;
 use crate::core::producer::Settings;
 use crate::core::producer::receipt::BatchReport;
 use crate::core::producer::sender::{Action, Sender};
-use crate::core::producer::transaction::Request;
+use crate::core::producer::transaction::TransactionRequest;
 use crate::core::promise::lock;
 use crate::core::timing::{NEVER, Timer};
 use crate::driver::calls::Calls;
-use crate::driver::cluster::{Cluster, KeyType, Lane, Target};
+use crate::driver::cluster::{Cluster, ConnectionKind, KeyType, Target};
 use crate::driver::dialer::Link;
 use crate::record::EncodedRecord;
 
@@ -45,7 +45,7 @@ pub(super) struct State {
 
 thread_local! {
     /// The compression contexts and the output buffer.
-    static PACKER: RefCell<(Vec<u8>, Scratch)> = RefCell::default();
+    static COMPRESSOR: RefCell<(Vec<u8>, Scratch)> = RefCell::default();
 }
 
 impl Shared {
@@ -68,14 +68,14 @@ impl Shared {
     /// Applies a change to the sender, and returns its result and whether the background task was woken. The
     /// thread that closes a batch also compresses it, outside the lock.
     #[inline]
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Sender) -> T) -> (T, bool) {
+    pub(super) fn update<T>(&self, update: impl FnOnce(&mut Sender) -> T) -> (T, bool) {
         let mut state = lock(&self.state);
-        let result = change(&mut state.sender);
-        while let Some(mut packing) = state.sender.to_pack.pop() {
+        let result = update(&mut state.sender);
+        while let Some(mut packing) = state.sender.to_compress.pop() {
             drop(state);
-            PACKER.with_borrow_mut(|(out, scratch)| packing.run(out, scratch));
+            COMPRESSOR.with_borrow_mut(|(out, scratch)| packing.run(out, scratch));
             state = lock(&self.state);
-            state.sender.handle_packed(packing);
+            state.sender.handle_compressed(packing);
         }
         let needs_poll = std::mem::take(&mut state.sender.needs_poll);
         drop(state);
@@ -87,15 +87,15 @@ impl Shared {
 
     pub(super) fn report(&self) {
         let _in_order = lock(&self.reporting);
-        let (reports, _) = self.change(|sender| std::mem::take(&mut sender.reports));
-        self.hooks.on_delivery.iter().for_each(|tell| reports.iter().for_each(tell));
+        let (reports, _) = self.update(|sender| std::mem::take(&mut sender.reports));
+        self.hooks.on_delivery.iter().for_each(|callback| reports.iter().for_each(callback));
     }
 
     pub(super) fn abandon(&self) {
         let mut state = lock(&self.state);
         let batched_count: i32 = state.sender.unsettled().map(|batch| batch.record_count()).sum();
         let count = batched_count as usize + state.sender.waiting_count();
-        if count > 0 && state.sender.transactions.obstacle().is_none() {
+        if count > 0 && state.sender.transactions.blocking_error().is_none() {
             tracing::warn!(
                 "a producer was dropped with {count} unsent records, which are lost if the process \
                  exits before they are sent; call flush first"
@@ -113,7 +113,7 @@ struct Task(Arc<Shared>);
 impl Drop for Task {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
-        state.sender.give_up();
+        state.sender.shut_down();
         state.links.clear();
     }
 }
@@ -123,13 +123,13 @@ impl Task {
         let Shared { cluster, state, new_view, block_ms_max, .. } = &*self.0;
         let mut calls = Calls::<State>::new();
         let mut wake_at = cluster.runtime.mono();
-        let mut gives_up_at = NEVER;
+        let mut shutdown_deadline = NEVER;
         loop {
-            let answers = calls.next(&*cluster.runtime, &cluster.signal, wake_at).await;
+            let responses = calls.next(&*cluster.runtime, &cluster.signal, wake_at).await;
             let mut timer = Timer::at(cluster.runtime.mono());
             let view = cluster.view();
             let mut state = lock(state);
-            answers.into_iter().for_each(|handle| handle(&mut state, timer.now));
+            responses.into_iter().for_each(|handle| handle(&mut state, timer.now));
             let State { sender, links, is_abandoned } = &mut *state;
             let now = timer.now;
             if !Arc::ptr_eq(&view, &sender.view) {
@@ -140,13 +140,13 @@ impl Task {
             for action in
                 sender.poll(&mut timer, |node| links.get(&node).is_some_and(|link| link.is_ready(now)))
             {
-                start(cluster, &mut calls, links, action, sender.transactions.is_v2);
+                start_action(cluster, &mut calls, links, action, sender.transactions.is_v2);
             }
             cluster.hint(std::mem::take(&mut sender.hints));
             let is_done =
                 *is_abandoned && sender.unsettled().next().is_none() && sender.waiting_count() == 0 && {
-                    gives_up_at = gives_up_at.min(now.plus_ms(*block_ms_max));
-                    !sender.transactions.is_open() || timer.is_due(gives_up_at)
+                    shutdown_deadline = shutdown_deadline.min(now.plus_ms(*block_ms_max));
+                    !sender.transactions.is_open() || timer.is_due(shutdown_deadline)
                 };
             drop(state);
             self.0.report();
@@ -158,7 +158,7 @@ impl Task {
     }
 }
 
-fn start(
+fn start_action(
     cluster: &Arc<Cluster>,
     calls: &mut Calls<State>,
     links: &BTreeMap<i32, Link>,
@@ -166,63 +166,72 @@ fn start(
     is_v2: bool,
 ) {
     match action {
-        Action::Dial(node) => {
+        Action::Connect(node) => {
             let cluster = cluster.clone();
             calls.start(
-                async move { cluster.link(&Target::Broker(node), Lane::Records).await },
+                async move { cluster.link(&Target::Broker(node), ConnectionKind::Records).await },
                 move |state, _, dialed| {
                     let failure = dialed.map(|(_, link)| state.links.insert(node, link)).err();
-                    state.sender.handle_dialed(node, failure);
+                    state.sender.handle_connected(node, failure);
                 },
             );
         }
         Action::Produce(ticket, request, version_max) => {
             let link = &links[&ticket.node];
-            let handle = |state: &mut State, now, answer| state.sender.handle_answer(now, ticket, answer);
+            let handle =
+                |state: &mut State, now, response| state.sender.handle_response(now, ticket, response);
             if request.acks == 0 {
-                let told = link
-                    .served
+                let sent = link
+                    .api_versions
                     .choose(&request, version_max)
-                    .map(|version| link.connection.tell(&request, version));
-                calls.start(async { told?.await.map(|()| ProduceResponse::default()) }, handle);
+                    .map(|version| link.connection.send_without_response(&request, version));
+                calls.start(async { sent?.await.map(|()| ProduceResponse::default()) }, handle);
             } else {
-                calls.start(link.ask(request, version_max), handle);
+                calls.start(link.send(request, version_max), handle);
             }
         }
         Action::Transaction(request) => start_transactional(cluster.clone(), calls, request, is_v2),
     }
 }
 
-fn start_transactional(cluster: Arc<Cluster>, calls: &mut Calls<State>, request: Request, is_v2: bool) {
-    let id = cluster.values.optional("transactional.id").map(crate::partition::text);
+fn start_transactional(
+    cluster: Arc<Cluster>,
+    calls: &mut Calls<State>,
+    request: TransactionRequest,
+    is_v2: bool,
+) {
+    let id = cluster.values.optional("transactional.id").map(crate::partition::to_wire_str);
     let target = id.map_or(Target::Any, |id| Target::Coordinator(KeyType::Transaction, id));
-    let lane = Lane::Other;
+    let kind = ConnectionKind::Other;
     // Sending version 5 of EndTxn or TxnOffsetCommit selects transaction protocol version 2.
     let version_max = if is_v2 { i16::MAX } else { 4 };
     match request {
-        Request::Init(request) => {
+        TransactionRequest::Init(request) => {
             let call = async move {
-                let is_v2 = cluster.link(&target, lane).await?.1.served.has_transactions_v2();
-                Ok((cluster.ask(target, lane, request).await?, is_v2))
+                let is_v2 = cluster.link(&target, kind).await?.1.api_versions.has_transactions_v2();
+                Ok((cluster.send(target, kind, request).await?, is_v2))
             };
-            calls.start(call, |it, now, answer| it.sender.transactions.handle_init(now, answer));
+            calls.start(call, |it, now, response| it.sender.transactions.handle_init(now, response));
         }
-        Request::AddPartitions(request) => calls
-            .start(cluster.ask(target, lane, request), |it, now, answer| {
-                it.sender.transactions.handle_partitions(now, answer)
+        TransactionRequest::AddPartitions(request) => calls
+            .start(cluster.send(target, kind, request), |it, now, response| {
+                it.sender.transactions.handle_add_partitions(now, response)
             }),
-        Request::AddOffsets(request) => calls.start(cluster.ask(target, lane, request), |it, now, answer| {
-            it.sender.transactions.handle_group(now, answer.map(|it| it.error_code))
-        }),
-        Request::Offsets(request) => {
-            let group = Target::Coordinator(KeyType::Group, request.group_id.clone());
-            calls.start(cluster.ask_up_to(group, lane, request, version_max), |it, now, answer| {
-                it.sender.transactions.handle_offsets(now, answer)
-            });
+        TransactionRequest::AddOffsets(request) => {
+            calls.start(cluster.send(target, kind, request), |it, now, response| {
+                it.sender.transactions.handle_add_offsets(now, response.map(|it| it.error_code))
+            })
         }
-        Request::End(request) => calls
-            .start(cluster.ask_up_to(target, lane, request, version_max), |it, now, answer| {
-                it.sender.transactions.handle_end(now, answer)
+        TransactionRequest::Offsets(request) => {
+            let group = Target::Coordinator(KeyType::Group, request.group_id.clone());
+            calls.start(
+                cluster.send_with_max_version(group, kind, request, version_max),
+                |it, now, response| it.sender.transactions.handle_offsets(now, response),
+            );
+        }
+        TransactionRequest::End(request) => calls
+            .start(cluster.send_with_max_version(target, kind, request, version_max), |it, now, response| {
+                it.sender.transactions.handle_end(now, response)
             }),
     }
 }

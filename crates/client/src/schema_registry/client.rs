@@ -22,7 +22,7 @@ use serde::de::{DeserializeOwned, IntoDeserializer};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::recent::Recent;
+use super::cache::GenerationalCache;
 use super::transport::Servers;
 use crate::config::Properties;
 use crate::driver::runtime::BoxFuture;
@@ -32,7 +32,7 @@ use crate::records::ConsumedRecord;
 /// `SCHEMA_BYTES_MIN`.
 const CACHE_BYTES_MAX: usize = 8 << 20;
 const SCHEMA_BYTES_MIN: usize = 4 << 10;
-const FAILURE_TIME: Duration = Duration::from_secs(10);
+const FAILURE_TTL: Duration = Duration::from_secs(10);
 const FAILURES_MAX: usize = 4096;
 /// The number of ids of one subject that may fail within `FAILURE_TTL`. Further ids are not requested.
 const MISSES_MAX: u32 = 32;
@@ -48,19 +48,19 @@ struct Shared {
     servers: Servers,
     /// The cached schemas, keyed by subject and encoded id. The subject is part of the key because each
     /// context has its own ids.
-    schemas: Recent<(String, Vec<u8>), Arc<Schema>>,
-    failures: Recent<Failed, Failure>,
+    schemas: GenerationalCache<(String, Vec<u8>), Arc<Schema>>,
+    failures: GenerationalCache<FailureKey, CachedFailure>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Failed {
+enum FailureKey {
     Registry,
     Subject(String),
     Id((String, Vec<u8>)),
 }
 
 #[derive(Clone)]
-struct Failure {
+struct CachedFailure {
     error: RegistryError,
     since: Instant,
     count: u32,
@@ -144,23 +144,23 @@ impl SchemaRegistry {
     ///
     /// Fails if the URL is invalid or a key store cannot be read.
     pub fn with_properties(url: &str, properties: &Properties) -> Result<Self, RegistryError> {
-        Servers::at(url, properties).map(Self::of).map_err(RegistryError::Config)
+        Servers::from_urls(url, properties).map(Self::from_servers).map_err(RegistryError::Config)
     }
 
     /// Creates a client that sends its requests through `transport`. This method is not covered by semantic
     /// versioning.
     #[cfg(feature = "wire")]
     #[must_use]
-    pub fn over(transport: Arc<dyn super::transport::RegistryTransport>) -> Self {
-        Self::of(Servers::over(transport))
+    pub fn with_transport(transport: Arc<dyn super::transport::RegistryTransport>) -> Self {
+        Self::from_servers(Servers::with_transport(transport))
     }
 
     /// Returns a client for the same registry that sends this `Authorization` header, or none, and starts
     /// with an empty cache. This method is not covered by semantic versioning.
     #[cfg(feature = "wire")]
     #[must_use]
-    pub fn as_caller(&self, authorization: Option<String>) -> Self {
-        Self::of(self.0.servers.with_authorization(authorization))
+    pub fn with_authorization(&self, authorization: Option<String>) -> Self {
+        Self::from_servers(self.0.servers.with_authorization(authorization))
     }
 
     /// Deserializes a record's value with the schema that it refers to.
@@ -197,22 +197,22 @@ impl SchemaRegistry {
         header: Option<&[u8]>,
         data: Option<&[u8]>,
     ) -> Result<T, RegistryError> {
-        let misfit = |why: &dyn std::fmt::Display| {
+        let data_error = |reason: &dyn std::fmt::Display| {
             RegistryError::Data(format!(
-                "{}, offset {}: the {part} {why}",
+                "{}, offset {}: the {part} {reason}",
                 record.topic_partition(),
                 record.offset()
             ))
         };
         let Some(data) = data else {
             let null = IntoDeserializer::<serde::de::value::Error>::into_deserializer(());
-            return T::deserialize(null).map_err(|_| misfit(&"is null; read it as an Option"));
+            return T::deserialize(null).map_err(|_| data_error(&"is null; read it as an Option"));
         };
         let Some((id, payload)) = klamm_schema::split_record(header, data) else {
-            return Err(misfit(&"does not begin with a schema id"));
+            return Err(data_error(&"does not begin with a schema id"));
         };
         let schema = self.schema_boxed(&format!("{}-{part}", record.topic()), id).await?;
-        schema.deserialize(&payload).map_err(|why| misfit(&format_args!("cannot be read: {why}")))
+        schema.deserialize(&payload).map_err(|reason| data_error(&format_args!("cannot be read: {reason}")))
     }
 
     /// Sends a request to the registry's REST API, for example `call("GET", "/subjects?deleted=true", None)`.
@@ -240,20 +240,20 @@ impl SchemaRegistry {
     ) -> BoxFuture<'a, Result<Value, RegistryError>> {
         Box::pin(async move {
             let body = body.map(|body| body.to_string());
-            let answer = self.0.servers.send(method, path_and_query, body.as_deref()).await;
-            tracing::debug!(method, path = path_and_query, outcome = ?answer.as_ref().map(|it| it.0), "schema registry request");
-            let (status, bytes) = answer.map_err(RegistryError::Unreachable)?;
-            let answer: Value =
+            let response = self.0.servers.send(method, path_and_query, body.as_deref()).await;
+            tracing::debug!(method, path = path_and_query, outcome = ?response.as_ref().map(|it| it.0), "schema registry request");
+            let (status, bytes) = response.map_err(RegistryError::Unreachable)?;
+            let response: Value =
                 serde_json::from_slice(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into());
             if (200..300).contains(&status) {
-                return Ok(answer);
+                return Ok(response);
             }
             Err(RegistryError::Refused {
-                code: answer["error_code"]
+                code: response["error_code"]
                     .as_u64()
                     .and_then(|it| it.try_into().ok())
                     .unwrap_or(status.into()),
-                message: answer["message"]
+                message: response["message"]
                     .as_str()
                     .unwrap_or("the schema registry rejected the request")
                     .to_owned(),
@@ -273,8 +273,8 @@ impl SchemaRegistry {
     ) -> Option<Result<Decoded, String>> {
         let (id, payload) = klamm_schema::split_record(header, data)?;
         let subject = format!("{topic}-{}", if is_key { "key" } else { "value" });
-        Some(self.schema(&subject, id).await.map_err(|why| why.to_string()).and_then(|schema| {
-            let json = schema.decode(&payload).map_err(|why| why.to_string())?;
+        Some(self.schema(&subject, id).await.map_err(|reason| reason.to_string()).and_then(|schema| {
+            let json = schema.decode(&payload).map_err(|reason| reason.to_string())?;
             Ok(Decoded { id, schema_type: schema.schema_type(), json })
         }))
     }
@@ -306,15 +306,16 @@ impl SchemaRegistry {
                 Some(id) => path_of_id(id, subject),
                 None => format!("/subjects/{}/versions/latest", escape(subject)),
             };
-            let answer = self.call("GET", &target, None).await?;
-            for rule in rules_for_writing(&answer["ruleSet"]) {
+            let response = self.call("GET", &target, None).await?;
+            for rule in rules_for_writing(&response["ruleSet"]) {
                 if rule["kind"] != "CONDITION" {
-                    return Err(rule_refusal(subject, rule));
+                    return Err(unsupported_rule_error(subject, rule));
                 }
                 tracing::warn!("records are not checked against the rule {} of {subject}", rule["name"]);
             }
-            let id = id.or_else(|| answer["id"].as_i64()?.try_into().ok()).ok_or_else(|| lacks("id"))?;
-            Ok((SchemaId::Id(id), self.parsed(subject, &answer).await?.0))
+            let id =
+                id.or_else(|| response["id"].as_i64()?.try_into().ok()).ok_or_else(|| missing_field("id"))?;
+            Ok((SchemaId::Id(id), self.parse_schema(subject, &response).await?.0))
         })
     }
 
@@ -339,87 +340,96 @@ impl SchemaRegistry {
             if let Some(schema) = self.0.schemas.get(&key) {
                 return Ok(schema);
             }
-            let of_id = Failed::Id(key.clone());
-            let of_subject = Failed::Subject(subject.to_owned());
-            if let Some(failure) = self.failure(&of_id).or_else(|| self.failure(&Failed::Registry)) {
+            let id_key = FailureKey::Id(key.clone());
+            let subject_key = FailureKey::Subject(subject.to_owned());
+            if let Some(failure) =
+                self.cached_failure(&id_key).or_else(|| self.cached_failure(&FailureKey::Registry))
+            {
                 return Err(failure.error);
             }
-            if self.failure(&of_subject).is_some_and(|failure| failure.count >= MISSES_MAX) {
-                let why = format!(
+            if self.cached_failure(&subject_key).is_some_and(|failure| failure.count >= MISSES_MAX) {
+                let reason = format!(
                     "the schema was not requested because {MISSES_MAX} other ids of {subject} have \
                      failed recently"
                 );
-                return Err(RegistryError::Unusable(why));
+                return Err(RegistryError::Unusable(reason));
             }
             let target = match id {
                 SchemaId::Id(id) => path_of_id(id, subject),
                 SchemaId::Guid(_) => format!("/schemas/guids/{id}"),
             };
-            let fetching = async { self.parsed(subject, &self.call("GET", &target, None).await?).await };
+            let fetching =
+                async { self.parse_schema(subject, &self.call("GET", &target, None).await?).await };
             let (schema, size_bytes) = Box::pin(fetching).await.inspect_err(|error| match error {
                 RegistryError::Unreachable(_)
                 | RegistryError::Refused { code: 401 | 429 | 500..600 | 40100..40200 | 42900.., .. } => {
-                    self.remember(Failed::Registry, error);
+                    self.cache_failure(FailureKey::Registry, error);
                 }
-                _ => [of_id, of_subject].into_iter().for_each(|what| self.remember(what, error)),
+                _ => [id_key, subject_key]
+                    .into_iter()
+                    .for_each(|failure_key| self.cache_failure(failure_key, error)),
             })?;
             self.0.schemas.insert(key, schema.clone(), size_bytes.max(SCHEMA_BYTES_MIN));
             Ok(schema)
         })
     }
 
-    fn of(servers: Servers) -> Self {
-        let schemas = Recent::new(CACHE_BYTES_MAX);
-        let failures = Recent::new(FAILURES_MAX);
+    fn from_servers(servers: Servers) -> Self {
+        let schemas = GenerationalCache::new(CACHE_BYTES_MAX);
+        let failures = GenerationalCache::new(FAILURES_MAX);
         Self(Arc::new(Shared { servers, schemas, failures }))
     }
 
-    fn failure(&self, what: &Failed) -> Option<Failure> {
-        self.0.failures.get(what).filter(|it| it.since.elapsed() < FAILURE_TIME)
+    fn cached_failure(&self, failure_key: &FailureKey) -> Option<CachedFailure> {
+        self.0.failures.get(failure_key).filter(|it| it.since.elapsed() < FAILURE_TTL)
     }
 
-    fn remember(&self, what: Failed, error: &RegistryError) {
-        let (since, count) = self.failure(&what).map_or((Instant::now(), 1), |it| (it.since, it.count + 1));
-        self.0.failures.insert(what, Failure { error: error.clone(), since, count }, 1);
+    fn cache_failure(&self, failure_key: FailureKey, error: &RegistryError) {
+        let (since, count) =
+            self.cached_failure(&failure_key).map_or((Instant::now(), 1), |it| (it.since, it.count + 1));
+        self.0.failures.insert(failure_key, CachedFailure { error: error.clone(), since, count }, 1);
     }
 
     /// Parses the schema in a response and fetches its references. Also returns the total size of their
     /// texts.
-    pub(super) async fn parsed(
+    pub(super) async fn parse_schema(
         &self,
         subject: &str,
-        answer: &Value,
+        response: &Value,
     ) -> Result<(Arc<Schema>, usize), RegistryError> {
-        let name = answer["schemaType"].as_str().unwrap_or("AVRO");
+        let name = response["schemaType"].as_str().unwrap_or("AVRO");
         let unknown = |_| RegistryError::Unusable(format!("the schema type {name} is not supported"));
         let schema_type = name.parse::<SchemaType>().map_err(unknown)?;
-        let text = text_of(answer)?;
-        let dependencies = self.dependencies(answer["subject"].as_str().unwrap_or(subject), answer).await?;
+        let text = text_of(response)?;
+        let dependencies =
+            self.dependencies(response["subject"].as_str().unwrap_or(subject), response).await?;
         let size_bytes = text.len() + dependencies.iter().map(|it| it.text.len()).sum::<usize>();
         let parse = move || {
             Schema::parse(schema_type, &text, &dependencies, Validation::Lenient)
-                .map_err(|why| why.to_string())
+                .map_err(|reason| reason.to_string())
         };
-        match tokio::task::spawn_blocking(parse).await.unwrap_or_else(|why| Err(why.to_string())) {
+        match tokio::task::spawn_blocking(parse).await.unwrap_or_else(|reason| Err(reason.to_string())) {
             Ok(schema) => Ok((Arc::new(schema), size_bytes)),
-            Err(why) => Err(RegistryError::Unusable(format!("failed to parse the registry's schema: {why}"))),
+            Err(reason) => {
+                Err(RegistryError::Unusable(format!("failed to parse the registry's schema: {reason}")))
+            }
         }
     }
 
     /// Fetches all referenced schemas. Each name appears once, after the schemas that it depends on.
-    async fn dependencies(&self, subject: &str, answer: &Value) -> Result<Vec<Dependency>, RegistryError> {
-        let mut steps = references_of(subject, answer)?;
+    async fn dependencies(&self, subject: &str, response: &Value) -> Result<Vec<Dependency>, RegistryError> {
+        let mut steps = references_of(subject, response)?;
         let mut seen = BTreeSet::new();
-        let mut all = Vec::new();
+        let mut dependencies = Vec::new();
         let mut size_bytes = 0;
         while let Some(step) = steps.pop() {
             match step {
-                Step::Keep(dependency) => all.push(dependency),
+                Step::Keep(dependency) => dependencies.push(dependency),
                 Step::Fetch { name, .. } if seen.contains(&name) => {}
                 Step::Fetch { name, subject, version } => {
                     let target = format!("/subjects/{}/versions/{version}?deleted=true", escape(&subject));
-                    let answer = self.call("GET", &target, None).await?;
-                    let text = text_of(&answer)?;
+                    let response = self.call("GET", &target, None).await?;
+                    let text = text_of(&response)?;
                     size_bytes += text.len();
                     seen.insert(name.clone());
                     if seen.len() > REFERENCES_MAX || size_bytes > REFERENCES_BYTES_MAX {
@@ -428,11 +438,11 @@ impl SchemaRegistry {
                         ));
                     }
                     steps.push(Step::Keep(Dependency { name, text }));
-                    steps.extend(references_of(&subject, &answer)?);
+                    steps.extend(references_of(&subject, &response)?);
                 }
             }
         }
-        Ok(all)
+        Ok(dependencies)
     }
 }
 
@@ -448,7 +458,7 @@ enum Step {
 }
 
 /// Returns a fetch step for each reference, in reverse order.
-fn references_of(parent: &str, answer: &Value) -> Result<Vec<Step>, RegistryError> {
+fn references_of(parent: &str, response: &Value) -> Result<Vec<Step>, RegistryError> {
     let step = |reference: &Value| {
         Some(Step::Fetch {
             name: reference["name"].as_str()?.to_owned(),
@@ -456,12 +466,16 @@ fn references_of(parent: &str, answer: &Value) -> Result<Vec<Step>, RegistryErro
             version: reference["version"].as_i64()?,
         })
     };
-    let all = answer["references"].as_array().map_or(&[][..], Vec::as_slice).iter().take(REFERENCES_MAX + 1);
-    all.rev().map(step).collect::<Option<_>>().ok_or_else(|| lacks("name, subject or version of a reference"))
+    let all =
+        response["references"].as_array().map_or(&[][..], Vec::as_slice).iter().take(REFERENCES_MAX + 1);
+    all.rev()
+        .map(step)
+        .collect::<Option<_>>()
+        .ok_or_else(|| missing_field("name, subject or version of a reference"))
 }
 
-fn text_of(answer: &Value) -> Result<Arc<str>, RegistryError> {
-    answer["schema"].as_str().map(Arc::from).ok_or_else(|| lacks("schema"))
+fn text_of(response: &Value) -> Result<Arc<str>, RegistryError> {
+    response["schema"].as_str().map(Arc::from).ok_or_else(|| missing_field("schema"))
 }
 
 /// Returns the enabled rules that a client must execute when it writes.
@@ -472,7 +486,7 @@ pub(super) fn rules_for_writing(rule_set: &Value) -> impl Iterator<Item = &Value
     rules.filter(move |rule| is_for_clients && rule["disabled"] != true && rule["mode"] != "READ")
 }
 
-pub(super) fn rule_refusal(subject: &str, rule: &Value) -> RegistryError {
+pub(super) fn unsupported_rule_error(subject: &str, rule: &Value) -> RegistryError {
     RegistryError::Unusable(format!(
         "{subject} has the rule {} for writing, and this client does not execute rules; write with a client that does",
         rule["name"]
@@ -484,6 +498,6 @@ pub(super) fn path_of_id(id: i32, subject: &str) -> String {
     format!("/schemas/ids/{id}?subject={}", escape(subject))
 }
 
-pub(super) fn lacks(what: &str) -> RegistryError {
-    RegistryError::Unusable(format!("the schema registry's response has no {what}"))
+pub(super) fn missing_field(field: &str) -> RegistryError {
+    RegistryError::Unusable(format!("the schema registry's response has no {field}"))
 }

@@ -56,8 +56,8 @@
 //! Data contract rules are not executed. A [`Serializer`] rejects a schema that has rules for writing,
 //! because it could otherwise write fields in plaintext that should be encrypted.
 
+pub(crate) mod cache;
 mod client;
-pub(crate) mod recent;
 mod serializer;
 pub(crate) mod transport;
 

@@ -7,7 +7,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::client::{
-    RegistryError, SchemaRegistry, escape, lacks, path_of_id, rule_refusal, rules_for_writing,
+    RegistryError, SchemaRegistry, escape, missing_field, path_of_id, rules_for_writing,
+    unsupported_rule_error,
 };
 use crate::driver::runtime::BoxFuture;
 
@@ -162,9 +163,9 @@ impl SerializerBuilder {
             let target = path_of_id(id, &subject);
             let registered = self.registry.call("GET", &target, None).await?;
             if let Some(rule) = rules_for_writing(&registered["ruleSet"]).next() {
-                return Err(rule_refusal(&subject, rule));
+                return Err(unsupported_rule_error(&subject, rule));
             }
-            let (schema, _) = self.registry.parsed(&subject, &registered).await?;
+            let (schema, _) = self.registry.parse_schema(&subject, &registered).await?;
             self.check_message(&schema)?;
             Ok(Serializer { id, schema, message: self.message.map(Arc::from) })
         })
@@ -181,19 +182,19 @@ impl SerializerBuilder {
                 self.registry.call("POST", &target, Some(self.body(*schema_type, text))).await?
             }
         };
-        response["id"].as_i64().and_then(|id| id.try_into().ok()).ok_or_else(|| lacks("id"))
+        response["id"].as_i64().and_then(|id| id.try_into().ok()).ok_or_else(|| missing_field("id"))
     }
 
     async fn record_name(&self) -> Result<String, RegistryError> {
         let schema = match &self.source {
             Source::Text(schema_type, text) => {
-                self.registry.parsed("", &self.body(*schema_type, text)).await?.0
+                self.registry.parse_schema("", &self.body(*schema_type, text)).await?.0
             }
             Source::Id(id) => self.registry.schema("", SchemaId::Id(*id)).await?,
             Source::Latest => {
-                let why = "naming the subject after the record requires a schema or an id; set one, or use a \
+                let reason = "naming the subject after the record requires a schema or an id; set one, or use a \
                      fixed subject name";
-                return Err(RegistryError::Config(why.to_owned()));
+                return Err(RegistryError::Config(reason.to_owned()));
             }
         };
         self.check_message(&schema)?;
@@ -230,8 +231,8 @@ impl Serializer {
     pub fn serialize<T: Serialize + ?Sized>(&self, value: &T) -> Result<Vec<u8>, RegistryError> {
         match self.schema.serialize(value, self.message.as_deref()) {
             Ok(payload) => Ok([SchemaId::Id(self.id).prefix(), payload].concat()),
-            Err(why) => {
-                Err(RegistryError::Data(format!("the value does not match schema {}: {why}", self.id)))
+            Err(reason) => {
+                Err(RegistryError::Data(format!("the value does not match schema {}: {reason}", self.id)))
             }
         }
     }

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 
 use crate::config::Properties;
-use crate::driver::http::{Http, basic};
-use crate::driver::runtime::{BoxFuture, Runtime, Tokio};
+use crate::driver::http::{HttpClient, basic_auth_header};
+use crate::driver::runtime::{BoxFuture, Runtime, TokioRuntime};
 
 /// The size limit for a response. A thousand schemas of typical size take a tenth of it.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// The timeouts for each server. A write may wait for a new leader, for which the registry allows 30 s.
 const READ_MS_MAX: u64 = 10_000;
-const CHANGE_MS_MAX: u64 = 35_000;
+const WRITE_MS_MAX: u64 = 35_000;
 const PREFIX: &str = "schema.registry.";
 
 /// An HTTP request to a registry. Its `Debug` output omits the headers, which may contain a password.
@@ -56,29 +56,35 @@ struct Server {
 }
 
 impl Servers {
-    pub(super) fn at(urls: &str, properties: &Properties) -> Result<Self, String> {
+    pub(super) fn from_urls(urls: &str, properties: &Properties) -> Result<Self, String> {
         let get =
             |key: &str| properties.get(&format!("{PREFIX}{key}")).or(properties.get(key)).map(str::trim);
-        let login = get("basic.auth.user.info").map(basic);
-        let login = login.or(get("bearer.auth.token").map(|token| format!("Bearer {token}")));
-        let ssl_behind = |prefix| {
-            let own = properties.iter().filter_map(|(key, value)| Some((key.strip_prefix(prefix)?, value)));
-            let ssl = own.filter(|(key, _)| key.starts_with("ssl."));
+        let default_authorization = get("basic.auth.user.info").map(basic_auth_header);
+        let default_authorization =
+            default_authorization.or(get("bearer.auth.token").map(|token| format!("Bearer {token}")));
+        let ssl_with_prefix = |prefix| {
+            let selected =
+                properties.iter().filter_map(|(key, value)| Some((key.strip_prefix(prefix)?, value)));
+            let ssl = selected.filter(|(key, _)| key.starts_with("ssl."));
             ssl.fold(Properties::new(), |all, (key, value)| all.set(key, value))
         };
         // Prefixed and unprefixed properties are never mixed, because the type and password of the brokers'
         // store do not apply to the registry's store.
-        let ssl = Some(ssl_behind(PREFIX)).filter(|own| own.iter().next().is_some());
-        let ssl = ssl.unwrap_or_else(|| ssl_behind(""));
+        let ssl = Some(ssl_with_prefix(PREFIX)).filter(|selected| selected.iter().next().is_some());
+        let ssl = ssl.unwrap_or_else(|| ssl_with_prefix(""));
         let mut all = Vec::new();
         for url in urls.split(',').map(str::trim).filter(|url| !url.is_empty()) {
-            let (url, own_login) = without_login(url);
+            let (url, url_authorization) = split_credentials(url);
             if url.contains('@') {
                 return Err("the schema registry's URL must begin with http:// or https://, and a / in its user name or \
                      password must be written as %2F".to_owned());
             }
-            let http = Http::new(&url, &ssl).map_err(|why| format!("invalid schema registry URL: {why}"))?;
-            all.push(Server { transport: Arc::new(http), authorization: own_login.or(login.clone()) });
+            let http = HttpClient::new(&url, &ssl)
+                .map_err(|error| format!("invalid schema registry URL: {error}"))?;
+            all.push(Server {
+                transport: Arc::new(http),
+                authorization: url_authorization.or(default_authorization.clone()),
+            });
         }
         if all.is_empty() {
             return Err("the schema registry's URL is empty".to_owned());
@@ -89,7 +95,7 @@ impl Servers {
     }
 
     #[cfg(feature = "wire")]
-    pub(super) fn over(transport: Arc<dyn RegistryTransport>) -> Self {
+    pub(super) fn with_transport(transport: Arc<dyn RegistryTransport>) -> Self {
         Self {
             all: vec![Server { transport, authorization: None }],
             last_good_index: 0.into(),
@@ -110,8 +116,8 @@ impl Servers {
     }
 
     pub(super) async fn send(&self, method: &str, target: &str, body: Option<&str>) -> RegistryResponse {
-        let limit_ms = self.timeout_ms.unwrap_or(if method == "GET" { READ_MS_MAX } else { CHANGE_MS_MAX });
-        let runtime: &dyn Runtime = &Tokio::current();
+        let limit_ms = self.timeout_ms.unwrap_or(if method == "GET" { READ_MS_MAX } else { WRITE_MS_MAX });
+        let runtime: &dyn Runtime = &TokioRuntime::current();
         let first = self.last_good_index.load(Ordering::Relaxed);
         let mut outcome = Err(String::new());
         for index in (first..self.all.len()).chain(0..first) {
@@ -129,7 +135,8 @@ impl Servers {
                 body,
                 response_bytes_max: RESPONSE_BYTES_MAX,
             };
-            let response = runtime.until(runtime.mono().plus_ms(limit_ms), transport.send(request)).await;
+            let response =
+                runtime.timeout_at(runtime.mono().plus_ms(limit_ms), transport.send(request)).await;
             outcome =
                 response.unwrap_or_else(|| Err(format!("no response within {} s", limit_ms as f64 / 1e3)));
             if matches!(outcome, Ok((..500, _))) {
@@ -141,15 +148,21 @@ impl Servers {
     }
 }
 
-impl RegistryTransport for Http {
+impl RegistryTransport for HttpClient {
     fn send<'a>(&'a self, request: RegistryRequest<'a>) -> BoxFuture<'a, RegistryResponse> {
         Box::pin(async move {
             let RegistryRequest { method, target, headers, body, response_bytes_max } = request;
             let target = format!("{}{target}", self.path().trim_end_matches('/'));
-            let response =
-                Http::send(self, &Tokio::current(), (method, &target), headers, body, response_bytes_max)
-                    .await;
-            response.map_err(|why| why.to_string())
+            let response = HttpClient::send(
+                self,
+                &TokioRuntime::current(),
+                (method, &target),
+                headers,
+                body,
+                response_bytes_max,
+            )
+            .await;
+            response.map_err(|error| error.to_string())
         })
     }
 }
@@ -160,11 +173,11 @@ impl std::fmt::Debug for RegistryRequest<'_> {
     }
 }
 
-fn without_login(url: &str) -> (String, Option<String>) {
+fn split_credentials(url: &str) -> (String, Option<String>) {
     let parts = url.split_once("://").and_then(|(scheme, rest)| {
         let at = rest.split('/').next()?.rfind('@')?;
-        let login: Vec<u8> = percent_decode_str(&rest[..at]).collect();
-        Some((format!("{scheme}://{}", &rest[at + 1..]), Some(basic(login))))
+        let credentials: Vec<u8> = percent_decode_str(&rest[..at]).collect();
+        Some((format!("{scheme}://{}", &rest[at + 1..]), Some(basic_auth_header(credentials))))
     });
     parts.unwrap_or_else(|| (url.to_owned(), None))
 }

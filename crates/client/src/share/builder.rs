@@ -56,7 +56,7 @@ impl ShareConsumerBuilder {
     fn connect_boxed(self) -> BoxFuture<'static, Result<ShareConsumer, Error>> {
         Box::pin(async move {
             let values = self.bootstrap.values(Role::Consumer)?;
-            let settings = Settings::of(&values)?;
+            let settings = Settings::from_values(&values)?;
             let handle = ShareHandle(Shared::start(self.bootstrap.connect(values).await?, settings));
             let mut consumer = ShareConsumer { handle, scratch: Default::default() };
             self.topics.map_or(Ok(()), |topics| consumer.subscribe(topics))?;

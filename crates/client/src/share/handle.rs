@@ -28,7 +28,7 @@ impl ShareHandle {
     /// connection to its leader has closed. In the last two cases, the record is delivered again, to any
     /// member.
     pub fn acknowledge(&self, record: &ConsumedRecord<'_>, kind: Acknowledge) -> Result<(), Error> {
-        self.0.change(|core, now| core.acknowledge(now, (record.topic_partition(), record.offset()), kind))
+        self.0.update(|core, now| core.acknowledge(now, (record.topic_partition(), record.offset()), kind))
     }
 
     /// Returns a future that completes when the leaders have responded to all acknowledgements made so far.
@@ -37,17 +37,17 @@ impl ShareHandle {
     /// records may be delivered again. A record that was accepted before a successful commit is never
     /// delivered again.
     pub fn commit(&self) -> Commit {
-        Commit::of(Ok(Some(self.0.change(|core, now| core.commit(now)))))
+        Commit::new(Ok(Some(self.0.update(|core, now| core.commit(now)))))
     }
 
     /// Stops the consumer. Every poll then returns `None`, including one that is already waiting.
     ///
     /// You can still acknowledge records until the consumer is closed.
     pub fn stop(&self) {
-        if !self.0.change(|core, _| std::mem::replace(&mut core.is_stopped, true)) {
-            self.0.stopped.keep(());
+        if !self.0.update(|core, _| std::mem::replace(&mut core.is_stopped, true)) {
+            self.0.stopped.fulfill(());
         }
-        self.0.news.raise();
+        self.0.poll_signal.raise();
     }
 
     pub(crate) async fn stopped(&self) {
@@ -57,7 +57,7 @@ impl ShareHandle {
     /// Returns the partitions that the consumer fetches from. They may be assigned to other members too.
     #[must_use]
     pub fn assignment(&self) -> Partitions {
-        self.0.change(|core, _| core.assignment())
+        self.0.update(|core, _| core.assignment())
     }
 
     /// Returns the consumer's metrics under their Kafka names, such as `records-consumed-total` and
@@ -66,14 +66,14 @@ impl ShareHandle {
     /// An acknowledgement is counted when the leader has responded to it or it has failed.
     #[must_use]
     pub fn metrics(&self) -> BTreeMap<&'static str, u64> {
-        self.0.change(|core, _| core.metrics())
+        self.0.update(|core, _| core.metrics())
     }
 
     /// Returns an admin client that shares this consumer's connections. For example,
     /// [`Admin::share_group_offsets`] reports the group's lag.
     #[must_use]
     pub fn admin(&self) -> Admin {
-        Admin::over(self.0.cluster.clone())
+        Admin::from_cluster(self.0.cluster.clone())
     }
 }
 

@@ -75,23 +75,23 @@ impl ShareConsumer {
         // heartbeats.
         tokio::task::coop::consume_budget().await;
         let Self { handle: ShareHandle(shared), scratch } = self;
-        let _polling = task::Polling::begin(shared);
+        let _polling = task::PollGuard::begin(shared);
         loop {
             let Some(deliveries) =
-                shared.change(|core, now| (!core.is_stopped).then(|| core.take_deliveries(now)))
+                shared.update(|core, now| (!core.is_stopped).then(|| core.take_deliveries(now)))
             else {
                 return Ok(None);
             };
             let deliveries = deliveries?;
             if deliveries.is_empty() {
-                shared.news.raised().await;
+                shared.poll_signal.raised().await;
                 continue;
             }
             let scratch =
                 scratch.get_mut().expect("the scratch mutex is never locked, so it cannot be poisoned");
             let unpacked =
                 deliveries.into_iter().map(|it| it.unpack(&shared.settings.consumer, scratch)).collect();
-            if let Some(records) = shared.change(|core, now| core.hand_out(now, unpacked)) {
+            if let Some(records) = shared.update(|core, now| core.deliver(now, unpacked)) {
                 return Ok(Some(records));
             }
         }
@@ -104,14 +104,14 @@ impl ShareConsumer {
     /// Fails if `topics` is empty or contains an invalid topic name.
     pub fn subscribe(&mut self, topics: impl IntoIterator<Item: AsRef<str>>) -> Result<(), Error> {
         let topics = topics.into_iter().map(|topic| topic.as_ref().into()).collect_ordered();
-        self.0.change(|core, _| core.subscribe(topics))
+        self.0.update(|core, _| core.subscribe(topics))
     }
 
     /// Overrides `max.poll.records`, starting with the next fetch.
     ///
     /// Use it to acquire only as many records as you currently have capacity for.
     pub fn set_max_poll_records(&mut self, count: usize) {
-        self.0.change(|core, _| core.records_max = count.max(1));
+        self.0.update(|core, _| core.records_max = count.max(1));
     }
 
     /// Returns a handle with which other tasks can acknowledge records and stop the consumer.
@@ -128,9 +128,9 @@ impl ShareConsumer {
     /// Fails if any of the pending acknowledgements fails.
     pub async fn close(self) -> Result<(), Error> {
         let shared = self.0.clone();
-        let answered = Commit::of(Ok(Some(shared.change(|core, _| core.close()))));
+        let commit = Commit::new(Ok(Some(shared.update(|core, _| core.close()))));
         shared.closed.wait().await;
-        answered.await
+        commit.await
     }
 }
 
@@ -144,7 +144,7 @@ impl std::ops::Deref for ShareConsumer {
 
 impl Drop for ShareConsumer {
     fn drop(&mut self) {
-        self.0.change(|core, _| {
+        self.0.update(|core, _| {
             core.is_closing = true;
             core.needs_poll = true;
         });
@@ -160,6 +160,6 @@ impl std::fmt::Debug for ShareConsumer {
 
 impl From<&ShareConsumer> for Bootstrap {
     fn from(consumer: &ShareConsumer) -> Self {
-        Self::of(&consumer.0.cluster)
+        Self::from_cluster(&consumer.0.cluster)
     }
 }

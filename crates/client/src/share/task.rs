@@ -5,14 +5,14 @@ use std::sync::{Arc, Mutex};
 
 use klamm_protocol::time::MonoMs;
 
-use crate::core::api::Ask;
+use crate::core::api::ClientRequest;
 use crate::core::promise::{Promise, lock};
 use crate::core::share::Settings;
-use crate::core::share::session::Request;
+use crate::core::share::session::SessionRequest;
 use crate::core::share::state::{Action, Core};
 use crate::core::timing::{NEVER, Timer};
 use crate::driver::calls::{Calls, Signal};
-use crate::driver::cluster::{Cluster, KeyType, Lane, Target};
+use crate::driver::cluster::{Cluster, ConnectionKind, KeyType, Target};
 use crate::error::Error;
 
 pub(crate) struct Shared {
@@ -20,7 +20,7 @@ pub(crate) struct Shared {
     pub(crate) settings: Arc<Settings>,
     core: Mutex<Core>,
     /// Wakes the poll that is waiting for records.
-    pub(super) news: Signal,
+    pub(super) poll_signal: Signal,
     pub(super) stopped: Promise<()>,
     pub(super) closed: Promise<()>,
 }
@@ -37,7 +37,7 @@ impl Shared {
             cluster,
             settings,
             core,
-            news: Signal::default(),
+            poll_signal: Signal::default(),
             stopped: Promise::default(),
             closed: Promise::default(),
         });
@@ -48,9 +48,9 @@ impl Shared {
     }
 
     /// Applies a change to the state machine, and wakes the background task only if it has work to do.
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Core, MonoMs) -> T) -> T {
+    pub(crate) fn update<T>(&self, update: impl FnOnce(&mut Core, MonoMs) -> T) -> T {
         let mut core = lock(&self.core);
-        let result = change(&mut core, self.cluster.runtime.mono());
+        let result = update(&mut core, self.cluster.runtime.mono());
         if std::mem::take(&mut core.needs_poll) {
             drop(core);
             self.cluster.signal.raise();
@@ -60,18 +60,18 @@ impl Shared {
 }
 
 /// A guard that marks a poll as in progress. Dropping it ends the poll, even if the poll was cancelled.
-pub(super) struct Polling<'a>(&'a Shared);
+pub(super) struct PollGuard<'a>(&'a Shared);
 
-impl<'a> Polling<'a> {
+impl<'a> PollGuard<'a> {
     pub(super) fn begin(shared: &'a Shared) -> Self {
-        shared.change(Core::begin_poll);
+        shared.update(Core::begin_poll);
         Self(shared)
     }
 }
 
-impl Drop for Polling<'_> {
+impl Drop for PollGuard<'_> {
     fn drop(&mut self) {
-        self.0.change(Core::end_poll);
+        self.0.update(Core::end_poll);
     }
 }
 
@@ -86,15 +86,15 @@ struct Task {
 impl Drop for Task {
     fn drop(&mut self) {
         let cluster = &self.shared.cluster;
-        let leave = lock(&self.shared.core).give_up(cluster.runtime.mono());
-        self.shared.news.raise();
+        let leave = lock(&self.shared.core).terminate(cluster.runtime.mono());
+        self.shared.poll_signal.raise();
         if let Some(request) = leave.filter(|_| !self.has_finished) {
             let group = Target::Coordinator(KeyType::Group, self.shared.settings.group_id.clone());
             cluster.after_shutdown(|cluster| {
-                Box::pin(async move { _ = cluster.ask(group, Lane::Other, request).await })
+                Box::pin(async move { _ = cluster.send(group, ConnectionKind::Other, request).await })
             });
         }
-        self.shared.closed.keep(());
+        self.shared.closed.fulfill(());
     }
 }
 
@@ -104,29 +104,30 @@ impl Task {
         let cluster = &shared.cluster;
         let runtime = &*shared.cluster.runtime;
         let mut wake_at = runtime.mono();
-        let mut gives_up_at = NEVER;
+        let mut close_deadline = NEVER;
         loop {
-            let answers = self.calls.next(runtime, &cluster.signal, wake_at).await;
+            let responses = self.calls.next(runtime, &cluster.signal, wake_at).await;
             let mut timer = Timer::at(runtime.mono());
             let view = cluster.view();
             let mut core = lock(&shared.core);
-            answers.into_iter().for_each(|handle| handle(&mut core, timer.now));
+            responses.into_iter().for_each(|handle| handle(&mut core, timer.now));
             if !Arc::ptr_eq(&view, &core.view) {
                 core.handle_view(view);
             }
             core.poll(&mut timer).into_iter().for_each(|action| self.start(action));
             cluster.hint(std::mem::take(&mut core.hints));
             if core.is_closing {
-                gives_up_at = gives_up_at.min(timer.now.plus_ms(shared.settings.consumer.api_timeout_ms));
+                close_deadline =
+                    close_deadline.min(timer.now.plus_ms(shared.settings.consumer.api_timeout_ms));
             }
-            if core.is_closed() || timer.is_due(gives_up_at) {
+            if core.is_closed() || timer.is_due(close_deadline) {
                 self.has_finished = true;
                 return;
             }
             wake_at = timer.next;
-            if core.has_news() {
+            if core.has_records_or_errors() {
                 drop(core);
-                shared.news.raise();
+                shared.poll_signal.raise();
             }
         }
     }
@@ -135,30 +136,31 @@ impl Task {
         match action {
             Action::Heartbeat(request) => {
                 let coordinator = Target::Coordinator(KeyType::Group, self.shared.settings.group_id.clone());
-                self.ask((coordinator, Lane::Group), request, Core::handle_heartbeat);
+                self.send((coordinator, ConnectionKind::Group), request, Core::handle_heartbeat);
             }
             // A session ends with the connection that opened it, so fetches and acknowledgements use the same
             // connection.
-            Action::Leader(node, Request::Fetch(request)) => {
-                let handle = move |core: &mut Core, now, answer| core.handle_fetched(now, node, answer);
-                self.ask((Target::Broker(node), Lane::Records), request, handle);
+            Action::Leader(node, SessionRequest::Fetch(request)) => {
+                let handle = move |core: &mut Core, now, response| core.handle_fetched(now, node, response);
+                self.send((Target::Broker(node), ConnectionKind::Records), request, handle);
             }
-            Action::Leader(node, Request::Acknowledge(request)) => {
-                let handle = move |core: &mut Core, now, answer| core.handle_acknowledged(now, node, answer);
-                self.ask((Target::Broker(node), Lane::Records), request, handle);
+            Action::Leader(node, SessionRequest::Acknowledge(request)) => {
+                let handle =
+                    move |core: &mut Core, now, response| core.handle_acknowledged(now, node, response);
+                self.send((Target::Broker(node), ConnectionKind::Records), request, handle);
             }
         }
     }
 
-    fn ask<R: Ask>(
+    fn send<R: ClientRequest>(
         &mut self,
-        (target, lane): (Target, Lane),
+        (target, kind): (Target, ConnectionKind),
         request: R,
         handle: impl FnOnce(&mut Core, MonoMs, Result<R::Response, Error>) + Send + 'static,
     ) {
-        self.calls.start(self.shared.cluster.ask(target, lane, request), |core, now, answer| {
-            core.handle_contact(now, answer.as_ref().err());
-            handle(core, now, answer);
+        self.calls.start(self.shared.cluster.send(target, kind, request), |core, now, response| {
+            core.handle_contact(now, response.as_ref().err());
+            handle(core, now, response);
         });
     }
 }

@@ -61,13 +61,13 @@ pub fn apply_changes(
     let mut written = BTreeMap::new();
     for change in changes {
         let before = stored.get(&change.name);
-        let given = change.value.as_deref().unwrap_or_default();
+        let operand = change.value.as_deref().unwrap_or_default();
         let after = match change.op {
-            AlterOp::Set => Some(given.to_owned()),
+            AlterOp::Set => Some(operand.to_owned()),
             AlterOp::Delete => None,
             AlterOp::Append => {
-                let mut items = items_before(scope, change, before, "APPEND")?;
-                for item in given.split(',') {
+                let mut items = current_items(scope, change, before, "APPEND")?;
+                for item in operand.split(',') {
                     if !items.contains(&item) {
                         items.push(item);
                     }
@@ -75,10 +75,10 @@ pub fn apply_changes(
                 Some(items.join(","))
             }
             AlterOp::Subtract => {
-                let mut items = items_before(scope, change, before, "SUBTRACT")?;
-                for item in given.split(',') {
-                    if let Some(at) = items.iter().position(|present| *present == item) {
-                        items.remove(at);
+                let mut items = current_items(scope, change, before, "SUBTRACT")?;
+                for item in operand.split(',') {
+                    if let Some(index) = items.iter().position(|present| *present == item) {
+                        items.remove(index);
                     }
                 }
                 Some(items.join(","))
@@ -91,7 +91,7 @@ pub fn apply_changes(
     Ok(written)
 }
 
-fn items_before<'a>(
+fn current_items<'a>(
     scope: ConfigScope,
     change: &ConfigChange,
     before: Option<&'a String>,
@@ -158,25 +158,25 @@ mod tests {
 
     #[test]
     fn error_messages_match_kafka() {
-        let refusal = |changes: &[ConfigChange]| {
+        let error_message = |changes: &[ConfigChange]| {
             apply_changes(ConfigScope::Topic, &Values::new(), changes)
                 .expect_err("the change is invalid")
                 .to_string()
         };
         assert_eq!(
-            refusal(&[change("retention.ms", AlterOp::Append, Some("5"))]),
+            error_message(&[change("retention.ms", AlterOp::Append, Some("5"))]),
             "Can't APPEND to key retention.ms because its type is not LIST."
         );
         assert_eq!(
-            refusal(&[change("nope", AlterOp::Subtract, Some("5"))]),
+            error_message(&[change("nope", AlterOp::Subtract, Some("5"))]),
             "Can't SUBTRACT to key nope because its type is not LIST."
         );
         assert_eq!(
-            refusal(&[change("retention.ms", AlterOp::Set, None)]),
+            error_message(&[change("retention.ms", AlterOp::Set, None)]),
             "Null value not supported for : retention.ms"
         );
         let twice = change("retention.ms", AlterOp::Set, Some("1"));
-        assert_eq!(refusal(&[twice.clone(), twice]), "Error due to duplicate config keys");
+        assert_eq!(error_message(&[twice.clone(), twice]), "Error due to duplicate config keys");
         assert_eq!(AlterOp::from_code(2), Some(AlterOp::Append));
         assert_eq!(AlterOp::from_code(-1), None);
     }

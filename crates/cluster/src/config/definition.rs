@@ -146,11 +146,11 @@ pub enum Support {
     /// The key takes effect.
     Honoured,
     /// The key is validated, stored and described, but has no effect yet.
-    Later,
+    NotImplemented,
     /// The key has no counterpart in Klamm.
-    Never,
+    NotApplicable,
     /// Ignoring the key would weaken safety, so any value other than the default prevents startup.
-    Stops,
+    DefaultOnly,
 }
 
 /// A broker-level key that supplies the default for a topic-level or group-level key.
@@ -200,9 +200,9 @@ impl Definition {
     pub fn documentation(&self) -> String {
         let effect = match self.support {
             Support::Honoured => "",
-            Support::Later => " It has no effect yet.",
-            Support::Never => " It does not apply to Klamm.",
-            Support::Stops => " It is not supported yet, so Klamm starts only with its default.",
+            Support::NotImplemented => " It has no effect yet.",
+            Support::NotApplicable => " It does not apply to Klamm.",
+            Support::DefaultOnly => " It is not supported yet, so Klamm starts only with its default.",
         };
         format!("{}{effect}", self.text)
     }
@@ -253,7 +253,7 @@ pub struct Definitions {
 impl Definitions {
     /// Returns the definition of the key `name`.
     pub fn get(&self, name: &str) -> Option<&Definition> {
-        self.by_name.get(name).map(|&at| &self.in_order[at])
+        self.by_name.get(name).map(|&index| &self.in_order[index])
     }
 
     /// Iterates over all keys in the order in which Kafka validates them.
@@ -344,7 +344,7 @@ pub fn broker_synonyms(name: &str) -> Vec<&str> {
 /// listener.
 pub fn without_listener_prefix(name: &str) -> Option<&str> {
     /// Keys that can also be set for a single SASL mechanism of a listener.
-    const OF_A_MECHANISM: [&str; 5] = [
+    const PER_MECHANISM_KEYS: [&str; 5] = [
         "connections.max.reauth.ms",
         "sasl.jaas.config",
         "sasl.login.callback.handler.class",
@@ -357,7 +357,7 @@ pub fn without_listener_prefix(name: &str) -> Option<&str> {
     }
     let base =
         base.strip_prefix("oauthbearer.").filter(|key| key.starts_with("sasl.oauthbearer.")).unwrap_or(base);
-    Some(OF_A_MECHANISM.into_iter().find(|key| base.ends_with(key)).unwrap_or(base))
+    Some(PER_MECHANISM_KEYS.into_iter().find(|key| base.ends_with(key)).unwrap_or(base))
 }
 
 /// Returns the definition of a broker key, with or without a listener prefix.
@@ -396,9 +396,9 @@ fn parse_line(line: &'static str) -> Option<Definition> {
     };
     let support = match words.next()? {
         "yes" => Support::Honoured,
-        "later" => Support::Later,
-        "never" => Support::Never,
-        "stop" => Support::Stops,
+        "later" => Support::NotImplemented,
+        "never" => Support::NotApplicable,
+        "stop" => Support::DefaultOnly,
         _ => return None,
     };
     let kafka_default = match words.next() {
@@ -487,7 +487,9 @@ mod tests {
 
     #[test]
     fn the_tables_have_as_many_keys_as_kafka() {
-        let count = |of: &Definitions, what: Visibility| of.iter().filter(|d| d.visibility == what).count();
+        let count = |definitions: &Definitions, visibility: Visibility| {
+            definitions.iter().filter(|d| d.visibility == visibility).count()
+        };
         assert_eq!(count(topic_definitions(), Visibility::Public), 37);
         assert_eq!(count(broker_definitions(), Visibility::Public), 350);
         assert_eq!(count(broker_definitions(), Visibility::Internal), 29);

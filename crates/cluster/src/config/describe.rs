@@ -29,7 +29,7 @@ pub enum ConfigSource {
     /// DYNAMIC_DEFAULT_BROKER_CONFIG.
     Cluster,
     /// STATIC_BROKER_CONFIG.
-    Given,
+    Static,
     /// DEFAULT_CONFIG.
     Default,
     /// DYNAMIC_BROKER_LOGGER_CONFIG.
@@ -47,7 +47,7 @@ impl ConfigSource {
             Self::Topic => 1,
             Self::Broker => 2,
             Self::Cluster => 3,
-            Self::Given => 4,
+            Self::Static => 4,
             Self::Default => 5,
             Self::BrokerLogger => 6,
             Self::ClientMetrics => 7,
@@ -101,15 +101,15 @@ impl ConfigEntry {
 /// Describes the configs of a topic, sorted by name.
 pub fn describe_topic(overrides: &Values, layers: &ConfigLayers) -> Vec<ConfigEntry> {
     let definitions = topic_definitions();
-    let always = [Visibility::Public, Visibility::Klamm];
-    let shown = definitions.iter().filter(|definition| always.contains(&definition.visibility));
+    let always_shown = [Visibility::Public, Visibility::Klamm];
+    let shown = definitions.iter().filter(|definition| always_shown.contains(&definition.visibility));
     let mut names: Vec<&str> = shown.map(|definition| definition.name).collect();
     names.extend(overrides.keys().map(String::as_str));
     sorted(names)
         .into_iter()
         .map(|name| {
             let Some(definition) = definitions.get(name) else {
-                return unknown(name, vec![ConfigSource::Topic], false);
+                return unknown_entry(name, vec![ConfigSource::Topic], false);
             };
             let value = effective_value(name, overrides, layers).map(|value| value.to_string());
             let mut synonyms = Vec::new();
@@ -118,7 +118,7 @@ pub fn describe_topic(overrides: &Values, layers: &ConfigLayers) -> Vec<ConfigEn
                 synonyms.push(ConfigSynonym { name: name.to_owned(), value: value.clone(), source });
             }
             if let Some(first) = definition.synonyms.first() {
-                synonyms.extend(behind(first.name, layers, definition.is_sensitive()));
+                synonyms.extend(resolve_synonyms(first.name, layers, definition.is_sensitive()));
             }
             entry(definition, name, value, false, synonyms)
         })
@@ -127,10 +127,11 @@ pub fn describe_topic(overrides: &Values, layers: &ConfigLayers) -> Vec<ConfigEn
 
 /// Describes the configs of a broker, sorted by name.
 pub fn describe_broker(layers: &ConfigLayers) -> Vec<ConfigEntry> {
-    let always = [Visibility::Public, Visibility::Klamm];
-    let shown = broker_definitions().iter().filter(|definition| always.contains(&definition.visibility));
+    let always_shown = [Visibility::Public, Visibility::Klamm];
+    let shown =
+        broker_definitions().iter().filter(|definition| always_shown.contains(&definition.visibility));
     let mut names: Vec<&str> = shown.map(|definition| definition.name).collect();
-    for layer in [&layers.given, &layers.cluster, &layers.broker] {
+    for layer in [&layers.static_config, &layers.cluster, &layers.broker] {
         names.extend(layer.keys().map(String::as_str));
     }
     sorted(names).into_iter().map(|name| broker_entry(name, layers)).collect()
@@ -138,14 +139,14 @@ pub fn describe_broker(layers: &ConfigLayers) -> Vec<ConfigEntry> {
 
 /// Describes the cluster-wide dynamic configs (the broker resource with an empty name), sorted by name.
 pub fn describe_broker_defaults(layers: &ConfigLayers) -> Vec<ConfigEntry> {
-    let of_cluster = |(name, text): (&String, &String)| {
+    let cluster_entry = |(name, text): (&String, &String)| {
         let mut entry = broker_entry(name, layers);
         entry.synonyms.retain(|synonym| synonym.source == ConfigSource::Cluster);
         entry.source = ConfigSource::Cluster;
         entry.value = if entry.sensitive { None } else { Some(text.clone()) };
         entry
     };
-    layers.cluster.iter().map(of_cluster).collect()
+    layers.cluster.iter().map(cluster_entry).collect()
 }
 
 /// Describes the configs of a group, sorted by name.
@@ -156,21 +157,21 @@ pub fn describe_group(overrides: &Values, layers: &ConfigLayers) -> Vec<ConfigEn
     let definition_of = |name| group_definitions().get(name);
     let describe = |definition: &Definition| {
         let name = definition.name;
-        let own = overrides.get(name).and_then(|text| parse_value(definition, text).ok());
+        let overridden = overrides.get(name).and_then(|text| parse_value(definition, text).ok());
         let mut synonyms = Vec::new();
-        if let Some(own) = &own {
+        if let Some(own) = &overridden {
             let source = ConfigSource::Group;
             synonyms.push(ConfigSynonym { name: name.to_owned(), value: Some(own.to_string()), source });
         }
         match definition.synonyms.first() {
-            Some(broker) => synonyms.extend(behind(broker.name, layers, false)),
+            Some(broker) => synonyms.extend(resolve_synonyms(broker.name, layers, false)),
             None => synonyms.push(ConfigSynonym {
                 name: name.to_owned(),
                 value: definition.default.map(str::to_owned),
                 source: ConfigSource::Default,
             }),
         }
-        let value = own.or_else(|| layers.value_behind(definition)).map(|value| value.to_string());
+        let value = overridden.or_else(|| layers.inherited_value(definition)).map(|value| value.to_string());
         entry(definition, name, value, false, synonyms)
     };
     sorted(names).into_iter().filter_map(definition_of).map(describe).collect()
@@ -182,14 +183,14 @@ pub fn describe_client_metrics(overrides: &Values) -> Vec<ConfigEntry> {
     let definition_of = |name| client_metrics_definitions().get(name);
     let describe = |definition: &Definition| {
         let name = definition.name;
-        let own = overrides.get(name).and_then(|text| parse_value(definition, text).ok());
-        let own = own.map(|value| value.to_string());
+        let overridden = overrides.get(name).and_then(|text| parse_value(definition, text).ok());
+        let overridden = overridden.map(|value| value.to_string());
         let source = ConfigSource::ClientMetrics;
-        let synonyms = own
+        let synonyms = overridden
             .iter()
             .map(|value| ConfigSynonym { name: name.to_owned(), value: Some(value.clone()), source })
             .collect();
-        entry(definition, name, own.or_else(|| definition.default.map(str::to_owned)), false, synonyms)
+        entry(definition, name, overridden.or_else(|| definition.default.map(str::to_owned)), false, synonyms)
     };
     sorted(names).into_iter().filter_map(definition_of).map(describe).collect()
 }
@@ -222,8 +223,8 @@ fn entry(
 fn broker_entry(name: &str, layers: &ConfigLayers) -> ConfigEntry {
     let known = broker_definition(name).filter(|definition| definition.visibility != Visibility::Extra);
     let Some(definition) = known else {
-        let sources = layer_texts(layers).into_iter().filter(|(layer, _)| layer.contains_key(name));
-        return unknown(name, sources.map(|(_, source)| source).collect(), true);
+        let sources = layers_by_precedence(layers).into_iter().filter(|(layer, _)| layer.contains_key(name));
+        return unknown_entry(name, sources.map(|(_, source)| source).collect(), true);
     };
     // A key with a listener prefix has no default.
     let is_prefixed = definition.name != name;
@@ -233,11 +234,11 @@ fn broker_entry(name: &str, layers: &ConfigLayers) -> ConfigEntry {
         layers.value(name).map(|value| value.to_string())
     };
     let read_only = is_prefixed || definition.update_mode == UpdateMode::ReadOnly;
-    entry(definition, name, value, read_only, behind(name, layers, definition.is_sensitive()))
+    entry(definition, name, value, read_only, resolve_synonyms(name, layers, definition.is_sensitive()))
 }
 
 /// Builds the entry for an unknown key, which is treated as sensitive.
-fn unknown(name: &str, sources: Vec<ConfigSource>, read_only: bool) -> ConfigEntry {
+fn unknown_entry(name: &str, sources: Vec<ConfigSource>, read_only: bool) -> ConfigEntry {
     let synonym = |source| ConfigSynonym { name: name.to_owned(), value: None, source };
     ConfigEntry {
         name: name.to_owned(),
@@ -250,23 +251,23 @@ fn unknown(name: &str, sources: Vec<ConfigSource>, read_only: bool) -> ConfigEnt
     }
 }
 
-fn layer_texts(layers: &ConfigLayers) -> [(&Values, ConfigSource); 3] {
+fn layers_by_precedence(layers: &ConfigLayers) -> [(&Values, ConfigSource); 3] {
     [
         (&layers.broker, ConfigSource::Broker),
         (&layers.cluster, ConfigSource::Cluster),
-        (&layers.given, ConfigSource::Given),
+        (&layers.static_config, ConfigSource::Static),
     ]
 }
 
 /// Returns the synonyms of a broker key, highest precedence first.
-fn behind(name: &str, layers: &ConfigLayers, sensitive: bool) -> Vec<ConfigSynonym> {
+fn resolve_synonyms(name: &str, layers: &ConfigLayers, sensitive: bool) -> Vec<ConfigSynonym> {
     let family = broker_synonyms(name);
-    let mut found = Vec::new();
+    let mut synonyms = Vec::new();
     let mut push = |name: &str, text: &str, source| {
         let value = if sensitive { None } else { Some(text.to_owned()) };
-        found.push(ConfigSynonym { name: name.to_owned(), value, source });
+        synonyms.push(ConfigSynonym { name: name.to_owned(), value, source });
     };
-    for (layer, source) in layer_texts(layers) {
+    for (layer, source) in layers_by_precedence(layers) {
         for &key in &family {
             if let Some(text) = layer.get(key) {
                 push(key, text, source);
@@ -277,11 +278,12 @@ fn behind(name: &str, layers: &ConfigLayers, sensitive: bool) -> Vec<ConfigSynon
         let definition = broker_definitions().get(key).filter(|d| d.visibility != Visibility::DynamicOnly);
         let Some(default) = definition.and_then(|d| d.default) else { continue };
         // In Kafka, this value would have to be set in the static config.
-        let is_own = definition.is_some_and(|d| d.kafka_default.is_some()) && !layers.given.contains_key(key);
-        push(key, default, if is_own { ConfigSource::Given } else { ConfigSource::Default });
+        let is_klamm_default =
+            definition.is_some_and(|d| d.kafka_default.is_some()) && !layers.static_config.contains_key(key);
+        push(key, default, if is_klamm_default { ConfigSource::Static } else { ConfigSource::Default });
     }
-    let own = found.iter().position(|synonym| synonym.name == name).unwrap_or(found.len());
-    found.split_off(own)
+    let start = synonyms.iter().position(|synonym| synonym.name == name).unwrap_or(synonyms.len());
+    synonyms.split_off(start)
 }
 
 #[cfg(test)]
@@ -364,7 +366,7 @@ mod tests {
         ]);
         let metrics = values([("interval.ms", "60000"), ("metrics", "a, b")]);
         let layers = layers();
-        let answers = [
+        let responses = [
             ("2:t", describe_topic(&topic, &layers)),
             ("4:1", describe_broker(&layers)),
             ("4:", describe_broker_defaults(&layers)),
@@ -373,27 +375,27 @@ mod tests {
         ];
         // Kafka's response is no reference for keys that are specific to Klamm or have a different default in
         // Klamm.
-        let is_ours = |name: &str| {
+        let differs_in_klamm = |name: &str| {
             broker_definitions()
                 .get(name)
                 .is_some_and(|d| d.kafka_default.is_some() || d.visibility == Visibility::Klamm)
         };
-        let found: Vec<_> = answers
+        let actual: Vec<_> = responses
             .iter()
             .flat_map(|(resource, entries)| entries.iter().map(move |entry| (entry, line(resource, entry))))
-            .filter(|(entry, _)| !is_ours(&entry.name))
+            .filter(|(entry, _)| !differs_in_klamm(&entry.name))
             .map(|(_, line)| line)
             .collect();
         let expected = include_str!("testdata/described.tsv").lines();
         let expected: Vec<_> = expected
-            .filter(|line| !line.split('\t').nth(1).is_some_and(is_ours))
+            .filter(|line| !line.split('\t').nth(1).is_some_and(differs_in_klamm))
             .map(str::to_owned)
             .collect();
         assert!(expected.len() > 380);
-        for (found, expected) in found.iter().zip(&expected) {
-            assert_eq!(found, expected);
+        for (actual, expected) in actual.iter().zip(&expected) {
+            assert_eq!(actual, expected);
         }
-        assert_eq!(found.len(), expected.len());
+        assert_eq!(actual.len(), expected.len());
     }
 
     #[test]
@@ -405,12 +407,12 @@ mod tests {
         };
         let fresh = ConfigLayers::default();
         for name in ["listeners", "node.id", "log.dir", "offsets.topic.replication.factor"] {
-            assert_eq!(source(&fresh, name), (ConfigSource::Given, vec![ConfigSource::Given]), "{name}");
+            assert_eq!(source(&fresh, name), (ConfigSource::Static, vec![ConfigSource::Static]), "{name}");
         }
         assert_eq!(source(&fresh, "num.partitions").0, ConfigSource::Default);
         assert_eq!(source(&fresh, "klamm.durability").0, ConfigSource::Default);
-        let both = vec![ConfigSource::Given, ConfigSource::Default];
-        assert_eq!(source(&layers(), "listeners"), (ConfigSource::Given, both));
+        let both = vec![ConfigSource::Static, ConfigSource::Default];
+        assert_eq!(source(&layers(), "listeners"), (ConfigSource::Static, both));
     }
 
     #[test]

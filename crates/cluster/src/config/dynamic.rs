@@ -31,36 +31,36 @@ pub fn validate_broker_configs(
     per_broker: bool,
     layers: &ConfigLayers,
 ) -> Result<(), ConfigError> {
-    let keys_where = |wrong: &dyn Fn(&str) -> bool| -> Vec<String> {
-        configs.keys().filter(|name| wrong(name)).cloned().collect()
+    let keys_where = |predicate: &dyn Fn(&str) -> bool| -> Vec<String> {
+        configs.keys().filter(|name| predicate(name)).cloned().collect()
     };
     let fail_on = |names: Vec<String>, error: fn(Vec<String>) -> ConfigError| {
         if names.is_empty() { Ok(()) } else { Err(error(names)) }
     };
     let mode = |name: &str| broker_definitions().get(name).map(|definition| definition.update_mode);
     fail_on(keys_where(&|name| mode(name) == Some(UpdateMode::ReadOnly)), ConfigError::NotDynamic)?;
-    fail_on(keys_where(&|name| is_listener_security(name)), ConfigError::NeedsListenerPrefix)?;
+    fail_on(keys_where(&|name| requires_listener_prefix(name)), ConfigError::NeedsListenerPrefix)?;
     for (name, text) in configs {
         if let Some(definition) = broker_definition(name) {
             parse_value(definition, text)?;
         }
     }
-    let of_one_broker = |name: &str| {
+    let is_per_broker = |name: &str| {
         mode(name) == Some(UpdateMode::PerBroker)
             || without_listener_prefix(name).is_some_and(|base| mode(base) == Some(UpdateMode::PerBroker))
     };
     if !per_broker {
-        fail_on(keys_where(&of_one_broker), ConfigError::PerBrokerOnly)?;
+        fail_on(keys_where(&is_per_broker), ConfigError::PerBrokerOnly)?;
     }
-    let is_refused = |name: &str| {
-        of_one_broker(name)
+    let is_rejected = |name: &str| {
+        is_per_broker(name)
             && !name.starts_with("sasl.kerberos.")
             && name != CORDONED
-            && !is_security_of_a_listener(name)
+            && !is_listener_security_override(name)
 // Permission to alter configs must not allow a client to choose which OAuth tokens are trusted.
 || without_listener_prefix(name).is_some_and(|key| key.starts_with("sasl.oauthbearer."))
     };
-    fail_on(keys_where(&is_refused), ConfigError::NotDynamic)?;
+    fail_on(keys_where(&is_rejected), ConfigError::NotDynamic)?;
     let mut next = layers.clone();
     let layer = if per_broker { &mut next.broker } else { &mut next.cluster };
     *layer = Arc::new(configs.clone());
@@ -76,7 +76,7 @@ const CORDONED: &str = "cordoned.log.dirs";
 /// Returns whether `name` is a TLS or SASL key with a listener prefix. For that listener, it takes precedence
 /// over the unprefixed key.
 #[must_use]
-pub fn is_security_of_a_listener(name: &str) -> bool {
+pub fn is_listener_security_override(name: &str) -> bool {
     without_listener_prefix(name).is_some_and(|key| key.starts_with("ssl.") || key.starts_with("sasl."))
 }
 
@@ -96,17 +96,17 @@ fn validate_cordons(layers: &ConfigLayers) -> Result<(), ConfigError> {
 fn validate_cleaner_threads(now: &ConfigLayers, next: &ConfigLayers) -> Result<(), ConfigError> {
     let threads = |layers: &ConfigLayers| layers.integer("log.cleaner.threads");
     let (Some(now), Some(next)) = (threads(now), threads(next)) else { return Ok(()) };
-    let refused = |problem: String| Err(ConfigError::CleanerThreads(problem));
+    let reject = |problem: String| Err(ConfigError::CleanerThreads(problem));
     if next < 1 {
-        return refused("Log cleaner threads should be at least 1".to_owned());
+        return reject("Log cleaner threads should be at least 1".to_owned());
     }
     if next < now / 2 {
-        return refused(format!(
+        return reject(format!(
             "Log cleaner threads cannot be reduced to less than half the current value {now}"
         ));
     }
     if next > now.max(1) * 2 {
-        return refused(format!(
+        return reject(format!(
             "Log cleaner threads cannot be increased to more than double the current value {now}"
         ));
     }
@@ -117,7 +117,7 @@ fn validate_cleaner_threads(now: &ConfigLayers, next: &ConfigLayers) -> Result<(
 pub fn validate_log_times(layers: &ConfigLayers) -> Result<(), ConfigError> {
     let time = |topic_key: &str| {
         let definition = topic_definitions().get(topic_key)?;
-        layers.value_behind(definition)?.as_integer()
+        layers.inherited_value(definition)?.as_integer()
     };
     if time("segment.ms").is_some_and(|ms| ms < 1) {
         return Err(ConfigError::Requirement("log.roll.ms must be greater than or equal to 1"));
@@ -135,8 +135,8 @@ pub fn validate_log_times(layers: &ConfigLayers) -> Result<(), ConfigError> {
 
 /// Validates the configs of a group, including the bounds set by the broker's configs.
 pub fn validate_group_configs(configs: &Values, layers: &ConfigLayers) -> Result<(), ConfigError> {
-    const LEAST: &str = "greater than or equal to";
-    const MOST: &str = "less than or equal to";
+    const AT_LEAST: &str = "greater than or equal to";
+    const AT_MOST: &str = "less than or equal to";
     let definitions = group_definitions();
     if let Some(unknown) = configs.keys().find(|name| definitions.get(name).is_none()) {
         return Err(ConfigError::UnknownGroupConfig(unknown.clone()));
@@ -149,18 +149,18 @@ pub fn validate_group_configs(configs: &Values, layers: &ConfigLayers) -> Result
     validate_group_names(configs)?;
     let value = |name: &str| {
         let definition = definitions.get(name)?;
-        let own = configs.get(name).and_then(|text| parse_value(definition, text).ok());
-        own.or_else(|| layers.value_behind(definition))?.as_integer()
+        let overridden = configs.get(name).and_then(|text| parse_value(definition, text).ok());
+        overridden.or_else(|| layers.inherited_value(definition))?.as_integer()
     };
     let limit = |name: &str| layers.value(name).as_ref().and_then(ConfigValue::as_integer);
     for (name, min, max) in GROUP_BOUNDS {
         let outside = |relation, bound| Err(ConfigError::OutsideBound { name, relation, bound });
         let Some(number) = value(name) else { continue };
         if limit(min).is_some_and(|min| number < min) {
-            return outside(LEAST, min);
+            return outside(AT_LEAST, min);
         }
         if limit(max).is_some_and(|max| number > max) {
-            return outside(MOST, max);
+            return outside(AT_MOST, max);
         }
     }
     for (session, heartbeat) in [
@@ -185,32 +185,32 @@ fn validate_group_names(configs: &Values) -> Result<(), ConfigError> {
     const TAGS: &str = "streams.rack.aware.assignment.tags";
     const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
     let text = |name: &str| configs.get(name).map(|text| text.trim());
-    let refused = |problem: String| Err(ConfigError::GroupName(problem));
+    let reject = |problem: String| Err(ConfigError::GroupName(problem));
     if let Some(assignor) = text(ASSIGNOR).filter(|assignor| *assignor != "sticky") {
-        return refused(format!(
+        return reject(format!(
             "{ASSIGNOR} '{assignor}' is not a registered task assignor. Registered assignors are: [sticky]."
         ));
     }
     let tags = split_list(text(TAGS).unwrap_or_default());
     if tags.iter().collect_ordered::<BTreeSet<_>>().len() < tags.len() {
-        return refused(format!("{TAGS} must not contain duplicate tag keys."));
+        return reject(format!("{TAGS} must not contain duplicate tag keys."));
     }
     if text(DEAD_LETTERS).is_some_and(|topic| topic.starts_with("__")) {
-        return refused(format!("{DEAD_LETTERS}: DLQ topic name must not start with '__'"));
+        return reject(format!("{DEAD_LETTERS}: DLQ topic name must not start with '__'"));
     }
     Ok(())
 }
 
 /// Returns the group's override of the integer config `name`, clamped to the broker's current bounds, or
 /// `None` if the group does not override it.
-pub fn group_number(configs: &ConfigValues, name: &str, layers: &ConfigLayers) -> Option<i64> {
+pub fn clamped_group_override(configs: &ConfigValues, name: &str, layers: &ConfigLayers) -> Option<i64> {
     let definition = group_definitions().get(name)?;
-    let own = parse_value(definition, configs.get(name)?).ok()?.as_integer()?;
+    let value = parse_value(definition, configs.get(name)?).ok()?.as_integer()?;
     let limit = |name: &str| layers.value(name).as_ref().and_then(ConfigValue::as_integer);
     let (min, max) =
         GROUP_BOUNDS.iter().find(|(key, ..)| *key == name).map_or(("", ""), |(_, min, max)| (*min, *max));
-    let own = limit(max).map_or(own, |max| own.min(max));
-    Some(limit(min).map_or(own, |min| own.max(min)))
+    let value = limit(max).map_or(value, |max| value.min(max));
+    Some(limit(min).map_or(value, |min| value.max(min)))
 }
 
 /// Each entry holds a group-level key and the broker keys for its minimum and maximum. An empty string means
@@ -246,11 +246,11 @@ const GROUP_BOUNDS: [(&str, &str, &str); 15] = {
 
 /// Validates the configs of a client metrics subscription.
 pub fn validate_client_metrics_configs(configs: &Values) -> Result<(), ConfigError> {
-    Subscription::of(configs.iter().map(|(name, text)| (name.as_str(), text.as_str()))).map(drop)
+    Subscription::parse(configs.iter().map(|(name, text)| (name.as_str(), text.as_str()))).map(drop)
 }
 
 /// Returns whether `name` is a keystore or truststore setting, which is dynamic only with a listener prefix.
-fn is_listener_security(name: &str) -> bool {
+fn requires_listener_prefix(name: &str) -> bool {
     let is_store = ["ssl.keystore.", "ssl.truststore."].iter().any(|prefix| name.starts_with(prefix));
     broker_definitions().get(name).is_some_and(|definition| {
         definition.visibility == Visibility::Public && (is_store || name == "ssl.key.password")
@@ -364,15 +364,15 @@ mod tests {
 
     #[test]
     fn group_override_is_clamped_to_broker_bounds() {
-        let own = |text: &str| ConfigValues::unit("consumer.session.timeout.ms".into(), text.into());
+        let overrides = |text: &str| ConfigValues::unit("consumer.session.timeout.ms".into(), text.into());
         let number = |configs: &ConfigValues| {
             let layers = ConfigLayers::new(values(&[("group.consumer.max.session.timeout.ms", "50000")]));
-            group_number(configs, "consumer.session.timeout.ms", &layers)
+            clamped_group_override(configs, "consumer.session.timeout.ms", &layers)
         };
-        assert_eq!(number(&own("46000")), Some(46_000));
-        assert_eq!(number(&own("1000")), Some(45_000));
-        assert_eq!(number(&own("60000")), Some(50_000));
-        assert_eq!(number(&own("soon")), None);
+        assert_eq!(number(&overrides("46000")), Some(46_000));
+        assert_eq!(number(&overrides("1000")), Some(45_000));
+        assert_eq!(number(&overrides("60000")), Some(50_000));
+        assert_eq!(number(&overrides("soon")), None);
         assert_eq!(number(&ConfigValues::new()), None);
     }
 
@@ -421,8 +421,8 @@ mod tests {
                  read_uncommitted",
             ),
         ] {
-            let judged = validate_group_configs(&values(&[(name, value)]), &ConfigLayers::default());
-            assert_eq!(judged.map_or_else(|error| error.to_string(), |()| "ok".to_owned()), expected);
+            let result = validate_group_configs(&values(&[(name, value)]), &ConfigLayers::default());
+            assert_eq!(result.map_or_else(|error| error.to_string(), |()| "ok".to_owned()), expected);
         }
         let layers = ConfigLayers::new(values(&[("group.consumer.max.heartbeat.interval.ms", "50000")]));
         assert_eq!(
@@ -455,8 +455,8 @@ mod tests {
             ("metrics", "a,b", "ok"),
             ("metrics", "", "ok"),
         ] {
-            let judged = validate_client_metrics_configs(&values(&[(name, value)]));
-            assert_eq!(judged.map_or_else(|error| error.to_string(), |()| "ok".to_owned()), expected);
+            let result = validate_client_metrics_configs(&values(&[(name, value)]));
+            assert_eq!(result.map_or_else(|error| error.to_string(), |()| "ok".to_owned()), expected);
         }
     }
 }

@@ -10,7 +10,7 @@ use super::{error::ConfigError, layers::ConfigLayers, value::ConfigValue};
 
 const AT_LEAST: &str = "greater than or equal to";
 const AT_MOST: &str = "less than or equal to";
-const LESS: &str = "less than";
+const LESS_THAN: &str = "less than";
 
 type Rule = (&'static str, &'static str, &'static str);
 
@@ -29,7 +29,7 @@ const RULES: &[Rule] = {
         "consumer.max.session.timeout.ms" AT_LEAST "consumer.min.session.timeout.ms";
         "consumer.session.timeout.ms" AT_LEAST "consumer.min.session.timeout.ms";
         "consumer.session.timeout.ms" AT_MOST "consumer.max.session.timeout.ms";
-        "consumer.heartbeat.interval.ms" LESS "consumer.session.timeout.ms";
+        "consumer.heartbeat.interval.ms" LESS_THAN "consumer.session.timeout.ms";
         "consumer.max.assignment.interval.ms" AT_LEAST "consumer.min.assignment.interval.ms";
         "consumer.assignment.interval.ms" AT_LEAST "consumer.min.assignment.interval.ms";
         "consumer.assignment.interval.ms" AT_MOST "consumer.max.assignment.interval.ms";
@@ -39,7 +39,7 @@ const RULES: &[Rule] = {
         "share.max.session.timeout.ms" AT_LEAST "share.min.session.timeout.ms";
         "share.session.timeout.ms" AT_LEAST "share.min.session.timeout.ms";
         "share.session.timeout.ms" AT_MOST "share.max.session.timeout.ms";
-        "share.heartbeat.interval.ms" LESS "share.session.timeout.ms";
+        "share.heartbeat.interval.ms" LESS_THAN "share.session.timeout.ms";
         "share.max.assignment.interval.ms" AT_LEAST "share.min.assignment.interval.ms";
         "share.assignment.interval.ms" AT_LEAST "share.min.assignment.interval.ms";
         "share.assignment.interval.ms" AT_MOST "share.max.assignment.interval.ms";
@@ -49,7 +49,7 @@ const RULES: &[Rule] = {
         "streams.max.session.timeout.ms" AT_LEAST "streams.min.session.timeout.ms";
         "streams.session.timeout.ms" AT_LEAST "streams.min.session.timeout.ms";
         "streams.session.timeout.ms" AT_MOST "streams.max.session.timeout.ms";
-        "streams.heartbeat.interval.ms" LESS "streams.session.timeout.ms";
+        "streams.heartbeat.interval.ms" LESS_THAN "streams.session.timeout.ms";
         "streams.num.standby.replicas" AT_MOST "streams.max.standby.replicas";
         "streams.num.warmup.replicas" AT_MOST "streams.max.warmup.replicas";
         "streams.task.offset.interval.ms" AT_LEAST "streams.min.task.offset.interval.ms";
@@ -90,19 +90,19 @@ mod tests {
     /// The expected results are those of Kafka 4.4.0 at startup.
     #[test]
     fn group_bounds_validation_matches_kafka() {
-        let facts = include_str!("testdata/group_bounds.tsv");
-        for line in facts.lines() {
-            let (given, expected) = line.split_once('\t').expect("the line has two columns");
-            let values = given.split(';').map(|pair| {
+        let cases = include_str!("testdata/group_bounds.tsv");
+        for line in cases.lines() {
+            let (settings, expected) = line.split_once('\t').expect("the line has two columns");
+            let values = settings.split(';').map(|pair| {
                 let (name, value) = pair.split_once('=').expect("the setting has the form key=value");
                 assert!(broker_definitions().get(name).is_some(), "{name}");
                 (name.to_owned(), value.to_owned())
             });
-            let judged = validate_group_bounds(&ConfigLayers::new(values.collect()));
-            let found = judged.map_or_else(|error| error.to_string(), |()| "ok".to_owned());
-            assert_eq!(found, expected, "{given}");
+            let result = validate_group_bounds(&ConfigLayers::new(values.collect()));
+            let actual = result.map_or_else(|error| error.to_string(), |()| "ok".to_owned());
+            assert_eq!(actual, expected, "{settings}");
         }
-        assert!(facts.lines().count() > 60, "{}", facts.lines().count());
+        assert!(cases.lines().count() > 60, "{}", cases.lines().count());
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub type Values = BTreeMap<String, String>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfigLayers {
     /// The values set explicitly at startup, on the command line, in the environment or in a file.
-    pub given: Arc<Values>,
+    pub static_config: Arc<Values>,
     /// The cluster-wide dynamic configs, which are stored under the empty broker name.
     pub cluster: Arc<Values>,
     /// The dynamic configs of this broker.
@@ -28,8 +28,8 @@ pub struct ConfigLayers {
 
 impl ConfigLayers {
     /// Creates layers with the given static config and no dynamic configs.
-    pub fn new(given: Values) -> Self {
-        Self { given: Arc::new(given), ..Self::default() }
+    pub fn new(static_config: Values) -> Self {
+        Self { static_config: Arc::new(static_config), ..Self::default() }
     }
 
     /// Returns the unparsed value from the highest-precedence layer that sets `name`, or `None` if a higher
@@ -43,14 +43,14 @@ impl ConfigLayers {
                 return None;
             }
         }
-        self.given.get(name).map(String::as_str)
+        self.static_config.get(name).map(String::as_str)
     }
 
     /// Returns the effective value of a broker key, or `None` if the key is unknown or the value is null or
     /// invalid.
     pub fn value(&self, name: &str) -> Option<ConfigValue> {
         let definition = broker_definitions().get(name)?;
-        self.set_value(definition).or_else(|| parse_value(definition, definition.default?).ok())
+        self.explicit_value(definition).or_else(|| parse_value(definition, definition.default?).ok())
     }
 
     /// Returns the effective value of an integer broker key.
@@ -59,21 +59,22 @@ impl ConfigLayers {
     }
 
     /// Returns the value from the highest-precedence layer, without falling back to the default.
-    pub(super) fn set_value(&self, definition: &Definition) -> Option<ConfigValue> {
+    pub(super) fn explicit_value(&self, definition: &Definition) -> Option<ConfigValue> {
         self.text(definition.name).and_then(|text| parse_value(definition, text).ok())
     }
 
     /// Returns the value that a topic or group key inherits from the broker's configuration. This is the
     /// first synonym that is set explicitly, then the first synonym that has a default, then the key's own
     /// default.
-    pub(super) fn value_behind(&self, key: &Definition) -> Option<ConfigValue> {
+    pub(super) fn inherited_value(&self, key: &Definition) -> Option<ConfigValue> {
         let scaled = |value: ConfigValue, factor: i64| match value {
             ConfigValue::Integer(number) => ConfigValue::Integer(number.saturating_mul(factor)),
             other => other,
         };
         for synonym in &key.synonyms {
-            let set = broker_definitions().get(synonym.name).and_then(|broker| self.set_value(broker));
-            if let Some(value) = set {
+            let explicit =
+                broker_definitions().get(synonym.name).and_then(|broker| self.explicit_value(broker));
+            if let Some(value) = explicit {
                 return Some(scaled(value, synonym.factor));
             }
         }

@@ -35,8 +35,8 @@ pub use self::{
         describe_client_metrics, describe_group, describe_topic,
     },
     dynamic::{
-        group_number, is_security_of_a_listener, validate_broker_configs, validate_client_metrics_configs,
-        validate_group_configs, validate_log_times,
+        clamped_group_override, is_listener_security_override, validate_broker_configs,
+        validate_client_metrics_configs, validate_group_configs, validate_log_times,
     },
     error::ConfigError,
     group_bounds::validate_group_bounds,
@@ -45,7 +45,7 @@ pub use self::{
     subscription::Subscription,
     topic::{
         CleanupPolicy, CompressionType, Durability, MessageTimestampType, TopicConfig,
-        validate_topic_configs, validate_topic_configs_over,
+        validate_topic_configs, validate_topic_configs_with_layers,
     },
     value::{ConfigValue, Secret, duration_ms, parse_value, split_list},
 };

@@ -36,38 +36,39 @@ impl Subscription {
     pub const INTERVAL_MS_DEFAULT: u32 = 300_000;
 
     /// Parses a subscription from its config keys and values.
-    pub fn of<'a>(configs: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Self, ConfigError> {
-        let mut this =
+    pub fn parse<'a>(configs: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Self, ConfigError> {
+        let mut subscription =
             Self { metrics: Vec::new(), interval_ms: Self::INTERVAL_MS_DEFAULT, patterns: Vec::new() };
         for (name, text) in configs {
             let unknown = || ConfigError::UnknownClientMetricsConfig(name.to_owned());
             match parse_value(client_metrics_definitions().get(name).ok_or_else(unknown)?, text)? {
-                ConfigValue::Integer(ms @ 100..=3_600_000) => this.interval_ms = ms as u32,
+                ConfigValue::Integer(ms @ 100..=3_600_000) => subscription.interval_ms = ms as u32,
                 ConfigValue::Integer(ms) => return Err(ConfigError::MetricsInterval(ms)),
                 ConfigValue::List(items) if name == "match" => {
-                    let patterns =
-                        items.into_iter().map(|item| pattern(&item).ok_or(ConfigError::MatchPattern(item)));
-                    this.patterns = patterns.collect::<Result<_, _>>()?;
+                    let patterns = items
+                        .into_iter()
+                        .map(|item| parse_pattern(&item).ok_or(ConfigError::MatchPattern(item)));
+                    subscription.patterns = patterns.collect::<Result<_, _>>()?;
                 }
-                ConfigValue::List(items) => this.metrics = items,
+                ConfigValue::List(items) => subscription.metrics = items,
                 _ => {}
             }
         }
-        Ok(this)
+        Ok(subscription)
     }
 
     /// Returns whether the subscription applies to a client. `client` holds its instance id, client id,
     /// software name, software version, address and port, in that order.
     pub fn matches(&self, client: [&str; 6]) -> bool {
-        self.patterns.iter().all(|(place, pattern)| pattern.is_match(client[*place]))
+        self.patterns.iter().all(|(index, pattern)| pattern.is_match(client[*index]))
     }
 }
 
-fn pattern(item: &str) -> Option<(usize, Regex)> {
+fn parse_pattern(item: &str) -> Option<(usize, Regex)> {
     let (parameter, text) = item.split_once('=').filter(|(_, text)| !text.trim().is_empty())?;
     let compile = |text: &str| RegexBuilder::new(text).size_limit(PATTERN_BYTES_MAX).build().ok();
     // Compile the pattern unwrapped first, because a stray parenthesis could pair with those of the enclosing
     // group.
-    let whole = compile(text).and_then(|_| compile(&format!("^(?:{})$", text.trim())))?;
-    Some((PARAMETERS.iter().position(|it| *it == parameter.trim())?, whole))
+    let anchored = compile(text).and_then(|_| compile(&format!("^(?:{})$", text.trim())))?;
+    Some((PARAMETERS.iter().position(|it| *it == parameter.trim())?, anchored))
 }

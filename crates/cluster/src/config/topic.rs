@@ -145,7 +145,7 @@ impl TopicConfig {
             segment_jitter_ms: lookup.long("segment.jitter.ms"),
             segment_index_bytes: lookup.int("segment.index.bytes"),
             index_interval_bytes: lookup.int("index.interval.bytes"),
-            durability: match lookup.word("klamm.durability").as_str() {
+            durability: match lookup.string("klamm.durability").as_str() {
                 "page_cache" => Durability::PageCache,
                 _ => Durability::Flushed,
             },
@@ -170,7 +170,7 @@ impl TopicConfig {
             },
             unclean_leader_election_enable: lookup.flag("unclean.leader.election.enable"),
             min_insync_replicas: lookup.int("min.insync.replicas"),
-            compression_type: match lookup.word("compression.type").as_str() {
+            compression_type: match lookup.string("compression.type").as_str() {
                 "uncompressed" => CompressionType::Uncompressed,
                 "gzip" => CompressionType::Gzip,
                 "snappy" => CompressionType::Snappy,
@@ -182,7 +182,7 @@ impl TopicConfig {
             compression_lz4_level: lookup.int("compression.lz4.level"),
             compression_zstd_level: lookup.int("compression.zstd.level"),
             preallocate: lookup.flag("preallocate"),
-            message_timestamp_type: match lookup.word("message.timestamp.type").as_str() {
+            message_timestamp_type: match lookup.string("message.timestamp.type").as_str() {
                 "LogAppendTime" => MessageTimestampType::LogAppendTime,
                 _ => MessageTimestampType::CreateTime,
             },
@@ -219,12 +219,15 @@ impl Default for TopicConfig {
 /// Validates a topic's overrides against the default broker configuration. See
 /// [`validate_topic_configs_with_layers`].
 pub fn validate_topic_configs(overrides: &Values) -> Result<(), ConfigError> {
-    validate_topic_configs_over(overrides, &ConfigLayers::default())
+    validate_topic_configs_with_layers(overrides, &ConfigLayers::default())
 }
 
 /// Validates the names and values of a topic's overrides, and the constraints between values. Keys without an
 /// override take their values from `layers`.
-pub fn validate_topic_configs_over(overrides: &Values, layers: &ConfigLayers) -> Result<(), ConfigError> {
+pub fn validate_topic_configs_with_layers(
+    overrides: &Values,
+    layers: &ConfigLayers,
+) -> Result<(), ConfigError> {
     let definitions = topic_definitions();
     if let Some(unknown) = overrides.keys().find(|name| definitions.get(name).is_none()) {
         return Err(ConfigError::UnknownTopicConfig(unknown.clone()));
@@ -254,7 +257,7 @@ pub(super) fn effective_value(name: &str, overrides: &Values, layers: &ConfigLay
     overrides
         .get(name)
         .and_then(|text| parse_value(definition, text).ok())
-        .or_else(|| layers.value_behind(definition))
+        .or_else(|| layers.inherited_value(definition))
 }
 
 struct Lookup<'a> {
@@ -282,9 +285,9 @@ impl Lookup<'_> {
         matches!(self.value(name), Some(ConfigValue::Boolean(true)))
     }
 
-    fn word(&self, name: &str) -> String {
+    fn string(&self, name: &str) -> String {
         match self.value(name) {
-            Some(ConfigValue::String(word)) => word,
+            Some(ConfigValue::String(string)) => string,
             _ => String::new(),
         }
     }
@@ -305,7 +308,7 @@ mod tests {
         pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }
 
-    fn refusal<const N: usize>(pairs: [(&str, &str); N]) -> String {
+    fn error_message<const N: usize>(pairs: [(&str, &str); N]) -> String {
         validate_topic_configs(&values(pairs)).expect_err("the config is invalid").to_string()
     }
 
@@ -336,12 +339,13 @@ mod tests {
         assert_eq!(config.segment_bytes, 2_000_000);
         assert_eq!(config.flush_ms, 1000);
 
-        let given =
+        let static_config =
             [("log.retention.hours", "24"), ("log.retention.minutes", "7"), ("log.roll.jitter.hours", "2")];
-        let config = TopicConfig::effective(&Values::new(), &ConfigLayers::new(values(given)));
+        let config = TopicConfig::effective(&Values::new(), &ConfigLayers::new(values(static_config)));
         assert_eq!((config.retention_ms, config.segment_jitter_ms), (7 * 60_000, 2 * 3_600_000));
-        let given = [("log.retention.minutes", "7"), ("log.retention.ms", "5"), ("log.roll.jitter.ms", "3")];
-        let config = TopicConfig::effective(&Values::new(), &ConfigLayers::new(values(given)));
+        let static_config =
+            [("log.retention.minutes", "7"), ("log.retention.ms", "5"), ("log.roll.jitter.ms", "3")];
+        let config = TopicConfig::effective(&Values::new(), &ConfigLayers::new(values(static_config)));
         assert_eq!((config.retention_ms, config.segment_jitter_ms), (5, 3));
 
         layers.cluster = values([("log.segment.bytes", "3000000"), ("log.retention.ms", "-5")]).into();
@@ -378,28 +382,33 @@ mod tests {
 
     #[test]
     fn error_messages_match_kafka() {
-        assert_eq!(refusal([("no.such", "1"), ("retention.ms", "x")]), "Unknown topic config name: no.such");
         assert_eq!(
-            refusal([("retention.ms", "-2")]),
+            error_message([("no.such", "1"), ("retention.ms", "x")]),
+            "Unknown topic config name: no.such"
+        );
+        assert_eq!(
+            error_message([("retention.ms", "-2")]),
             "Invalid value -2 for configuration retention.ms: Value must be at least -1"
         );
         // Keys are validated in the order of Kafka's definitions, not in request order.
         assert_eq!(
-            refusal([("retention.ms", "x"), ("segment.ms", "y")]),
+            error_message([("retention.ms", "x"), ("segment.ms", "y")]),
             "Invalid value y for configuration segment.ms: Not a number of type LONG"
         );
         assert_eq!(
-            refusal([("min.compaction.lag.ms", "5"), ("max.compaction.lag.ms", "4")]),
+            error_message([("min.compaction.lag.ms", "5"), ("max.compaction.lag.ms", "4")]),
             "conflict topic config setting min.compaction.lag.ms (5) > max.compaction.lag.ms (4)"
         );
         assert_eq!(
-            refusal([("remote.storage.enable", "true")]),
+            error_message([("remote.storage.enable", "true")]),
             "Tiered Storage functionality is disabled in the broker. Topic cannot be configured with remote log \
              storage."
         );
         assert_eq!(validate_topic_configs(&values([("cleanup.policy", "")])), Ok(()));
         assert_eq!(validate_topic_configs(&values([("internal.segment.bytes", "5")])), Ok(()));
         let layers = ConfigLayers::new(values([("log.cleaner.max.compaction.lag.ms", "10")]));
-        assert!(validate_topic_configs_over(&values([("min.compaction.lag.ms", "11")]), &layers).is_err());
+        assert!(
+            validate_topic_configs_with_layers(&values([("min.compaction.lag.ms", "11")]), &layers).is_err()
+        );
     }
 }

@@ -169,7 +169,7 @@ fn check(definition: &Definition, value: &ConfigValue) -> Result<(), ConfigError
                 item.is_empty()
                     || item
                         .split_once(':')
-                        .is_some_and(|(partition, broker)| digits(partition) && digits(broker))
+                        .is_some_and(|(partition, broker)| is_digits(partition) && is_digits(broker))
             };
             if items.iter().all(is_pair) || matches!(items.as_slice(), [star] if star == "*") {
                 return Ok(());
@@ -235,7 +235,7 @@ fn check_items(
     Ok(())
 }
 
-fn digits(text: &str) -> bool {
+fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
@@ -273,10 +273,10 @@ fn amounts_ms(text: &str, units: &str) -> Option<f64> {
     let mut units = units;
     let mut rest = text;
     while !rest.is_empty() {
-        let at = rest.find(|c: char| c.is_ascii_alphabetic())?;
-        let unit = rest[at..].chars().next()?.to_ascii_uppercase();
-        let (whole, fraction) = rest[..at].split_once('.').unwrap_or((&rest[..at], "0"));
-        if !digits(whole) || !digits(fraction) || (unit != 'S' && rest[..at].contains('.')) {
+        let unit_index = rest.find(|c: char| c.is_ascii_alphabetic())?;
+        let unit = rest[unit_index..].chars().next()?.to_ascii_uppercase();
+        let (integer, fraction) = rest[..unit_index].split_once('.').unwrap_or((&rest[..unit_index], "0"));
+        if !is_digits(integer) || !is_digits(fraction) || (unit != 'S' && rest[..unit_index].contains('.')) {
             return None;
         }
         units = &units[units.find(unit)? + 1..];
@@ -286,8 +286,8 @@ fn amounts_ms(text: &str, units: &str) -> Option<f64> {
             'M' => 60_000.0,
             _ => 1_000.0,
         };
-        sum_ms += rest[..at].parse::<f64>().ok()? * unit_ms;
-        rest = &rest[at + 1..];
+        sum_ms += rest[..unit_index].parse::<f64>().ok()? * unit_ms;
+        rest = &rest[unit_index + 1..];
     }
     Some(sum_ms)
 }
@@ -319,8 +319,8 @@ fn java_double(value: f64) -> String {
     if value.is_infinite() {
         return if value > 0.0 { "Infinity" } else { "-Infinity" }.to_owned();
     }
-    let size = value.abs();
-    if size == 0.0 || (1e-3..1e7).contains(&size) {
+    let magnitude = value.abs();
+    if magnitude == 0.0 || (1e-3..1e7).contains(&magnitude) {
         return format!("{value:?}");
     }
     let scientific = format!("{value:E}");
@@ -375,9 +375,9 @@ mod tests {
     /// columns are the key, the input in brackets, and `ok` or the error message.
     #[test]
     fn value_validation_matches_kafka() {
-        let facts = include_str!("testdata/topic_values.tsv");
+        let cases = include_str!("testdata/topic_values.tsv");
         let mut count = 0;
-        for line in facts.lines() {
+        for line in cases.lines() {
             let mut columns = line.splitn(3, '\t');
             let name = columns.next().expect("the line has a key");
             let text = columns.next().expect("the line has an input");
@@ -387,9 +387,9 @@ mod tests {
                 .expect("the input is in brackets");
             let expected = columns.next().expect("the line has an expected result");
             let definition = topic_definitions().get(name).expect("the key is a topic config");
-            let found =
+            let actual =
                 parse_value(definition, text).map_or_else(|error| error.to_string(), |_| "ok".to_owned());
-            assert_eq!(found, expected, "{name} = [{text}]");
+            assert_eq!(actual, expected, "{name} = [{text}]");
             count += 1;
         }
         assert!(count > 400, "{count} lines");

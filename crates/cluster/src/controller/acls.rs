@@ -30,29 +30,32 @@ impl AclFilter {
     /// Returns whether the filter matches `acl`.
     #[must_use]
     pub fn matches(&self, acl: &AclEntry) -> bool {
-        let is_code = |wanted: i8, code: i8| wanted == ANY || wanted == code;
-        let is_text =
-            |wanted: &Option<String>, text: &str| wanted.as_deref().is_none_or(|wanted| wanted == text);
-        let is_resource = match (&self.resource_name, self.pattern_type) {
+        let code_matches = |expected: i8, code: i8| expected == ANY || expected == code;
+        let text_matches = |expected: &Option<String>, text: &str| {
+            expected.as_deref().is_none_or(|expected| expected == text)
+        };
+        let resource_matches = match (&self.resource_name, self.pattern_type) {
             (None, MATCH) => true,
             (Some(name), MATCH) if acl.pattern_type == PREFIXED => name.starts_with(&*acl.resource_name),
             (Some(name), MATCH) => [name, "*"].contains(&&*acl.resource_name),
-            (name, pattern) => is_code(pattern, acl.pattern_type) && is_text(name, &acl.resource_name),
+            (name, pattern) => {
+                code_matches(pattern, acl.pattern_type) && text_matches(name, &acl.resource_name)
+            }
         };
-        is_resource
-            && is_code(self.resource_type, acl.resource_type)
-            && is_code(self.operation, acl.operation)
-            && is_code(self.permission_type, acl.permission_type)
-            && is_text(&self.principal, &acl.principal)
-            && is_text(&self.host, &acl.host)
+        resource_matches
+            && code_matches(self.resource_type, acl.resource_type)
+            && code_matches(self.operation, acl.operation)
+            && code_matches(self.permission_type, acl.permission_type)
+            && text_matches(&self.principal, &acl.principal)
+            && text_matches(&self.host, &acl.host)
     }
 }
 
 impl Controller {
     pub(super) fn create_acls(&self, cx: &mut DecisionContext<'_>, acls: &[AclEntry]) -> Decision {
-        let mut known: BTreeSet<&AclEntry> = self.image().acls().values().map(|acl| &**acl).collect();
+        let mut existing: BTreeSet<&AclEntry> = self.image().acls().values().map(|acl| &**acl).collect();
         let results: Vec<_> = acls.iter().map(|acl| self.check_acl(acl)).collect();
-        let new = acls.iter().zip(&results).filter(|(acl, result)| result.is_ok() && known.insert(acl));
+        let new = acls.iter().zip(&results).filter(|(acl, result)| result.is_ok() && existing.insert(acl));
         let records = new.map(|(acl, _)| {
             let id = Uuid::from_random(u128::from((cx.random)()) << 64 | u128::from((cx.random)()));
             MetadataRecord::from(acl.to_record(id))
@@ -64,16 +67,17 @@ impl Controller {
         let mut ids = BTreeSet::new();
         let mut count = 0;
         let results = filters.iter().map(|filter| {
-            let found: Vec<_> = self.image().acls().iter().filter(|(_, acl)| filter.matches(acl)).collect();
-            if count + found.len() > RECORDS_PER_BATCH_MAX {
+            let matching: Vec<_> =
+                self.image().acls().iter().filter(|(_, acl)| filter.matches(acl)).collect();
+            if count + matching.len() > RECORDS_PER_BATCH_MAX {
                 let message = format!(
                     "Cannot remove more than {RECORDS_PER_BATCH_MAX} acls in a single delete operation."
                 );
                 return Err(ApiError::new(ErrorCode::InvalidRequest, message));
             }
-            count += found.len();
-            ids.extend(found.iter().map(|(id, _)| **id));
-            Ok(found.into_iter().map(|(_, acl)| Arc::clone(acl)).collect())
+            count += matching.len();
+            ids.extend(matching.iter().map(|(id, _)| **id));
+            Ok(matching.into_iter().map(|(_, acl)| Arc::clone(acl)).collect())
         });
         let reply = ControllerReply::DeleteAcls(results.collect());
         self.write(ids.into_iter().map(|id| RemoveAccessControlEntryRecord { id }.into()).collect(), reply)
@@ -85,24 +89,25 @@ impl Controller {
             && [LITERAL, PREFIXED].contains(&acl.pattern_type)
             && [ALLOW, DENY].contains(&acl.permission_type);
         let is_range = acl.host.contains('/');
-        let why = if acl.resource_type == ResourceType::Cluster as i8 && &*acl.resource_name != CLUSTER_NAME {
-            "The only valid name for the CLUSTER resource is kafka-cluster"
-        } else if acl.resource_name.is_empty() {
-            "Invalid empty resource name"
-        } else if !is_known {
-            "An ACL must have a specific resource type, pattern type, operation and permission type"
-        } else if !acl.principal.contains(':') {
-            "A principal must have the form TYPE:NAME, such as User:alice"
-        } else if is_range && !self.image().metadata_version().has_address_ranges() {
-            return Err(ApiError::new(
-                ErrorCode::UnsupportedVersion,
-                "CIDR address ranges require metadata.version 4.4-IV1",
-            ));
-        } else if is_range && acl.host.parse::<ipnet::IpNet>().is_err() {
-            "An address range must be in CIDR notation, such as 10.0.0.0/8"
-        } else {
-            return Ok(());
-        };
-        Err(ApiError::new(ErrorCode::InvalidRequest, why))
+        let message =
+            if acl.resource_type == ResourceType::Cluster as i8 && &*acl.resource_name != CLUSTER_NAME {
+                "The only valid name for the CLUSTER resource is kafka-cluster"
+            } else if acl.resource_name.is_empty() {
+                "Invalid empty resource name"
+            } else if !is_known {
+                "An ACL must have a specific resource type, pattern type, operation and permission type"
+            } else if !acl.principal.contains(':') {
+                "A principal must have the form TYPE:NAME, such as User:alice"
+            } else if is_range && !self.image().metadata_version().has_address_ranges() {
+                return Err(ApiError::new(
+                    ErrorCode::UnsupportedVersion,
+                    "CIDR address ranges require metadata.version 4.4-IV1",
+                ));
+            } else if is_range && acl.host.parse::<ipnet::IpNet>().is_err() {
+                "An address range must be in CIDR notation, such as 10.0.0.0/8"
+            } else {
+                return Ok(());
+            };
+        Err(ApiError::new(ErrorCode::InvalidRequest, message))
     }
 }

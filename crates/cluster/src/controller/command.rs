@@ -75,14 +75,14 @@ pub enum ControllerCommand {
     /// considered able to lead.
     WithdrawReplicas(BrokerIdentity, Vec<(TopicId, PartitionIndex)>, Vec<NodeId>),
     /// Assigns a history id to the metadata log if it has none.
-    IdentifyHistory,
+    AssignHistoryId,
     /// Removes a broker permanently (UnregisterBroker).
     UnregisterBroker(NodeId),
     /// Reports failed log directories of a broker (KIP-858). Their partitions get another leader or become
     /// leaderless.
     OfflineDirectories(BrokerIdentity, Vec<DirectoryId>),
     /// Records the log directory that holds each of a broker's replicas (KIP-858).
-    AssignReplicas(BrokerIdentity, Vec<ReplicaPlace>),
+    AssignReplicas(BrokerIdentity, Vec<DirectoryAssignment>),
     /// Sets the log directories of a broker that accept no new replicas (KIP-1066).
     CordonDirectories(BrokerIdentity, Vec<DirectoryId>),
     /// AlterPartition, with which a leader changes the ISR.
@@ -130,7 +130,7 @@ pub enum ControllerCommand {
         now: WallMs,
     },
     /// Removes the delegation tokens that have expired by the given time.
-    SweepTokens(WallMs),
+    RemoveExpiredTokens(WallMs),
     /// AllocateProducerIds (KIP-730).
     AllocateProducerIds(BrokerIdentity),
 }
@@ -164,9 +164,9 @@ pub enum ControllerReply {
     AllocateProducerIds(Result<ProducerIdBlock, ApiError>),
     /// One result per partition, in request order, for [`ControllerCommand::ReassignPartitions`] and
     /// [`ControllerCommand::ElectLeaders`].
-    ForPartitions(Vec<(NamedPartition, Result<(), ApiError>)>),
+    PartitionResults(Vec<(NamedPartition, Result<(), ApiError>)>),
     /// One result per partition, in request order.
-    AlterPartitions(Result<Vec<IsrAnswer>, ApiError>),
+    AlterPartitions(Result<Vec<IsrResult>, ApiError>),
 }
 
 /// Identifies the broker process that sent a request.
@@ -255,11 +255,11 @@ pub struct IsrState {
 }
 
 /// The result of an [`IsrRequest`], together with the partition that it applies to.
-pub type IsrAnswer = ((TopicId, PartitionIndex), Result<IsrState, ApiError>);
+pub type IsrResult = ((TopicId, PartitionIndex), Result<IsrState, ApiError>);
 
 /// The log directory that holds one of a broker's replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplicaPlace {
+pub struct DirectoryAssignment {
     /// The topic.
     pub topic: TopicId,
     /// The partition.
@@ -277,7 +277,7 @@ pub struct ReassignPartitions {
     /// The partitions with their target replicas. `None` cancels a reassignment in progress.
     pub partitions: Vec<(NamedPartition, Option<Vec<NodeId>>)>,
     /// Whether the reassignment may change the replication factor.
-    pub may_change_factor: bool,
+    pub allow_replication_factor_change: bool,
 }
 
 /// An ElectLeaders request.
@@ -372,14 +372,14 @@ pub struct DeletedTopic {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreatePartitions {
     /// The topics to add partitions to.
-    pub topics: Vec<MorePartitions>,
+    pub topics: Vec<PartitionIncrease>,
     /// Whether to validate the request without applying it.
     pub validate_only: bool,
 }
 
 /// A request to add partitions to one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MorePartitions {
+pub struct PartitionIncrease {
     /// The topic name.
     pub name: String,
     /// The total number of partitions after the change.

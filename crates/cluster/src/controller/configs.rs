@@ -15,7 +15,7 @@ use super::decision::Decision;
 use super::{AlterConfigs, ApiError, Controller, ControllerReply, check_topic_name};
 use crate::config::{
     AlterOp, ConfigChange, ConfigError, ConfigLayers, ConfigScope, apply_changes, validate_broker_configs,
-    validate_client_metrics_configs, validate_group_configs, validate_topic_configs_over,
+    validate_client_metrics_configs, validate_group_configs, validate_topic_configs_with_layers,
 };
 use crate::image::{ConfigResource, ConfigResourceType};
 use crate::record::MetadataRecord;
@@ -34,13 +34,13 @@ impl Controller {
     }
 
     pub(super) fn alter_configs(&self, command: AlterConfigs<Vec<(String, Option<String>)>>) -> Decision {
-        self.alter_each(command, |stored, given| {
-            let kept: BTreeSet<&str> = given.iter().map(|(name, _)| name.as_str()).collect_ordered();
+        self.alter_each(command, |stored, new_values| {
+            let kept: BTreeSet<&str> = new_values.iter().map(|(name, _)| name.as_str()).collect_ordered();
             let dropped = stored.keys().filter(|name| !kept.contains(name.as_str()));
             let mut changes: Vec<ConfigChange> = dropped
                 .map(|name| ConfigChange { name: name.clone(), op: AlterOp::Delete, value: None })
                 .collect();
-            changes.extend(given.into_iter().map(|(name, value)| ConfigChange {
+            changes.extend(new_values.into_iter().map(|(name, value)| ConfigChange {
                 name,
                 op: AlterOp::Set,
                 value,
@@ -57,10 +57,10 @@ impl Controller {
         let mut seen = BTreeSet::new();
         let mut records = Vec::new();
         let mut results = Vec::with_capacity(command.resources.len());
-        for (resource, asked) in command.resources {
+        for (resource, requested) in command.resources {
             let result = if seen.insert(resource.clone()) {
-                let stored = self.stored(&resource);
-                let changes = changes_of(&stored, asked);
+                let stored = self.stored_configs(&resource);
+                let changes = changes_of(&stored, requested);
                 self.alter_one(&resource, stored, &changes)
             } else {
                 Err(ApiError::new(ErrorCode::InvalidRequest, "Each resource must appear at most once."))
@@ -78,7 +78,7 @@ impl Controller {
         changes: &[ConfigChange],
     ) -> Result<Vec<MetadataRecord>, ApiError> {
         let scope = self.check_resource(resource)?;
-        let written = apply_changes(scope, &values, changes).map_err(|error| refused(scope, &error))?;
+        let written = apply_changes(scope, &values, changes).map_err(|error| to_api_error(scope, &error))?;
         self.check_min_insync_replicas(resource, changes)?;
         check_lengths(&written)?;
         for (name, value) in &written {
@@ -87,26 +87,26 @@ impl Controller {
                 None => values.remove(name),
             };
         }
-        self.validate(resource, scope, &values)?;
-        Ok(self.records(resource, &written))
+        self.validate_configs(resource, scope, &values)?;
+        Ok(self.config_records(resource, &written))
     }
 
     /// Validates the complete configuration that a resource would have after a change.
-    pub(super) fn validate(
+    pub(super) fn validate_configs(
         &self,
         resource: &ConfigResource,
         scope: ConfigScope,
         values: &Values,
     ) -> Result<(), ApiError> {
         let layers = self.layers();
-        let is_one_broker = !resource.name.is_empty();
-        let checked = match scope {
-            ConfigScope::Topic => validate_topic_configs_over(values, &layers),
-            ConfigScope::Broker => validate_broker_configs(values, is_one_broker, &layers),
+        let per_broker = !resource.name.is_empty();
+        let result = match scope {
+            ConfigScope::Topic => validate_topic_configs_with_layers(values, &layers),
+            ConfigScope::Broker => validate_broker_configs(values, per_broker, &layers),
             ConfigScope::Group => validate_group_configs(values, &layers),
             ConfigScope::ClientMetrics => validate_client_metrics_configs(values),
         };
-        checked.map_err(|error| refused(scope, &error))
+        result.map_err(|error| to_api_error(scope, &error))
     }
 
     /// Checks that the resource exists and returns its config scope.
@@ -159,17 +159,17 @@ impl Controller {
         let Some(change) = change.filter(|_| is_broker && self.image().has_eligible_leader_replicas()) else {
             return Ok(());
         };
-        let refuse = |message: &str| Err(ApiError::new(ErrorCode::InvalidConfig, message));
+        let reject = |message: &str| Err(ApiError::new(ErrorCode::InvalidConfig, message));
         if !resource.name.is_empty() {
-            refuse("Broker-level min.insync.replicas cannot be altered while ELR is enabled.")
+            reject("Broker-level min.insync.replicas cannot be altered while ELR is enabled.")
         } else if change.op == AlterOp::Delete {
-            refuse("Cluster-level min.insync.replicas cannot be removed while ELR is enabled.")
+            reject("Cluster-level min.insync.replicas cannot be removed while ELR is enabled.")
         } else {
             Ok(())
         }
     }
 
-    fn records(
+    fn config_records(
         &self,
         resource: &ConfigResource,
         written: &BTreeMap<String, Option<String>>,
@@ -193,21 +193,21 @@ impl Controller {
 
     /// Returns the record that sets the cluster-wide `min.insync.replicas` to the value in this controller's
     /// static config.
-    pub(super) fn cluster_minimum(&self) -> MetadataRecord {
-        let given = self.settings.given.get(MIN_INSYNC_REPLICAS).map_or("1", |value| value.trim());
-        config_record(&ConfigResource::broker_default(), MIN_INSYNC_REPLICAS, Some(given))
+    pub(super) fn cluster_min_isr_record(&self) -> MetadataRecord {
+        let min_isr = self.settings.static_config.get(MIN_INSYNC_REPLICAS).map_or("1", |value| value.trim());
+        config_record(&ConfigResource::broker_default(), MIN_INSYNC_REPLICAS, Some(min_isr))
     }
 
-    fn stored(&self, resource: &ConfigResource) -> Values {
+    fn stored_configs(&self, resource: &ConfigResource) -> Values {
         let values = self.image().config(resource).into_iter().flatten();
         values.map(|(name, value)| (name.to_string(), value.to_string())).collect_ordered()
     }
 
     fn layers(&self) -> ConfigLayers {
         ConfigLayers {
-            given: self.settings.given.clone(),
-            cluster: Arc::new(self.stored(&ConfigResource::broker_default())),
-            broker: Arc::new(self.stored(&ConfigResource::broker(self.settings.node))),
+            static_config: self.settings.static_config.clone(),
+            cluster: Arc::new(self.stored_configs(&ConfigResource::broker_default())),
+            broker: Arc::new(self.stored_configs(&ConfigResource::broker(self.settings.node))),
         }
     }
 }
@@ -238,6 +238,6 @@ fn check_lengths(written: &BTreeMap<String, Option<String>>) -> Result<(), ApiEr
     }
 }
 
-fn refused(scope: ConfigScope, error: &ConfigError) -> ApiError {
+fn to_api_error(scope: ConfigScope, error: &ConfigError) -> ApiError {
     ApiError::new(error.error_code(scope), error.to_string())
 }

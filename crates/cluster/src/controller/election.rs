@@ -35,7 +35,7 @@ pub(super) enum NodeEvent {
     StoppedUncleanly,
     /// The replica's log is lost. If the replica became leader, the other replicas would truncate all of
     /// their records.
-    Emptied,
+    LogLost,
 }
 
 /// Returns the records that apply `event` to every partition with a replica on `node`.
@@ -76,7 +76,7 @@ pub(super) fn partition_changes_by(
 /// Returns the record that assigns the replica on `node` to `directory`, or `None` if it is already assigned
 /// there. If the directory is online, a leaderless partition gets a leader. If it is offline, the replica
 /// gives up leadership and leaves the ISR.
-pub(super) fn assignment_change(
+pub(super) fn directory_change(
     controller: &Controller,
     node: NodeId,
     topic: &TopicImage,
@@ -84,26 +84,26 @@ pub(super) fn assignment_change(
     directory: DirectoryId,
 ) -> Option<PartitionChangeRecord> {
     let partition = topic.partitions.get(&index)?;
-    let at = partition.replicas.iter().position(|replica| *replica == node)?;
-    if partition.directories[at] == directory {
+    let replica_index = partition.replicas.iter().position(|replica| *replica == node)?;
+    if partition.directories[replica_index] == directory {
         return None;
     }
-    let mut placed = PartitionImage::clone(partition);
-    placed.directories[at] = directory;
+    let mut updated = PartitionImage::clone(partition);
+    updated.directories[replica_index] = directory;
     let mut record =
         PartitionChangeRecord { topic_id: topic.id.0, partition_id: index.0, ..Default::default() };
     let elector = Elector::new(controller, topic);
     let may_lead = !partition.has_leader() && controller.image().is_active(node);
     let event = if directory == DirectoryId::LOST && partition.replicas.len() > 1 {
-        Some(NodeEvent::Emptied)
+        Some(NodeEvent::LogLost)
     } else {
-        (may_lead || !elector.is_online(&placed, node)).then_some(NodeEvent::Activated)
+        (may_lead || !elector.is_online(&updated, node)).then_some(NodeEvent::Activated)
     };
     if let Some(event) = event {
-        let target = elector.target(&placed, node, event);
-        record = elector.record(topic.id, index, &placed, &target).unwrap_or(record);
+        let target = elector.target(&updated, node, event);
+        record = elector.record(topic.id, index, &updated, &target).unwrap_or(record);
     }
-    record.directories = Some(placed.directories.iter().map(|directory| directory.0).collect());
+    record.directories = Some(updated.directories.iter().map(|directory| directory.0).collect());
     Some(record)
 }
 
@@ -143,7 +143,8 @@ pub(super) fn isr_change(
     let target = Target {
         isr: isr.to_vec(),
         recovery_state,
-        raises_epoch: is_shrunk && controller.image().metadata_version().raises_epoch_for_shrunk_isr(),
+        bumps_leader_epoch: is_shrunk
+            && controller.image().metadata_version().bumps_leader_epoch_on_isr_shrink(),
         ..Target::of(partition)
     };
     Elector::new(controller, topic).record(topic.id, index, partition, &target)
@@ -151,7 +152,7 @@ pub(super) fn isr_change(
 
 /// Returns the record that sets a partition's replicas to `assignment`, which may start a reassignment.
 /// Returns `None` if nothing changes.
-pub(super) fn assignment_change_to(
+pub(super) fn replica_set_change(
     controller: &Controller,
     topic: &TopicImage,
     index: PartitionIndex,
@@ -215,7 +216,7 @@ pub(super) fn unclean_election(
 
 struct Elector<'a> {
     image: &'a MetadataImage,
-    keeps_elr: bool,
+    elr_enabled: bool,
     min_insync_replicas: usize,
     is_unclean_allowed: bool,
     /// Brokers that are unfenced but may be dead.
@@ -229,11 +230,11 @@ struct Target {
     isr: Vec<NodeId>,
     recovery_state: RecoveryState,
     /// Whether to write the leader even if it does not change, which bumps the leader epoch.
-    raises_epoch: bool,
+    bumps_leader_epoch: bool,
     /// A replica that must not stay in the ELR.
     unclean: Option<NodeId>,
     /// A replica that has lost its log and must not be the last known leader.
-    emptied: Option<NodeId>,
+    log_lost: Option<NodeId>,
     assignment: Assignment,
 }
 
@@ -277,9 +278,9 @@ impl Target {
             leader: partition.leader,
             isr: partition.isr.clone(),
             recovery_state: partition.recovery_state,
-            raises_epoch: false,
+            bumps_leader_epoch: false,
             unclean: None,
-            emptied: None,
+            log_lost: None,
             assignment: Assignment::of(partition),
         }
     }
@@ -289,11 +290,11 @@ impl<'a> Elector<'a> {
     fn new(controller: &'a Controller, topic: &TopicImage) -> Self {
         const UNCLEAN: &str = "unclean.leader.election.enable";
         let image = controller.image();
-        let given = || controller.settings.given.get(UNCLEAN).map(String::as_str);
-        let unclean = image.topic_setting(&topic.name, UNCLEAN).map(|value| &**value).or_else(given);
+        let static_value = || controller.settings.static_config.get(UNCLEAN).map(String::as_str);
+        let unclean = image.topic_setting(&topic.name, UNCLEAN).map(|value| &**value).or_else(static_value);
         Self {
             image,
-            keeps_elr: image.has_eligible_leader_replicas(),
+            elr_enabled: image.has_eligible_leader_replicas(),
             min_insync_replicas: image.min_insync_replicas(&topic.name),
             is_unclean_allowed: unclean.is_some_and(|value| value.trim().eq_ignore_ascii_case("true")),
             silent: &[],
@@ -314,7 +315,7 @@ impl<'a> Elector<'a> {
                     // The broker was the leader before it stopped. It needs a new leader epoch, because
                     // otherwise the same (offset, epoch) pairs could be reused for different data after a
                     // power failure.
-                    target.raises_epoch = true;
+                    target.bumps_leader_epoch = true;
                 } else if !partition.has_leader() {
                     let may_lead = |other| (other == node || self.image.is_active(other)) && is_online(other);
                     self.elect(partition, &may_lead, &mut target);
@@ -323,19 +324,19 @@ impl<'a> Elector<'a> {
             NodeEvent::Deactivated
             | NodeEvent::Interrupted
             | NodeEvent::StoppedUncleanly
-            | NodeEvent::Emptied => {
+            | NodeEvent::LogLost => {
                 target.unclean =
-                    matches!(event, NodeEvent::StoppedUncleanly | NodeEvent::Emptied).then_some(node);
-                target.emptied =
-                    (event == NodeEvent::Emptied && partition.replicas.len() > 1).then_some(node);
+                    matches!(event, NodeEvent::StoppedUncleanly | NodeEvent::LogLost).then_some(node);
+                target.log_lost =
+                    (event == NodeEvent::LogLost && partition.replicas.len() > 1).then_some(node);
                 target.isr.retain(|replica| *replica != node);
-                let keeps_its_place = if target.isr.is_empty() {
-                    !self.keeps_elr && target.emptied.is_none()
+                let stays_in_isr = if target.isr.is_empty() {
+                    !self.elr_enabled && target.log_lost.is_none()
                 } else {
                     event == NodeEvent::Interrupted
                         && !target.isr.iter().any(|other| self.is_alive(partition, *other))
                 };
-                if keeps_its_place {
+                if stays_in_isr {
                     target.isr.clone_from(&partition.isr);
                 }
                 // A leaderless partition also needs an election, because the last known leader may have been
@@ -352,7 +353,7 @@ impl<'a> Elector<'a> {
 
     fn is_online(&self, partition: &PartitionImage, node: NodeId) -> bool {
         let directory = partition.directory_of(node);
-        self.image.broker(node).is_none_or(|broker| broker.has_online(directory))
+        self.image.broker(node).is_none_or(|broker| broker.is_directory_online(directory))
     }
 
     /// Returns whether the replica on `node` could lead right now.
@@ -380,15 +381,15 @@ impl<'a> Elector<'a> {
         }
         // While the partition has a leader, `last_known_elr` names an earlier leader, which may lack later
         // records.
-        let has_none =
+        let has_no_candidates =
             target.isr.is_empty() && partition.elr.iter().all(|node| target.unclean == Some(*node));
         let last_known = match partition.last_known_elr[..] {
-            [last] if !partition.has_leader() && has_none => Some(last),
+            [last] if !partition.has_leader() && has_no_candidates => Some(last),
             _ => None,
         };
         let last_known = last_known.filter(|node| may_lead(*node));
-        let any = || self.is_unclean_allowed.then(|| first(&partition.replicas)).flatten();
-        if let Some(leader) = last_known.or_else(any) {
+        let any_live_replica = || self.is_unclean_allowed.then(|| first(&partition.replicas)).flatten();
+        if let Some(leader) = last_known.or_else(any_live_replica) {
             target.leader = leader;
             target.isr = vec![leader];
             target.recovery_state = RecoveryState::Recovering;
@@ -409,12 +410,12 @@ impl<'a> Elector<'a> {
         }
         let Assignment { replicas, adding, removing } = target.assignment.clone();
         if target.leader.0 >= 0 && !replicas.contains(&target.leader) {
-            let placed = PartitionImage { replicas: replicas.clone(), ..partition.clone() };
+            let reassigned = PartitionImage { replicas: replicas.clone(), ..partition.clone() };
             let may_lead = |node| self.image.is_active(node) && self.is_online(partition, node);
             target.leader = NodeId(-1);
-            self.elect(&placed, &may_lead, &mut target);
+            self.elect(&reassigned, &may_lead, &mut target);
         }
-        let (mut elr, last_known_elr) = self.eligible(partition, &target);
+        let (mut elr, last_known_elr) = self.target_elr(partition, &target);
         elr.retain(|node| replicas.contains(node));
         // Another implementation may have written the metadata, so assert only that this change preserves
         // consistency.
@@ -427,7 +428,7 @@ impl<'a> Elector<'a> {
         }
         let elected = target.leader;
         assert!(
-            elected == partition.leader || Some(elected) != target.emptied,
+            elected == partition.leader || Some(elected) != target.log_lost,
             "replica {elected} has lost its log but would lead {partition:?}"
         );
         let changed =
@@ -435,7 +436,7 @@ impl<'a> Elector<'a> {
         // Removing a replica bumps the leader epoch, so that the removed replica cannot keep writing in the
         // current one.
         let has_removed = partition.replicas.iter().any(|node| !replicas.contains(node));
-        let is_leader_written = target.raises_epoch || has_removed || partition.leader != target.leader;
+        let is_leader_written = target.bumps_leader_epoch || has_removed || partition.leader != target.leader;
         let record = PartitionChangeRecord {
             directories: self.directories(partition, &replicas),
             replicas: changed(&partition.replicas, &replicas),
@@ -470,8 +471,8 @@ impl<'a> Elector<'a> {
     }
 
     /// Returns the ELR and the last known leader for the target state.
-    fn eligible(&self, partition: &PartitionImage, target: &Target) -> (Vec<NodeId>, Vec<NodeId>) {
-        if !self.keeps_elr {
+    fn target_elr(&self, partition: &PartitionImage, target: &Target) -> (Vec<NodeId>, Vec<NodeId>) {
+        if !self.elr_enabled {
             // An ELR left over from before the feature was disabled would go stale and could elect a replica
             // that lacks records.
             return (Vec::new(), Vec::new());
@@ -494,7 +495,7 @@ impl<'a> Elector<'a> {
             Some(last) if target.isr.is_empty() => vec![*last],
             _ => partition.last_known_elr.clone(),
         };
-        last_known.retain(|node| target.emptied != Some(*node));
+        last_known.retain(|node| target.log_lost != Some(*node));
         (elr, last_known)
     }
 }

@@ -23,8 +23,8 @@ impl Controller {
         let mut records: Vec<MetadataRecord> = Vec::new();
         for update in &updates {
             let FeatureUpdate { name, level, .. } = update;
-            if let Err(why) = self.check_update(update, &voters, version) {
-                let message = format!("Invalid update version {level} for feature {name}. {why}");
+            if let Err(reason) = self.check_update(update, &voters, version) {
+                let message = format!("Invalid update version {level} for feature {name}. {reason}");
                 let error = ApiError::new(ErrorCode::InvalidUpdateVersion, message);
                 return Decision::read(ControllerReply::Done(Err(error)));
             }
@@ -33,7 +33,9 @@ impl Controller {
             }
             match name.as_str() {
                 METADATA_VERSION => version = MetadataVersion(*level),
-                ELIGIBLE_LEADER_REPLICAS_VERSION if *level > 0 => records.extend(self.one_minimum()),
+                ELIGIBLE_LEADER_REPLICAS_VERSION if *level > 0 => {
+                    records.extend(self.cluster_wide_min_isr_records())
+                }
                 // The ELRs are not maintained once the feature is disabled, so clear them.
                 ELIGIBLE_LEADER_REPLICAS_VERSION => records.push(ClearElrRecord::default().into()),
                 _ => {}
@@ -53,17 +55,17 @@ impl Controller {
         let image = self.image();
         let name = update.name.as_str();
         let level = update.level;
-        let check = |who: &dyn std::fmt::Display, range: Option<&FeatureRange>| match range {
+        let check = |node: &dyn std::fmt::Display, range: Option<&FeatureRange>| match range {
             Some(range) if range.contains(level) => Ok(()),
             Some(range) => {
-                Err(format!("{who} only supports versions {}-{}", range.level_min, range.level_max))
+                Err(format!("{node} only supports versions {}-{}", range.level_min, range.level_max))
             }
             None if level == 0 => Ok(()),
-            None => Err(format!("{who} does not support this feature.")),
+            None => Err(format!("{node} does not support this feature.")),
         };
         check(
             &format_args!("Local controller {}", self.settings.node),
-            FeatureRange::of_this_build().get(name),
+            FeatureRange::all_supported().get(name),
         )?;
         for broker in image.brokers().values() {
             check(&format_args!("Broker {}", broker.id), broker.features.get(name))?;
@@ -71,9 +73,9 @@ impl Controller {
         for controller in image.controllers().values().filter(|it| voters.contains(&it.id)) {
             check(&format_args!("Controller {}", controller.id), controller.features.get(name))?;
         }
-        let why = if level < image.feature_level(name) && !update.may_downgrade {
+        let reason = if level < image.feature_level(name) && !update.may_downgrade {
             "This is a downgrade, but the request does not allow downgrades."
-        } else if name == METADATA_VERSION && version.has_more_than(MetadataVersion(level)) {
+        } else if name == METADATA_VERSION && version.has_metadata_changes_since(MetadataVersion(level)) {
             "The metadata may contain information that this version cannot represent."
         } else if name == ELIGIBLE_LEADER_REPLICAS_VERSION
             && level > 0
@@ -83,21 +85,21 @@ impl Controller {
         } else {
             return Ok(());
         };
-        Err(why.to_owned())
+        Err(reason.to_owned())
     }
 
     /// Returns the records that remove every per-broker `min.insync.replicas` and set a cluster-wide value if
     /// there is none, as eligible leader replicas require (KIP-966).
-    fn one_minimum(&self) -> Vec<MetadataRecord> {
-        let of_cluster = ConfigResource::broker_default();
-        let has_one =
+    fn cluster_wide_min_isr_records(&self) -> Vec<MetadataRecord> {
+        let cluster_resource = ConfigResource::broker_default();
+        let sets_min_isr =
             |resource: &ConfigResource| self.image().config_value(resource, MIN_INSYNC_REPLICAS).is_some();
-        let of_brokers = self.image().configs().keys().filter(|resource| {
+        let broker_resources = self.image().configs().keys().filter(|resource| {
             resource.resource_type == ConfigResourceType::Broker
-                && **resource != of_cluster
-                && has_one(resource)
+                && **resource != cluster_resource
+                && sets_min_isr(resource)
         });
-        let removed = of_brokers.map(|resource| config_record(resource, MIN_INSYNC_REPLICAS, None));
-        removed.chain((!has_one(&of_cluster)).then(|| self.cluster_minimum())).collect()
+        let removed = broker_resources.map(|resource| config_record(resource, MIN_INSYNC_REPLICAS, None));
+        removed.chain((!sets_min_isr(&cluster_resource)).then(|| self.cluster_min_isr_record())).collect()
     }
 }

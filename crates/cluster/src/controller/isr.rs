@@ -18,7 +18,7 @@ use crate::record::MetadataRecord;
 impl Controller {
     pub(super) fn alter_partitions(&self, command: AlterPartitions) -> Decision {
         let AlterPartitions { broker, partitions } = command;
-        if let Err(error) = self.current(broker) {
+        if let Err(error) = self.current_registration(broker) {
             return Decision::read(ControllerReply::AlterPartitions(Err(error)));
         }
         let mut records: Vec<MetadataRecord> = Vec::new();
@@ -37,7 +37,7 @@ impl Controller {
         partitions: &[(TopicId, PartitionIndex)],
         silent: &[NodeId],
     ) -> Decision {
-        if let Err(error) = self.current(broker) {
+        if let Err(error) = self.current_registration(broker) {
             return Decision::read(ControllerReply::Done(Err(error)));
         }
         let distinct: BTreeSet<(TopicId, PartitionIndex)> = partitions.iter().copied().collect();
@@ -54,8 +54,9 @@ impl Controller {
         let mut records: Vec<MetadataRecord> = Vec::new();
         for topic in image.topics().values() {
             for (index, partition) in &topic.partitions {
-                let is_led = image.is_active(partition.leader) && !silent.contains(&partition.leader);
-                if is_led && !partition.isr.iter().all(|node| image.is_active(*node)) {
+                let has_live_leader =
+                    image.is_active(partition.leader) && !silent.contains(&partition.leader);
+                if has_live_leader && !partition.isr.iter().all(|node| image.is_active(*node)) {
                     let isr: Vec<NodeId> =
                         partition.isr.iter().copied().filter(|node| image.is_active(*node)).collect();
                     let change = isr_change(self, topic, *index, partition, &isr, partition.recovery_state);
@@ -72,8 +73,8 @@ impl Controller {
         request: &IsrRequest,
         records: &mut Vec<MetadataRecord>,
     ) -> Result<IsrState, ErrorCode> {
-        let (topic, partition) = self.find(request.topic, request.partition)?;
-        self.check(broker, request, partition)?;
+        let (topic, partition) = self.find_partition(request.topic, request.partition)?;
+        self.validate_isr_request(broker, request, partition)?;
         let isr: Vec<NodeId> = request.isr.iter().map(|(node, _)| *node).collect();
         let record = isr_change(self, topic, request.partition, partition, &isr, request.recovery_state);
         let mut state = IsrState {
@@ -101,13 +102,17 @@ impl Controller {
         Ok(state)
     }
 
-    fn find(&self, id: TopicId, index: PartitionIndex) -> Result<(&TopicImage, &PartitionImage), ErrorCode> {
+    fn find_partition(
+        &self,
+        id: TopicId,
+        index: PartitionIndex,
+    ) -> Result<(&TopicImage, &PartitionImage), ErrorCode> {
         let topic = self.image().topic(id).ok_or(ErrorCode::UnknownTopicId)?;
         let partition = topic.partitions.get(&index).ok_or(ErrorCode::UnknownTopicOrPartition)?;
         Ok((topic, partition))
     }
 
-    fn check(
+    fn validate_isr_request(
         &self,
         broker: BrokerIdentity,
         request: &IsrRequest,
@@ -129,19 +134,19 @@ impl Controller {
             return Err(ErrorCode::InvalidUpdateVersion);
         }
         let members: Vec<NodeId> = request.isr.iter().map(|(node, _)| *node).collect();
-        let is_repeated = |(at, node): (usize, &NodeId)| members[..at].contains(node);
-        let has_strangers = members.iter().any(|node| !partition.replicas.contains(node));
-        let recovers_wrongly = request.recovery_state == RecoveryState::Recovering
+        let is_repeated = |(index, node): (usize, &NodeId)| members[..index].contains(node);
+        let has_non_replicas = members.iter().any(|node| !partition.replicas.contains(node));
+        let is_recovery_state_invalid = request.recovery_state == RecoveryState::Recovering
             && (members.len() > 1 || partition.recovery_state == RecoveryState::Recovered);
-        if has_strangers
+        if has_non_replicas
             || members.iter().enumerate().any(is_repeated)
             || !members.contains(&broker.node)
-            || recovers_wrongly
+            || is_recovery_state_invalid
         {
             return Err(ErrorCode::InvalidRequest);
         }
         let is_eligible = |(node, epoch): &(NodeId, Option<BrokerEpoch>)| {
-            self.image().may_be_in_sync(*node, Some(epoch.unwrap_or(BrokerEpoch(-1))))
+            self.image().is_isr_eligible(*node, Some(epoch.unwrap_or(BrokerEpoch(-1))))
         };
         match request.isr.iter().all(is_eligible) {
             true => Ok(()),

@@ -29,7 +29,7 @@ pub struct Heartbeat {
 
 /// The result of handling a heartbeat.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Verdict {
+pub struct HeartbeatOutcome {
     /// The command that the controller must run before it responds.
     pub command: Option<ControllerCommand>,
     /// Whether the broker has applied its own registration record.
@@ -41,12 +41,12 @@ pub struct Verdict {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Contact {
-    at: MonoMs,
+struct BrokerSession {
+    last_heartbeat_at: MonoMs,
     metadata_offset: Offset,
     /// The log end offset when the broker began its controlled shutdown. The broker may stop once all active
     /// brokers have reached this offset.
-    leaves_at: Option<Offset>,
+    shutdown_offset: Option<Offset>,
     /// Whether the connection that carried the last heartbeat has closed.
     is_closed: bool,
 }
@@ -54,78 +54,83 @@ struct Contact {
 /// Tracks the last heartbeat of each broker.
 #[derive(Clone, Debug)]
 pub struct Liveness {
-    session_ms: u64,
-    since: MonoMs,
-    contacts: BTreeMap<NodeId, Contact>,
+    session_timeout_ms: u64,
+    active_since: MonoMs,
+    sessions: BTreeMap<NodeId, BrokerSession>,
 }
 
 impl Liveness {
     /// Creates the state for a controller that became active at `now`. `session_timeout_ms` is
     /// `broker.session.timeout.ms`.
     #[must_use]
-    pub fn new(session_ms: u64, now: MonoMs) -> Self {
-        Self { session_ms, since: now, contacts: BTreeMap::new() }
+    pub fn new(session_timeout_ms: u64, now: MonoMs) -> Self {
+        Self { session_timeout_ms, active_since: now, sessions: BTreeMap::new() }
     }
 
     /// Handles a heartbeat from the broker with the given registration.
-    pub fn hear(
+    pub fn handle_heartbeat(
         &mut self,
         now: MonoMs,
         image: &MetadataImage,
-        known: &BrokerRegistration,
+        registration: &BrokerRegistration,
         heartbeat: &Heartbeat,
-    ) -> Verdict {
+    ) -> HeartbeatOutcome {
         let broker = heartbeat.broker;
-        let before = self.contacts.get(&broker.node).and_then(|contact| contact.leaves_at);
-        let leaves_at = before.filter(|_| known.in_controlled_shutdown);
+        let previous_offset = self.sessions.get(&broker.node).and_then(|session| session.shutdown_offset);
+        let shutdown_offset = previous_offset.filter(|_| registration.in_controlled_shutdown);
         let metadata_offset = heartbeat.metadata_offset;
-        let contact = Contact { at: now, metadata_offset, leaves_at, is_closed: false };
-        self.contacts.insert(broker.node, contact);
+        let session =
+            BrokerSession { last_heartbeat_at: now, metadata_offset, shutdown_offset, is_closed: false };
+        self.sessions.insert(broker.node, session);
         let is_caught_up = heartbeat.metadata_offset.0 >= broker.epoch.0;
-        let verdict =
-            |command, is_fenced, may_shut_down| Verdict { command, is_caught_up, is_fenced, may_shut_down };
+        let outcome = |command, is_fenced, may_shut_down| HeartbeatOutcome {
+            command,
+            is_caught_up,
+            is_fenced,
+            may_shut_down,
+        };
         let fence = ControllerCommand::FenceBroker(broker);
-        if known.is_fenced {
+        if registration.is_fenced {
             let may_lead = !heartbeat.wants_fence && !heartbeat.wants_shutdown && is_caught_up;
             let command = may_lead.then_some(ControllerCommand::UnfenceBroker(broker));
-            return verdict(command, !may_lead, heartbeat.wants_shutdown);
+            return outcome(command, !may_lead, heartbeat.wants_shutdown);
         }
         if heartbeat.wants_fence {
-            return verdict(Some(fence), true, heartbeat.wants_shutdown);
+            return outcome(Some(fence), true, heartbeat.wants_shutdown);
         }
-        if !heartbeat.wants_shutdown && !known.in_controlled_shutdown {
-            return verdict(None, false, false);
+        if !heartbeat.wants_shutdown && !registration.in_controlled_shutdown {
+            return outcome(None, false, false);
         }
         let leads = |node| {
             let partitions = image.topics().values().flat_map(|topic| topic.partitions.values());
             partitions.into_iter().any(|partition| partition.leader == node)
         };
-        if !known.in_controlled_shutdown {
+        if !registration.in_controlled_shutdown {
             if !leads(broker.node) {
-                return verdict(Some(fence), true, true);
+                return outcome(Some(fence), true, true);
             }
-            return verdict(Some(ControllerCommand::BeginControlledShutdown(broker)), false, false);
+            return outcome(Some(ControllerCommand::BeginControlledShutdown(broker)), false, false);
         }
         // A new controller does not know when the shutdown began. The current log end offset is a safe upper
         // bound.
         let end = image.next_offset();
-        let contact = self.contacts.get_mut(&broker.node).expect("the session was inserted above");
-        let leaves_at = *contact.leaves_at.get_or_insert(end);
+        let session = self.sessions.get_mut(&broker.node).expect("the session was inserted above");
+        let shutdown_offset = *session.shutdown_offset.get_or_insert(end);
         let others = image.brokers().values().filter(|other| image.is_active(other.id));
-        let has_followed = |other: &BrokerRegistration| {
-            let contact = self.contacts.get(&other.id);
-            contact.is_some_and(|contact| contact.metadata_offset.0 + 1 >= leaves_at.0)
+        let has_caught_up = |other: &BrokerRegistration| {
+            let session = self.sessions.get(&other.id);
+            session.is_some_and(|session| session.metadata_offset.0 + 1 >= shutdown_offset.0)
         };
-        if leads(broker.node) || !others.into_iter().all(|other| has_followed(other)) {
-            return verdict(None, false, false);
+        if leads(broker.node) || !others.into_iter().all(|other| has_caught_up(other)) {
+            return outcome(None, false, false);
         }
-        verdict(Some(fence), true, true)
+        outcome(Some(fence), true, true)
     }
 
     /// Records that the connection that carried the last heartbeat of `broker` has closed.
-    pub fn close(&mut self, broker: NodeId) {
-        if let Some(contact) = self.contacts.get_mut(&broker) {
-            contact.is_closed = true;
+    pub fn mark_disconnected(&mut self, broker: NodeId) {
+        if let Some(session) = self.sessions.get_mut(&broker) {
+            session.is_closed = true;
         }
     }
 
@@ -135,32 +140,35 @@ impl Liveness {
         &'a self,
         image: &'a MetadataImage,
     ) -> impl Iterator<Item = &'a BrokerRegistration> + 'a {
-        let is_here = |node| self.contacts.get(&node).is_some_and(|contact| !contact.is_closed);
+        let is_connected = |node| self.sessions.get(&node).is_some_and(|session| !session.is_closed);
         let unfenced = image.brokers().values().filter(|broker| !broker.is_fenced);
-        unfenced.map(|broker| &**broker).filter(move |broker| !is_here(broker.id))
+        unfenced.map(|broker| &**broker).filter(move |broker| !is_connected(broker.id))
     }
 
     /// Returns the unfenced brokers that may be dead, because they have no connection to this controller or
     /// have sent no heartbeat for half of the session timeout.
     #[must_use]
     pub fn silent(&self, now: MonoMs, image: &MetadataImage) -> Vec<NodeId> {
-        let is_heard = |node: &NodeId| {
-            let contact = self.contacts.get(node);
-            contact
-                .is_some_and(|contact| !contact.is_closed && now.since_ms(contact.at) <= self.session_ms / 2)
+        let is_responsive = |node: &NodeId| {
+            let session = self.sessions.get(node);
+            session.is_some_and(|session| {
+                !session.is_closed && now.since_ms(session.last_heartbeat_at) <= self.session_timeout_ms / 2
+            })
         };
         let unfenced = image.brokers().values().filter(|broker| !broker.is_fenced);
-        unfenced.map(|broker| broker.id).filter(|node| !is_heard(node)).collect()
+        unfenced.map(|broker| broker.id).filter(|node| !is_responsive(node)).collect()
     }
 
     /// Returns the broker whose session expired first, if any. Brokers are fenced one at a time.
     #[must_use]
-    pub fn overdue(&self, now: MonoMs, image: &MetadataImage) -> Option<BrokerIdentity> {
-        let heard_at = |node| self.contacts.get(&node).map_or(self.since, |contact| contact.at);
+    pub fn next_expired(&self, now: MonoMs, image: &MetadataImage) -> Option<BrokerIdentity> {
+        let last_heartbeat =
+            |node| self.sessions.get(&node).map_or(self.active_since, |session| session.last_heartbeat_at);
         let unfenced = image.brokers().values().filter(|broker| !broker.is_fenced);
-        let silent = unfenced.filter(|broker| now.since_ms(heard_at(broker.id)) > self.session_ms);
-        let longest = silent.min_by_key(|broker| heard_at(broker.id))?;
-        Some(BrokerIdentity { node: longest.id, epoch: longest.epoch })
+        let expired =
+            unfenced.filter(|broker| now.since_ms(last_heartbeat(broker.id)) > self.session_timeout_ms);
+        let oldest = expired.min_by_key(|broker| last_heartbeat(broker.id))?;
+        Some(BrokerIdentity { node: oldest.id, epoch: oldest.epoch })
     }
 }
 
@@ -182,7 +190,7 @@ mod tests {
     }
 
     /// Returns the records for a topic whose partition 0 is led by `leader`.
-    fn led(leader: i32) -> [MetadataRecord; 2] {
+    fn topic_led_by(leader: i32) -> [MetadataRecord; 2] {
         let id = klamm_protocol::ids::Uuid(7);
         let partition = PartitionRecord {
             topic_id: id,
@@ -203,22 +211,27 @@ mod tests {
         }
     }
 
-    fn hear(liveness: &mut Liveness, image: &MetadataImage, heartbeat: Heartbeat) -> Verdict {
-        let known = image.broker(heartbeat.broker.node).expect("the broker is registered");
-        liveness.hear(MonoMs(1), image, known, &heartbeat)
+    fn send_heartbeat(
+        liveness: &mut Liveness,
+        image: &MetadataImage,
+        heartbeat: Heartbeat,
+    ) -> HeartbeatOutcome {
+        let registration = image.broker(heartbeat.broker.node).expect("the broker is registered");
+        liveness.handle_heartbeat(MonoMs(1), image, registration, &heartbeat)
     }
 
     #[test]
     fn broker_is_unfenced_once_it_has_applied_its_registration() {
         let image = image_of(Offset(20), &[registered(1, true)]);
         let mut liveness = Liveness::new(SESSION_MS, MonoMs(0));
-        let early = hear(&mut liveness, &image, heartbeat(1, 9));
+        let early = send_heartbeat(&mut liveness, &image, heartbeat(1, 9));
         assert_eq!((early.command, early.is_fenced, early.is_caught_up), (None, true, false));
-        let ready = hear(&mut liveness, &image, heartbeat(1, 10));
+        let ready = send_heartbeat(&mut liveness, &image, heartbeat(1, 10));
         let broker = heartbeat(1, 10).broker;
         assert_eq!(ready.command, Some(ControllerCommand::UnfenceBroker(broker)));
         assert!(!ready.is_fenced);
-        let waiting = hear(&mut liveness, &image, Heartbeat { wants_fence: true, ..heartbeat(1, 10) });
+        let waiting =
+            send_heartbeat(&mut liveness, &image, Heartbeat { wants_fence: true, ..heartbeat(1, 10) });
         assert_eq!((waiting.command, waiting.is_fenced), (None, true));
     }
 
@@ -226,29 +239,29 @@ mod tests {
     fn silent_broker_expires_a_full_session_after_the_controller_became_active() {
         let image = image_of(Offset(20), &[registered(1, false), registered(2, false), registered(3, true)]);
         let mut liveness = Liveness::new(SESSION_MS, MonoMs(5_000));
-        assert_eq!(liveness.overdue(MonoMs(5_000 + SESSION_MS), &image), None);
-        let known = image.broker(NodeId(1)).expect("the broker is registered");
-        liveness.hear(MonoMs(6_000), &image, known, &heartbeat(1, 20));
+        assert_eq!(liveness.next_expired(MonoMs(5_000 + SESSION_MS), &image), None);
+        let registration = image.broker(NodeId(1)).expect("the broker is registered");
+        liveness.handle_heartbeat(MonoMs(6_000), &image, registration, &heartbeat(1, 20));
         assert_eq!(liveness.silent(MonoMs(6_000), &image), [NodeId(2)]);
         assert_eq!(liveness.silent(MonoMs(6_001 + SESSION_MS / 2), &image), [NodeId(1), NodeId(2)]);
-        let next = liveness.overdue(MonoMs(5_001 + SESSION_MS), &image);
+        let next = liveness.next_expired(MonoMs(5_001 + SESSION_MS), &image);
         assert_eq!(next.map(|broker| broker.node), Some(NodeId(2)));
     }
 
     #[test]
     fn broker_may_shut_down_once_it_leads_nothing_and_all_brokers_have_caught_up() {
-        let stops = |node| Heartbeat { wants_shutdown: true, ..heartbeat(node, 20) };
+        let shutdown_heartbeat = |node| Heartbeat { wants_shutdown: true, ..heartbeat(node, 20) };
         let mut records = vec![registered(1, false), registered(2, false)];
-        records.extend(led(1));
+        records.extend(topic_led_by(1));
         let mut liveness = Liveness::new(SESSION_MS, MonoMs(0));
-        let first = hear(&mut liveness, &image_of(Offset(20), &records), stops(1));
-        let broker = stops(1).broker;
+        let first = send_heartbeat(&mut liveness, &image_of(Offset(20), &records), shutdown_heartbeat(1));
+        let broker = shutdown_heartbeat(1).broker;
         assert_eq!(first.command, Some(ControllerCommand::BeginControlledShutdown(broker)));
         assert!(!first.may_shut_down);
 
         records.pop();
         records.pop();
-        records.extend(led(2));
+        records.extend(topic_led_by(2));
         let leaving = BrokerRegistrationChangeRecord {
             broker_id: 1,
             broker_epoch: 10,
@@ -258,13 +271,13 @@ mod tests {
         records.push(leaving.into());
         let image = image_of(Offset(30), &records);
         assert!(
-            !hear(&mut liveness, &image, stops(1)).may_shut_down,
+            !send_heartbeat(&mut liveness, &image, shutdown_heartbeat(1)).may_shut_down,
             "the other broker has not caught up yet"
         );
-        hear(&mut liveness, &image, heartbeat(2, 28));
-        assert!(!hear(&mut liveness, &image, stops(1)).may_shut_down);
-        hear(&mut liveness, &image, heartbeat(2, 29));
-        let last = hear(&mut liveness, &image, stops(1));
+        send_heartbeat(&mut liveness, &image, heartbeat(2, 28));
+        assert!(!send_heartbeat(&mut liveness, &image, shutdown_heartbeat(1)).may_shut_down);
+        send_heartbeat(&mut liveness, &image, heartbeat(2, 29));
+        let last = send_heartbeat(&mut liveness, &image, shutdown_heartbeat(1));
         assert_eq!(last.command, Some(ControllerCommand::FenceBroker(broker)));
         assert!(last.may_shut_down);
     }

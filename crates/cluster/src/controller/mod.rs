@@ -26,10 +26,10 @@ mod names;
 mod nodes;
 mod partitions;
 mod placement;
-pub mod questions;
 mod quotas;
 mod reassignment;
 mod registration;
+pub mod requests;
 mod scram;
 mod tokens;
 mod topics;
@@ -48,13 +48,13 @@ use crate::replay::Replay;
 pub use acls::AclFilter;
 pub use command::{
     AlterConfigs, AlterPartitions, ApiError, BrokerIdentity, ControllerCommand, ControllerReply,
-    CreatePartitions, CreateTopics, CreatedTopic, DeletedTopic, ElectLeaders, FeatureUpdate, IsrAnswer,
-    IsrRequest, IsrState, MorePartitions, NamedPartition, NewTopic, NodeRegistration, ProducerIdBlock,
-    ReassignPartitions, RegisterBroker, ReplicaPlace, TopicRef, UpdateFeatures,
+    CreatePartitions, CreateTopics, CreatedTopic, DeletedTopic, DirectoryAssignment, ElectLeaders,
+    FeatureUpdate, IsrRequest, IsrResult, IsrState, NamedPartition, NewTopic, NodeRegistration,
+    PartitionIncrease, ProducerIdBlock, ReassignPartitions, RegisterBroker, TopicRef, UpdateFeatures,
 };
 pub use decision::{Decision, DecisionContext};
 pub use names::{METADATA_TOPIC, check_topic_name, collision_key, is_internal};
-pub use nodes::with_first_users;
+pub use nodes::bootstrap_records_with_users;
 pub use placement::check_assignment;
 pub use quotas::QuotaChange;
 pub use scram::{SCRAM_ITERATIONS, ScramChange};
@@ -76,7 +76,7 @@ pub struct ControllerSettings {
     /// `default.replication.factor`.
     pub replication_factor_default: i16,
     /// The values set at startup. The dynamic layers come from the image.
-    pub given: Arc<BTreeMap<String, String>>,
+    pub static_config: Arc<BTreeMap<String, String>>,
 }
 
 /// The controller's state, which is an image that follows the metadata log. Cloning is cheap, and restoring a
@@ -152,7 +152,7 @@ impl Controller {
             ControllerCommand::WithdrawReplicas(broker, partitions, silent) => {
                 self.withdraw_replicas(broker, &partitions, &silent)
             }
-            ControllerCommand::IdentifyHistory => {
+            ControllerCommand::AssignHistoryId => {
                 let is_missing = HistoryId::of_image(self.image()).is_none();
                 let record = is_missing.then(|| HistoryId::from_random((cx.random)()).record());
                 Decision::write(record.into_iter().collect(), ControllerReply::Done(Ok(())))
@@ -161,7 +161,9 @@ impl Controller {
             ControllerCommand::OfflineDirectories(broker, failed) => {
                 self.offline_directories(broker, &failed)
             }
-            ControllerCommand::AssignReplicas(broker, places) => self.assign_replicas(broker, &places),
+            ControllerCommand::AssignReplicas(broker, assignments) => {
+                self.assign_replicas(broker, &assignments)
+            }
             ControllerCommand::AlterPartitions(command) => self.alter_partitions(command),
             ControllerCommand::CordonDirectories(broker, cordoned) => {
                 self.cordon_directories(broker, &cordoned)
@@ -176,7 +178,7 @@ impl Controller {
                 self.alter_quotas(changes, validate_only)
             }
             ControllerCommand::ChangeToken { id, change, now } => self.change_token(&id, change, now),
-            ControllerCommand::SweepTokens(now) => self.sweep_tokens(now),
+            ControllerCommand::RemoveExpiredTokens(now) => self.remove_expired_tokens(now),
             ControllerCommand::ElectUncleanLeaders => self.elect_unclean_leaders(),
             ControllerCommand::UpdateFeatures(command) => self.update_features(command),
             ControllerCommand::CreateTopics(command) => self.create_topics(cx, command),
@@ -190,8 +192,8 @@ impl Controller {
 
     /// Applies a record before it is committed. Any record that can be decoded is accepted. There is no undo,
     /// so after a failed append the caller must restore an earlier clone of the controller.
-    pub fn apply(&mut self, at: Offset, record: &MetadataRecord) {
-        self.replay.apply(at, record);
+    pub fn apply(&mut self, offset: Offset, record: &MetadataRecord) {
+        self.replay.apply(offset, record);
     }
 }
 

@@ -22,7 +22,7 @@ use crate::snapshot::image_of;
 /// Returns the initial records of a new cluster: the records written by formatting (or their defaults),
 /// followed by the credentials of `users`.
 #[must_use]
-pub fn with_first_users(
+pub fn bootstrap_records_with_users(
     formatted: Option<Vec<MetadataRecord>>,
     users: &[ScramChange],
 ) -> Vec<MetadataRecord> {
@@ -41,17 +41,17 @@ impl Controller {
         if self.image().features().contains_key(METADATA_VERSION) {
             return Decision::read(ControllerReply::Done(Ok(())));
         }
-        let mut records = with_first_users(formatted, &[]);
+        let mut records = bootstrap_records_with_users(formatted, &[]);
         let image = image_of(Offset(0), &records);
-        let of_cluster = ConfigResource::broker_default();
+        let cluster_resource = ConfigResource::broker_default();
         // With eligible leader replicas, `min.insync.replicas` is a cluster-wide setting (KIP-966), so it
         // must be in the log.
         if image.has_eligible_leader_replicas()
-            && image.config_value(&of_cluster, MIN_INSYNC_REPLICAS).is_none()
+            && image.config_value(&cluster_resource, MIN_INSYNC_REPLICAS).is_none()
             // A log that was written to without the bootstrap records may already have a value.
-            && self.image().config_value(&of_cluster, MIN_INSYNC_REPLICAS).is_none()
+            && self.image().config_value(&cluster_resource, MIN_INSYNC_REPLICAS).is_none()
         {
-            records.push(self.cluster_minimum());
+            records.push(self.cluster_min_isr_record());
         }
         if image.metadata_version().has_transactions() {
             records = in_transaction("Bootstrap records", records);
@@ -68,13 +68,13 @@ impl Controller {
     }
 
     pub(super) fn unfence_broker(&self, broker: BrokerIdentity) -> Decision {
-        let registration = match self.current(broker) {
+        let registration = match self.current_registration(broker) {
             Ok(registration) => registration,
             Err(error) => return Decision::read(ControllerReply::Done(Err(error))),
         };
         let mut records = Vec::new();
         if registration.is_fenced {
-            let change = BrokerRegistrationChangeRecord { fenced: -1, ..change_of(broker) };
+            let change = BrokerRegistrationChangeRecord { fenced: -1, ..registration_change(broker) };
             records.push(change.into());
             records.extend(partition_changes(self, broker.node, NodeEvent::Activated));
         }
@@ -82,13 +82,14 @@ impl Controller {
     }
 
     pub(super) fn begin_controlled_shutdown(&self, broker: BrokerIdentity) -> Decision {
-        let registration = match self.current(broker) {
+        let registration = match self.current_registration(broker) {
             Ok(registration) => registration,
             Err(error) => return Decision::read(ControllerReply::Done(Err(error))),
         };
         let mut records = Vec::new();
         if !registration.in_controlled_shutdown && !registration.is_fenced {
-            let change = BrokerRegistrationChangeRecord { in_controlled_shutdown: 1, ..change_of(broker) };
+            let change =
+                BrokerRegistrationChangeRecord { in_controlled_shutdown: 1, ..registration_change(broker) };
             records.push(change.into());
             records.extend(partition_changes(self, broker.node, NodeEvent::Deactivated));
         }
@@ -96,7 +97,7 @@ impl Controller {
     }
 
     pub(super) fn fence_broker(&self, broker: BrokerIdentity, silent: &[NodeId]) -> Decision {
-        let registration = match self.current(broker) {
+        let registration = match self.current_registration(broker) {
             Ok(registration) => registration,
             Err(error) => return Decision::read(ControllerReply::Done(Err(error))),
         };
@@ -106,7 +107,7 @@ impl Controller {
                 let is_intact = self.has_flushed(registration, &topic.name);
                 Some(if is_intact { NodeEvent::Interrupted } else { NodeEvent::Deactivated })
             }));
-            records.push(BrokerRegistrationChangeRecord { fenced: 1, ..change_of(broker) }.into());
+            records.push(BrokerRegistrationChangeRecord { fenced: 1, ..registration_change(broker) }.into());
         }
         self.write(records, ControllerReply::Done(Ok(())))
     }
@@ -121,13 +122,13 @@ impl Controller {
         };
         // The next broker to register with this id may not have any of the data.
         let mut records = partition_changes(self, node, NodeEvent::StoppedUncleanly);
-        let forgotten = UnregisterBrokerRecord { broker_id: node.0, broker_epoch: registration.epoch.0 };
-        records.push(forgotten.into());
+        let unregister = UnregisterBrokerRecord { broker_id: node.0, broker_epoch: registration.epoch.0 };
+        records.push(unregister.into());
         self.write(records, ControllerReply::Done(Ok(())))
     }
 
     pub(super) fn allocate_producer_ids(&self, broker: BrokerIdentity) -> Decision {
-        if let Err(error) = self.current(broker) {
+        if let Err(error) = self.current_registration(broker) {
             return Decision::read(ControllerReply::AllocateProducerIds(Err(error)));
         }
         let first = self.image().next_producer_id();
@@ -146,7 +147,10 @@ impl Controller {
 
     /// Returns the registration of `broker`, or an error if there is none or a newer registration has
     /// replaced it.
-    pub(super) fn current(&self, broker: BrokerIdentity) -> Result<&BrokerRegistration, ApiError> {
+    pub(super) fn current_registration(
+        &self,
+        broker: BrokerIdentity,
+    ) -> Result<&BrokerRegistration, ApiError> {
         let NodeId(id) = broker.node;
         match self.image().broker(broker.node) {
             None => {
@@ -162,7 +166,7 @@ impl Controller {
     }
 }
 
-pub(super) fn change_of(broker: BrokerIdentity) -> BrokerRegistrationChangeRecord {
+pub(super) fn registration_change(broker: BrokerIdentity) -> BrokerRegistrationChangeRecord {
     BrokerRegistrationChangeRecord {
         broker_id: broker.node.0,
         broker_epoch: broker.epoch.0,

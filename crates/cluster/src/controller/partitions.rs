@@ -11,23 +11,25 @@ use klamm_protocol::ids::{NodeId, PartitionIndex};
 use super::command::duplicates;
 use super::decision::Decision;
 use super::names::is_internal;
-use super::placement::{check_assignment, new_partition, place};
-use super::{ApiError, Controller, ControllerReply, CreatePartitions, MorePartitions, RECORDS_PER_BATCH_MAX};
+use super::placement::{check_assignment, new_partition, place_replicas};
+use super::{
+    ApiError, Controller, ControllerReply, CreatePartitions, PartitionIncrease, RECORDS_PER_BATCH_MAX,
+};
 use crate::image::TopicImage;
 use crate::record::MetadataRecord;
 use crate::snapshot::partition_record;
 
 impl Controller {
     pub(super) fn create_partitions(&self, command: CreatePartitions) -> Decision {
-        let given_twice = duplicates(command.topics.iter().map(|topic| topic.name.as_str()));
-        let mut answered = BTreeSet::new();
+        let duplicate_names = duplicates(command.topics.iter().map(|topic| topic.name.as_str()));
+        let mut seen = BTreeSet::new();
         let mut records = Vec::new();
         let mut results = Vec::with_capacity(command.topics.len());
         for topic in &command.topics {
-            if !answered.insert(topic.name.as_str()) {
+            if !seen.insert(topic.name.as_str()) {
                 continue;
             }
-            let result = if given_twice.contains(topic.name.as_str()) {
+            let result = if duplicate_names.contains(topic.name.as_str()) {
                 Err(ApiError::new(ErrorCode::InvalidRequest, "Duplicate topic name."))
             } else {
                 self.grow_topic(topic, RECORDS_PER_BATCH_MAX.saturating_sub(records.len()))
@@ -38,34 +40,38 @@ impl Controller {
         if command.validate_only { Decision::read(reply) } else { self.write(records, reply) }
     }
 
-    fn grow_topic(&self, asked: &MorePartitions, count_max: usize) -> Result<Vec<MetadataRecord>, ApiError> {
+    fn grow_topic(
+        &self,
+        request: &PartitionIncrease,
+        count_max: usize,
+    ) -> Result<Vec<MetadataRecord>, ApiError> {
         let topic = self
             .image()
-            .topic_by_name(&asked.name)
+            .topic_by_name(&request.name)
             .ok_or_else(|| ApiError::from(ErrorCode::UnknownTopicOrPartition))?;
         let count = topic.partitions.len();
-        let wanted = usize::try_from(asked.total_count).unwrap_or(0);
-        if wanted == count {
+        let requested_count = usize::try_from(request.total_count).unwrap_or(0);
+        if requested_count == count {
             let message = format!("Topic already has {count} partition(s).");
             return Err(ApiError::new(ErrorCode::InvalidPartitions, message));
         }
-        if wanted < count {
+        if requested_count < count {
             let message = format!(
                 "The topic {} currently has {count} partition(s); {} would not be an increase.",
-                asked.name, asked.total_count
+                request.name, request.total_count
             );
             return Err(ApiError::new(ErrorCode::InvalidPartitions, message));
         }
-        if is_internal(&asked.name) {
+        if is_internal(&request.name) {
             let message = format!(
                 "The internal topic {} must keep its {count} partition(s), because with a different \
                  partition count the coordinators could not find their state.",
-                asked.name
+                request.name
             );
             return Err(ApiError::new(ErrorCode::InvalidPartitions, message));
         }
-        let additional = wanted - count;
-        if let Some(assignments) = &asked.assignments
+        let additional = requested_count - count;
+        if let Some(assignments) = &request.assignments
             && assignments.len() != additional
         {
             let message = format!(
@@ -78,7 +84,7 @@ impl Controller {
             let message = "Excessively large number of partitions per request.";
             return Err(ApiError::new(ErrorCode::PolicyViolation, message));
         }
-        let replicas = self.additional_replicas(topic, asked, additional)?;
+        let replicas = self.additional_replicas(topic, request, additional)?;
         let mut records = Vec::with_capacity(additional);
         for (index, replicas) in (count..).zip(replicas) {
             let partition = new_partition(self.image(), index, replicas)?;
@@ -90,14 +96,19 @@ impl Controller {
     fn additional_replicas(
         &self,
         topic: &TopicImage,
-        asked: &MorePartitions,
+        request: &PartitionIncrease,
         additional: usize,
     ) -> Result<Vec<Vec<NodeId>>, ApiError> {
         let first = topic.partitions.get(&PartitionIndex(0));
         let replication_factor = first.map_or(1, |partition| partition.replicas.len());
-        let Some(assignments) = &asked.assignments else {
+        let Some(assignments) = &request.assignments else {
             // Continue the round-robin placement where the topic's last partition left off.
-            return place(self.image(), additional, replication_factor, topic.partitions.len() as u64);
+            return place_replicas(
+                self.image(),
+                additional,
+                replication_factor,
+                topic.partitions.len() as u64,
+            );
         };
         for replicas in assignments {
             check_assignment(self.image(), replicas)?;

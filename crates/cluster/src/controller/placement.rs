@@ -12,39 +12,39 @@ use super::ApiError;
 use crate::image::{BrokerRegistration, MetadataImage, PartitionImage, RecoveryState};
 
 /// Returns the replica lists for `partition_count` partitions.
-pub(super) fn place(
+pub(super) fn place_replicas(
     image: &MetadataImage,
     partition_count: usize,
     replication_factor: usize,
     start: u64,
 ) -> Result<Vec<Vec<NodeId>>, ApiError> {
-    let refuse = |why: &str| {
-        let message = format!("Unable to replicate the partition {replication_factor} time(s): {why}");
+    let reject = |reason: &str| {
+        let message = format!("Unable to replicate the partition {replication_factor} time(s): {reason}");
         Err(ApiError::new(ErrorCode::InvalidReplicationFactor, message))
     };
     let usable: Vec<NodeId> =
         image.brokers().values().filter(|broker| !is_cordoned(broker)).map(|broker| broker.id).collect();
     if replication_factor > usable.len() {
-        return refuse(&format!(
+        return reject(&format!(
             "The target replication factor of {replication_factor} cannot be reached because only {} broker(s) \
              are registered or some brokers have all their log directories cordoned.",
             usable.len()
         ));
     }
     if !usable.iter().any(|node| image.is_active(*node)) {
-        return refuse("All brokers are currently fenced, or have all their log directories cordoned.");
+        return reject("All brokers are currently fenced, or have all their log directories cordoned.");
     }
     let (active, inactive): (Vec<NodeId>, Vec<NodeId>) =
         usable.iter().partition(|node| image.is_active(**node));
     let rack = |node: &NodeId| image.broker(*node).and_then(|broker| broker.rack.as_deref());
-    let in_rack_of =
+    let count_in_same_rack =
         |node: &NodeId, among: &[NodeId]| among.iter().filter(|other| rack(other) == rack(node)).count();
     // Order the brokers as the first of each rack, then the second of each rack, and so on, so that
     // neighbours are in different racks.
     let mut ranked: Vec<_> = active
         .iter()
         .enumerate()
-        .map(|(at, node)| (in_rack_of(node, &active[..at]), rack(node), *node))
+        .map(|(index, node)| (count_in_same_rack(node, &active[..index]), rack(node), *node))
         .collect();
     ranked.sort_unstable();
     let start = (start % ranked.len() as u64) as usize;
@@ -52,11 +52,11 @@ pub(super) fn place(
         let mut others: Vec<NodeId> = ranked.iter().map(|(.., node)| *node).collect();
         let first = (start + partition) % ranked.len();
         let mut replicas = vec![others.remove(first)];
-        let turn = (first + partition / ranked.len()) % others.len().max(1);
-        others.rotate_left(turn);
+        let shift = (first + partition / ranked.len()) % others.len().max(1);
+        others.rotate_left(shift);
         others.extend(&inactive);
         while replicas.len() < replication_factor {
-            let best = (0..others.len()).min_by_key(|at| in_rack_of(&others[*at], &replicas));
+            let best = (0..others.len()).min_by_key(|index| count_in_same_rack(&others[*index], &replicas));
             replicas.push(others.remove(best.expect("there are at least as many brokers as replicas")));
         }
         replicas
@@ -70,21 +70,21 @@ pub(super) fn place(
 /// Returns INVALID_REPLICA_ASSIGNMENT if the list is empty, contains a duplicate, or names a broker that is
 /// not registered.
 pub fn check_assignment(image: &MetadataImage, replicas: &[NodeId]) -> Result<(), ApiError> {
-    let refuse = |why: String| {
-        let message = format!("The manual partition assignment includes {why}");
+    let reject = |reason: String| {
+        let message = format!("The manual partition assignment includes {reason}");
         Err(ApiError::new(ErrorCode::InvalidReplicaAssignment, message))
     };
     if replicas.is_empty() {
-        return refuse("an empty replica list.".to_owned());
+        return reject("an empty replica list.".to_owned());
     }
     let mut sorted = replicas.to_vec();
     sorted.sort_unstable();
-    for (at, node) in sorted.iter().enumerate() {
+    for (index, node) in sorted.iter().enumerate() {
         if image.broker(*node).is_none() {
-            return refuse(format!("broker {node}, but no such broker is registered."));
+            return reject(format!("broker {node}, but no such broker is registered."));
         }
-        if at > 0 && sorted[at - 1] == *node {
-            return refuse(format!("the broker {node} more than once."));
+        if index > 0 && sorted[index - 1] == *node {
+            return reject(format!("the broker {node} more than once."));
         }
     }
     Ok(())

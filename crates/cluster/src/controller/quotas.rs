@@ -29,7 +29,7 @@ impl Controller {
         for change in changes {
             let records = match planned.contains_key(&change.entity) {
                 true => Err("Ignoring duplicate entity".to_owned()),
-                false => check(&change).map(|()| self.quota_records(&change)),
+                false => validate_change(&change).map(|()| self.quota_records(&change)),
             };
             planned.insert(change.entity, records);
         }
@@ -38,8 +38,8 @@ impl Controller {
             (
                 entity,
                 result
-                    .map(|more| records.extend(more))
-                    .map_err(|why| ApiError::new(ErrorCode::InvalidRequest, why)),
+                    .map(|entity_records| records.extend(entity_records))
+                    .map_err(|message| ApiError::new(ErrorCode::InvalidRequest, message)),
             )
         });
         let reply = ControllerReply::AlterQuotas(results.collect());
@@ -47,12 +47,12 @@ impl Controller {
     }
 
     fn quota_records(&self, QuotaChange { entity, values }: &QuotaChange) -> Vec<MetadataRecord> {
-        let in_force = |key: &str| self.image().quotas().get(entity)?.get(key).copied();
+        let current = |key: &str| self.image().quotas().get(entity)?.get(key).copied();
         let parts = entity.iter().map(|(kind, name)| EntityData {
             entity_type: kind.to_string().into(),
             entity_name: name.as_ref().map(|name| name.to_string().into()),
         });
-        let changed = values.iter().filter(|(key, value)| in_force(key) != *value);
+        let changed = values.iter().filter(|(key, value)| current(key) != *value);
         let records = changed.map(|(key, value)| ClientQuotaRecord {
             entity: parts.clone().collect(),
             key: key.clone().into(),
@@ -63,14 +63,14 @@ impl Controller {
     }
 }
 
-fn check(QuotaChange { entity, values }: &QuotaChange) -> Result<(), String> {
+fn validate_change(QuotaChange { entity, values }: &QuotaChange) -> Result<(), String> {
     if let Some(key) = duplicates(values.iter().map(|(key, _)| key.as_str())).first() {
         return Err(format!("Duplicate quota key {key:.200}"));
     }
-    let quotas = quotas_of(entity, values.iter().any(|(_, value)| value.is_some()))?;
+    let quotas = allowed_quotas(entity, values.iter().any(|(_, value)| value.is_some()))?;
     for (key, value) in values.iter().filter_map(|(key, value)| Some((key, (*value)?))) {
-        let is_whole = (value - value.round()).abs() <= 1e-6;
-        let why = match quotas.iter().find(|quota| quota.key() == key) {
+        let is_integer = (value - value.round()).abs() <= 1e-6;
+        let message = match quotas.iter().find(|quota| quota.key() == key) {
             None => format!("Invalid configuration key {key:.200}"),
             _ if value <= 0.0 || value.is_nan() => format!("Quota {key} must be greater than 0"),
             Some(Quota::Request | Quota::Mutation) => continue,
@@ -78,17 +78,17 @@ fn check(QuotaChange { entity, values }: &QuotaChange) -> Result<(), String> {
                 format!("Proposed value for {key} is too large for an INT.")
             }
             _ if value > i64::MAX as f64 => format!("Proposed value for {key} is too large for a LONG."),
-            _ if !is_whole => format!("{key} cannot be a fractional value."),
+            _ if !is_integer => format!("{key} cannot be a fractional value."),
             _ => continue,
         };
-        return Err(why);
+        return Err(message);
     }
     Ok(())
 }
 
 /// Returns the quotas that `entity` can have. If Kafka stored a quota for a host name, that quota can be
 /// removed but not set.
-fn quotas_of(entity: &QuotaEntity, is_set: bool) -> Result<&'static [Quota], String> {
+fn allowed_quotas(entity: &QuotaEntity, is_set: bool) -> Result<&'static [Quota], String> {
     for (kind, name) in entity {
         if ![USER, CLIENT_ID, IP].contains(&&**kind) {
             return Err(format!("Unhandled client quota entity type: {kind:.200}"));
@@ -98,7 +98,7 @@ fn quotas_of(entity: &QuotaEntity, is_set: bool) -> Result<&'static [Quota], Str
     }
     match (entity.iter().find(|(kind, _)| &**kind == IP), entity.len()) {
         (_, 0) => Err("Invalid empty client quota entity".to_owned()),
-        (None, _) => Ok(&Quota::OF_CLIENTS),
+        (None, _) => Ok(&Quota::CLIENT_QUOTAS),
         (Some(_), 2..) => {
             Err("Invalid quota entity combination, IP entity should not be combined with User or ClientId"
                 .to_owned())

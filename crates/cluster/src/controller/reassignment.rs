@@ -9,14 +9,14 @@ use klamm_protocol::ids::{NodeId, PartitionIndex};
 use klamm_protocol::messages::metadata_records::PartitionChangeRecord;
 
 use super::decision::Decision;
-use super::election::{Assignment, assignment_change_to, preferred_election, unclean_election};
+use super::election::{Assignment, preferred_election, replica_set_change, unclean_election};
 use super::placement::check_assignment;
 use super::{ApiError, Controller, ControllerReply, ElectLeaders, NamedPartition, ReassignPartitions};
 use crate::image::{PartitionImage, TopicImage};
 use crate::record::MetadataRecord;
 
 /// The maximum number of partitions that one periodic election round changes, as in Kafka.
-const BALANCED_MAX: usize = 1_000;
+const ELECTIONS_PER_ROUND_MAX: usize = 1_000;
 
 impl Controller {
     pub(super) fn reassign_partitions(&self, command: ReassignPartitions) -> Decision {
@@ -25,17 +25,17 @@ impl Controller {
         for (named, replicas) in command.partitions {
             let result = self
                 .find_named(&named)
-                .map_err(|what| {
-                    let message = format!("Unable to find {what}.");
+                .map_err(|missing| {
+                    let message = format!("Unable to find {missing}.");
                     ApiError::new(ErrorCode::UnknownTopicOrPartition, message)
                 })
                 .and_then(|(topic, partition)| {
-                    let wanted = replicas.as_deref();
-                    self.reassign(topic, named.1, partition, wanted, command.may_change_factor)
+                    let target = replicas.as_deref();
+                    self.reassign(topic, named.1, partition, target, command.allow_replication_factor_change)
                 });
             results.push((named, result.map(|record| records.extend(record))));
         }
-        self.write(records, ControllerReply::ForPartitions(results))
+        self.write(records, ControllerReply::PartitionResults(results))
     }
 
     fn reassign(
@@ -43,20 +43,20 @@ impl Controller {
         topic: &TopicImage,
         index: PartitionIndex,
         partition: &PartitionImage,
-        wanted: Option<&[NodeId]>,
-        may_change_factor: bool,
+        target: Option<&[NodeId]>,
+        allow_replication_factor_change: bool,
     ) -> Result<Option<MetadataRecord>, ApiError> {
         let change = |assignment| {
-            let record = assignment_change_to(self, topic, index, partition, assignment);
+            let record = replica_set_change(self, topic, index, partition, assignment);
             Ok(record.map(MetadataRecord::from))
         };
-        let stays = |node: &&NodeId| !partition.adding_replicas.contains(node);
-        let before: Vec<NodeId> = partition.replicas.iter().filter(stays).copied().collect();
-        let Some(wanted) = wanted else {
+        let is_original = |node: &&NodeId| !partition.adding_replicas.contains(node);
+        let original: Vec<NodeId> = partition.replicas.iter().filter(is_original).copied().collect();
+        let Some(target) = target else {
             if partition.adding_replicas.is_empty() && partition.removing_replicas.is_empty() {
                 return Err(ErrorCode::NoReassignmentInProgress.into());
             }
-            if !partition.isr.iter().any(|node| before.contains(node)) {
+            if !partition.isr.iter().any(|node| original.contains(node)) {
                 let message = format!(
                     "Unable to revert partition assignment for {}:{index} because it would require an unclean leader \
                      election.",
@@ -64,40 +64,40 @@ impl Controller {
                 );
                 return Err(ApiError::new(ErrorCode::InvalidReplicaAssignment, message));
             }
-            return change(Assignment { replicas: before, adding: Vec::new(), removing: Vec::new() });
+            return change(Assignment { replicas: original, adding: Vec::new(), removing: Vec::new() });
         };
-        check_assignment(self.image(), wanted)?;
-        if !may_change_factor && wanted.len() != before.len() {
+        check_assignment(self.image(), target)?;
+        if !allow_replication_factor_change && target.len() != original.len() {
             let message = format!(
                 "The replication factor is changed from {} to {}, which the request does not allow",
-                before.len(),
-                wanted.len()
+                original.len(),
+                target.len()
             );
             return Err(ApiError::new(ErrorCode::InvalidReplicationFactor, message));
         }
-        let without = |these: &[NodeId], those: &[NodeId]| -> Vec<NodeId> {
-            these.iter().filter(|node| !those.contains(node)).copied().collect()
+        let without = |left: &[NodeId], right: &[NodeId]| -> Vec<NodeId> {
+            left.iter().filter(|node| !right.contains(node)).copied().collect()
         };
-        let removing = without(&partition.replicas, wanted);
-        let replicas = wanted.iter().chain(&removing).copied().collect();
-        change(Assignment { replicas, adding: without(wanted, &before), removing })
+        let removing = without(&partition.replicas, target);
+        let replicas = target.iter().chain(&removing).copied().collect();
+        change(Assignment { replicas, adding: without(target, &original), removing })
     }
 
     pub(super) fn elect_leaders(&self, command: ElectLeaders) -> Decision {
-        let all = command.partitions.is_none();
+        let is_for_all = command.partitions.is_none();
         let partitions = command.partitions.unwrap_or_else(|| {
-            let of = |topic: &TopicImage| {
+            let partitions_of = |topic: &TopicImage| {
                 let name = topic.name.to_string();
                 topic.partitions.keys().map(move |index| (name.clone(), *index)).collect::<Vec<_>>()
             };
-            self.image().topics().values().flat_map(|topic| of(topic)).collect()
+            self.image().topics().values().flat_map(|topic| partitions_of(topic)).collect()
         });
         let mut records = Vec::new();
         let mut results = Vec::new();
         for named in partitions {
             let elected = match self.find_named(&named) {
-                Err(what) => {
-                    let message = format!("No such {what}");
+                Err(missing) => {
+                    let message = format!("No such {missing}");
                     Err(ApiError::new(ErrorCode::UnknownTopicOrPartition, message))
                 }
                 Ok((topic, partition)) => {
@@ -105,30 +105,32 @@ impl Controller {
                         false => preferred_election(self, topic, named.1, partition),
                         true => unclean_election(self, topic, named.1, partition, true),
                     };
-                    elected.map_err(|error| ApiError::new(error, about(error)))
+                    elected.map_err(|error| ApiError::new(error, election_error_message(error)))
                 }
             };
-            let is_idle = matches!(&elected, Err(error) if error.code == ErrorCode::ElectionNotNeeded);
+            let is_not_needed = matches!(&elected, Err(error) if error.code == ErrorCode::ElectionNotNeeded);
             // A request for all partitions omits the results of those that need no election.
-            if !(all && is_idle) {
+            if !(is_for_all && is_not_needed) {
                 results.push((named, elected.map(|record| records.push(record.into()))));
             }
         }
-        self.write(records, ControllerReply::ForPartitions(results))
+        self.write(records, ControllerReply::PartitionResults(results))
     }
 
     /// Moves leadership back to the preferred replicas.
     pub(super) fn balance_leaders(&self) -> Decision {
-        self.elect_some(|topic, index, partition| preferred_election(self, topic, index, partition))
+        self.run_election_round(|topic, index, partition| preferred_election(self, topic, index, partition))
     }
 
     /// Elects leaders for leaderless partitions whose topic allows unclean election, which may have been
     /// enabled after the leader was lost.
     pub(super) fn elect_unclean_leaders(&self) -> Decision {
-        self.elect_some(|topic, index, partition| unclean_election(self, topic, index, partition, false))
+        self.run_election_round(|topic, index, partition| {
+            unclean_election(self, topic, index, partition, false)
+        })
     }
 
-    fn elect_some(
+    fn run_election_round(
         &self,
         elect: impl Fn(&TopicImage, PartitionIndex, &PartitionImage) -> Result<PartitionChangeRecord, ErrorCode>,
     ) -> Decision {
@@ -136,7 +138,7 @@ impl Controller {
             topic.partitions.iter().filter_map(|(index, partition)| elect(topic, *index, partition).ok())
         });
         self.write(
-            elected.take(BALANCED_MAX).map(MetadataRecord::from).collect(),
+            elected.take(ELECTIONS_PER_ROUND_MAX).map(MetadataRecord::from).collect(),
             ControllerReply::Done(Ok(())),
         )
     }
@@ -150,7 +152,7 @@ impl Controller {
     }
 }
 
-fn about(error: ErrorCode) -> &'static str {
+fn election_error_message(error: ErrorCode) -> &'static str {
     match error {
         ErrorCode::ElectionNotNeeded => "Leader election not needed for topic partition.",
         ErrorCode::PreferredLeaderNotAvailable => "The preferred leader was not available.",

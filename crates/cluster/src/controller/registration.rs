@@ -23,17 +23,18 @@ impl Controller {
             return Decision::read(ControllerReply::RegisterBroker(Err(error)));
         }
         let node = &command.node;
-        let earlier = self.image().broker(node.node);
+        let previous = self.image().broker(node.node);
         // A process retries its registration if the response was lost. It then keeps its epoch and state.
-        let same = earlier.filter(|earlier| earlier.incarnation_id == node.incarnation_id);
-        let mut records = match earlier {
-            Some(earlier) if same.is_none() => self.end_process(earlier, command),
+        let same_incarnation = previous.filter(|previous| previous.incarnation_id == node.incarnation_id);
+        let mut records = match previous {
+            Some(previous) if same_incarnation.is_none() => self.retire_previous_process(previous, command),
             _ => Vec::new(),
         };
         let version = self.image().metadata_version();
         let broker = BrokerRegistration {
             id: node.node,
-            epoch: same.map_or(BrokerEpoch(cx.next_offset.0), |same| same.epoch),
+            epoch: same_incarnation
+                .map_or(BrokerEpoch(cx.next_offset.0), |same_incarnation| same_incarnation.epoch),
             incarnation_id: node.incarnation_id,
             endpoints: node.endpoints.clone(),
             features: node
@@ -42,8 +43,9 @@ impl Controller {
                 .map(|(name, range)| (Arc::from(name.as_str()), *range))
                 .collect_ordered(),
             rack: command.rack.as_deref().map(Arc::from),
-            is_fenced: same.is_none_or(|same| same.is_fenced),
-            in_controlled_shutdown: same.is_some_and(|same| same.in_controlled_shutdown),
+            is_fenced: same_incarnation.is_none_or(|same_incarnation| same_incarnation.is_fenced),
+            in_controlled_shutdown: same_incarnation
+                .is_some_and(|same_incarnation| same_incarnation.in_controlled_shutdown),
             is_migrating_zk_broker: false,
             // Older metadata versions have no field for directories.
             directories: if version.has_directories() { command.directories.clone() } else { Vec::new() },
@@ -61,7 +63,7 @@ impl Controller {
         let id = command.node.node;
         let is_taken = image
             .broker(id)
-            .is_some_and(|earlier| !earlier.is_fenced && earlier.incarnation_id != node.incarnation_id);
+            .is_some_and(|previous| !previous.is_fenced && previous.incarnation_id != node.incarnation_id);
         if is_taken && !command.replaces_dead {
             let message = format!(
                 "Another broker is registered with id {id} and has not been fenced; it may have been \
@@ -69,9 +71,10 @@ impl Controller {
             );
             return Err(ApiError::new(ErrorCode::DuplicateBrokerRegistration, message));
         }
-        let invalid = |why: &str| ApiError::new(ErrorCode::InvalidRegistration, format!("Broker {id} {why}"));
+        let invalid =
+            |reason: &str| ApiError::new(ErrorCode::InvalidRegistration, format!("Broker {id} {reason}"));
         if image.metadata_version().has_directories() {
-            self.check_directories(command).map_err(|why| invalid(&why))?;
+            self.check_directories(command).map_err(|reason| invalid(&reason))?;
         }
         if !node.features.contains_key(METADATA_VERSION) {
             return Err(invalid("does not list the levels of metadata.version that it supports"));
@@ -108,26 +111,30 @@ impl Controller {
     }
 
     /// Returns the partition changes that result from the end of the broker's previous process.
-    fn end_process(&self, earlier: &BrokerRegistration, next: &RegisterBroker) -> Vec<MetadataRecord> {
-        if self.image().brokers().len() == 1 && self.image().is_active(earlier.id) {
+    fn retire_previous_process(
+        &self,
+        previous: &BrokerRegistration,
+        next: &RegisterBroker,
+    ) -> Vec<MetadataRecord> {
+        if self.image().brokers().len() == 1 && self.image().is_active(previous.id) {
             // No other broker could lead. Skipping these changes halves the records written by a restart
             // after a crash.
             return Vec::new();
         }
         let is_kept = |directory: &DirectoryId| next.directories.contains(directory);
-        let has_lost_any = !earlier.directories.iter().all(is_kept);
-        let has_lost_all = has_lost_any && !earlier.directories.iter().any(is_kept);
-        partition_changes_by(self, earlier.id, &next.silent_brokers, |topic, partition| {
-            let directory = partition.directory_of(earlier.id);
+        let has_lost_any = !previous.directories.iter().all(is_kept);
+        let has_lost_all = has_lost_any && !previous.directories.iter().any(is_kept);
+        partition_changes_by(self, previous.id, &next.silent_brokers, |topic, partition| {
+            let directory = partition.directory_of(previous.id);
             let is_unknown = [DirectoryId::UNASSIGNED, DirectoryId::MIGRATING].contains(&directory);
             // A known directory that is missing may only be offline, or its logs may have been moved
             // manually. Its replicas cannot lead until the broker reports them as lost or as being in another
             // directory.
-            let is_emptied = has_lost_all || has_lost_any && is_unknown && partition.replicas.len() > 1;
-            let was_clean = next.previous_epoch == Some(earlier.epoch);
-            let is_flushed = is_kept(&directory) && self.has_flushed(earlier, &topic.name);
-            Some(if is_emptied {
-                NodeEvent::Emptied
+            let is_log_lost = has_lost_all || has_lost_any && is_unknown && partition.replicas.len() > 1;
+            let was_clean = next.previous_epoch == Some(previous.epoch);
+            let is_flushed = is_kept(&directory) && self.has_flushed(previous, &topic.name);
+            Some(if is_log_lost {
+                NodeEvent::LogLost
             } else if was_clean || is_flushed {
                 NodeEvent::Interrupted
             } else {
@@ -139,7 +146,7 @@ impl Controller {
     /// Returns whether the broker flushed the records of `topic` before acknowledging them, in which case a
     /// power failure cannot have lost any.
     pub(super) fn has_flushed(&self, broker: &BrokerRegistration, topic: &str) -> bool {
-        let places = || {
+        let resources = || {
             [
                 ConfigResource::topic(topic),
                 ConfigResource::broker(broker.id),
@@ -147,9 +154,9 @@ impl Controller {
             ]
         };
         broker.features.contains_key(KLAMM_FLUSHED)
-            && places()
+            && resources()
                 .iter()
-                .find_map(|place| self.image().config_value(place, "klamm.durability"))
+                .find_map(|resource| self.image().config_value(resource, "klamm.durability"))
                 .is_none_or(|durability| durability.trim() == "flushed")
     }
 }

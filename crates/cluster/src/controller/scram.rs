@@ -43,24 +43,24 @@ impl ScramChange {
 
 impl Controller {
     pub(super) fn alter_scram(&self, changes: &[ScramChange]) -> Decision {
-        let twice = duplicates(changes.iter().map(|change| change.user.as_str()));
+        let duplicate_users = duplicates(changes.iter().map(|change| change.user.as_str()));
         let mut records = Vec::new();
         let mut results = BTreeMap::new();
         for change in changes {
-            let checked = self.check_scram(change, twice.contains(change.user.as_str()));
+            let checked = self.check_scram(change, duplicate_users.contains(change.user.as_str()));
             results.insert(change.user.clone(), checked.map(|()| records.push(change.record())));
         }
         self.write(records, ControllerReply::AlterScram(results.into_iter().collect()))
     }
 
-    fn check_scram(&self, change: &ScramChange, is_twice: bool) -> Result<(), ApiError> {
+    fn check_scram(&self, change: &ScramChange, is_duplicate: bool) -> Result<(), ApiError> {
         use ErrorCode::{
             DuplicateResource, ResourceNotFound, UnacceptableCredential, UnsupportedSaslMechanism,
             UnsupportedVersion,
         };
         let ScramChange { user, mechanism, credential } = change;
-        let (code, why) = match credential {
-            _ if is_twice => {
+        let (code, message) = match credential {
+            _ if is_duplicate => {
                 (DuplicateResource, "A user credential cannot be altered twice in the same request")
             }
             _ if !self.image().metadata_version().has_scram() => {
@@ -83,6 +83,6 @@ impl Controller {
             }
             _ => return Ok(()),
         };
-        Err(ApiError::new(code, why))
+        Err(ApiError::new(code, message))
     }
 }

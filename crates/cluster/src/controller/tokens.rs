@@ -27,18 +27,18 @@ pub enum TokenChange {
 
 impl Controller {
     pub(super) fn change_token(&self, id: &str, change: TokenChange, now: WallMs) -> Decision {
-        let (record, end) = match self.changed_token(id, change, now) {
+        let (record, expiry) = match self.changed_token(id, change, now) {
             Ok(Some(token)) => (token.to_record(id).into(), WallMs(token.expiration_timestamp_ms)),
-            Ok(None) => (removal(id), now),
+            Ok(None) => (removal_record(id), now),
             Err(error) => return Decision::read(ControllerReply::ChangeToken(Err(error))),
         };
-        self.write(vec![record], ControllerReply::ChangeToken(Ok(end)))
+        self.write(vec![record], ControllerReply::ChangeToken(Ok(expiry)))
     }
 
-    pub(super) fn sweep_tokens(&self, now: WallMs) -> Decision {
+    pub(super) fn remove_expired_tokens(&self, now: WallMs) -> Decision {
         let expired = self.image().tokens().iter().filter(|(_, token)| token.has_expired(now));
         self.write(
-            expired.map(|(id, _)| removal(id)).take(RECORDS_PER_BATCH_MAX).collect(),
+            expired.map(|(id, _)| removal_record(id)).take(RECORDS_PER_BATCH_MAX).collect(),
             ControllerReply::Done(Ok(())),
         )
     }
@@ -49,23 +49,24 @@ impl Controller {
         change: TokenChange,
         now: WallMs,
     ) -> Result<Option<DelegationToken>, ErrorCode> {
-        let (by, period_ms, is_renewal) = match change {
+        let (principal, period_ms, is_renewal) = match change {
             _ if !self.image().metadata_version().has_delegation_tokens() => {
                 return Err(ErrorCode::UnsupportedVersion);
             }
             TokenChange::Create(token) => {
-                let own = self.image().tokens().values().filter(|other| other.requester == token.requester);
-                return if own.count() < TOKENS_PER_REQUESTER_MAX {
+                let existing =
+                    self.image().tokens().values().filter(|other| other.requester == token.requester);
+                return if existing.count() < TOKENS_PER_REQUESTER_MAX {
                     Ok(Some(token))
                 } else {
                     Err(ErrorCode::PolicyViolation)
                 };
             }
-            TokenChange::Renew(by, period_ms) => (by, period_ms, true),
-            TokenChange::Expire(by, period_ms) => (by, period_ms, false),
+            TokenChange::Renew(principal, period_ms) => (principal, period_ms, true),
+            TokenChange::Expire(principal, period_ms) => (principal, period_ms, false),
         };
         let token = self.image().tokens().get(id).ok_or(ErrorCode::DelegationTokenNotFound)?;
-        match (token.is_renewed_by(&by), token.has_expired(now)) {
+        match (token.is_renewable_by(&principal), token.has_expired(now)) {
             (_, true) if is_renewal => Err(ErrorCode::DelegationTokenExpired),
             (false, _) => Err(ErrorCode::DelegationTokenOwnerMismatch),
             _ if period_ms < 0 => Ok(None),
@@ -78,6 +79,6 @@ impl Controller {
     }
 }
 
-fn removal(id: &str) -> MetadataRecord {
+fn removal_record(id: &str) -> MetadataRecord {
     RemoveDelegationTokenRecord { token_id: id.to_owned().into() }.into()
 }

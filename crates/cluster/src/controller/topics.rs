@@ -9,7 +9,7 @@ use klamm_protocol::messages::metadata_records::{ConfigRecord, RemoveTopicRecord
 use super::command::duplicates;
 use super::decision::{Decision, DecisionContext};
 use super::names::{collision_key, may_collide};
-use super::placement::{check_assignment, new_partition, place};
+use super::placement::{check_assignment, new_partition, place_replicas};
 use super::{
     ApiError, Controller, ControllerReply, CreateTopics, CreatedTopic, DeletedTopic, METADATA_TOPIC,
     NewTopic, RECORDS_PER_BATCH_MAX, TopicRef, check_topic_name,
@@ -21,13 +21,13 @@ use crate::snapshot::partition_record;
 
 impl Controller {
     pub(super) fn create_topics(&self, cx: &mut DecisionContext<'_>, command: CreateTopics) -> Decision {
-        let mut names = NameCheck::new(self, &command.topics);
-        let total: i64 = command.topics.iter().map(|topic| self.partitions_asked_for(topic)).sum();
+        let mut names = NameValidator::new(self, &command.topics);
+        let total: i64 = command.topics.iter().map(|topic| self.requested_partition_count(topic)).sum();
         let mut records = Vec::new();
         let mut results = Vec::with_capacity(command.topics.len());
-        let mut answered = BTreeSet::new();
+        let mut seen = BTreeSet::new();
         for topic in &command.topics {
-            if !answered.insert(topic.name.as_str()) {
+            if !seen.insert(topic.name.as_str()) {
                 continue;
             }
             let result = names.check(topic).and_then(|()| {
@@ -39,7 +39,7 @@ impl Controller {
                 self.create_topic(cx, topic)
             });
             let result = result.map(|(created, created_records)| {
-                names.taken(&topic.name);
+                names.mark_taken(&topic.name);
                 records.extend(created_records);
                 created
             });
@@ -93,7 +93,7 @@ impl Controller {
         let configs: BTreeMap<String, String> =
             topic.configs.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))).collect();
         let resource = ConfigResource::topic(topic.name.as_str());
-        self.validate(&resource, ConfigScope::Topic, &configs)?;
+        self.validate_configs(&resource, ConfigScope::Topic, &configs)?;
         Ok(configs)
     }
 
@@ -103,7 +103,7 @@ impl Controller {
         }
         let replication_factor = match topic.replication_factor {
             -1 => self.settings.replication_factor_default,
-            given => given,
+            requested => requested,
         };
         if replication_factor < 1 {
             let message = "Replication factor must be larger than 0, or -1 to use the default value.";
@@ -111,14 +111,14 @@ impl Controller {
         }
         let partition_count = match topic.partition_count {
             -1 => self.settings.partition_count_default,
-            given => given,
+            requested => requested,
         };
         if partition_count < 1 {
             let message = "Number of partitions was set to an invalid non-positive value.";
             return Err(ApiError::new(ErrorCode::InvalidPartitions, message));
         }
         let start = (cx.random)();
-        place(self.image(), partition_count as usize, replication_factor as usize, start)
+        place_replicas(self.image(), partition_count as usize, replication_factor as usize, start)
     }
 
     fn manual_replicas(&self, topic: &NewTopic) -> Result<Vec<Vec<NodeId>>, ApiError> {
@@ -132,27 +132,27 @@ impl Controller {
                 return Err(ApiError::new(ErrorCode::InvalidRequest, message));
             }
         }
-        let refuse = |message: String| Err(ApiError::new(ErrorCode::InvalidReplicaAssignment, message));
+        let reject = |message: String| Err(ApiError::new(ErrorCode::InvalidReplicaAssignment, message));
         let mut by_partition = BTreeMap::new();
         let mut replication_factor = None;
         for (partition, replicas) in &topic.assignments {
             check_assignment(self.image(), replicas)?;
             let expected = *replication_factor.get_or_insert(replicas.len());
             if expected != replicas.len() {
-                return refuse(format!(
+                return reject(format!(
                     "The manual partition assignment includes a partition with {} replica(s), but this is not \
                      consistent with previous partitions, which have {expected} replica(s).",
                     replicas.len()
                 ));
             }
             if by_partition.insert(*partition, replicas.clone()).is_some() {
-                return refuse(format!(
+                return reject(format!(
                     "Found multiple manual partition assignments for partition {partition}"
                 ));
             }
         }
         if !by_partition.keys().copied().eq(0..by_partition.len() as i32) {
-            return refuse("partitions should be a consecutive 0-based integer sequence".to_owned());
+            return reject("partitions should be a consecutive 0-based integer sequence".to_owned());
         }
         Ok(by_partition.into_values().collect())
     }
@@ -168,7 +168,7 @@ impl Controller {
         }
     }
 
-    fn partitions_asked_for(&self, topic: &NewTopic) -> i64 {
+    fn requested_partition_count(&self, topic: &NewTopic) -> i64 {
         match (topic.assignments.len(), topic.partition_count) {
             (0, -1) => i64::from(self.settings.partition_count_default),
             (0, count) => i64::from(count.max(0)),
@@ -178,30 +178,32 @@ impl Controller {
 
     /// A topic that the request names more than once is not deleted, and gets a single error result.
     pub(super) fn delete_topics(&self, topics: Vec<TopicRef>) -> Decision {
-        let mut given = BTreeSet::new();
-        let twice: BTreeSet<&TopicRef> = topics.iter().filter(|topic| !given.insert(*topic)).collect();
+        let mut requested = BTreeSet::new();
+        let repeated: BTreeSet<&TopicRef> = topics.iter().filter(|topic| !requested.insert(*topic)).collect();
         let mut records: Vec<MetadataRecord> = Vec::new();
-        let mut results = Vec::with_capacity(given.len());
-        let mut answered = BTreeSet::new();
-        for topic in topics.iter().filter(|topic| answered.insert(*topic)) {
-            let is_given = |by: TopicRef| given.contains(&by);
+        let mut results = Vec::with_capacity(requested.len());
+        let mut seen = BTreeSet::new();
+        for topic in topics.iter().filter(|topic| seen.insert(*topic)) {
+            let is_requested = |topic_ref: TopicRef| requested.contains(&topic_ref);
             let found = match topic {
                 TopicRef::Name(name) => {
                     self.image().topic_by_name(name).ok_or(ErrorCode::UnknownTopicOrPartition)
                 }
                 TopicRef::Id(id) => self.image().topic(*id).ok_or(ErrorCode::UnknownTopicId),
             };
-            let refusal = match (topic, &found) {
-                (TopicRef::Name(_), _) if twice.contains(topic) => Some("Duplicate topic name."),
-                (TopicRef::Id(_), _) if twice.contains(topic) => Some("Duplicate topic id."),
-                (TopicRef::Name(_), Ok(found)) if is_given(TopicRef::Id(found.id)) => {
+            let rejection = match (topic, &found) {
+                (TopicRef::Name(_), _) if repeated.contains(topic) => Some("Duplicate topic name."),
+                (TopicRef::Id(_), _) if repeated.contains(topic) => Some("Duplicate topic id."),
+                (TopicRef::Name(_), Ok(found)) if is_requested(TopicRef::Id(found.id)) => {
                     Some("The provided topic name maps to an ID that was already supplied.")
                 }
                 // The entry for the topic's name reports the error.
-                (TopicRef::Id(_), Ok(found)) if is_given(TopicRef::Name(found.name.to_string())) => continue,
+                (TopicRef::Id(_), Ok(found)) if is_requested(TopicRef::Name(found.name.to_string())) => {
+                    continue;
+                }
                 _ => None,
             };
-            let result = match (refusal, found) {
+            let result = match (rejection, found) {
                 (Some(message), _) => Err(ApiError::new(ErrorCode::InvalidRequest, message)),
                 (None, Err(error)) => Err(ApiError::from(error)),
                 (None, Ok(found)) => {
@@ -216,22 +218,22 @@ impl Controller {
 }
 
 /// Validates new topic names against each other and against existing topics.
-struct NameCheck<'a> {
+struct NameValidator<'a> {
     controller: &'a Controller,
-    given_twice: BTreeSet<&'a str>,
+    duplicate_names: BTreeSet<&'a str>,
     /// The names of existing topics by collision key, built on first use.
     colliding: Option<BTreeMap<String, String>>,
 }
 
-impl<'a> NameCheck<'a> {
+impl<'a> NameValidator<'a> {
     fn new(controller: &'a Controller, topics: &'a [NewTopic]) -> Self {
-        let given_twice = duplicates(topics.iter().map(|topic| topic.name.as_str()));
-        Self { controller, given_twice, colliding: None }
+        let duplicate_names = duplicates(topics.iter().map(|topic| topic.name.as_str()));
+        Self { controller, duplicate_names, colliding: None }
     }
 
     fn check(&mut self, topic: &NewTopic) -> Result<(), ApiError> {
         let name = topic.name.as_str();
-        if self.given_twice.contains(name) {
+        if self.duplicate_names.contains(name) {
             return Err(ApiError::new(ErrorCode::InvalidRequest, "Duplicate topic name."));
         }
         if name == METADATA_TOPIC {
@@ -252,7 +254,7 @@ impl<'a> NameCheck<'a> {
         Ok(())
     }
 
-    fn taken(&mut self, name: &str) {
+    fn mark_taken(&mut self, name: &str) {
         if may_collide(name) {
             self.colliding().insert(collision_key(name), name.to_owned());
         }

@@ -19,11 +19,11 @@ impl MetadataImage {
     ///
     /// The markers of a metadata transaction have no effect here. [`crate::replay::Replay`] is responsible
     /// for rolling back an aborted transaction.
-    pub fn apply(&mut self, at: Offset, record: &MetadataRecord) {
-        self.advance_to(at.plus(1));
+    pub fn apply(&mut self, offset: Offset, record: &MetadataRecord) {
+        self.advance_to(offset.plus(1));
         match record {
             MetadataRecord::RegisterBroker(record) => {
-                let broker = BrokerRegistration::from_record(at, record);
+                let broker = BrokerRegistration::from_record(offset, record);
                 self.brokers.insert(broker.id, Arc::new(broker));
             }
             MetadataRecord::UnregisterBroker(record) => {
@@ -104,7 +104,7 @@ impl MetadataImage {
         let Some(broker) = self.brokers.get_mut(&id) else { return };
         // Ignore a change that was meant for an earlier registration.
         if broker.epoch.0 == record.broker_epoch {
-            *broker = Arc::new(broker.changed_by(record));
+            *broker = Arc::new(broker.with_change(record));
         }
     }
 
@@ -141,7 +141,8 @@ impl MetadataImage {
         let id = TopicId(record.topic_id);
         let index = PartitionIndex(record.partition_id);
         let Some(topic) = self.topics.get_mut(&id) else { return };
-        let Some(changed) = topic.partitions.get(&index).map(|partition| partition.changed_by(record)) else {
+        let Some(changed) = topic.partitions.get(&index).map(|partition| partition.with_change(record))
+        else {
             return;
         };
         Arc::make_mut(topic).partitions.insert(index, Arc::new(changed));
@@ -155,13 +156,13 @@ impl MetadataImage {
         };
         for id in topics {
             let Some(topic) = self.topics.get_mut(&id) else { continue };
-            let holds_any = |partition: &PartitionImage| {
+            let has_elr = |partition: &PartitionImage| {
                 !partition.elr.is_empty() || !partition.last_known_elr.is_empty()
             };
             let with_elr: Vec<PartitionIndex> = topic
                 .partitions
                 .iter()
-                .filter(|(_, partition)| holds_any(partition))
+                .filter(|(_, partition)| has_elr(partition))
                 .map(|(index, _)| *index)
                 .collect();
             for index in with_elr {

@@ -42,7 +42,7 @@ impl FeatureRange {
 
     /// Returns the feature ranges that this build supports, in the form used for registration.
     #[must_use]
-    pub fn of_this_build() -> BTreeMap<String, Self> {
+    pub fn all_supported() -> BTreeMap<String, Self> {
         let range = |feature: &FeatureDefinition| {
             let range = Self { level_min: feature.level_min, level_max: feature.level_max };
             (feature.name.to_owned(), range)
@@ -88,7 +88,7 @@ impl BrokerRegistration {
     /// Returns whether a replica in `directory` can be served, which is the case if the directory is online
     /// or not yet assigned.
     #[must_use]
-    pub fn has_online(&self, directory: DirectoryId) -> bool {
+    pub fn is_directory_online(&self, directory: DirectoryId) -> bool {
         match directory {
             DirectoryId::UNASSIGNED | DirectoryId::MIGRATING => true,
             DirectoryId::LOST => false,
@@ -107,11 +107,15 @@ impl BrokerRegistration {
         }
     }
 
-    pub(super) fn from_record(at: Offset, record: &RegisterBrokerRecord) -> Self {
+    pub(super) fn from_record(offset: Offset, record: &RegisterBrokerRecord) -> Self {
         Self {
             id: NodeId(record.broker_id),
             // Records from metadata versions before KIP-903 may have an epoch of -1.
-            epoch: if record.broker_epoch < 0 { BrokerEpoch(at.0) } else { BrokerEpoch(record.broker_epoch) },
+            epoch: if record.broker_epoch < 0 {
+                BrokerEpoch(offset.0)
+            } else {
+                BrokerEpoch(record.broker_epoch)
+            },
             incarnation_id: record.incarnation_id,
             endpoints: record
                 .end_points
@@ -134,7 +138,7 @@ impl BrokerRegistration {
         }
     }
 
-    pub(super) fn changed_by(&self, record: &BrokerRegistrationChangeRecord) -> Self {
+    pub(super) fn with_change(&self, record: &BrokerRegistrationChangeRecord) -> Self {
         let mut changed = self.clone();
         match record.fenced {
             1 => changed.is_fenced = true,

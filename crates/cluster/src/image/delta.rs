@@ -91,14 +91,14 @@ impl MetadataDelta {
         let mut changed = Vec::new();
         // A topic is never renamed and never loses a partition. If either appears to have happened, this is a
         // different topic.
-        let mut is_another = old.name != new.name;
+        let mut is_replaced = old.name != new.name;
         for item in old.partitions.diff(&new.partitions) {
             match item {
                 DiffItem::Add(index, _) | DiffItem::Update { new: (index, _), .. } => changed.push(*index),
-                DiffItem::Remove(..) => is_another = true,
+                DiffItem::Remove(..) => is_replaced = true,
             }
         }
-        if is_another {
+        if is_replaced {
             self.topic_deleted(old);
             self.topic_created(new);
         } else {

@@ -108,8 +108,9 @@ impl MetadataImage {
     #[must_use]
     pub fn offline_replicas(&self, partition: &PartitionImage) -> Vec<NodeId> {
         let is_offline = |node: &NodeId| {
-            self.broker(*node)
-                .is_none_or(|broker| broker.is_fenced || !broker.has_online(partition.directory_of(*node)))
+            self.broker(*node).is_none_or(|broker| {
+                broker.is_fenced || !broker.is_directory_online(partition.directory_of(*node))
+            })
         };
         partition.replicas.iter().copied().filter(is_offline).collect()
     }
@@ -125,7 +126,7 @@ impl MetadataImage {
     /// registered process, and it must be neither fenced nor shutting down. An epoch of -1 means that the
     /// broker did not report its epoch, and it matches any registration.
     #[must_use]
-    pub fn may_be_in_sync(&self, node: NodeId, epoch: Option<BrokerEpoch>) -> bool {
+    pub fn is_isr_eligible(&self, node: NodeId, epoch: Option<BrokerEpoch>) -> bool {
         let is_registered = |epoch: BrokerEpoch| {
             epoch.0 == -1 || self.broker(node).is_some_and(|broker| broker.epoch == epoch)
         };
@@ -264,7 +265,10 @@ impl fmt::Debug for MetadataImage {
             .field("scram", &self.scram)
             .field("tokens", &self.tokens)
             // Config values may be passwords, and the resource names are enough to debug a test.
-            .field("configs", &self.configs.iter().map(|(of, values)| (of, values.len())).collect::<Vec<_>>())
+            .field(
+                "configs",
+                &self.configs.iter().map(|(resource, values)| (resource, values.len())).collect::<Vec<_>>(),
+            )
             .finish_non_exhaustive()
     }
 }

@@ -81,7 +81,7 @@ pub struct Incarnation(Arc<()>);
 impl Incarnation {
     /// Returns whether both values are clones of the same incarnation.
     #[must_use]
-    pub fn is(&self, other: &Self) -> bool {
+    pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
@@ -155,7 +155,7 @@ impl DelegationToken {
 
     /// Returns whether `principal` is the token's owner or one of its renewers.
     #[must_use]
-    pub fn is_renewed_by(&self, principal: &str) -> bool {
+    pub fn is_renewable_by(&self, principal: &str) -> bool {
         self.renewers.iter().chain([&self.owner]).any(|it| **it == *principal)
     }
 

@@ -86,8 +86,8 @@ impl PartitionImage {
     /// replica or has no directory.
     #[must_use]
     pub fn directory_of(&self, node: NodeId) -> DirectoryId {
-        let at = self.replicas.iter().position(|replica| *replica == node);
-        at.and_then(|at| self.directories.get(at)).copied().unwrap_or(DirectoryId::UNASSIGNED)
+        let index = self.replicas.iter().position(|replica| *replica == node);
+        index.and_then(|index| self.directories.get(index)).copied().unwrap_or(DirectoryId::UNASSIGNED)
     }
 
     pub(super) fn from_record(record: &PartitionRecord) -> Self {
@@ -107,7 +107,7 @@ impl PartitionImage {
         }
     }
 
-    pub(super) fn changed_by(&self, record: &PartitionChangeRecord) -> Self {
+    pub(super) fn with_change(&self, record: &PartitionChangeRecord) -> Self {
         let mut changed = self.clone();
         if let Some(replicas) = &record.replicas {
             changed.replicas = nodes(replicas);
@@ -119,9 +119,9 @@ impl PartitionImage {
         if let Some(directories) = &record.directories {
             changed.directories = directories_for(&changed.replicas, directories);
         }
-        let set = |of: &mut Vec<NodeId>, to: &Option<Vec<i32>>| {
-            if let Some(to) = to {
-                *of = nodes(to);
+        let set = |field: &mut Vec<NodeId>, value: &Option<Vec<i32>>| {
+            if let Some(value) = value {
+                *field = nodes(value);
             }
         };
         set(&mut changed.isr, &record.isr);

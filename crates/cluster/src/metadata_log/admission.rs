@@ -15,7 +15,7 @@ const REMOTE_STORAGE: &str = "remote.storage.enable";
 
 /// The reason that this build cannot lead the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CannotLead {
+pub enum AdmissionError {
     /// The quorum has other voters.
     #[error(
         "the quorum has the voters {}, but this node is configured as a single node: list all \
@@ -91,37 +91,37 @@ pub fn admit(
     image: &MetadataImage,
     own: NodeId,
     directory: DirectoryId,
-) -> Result<(), CannotLead> {
+) -> Result<(), AdmissionError> {
     check_level(KRAFT_VERSION, quorum.kraft_version.unwrap_or(0))?;
     for (name, level) in image.features() {
         check_level(name, *level)?;
     }
     let voters = match &quorum.voters {
         Some(voters) => voters.iter().map(|voter| voter.node).collect(),
-        None => quorum.electorate.clone(),
+        None => quorum.last_election_voters.clone(),
     };
     // If a static quorum has never elected a leader, its voters are known only from the configuration.
     let is_alone = voters == [own] || (voters.is_empty() && !quorum.is_dynamic());
     if !is_alone {
-        return Err(CannotLead::Voters { voters, own });
+        return Err(AdmissionError::Voters { voters, own });
     }
     if let Some([voter]) = quorum.voters.as_deref()
         && voter.directory != directory
     {
-        return Err(CannotLead::OtherDirectory { own, voter: voter.directory, found: directory });
+        return Err(AdmissionError::OtherDirectory { own, voter: voter.directory, found: directory });
     }
     if let Some(other) = image.brokers().keys().copied().find(|broker| *broker != own) {
-        return Err(CannotLead::OtherBroker { other, own });
+        return Err(AdmissionError::OtherBroker { other, own });
     }
     for (resource, values) in image.configs() {
         let is_remote = values.get(REMOTE_STORAGE).is_some_and(|value| value.eq_ignore_ascii_case("true"));
         if is_remote && resource.resource_type == ConfigResourceType::Topic {
-            return Err(CannotLead::RemoteStorage { topic: resource.name.to_string() });
+            return Err(AdmissionError::RemoteStorage { topic: resource.name.to_string() });
         }
     }
     match image.acls().len() {
         0 => Ok(()),
-        count => Err(CannotLead::Acls { count }),
+        count => Err(AdmissionError::Acls { count }),
     }
 }
 
@@ -149,50 +149,50 @@ mod tests {
         Voter { node: NodeId(node), directory: DirectoryId(Uuid(directory)), endpoints: Vec::new() }
     }
 
-    fn of_records(records: &[MetadataRecord]) -> Result<(), CannotLead> {
+    fn admit_records(records: &[MetadataRecord]) -> Result<(), AdmissionError> {
         admit(&Quorum::dynamic(voter(1, 100)), &image_of(Offset(9), records), OWN, DIRECTORY)
     }
 
-    fn of_quorum(
+    fn admit_quorum(
         kraft_version: i16,
         voters: Option<Vec<Voter>>,
         electorate: &[i32],
-    ) -> Result<(), CannotLead> {
+    ) -> Result<(), AdmissionError> {
         let electorate = electorate.iter().copied().map(NodeId).collect();
-        let quorum = Quorum { kraft_version: Some(kraft_version), voters, electorate };
+        let quorum = Quorum { kraft_version: Some(kraft_version), voters, last_election_voters: electorate };
         admit(&quorum, &MetadataImage::default(), OWN, DIRECTORY)
     }
 
     #[test]
     fn a_sole_voter_is_admitted_in_static_and_dynamic_quorums() {
-        assert_eq!(of_quorum(1, Some(vec![voter(1, 100)]), &[1]), Ok(()));
-        assert_eq!(of_quorum(0, None, &[1]), Ok(()));
-        assert_eq!(of_quorum(0, None, &[]), Ok(()));
-        assert_eq!(of_records(&[]), Ok(()));
+        assert_eq!(admit_quorum(1, Some(vec![voter(1, 100)]), &[1]), Ok(()));
+        assert_eq!(admit_quorum(0, None, &[1]), Ok(()));
+        assert_eq!(admit_quorum(0, None, &[]), Ok(()));
+        assert_eq!(admit_records(&[]), Ok(()));
     }
 
     #[test]
     fn other_voters_another_directory_or_an_unknown_kraft_version_are_rejected() {
         let both = vec![NodeId(1), NodeId(2)];
-        let refused = Err(CannotLead::Voters { voters: both, own: OWN });
-        assert_eq!(of_quorum(1, Some(vec![voter(1, 100), voter(2, 7)]), &[1]), refused);
-        assert_eq!(of_quorum(0, None, &[1, 2]), refused);
-        let refused = Err(CannotLead::Voters { voters: vec![NodeId(2)], own: OWN });
-        assert_eq!(of_quorum(0, None, &[2]), refused);
-        assert!(matches!(of_quorum(1, None, &[]), Err(CannotLead::Voters { .. })));
-        let other = of_quorum(1, Some(vec![voter(1, 7)]), &[1]);
-        assert!(matches!(other, Err(CannotLead::OtherDirectory { .. })), "{other:?}");
-        assert!(matches!(of_quorum(2, None, &[1]), Err(CannotLead::Feature(_))));
+        let rejected = Err(AdmissionError::Voters { voters: both, own: OWN });
+        assert_eq!(admit_quorum(1, Some(vec![voter(1, 100), voter(2, 7)]), &[1]), rejected);
+        assert_eq!(admit_quorum(0, None, &[1, 2]), rejected);
+        let rejected = Err(AdmissionError::Voters { voters: vec![NodeId(2)], own: OWN });
+        assert_eq!(admit_quorum(0, None, &[2]), rejected);
+        assert!(matches!(admit_quorum(1, None, &[]), Err(AdmissionError::Voters { .. })));
+        let other = admit_quorum(1, Some(vec![voter(1, 7)]), &[1]);
+        assert!(matches!(other, Err(AdmissionError::OtherDirectory { .. })), "{other:?}");
+        assert!(matches!(admit_quorum(2, None, &[1]), Err(AdmissionError::Feature(_))));
     }
 
     #[test]
     fn metadata_that_this_node_would_not_honour_is_rejected() {
         let broker = |broker_id| RegisterBrokerRecord { broker_id, ..Default::default() }.into();
-        let refused = Err(CannotLead::OtherBroker { other: NodeId(2), own: OWN });
-        assert_eq!(of_records(&[broker(1)]), Ok(()));
-        assert_eq!(of_records(&[broker(1), broker(2)]), refused);
-        let gone = UnregisterBrokerRecord { broker_id: 2, ..Default::default() }.into();
-        assert_eq!(of_records(&[broker(1), broker(2), gone]), Ok(()));
+        let rejected = Err(AdmissionError::OtherBroker { other: NodeId(2), own: OWN });
+        assert_eq!(admit_records(&[broker(1)]), Ok(()));
+        assert_eq!(admit_records(&[broker(1), broker(2)]), rejected);
+        let unregistered = UnregisterBrokerRecord { broker_id: 2, ..Default::default() }.into();
+        assert_eq!(admit_records(&[broker(1), broker(2), unregistered]), Ok(()));
 
         let topic = TopicRecord { name: "t".into(), topic_id: Uuid(5) };
         let remote = |value: &str| {
@@ -202,19 +202,19 @@ mod tests {
                 name: REMOTE_STORAGE.into(),
                 value: Some(value.to_owned().into()),
             };
-            of_records(&[topic.clone().into(), config.into()])
+            admit_records(&[topic.clone().into(), config.into()])
         };
         assert_eq!(remote("false"), Ok(()));
-        assert_eq!(remote("true"), Err(CannotLead::RemoteStorage { topic: "t".to_owned() }));
+        assert_eq!(remote("true"), Err(AdmissionError::RemoteStorage { topic: "t".to_owned() }));
 
         let acl = AccessControlEntryRecord { id: Uuid(3), ..Default::default() };
-        assert_eq!(of_records(&[acl.into()]), Err(CannotLead::Acls { count: 1 }));
+        assert_eq!(admit_records(&[acl.into()]), Err(AdmissionError::Acls { count: 1 }));
 
         let level = |name: &str, feature_level| {
-            of_records(&[FeatureLevelRecord { name: name.to_owned().into(), feature_level }.into()])
+            admit_records(&[FeatureLevelRecord { name: name.to_owned().into(), feature_level }.into()])
         };
-        assert!(matches!(level("metadata.version", 34), Err(CannotLead::Feature(_))));
-        assert!(matches!(level("later.version", 1), Err(CannotLead::Feature(_))));
+        assert!(matches!(level("metadata.version", 34), Err(AdmissionError::Feature(_))));
+        assert!(matches!(level("later.version", 1), Err(AdmissionError::Feature(_))));
         assert_eq!(level("metadata.version", 7), Ok(()));
     }
 }

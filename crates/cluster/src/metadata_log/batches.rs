@@ -7,7 +7,7 @@ use bytes::Bytes;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::records::{
     BATCH_HEADER_BYTES, BatchBuilder, BatchHeader, CodecError, RecordError as BatchRecordError, RecordIter,
-    ScanError, Scanned, Scratch, UnknownCodec, check_crc, decompress, scan_batches,
+    ScanError, ScannedEntry, Scratch, UnknownCodec, check_crc, decompress, scan_batches,
 };
 use klamm_protocol::time::WallMs;
 use klamm_protocol::wire::EncodeError;
@@ -48,7 +48,7 @@ pub fn encode_records(
     records: &[MetadataRecord],
 ) -> Result<Vec<EncodedBatch>, EncodeError> {
     let mut batches = Vec::new();
-    let new_builder = |at: Offset| BatchBuilder::new().base_offset(at).leader_epoch(epoch);
+    let new_builder = |offset: Offset| BatchBuilder::new().base_offset(offset).leader_epoch(epoch);
     let mut builder = new_builder(base_offset);
     let mut next = base_offset;
     for record in records {
@@ -182,8 +182,10 @@ pub fn decode_batches(region: &Bytes) -> impl Iterator<Item = Result<DecodedBatc
             return None;
         }
         let decoded = match scan.next()? {
-            Ok(Scanned::Batch(batch)) => decode_batch(&batch.header, region.slice(batch.range), &mut scratch),
-            Ok(Scanned::Legacy(entry)) => {
+            Ok(ScannedEntry::Batch(batch)) => {
+                decode_batch(&batch.header, region.slice(batch.range), &mut scratch)
+            }
+            Ok(ScannedEntry::Legacy(entry)) => {
                 Err(BatchDecodeError::Legacy { offset: entry.offset, magic: entry.magic })
             }
             Err(error) => Err(error.into()),

@@ -162,12 +162,12 @@ mod tests {
 
     #[test]
     fn a_truncated_snapshot_is_rejected() {
-        let whole = Checkpoint { kraft_version: Some(1), ..Checkpoint::default() };
-        let parts = whole.encode(LeaderEpoch(1), WallMs(5), MetadataVersion::LATEST).unwrap();
+        let checkpoint = Checkpoint { kraft_version: Some(1), ..Checkpoint::default() };
+        let parts = checkpoint.encode(LeaderEpoch(1), WallMs(5), MetadataVersion::LATEST).unwrap();
         let file = Bytes::from(parts.concat());
-        assert_eq!(Checkpoint::decode(&file).unwrap(), whole);
-        let headless = parts.last().unwrap().clone();
-        assert!(matches!(Checkpoint::decode(&headless), Err(CheckpointError::NoHeader)));
+        assert_eq!(Checkpoint::decode(&file).unwrap(), checkpoint);
+        let footer_only = parts.last().unwrap().clone();
+        assert!(matches!(Checkpoint::decode(&footer_only), Err(CheckpointError::NoHeader)));
         assert!(matches!(Checkpoint::decode(&parts[0]), Err(CheckpointError::NoFooter)));
         assert!(Checkpoint::decode(&file.slice(..file.len() - 1)).is_err());
         assert!(matches!(Checkpoint::decode(&Bytes::new()), Err(CheckpointError::NoHeader)));

@@ -18,17 +18,17 @@ pub struct Quorum {
     /// The voters of a dynamic quorum.
     pub voters: Option<Vec<Voter>>,
     /// The voters at the time of the latest leader election.
-    pub electorate: Vec<NodeId>,
+    pub last_election_voters: Vec<NodeId>,
 }
 
 impl Quorum {
     /// Returns the quorum that a snapshot describes.
     #[must_use]
-    pub fn of_checkpoint(checkpoint: &Checkpoint) -> Self {
+    pub fn from_checkpoint(checkpoint: &Checkpoint) -> Self {
         Self {
             kraft_version: checkpoint.kraft_version,
             voters: checkpoint.voters.clone(),
-            electorate: Vec::new(),
+            last_election_voters: Vec::new(),
         }
     }
 
@@ -36,15 +36,15 @@ impl Quorum {
     /// (docs/adr/0001).
     #[must_use]
     pub fn dynamic(voter: Voter) -> Self {
-        Self { kraft_version: Some(1), voters: Some(vec![voter]), electorate: Vec::new() }
+        Self { kraft_version: Some(1), voters: Some(vec![voter]), last_election_voters: Vec::new() }
     }
 
     /// Applies a control record from the log.
-    pub fn take_in(&mut self, record: &ControlRecord) {
+    pub fn apply(&mut self, record: &ControlRecord) {
         match record {
             ControlRecord::KraftVersion(version) => self.kraft_version = Some(*version),
             ControlRecord::KraftVoters(voters) => self.voters = Some(voters.clone()),
-            ControlRecord::LeaderChange(change) => self.electorate.clone_from(&change.voters),
+            ControlRecord::LeaderChange(change) => self.last_election_voters.clone_from(&change.voters),
             ControlRecord::SnapshotHeader { .. }
             | ControlRecord::SnapshotFooter
             | ControlRecord::Other(_) => {}

@@ -19,12 +19,12 @@ pub struct QuorumState {
     /// The node that this node voted for in that epoch, or -1 if it has not voted.
     pub voted: NodeId,
     /// The fields that depend on the file's version.
-    pub form: QuorumForm,
+    pub format: QuorumStateFormat,
 }
 
 /// The version-specific part of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum QuorumForm {
+pub enum QuorumStateFormat {
     /// `data_version` 0.
     Static {
         /// The cluster's id, which Kafka leaves empty.
@@ -63,8 +63,8 @@ impl QuorumState {
     #[must_use]
     pub fn encode(&self) -> String {
         let Self { leader, epoch, voted, .. } = self;
-        match &self.form {
-            QuorumForm::Static { cluster_id, applied_offset, voters } => {
+        match &self.format {
+            QuorumStateFormat::Static { cluster_id, applied_offset, voters } => {
                 let voters: Vec<String> =
                     voters.iter().map(|voter| format!("{{\"voterId\":{voter}}}")).collect();
                 let cluster_id = escape(cluster_id);
@@ -75,7 +75,7 @@ impl QuorumState {
                     voters.join(",")
                 )
             }
-            QuorumForm::Dynamic { voted_directory } => format!(
+            QuorumStateFormat::Dynamic { voted_directory } => format!(
                 "{{\"leaderId\":{leader},\"leaderEpoch\":{epoch},\"votedId\":{voted},\
                  \"votedDirectoryId\":\"{voted_directory}\",\"data_version\":1}}"
             ),
@@ -87,7 +87,7 @@ impl QuorumState {
     /// # Errors
     /// Returns a [`QuorumStateError`] if the text is not in the format that Kafka writes.
     pub fn parse(text: &str) -> Result<Self, QuorumStateError> {
-        let fields = Parser { text: text.as_bytes(), at: 0 }.document()?;
+        let fields = Parser { text: text.as_bytes(), position: 0 }.document()?;
         let number = |name: &'static str| match fields.iter().find(|(key, _)| key == name) {
             Some((_, Json::Number(number))) => Ok(*number),
             _ => Err(QuorumStateError::Field(name)),
@@ -97,8 +97,8 @@ impl QuorumState {
             _ => Err(QuorumStateError::Field(name)),
         };
         let id = |name| i32::try_from(number(name)?).map_err(|_| QuorumStateError::Field(name));
-        let form = match number("data_version")? {
-            0 => QuorumForm::Static {
+        let format = match number("data_version")? {
+            0 => QuorumStateFormat::Static {
                 cluster_id: text("clusterId").unwrap_or_default(),
                 applied_offset: number("appliedOffset").unwrap_or_default(),
                 voters: match fields.iter().find(|(key, _)| key == "currentVoters") {
@@ -106,7 +106,7 @@ impl QuorumState {
                     _ => return Err(QuorumStateError::Field("currentVoters")),
                 },
             },
-            1 => QuorumForm::Dynamic {
+            1 => QuorumStateFormat::Dynamic {
                 voted_directory: Uuid::parse(&text("votedDirectoryId")?)
                     .map(DirectoryId)
                     .map_err(|_| QuorumStateError::Field("votedDirectoryId"))?,
@@ -117,7 +117,7 @@ impl QuorumState {
             leader: NodeId(id("leaderId")?),
             epoch: LeaderEpoch(id("leaderEpoch")?),
             voted: NodeId(id("votedId")?),
-            form,
+            format,
         })
     }
 }
@@ -147,14 +147,14 @@ fn escape(text: &str) -> String {
 
 struct Parser<'a> {
     text: &'a [u8],
-    at: usize,
+    position: usize,
 }
 
 impl Parser<'_> {
     fn document(mut self) -> Result<Object, QuorumStateError> {
         let fields = self.object()?;
         self.skip_space();
-        if self.at == self.text.len() { Ok(fields) } else { Err(self.malformed()) }
+        if self.position == self.text.len() { Ok(fields) } else { Err(self.malformed()) }
     }
 
     fn object(&mut self) -> Result<Object, QuorumStateError> {
@@ -178,11 +178,11 @@ impl Parser<'_> {
 
     fn value(&mut self) -> Result<Json, QuorumStateError> {
         self.skip_space();
-        match self.text.get(self.at) {
+        match self.text.get(self.position) {
             Some(b'"') => self.string().map(Json::Text),
             Some(b'[') => self.objects().map(Json::Objects),
-            Some(b'n') if self.text[self.at..].starts_with(b"null") => {
-                self.at += 4;
+            Some(b'n') if self.text[self.position..].starts_with(b"null") => {
+                self.position += 4;
                 Ok(Json::Null)
             }
             _ => self.number().map(Json::Number),
@@ -213,51 +213,52 @@ impl Parser<'_> {
     }
 
     fn string(&mut self) -> Result<String, QuorumStateError> {
-        if self.text.get(self.at) != Some(&b'"') {
+        if self.text.get(self.position) != Some(&b'"') {
             return Err(self.malformed());
         }
-        self.at += 1;
+        self.position += 1;
         let mut bytes = Vec::new();
         loop {
-            match self.text.get(self.at) {
+            match self.text.get(self.position) {
                 Some(b'"') => break,
                 Some(b'\\') => {
-                    match self.text.get(self.at + 1) {
+                    match self.text.get(self.position + 1) {
                         Some(escaped @ (b'"' | b'\\' | b'/')) => bytes.push(*escaped),
                         _ => return Err(self.malformed()),
                     }
-                    self.at += 2;
+                    self.position += 2;
                 }
                 Some(byte) => {
                     bytes.push(*byte);
-                    self.at += 1;
+                    self.position += 1;
                 }
                 None => return Err(self.malformed()),
             }
         }
-        self.at += 1;
+        self.position += 1;
         String::from_utf8(bytes).map_err(|_| self.malformed())
     }
 
     fn number(&mut self) -> Result<i64, QuorumStateError> {
-        let digits = self.text[self.at..].iter().take_while(|b| b.is_ascii_digit() || **b == b'-').count();
-        let number = std::str::from_utf8(&self.text[self.at..self.at + digits]).ok();
+        let digits =
+            self.text[self.position..].iter().take_while(|b| b.is_ascii_digit() || **b == b'-').count();
+        let number = std::str::from_utf8(&self.text[self.position..self.position + digits]).ok();
         let number = number.and_then(|number| number.parse().ok()).ok_or_else(|| self.malformed())?;
-        self.at += digits;
+        self.position += digits;
         Ok(number)
     }
 
     fn skip_space(&mut self) {
-        while self.text.get(self.at).is_some_and(u8::is_ascii_whitespace) {
-            self.at += 1;
+        while self.text.get(self.position).is_some_and(u8::is_ascii_whitespace) {
+            self.position += 1;
         }
     }
 
     fn take(&mut self, byte: u8) -> bool {
         self.skip_space();
-        let is_there = self.text.get(self.at) == Some(&byte);
-        self.at += usize::from(is_there);
-        is_there
+        let is_present = self.text.get(self.position) == Some(&byte);
+        self.position += usize::from(is_present);
+        is_present
     }
 
     fn expect(&mut self, byte: u8) -> Result<(), QuorumStateError> {
@@ -265,7 +266,7 @@ impl Parser<'_> {
     }
 
     fn malformed(&self) -> QuorumStateError {
-        QuorumStateError::Malformed { at: self.at }
+        QuorumStateError::Malformed { at: self.position }
     }
 }
 

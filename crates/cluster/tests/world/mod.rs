@@ -45,7 +45,7 @@ impl World {
     /// Returns a bootstrapped cluster with one running node.
     pub fn running() -> Self {
         let mut world = Self::empty();
-        world.ask(ControllerCommand::Bootstrap(None));
+        world.execute(ControllerCommand::Bootstrap(None));
         world.start(NODE, None);
         world
     }
@@ -56,7 +56,7 @@ impl World {
 
     /// Runs a command, applies the resulting records, and adds the command, records and reply to the
     /// transcript.
-    pub fn ask(&mut self, command: ControllerCommand) -> ControllerReply {
+    pub fn execute(&mut self, command: ControllerCommand) -> ControllerReply {
         writeln!(self.transcript, "> {command:?}").unwrap();
         let base = self.image().next_offset();
         let mut random = self.random;
@@ -73,10 +73,10 @@ impl World {
         for batch in batches {
             self.bytes.extend_from_slice(&batch.bytes);
         }
-        for (at, record) in (base.0..).map(Offset).zip(decision.records) {
-            writeln!(self.transcript, "  {at}: {}", shown(&record)).unwrap();
-            self.controller.apply(at, &record);
-            self.log.push((at, record));
+        for (offset, record) in (base.0..).map(Offset).zip(decision.records) {
+            writeln!(self.transcript, "  {offset}: {}", format_record(&record)).unwrap();
+            self.controller.apply(offset, &record);
+            self.log.push((offset, record));
         }
         let reply = decision.reply;
         writeln!(self.transcript, "< {reply:?}\n").unwrap();
@@ -86,7 +86,7 @@ impl World {
     /// Registers and unfences a node, as its process does at startup.
     pub fn start(&mut self, node: NodeId, previous_epoch: Option<BrokerEpoch>) -> BrokerIdentity {
         let broker = self.register(node, previous_epoch);
-        self.ask(ControllerCommand::UnfenceBroker(broker));
+        self.execute(ControllerCommand::UnfenceBroker(broker));
         broker
     }
 
@@ -102,15 +102,15 @@ impl World {
             replaces_dead: true,
             silent_brokers: Vec::new(),
         };
-        let reply = self.ask(ControllerCommand::RegisterBroker(command));
+        let reply = self.execute(ControllerCommand::RegisterBroker(command));
         let ControllerReply::RegisterBroker(Ok(epoch)) = reply else { panic!("{reply:?}") };
         BrokerIdentity { node, epoch }
     }
 
     /// Stops a node cleanly and returns the epoch that its clean shutdown file would contain.
     pub fn stop(&mut self, broker: BrokerIdentity) -> Option<BrokerEpoch> {
-        self.ask(ControllerCommand::BeginControlledShutdown(broker));
-        self.ask(ControllerCommand::FenceBroker(broker));
+        self.execute(ControllerCommand::BeginControlledShutdown(broker));
+        self.execute(ControllerCommand::FenceBroker(broker));
         Some(broker.epoch)
     }
 
@@ -119,7 +119,7 @@ impl World {
     }
 
     pub fn create_topic(&mut self, name: &str, partition_count: i32) -> ControllerReply {
-        self.ask(create_topic(name, partition_count))
+        self.execute(create_topic(name, partition_count))
     }
 
     /// Returns the transcript since the last call.
@@ -134,8 +134,8 @@ impl World {
             let BatchContent::Records(records) = batch.unwrap().content else {
                 panic!("the log must not contain control records")
             };
-            for (at, record) in &records {
-                replay.apply(*at, record);
+            for (offset, record) in &records {
+                replay.apply(*offset, record);
             }
         }
         replay.image().clone()
@@ -179,7 +179,7 @@ pub fn settings() -> ControllerSettings {
         node: NODE,
         partition_count_default: 4,
         replication_factor_default: 1,
-        given: Arc::default(),
+        static_config: Arc::default(),
     }
 }
 
@@ -193,7 +193,7 @@ pub fn registration(node: NodeId, incarnation: u128) -> NodeRegistration {
             port: 9092,
             security_protocol: 0,
         }],
-        features: FeatureRange::of_this_build(),
+        features: FeatureRange::all_supported(),
     }
 }
 
@@ -202,7 +202,7 @@ pub fn directory(node: NodeId) -> DirectoryId {
 }
 
 /// Formats a record, omitting the listed fields when they have their default values.
-fn shown(record: &MetadataRecord) -> String {
+fn format_record(record: &MetadataRecord) -> String {
     let text = format!("{record:?}");
     let mut text = text.replace(", removing_replicas: [], adding_replicas: []", "");
     for absent in [

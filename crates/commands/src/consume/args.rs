@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Args;
 
 use crate::format::Format;
-use crate::schemas::Formats;
+use crate::schemas::SchemaFormats;
 use crate::session::Options;
-use crate::spec::{self, Range};
+use crate::spec::{self, OffsetRange};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -31,7 +31,7 @@ pub struct Consume {
     /// Where to start: beginning, end, N, -N (before the end) or @TIME (2026-01-31T12:00:00Z, epoch
     /// milliseconds, or an age such as 2h). FROM..TO stops before TO.
     #[arg(short, long, value_name = "SPEC", allow_hyphen_values = true)]
-    pub(super) offset: Option<Range>,
+    pub(super) offset: Option<OffsetRange>,
     /// Exit on reaching the end offsets that the partitions had at startup. With --share, exit when the group
     /// has no records left.
     #[arg(short, long)]
@@ -82,7 +82,7 @@ pub struct Consume {
     #[arg(long, value_name = "LEVEL")]
     pub(super) isolation_level: Option<String>,
     #[command(flatten)]
-    pub(super) formats: Formats,
+    pub(super) formats: SchemaFormats,
     #[command(flatten)]
     pub(crate) options: Options,
 }

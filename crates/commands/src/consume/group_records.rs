@@ -9,7 +9,7 @@ use klamm_protocol::messages::group_records as records;
 use klamm_protocol::wire::{Message, decode_data, decode_versioned};
 use serde_json::{Value, json};
 
-use crate::format::{Fields, iso_time};
+use crate::format::{RecordFields, iso_time};
 
 /// The record type names, indexed by the number at the start of the key.
 const TYPES: [(i16, &str); 22] = [
@@ -39,7 +39,7 @@ const TYPES: [(i16, &str); 22] = [
 
 /// Replaces the key and the value with JSON. The value repeats the key's fields, so that it can be read
 /// without the key. A tombstone has `"deleted": true`.
-pub(super) fn decode(record: &mut Fields<'_>, is_readable: bool) -> Result<()> {
+pub(super) fn decode(record: &mut RecordFields<'_>, is_readable: bool) -> Result<()> {
     let key = Bytes::copy_from_slice(record.key.as_deref().unwrap_or_default());
     let record_type = i16::from_be_bytes(*key.first_chunk().context("the key has no record type")?);
     let key = key_json(record_type, key.slice(2..)).context("the key is not a valid group record key")?;
@@ -60,20 +60,20 @@ fn key_json(record_type: i16, bytes: Bytes) -> Result<Value> {
         return Ok(json!({ "type": "unknown", "record_type": record_type }));
     };
     // Every key starts with the group ID. In member records, the member ID follows.
-    let (group, rest) = string(&bytes).context("the key has no group ID")?;
+    let (group, rest) = read_string(&bytes).context("the key has no group ID")?;
     let mut key = json!({ "type": name, "group": group });
     if *name == "offset_commit" {
         let commit: records::OffsetCommitKey = decode_data(bytes.clone(), 0)?;
         key["topic"] = commit.topic.as_str().into();
         key["partition"] = commit.partition.into();
     } else if name.contains("member") {
-        key["member"] = string(rest).context("the key has no member ID")?.0.into();
+        key["member"] = read_string(rest).context("the key has no member ID")?.0.into();
     }
     Ok(key)
 }
 
 /// Reads a string with a 16-bit length prefix. Returns it and the remaining bytes.
-fn string(bytes: &[u8]) -> Option<(&str, &[u8])> {
+fn read_string(bytes: &[u8]) -> Option<(&str, &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     let (text, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
     Some((str::from_utf8(text).ok()?, rest))
@@ -143,7 +143,8 @@ mod tests {
     use super::*;
 
     fn decoded(key: &[u8], value: Option<&[u8]>) -> Result<Value> {
-        let mut record = Fields { key: Some(key.into()), value: value.map(Into::into), ..Fields::default() };
+        let mut record =
+            RecordFields { key: Some(key.into()), value: value.map(Into::into), ..RecordFields::default() };
         decode(&mut record, true)?;
         Ok(serde_json::from_slice(&record.value.unwrap())?)
     }

@@ -12,8 +12,8 @@ use tokio::net::unix::pipe;
 
 use super::args::Consume;
 use super::group_records;
-use crate::exit::{interruption, told, wrong_use};
-use crate::format::{Fields, Format};
+use crate::exit::{format_error, interruption, usage_error};
+use crate::format::{Format, RecordFields};
 use crate::progress::{self, Progress};
 use crate::schemas::Schemas;
 use crate::session::Session;
@@ -38,9 +38,9 @@ pub(super) struct Printer {
 
 /// The outcome of processing one record.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Taken {
+pub(super) enum RecordOutcome {
     Printed,
-    PassedOver,
+    Filtered,
     /// The record could not be decoded. The failure has been reported.
     Unreadable,
 }
@@ -56,7 +56,7 @@ impl Printer {
             && schemas.is_none()
             && !(args.json || session.report.is_json || args.decode_offsets)
         {
-            return Err(wrong_use(
+            return Err(usage_error(
                 "--readable requires --value-format, --key-format, --json or --decode-offsets",
             ));
         }
@@ -86,7 +86,11 @@ impl Printer {
     }
 
     /// Decodes, filters and formats a record, and appends it to `text`. Fails if the schema registry fails.
-    pub(super) async fn take(&mut self, record: &ConsumedRecord<'_>, session: &mut Session) -> Result<Taken> {
+    pub(super) async fn process(
+        &mut self,
+        record: &ConsumedRecord<'_>,
+        session: &mut Session,
+    ) -> Result<RecordOutcome> {
         let mut fields = fields(record);
         self.read_count += 1;
         self.progress.set(self.read_count);
@@ -95,21 +99,21 @@ impl Printer {
             None if self.decodes_offsets => group_records::decode(&mut fields, self.format.is_readable),
             None => Ok(()),
         };
-        if let Err(why) = decoded {
+        if let Err(cause) = decoded {
             let partition = record.topic_partition().clone();
             let offset = record.offset();
-            let error = Error::Record { partition, offset, reason: told(&why) };
+            let error = Error::Record { partition, offset, reason: format_error(&cause) };
             session.report.fail_in_stream(record.topic_partition(), &error);
-            return Ok(Taken::Unreadable);
+            return Ok(RecordOutcome::Unreadable);
         }
         let headers = fields.headers.iter().map(|header| &header.1);
         let mut parts = [&fields.key, &fields.value].into_iter().chain(headers).flatten();
         if self.grep.as_ref().is_some_and(|grep| !parts.any(|part| grep.is_match(part))) {
-            return Ok(Taken::PassedOver);
+            return Ok(RecordOutcome::Filtered);
         }
         self.format.write(&fields, &mut self.text);
         self.records_left -= 1;
-        Ok(Taken::Printed)
+        Ok(RecordOutcome::Printed)
     }
 
     pub(super) fn flush(&mut self) -> std::io::Result<()> {
@@ -127,7 +131,7 @@ impl Printer {
     }
 
     /// Calls `stop` on Ctrl-C or SIGTERM, or when the reader of stdout closes its pipe, as `head` does.
-    pub(super) fn stop_when_unwanted(&self, stop: impl FnOnce() + Send + 'static) {
+    pub(super) fn on_interrupt_or_closed_pipe(&self, stop: impl FnOnce() + Send + 'static) {
         let interrupted = interruption();
         let pipe = self.stdout.try_clone().ok().filter(|file| self.writes_to_stdout && is_pipe(file));
         // The write end is registered as a receiver, so that it wakes the runtime only on an error and not
@@ -147,8 +151,8 @@ fn is_pipe(file: &std::fs::File) -> bool {
     file.metadata().is_ok_and(|it| it.file_type().is_fifo())
 }
 
-fn fields<'a>(record: &ConsumedRecord<'a>) -> Fields<'a> {
-    Fields {
+fn fields<'a>(record: &ConsumedRecord<'a>) -> RecordFields<'a> {
+    RecordFields {
         topic: record.topic(),
         partition: Some(record.partition()),
         offset: record.offset(),

@@ -15,21 +15,21 @@ use klamm_client::{
 use tokio::time::Instant;
 
 use super::args::Consume;
-use super::printer::{Printer, Taken};
-use crate::exit::{interruption, wrong_use};
+use super::printer::{Printer, RecordOutcome};
+use crate::exit::{interruption, usage_error};
 use crate::session::{Selection, Session, partitions_of};
 
 /// The exit code with which the `--exec` command rejects a record. It is `EX_DATAERR` from `sysexits.h`.
-const REJECTED: i32 = 65;
+const EXIT_CODE_REJECT: i32 = 65;
 /// The exit codes that a shell returns for a command that it cannot run.
-const NOT_RUN: [i32; 2] = [126, 127];
+const EXIT_CODES_CANNOT_RUN: [i32; 2] = [126, 127];
 /// The default of `max.poll.records`.
 const POLL_RECORDS: u64 = 500;
 /// With `--exit` or `--idle`, the worker checks the group's lag after this long without a record.
-const SILENCE: Duration = Duration::from_secs(1);
+const LAG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// For this long, a partition with unknown lag is assumed to have records. Kafka reports no lag before the
 /// first acknowledgement.
-const UNKNOWN_LAG: Duration = Duration::from_secs(10);
+const UNKNOWN_LAG_GRACE: Duration = Duration::from_secs(10);
 /// The base pause after `--exec` fails. The pause grows with each delivery attempt, and fourfold with each
 /// additional record that fails in a row. Without it, a short outage would use up the delivery attempts of
 /// every record. A few bad records cost only seconds.
@@ -63,7 +63,7 @@ pub(super) async fn run(
         (args.isolation_level.is_some(), "--isolation-level", "share.isolation.level=read_committed"),
     ] {
         if is_given {
-            return Err(wrong_use(format!(
+            return Err(usage_error(format!(
                 "this is a group-wide setting in a share group; remove {flag} and use klamm config \
                  set group {group} {setting}"
             )));
@@ -89,7 +89,7 @@ pub(super) async fn run(
          share.auto.offset.reset is set otherwise"
     ));
     let handle = consumer.handle();
-    printer.stop_when_unwanted(move || handle.stop());
+    printer.on_interrupt_or_closed_pipe(move || handle.stop());
     let mut worker = Worker {
         args,
         group,
@@ -99,7 +99,7 @@ pub(super) async fn run(
         failure_streak: BTreeSet::new(),
         failed: BTreeSet::new(),
     };
-    let worked = worker.work(session).await;
+    let result = worker.work(session).await;
     worker.consumer.close().await?;
     if let Some((partition, offset)) = worker.failed.first() {
         let reason = match worker.failed.len() - 1 {
@@ -110,7 +110,7 @@ pub(super) async fn run(
             .report
             .fail(partition, &Error::Record { partition: partition.clone(), offset: *offset, reason });
     }
-    worked
+    result
 }
 
 impl Worker {
@@ -119,7 +119,7 @@ impl Worker {
             if self.printer.records_left < POLL_RECORDS && self.args.exec.is_none() {
                 self.consumer.set_max_poll_records(self.printer.records_left as usize);
             }
-            match self.next().await {
+            match self.next_records().await {
                 Ok(None) => break,
                 Ok(Some(records)) => self.handle(&records, session).await?,
                 Err(ref error @ Error::Record { ref partition, .. }) => {
@@ -127,7 +127,7 @@ impl Worker {
                 }
                 Err(error) => return Err(error.into()),
             }
-            if self.gives_up() {
+            if self.should_give_up() {
                 tracing::warn!(
                     "--exec failed for {FAILURE_STREAK_MAX} records in a row; leaving the remaining \
                      records in the queue"
@@ -139,28 +139,31 @@ impl Worker {
     }
 
     /// Returns the next records, or `None` when the worker should exit.
-    async fn next(&mut self) -> Result<Option<Records>, Error> {
+    async fn next_records(&mut self) -> Result<Option<Records>, Error> {
         let Consume { idle, exit, .. } = self.args;
         if idle.is_none() && !exit {
             return self.consumer.poll().await;
         }
-        let mut busy_at = Instant::now();
+        let mut idle_since = Instant::now();
         loop {
             let had_partitions = !self.consumer.assignment().is_empty();
-            let left = idle
-                .map_or(SILENCE, |idle| idle.saturating_sub(busy_at.elapsed()).clamp(SILENCE / 10, SILENCE));
-            if let Ok(polled) = tokio::time::timeout(left, self.consumer.poll()).await {
+            let timeout = idle.map_or(LAG_CHECK_INTERVAL, |idle| {
+                idle.saturating_sub(idle_since.elapsed()).clamp(LAG_CHECK_INTERVAL / 10, LAG_CHECK_INTERVAL)
+            });
+            if let Ok(polled) = tokio::time::timeout(timeout, self.consumer.poll()).await {
                 return polled;
             }
             // This also fails if the brokers are unreachable, which must not be mistaken for an empty queue.
             let offsets = self.consumer.admin().share_group_offsets([&self.group]).await?.one()?;
-            let has_lag = |at| {
-                offsets.get(at).is_none_or(|it| it.lag.map_or(busy_at.elapsed() < UNKNOWN_LAG, |lag| lag > 0))
+            let has_lag = |topic_partition| {
+                offsets
+                    .get(topic_partition)
+                    .is_none_or(|it| it.lag.map_or(idle_since.elapsed() < UNKNOWN_LAG_GRACE, |lag| lag > 0))
             };
             if !had_partitions {
                 // Time spent joining the group does not count as idle.
-                busy_at = Instant::now();
-            } else if idle.is_some_and(|idle| busy_at.elapsed() >= idle)
+                idle_since = Instant::now();
+            } else if idle.is_some_and(|idle| idle_since.elapsed() >= idle)
                 || exit && !self.partitions.iter().any(has_lag)
             {
                 return Ok(None);
@@ -169,11 +172,11 @@ impl Worker {
     }
 
     async fn handle(&mut self, records: &Records, session: &mut Session) -> Result<()> {
-        let mut verdicts = Vec::with_capacity(records.len());
+        let mut acks = Vec::with_capacity(records.len());
         let mut failure = None;
         for record in records {
-            match self.take(&record, session).await {
-                Ok(verdict) => verdicts.push(verdict),
+            match self.process(&record, session).await {
+                Ok(ack) => acks.push(ack),
                 Err(error) => failure = Some(error),
             }
             if failure.is_some() || self.printer.records_left == 0 {
@@ -181,25 +184,25 @@ impl Worker {
             }
         }
         self.printer.flush()?;
-        let mut late = None;
-        for (record, verdict) in records.iter().zip(verdicts) {
-            late = self.consumer.acknowledge(&record, verdict).err().or(late);
+        let mut ack_error = None;
+        for (record, ack) in records.iter().zip(acks) {
+            ack_error = self.consumer.acknowledge(&record, ack).err().or(ack_error);
         }
-        late.into_iter().for_each(|error| tracing::warn!("records may be redelivered: {error}"));
+        ack_error.into_iter().for_each(|error| tracing::warn!("records may be redelivered: {error}"));
         failure.map_or(Ok(()), Err)
     }
 
-    async fn take(&mut self, record: &ConsumedRecord<'_>, session: &mut Session) -> Result<Acknowledge> {
-        match (self.printer.take(record, session).await?, &self.args.exec) {
-            (Taken::Unreadable, _) => Ok(Acknowledge::Reject),
-            (Taken::Printed, Some(command)) => {
-                let verdict = execute(command, record, &std::mem::take(&mut self.printer.text))?;
-                session.report.has_done_any |= verdict != Acknowledge::Release;
-                self.note_verdict(record, verdict).await;
-                Ok(verdict)
+    async fn process(&mut self, record: &ConsumedRecord<'_>, session: &mut Session) -> Result<Acknowledge> {
+        match (self.printer.process(record, session).await?, &self.args.exec) {
+            (RecordOutcome::Unreadable, _) => Ok(Acknowledge::Reject),
+            (RecordOutcome::Printed, Some(command)) => {
+                let ack = execute(command, record, &std::mem::take(&mut self.printer.text))?;
+                session.report.has_any_success |= ack != Acknowledge::Release;
+                self.record_outcome(record, ack).await;
+                Ok(ack)
             }
-            (taken, _) => {
-                session.report.has_done_any |= taken == Taken::Printed;
+            (outcome, _) => {
+                session.report.has_any_success |= outcome == RecordOutcome::Printed;
                 Ok(Acknowledge::Accept)
             }
         }
@@ -207,11 +210,11 @@ impl Worker {
 
     /// Records the outcome of `--exec`. After a failure, the worker pauses while it still holds the record,
     /// so that the record is not immediately redelivered to another member.
-    async fn note_verdict(&mut self, record: &ConsumedRecord<'_>, verdict: Acknowledge) {
-        let place = (record.topic_partition().clone(), record.offset());
-        if verdict != Acknowledge::Release {
+    async fn record_outcome(&mut self, record: &ConsumedRecord<'_>, ack: Acknowledge) {
+        let position = (record.topic_partition().clone(), record.offset());
+        if ack != Acknowledge::Release {
             self.failure_streak.clear();
-            self.failed.remove(&place);
+            self.failed.remove(&position);
             return;
         }
         // Ctrl-C also kills the command, and that must not count as a failure of the record.
@@ -219,12 +222,12 @@ impl Worker {
             return;
         }
         if self.failed.len() < FAILED_RECORDS_MAX {
-            self.failed.insert(place.clone());
+            self.failed.insert(position.clone());
         }
         if self.pause() < FAILURE_PAUSE_MAX {
-            self.failure_streak.insert(place);
+            self.failure_streak.insert(position);
         }
-        if !self.gives_up() {
+        if !self.should_give_up() {
             let pause = (self.pause() * u32::from(record.delivery_count().unwrap_or(1).max(1)))
                 .min(FAILURE_PAUSE_MAX);
             let _ = tokio::time::timeout(pause - FAILURE_PAUSE, interruption()).await;
@@ -236,7 +239,7 @@ impl Worker {
         (FAILURE_PAUSE * 4_u32.pow(further_count)).min(FAILURE_PAUSE_MAX)
     }
 
-    fn gives_up(&self) -> bool {
+    fn should_give_up(&self) -> bool {
         self.args.exit && self.failure_streak.len() >= FAILURE_STREAK_MAX
     }
 }
@@ -257,17 +260,19 @@ fn execute(command: &str, record: &ConsumedRecord<'_>, input: &[u8]) -> Result<A
     // The command is not required to read its input.
     let _ = child.stdin.take().expect("stdin is piped").write_all(input);
     let status = child.wait()?;
-    let (verdict, word) = match status.code() {
+    let (ack, action) = match status.code() {
         Some(0) => return Ok(Acknowledge::Accept),
         // Continuing would use up the delivery attempts of the whole queue.
-        Some(code) if NOT_RUN.contains(&code) => bail!("cannot run the --exec command ({status})"),
-        Some(REJECTED) => (Acknowledge::Reject, "rejected"),
+        Some(code) if EXIT_CODES_CANNOT_RUN.contains(&code) => {
+            bail!("cannot run the --exec command ({status})")
+        }
+        Some(EXIT_CODE_REJECT) => (Acknowledge::Reject, "rejected"),
         _ => (Acknowledge::Release, "released"),
     };
     tracing::warn!(
-        "{word} {}, offset {}, on attempt {count} ({status})",
+        "{action} {}, offset {}, on attempt {count} ({status})",
         record.topic_partition(),
         record.offset()
     );
-    Ok(verdict)
+    Ok(ack)
 }

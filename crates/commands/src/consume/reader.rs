@@ -14,17 +14,17 @@ use klamm_protocol::ordered::CollectOrdered;
 use tokio::time::Instant;
 
 use super::args::Consume;
-use super::printer::{Printer, Taken};
-use crate::exit::wrong_use;
+use super::printer::{Printer, RecordOutcome};
+use crate::exit::usage_error;
 use crate::session::{Selection, Session, partitions_of, with_flags};
-use crate::spec::Spec;
+use crate::spec::OffsetSpec;
 
 /// How long to wait for partitions after an empty assignment. The first assignment may be empty while other
 /// members are still revoking partitions, which takes a heartbeat or two.
-const EMPTY_HANDED: Duration = Duration::from_secs(12);
+const EMPTY_ASSIGNMENT_WAIT: Duration = Duration::from_secs(12);
 
 /// With `--exit`, the reader checks that the brokers are reachable after this long without a record.
-const SILENCE: Duration = Duration::from_secs(2);
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 struct Reader {
     args: Consume,
@@ -33,7 +33,7 @@ struct Reader {
     /// The offset at which to stop, for every partition that has ever been assigned.
     ends: BTreeMap<TopicPartition, i64>,
     unfinished: Partitions,
-    is_placed: bool,
+    has_initial_positions: bool,
     /// The number of offsets between start and end, summed over the partitions for which both are known.
     total_count: u64,
 }
@@ -48,7 +48,7 @@ pub(super) async fn run(mut args: Consume, defaults: Properties, session: &mut S
     let properties = with_flags(defaults.and(&session.properties), flags);
     args.group = properties.get("group.id").filter(|id| !id.is_empty()).map(str::to_owned);
     if args.group.is_some() && args.offset.is_some() {
-        return Err(wrong_use(
+        return Err(usage_error(
             "a group starts at its committed offsets; remove --offset or --group, or move the offsets \
              with klamm group reset",
         ));
@@ -60,7 +60,7 @@ pub(super) async fn run(mut args: Consume, defaults: Properties, session: &mut S
         args,
         ends: BTreeMap::new(),
         unfinished: Partitions::new(),
-        is_placed: false,
+        has_initial_positions: false,
         total_count: 0,
     };
     reader.subscribe().await?;
@@ -91,7 +91,7 @@ pub(super) async fn run(mut args: Consume, defaults: Properties, session: &mut S
         );
     }
     let handle = reader.consumer.handle();
-    reader.printer.stop_when_unwanted(move || handle.stop());
+    reader.printer.on_interrupt_or_closed_pipe(move || handle.stop());
     let read = reader.read(session).await;
     reader.consumer.close().await?;
     read
@@ -101,7 +101,7 @@ impl Reader {
     async fn subscribe(&mut self) -> Result<()> {
         let Consume { topics, partitions, regex, .. } = &self.args;
         if *regex {
-            return self.consumer.subscribe_matching(&topics.join("|")).map_err(wrong_use);
+            return self.consumer.subscribe_matching(&topics.join("|")).map_err(usage_error);
         }
         let selections: Vec<_> = topics
             .iter()
@@ -112,7 +112,7 @@ impl Reader {
             return Ok(self.consumer.subscribe(topics)?);
         }
         self.consumer.assign(selected.clone())?;
-        self.place(selected).await
+        self.init_positions(selected).await
     }
 
     async fn read(&mut self, session: &mut Session) -> Result<()> {
@@ -121,24 +121,26 @@ impl Reader {
         // Time spent joining the group does not count as idle.
         let mut deadline = idle_end().filter(|_| !self.args.partitions.is_empty());
         while self.printer.records_left > 0 {
-            let event = self.next(deadline).await;
-            let mut patience = None;
+            let event = self.next_event(deadline).await;
+            let mut exit_delay = None;
             match event {
                 Ok(None) => break,
                 Ok(Some(Event::Records(records))) => self.print(&records, session).await?,
                 Ok(Some(Event::Assigned(new))) => {
-                    self.place(new).await?;
+                    self.init_positions(new).await?;
                     let is_waiting = self.args.group.is_some() && self.consumer.assignment().is_empty();
-                    patience = (self.args.exit && self.unfinished.is_empty()).then_some(if is_waiting {
-                        EMPTY_HANDED
+                    exit_delay = (self.args.exit && self.unfinished.is_empty()).then_some(if is_waiting {
+                        EMPTY_ASSIGNMENT_WAIT
                     } else {
                         Duration::ZERO
                     });
                 }
-                Ok(Some(Event::Revoking(gone) | Event::Lost(gone))) => {
-                    self.unfinished = &self.unfinished - &gone
+                Ok(Some(Event::Revoking(revoked) | Event::Lost(revoked))) => {
+                    self.unfinished = &self.unfinished - &revoked
                 }
-                Ok(Some(Event::Ended(at))) if self.unfinished.remove(&at) && self.unfinished.is_empty() => {
+                Ok(Some(Event::Ended(topic_partition)))
+                    if self.unfinished.remove(&topic_partition) && self.unfinished.is_empty() =>
+                {
                     break;
                 }
                 Ok(Some(_)) => {}
@@ -148,16 +150,17 @@ impl Reader {
                 }
                 Err(error) => return Err(error.into()),
             }
-            deadline = patience.map(|patience| Instant::now() + patience).or_else(idle_end);
+            deadline = exit_delay.map(|exit_delay| Instant::now() + exit_delay).or_else(idle_end);
         }
         Ok(())
     }
 
     /// Returns the next event, or `None` at the deadline. A reader that is going to exit first checks that
     /// the brokers are reachable, so that it does not mistake an outage for a quiet topic.
-    async fn next(&mut self, deadline: Option<Instant>) -> Result<Option<Event>, Error> {
+    async fn next_event(&mut self, deadline: Option<Instant>) -> Result<Option<Event>, Error> {
         loop {
-            let Some(until) = deadline.or(self.args.exit.then(|| Instant::now() + SILENCE)) else {
+            let Some(until) = deadline.or(self.args.exit.then(|| Instant::now() + LIVENESS_CHECK_INTERVAL))
+            else {
                 return self.consumer.next().await;
             };
             if let Ok(event) = tokio::time::timeout_at(until, self.consumer.next()).await {
@@ -171,30 +174,39 @@ impl Reader {
     }
 
     /// Sets the start position of each partition the first time it is assigned, and sets its end offset.
-    async fn place(&mut self, assigned: Partitions) -> Result<()> {
+    async fn init_positions(&mut self, assigned: Partitions) -> Result<()> {
         let admin = self.consumer.admin();
-        let new =
-            assigned.iter().filter(|at| !self.ends.contains_key(at)).cloned().collect_ordered::<Partitions>();
+        let new = assigned
+            .iter()
+            .filter(|topic_partition| !self.ends.contains_key(topic_partition))
+            .cloned()
+            .collect_ordered::<Partitions>();
         // A partition that was created after reading began contains only new records, so it is read from the
         // beginning.
-        let is_late = self.args.group.is_none() && std::mem::replace(&mut self.is_placed, true);
-        let from =
-            is_late.then_some(Spec::At(Position::Beginning)).or(self.args.offset.map(|range| range.from));
+        let is_late = self.args.group.is_none() && std::mem::replace(&mut self.has_initial_positions, true);
+        let from = is_late
+            .then_some(OffsetSpec::At(Position::Beginning))
+            .or(self.args.offset.map(|range| range.from));
         let mut starts = None;
         if let Some(from) = from {
-            for (at, offset) in starts.insert(from.resolve(&admin, &new).await?) {
-                self.consumer.seek(at, Position::Offset(*offset))?;
+            for (topic_partition, offset) in starts.insert(from.resolve(&admin, &new).await?) {
+                self.consumer.seek(topic_partition, Position::Offset(*offset))?;
             }
         } else if self.args.exit && self.args.from_beginning && self.args.group.is_none() {
-            starts = Some(Spec::At(Position::Beginning).resolve(&admin, &new).await?);
+            starts = Some(OffsetSpec::At(Position::Beginning).resolve(&admin, &new).await?);
         }
-        self.ends.extend(new.iter().map(|at| (at.clone(), i64::MAX)));
+        self.ends.extend(new.iter().map(|topic_partition| (topic_partition.clone(), i64::MAX)));
         if self.args.exit {
-            let to = self.args.offset.and_then(|range| range.to).unwrap_or(Spec::At(Position::End));
+            let to = self.args.offset.and_then(|range| range.to).unwrap_or(OffsetSpec::At(Position::End));
             self.ends.extend(to.resolve(&admin, &new).await?);
-            assigned.iter().try_for_each(|at| self.consumer.end_at(at, self.ends[at]))?;
+            assigned.iter().try_for_each(|topic_partition| {
+                self.consumer.end_at(topic_partition, self.ends[topic_partition])
+            })?;
             if let Some(starts) = starts {
-                let count: i64 = starts.iter().map(|(at, start)| (self.ends[at] - start).max(0)).sum();
+                let count: i64 = starts
+                    .iter()
+                    .map(|(topic_partition, start)| (self.ends[topic_partition] - start).max(0))
+                    .sum();
                 self.total_count += count as u64;
                 self.printer.progress.set_total(self.total_count);
             }
@@ -210,23 +222,23 @@ impl Reader {
             && failure.is_none()
             && let Some(record) = rest.next()
         {
-            match self.printer.take(&record, session).await {
-                Ok(taken) => session.report.has_done_any |= taken == Taken::Printed,
+            match self.printer.process(&record, session).await {
+                Ok(outcome) => session.report.has_any_success |= outcome == RecordOutcome::Printed,
                 Err(error) => failure = Some((record, error)),
             }
         }
         if let Err(error) = self.printer.flush() {
-            unread(&mut self.consumer, records.iter());
+            rewind(&mut self.consumer, records.iter());
             return Err(error.into());
         }
         let (failed, error) = failure.unzip();
-        unread(&mut self.consumer, failed.into_iter().chain(rest));
+        rewind(&mut self.consumer, failed.into_iter().chain(rest));
         error.map_or(Ok(()), Err)
     }
 }
 
 /// Seeks back to the first of `records` in each partition, so that these records are not committed.
-pub(crate) fn unread<'a>(consumer: &mut Consumer, records: impl Iterator<Item = ConsumedRecord<'a>>) {
+pub(crate) fn rewind<'a>(consumer: &mut Consumer, records: impl Iterator<Item = ConsumedRecord<'a>>) {
     let mut seen = Partitions::new();
     for record in records.filter(|record| seen.insert(record.topic_partition().clone())) {
         // The seek fails only for a lost partition, for which nothing is committed anyway.

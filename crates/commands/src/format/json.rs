@@ -8,13 +8,13 @@ use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 use klamm_protocol::nearest::nearest_key;
 use serde_json::Value;
 
-use super::{Field, Fields, iso_time, parse_time};
+use super::{Field, RecordFields, iso_time, parse_time};
 
 /// The fields of a JSON record. `topic` and `offset` are written, but ignored when reading.
 const FIELDS: [&str; 7] = ["topic", "partition", "offset", "timestamp", "key", "value", "headers"];
 
-pub(super) fn write(record: &Fields<'_>, is_readable: bool, out: &mut Vec<u8>) {
-    let Fields { topic, partition, offset, timestamp, key, value, .. } = record;
+pub(super) fn write(record: &RecordFields<'_>, is_readable: bool, out: &mut Vec<u8>) {
+    let RecordFields { topic, partition, offset, timestamp, key, value, .. } = record;
     let topic = Value::from(*topic);
     let partition = Value::from(*partition);
     let timestamp =
@@ -30,7 +30,7 @@ pub(super) fn write(record: &Fields<'_>, is_readable: bool, out: &mut Vec<u8>) {
 }
 
 /// Writes the headers as an array, because a header name may occur more than once.
-pub(super) fn write_headers(record: &Fields<'_>, out: &mut Vec<u8>) {
+pub(super) fn write_headers(record: &RecordFields<'_>, out: &mut Vec<u8>) {
     out.push(b'[');
     for (index, (name, value)) in record.headers.iter().enumerate() {
         out.extend(if index == 0 { "{" } else { ",{" }.bytes());
@@ -59,7 +59,7 @@ pub(super) fn parse(text: &[u8]) -> Result<Value, String> {
         .map_err(|error| format!("invalid JSON at column {}", error.column()))
 }
 
-pub(super) fn read(mut json: Value, record: &mut Fields<'_>) -> Result<(), String> {
+pub(super) fn read(mut json: Value, record: &mut RecordFields<'_>) -> Result<(), String> {
     // Without this check, a JSON document that was meant to be the value would be sent as a tombstone.
     json.get("value").ok_or(
         "--json expects {\"key\": .., \"value\": ..}; omit --json to send a JSON document as the value",
@@ -94,7 +94,7 @@ fn check_fields(json: &Value) -> Result<(), String> {
     Ok(())
 }
 
-pub(super) fn read_headers(json: Value, record: &mut Fields<'_>) -> Result<(), String> {
+pub(super) fn read_headers(json: Value, record: &mut RecordFields<'_>) -> Result<(), String> {
     // Extra fields are allowed, because other tools add them. An unknown field in a header that has no
     // `value` is probably a mistake.
     let without_value = json

@@ -12,13 +12,13 @@ use klamm_protocol::ordered::CollectOrdered;
 use super::Tool;
 use super::exception::Exception;
 use super::options::{NO_CONTROLLERS, Options, Syntax, parse};
-use super::print::{joined, or, out};
+use super::print::{display_or, joined, out};
 use crate::acl::Role;
-use crate::exit::wrong_use;
+use crate::exit::usage_error;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-acls",
-    syntax: Syntax { refused: &[NO_CONTROLLERS], ..Syntax::new("klamm acl", GRAMMAR) },
+    syntax: Syntax { unsupported: &[NO_CONTROLLERS], ..Syntax::new("klamm acl", GRAMMAR) },
     failure_text: Some(|it| format!("Error while executing ACL command: {}\n{it}\n", it.message)),
     run: |options| Box::pin(run(options)),
 };
@@ -75,16 +75,16 @@ impl std::fmt::Display for Resource<'_> {
         write!(
             f,
             "ResourcePattern(resourceType={resource_type}, name={name}, patternType={})",
-            or(pattern_type, "ANY")
+            display_or(pattern_type, "ANY")
         )
     }
 }
 
 async fn run(options: &Options) -> Result<()> {
-    act(options).await.map_err(Exception::of_future)
+    run_action(options).await.map_err(Exception::wrap_execution)
 }
 
-async fn act(options: &Options) -> Result<()> {
+async fn run_action(options: &Options) -> Result<()> {
     let action = check(options)?;
     let resources = resources(options)?;
     if action == "list" {
@@ -92,7 +92,7 @@ async fn act(options: &Options) -> Result<()> {
     }
     ensure!(
         !resources.is_empty(),
-        wrong_use("You must provide at least one resource, such as --topic or --cluster")
+        usage_error("You must provide at least one resource, such as --topic or --cluster")
     );
     let all: Vec<_> = resources.iter().map(|it| acls(options, it)).collect::<Result<_>>()?;
     let admin = options.admin().await?;
@@ -100,10 +100,10 @@ async fn act(options: &Options) -> Result<()> {
         if action == "add" {
             add(&admin, resource, acls).await?;
         } else if options.has("force") || is_confirmed(resource, &acls)? {
-            let whole = acls.is_empty().then(|| resource.filter());
-            let single =
+            let resource_filter = acls.is_empty().then(|| resource.filter());
+            let acl_filters =
                 acls.into_iter().map(|it| AclFilter { pattern_type: resource.pattern_type, ..it.into() });
-            admin.delete_acls(single.chain(whole)).await?.all()?;
+            admin.delete_acls(acl_filters.chain(resource_filter)).await?.all()?;
         }
     }
     Ok(())
@@ -135,7 +135,9 @@ fn resources(options: &Options) -> Result<BTreeSet<Resource<'_>>> {
         .transpose()?;
     ensure!(
         !(options.has("add") && matches!(pattern_type, None | Some(PatternType::Match))),
-        wrong_use(format!("A '--resource-pattern-type' value of '{pattern}' is not valid when adding acls."))
+        usage_error(format!(
+            "A '--resource-pattern-type' value of '{pattern}' is not valid when adding acls."
+        ))
     );
     let all = options.given.iter().filter_map(|(option, name)| {
         let (resource_type, name, pattern_type) = match *option {
@@ -149,18 +151,23 @@ fn resources(options: &Options) -> Result<BTreeSet<Resource<'_>>> {
     Ok(all.collect_ordered())
 }
 
-fn operations(options: &Options, on: ResourceType) -> Result<Vec<Operation>> {
+fn operations(options: &Options, resource_type: ResourceType) -> Result<Vec<Operation>> {
     use Operation::*;
     if options.has("producer") || options.has("consumer") {
         let roles = [("producer", Role::Producer), ("consumer", Role::Consumer)]
             .into_iter()
             .filter(|it| options.has(it.0));
-        let mut all: Vec<_> = roles.flat_map(|it| it.1.operations(on)).copied().collect();
-        all.extend((on == ResourceType::Cluster && options.has("idempotent")).then_some(IdempotentWrite));
-        ensure!(!all.is_empty(), wrong_use(format!("that role has no operations on a {on} resource")));
+        let mut all: Vec<_> = roles.flat_map(|it| it.1.operations(resource_type)).copied().collect();
+        all.extend(
+            (resource_type == ResourceType::Cluster && options.has("idempotent")).then_some(IdempotentWrite),
+        );
+        ensure!(
+            !all.is_empty(),
+            usage_error(format!("that role has no operations on a {resource_type} resource"))
+        );
         return Ok(all);
     }
-    let valid: &[_] = match on {
+    let valid: &[_] = match resource_type {
         ResourceType::Topic => {
             &[All, Read, Write, Create, Describe, Delete, Alter, DescribeConfigs, AlterConfigs]
         }
@@ -172,13 +179,16 @@ fn operations(options: &Options, on: ResourceType) -> Result<Vec<Operation>> {
         ResourceType::User => &[All, CreateTokens, DescribeTokens],
         _ => &[All, Describe],
     };
-    let given: Vec<_> =
+    let requested: Vec<_> =
         options.all("operation").iter().map(|it| parse("operation", it.trim())).collect::<Result<_>>()?;
     ensure!(
-        given.iter().all(|it| valid.contains(it)),
-        wrong_use(format!("ResourceType {on} only supports operations [{}]", joined(valid, ", ")))
+        requested.iter().all(|it| valid.contains(it)),
+        usage_error(format!(
+            "ResourceType {resource_type} only supports operations [{}]",
+            joined(valid, ", ")
+        ))
     );
-    Ok(if given.is_empty() { vec![All] } else { given })
+    Ok(if requested.is_empty() { vec![All] } else { requested })
 }
 
 fn acls(options: &Options, resource: &Resource<'_>) -> Result<BTreeSet<Acl>> {
@@ -224,8 +234,12 @@ async fn list(options: &Options, admin: &Admin, resources: &BTreeSet<Resource<'_
         all.extend(admin.describe_acls(&filter).await?);
     }
     let print = |acls: Vec<&Acl>| {
-        for own in acls.chunk_by(|a, b| Resource::of(a) == Resource::of(b)) {
-            out!("Current ACLs for resource `{}`:\n{}\n", Resource::of(own[0]), entries(own.iter().copied()));
+        for resource_acls in acls.chunk_by(|a, b| Resource::of(a) == Resource::of(b)) {
+            out!(
+                "Current ACLs for resource `{}`:\n{}\n",
+                Resource::of(resource_acls[0]),
+                entries(resource_acls.iter().copied())
+            );
         }
     };
     if !options.has("principal") {
@@ -252,7 +266,7 @@ async fn add(admin: &Admin, resource: &Resource<'_>, mut acls: BTreeSet<Acl>) ->
 fn is_confirmed(resource: &Resource<'_>, acls: &BTreeSet<Acl>) -> Result<bool> {
     ensure!(
         std::io::stdin().is_terminal(),
-        wrong_use("nothing was done: to remove ACLs without a terminal, add --force")
+        usage_error("nothing was done: to remove ACLs without a terminal, add --force")
     );
     if acls.is_empty() {
         out!("Are you sure you want to delete all ACLs for resource filter `{resource}`? (y/n)");

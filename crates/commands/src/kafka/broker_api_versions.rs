@@ -7,7 +7,7 @@ use klamm_client::admin::{ApiVersion, Broker};
 use super::Tool;
 use super::exception::Exception;
 use super::options::{Options, Syntax};
-use super::print::{joined, or, out};
+use super::print::{display_or, joined, out};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-broker-api-versions",
@@ -24,12 +24,15 @@ async fn run(options: &Options) -> Result<()> {
 pub(super) async fn print(admin: &Admin) -> Result<()> {
     let (cluster, versions) = tokio::try_join!(admin.describe_cluster(), admin.api_versions())?;
     for Broker { id, host, port, rack, .. } in cluster.brokers {
-        let answer = match versions.get(&id) {
+        let versions_text = match versions.get(&id) {
             Some(Ok(all)) => format!("(\n\t{}\n)", joined(all.iter().map(line), ",\n\t")),
-            Some(Err(error)) => format!("ERROR: {}", Exception::of(error)),
+            Some(Err(error)) => format!("ERROR: {}", Exception::from_client_error(error)),
             None => continue,
         };
-        out!("{host}:{port} (id: {id} rack: {} isFenced: false) -> {answer}", or(rack, "null"));
+        out!(
+            "{host}:{port} (id: {id} rack: {} isFenced: false) -> {versions_text}",
+            display_or(rack, "null")
+        );
     }
     Ok(())
 }
@@ -45,5 +48,5 @@ fn line(api: &ApiVersion) -> String {
         Some(known) if known.start() > max => " [unusable: node too old]".to_owned(),
         Some(known) => format!(" [usable: {}]", known.end().min(max)),
     };
-    format!("{name}({key}): {min}{}{usable}", or((min < max).then(|| format!(" to {max}")), ""))
+    format!("{name}({key}): {min}{}{usable}", display_or((min < max).then(|| format!(" to {max}")), ""))
 }

@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use super::options::{NO_CONTROLLERS, Options, Syntax};
 use super::print::Width::{Fit, Fixed};
-use super::print::{cells, or, out, table};
+use super::print::{cells, display_or, out, table};
 use super::{Tool, broker_api_versions};
 
 pub(super) const TOOL: Tool = Tool {
@@ -18,7 +18,7 @@ pub(super) const TOOL: Tool = Tool {
             ("-i", "id"),
         ],
         deprecated: &[("config", "command-config")],
-        refused: &[
+        unsupported: &[
             NO_CONTROLLERS,
             ("--include-fenced-brokers", "only live brokers are listed"),
             ("unregister-controller", "only brokers can be unregistered"),
@@ -59,7 +59,7 @@ async fn run(options: &Options) -> Result<()> {
             ];
             let rows = brokers
                 .into_iter()
-                .map(|it| cells![it.id, it.host, it.port, or(it.rack, "null"), "unfenced", "broker"]);
+                .map(|it| cells![it.id, it.host, it.port, display_or(it.rack, "null"), "unfenced", "broker"]);
             out!("{}", table(&columns, &Vec::from_iter(rows)));
         }
     }

@@ -11,12 +11,12 @@ use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use super::exception::Exception;
 use super::options::{NO_CONTROLLERS, Options, Syntax};
-use super::print::{joined, or, out};
+use super::print::{display_or, joined, out};
 use super::{Tool, groups, java};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-configs",
-    syntax: Syntax { refused: &[NO_CONTROLLERS], ..Syntax::new("klamm config", GRAMMAR) },
+    syntax: Syntax { unsupported: &[NO_CONTROLLERS], ..Syntax::new("klamm config", GRAMMAR) },
     failure_text: None,
     run: |options| Box::pin(run(options)),
 };
@@ -138,13 +138,13 @@ fn entities(options: &Options) -> Result<Vec<Entity<'_>>> {
         .map(|entity_type| Entity { entity_type, name: names.next() })
         .collect();
     ensure!(names.next().is_none(), "More entity names specified than entity types");
-    for end in ["", "-defaults"] {
+    for suffix in ["", "-defaults"] {
         for entity_type in
             ["topics", "clients", "users", "brokers", "broker-loggers", "ips", "client-metrics", "groups"]
         {
             let stem =
                 if entity_type == "client-metrics" { entity_type } else { entity_type.trim_end_matches('s') };
-            let option = format!("{stem}{end}");
+            let option = format!("{stem}{suffix}");
             options.excludes("entity-type", &[&option])?;
             all.extend(options.get(&option).map(|name| Entity { entity_type, name: Some(name) }));
         }
@@ -159,9 +159,10 @@ fn entities(options: &Options) -> Result<Vec<Entity<'_>>> {
 
 fn changes(options: &Options) -> Result<Changes> {
     options.excludes("add-config", &["add-config-file"])?;
-    let mut all = pairs(options.get("add-config").unwrap_or_default())?;
-    let of_file = options.get("add-config-file").map(Properties::from_file).transpose()?.unwrap_or_default();
-    all.extend(of_file.iter().map(|(key, value)| (key.to_owned(), Some(value.to_owned()))));
+    let mut all = parse_config_pairs(options.get("add-config").unwrap_or_default())?;
+    let file_properties =
+        options.get("add-config-file").map(Properties::from_file).transpose()?.unwrap_or_default();
+    all.extend(file_properties.iter().map(|(key, value)| (key.to_owned(), Some(value.to_owned()))));
     for key in options.list::<String>("delete-config")? {
         ensure!(all.insert(key.clone(), None).flatten().is_none(), "{key} is both added and deleted");
     }
@@ -173,7 +174,7 @@ fn changes(options: &Options) -> Result<Changes> {
 }
 
 /// Parses a list such as `a=1,b=[2,3]`. The error does not repeat the text, which may contain a password.
-fn pairs(text: &str) -> Result<Changes> {
+fn parse_config_pairs(text: &str) -> Result<Changes> {
     let mut is_in_brackets = false;
     let parts = text.split_terminator(|letter| {
         is_in_brackets = letter == '[' || is_in_brackets && letter != ']';
@@ -230,8 +231,8 @@ async fn describe(admin: &Admin, entity: Entity<'_>, kind: ConfigKind, shows_all
             let synonyms = it
                 .synonyms
                 .iter()
-                .map(|(source, key, value)| format!("{source}:{key}={}", or(value.as_ref(), "null")));
-            let value = or(it.value.as_ref(), "null");
+                .map(|(source, key, value)| format!("{source}:{key}={}", display_or(value.as_ref(), "null")));
+            let value = display_or(it.value.as_ref(), "null");
             let synonyms = joined(synonyms, ", ");
             out!("  {key}={value} sensitive={} synonyms={{{synonyms}}}", it.is_sensitive);
         }
@@ -326,10 +327,10 @@ mod tests {
     #[test]
     fn commas_inside_brackets_do_not_split_values() {
         assert_eq!(
-            format!("{:?}", pairs("a = 1,b=[x=2,y],c=,").unwrap()),
+            format!("{:?}", parse_config_pairs("a = 1,b=[x=2,y],c=,").unwrap()),
             r#"{"a": Some("1"), "b": Some("x=2,y"), "c": Some("")}"#
         );
-        assert!(pairs("a=1,2").is_err());
+        assert!(parse_config_pairs("a=1,2").is_err());
         let read = |value| credential("SCRAM-SHA-256", Some(value));
         assert!(
             matches!(read("iterations=8192,password=a,b"), Ok(ScramChange::Set(_, password, 8192)) if password == "a,b")

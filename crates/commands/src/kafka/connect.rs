@@ -8,17 +8,17 @@ use klamm_client::{Admin, Error, Properties};
 use tokio::time::Instant;
 
 use super::options::Options;
-use crate::exit::say;
+use crate::exit::print_stderr;
 
 /// The default of Kafka's `default.api.timeout.ms`.
-const PATIENCE_MS: u64 = 60_000;
-const PAUSE: Duration = Duration::from_millis(250);
+const DEFAULT_API_TIMEOUT_MS: u64 = 60_000;
+const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 
 impl Options {
     pub(super) async fn admin(&self) -> Result<Admin> {
         self.required::<String>("bootstrap-server")?;
         let properties = self.client_properties(&[])?;
-        patiently(&properties, || Admin::connect(&properties)).await
+        connect_with_retry(&properties, || Admin::connect(&properties)).await
     }
 
     /// Returns the client properties. In increasing order of precedence, they come from `defaults`,
@@ -26,18 +26,19 @@ impl Options {
     pub(super) fn client_properties(&self, defaults: &[(&str, &str)]) -> Result<Properties> {
         let defaults = defaults.iter().fold(Properties::new(), |all, (key, value)| all.set(key, value));
         let all = defaults.and(&self.properties("command-config", "command-property")?);
-        Ok(self.on_top(all, &[("bootstrap-server", "bootstrap.servers")]))
+        Ok(self.with_overrides(all, &[("bootstrap-server", "bootstrap.servers")]))
     }
 
     /// For each option in `keys_by_option` that was given, sets the corresponding property.
-    pub(super) fn on_top(&self, all: Properties, keys_by_option: &[(&str, &str)]) -> Properties {
+    pub(super) fn with_overrides(&self, all: Properties, keys_by_option: &[(&str, &str)]) -> Properties {
         crate::session::with_flags(all, keys_by_option.iter().map(|(option, key)| (*key, self.get(option))))
     }
 
     /// Reads the properties file named by `file_option`, and overrides it with the `KEY=VALUE` pairs of
     /// `pair_option`.
     pub(super) fn properties(&self, file_option: &str, pair_option: &str) -> Result<Properties> {
-        let of_file = self.get(file_option).map(Properties::from_file).transpose()?.unwrap_or_default();
+        let file_properties =
+            self.get(file_option).map(Properties::from_file).transpose()?.unwrap_or_default();
         // The pairs are parsed as a file, because in a file a key that only the Java client knows is a
         // warning and not an error.
         let escaped =
@@ -45,30 +46,31 @@ impl Options {
         let pairs = self.all(pair_option).into_iter().map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let text: String =
             pairs.map(|(key, value)| format!("{}={}\n", escaped(key), escaped(value))).collect();
-        Ok(of_file.and(&Properties::parse(&format!("--{pair_option}"), text.as_bytes())?))
+        Ok(file_properties.and(&Properties::parse(&format!("--{pair_option}"), text.as_bytes())?))
     }
 }
 
 /// Calls `connect` repeatedly until a broker is reachable or the timeout expires. Startup scripts rely on
 /// Kafka's tools waiting like this.
-pub(super) async fn patiently<T, F: Future<Output = Result<T, Error>>>(
+pub(super) async fn connect_with_retry<T, F: Future<Output = Result<T, Error>>>(
     properties: &Properties,
     connect: impl Fn() -> F,
 ) -> Result<T> {
     let property = "default.api.timeout.ms";
-    let began = Instant::now();
+    let started = Instant::now();
     let mut has_warned = false;
-    let after_ms = properties.get(property).and_then(|it| it.trim().parse().ok()).unwrap_or(PATIENCE_MS);
+    let after_ms =
+        properties.get(property).and_then(|it| it.trim().parse().ok()).unwrap_or(DEFAULT_API_TIMEOUT_MS);
     loop {
         match connect().await {
-            Err(error @ Error::Network { .. }) if began.elapsed() >= Duration::from_millis(after_ms) => {
+            Err(error @ Error::Network { .. }) if started.elapsed() >= Duration::from_millis(after_ms) => {
                 return Err(Error::TimedOut { property, after_ms, last: Some(error.into()) }.into());
             }
             Err(error @ Error::Network { .. }) => {
                 if !std::mem::replace(&mut has_warned, true) {
-                    say(format_args!("WARN {error}; retrying for up to {after_ms} ms ({property})"));
+                    print_stderr(format_args!("WARN {error}; retrying for up to {after_ms} ms ({property})"));
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_BACKOFF).await;
             }
             outcome => return Ok(outcome?),
         }

@@ -9,13 +9,13 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use klamm_client::{Class, ConsumedRecord, Consumer, Error, Position, Properties, Records, TopicPartition};
 
-use super::connect::patiently;
+use super::connect::connect_with_retry;
 use super::exception::Exception;
 use super::options::{Options, Syntax};
-use super::print::{or, out};
+use super::print::{display_or, out};
 use super::{Tool, java};
-use crate::consume::unread;
-use crate::exit::{Interrupted, interruption, say, wrong_use};
+use crate::consume::rewind;
+use crate::exit::{Interrupted, interruption, print_stderr, usage_error};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-console-consumer",
@@ -57,7 +57,7 @@ pub(super) async fn poll(consumer: &mut Consumer, idle: Duration) -> Result<Opti
     let next = async {
         loop {
             match consumer.poll().await {
-                Err(error) if error.class() == Class::Retriable => say(format_args!("WARN {error}")),
+                Err(error) if error.class() == Class::Retriable => print_stderr(format_args!("WARN {error}")),
                 polled => return polled,
             }
         }
@@ -73,13 +73,13 @@ async fn run(options: &Options) -> Result<()> {
     options.excludes("partition", &["group"])?;
     let formatter = Formatter::new(options)?;
     let properties = properties(options)?;
-    let start = start(options)?;
-    let mut consumer = patiently(&properties, || Consumer::builder(&properties).connect()).await?;
+    let start = start_position(options)?;
+    let mut consumer = connect_with_retry(&properties, || Consumer::builder(&properties).connect()).await?;
     match (options.get("topic"), options.parsed("partition")?) {
         (Some(topic), Some(partition)) => {
-            let at = TopicPartition::new(topic, partition);
-            consumer.assign([at.clone()])?;
-            consumer.seek(&at, start)?;
+            let topic_partition = TopicPartition::new(topic, partition);
+            consumer.assign([topic_partition.clone()])?;
+            consumer.seek(&topic_partition, start)?;
         }
         (Some(topic), None) => consumer.subscribe([topic])?,
         (None, _) => consumer.subscribe_matching(&options.required::<String>("include")?)?,
@@ -91,9 +91,9 @@ async fn run(options: &Options) -> Result<()> {
         outcome = read(options, &mut consumer, &formatter, &mut count) => outcome,
     };
     if let Err(error) = consumer.close().await {
-        say(format_args!("WARN could not commit the offsets: {error}"));
+        print_stderr(format_args!("WARN could not commit the offsets: {error}"));
     }
-    say(format_args!("Processed a total of {count} messages"));
+    print_stderr(format_args!("Processed a total of {count} messages"));
     if options.has("enable-systest-events") {
         out!("shutdown_complete");
     }
@@ -108,19 +108,19 @@ fn properties(options: &Options) -> Result<Properties> {
     {
         let Some(wanted) = wanted else { continue };
         let given = all.get(key).unwrap_or(wanted);
-        ensure!(given == wanted, wrong_use(format!("--{option} and {key}={given} do not match")));
+        ensure!(given == wanted, usage_error(format!("--{option} and {key}={given} do not match")));
         all = all.set(key, wanted);
     }
-    Ok(options.on_top(all, &[("isolation-level", "isolation.level")]))
+    Ok(options.with_overrides(all, &[("isolation-level", "isolation.level")]))
 }
 
-fn start(options: &Options) -> Result<Position> {
+fn start_position(options: &Options) -> Result<Position> {
     let default = if options.has("from-beginning") { "earliest" } else { "latest" };
     match &*options.get("offset").unwrap_or(default).to_lowercase() {
         "earliest" => Ok(Position::Beginning),
         "latest" => Ok(Position::End),
         text => (text.parse().ok().filter(|it| *it >= 0).map(Position::Offset))
-            .ok_or_else(|| wrong_use("--offset must be earliest, latest or a non-negative number")),
+            .ok_or_else(|| usage_error("--offset must be earliest, latest or a non-negative number")),
     }
 }
 
@@ -138,9 +138,12 @@ async fn read(
     while *count < count_max && outcome.is_ok() {
         let polled = poll(consumer, idle).await;
         let Ok(Some(records)) = polled else {
-            let late = || Exception::new("common.errors.Timeout", "no record arrived within --timeout-ms");
-            let exception = polled.as_ref().err().map_or_else(late, Exception::of);
-            say(format_args!("ERROR Error processing message, terminating consumer process: {exception}"));
+            let timed_out =
+                || Exception::new("common.errors.Timeout", "no record arrived within --timeout-ms");
+            let exception = polled.as_ref().err().map_or_else(timed_out, Exception::from_client_error);
+            print_stderr(format_args!(
+                "ERROR Error processing message, terminating consumer process: {exception}"
+            ));
             break;
         };
         let mut rest = records.iter().peekable();
@@ -153,17 +156,17 @@ async fn read(
                     outcome = Err(error);
                     break;
                 }
-                say(format_args!("ERROR Error processing message, skipping this message: {error}"));
+                print_stderr(format_args!("ERROR Error processing message, skipping this message: {error}"));
             }
             *count += 1;
             rest.next();
         }
         if std::io::stdout().write_all(&text).and_then(|()| std::io::stdout().flush()).is_err() {
-            say("Unable to write to standard out, closing consumer.");
-            unread(consumer, records.iter());
+            print_stderr("Unable to write to standard out, closing consumer.");
+            rewind(consumer, records.iter());
             break;
         }
-        unread(consumer, rest);
+        rewind(consumer, rest);
     }
     outcome
 }
@@ -196,35 +199,37 @@ struct Formatter {
 
 impl Formatter {
     fn new(options: &Options) -> Result<Self> {
-        let no_class = |class| options.refuse(class, "Java classes cannot be loaded");
+        let unsupported_class = |class| options.unsupported_error(class, "Java classes cannot be loaded");
         let names: &[_] = match options.get("formatter") {
             None | Some("org.apache.kafka.tools.consumer.DefaultMessageFormatter") => {
                 &["timestamp", "partition", "offset", "delivery", "epoch", "headers", "key", "value"]
             }
             Some("org.apache.kafka.tools.consumer.NoOpMessageFormatter") => &[],
-            Some(class) => return Err(no_class(class)),
+            Some(class) => return Err(unsupported_class(class)),
         };
-        let properties = options.on_top(
+        let properties = options.with_overrides(
             options.properties("formatter-config", "formatter-property")?,
             &[("key-deserializer", "key.deserializer"), ("value-deserializer", "value.deserializer")],
         );
         if let Some((key, _)) = properties.iter().find(|it| it.0.contains(".deserializer.")) {
-            return Err(options.refuse(key, "deserializers cannot be configured"));
+            return Err(options.unsupported_error(key, "deserializers cannot be configured"));
         }
         let mut fields = Vec::new();
         for &name in names {
             if java::boolean(&properties, &format!("print.{name}")).unwrap_or(name == "value") {
                 let class = properties.get(&format!("{name}.deserializer"));
-                fields
-                    .push((name, class.map(|it| deserializer(it).ok_or_else(|| no_class(it))).transpose()?));
+                fields.push((
+                    name,
+                    class.map(|it| deserializer(it).ok_or_else(|| unsupported_class(it))).transpose()?,
+                ));
             }
         }
         Ok(Self {
             fields,
-            key_separator: or(properties.get("key.separator"), "\t"),
-            line_separator: or(properties.get("line.separator"), "\n"),
-            headers_separator: or(properties.get("headers.separator"), ","),
-            null_literal: or(properties.get("null.literal"), "null"),
+            key_separator: display_or(properties.get("key.separator"), "\t"),
+            line_separator: display_or(properties.get("line.separator"), "\n"),
+            headers_separator: display_or(properties.get("headers.separator"), ","),
+            null_literal: display_or(properties.get("null.literal"), "null"),
         })
     }
 
@@ -264,13 +269,13 @@ impl Formatter {
         text: &mut Vec<u8>,
     ) -> Result<()> {
         if let Some((bytes, deserialize)) = bytes.zip(deserializer) {
-            let wrong = || {
+            let wrong_length = || {
                 Exception::new(
                     "common.errors.Serialization",
                     format!("a value of {} bytes has the wrong length for this number type", bytes.len()),
                 )
             };
-            text.extend(deserialize(bytes).ok_or_else(wrong)?.as_bytes());
+            text.extend(deserialize(bytes).ok_or_else(wrong_length)?.as_bytes());
         } else {
             text.extend(bytes.unwrap_or(self.null_literal.as_bytes()));
         }

@@ -7,12 +7,12 @@ use anyhow::{Result, ensure};
 use klamm_client::{BatchReport, Class, Error, Header, Producer, Properties, Record};
 use regex::bytes::Regex;
 
-use super::connect::patiently;
+use super::connect::connect_with_retry;
 use super::exception::Exception;
 use super::options::{Options, Syntax};
 use super::print::{out, write};
 use super::{Tool, java};
-use crate::exit::{Interrupted, interruption, say};
+use crate::exit::{Interrupted, interruption, print_stderr};
 use crate::produce::read_ahead;
 
 pub(super) const TOOL: Tool = Tool {
@@ -71,7 +71,7 @@ const LINE_BYTES_MAX: usize = 256 << 20;
 async fn run(options: &Options) -> Result<()> {
     let topic: String = options.required("topic")?;
     if options.get("line-reader").is_some_and(|class| class != "org.apache.kafka.tools.LineMessageReader") {
-        return Err(options.refuse("--line-reader", "Java classes cannot be loaded"));
+        return Err(options.unsupported_error("--line-reader", "Java classes cannot be loaded"));
     }
     if options.has("max-partition-memory-bytes") {
         out!(
@@ -79,25 +79,26 @@ async fn run(options: &Options) -> Result<()> {
              Use --batch-size instead."
         );
     }
-    let reader = Reader::new(&options.properties("reader-config", "reader-property")?)?;
-    let mut properties =
-        options.on_top(options.client_properties(&[("client.id", "console-producer")])?, KEYS_BY_OPTION);
+    let reader = LineReader::new(&options.properties("reader-config", "reader-property")?)?;
+    let mut properties = options
+        .with_overrides(options.client_properties(&[("client.id", "console-producer")])?, KEYS_BY_OPTION);
     if let Some(codec) = options.get("compression-codec") {
         properties = properties.set("compression.type", if codec.is_empty() { "gzip" } else { codec });
     }
     let report = |it: &BatchReport| {
         if let Err(error) = it.result() {
-            tell(&it.partition().topic, it.record_count(), &error.cause);
+            print_send_error(&it.partition().topic, it.record_count(), &error.cause);
         }
     };
     let producer =
-        patiently(&properties, || Producer::builder(&properties).on_delivery(report).connect()).await?;
+        connect_with_retry(&properties, || Producer::builder(&properties).on_delivery(report).connect())
+            .await?;
     let send = async |line: &[u8], number| {
-        let Fields { headers, key, value } = reader.read(line, number)?;
+        let ParsedLine { headers, key, value } = reader.read(line, number)?;
         match producer.enqueue(Record::to(&topic).key(key).value(value).headers(&headers)).await {
             queued if options.has("sync") => _ = queued?.await.map_err(|error| error.cause)?,
             Err(error) if error.class() == Class::Fatal && error.code().is_none() => return Err(error.into()),
-            Err(error) => tell(&topic, 1, &error),
+            Err(error) => print_send_error(&topic, 1, &error),
             Ok(_) => {}
         }
         Ok(())
@@ -111,35 +112,35 @@ async fn run(options: &Options) -> Result<()> {
     outcome
 }
 
-fn tell(topic: &str, record_count: usize, error: &Error) {
-    say(format_args!(
+fn print_send_error(topic: &str, record_count: usize, error: &Error) {
+    print_stderr(format_args!(
         "ERROR Error when sending message to topic {topic} ({record_count} of them): {}",
-        Exception::of(error)
+        Exception::from_client_error(error)
     ));
 }
 
 /// Calls `handle` for each line of stdin. As in Java, a line ends with `\n`, `\r` or `\r\n`.
 async fn each_line(handle: impl AsyncFn(&[u8], u64) -> Result<()>) -> Result<()> {
-    let is_typed = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+    let is_interactive = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
     let mut chunks = read_ahead(None);
     let mut line = Vec::new();
     let mut number = 1;
-    let mut last_end = b'\n';
+    let mut last_terminator = b'\n';
     loop {
-        if is_typed {
+        if is_interactive {
             write(">");
         }
         let Some(chunk) = chunks.recv().await.transpose()? else { break };
         let mut start = 0;
         for end in memchr::memchr2_iter(b'\n', b'\r', &chunk) {
             line.extend_from_slice(&chunk[start..end]);
-            if !(line.is_empty() && [last_end, chunk[end]] == *b"\r\n") {
+            if !(line.is_empty() && [last_terminator, chunk[end]] == *b"\r\n") {
                 handle(&line, number).await?;
                 number += 1;
             }
             line.clear();
             start = end + 1;
-            last_end = chunk[end];
+            last_terminator = chunk[end];
         }
         line.extend_from_slice(&chunk[start..]);
         ensure!(line.len() <= LINE_BYTES_MAX, "line {number} is longer than {LINE_BYTES_MAX} bytes");
@@ -148,7 +149,7 @@ async fn each_line(handle: impl AsyncFn(&[u8], u64) -> Result<()>) -> Result<()>
 }
 
 /// Splits a line into headers, key and value.
-struct Reader {
+struct LineReader {
     /// `None` if lines have no headers.
     headers_delimiter: Option<String>,
     /// `None` if lines have no key.
@@ -160,43 +161,45 @@ struct Reader {
 }
 
 #[derive(Debug, PartialEq)]
-struct Fields<'a> {
+struct ParsedLine<'a> {
     headers: Vec<Header<'a>>,
     key: Option<&'a [u8]>,
     value: Option<&'a [u8]>,
 }
 
-impl Reader {
+impl LineReader {
     fn new(properties: &Properties) -> Result<Self> {
         let is_on = |key| java::boolean(properties, key) == Some(true);
-        let all = [
+        let separators = [
             ("key.separator", "\t"),
             ("headers.delimiter", "\t"),
             ("headers.separator", ","),
             ("headers.key.separator", ":"),
         ]
         .map(|(key, default)| properties.get(key).unwrap_or(default));
-        let [after_key, after_headers, between, within] = all;
+        let [key_separator, headers_delimiter, headers_separator, headers_key_separator] = separators;
         let null_marker = properties.get("null.marker");
         ensure!(
-            after_headers != between && after_headers != within && between != within,
+            headers_delimiter != headers_separator
+                && headers_delimiter != headers_key_separator
+                && headers_separator != headers_key_separator,
             "headers.delimiter, headers.separator and headers.key.separator may not be equal"
         );
         ensure!(
-            null_marker.is_none_or(|it| !all.contains(&it)),
+            null_marker.is_none_or(|it| !separators.contains(&it)),
             "null.marker and a separator may not be equal"
         );
         Ok(Self {
-            headers_delimiter: is_on("parse.headers").then(|| after_headers.to_owned()),
-            key_separator: is_on("parse.key").then(|| after_key.to_owned()),
-            headers_separator: Regex::new(between)?,
-            headers_key_separator: within.to_owned(),
+            headers_delimiter: is_on("parse.headers").then(|| headers_delimiter.to_owned()),
+            key_separator: is_on("parse.key").then(|| key_separator.to_owned()),
+            headers_separator: Regex::new(headers_separator)?,
+            headers_key_separator: headers_key_separator.to_owned(),
             null_marker: null_marker.map(str::to_owned),
             ignores_errors: is_on("ignore.error"),
         })
     }
 
-    fn read<'a>(&self, line: &'a [u8], number: u64) -> Result<Fields<'a>> {
+    fn read<'a>(&self, line: &'a [u8], number: u64) -> Result<ParsedLine<'a>> {
         let split = |text: &'a [u8], separator: Option<&str>, what| match separator
             .map(|it| (memchr::memmem::find(text, it.as_bytes()), it.len()))
         {
@@ -225,7 +228,7 @@ impl Reader {
             ensure!(name.and_then(unless_null) == name, "line {number}: the name of a header cannot be null");
             Ok((name.unwrap_or(pair), value.and_then(unless_null)))
         };
-        Ok(Fields {
+        Ok(ParsedLine {
             headers: pairs.into_iter().map(header).collect::<Result<_>>()?,
             key: key.and_then(unless_null),
             value: unless_null(value.or(rest).unwrap_or(line)),
@@ -241,10 +244,10 @@ mod tests {
     fn parses_headers_keys_and_null_markers() {
         let properties =
             Properties::new().set("parse.key", true).set("parse.headers", true).set("null.marker", "N");
-        let strict = Reader::new(&properties).unwrap();
+        let strict = LineReader::new(&properties).unwrap();
         assert_eq!(
             strict.read(b"a:1:2,b:N,\tN\tv\tw", 1).unwrap(),
-            Fields { headers: vec![(b"a", Some(b"1:2")), (b"b", None)], key: None, value: Some(b"v\tw") }
+            ParsedLine { headers: vec![(b"a", Some(b"1:2")), (b"b", None)], key: None, value: Some(b"v\tw") }
         );
         assert!(
             strict
@@ -253,10 +256,10 @@ mod tests {
                 .to_string()
                 .contains("No key separator found on line number 7")
         );
-        let lenient = Reader::new(&properties.set("ignore.error", true)).unwrap();
+        let lenient = LineReader::new(&properties.set("ignore.error", true)).unwrap();
         assert_eq!(
             lenient.read(b"v", 1).unwrap(),
-            Fields { headers: Vec::new(), key: None, value: Some(b"v") }
+            ParsedLine { headers: Vec::new(), key: None, value: Some(b"v") }
         );
     }
 }

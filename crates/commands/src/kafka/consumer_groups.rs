@@ -6,17 +6,17 @@ mod reset;
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
-use klamm_client::admin::{Each, GroupDescription, GroupListing};
+use klamm_client::admin::{AdminResults, GroupDescription, GroupListing};
 use klamm_client::{Admin, Error, ErrorCode, Partitions, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::connect::patiently;
+use super::connect::connect_with_retry;
 use super::exception::Exception;
 use super::options::{Options, Syntax, parse};
 use super::print::Width::{Fit, Fixed};
-use super::print::{capitalized, cells, joined, or, out, table};
+use super::print::{capitalized, cells, display_or, joined, out, table};
 use super::{Tool, groups, java};
-use crate::exit::{WrongUse, wrong_use};
+use crate::exit::{UsageError, usage_error};
 use crate::session::Selection;
 
 pub(super) const TOOL: Tool = Tool {
@@ -68,21 +68,23 @@ async fn run(options: &Options) -> Result<()> {
         "validate-regex",
     ])?;
     if let Some(pattern) = options.get("validate-regex") {
-        let problem =
-            regex::Regex::new(pattern).err().map(|it| or(it.to_string().rsplit("error: ").next(), ""));
+        let problem = regex::Regex::new(pattern)
+            .err()
+            .map(|it| display_or(it.to_string().rsplit("error: ").next(), ""));
         out!(
             "The regular expression `{pattern}` is {}.",
-            or(problem.map(|it| format!("invalid: {it}")), "valid")
+            display_or(problem.map(|it| format!("invalid: {it}")), "valid")
         );
         return Ok(());
     }
     check(options, action)?;
-    match act(options, action).await {
+    match run_action(options, action).await {
         Err(error)
-            if !error.is::<WrongUse>() && !matches!(error.downcast_ref(), Some(Error::Config { .. })) =>
+            if !error.is::<UsageError>() && !matches!(error.downcast_ref(), Some(Error::Config { .. })) =>
         {
-            let cause =
-                error.downcast_ref().map_or_else(|| error.to_string(), |it| Exception::of(it).to_string());
+            let cause = error
+                .downcast_ref()
+                .map_or_else(|| error.to_string(), |it| Exception::from_client_error(it).to_string());
             out!("\nError: Executing consumer group command failed due to {cause}");
             Ok(())
         }
@@ -96,7 +98,7 @@ fn check(options: &Options, action: &str) -> Result<()> {
         options.exactly_one(&["group", "all-groups"])?;
         ensure!(
             options.list::<String>("state")?.is_empty(),
-            wrong_use("--state takes a value only with --list")
+            usage_error("--state takes a value only with --list")
         );
     }
     options.excludes("group", &["list"])?;
@@ -107,13 +109,13 @@ fn check(options: &Options, action: &str) -> Result<()> {
     options.at_most_one(&["members", "offsets", "state"]).map(drop)
 }
 
-async fn act(options: &Options, action: &str) -> Result<()> {
+async fn run_action(options: &Options, action: &str) -> Result<()> {
     let properties = options.client_properties(&[("default.api.timeout.ms", "30000")])?;
-    let properties = options.on_top(properties, &[("timeout", "default.api.timeout.ms")]);
-    let admin = patiently(&properties, || Admin::connect(&properties)).await?;
+    let properties = options.with_overrides(properties, &[("timeout", "default.api.timeout.ms")]);
+    let admin = connect_with_retry(&properties, || Admin::connect(&properties)).await?;
     let mut ids = options.all("group");
     let mut listed = if ids.is_empty() { groups::list(&admin).await? } else { Vec::new() };
-    listed.retain(groups::is_of_consumers);
+    listed.retain(groups::is_consumer_group);
     ids.extend(listed.iter().map(|it| &*it.group_id));
     match (action, &ids[..]) {
         ("list", _) => list(options, &listed),
@@ -121,12 +123,12 @@ async fn act(options: &Options, action: &str) -> Result<()> {
         ("reset-offsets", _) => reset::run(options, &admin, &ids).await,
         ("delete", _) => delete(&admin, &ids).await,
         (_, [id]) => delete_offsets(options, &admin, id).await,
-        _ => Err(wrong_use("--delete-offsets takes exactly one --group")),
+        _ => Err(usage_error("--delete-offsets takes exactly one --group")),
     }
 }
 
 /// Describes consumer groups. Like Kafka's tool, it reports share groups and streams groups as not found.
-async fn describe_consumers(admin: &Admin, ids: &[&str]) -> Result<Each<String, GroupDescription>> {
+async fn describe_consumers(admin: &Admin, ids: &[&str]) -> Result<AdminResults<String, GroupDescription>> {
     let mut all = admin.describe_groups(ids).await?;
     for (id, described) in &mut all.0 {
         if described.as_ref().is_ok_and(|it| ["share", "streams"].contains(&&*it.group_type)) {
@@ -140,20 +142,22 @@ async fn describe_consumers(admin: &Admin, ids: &[&str]) -> Result<Each<String, 
 
 fn list(options: &Options, groups: &[GroupListing]) -> Result<()> {
     let filter = |name: &str, valid: &[&str]| {
-        let wanted: Vec<String> = options.list(name)?;
-        if let Some(wrong) =
-            wanted.iter().find(|it| !valid.iter().any(|valid| valid.eq_ignore_ascii_case(it)))
+        let requested: Vec<String> = options.list(name)?;
+        if let Some(invalid) =
+            requested.iter().find(|it| !valid.iter().any(|valid| valid.eq_ignore_ascii_case(it)))
         {
-            return Err(wrong_use(format!(
-                "Invalid {name} list '{wrong}'. Valid {name}s are: {}",
+            return Err(usage_error(format!(
+                "Invalid {name} list '{invalid}'. Valid {name}s are: {}",
                 valid.join(", ")
             )));
         }
-        Ok(move |value: &str| wanted.is_empty() || wanted.iter().any(|it| it.eq_ignore_ascii_case(value)))
+        Ok(move |value: &str| {
+            requested.is_empty() || requested.iter().any(|it| it.eq_ignore_ascii_case(value))
+        })
     };
-    let takes_state = filter("state", &STATES)?;
-    let takes_type = filter("type", &["Classic", "Consumer"])?;
-    let groups = groups.iter().filter(|it| takes_state(&it.state) && takes_type(&it.group_type));
+    let matches_state = filter("state", &STATES)?;
+    let matches_type = filter("type", &["Classic", "Consumer"])?;
+    let groups = groups.iter().filter(|it| matches_state(&it.state) && matches_type(&it.group_type));
     let shows_type = options.has("type");
     let shows_state = options.has("state");
     if shows_type || shows_state {
@@ -181,7 +185,7 @@ async fn delete(admin: &Admin, ids: &[&str]) -> Result<()> {
     }
     out!("\nError: Deletion of some consumer groups failed:");
     for (id, error) in results.into_iter().filter_map(|(id, result)| Some((id, result.err()?))) {
-        out!("* Group '{id}' could not be deleted due to: {}", Exception::of(&error));
+        out!("* Group '{id}' could not be deleted due to: {}", Exception::from_client_error(&error));
     }
     if !deleted.is_empty() {
         out!("\nThese consumer groups were deleted successfully: {deleted}");
@@ -196,29 +200,35 @@ fn selections(options: &Options) -> Result<Vec<Selection>> {
 /// Returns the partitions that have a leader. Requesting an offset for any other partition would block until
 /// the timeout.
 async fn with_leader(admin: &Admin, partitions: Partitions) -> Result<Partitions> {
-    let topics =
-        admin.describe_topics(partitions.iter().map(|at| &at.topic)).await?.successes().into_values();
+    let topics = admin
+        .describe_topics(partitions.iter().map(|topic_partition| &topic_partition.topic))
+        .await?
+        .successes()
+        .into_values();
     let all = topics.flat_map(|topic| topic.topic_partitions().zip(topic.partitions));
-    Ok(all.filter(|(at, it)| it.leader.is_some() && partitions.contains(at)).map(|it| it.0).collect_ordered())
+    Ok(all
+        .filter(|(topic_partition, it)| it.leader.is_some() && partitions.contains(topic_partition))
+        .map(|it| it.0)
+        .collect_ordered())
 }
 
 async fn delete_offsets(options: &Options, admin: &Admin, id: &str) -> Result<()> {
-    let mut wanted = Partitions::new();
+    let mut selected = Partitions::new();
     let mut results = BTreeMap::new();
     for Selection { topic, partitions } in selections(options)? {
-        wanted.extend(partitions.iter().map(|number| TopicPartition::new(&topic, *number)));
+        selected.extend(partitions.iter().map(|number| TopicPartition::new(&topic, *number)));
         if partitions.is_empty() {
             match admin.describe_topics([&topic]).await?.one() {
-                Ok(it) => wanted.extend(it.topic_partitions()),
+                Ok(it) => selected.extend(it.topic_partitions()),
                 Err(error) => _ = results.insert(TopicPartition::new(topic, -1), Err(error)),
             }
         }
     }
-    let deleted = admin.delete_group_offsets(id, wanted).await?;
-    let of_group =
+    let deleted = admin.delete_group_offsets(id, selected).await?;
+    let group_errors =
         [ErrorCode::GROUP_ID_NOT_FOUND, ErrorCode::GROUP_AUTHORIZATION_FAILED, ErrorCode::NON_EMPTY_GROUP];
     // If there were no partitions, no request was sent, so the group's existence is still unknown.
-    let verdict = if deleted.is_empty() {
+    let outcome = if deleted.is_empty() {
         let is_known = groups::list(admin).await?.iter().any(|it| it.group_id == id);
         is_known.then_some(()).ok_or(Error::Refused {
             code: ErrorCode::GROUP_ID_NOT_FOUND,
@@ -228,17 +238,24 @@ async fn delete_offsets(options: &Options, admin: &Admin, id: &str) -> Result<()
     } else {
         deleted.clone().all().map(drop)
     };
-    match verdict {
+    match outcome {
         Ok(_) => out!("Request succeeded for deleting offsets from group {id}."),
-        Err(error) if error.code().is_some_and(|it| of_group.contains(&it)) => {
-            out!("\nError: {}", Exception::of(&error).message)
+        Err(error) if error.code().is_some_and(|it| group_errors.contains(&it)) => {
+            out!("\nError: {}", Exception::from_client_error(&error).message)
         }
         Err(_) => out!("\nError: Encountered some partition-level error, see the follow-up details."),
     }
     results.extend(deleted);
-    let rows = results.into_iter().map(|(at, result)| {
-        let status = or(result.err().map(|it| format!("Error: {}", Exception::of(&it))), "Successful");
-        cells![at.topic, or(Some(at.partition).filter(|it| *it >= 0), "-"), status]
+    let rows = results.into_iter().map(|(topic_partition, result)| {
+        let status = display_or(
+            result.err().map(|it| format!("Error: {}", Exception::from_client_error(&it))),
+            "Successful",
+        );
+        cells![
+            topic_partition.topic,
+            display_or(Some(topic_partition.partition).filter(|it| *it >= 0), "-"),
+            status
+        ]
     });
     let mut rows = Vec::from_iter(rows);
     rows.sort_by_cached_key(|row| row[..2].concat());

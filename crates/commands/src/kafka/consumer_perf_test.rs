@@ -7,11 +7,11 @@ use anyhow::Result;
 use klamm_client::{Class, Consumer, Event};
 
 use super::Tool;
-use super::connect::patiently;
+use super::connect::connect_with_retry;
 use super::options::{NO_METRICS, Options, Syntax};
 use super::print::out;
 use super::producer_perf_test::MIB;
-use crate::exit::say;
+use crate::exit::print_stderr;
 use crate::spec::now_ms;
 
 pub(super) const TOOL: Tool = Tool {
@@ -19,7 +19,7 @@ pub(super) const TOOL: Tool = Tool {
     syntax: Syntax {
         deprecated: &[("messages", "num-records"), ("consumer.config", "command-config")],
         deprecation: "Warning: --OLD is deprecated. Use --NEW instead.",
-        refused: &[NO_METRICS, ("--date-format", "the date format is fixed")],
+        unsupported: &[NO_METRICS, ("--date-format", "the date format is fixed")],
         ..Syntax::new("klamm bench consume", GRAMMAR)
     },
     failure_text: None,
@@ -56,19 +56,19 @@ impl Progress {
     }
 
     /// Formats the totals, and the rates since `earlier`.
-    fn figures(&self, earlier: &Self) -> String {
-        let all_ms = self.time_ms - earlier.time_ms;
+    fn format_stats(&self, earlier: &Self) -> String {
+        let elapsed_ms = self.time_ms - earlier.time_ms;
         let rebalance_ms = self.rebalance_ms - earlier.rebalance_ms;
-        let fetch_ms = all_ms - rebalance_ms;
+        let fetch_ms = elapsed_ms - rebalance_ms;
         let count = self.record_count;
         let mib = self.size_bytes as f64 / MIB;
-        let new = [mib - earlier.size_bytes as f64 / MIB, (count - earlier.record_count) as f64];
-        let rates = |ms: i64| new.map(|it| it * 1e3 / ms.max(1) as f64);
-        let all = rates(all_ms);
-        let fetch = rates(fetch_ms);
+        let deltas = [mib - earlier.size_bytes as f64 / MIB, (count - earlier.record_count) as f64];
+        let rates = |ms: i64| deltas.map(|it| it * 1e3 / ms.max(1) as f64);
+        let overall_rates = rates(elapsed_ms);
+        let fetch_rates = rates(fetch_ms);
         format!(
             "{mib:.4}, {:.4}, {count}, {:.4}, {rebalance_ms}, {fetch_ms}, {:.4}, {:.4}",
-            all[0], all[1], fetch[0], fetch[1]
+            overall_rates[0], overall_rates[1], fetch_rates[0], fetch_rates[1]
         )
     }
 }
@@ -86,9 +86,9 @@ async fn run(options: &Options) -> Result<()> {
         ("fetch-size", "max.partition.fetch.bytes"),
         ("socket-buffer-size", "receive.buffer.bytes"),
     ];
-    let properties = options.on_top(properties, &keys);
+    let properties = options.with_overrides(properties, &keys);
     let name = options.required::<String>(source)?;
-    let mut consumer = patiently(&properties, || Consumer::builder(&properties).connect()).await?;
+    let mut consumer = connect_with_retry(&properties, || Consumer::builder(&properties).connect()).await?;
     if source == "topic" { consumer.subscribe([name]) } else { consumer.subscribe_matching(&name) }?;
     if !options.has("hide-header") {
         out!(
@@ -129,11 +129,11 @@ async fn read(options: &Options, consumer: &mut Consumer, count: usize) -> Resul
             }
             Ok(Some(_)) => joining_since_ms = Some(now.time_ms),
             Ok(None) => break,
-            Err(error) if error.class() == Class::Retriable => say(format_args!("WARN {error}")),
+            Err(error) if error.class() == Class::Retriable => print_stderr(format_args!("WARN {error}")),
             Err(error) => return Err(error.into()),
         }
         if options.has("show-detailed-stats") && now.time_ms - reported.time_ms >= interval_ms {
-            out!("{}, 0, {}", now.date()?, now.figures(&std::mem::replace(&mut reported, now)));
+            out!("{}, 0, {}", now.date()?, now.format_stats(&std::mem::replace(&mut reported, now)));
         }
     }
     if now.record_count < count {
@@ -143,7 +143,7 @@ async fn read(options: &Options, consumer: &mut Consumer, count: usize) -> Resul
         );
     }
     if !options.has("show-detailed-stats") {
-        out!("{}, {}, {}", start.date()?, now.date()?, now.figures(&start));
+        out!("{}, {}, {}", start.date()?, now.date()?, now.format_stats(&start));
     }
     Ok(())
 }

@@ -19,15 +19,19 @@ const GRAMMAR: &str = r#"
 
 async fn run(options: &Options) -> Result<()> {
     let file = json::read(options, "offset-json-file")?;
-    let offsets = json::partitions(&file)?.into_iter().map(|(at, it)| Some((at, it["offset"].as_i64()?)));
+    let offsets = json::partitions(&file)?
+        .into_iter()
+        .map(|(topic_partition, it)| Some((topic_partition, it["offset"].as_i64()?)));
     let offsets = offsets.collect::<Option<_>>().context("each partition needs an offset")?;
     out!("Executing records delete operation");
     let results = options.admin().await?.delete_records(offsets).await?;
     out!("Records delete operation completed:");
-    for (at, result) in java::hash_order(results, |it| java::partition_hash(&it.0)) {
+    for (topic_partition, result) in java::hash_order(results, |it| java::partition_hash(&it.0)) {
         match result {
-            Ok(offset) => out!("partition: {at}\tlow_watermark: {offset}"),
-            Err(error) => out!("partition: {at}\terror: {}", Exception::of(&error)),
+            Ok(offset) => out!("partition: {topic_partition}\tlow_watermark: {offset}"),
+            Err(error) => {
+                out!("partition: {topic_partition}\terror: {}", Exception::from_client_error(&error))
+            }
         }
     }
     Ok(())

@@ -12,7 +12,7 @@ use super::java;
 use super::options::{Options, Syntax};
 use super::print::out;
 use super::producer_perf_test::size;
-use crate::exit::wrong_use;
+use crate::exit::usage_error;
 use crate::load::{Latencies, Values};
 
 pub(super) const TOOL: Tool = Tool {
@@ -33,7 +33,7 @@ const GRAMMAR: &str = "
     --record-header-size BYTES: the size of each header value; -1 for null";
 
 /// The options that the positional arguments correspond to, in order.
-const POSITIONS: [&str; 6] = [
+const POSITIONAL_OPTIONS: [&str; 6] = [
     "--bootstrap-server",
     "--topic",
     "--num-records",
@@ -43,7 +43,7 @@ const POSITIONS: [&str; 6] = [
 ];
 
 /// The same poll timeout as in Kafka's tool.
-const POLL_LIMIT: Duration = Duration::from_secs(60);
+const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn run(options: &Options) -> Result<()> {
     if options.operands.is_empty() {
@@ -51,15 +51,18 @@ async fn run(options: &Options) -> Result<()> {
     }
     ensure!(
         options.given.is_empty() && matches!(options.operands.len(), 5 | 6),
-        wrong_use("Invalid number of arguments")
+        usage_error("Invalid number of arguments")
     );
     out!(
         "WARNING: Positional argument usage is deprecated and will be removed in Apache Kafka 5.0. \
          Please use named arguments instead: {}",
-        POSITIONS.join(", ")
+        POSITIONAL_OPTIONS.join(", ")
     );
-    let words: Vec<_> =
-        POSITIONS.into_iter().zip(&options.operands).flat_map(|(name, value)| [name, value]).collect();
+    let words: Vec<_> = POSITIONAL_OPTIONS
+        .into_iter()
+        .zip(&options.operands)
+        .flat_map(|(name, value)| [name, value])
+        .collect();
     measure(&TOOL.syntax.parse(&words)?).await
 }
 
@@ -84,14 +87,14 @@ async fn measure(options: &Options) -> Result<()> {
     for number in 0..count {
         let key = Some(keys.get(number)).filter(|it| !it.is_empty());
         let value = values.get(number);
-        let began = Instant::now();
+        let started = Instant::now();
         producer
             .send(Record::to(&topic).key(key).value(value).headers(&headers))
             .await
             .map_err(|error| error.cause)?;
         let records =
-            poll(&mut consumer, POLL_LIMIT).await?.context("the record did not arrive within a minute")?;
-        let latency = began.elapsed();
+            poll(&mut consumer, POLL_TIMEOUT).await?.context("the record did not arrive within a minute")?;
+        let latency = started.elapsed();
         ensure!(
             records.iter().map(|it| (it.key(), it.value())).eq([(key, Some(value))]),
             "the record that was read differs from the one that was sent; no other producer may write \
@@ -104,7 +107,7 @@ async fn measure(options: &Options) -> Result<()> {
         latencies.add(latency);
         sum_ms += latency_ms;
     }
-    let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|share| latencies.quantile_ms(share) as u64);
+    let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|quantile| latencies.quantile_ms(quantile) as u64);
     out!("Avg latency: {:.4} ms", sum_ms / count as f64);
     out!("Percentiles: 50th = {p50}, 99th = {p99}, 99.9th = {p999}");
     Ok(())
@@ -113,7 +116,7 @@ async fn measure(options: &Options) -> Result<()> {
 /// Connects a producer and a consumer, and positions the consumer at the end of the topic.
 async fn connect(options: &Options, topic: &str) -> Result<(Producer, Consumer)> {
     let acks: String = options.required("producer-acks")?;
-    ensure!(acks == "1" || acks == "all", wrong_use("--producer-acks must be 1 or all"));
+    ensure!(acks == "1" || acks == "all", usage_error("--producer-acks must be 1 or all"));
     let admin = options.admin().await?;
     let properties = options.client_properties(&[])?;
     if !admin.list_topics().await?.contains_key(topic) {
@@ -124,9 +127,9 @@ async fn connect(options: &Options, topic: &str) -> Result<(Producer, Consumer)>
     }
     let mut consumer = Consumer::builder(&properties).group("").connect().await?;
     consumer.assign(admin.describe_topics([topic]).await?.one()?.topic_partitions())?;
-    for at in consumer.assignment() {
-        consumer.seek(&at, Position::End)?;
-        consumer.position(&at).await?;
+    for topic_partition in consumer.assignment() {
+        consumer.seek(&topic_partition, Position::End)?;
+        consumer.position(&topic_partition).await?;
     }
     Ok((Producer::builder(&properties).set("acks", acks).connect().await?, consumer))
 }

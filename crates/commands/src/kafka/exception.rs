@@ -4,7 +4,7 @@ use klamm_client::{Error, ErrorCode};
 use klamm_protocol::error_code::ErrorCode as Code;
 
 use super::print::capitalized;
-use crate::exit::told;
+use crate::exit::format_error;
 
 /// A Java exception. It is displayed as Java's `toString` would print it.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -20,8 +20,8 @@ impl Exception {
         Self { class: format!("org.apache.kafka.{class}Exception"), message: message.to_string() }
     }
 
-    pub(super) fn of(error: &Error) -> Self {
-        let name = match (error, error.root()) {
+    pub(super) fn from_client_error(error: &Error) -> Self {
+        let name = match (error, error.root_cause()) {
             (Error::TimedOut { .. }, _) | (_, Error::Network { .. } | Error::TimedOut { .. }) => {
                 "errors.Timeout"
             }
@@ -29,7 +29,7 @@ impl Exception {
                 let message = message.as_deref().or(default_message(*code)).map(str::to_owned);
                 let package = if *code == ErrorCode::INVALID_RECORD { "common" } else { "common.errors" };
                 return Self::new(
-                    &format!("{package}.{}", class(*code)),
+                    &format!("{package}.{}", class_name(*code)),
                     message.unwrap_or_else(|| error.to_string()),
                 );
             }
@@ -44,24 +44,25 @@ impl Exception {
 
     /// Wraps a client error in an `ExecutionException`, as Java's `Future.get` does. Other errors are
     /// returned unchanged.
-    pub(super) fn of_future(error: anyhow::Error) -> anyhow::Error {
-        let Some(cause) = error.downcast_ref().map(Self::of) else { return error };
+    pub(super) fn wrap_execution(error: anyhow::Error) -> anyhow::Error {
+        let Some(cause) = error.downcast_ref().map(Self::from_client_error) else { return error };
         Self { class: "java.util.concurrent.ExecutionException".to_owned(), message: cause.to_string() }
             .into()
     }
 
     /// Converts any error. An error that does not come from the client means that the tool rejected its
     /// input, so it becomes an `IllegalArgumentException`.
-    pub(super) fn behind(error: &anyhow::Error) -> Self {
-        let known = error.downcast_ref().cloned().or_else(|| error.downcast_ref().map(Self::of));
+    pub(super) fn from_error(error: &anyhow::Error) -> Self {
+        let known =
+            error.downcast_ref().cloned().or_else(|| error.downcast_ref().map(Self::from_client_error));
         known.unwrap_or_else(|| Self {
             class: "java.lang.IllegalArgumentException".to_owned(),
-            message: told(error),
+            message: format_error(error),
         })
     }
 }
 
-fn class(code: ErrorCode) -> String {
+fn class_name(code: ErrorCode) -> String {
     let irregular = match Code::of(code.0) {
         Code::CorruptMessage => "CorruptRecord",
         Code::RequestTimedOut => "Timeout",
@@ -114,7 +115,7 @@ mod tests {
     #[test]
     fn class_names_match_java() {
         assert_eq!(
-            [-1, 17, 29, 36, 54, 96].map(|code| class(ErrorCode(code))).join(" "),
+            [-1, 17, 29, 36, 54, 96].map(|code| class_name(ErrorCode(code))).join(" "),
             "UnknownServer InvalidTopic TopicAuthorization TopicExists SecurityDisabled FeatureUpdateFailed"
         );
     }

@@ -9,15 +9,15 @@ use klamm_protocol::ordered::CollectOrdered;
 use super::Tool;
 use super::exception::Exception;
 use super::options::{NO_CONTROLLERS, Options, Syntax, parse};
-use super::print::{or, out};
-use crate::exit::wrong_use;
+use super::print::{display_or, out};
+use crate::exit::usage_error;
 use crate::session::key_value;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-features",
     syntax: Syntax {
         is_argparse: true,
-        refused: &[
+        unsupported: &[
             NO_CONTROLLERS,
             ("--node-id", "the request goes to an arbitrary broker"),
             ("feature-dependencies", "the controller validates dependencies, including with --dry-run"),
@@ -68,7 +68,7 @@ const RELEASES: [(&str, i16, i16); 12] = [
 
 /// For each feature, the `metadata.version` at which its levels 1, 2 and so on become part of a release
 /// (KIP-1022).
-const SINCE: [(&str, &[i16]); 6] = [
+const FEATURE_LEVELS_SINCE: [(&str, &[i16]); 6] = [
     ("kraft.version", &[21]),
     ("transaction.version", &[24, 24]),
     ("group.version", &[22]),
@@ -90,7 +90,7 @@ async fn run(options: &Options) -> Result<()> {
                 out!(
                     "Feature: {name:<40}  SupportedMinVersion: {min:<15}  SupportedMaxVersion: {max:<15}  \
                      FinalizedVersionLevel: {level:<15}  Epoch: {}",
-                    or(all.epoch, "-")
+                    display_or(all.epoch, "-")
                 );
             }
         }
@@ -113,17 +113,18 @@ fn metadata_name(level: i16) -> String {
 /// level of that release.
 fn metadata_level(name: &str) -> Result<i16> {
     let found = RELEASES.iter().find_map(|&(release, first, last)| {
-        let is_whole = format!("{name}.").starts_with(&format!("{release}."));
-        (first..=last).rfind(|level| is_whole || metadata_name(*level) == name)
+        let is_release = format!("{name}.").starts_with(&format!("{release}."));
+        (first..=last).rfind(|level| is_release || metadata_name(*level) == name)
     });
     found.with_context(|| format!("Unknown metadata.version {name}"))
 }
 
-fn levels_at(metadata_level: i16) -> [(String, i16); SINCE.len()] {
-    SINCE.map(|(name, since)| (name.to_owned(), since.partition_point(|it| *it <= metadata_level) as i16))
+fn levels_at(metadata_level: i16) -> [(String, i16); FEATURE_LEVELS_SINCE.len()] {
+    FEATURE_LEVELS_SINCE
+        .map(|(name, since)| (name.to_owned(), since.partition_point(|it| *it <= metadata_level) as i16))
 }
 
-fn wanted(options: &Options, verb: &str) -> Result<BTreeMap<String, i16>> {
+fn requested_levels(options: &Options, verb: &str) -> Result<BTreeMap<String, i16>> {
     options.excludes("release-version", &["feature", "metadata"])?;
     let mut all = BTreeMap::new();
     if let Some(level) =
@@ -140,7 +141,7 @@ fn wanted(options: &Options, verb: &str) -> Result<BTreeMap<String, i16>> {
         let (name, level) = if verb == "disable" {
             (feature.to_owned(), "0".to_owned())
         } else {
-            key_value(feature).map_err(wrong_use)?
+            key_value(feature).map_err(usage_error)?
         };
         ensure!(!all.contains_key(&name), "Feature {name} was specified more than once.");
         all.insert(name, parse("feature", level.trim())?);
@@ -150,27 +151,31 @@ fn wanted(options: &Options, verb: &str) -> Result<BTreeMap<String, i16>> {
 }
 
 async fn update(options: &Options, verb: &str) -> Result<()> {
-    let way = match verb {
+    let upgrade_type = match verb {
         "upgrade" => Upgrade::Up,
         _ if options.has("unsafe") => Upgrade::UnsafeDown,
         _ => Upgrade::SafeDown,
     };
-    let wanted = wanted(options, verb)?;
+    let requested = requested_levels(options, verb)?;
     let admin = options.admin().await?;
-    let levels = wanted.iter().map(|(name, level)| (name.clone(), (*level, way))).collect_ordered();
+    let levels =
+        requested.iter().map(|(name, level)| (name.clone(), (*level, upgrade_type))).collect_ordered();
     let is_dry_run = options.has("dry-run");
     let outcome = if is_dry_run {
         admin.dry_run().update_features(levels).await
     } else {
         admin.update_features(levels).await
     };
-    let done = if is_dry_run { "can be" } else { "was" };
-    let not_done = if is_dry_run { "Can not" } else { "Could not" };
-    for (name, level) in &wanted {
-        let goal = if verb == "disable" { String::new() } else { format!(" to {level}") };
+    let success_prefix = if is_dry_run { "can be" } else { "was" };
+    let failure_prefix = if is_dry_run { "Can not" } else { "Could not" };
+    for (name, level) in &requested {
+        let target = if verb == "disable" { String::new() } else { format!(" to {level}") };
         match &outcome {
-            Ok(()) => out!("{name} {done} {verb}d{goal}."),
-            Err(error) => out!("{not_done} {verb} {name}{goal}. {}", Exception::of(error).message),
+            Ok(()) => out!("{name} {success_prefix} {verb}d{target}."),
+            Err(error) => out!(
+                "{failure_prefix} {verb} {name}{target}. {}",
+                Exception::from_client_error(error).message
+            ),
         }
     }
     Ok(outcome?)

@@ -11,7 +11,7 @@ use super::exception::Exception;
 use super::options::{Options, Syntax, parse};
 use super::print::out;
 use super::{Tool, topics};
-use crate::exit::{say, wrong_use};
+use crate::exit::{print_stderr, usage_error};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-get-offsets",
@@ -41,7 +41,7 @@ async fn run(options: &Options) -> Result<()> {
     let rules = match options.get("topic-partitions") {
         Some(all) => all
             .split_terminator(',')
-            .map(|it| rule(it).with_context(|| format!("Invalid rule specification: {it}")))
+            .map(|it| parse_rule(it).with_context(|| format!("Invalid rule specification: {it}")))
             .collect::<Result<_>>()?,
         None => vec![(topics::pattern(options.get("topic").unwrap_or(".*"))?, 0..i32::MAX)],
     };
@@ -52,31 +52,34 @@ async fn run(options: &Options) -> Result<()> {
         .await?
         .into_values()
         .filter(|it| !(it.is_internal && options.has("exclude-internal-topics")));
-    let partitions = topics.flat_map(|it| it.topic_partitions()).filter(|at| {
-        rules.iter().any(|(pattern, range)| pattern.is_match(&at.topic) && range.contains(&at.partition))
-            && (numbers.is_empty() || numbers.contains(&at.partition))
+    let partitions = topics.flat_map(|it| it.topic_partitions()).filter(|topic_partition| {
+        rules.iter().any(|(pattern, range)| {
+            pattern.is_match(&topic_partition.topic) && range.contains(&topic_partition.partition)
+        }) && (numbers.is_empty() || numbers.contains(&topic_partition.partition))
     });
-    let times: BTreeMap<_, _> = partitions.map(|at| (at, time)).collect_ordered();
+    let times: BTreeMap<_, _> = partitions.map(|topic_partition| (topic_partition, time)).collect_ordered();
     ensure!(
         !times.is_empty(),
-        wrong_use("Error occurred: Could not match any topic-partitions with the specified filters")
+        usage_error("Error occurred: Could not match any topic-partitions with the specified filters")
     );
     let mut found = Vec::from_iter(admin.offsets_for_times(times).await?);
     // Sorted as text, so partition 10 comes before partition 2.
     found.sort_by_cached_key(|it| it.0.to_string());
-    for (at, result) in found {
+    for (topic_partition, result) in found {
         match result {
-            Ok(found) => found.iter().for_each(|it| out!("{}:{}:{}", at.topic, at.partition, it.offset)),
-            Err(error) => say(format_args!(
-                "Skip getting offsets for topic-partition {at} due to error: {}",
-                Exception::of(&error)
+            Ok(found) => found
+                .iter()
+                .for_each(|it| out!("{}:{}:{}", topic_partition.topic, topic_partition.partition, it.offset)),
+            Err(error) => print_stderr(format_args!(
+                "Skip getting offsets for topic-partition {topic_partition} due to error: {}",
+                Exception::from_client_error(&error)
             )),
         }
     }
     Ok(())
 }
 
-fn rule(text: &str) -> Option<(Regex, Range<i32>)> {
+fn parse_rule(text: &str) -> Option<(Regex, Range<i32>)> {
     let (topic, numbers) = text.split_once(':').unwrap_or((text, ""));
     let bound = |text: &str, open: i32| if text.is_empty() { Some(open) } else { text.parse().ok() };
     let range = match numbers.split_once('-') {
@@ -93,9 +96,9 @@ mod tests {
     #[test]
     fn partition_ranges_exclude_their_end() {
         assert_eq!(
-            ["t", ":1", "t:1-3", "t:-3", "t:5-"].map(|it| rule(it).unwrap().1),
+            ["t", ":1", "t:1-3", "t:-3", "t:5-"].map(|it| parse_rule(it).unwrap().1),
             [0..i32::MAX, 1..2, 1..3, 0..3, 5..i32::MAX]
         );
-        assert!(rule("t:x").is_none() && rule("(").is_none());
+        assert!(parse_rule("t:x").is_none() && parse_rule("(").is_none());
     }
 }

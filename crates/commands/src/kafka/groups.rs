@@ -8,7 +8,7 @@ use super::options::{Options, Syntax};
 use super::print::Width::Fixed;
 use super::print::{capitalized, cells, out, table};
 use super::{Tool, java};
-use crate::exit::wrong_use;
+use crate::exit::usage_error;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-groups",
@@ -32,7 +32,7 @@ pub(super) async fn list(admin: &Admin) -> Result<Vec<GroupListing>> {
     }))
 }
 
-pub(super) fn is_of_consumers(group: &GroupListing) -> bool {
+pub(super) fn is_consumer_group(group: &GroupListing) -> bool {
     ["consumer", ""].contains(&&*group.protocol_type)
 }
 
@@ -43,12 +43,12 @@ async fn run(options: &Options) -> Result<()> {
     let group_type = options.get("group-type").or(kind.filter(|it| *it != "consumer")).map(str::to_lowercase);
     ensure!(
         matches!(group_type.as_deref(), None | Some("classic" | "consumer" | "share" | "streams")),
-        wrong_use("--group-type must be a valid group type.")
+        usage_error("--group-type must be a valid group type.")
     );
     let groups = list(&options.admin().await?).await?.into_iter().filter(|it| {
         group_type.as_ref().is_none_or(|wanted| *wanted == it.group_type)
             && options.get("protocol").is_none_or(|wanted| wanted == it.protocol_type)
-            && (kind != Some("consumer") || is_of_consumers(it))
+            && (kind != Some("consumer") || is_consumer_group(it))
     });
     let rows: Vec<_> =
         groups.map(|it| cells![it.group_id, capitalized(&it.group_type), it.protocol_type]).collect();

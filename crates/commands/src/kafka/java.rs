@@ -7,8 +7,13 @@ pub(super) fn hash(text: &str) -> u32 {
     text.encode_utf16().fold(0, |hash: u32, unit| hash.wrapping_mul(31).wrapping_add(unit.into()))
 }
 
-pub(super) fn partition_hash(at: &TopicPartition) -> u32 {
-    at.partition.cast_unsigned().wrapping_add(31).wrapping_mul(31).wrapping_add(hash(&at.topic))
+pub(super) fn partition_hash(topic_partition: &TopicPartition) -> u32 {
+    topic_partition
+        .partition
+        .cast_unsigned()
+        .wrapping_add(31)
+        .wrapping_mul(31)
+        .wrapping_add(hash(&topic_partition.topic))
 }
 
 /// Sorts `items` into the iteration order of a `new HashMap<>()`. Items in the same bucket keep their

@@ -26,10 +26,11 @@ pub(super) fn read(options: &Options, name: &str) -> Result<Value> {
 pub(super) fn partitions(json: &Value) -> Result<BTreeMap<TopicPartition, &Value>> {
     let mut all = BTreeMap::new();
     for it in json["partitions"].as_array().context("Missing partitions field")? {
-        let at =
+        let topic_partition =
             || Some(TopicPartition::new(it["topic"].as_str()?, it["partition"].as_i64()?.try_into().ok()?));
-        let at = at().with_context(|| format!("{it} needs a topic and a partition"))?;
-        ensure!(all.insert(at.clone(), it).is_none(), "the file lists {at} twice");
+        let topic_partition =
+            topic_partition().with_context(|| format!("{it} needs a topic and a partition"))?;
+        ensure!(all.insert(topic_partition.clone(), it).is_none(), "the file lists {topic_partition} twice");
     }
     Ok(all)
 }

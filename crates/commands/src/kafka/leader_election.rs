@@ -8,7 +8,7 @@ use super::exception::Exception;
 use super::options::{Options, Syntax};
 use super::print::{joined, out};
 use super::{Tool, java, json};
-use crate::exit::wrong_use;
+use crate::exit::usage_error;
 use crate::session::partitions_of;
 
 pub(super) const TOOL: Tool = Tool {
@@ -32,7 +32,7 @@ async fn run(options: &Options) -> Result<()> {
     let kind = options.required::<String>("election-type")?.to_uppercase();
     ensure!(
         kind == "PREFERRED" || kind == "UNCLEAN",
-        wrong_use("--election-type must be preferred or unclean")
+        usage_error("--election-type must be preferred or unclean")
     );
     options.only_with("topic", &["partition"])?;
     let scope = options.exactly_one(&["topic", "all-topic-partitions", "path-to-json-file"])?;
@@ -47,11 +47,13 @@ async fn run(options: &Options) -> Result<()> {
     let mut elected = Vec::new();
     let mut unchanged = Vec::new();
     let mut failed = Vec::new();
-    for (at, result) in admin.elect_leaders(partitions, kind == "UNCLEAN").await? {
+    for (topic_partition, result) in admin.elect_leaders(partitions, kind == "UNCLEAN").await? {
         match result {
-            Ok(()) => elected.push(at),
-            Err(error) if error.code() == Some(ErrorCode::ELECTION_NOT_NEEDED) => unchanged.push(at),
-            Err(error) => failed.push((at, Exception::of(&error))),
+            Ok(()) => elected.push(topic_partition),
+            Err(error) if error.code() == Some(ErrorCode::ELECTION_NOT_NEEDED) => {
+                unchanged.push(topic_partition)
+            }
+            Err(error) => failed.push((topic_partition, Exception::from_client_error(&error))),
         }
     }
     let elected = joined(java::hash_order(elected, java::partition_hash), ", ");
@@ -62,8 +64,8 @@ async fn run(options: &Options) -> Result<()> {
     if !unchanged.is_empty() && scope != "all-topic-partitions" {
         out!("Valid replica already elected for partitions {unchanged}");
     }
-    for (at, exception) in java::hash_order(&failed, |it| java::partition_hash(&it.0)) {
-        out!("Error completing leader election ({kind}) for partition: {at}: {exception}");
+    for (topic_partition, exception) in java::hash_order(&failed, |it| java::partition_hash(&it.0)) {
+        out!("Error completing leader election ({kind}) for partition: {topic_partition}: {exception}");
     }
     let message = format!("{} replica(s) could not be elected", failed.len());
     ensure!(failed.is_empty(), Exception::new("tools.AdminCommandFailed", message));

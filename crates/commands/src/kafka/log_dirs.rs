@@ -1,14 +1,14 @@
 //! `kafka-log-dirs`. The JSON is formatted by hand so that the fields are in the same order as Kafka's.
 
 use anyhow::{Result, ensure};
-use klamm_client::admin::{Each, LogDir};
+use klamm_client::admin::{AdminResults, LogDir};
 use serde_json::json;
 
 use super::exception::Exception;
 use super::options::{Options, Syntax};
 use super::print::{joined, out};
 use super::{Tool, java};
-use crate::exit::wrong_use;
+use crate::exit::usage_error;
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-log-dirs",
@@ -26,18 +26,18 @@ async fn run(options: &Options) -> Result<()> {
     options.exactly_one(&["describe"])?;
     let topics = options.list("topic-list")?;
     let ids = options.list::<i32>("broker-list")?;
-    let Each(mut all) = options.admin().await?.describe_log_dirs().await?;
+    let AdminResults(mut all) = options.admin().await?.describe_log_dirs().await?;
     let missing = joined(ids.iter().filter(|id| !all.contains_key(id)), ",");
     let alive = joined(all.keys(), ",");
     ensure!(
         missing.is_empty(),
-        wrong_use(format!(
+        usage_error(format!(
             "ERROR: The given brokers do not exist from --broker-list: {missing}. Current existent brokers: {alive}"
         ))
     );
     all.retain(|id, _| ids.is_empty() || ids.contains(id));
     out!("Querying brokers for log directories information");
-    let all = Each(all).all()?;
+    let all = AdminResults(all).all()?;
     out!("Received log directory information from brokers {}", joined(all.keys(), ","));
     let brokers = all.iter().map(|(id, dirs)| {
         format!(
@@ -50,14 +50,17 @@ async fn run(options: &Options) -> Result<()> {
 }
 
 fn directory(dir: &LogDir, topics: &[String]) -> String {
-    let replicas =
-        dir.replicas.iter().filter(|(at, _)| topics.is_empty() || topics.iter().any(|it| **it == *at.topic));
-    let replicas = java::hash_order(replicas, |it| java::partition_hash(it.0)).into_iter().map(|(at, it)| {
-        format!(
-            r#"{{"partition":"{at}","size":{},"offsetLag":{},"isFuture":{}}}"#,
-            it.size_bytes, it.offset_lag, it.is_future
-        )
+    let replicas = dir.replicas.iter().filter(|(topic_partition, _)| {
+        topics.is_empty() || topics.iter().any(|it| **it == *topic_partition.topic)
     });
-    let error = json!(dir.error.as_ref().map(|it| Exception::of(it).class));
+    let replicas = java::hash_order(replicas, |it| java::partition_hash(it.0)).into_iter().map(
+        |(topic_partition, it)| {
+            format!(
+                r#"{{"partition":"{topic_partition}","size":{},"offsetLag":{},"isFuture":{}}}"#,
+                it.size_bytes, it.offset_lag, it.is_future
+            )
+        },
+    );
+    let error = json!(dir.error.as_ref().map(|it| Exception::from_client_error(it).class));
     format!(r#"{{"partitions":[{}],"error":{error},"logDir":{}}}"#, joined(replicas, ","), json!(dir.path))
 }

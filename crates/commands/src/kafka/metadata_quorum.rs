@@ -5,7 +5,7 @@ use klamm_client::admin::{Quorum, QuorumReplica};
 
 use super::Tool;
 use super::options::{NO_CONTROLLERS, Options, Syntax};
-use super::print::{cells, joined, or, out, tabbed};
+use super::print::{cells, display_or, joined, out, tabbed};
 use super::topics::ZERO_ID;
 use crate::spec::now_ms;
 
@@ -13,7 +13,7 @@ pub(super) const TOOL: Tool = Tool {
     name: "kafka-metadata-quorum",
     syntax: Syntax {
         is_argparse: true,
-        refused: &[
+        unsupported: &[
             NO_CONTROLLERS,
             ("add-controller", "this tool can only describe the quorum"),
             ("remove-controller", "this tool can only describe the quorum"),
@@ -48,8 +48,8 @@ async fn run(options: &Options) -> Result<()> {
         if options.has("human-readable") { format!("{} ms ago", now_ms() - ms) } else { ms.to_string() }
     };
     let row = |it: &QuorumReplica, status: &str| {
-        let fetched = or(it.last_fetch_ms.map(time), "-1");
-        let caught_up = or(it.last_caught_up_ms.map(time), "-1");
+        let fetched = display_or(it.last_fetch_ms.map(time), "-1");
+        let caught_up = display_or(it.last_caught_up_ms.map(time), "-1");
         let lag = leader.log_end_offset.saturating_sub(it.log_end_offset);
         cells![it.id, it.directory_id, it.log_end_offset, lag, fetched, caught_up, status]
     };
@@ -64,14 +64,14 @@ async fn run(options: &Options) -> Result<()> {
 }
 
 fn print_status(cluster_id: &str, quorum: &Quorum, leader: &QuorumReplica) {
-    let last = quorum.voters.iter().min_by_key(|it| it.log_end_offset).unwrap_or(leader);
-    let lag_ms = leader.last_caught_up_ms.zip(last.last_caught_up_ms).map_or(-1, |it| it.0 - it.1);
+    let slowest = quorum.voters.iter().min_by_key(|it| it.log_end_offset).unwrap_or(leader);
+    let lag_ms = leader.last_caught_up_ms.zip(slowest.last_caught_up_ms).map_or(-1, |it| it.0 - it.1);
     out!("ClusterId:              {cluster_id}");
     out!("LeaderId:               {}", quorum.leader_id);
     out!("LeaderEpoch:            {}", quorum.leader_epoch);
     out!("HighWatermark:          {}", quorum.high_watermark);
-    out!("MaxFollowerLag:         {}", leader.log_end_offset.saturating_sub(last.log_end_offset));
-    out!("MaxFollowerLagTimeMs:   {}", if last.id == leader.id { 0 } else { lag_ms });
+    out!("MaxFollowerLag:         {}", leader.log_end_offset.saturating_sub(slowest.log_end_offset));
+    out!("MaxFollowerLagTimeMs:   {}", if slowest.id == leader.id { 0 } else { lag_ms });
     out!("CurrentVoters:          [{}]", joined(quorum.voters.iter().map(node), ", "));
     out!("CurrentObservers:       [{}]", joined(quorum.observers.iter().map(node), ", "));
 }
@@ -80,5 +80,5 @@ fn node(it: &QuorumReplica) -> String {
     let directory =
         (it.directory_id != ZERO_ID).then(|| format!(r#", "directoryId": "{}""#, it.directory_id));
     let endpoints = (!it.endpoints.is_empty()).then(|| format!(r#", "endpoints": {:?}"#, it.endpoints));
-    format!(r#"{{"id": {}{}{}}}"#, it.id, or(directory, ""), or(endpoints, ""))
+    format!(r#"{{"id": {}{}{}}}"#, it.id, display_or(directory, ""), display_or(endpoints, ""))
 }

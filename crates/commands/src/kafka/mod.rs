@@ -45,7 +45,7 @@ use futures_util::future::LocalBoxFuture;
 use self::exception::Exception;
 use self::options::{Options, Syntax};
 use self::print::out;
-use crate::exit::{self, Interrupted, WrongUse, say, wrong_use};
+use crate::exit::{self, Interrupted, UsageError, print_stderr, usage_error};
 
 /// The Kafka release whose tools are imitated.
 const KAFKA_VERSION: &str = "4.4.0";
@@ -89,7 +89,7 @@ pub fn run(arguments: Vec<OsString>) -> Option<ExitCode> {
 /// # Errors
 /// Fails without creating any link if another file already has one of the names. Also fails if the directory
 /// is not writable.
-pub fn links(directory: &Path) -> Result<()> {
+pub fn create_links(directory: &Path) -> Result<()> {
     let executable = std::env::current_exe()
         .and_then(std::fs::canonicalize)
         .context("cannot find the path of this executable")?;
@@ -123,11 +123,11 @@ struct Tool {
 impl Tool {
     fn start(&'static self, arguments: &[OsString]) -> Result<()> {
         let words: Option<Vec<_>> = arguments.iter().map(|it| it.to_str()).collect();
-        let options = self.syntax.parse(&words.ok_or_else(|| wrong_use("an argument is not UTF-8"))?)?;
+        let options = self.syntax.parse(&words.ok_or_else(|| usage_error("an argument is not UTF-8"))?)?;
         if options.has("help") && self.syntax.is_argparse {
             out!("{}", self.syntax.help(self.name));
         } else if options.has("help") || arguments.is_empty() {
-            return Err(wrong_use(self.syntax.help(self.name)));
+            return Err(usage_error(self.syntax.help(self.name)));
         } else if options.has("version") {
             out!("{KAFKA_VERSION}");
         } else {
@@ -135,7 +135,7 @@ impl Tool {
             if !options.operands.is_empty() && !self.syntax.takes_operands {
                 // Only the keys are shown, because a value may be a password.
                 let words = print::joined(options.operands.iter().filter_map(|it| it.split('=').next()), " ");
-                say(format_args!("WARN ignoring arguments that belong to no option: {words}"));
+                print_stderr(format_args!("WARN ignoring arguments that belong to no option: {words}"));
             }
             crate::session::log_to_stderr(0);
             exit::block_on((self.run)(&options))?;
@@ -147,12 +147,12 @@ impl Tool {
         if error.is::<Interrupted>() {
             return exit::finish(Err(error));
         }
-        if error.is::<WrongUse>() {
-            say(error);
+        if error.is::<UsageError>() {
+            print_stderr(error);
         } else {
-            let exception = Exception::behind(&error);
+            let exception = Exception::from_error(&error);
             self.failure_text.iter().for_each(|text| out!("{}", text(&exception)));
-            say(exception);
+            print_stderr(exception);
         }
         exit::FAILED.into()
     }
@@ -172,12 +172,12 @@ mod tests {
     #[test]
     fn creating_links_is_idempotent_and_overwrites_nothing() {
         let directory = std::env::temp_dir().join(format!("klamm-links-{}", std::process::id()));
-        (0..2).for_each(|_| links(&directory).unwrap());
+        (0..2).for_each(|_| create_links(&directory).unwrap());
         assert_eq!(directory.read_dir().unwrap().count(), 2 * TOOLS.len());
         let script = directory.join("kafka-topics.sh");
         std::fs::remove_file(&script).unwrap();
         std::fs::write(&script, "Kafka's own").unwrap();
-        assert!(links(&directory).is_err());
+        assert!(create_links(&directory).is_err());
         assert_eq!(std::fs::read(&script).unwrap(), b"Kafka's own");
         std::fs::remove_dir_all(directory).unwrap();
     }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use anyhow::Result;
 
-use crate::exit::wrong_use;
+use crate::exit::usage_error;
 
 /// The command-line syntax of one tool.
 pub(super) struct Syntax {
@@ -17,7 +17,7 @@ pub(super) struct Syntax {
     /// that subcommand.
     pub(super) grammar: &'static str,
     /// Kafka's options and subcommands that are not supported, each with the reason.
-    pub(super) refused: &'static [(&'static str, &'static str)],
+    pub(super) unsupported: &'static [(&'static str, &'static str)],
     /// The old and new names of renamed options (KIP-1147).
     pub(super) deprecated: &'static [(&'static str, &'static str)],
     /// The warning for a deprecated option. `OLD` and `NEW` are replaced with its names.
@@ -36,7 +36,7 @@ pub(super) const NO_CONTROLLERS: (&str, &str) =
 pub(super) const NO_METRICS: (&str, &str) =
     ("--print-metrics", "those metrics are specific to the Java client");
 
-const OF_ALL_TOOLS: &str = "\
+const COMMON_GRAMMAR: &str = "\
     --bootstrap-server HOST:PORT: the brokers to connect to
     --command-config FILE: a client.properties file
     --help: print this help
@@ -58,7 +58,7 @@ impl Syntax {
         Self {
             counterpart,
             grammar,
-            refused: &[],
+            unsupported: &[],
             deprecated: &[],
             deprecation: "Option --OLD has been deprecated and will be removed in a future version. Use --NEW instead.",
             short: &[],
@@ -97,23 +97,23 @@ impl Syntax {
                 continue;
             }
             let (written, attached) = word.split_once('=').map_or((word, None), |it| (it.0, Some(it.1)));
-            let (spelling, (name, shape)) = options.look_up(written)?;
+            let (spelling, (name, shape)) = options.resolve_option(written)?;
             let is_repeated = shape.ends_with("...");
             match spellings.insert(name, spelling) {
                 Some(other) if other != spelling => {
-                    return Err(wrong_use(format!(
+                    return Err(usage_error(format!(
                         "Options --{other} and --{spelling} cannot be specified together."
                     )));
                 }
                 Some(_) if !(is_repeated || shape.is_empty() || self.is_argparse) => {
-                    return Err(wrong_use(format!("--{spelling} is given twice")));
+                    return Err(usage_error(format!("--{spelling} is given twice")));
                 }
                 _ => {}
             }
             let value = match attached {
                 // Kafka would treat `--execute=false` as `--execute`.
                 Some(value) if shape.is_empty() && value != "true" => {
-                    return Err(wrong_use(format!("--{spelling} takes no value")));
+                    return Err(usage_error(format!("--{spelling} takes no value")));
                 }
                 _ if shape.is_empty() => "",
                 Some(value) => value,
@@ -122,7 +122,7 @@ impl Syntax {
                 }
                 None => words
                     .next()
-                    .ok_or_else(|| wrong_use(format!("Option {spelling} requires an argument")))?,
+                    .ok_or_else(|| usage_error(format!("Option {spelling} requires an argument")))?,
             };
             options.given.push((name, value.to_owned()));
             while let Some(more) = words.next_if(|it| self.is_argparse && is_repeated && !it.starts_with('-'))
@@ -137,7 +137,7 @@ impl Syntax {
     }
 
     fn lines(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        OF_ALL_TOOLS.lines().chain(self.grammar.lines()).filter_map(|line| line.trim().split_once(": "))
+        COMMON_GRAMMAR.lines().chain(self.grammar.lines()).filter_map(|line| line.trim().split_once(": "))
     }
 
     fn subcommands(&self) -> impl Iterator<Item = &'static str> {
@@ -163,7 +163,7 @@ impl Options {
     }
 
     pub(super) fn required<T: FromStr>(&self, name: &str) -> Result<T> {
-        self.parsed(name)?.ok_or_else(|| wrong_use(format!("Missing required argument \"[{name}]\"")))
+        self.parsed(name)?.ok_or_else(|| usage_error(format!("Missing required argument \"[{name}]\"")))
     }
 
     /// Parses the comma-separated items in all values of the option.
@@ -179,29 +179,29 @@ impl Options {
     }
 
     pub(super) fn exactly_one(&self, names: &[&'static str]) -> Result<&'static str> {
-        let none = || wrong_use(format!("Command must include exactly one of: --{}", names.join(", --")));
+        let none = || usage_error(format!("Command must include exactly one of: --{}", names.join(", --")));
         self.at_most_one(names)?.ok_or_else(none)
     }
 
     pub(super) fn excludes(&self, name: &str, others: &[&str]) -> Result<()> {
         others.iter().find(|other| self.has(name) && self.has(other)).map_or(Ok(()), |other| {
-            Err(wrong_use(format!("Option \"[{other}]\" can't be used with option \"[{name}]\"")))
+            Err(usage_error(format!("Option \"[{other}]\" can't be used with option \"[{name}]\"")))
         })
     }
 
     pub(super) fn only_with(&self, needed: &str, names: &[&str]) -> Result<()> {
         let alone = names.iter().find(|name| self.has(name) && !self.has(needed));
-        alone.map_or(Ok(()), |name| Err(wrong_use(format!("--{name} requires --{needed}"))))
+        alone.map_or(Ok(()), |name| Err(usage_error(format!("--{name} requires --{needed}"))))
     }
 
     /// Returns the error for a feature of Kafka's tool that this one does not support.
-    pub(super) fn refuse(&self, what: &str, reason: &str) -> anyhow::Error {
-        wrong_use(format!("{what} is not supported: {reason}; see `{}`", self.syntax.counterpart))
+    pub(super) fn unsupported_error(&self, what: &str, reason: &str) -> anyhow::Error {
+        usage_error(format!("{what} is not supported: {reason}; see `{}`", self.syntax.counterpart))
     }
 
     /// Resolves an option that may be abbreviated. Returns its full spelling, its current name, and the shape
     /// of its value.
-    fn look_up(&self, written: &str) -> Result<(&'static str, (&'static str, &'static str))> {
+    fn resolve_option(&self, written: &str) -> Result<(&'static str, (&'static str, &'static str))> {
         let mut known = BTreeMap::new();
         let mut applies = true;
         for (head, _) in self.syntax.lines() {
@@ -213,29 +213,37 @@ impl Options {
         for (old, new) in self.syntax.deprecated {
             known.extend(known.get(new).map(|option| (*old, *option)));
         }
-        let refused = self.syntax.refused.iter().filter_map(|it| it.0.strip_prefix("--"));
+        let unsupported = self.syntax.unsupported.iter().filter_map(|it| it.0.strip_prefix("--"));
         let long = self.syntax.short.iter().find(|it| it.0 == written).map_or(written, |it| it.1);
-        let spelling = complete(long.trim_start_matches('-'), known.keys().copied().chain(refused))?;
+        let spelling = expand_prefix(long.trim_start_matches('-'), known.keys().copied().chain(unsupported))?;
         known
             .get(spelling)
             .map(|option| (spelling, *option))
-            .ok_or_else(|| self.refusal(&format!("--{spelling}")))
+            .ok_or_else(|| self.unsupported_option_error(&format!("--{spelling}")))
     }
 
-    fn refusal(&self, what: &str) -> anyhow::Error {
-        self.refuse(what, self.syntax.refused.iter().find(|it| it.0 == what).map_or("", |it| it.1))
+    fn unsupported_option_error(&self, what: &str) -> anyhow::Error {
+        self.unsupported_error(
+            what,
+            self.syntax.unsupported.iter().find(|it| it.0 == what).map_or("", |it| it.1),
+        )
     }
 
     fn add_operand(&mut self, word: &str) -> Result<()> {
         if !self.syntax.is_argparse {
             self.operands.push(word.to_owned());
         } else if self.subcommand.is_empty() {
-            let found =
-                complete(word, self.syntax.subcommands().chain(self.syntax.refused.iter().map(|it| it.0)))?;
-            self.subcommand =
-                self.syntax.subcommands().find(|it| *it == found).ok_or_else(|| self.refusal(found))?;
+            let found = expand_prefix(
+                word,
+                self.syntax.subcommands().chain(self.syntax.unsupported.iter().map(|it| it.0)),
+            )?;
+            self.subcommand = self
+                .syntax
+                .subcommands()
+                .find(|it| *it == found)
+                .ok_or_else(|| self.unsupported_option_error(found))?;
         } else {
-            return Err(wrong_use(format!("unrecognized arguments: '{word}'")));
+            return Err(usage_error(format!("unrecognized arguments: '{word}'")));
         }
         Ok(())
     }
@@ -243,7 +251,7 @@ impl Options {
     fn check_subcommand(&self) -> Result<()> {
         let all: Vec<_> = self.syntax.subcommands().collect();
         if self.subcommand.is_empty() && !all.is_empty() && !self.has("help") && !self.has("version") {
-            return Err(wrong_use(format!("a subcommand is required: {}", all.join(", "))));
+            return Err(usage_error(format!("a subcommand is required: {}", all.join(", "))));
         }
         Ok(())
     }
@@ -251,17 +259,18 @@ impl Options {
 
 /// Parses one value of the option `name`.
 pub(super) fn parse<T: FromStr>(name: &str, value: &str) -> Result<T> {
-    value.parse().map_err(|_| wrong_use(format!("Cannot parse argument '{value}' of option {name}")))
+    value.parse().map_err(|_| usage_error(format!("Cannot parse argument '{value}' of option {name}")))
 }
 
-fn complete(prefix: &str, names: impl Iterator<Item = &'static str>) -> Result<&'static str> {
+fn expand_prefix(prefix: &str, names: impl Iterator<Item = &'static str>) -> Result<&'static str> {
     let found: Vec<_> = names.filter(|name| !prefix.is_empty() && name.starts_with(prefix)).collect();
     match (found.iter().find(|name| **name == prefix), &found[..]) {
         (Some(name), _) | (None, [name]) => Ok(name),
-        (None, []) => Err(wrong_use(format!("{prefix} is not a recognized option; see --help"))),
-        (None, _) => {
-            Err(wrong_use(format!("{prefix} is not a recognized option; it could mean {}", found.join(", "))))
-        }
+        (None, []) => Err(usage_error(format!("{prefix} is not a recognized option; see --help"))),
+        (None, _) => Err(usage_error(format!(
+            "{prefix} is not a recognized option; it could mean {}",
+            found.join(", ")
+        ))),
     }
 }
 
@@ -270,7 +279,7 @@ mod tests {
     use super::*;
 
     const JOPT: Syntax = Syntax {
-        refused: &[NO_CONTROLLERS],
+        unsupported: &[NO_CONTROLLERS],
         deprecated: &[("old.config", "command-config")],
         deprecation: "OLD>NEW",
         ..Syntax::new("klamm x", "--topic T: .\n--topic-id I: .\n--list: .\n--state [S]: .\n--set K=V...: .")
@@ -278,7 +287,7 @@ mod tests {
     const ARGPARSE: Syntax = Syntax {
         is_argparse: true,
         short: &[("-b", "bootstrap-server")],
-        refused: &[("drop", "no")],
+        unsupported: &[("drop", "no")],
         ..Syntax::new("klamm x", "list: .\n--set K=V...: .\nshow: .\n--id N: .")
     };
 

@@ -51,7 +51,7 @@ pub(super) fn joined(items: impl IntoIterator<Item: ToString>, separator: &str) 
     Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(separator)
 }
 
-pub(super) fn or(value: Option<impl ToString>, absent: &str) -> String {
+pub(super) fn display_or(value: Option<impl ToString>, absent: &str) -> String {
     value.map_or_else(|| absent.to_owned(), |value| value.to_string())
 }
 
@@ -66,7 +66,7 @@ fn padded(columns: &[(&str, Width)], rows: &[Vec<String>]) -> Vec<Vec<String>> {
         let cells = rows.iter().map(|row| row.get(index).map_or("", String::as_str));
         let width = match *width {
             Width::Fixed(width) => width,
-            Width::Fit(least) => cells.clone().map(length).fold(least, usize::max),
+            Width::Fit(minimum) => cells.clone().map(length).fold(minimum, usize::max),
             Width::Hidden => continue,
         };
         for (line, cell) in lines.iter_mut().zip([*heading].into_iter().chain(cells)) {

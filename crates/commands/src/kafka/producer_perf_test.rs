@@ -11,11 +11,11 @@ use klamm_client::{Delivery, Error, Producer, Record};
 use tokio::sync::Notify;
 
 use super::Tool;
-use super::connect::patiently;
+use super::connect::connect_with_retry;
 use super::options::{NO_METRICS, Options, Syntax};
 use super::print::out;
-use crate::exit::wrong_use;
-use crate::load::{Latencies, Pace, Values};
+use crate::exit::usage_error;
+use crate::load::{Latencies, Pacer, Values};
 use crate::session::read_text;
 use crate::spec::now_ms;
 
@@ -24,7 +24,7 @@ pub(super) const TOOL: Tool = Tool {
     syntax: Syntax {
         is_argparse: true,
         deprecated: &[("producer-props", "command-property"), ("producer.config", "command-config")],
-        refused: &[NO_METRICS],
+        unsupported: &[NO_METRICS],
         ..Syntax::new("klamm bench produce", GRAMMAR)
     },
     failure_text: None,
@@ -57,7 +57,7 @@ const SIZE_BYTES_MAX: usize = 1 << 27;
 /// Parses a size option. The value is bounded because it determines the size of an allocation.
 pub(super) fn size(options: &Options, name: &str) -> Result<usize> {
     let size = options.parsed(name)?.unwrap_or(0);
-    ensure!(size <= SIZE_BYTES_MAX, wrong_use(format!("--{name} must be at most {SIZE_BYTES_MAX}")));
+    ensure!(size <= SIZE_BYTES_MAX, usage_error(format!("--{name} must be at most {SIZE_BYTES_MAX}")));
     Ok(size)
 }
 
@@ -66,24 +66,25 @@ async fn run(options: &Options) -> Result<()> {
     let mut load = Load::new(options)?;
     let duration_ms = options.parsed("transaction-duration-ms")?;
     let builder = || {
-        let settled = load.settled.clone();
-        Producer::builder(&properties).on_delivery(move |_| settled.notify_one())
+        let batch_done = load.batch_done.clone();
+        Producer::builder(&properties).on_delivery(move |_| batch_done.notify_one())
     };
-    let made_up = duration_ms.map(|_| format!("performance-producer-{}-{}", now_ms(), std::process::id()));
+    let generated_id =
+        duration_ms.map(|_| format!("performance-producer-{}-{}", now_ms(), std::process::id()));
     if let Some(id) =
-        options.get("transactional-id").or(properties.get("transactional.id")).or(made_up.as_deref())
+        options.get("transactional-id").or(properties.get("transactional.id")).or(generated_id.as_deref())
     {
-        let mut producer = patiently(&properties, || builder().connect_transactional(id)).await?;
+        let mut producer = connect_with_retry(&properties, || builder().connect_transactional(id)).await?;
         while load.sent_count < load.count {
             let transaction = producer.begin().await?;
             let limit = Duration::from_millis(duration_ms.unwrap_or(3_000));
             load.send(limit, async |record| transaction.enqueue(record).await).await?;
-            load.meter.during(&load.settled, transaction.commit()).await?.map_err(Error::from)?;
+            load.meter.record_while(&load.batch_done, transaction.commit()).await?.map_err(Error::from)?;
         }
     } else {
-        let producer = patiently(&properties, || builder().connect()).await?;
+        let producer = connect_with_retry(&properties, || builder().connect()).await?;
         load.send(Duration::MAX, async |record| producer.enqueue(record).await).await?;
-        load.meter.during(&load.settled, producer.flush()).await??;
+        load.meter.record_while(&load.batch_done, producer.flush()).await??;
     }
     load.meter.total.print_summary("");
     if load.meter.warmup_count > 0 {
@@ -125,11 +126,11 @@ struct Load {
     /// The number of distinct keys, and whether they are chosen at random.
     keys: Option<(u64, bool)>,
     seed: u64,
-    pace: Pace,
+    pace: Pacer,
     meter: Meter,
     /// Notified when a batch completes. Awaiting a `Delivery` instead would send its batch before `linger.ms`
     /// has passed.
-    settled: Arc<Notify>,
+    batch_done: Arc<Notify>,
 }
 
 impl Load {
@@ -138,14 +139,16 @@ impl Load {
         let warmup_count = options.parsed("warmup-records")?.unwrap_or(0);
         ensure!(
             count > warmup_count,
-            wrong_use("--num-records must be greater than 0 and greater than --warmup-records")
+            usage_error("--num-records must be greater than 0 and greater than --warmup-records")
         );
         let keys =
             match (options.get("key-distribution").unwrap_or("none"), options.parsed("record-key-range")?) {
                 ("none", None) => None,
-                (how @ ("range" | "random"), Some(count @ 1..)) => Some((count, how == "random")),
+                (distribution @ ("range" | "random"), Some(count @ 1..)) => {
+                    Some((count, distribution == "random"))
+                }
                 _ => {
-                    return Err(wrong_use(
+                    return Err(usage_error(
                         "--key-distribution range or random must be used together with \
                          --record-key-range",
                     ));
@@ -153,7 +156,7 @@ impl Load {
             };
         let rate = options.required::<String>("throughput")?;
         let rate =
-            (!rate.starts_with('-')).then(|| crate::load::rate(&rate)).transpose().map_err(wrong_use)?;
+            (!rate.starts_with('-')).then(|| crate::load::rate(&rate)).transpose().map_err(usage_error)?;
         let payload = Payload::new(options)?;
         let interval = Duration::from_millis(options.parsed("reporting-interval")?.unwrap_or(5_000));
         if warmup_count > 0 {
@@ -168,9 +171,9 @@ impl Load {
             payload,
             keys,
             seed: options.parsed::<i64>("random-seed")?.unwrap_or(0).cast_unsigned(),
-            pace: Pace::new(rate),
+            pace: Pacer::new(rate),
             meter: Meter { warmup_count, interval, ..Meter::default() },
-            settled: Arc::default(),
+            batch_done: Arc::default(),
         })
     }
 
@@ -180,7 +183,7 @@ impl Load {
         limit: Duration,
         enqueue: impl AsyncFn(Record<'_, Option<&str>, &[u8]>) -> Result<Delivery, Error>,
     ) -> Result<()> {
-        let began = Instant::now();
+        let started = Instant::now();
         for number in self.sent_count..self.count {
             let random = |purpose: u8| {
                 BuildHasherDefault::<DefaultHasher>::new().hash_one((self.seed, number, purpose))
@@ -199,10 +202,10 @@ impl Load {
                 let delivery = enqueue(Record::to(&self.topic).key(key.as_deref()).value(value)).await;
                 (sent, delivery)
             };
-            let (sent, delivery) = self.meter.during(&self.settled, sending).await?;
-            self.meter.unsettled.push_back((sent, value.len(), delivery?));
+            let (sent, delivery) = self.meter.record_while(&self.batch_done, sending).await?;
+            self.meter.in_flight.push_back((sent, value.len(), delivery?));
             self.sent_count += 1;
-            if sent - began >= limit {
+            if sent - started >= limit {
                 break;
             }
         }
@@ -213,48 +216,48 @@ impl Load {
 #[derive(Default)]
 struct Meter {
     /// The unacknowledged records, each with its send time and size in bytes.
-    unsettled: VecDeque<(Instant, usize, Delivery)>,
+    in_flight: VecDeque<(Instant, usize, Delivery)>,
     warmup_count: u64,
     interval: Duration,
-    total: Tally,
-    steady: Tally,
-    window: Tally,
+    total: Stats,
+    steady: Stats,
+    window: Stats,
 }
 
 impl Meter {
     /// Runs `work`, and records acknowledgements while it is pending and once it has finished.
-    async fn during<T>(&mut self, settled: &Notify, work: impl Future<Output = T>) -> Result<T> {
+    async fn record_while<T>(&mut self, batch_done: &Notify, work: impl Future<Output = T>) -> Result<T> {
         let mut work = std::pin::pin!(work);
         loop {
             tokio::select! {
                 biased;
-                done = &mut work => return self.count().await.map(|()| done),
-                () = settled.notified() => self.count().await?,
+                done = &mut work => return self.record_acknowledged().await.map(|()| done),
+                () = batch_done.notified() => self.record_acknowledged().await?,
             }
         }
     }
 
-    async fn count(&mut self) -> Result<()> {
-        while let Some((sent, size_bytes, delivery)) = self.unsettled.pop_front_if(|it| it.2.is_settled()) {
+    async fn record_acknowledged(&mut self) -> Result<()> {
+        while let Some((sent, size_bytes, delivery)) = self.in_flight.pop_front_if(|it| it.2.is_settled()) {
             delivery.await.map_err(|error| error.cause)?;
             let now = Instant::now();
             let is_steady = (1..=self.total.latencies.count).contains(&self.warmup_count);
-            for tally in
+            for stats in
                 [&mut self.total, &mut self.window].into_iter().chain(is_steady.then_some(&mut self.steady))
             {
-                tally.began.get_or_insert(sent);
-                tally.size_bytes += size_bytes;
-                tally.latency_sum += now - sent;
-                tally.latencies.add(now - sent);
+                stats.started.get_or_insert(sent);
+                stats.size_bytes += size_bytes;
+                stats.latency_sum += now - sent;
+                stats.latencies.add(now - sent);
             }
-            if self.window.began.is_some_and(|began| now - began >= self.interval) {
+            if self.window.started.is_some_and(|started| now - started >= self.interval) {
                 let count = self.window.latencies.count;
-                let [rate, mib, mean, max] = self.window.figures();
+                let [rate, mib, mean, max] = self.window.summary();
                 out!(
                     "{count} records sent, {rate:.1} records/sec ({mib:.2} MB/sec), {mean:.1} ms avg latency, \
                      {max:.1} ms max latency."
                 );
-                self.window = Tally { began: Some(now), ..Tally::default() };
+                self.window = Stats { started: Some(now), ..Stats::default() };
             }
         }
         Ok(())
@@ -262,17 +265,17 @@ impl Meter {
 }
 
 #[derive(Default)]
-struct Tally {
-    began: Option<Instant>,
+struct Stats {
+    started: Option<Instant>,
     size_bytes: usize,
     latency_sum: Duration,
     latencies: Latencies,
 }
 
-impl Tally {
+impl Stats {
     /// Returns records per second, MiB per second, and the mean and maximum latency in milliseconds.
-    fn figures(&self) -> [f64; 4] {
-        let seconds = self.began.map_or(0.0, |it| it.elapsed().as_secs_f64());
+    fn summary(&self) -> [f64; 4] {
+        let seconds = self.started.map_or(0.0, |it| it.elapsed().as_secs_f64());
         let count = self.latencies.count as f64;
         let mean_ms = self.latency_sum.as_secs_f64() * 1e3 / count;
         [
@@ -285,9 +288,9 @@ impl Tally {
 
     fn print_summary(&self, kind: &str) {
         let count = self.latencies.count;
-        let [rate, mib, mean, max] = self.figures();
+        let [rate, mib, mean, max] = self.summary();
         let [p50, p95, p99, p999] =
-            [0.5, 0.95, 0.99, 0.999].map(|share| self.latencies.quantile_ms(share) as u64);
+            [0.5, 0.95, 0.99, 0.999].map(|quantile| self.latencies.quantile_ms(quantile) as u64);
         out!(
             "{count}{kind} records sent, {rate:.6} records/sec ({mib:.2} MB/sec), {mean:.2} ms avg latency, \
              {max:.2} ms max latency, {p50} ms 50th, {p95} ms 95th, {p99} ms 99th, {p999} ms 99.9th."

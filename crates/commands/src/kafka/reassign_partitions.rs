@@ -5,21 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource, Each, LogDir};
+use klamm_client::admin::{AdminResults, ConfigChange, ConfigKind, ConfigResource, LogDir};
 use klamm_client::{Admin, Class, Partitions, TopicPartition};
 use klamm_protocol::ordered::{CollectOrdered, singleton};
 use serde_json::json;
 
 use super::exception::Exception;
 use super::options::{NO_CONTROLLERS, Options, Syntax};
-use super::print::{joined, or, out};
+use super::print::{display_or, joined, out};
 use super::{Tool, java, json};
 use crate::moves::{self, Plan};
 use crate::session::{Selection, partitions_of};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-reassign-partitions",
-    syntax: Syntax { refused: &[NO_CONTROLLERS], ..Syntax::new("klamm cluster reassign", GRAMMAR) },
+    syntax: Syntax { unsupported: &[NO_CONTROLLERS], ..Syntax::new("klamm cluster reassign", GRAMMAR) },
     failure_text: Some(failure),
     run: |options| Box::pin(run(options)),
 };
@@ -44,7 +44,7 @@ const GRAMMAR: &str = r#"
 const DIR_THROTTLE: &str = "replica.alter.log.dirs.io.max.bytes.per.second";
 
 /// The partitions to move, keyed by broker and target log directory.
-type Goals = BTreeMap<(i32, String), Partitions>;
+type DirTargets = BTreeMap<(i32, String), Partitions>;
 
 async fn run(options: &Options) -> Result<()> {
     let action = options.exactly_one(&["list", "generate", "execute", "verify", "cancel"])?;
@@ -55,7 +55,7 @@ async fn run(options: &Options) -> Result<()> {
     )?;
     options.excludes("reassignment-json-file", &["list", "generate"])?;
     options.excludes("preserve-throttles", &["list", "generate", "execute"])?;
-    act(options, action).await.map_err(Exception::of_future)
+    run_action(options, action).await.map_err(Exception::wrap_execution)
 }
 
 /// Creates an error that is printed without its exception class.
@@ -67,19 +67,19 @@ fn failure(it: &Exception) -> String {
     if it.class == terse("").class { it.message.clone() } else { format!("Error: {}\n{it}\n", it.message) }
 }
 
-async fn act(options: &Options, action: &str) -> Result<()> {
+async fn run_action(options: &Options, action: &str) -> Result<()> {
     let admin = options.admin().await?;
-    let (plan, goals) = match action {
+    let (plan, dir_targets) = match action {
         "list" => return list(&admin).await,
         "generate" => return generate(options, &admin).await,
         _ => moves::parse(&json::read(options, "reassignment-json-file")?.to_string())?,
     };
-    let is_over = match action {
-        "execute" => return execute(options, &admin, &plan, &goals).await,
-        "verify" => verify(&admin, &plan).await? & verify_dirs(&admin, &goals).await?,
-        _ => cancel(options, &admin, &plan, &goals).await.map(|()| true)?,
+    let is_finished = match action {
+        "execute" => return execute(options, &admin, &plan, &dir_targets).await,
+        "verify" => verify(&admin, &plan).await? & verify_dirs(&admin, &dir_targets).await?,
+        _ => cancel(options, &admin, &plan, &dir_targets).await.map(|()| true)?,
     };
-    if is_over && !options.has("preserve-throttles") {
+    if is_finished && !options.has("preserve-throttles") {
         unthrottle(&admin, &plan).await?;
     }
     Ok(())
@@ -95,41 +95,43 @@ async fn list(admin: &Admin) -> Result<()> {
         "{}",
         if all.is_empty() { "No partition reassignments found." } else { "Current partition reassignments:" }
     );
-    for (at, it) in all {
+    for (topic_partition, it) in all {
         let parts = [("replicas", it.replicas), ("adding", it.adding), ("removing", it.removing)];
         let parts = parts
             .iter()
             .filter(|it| !it.1.is_empty())
             .map(|(name, ids)| format!("{name}: {}.", joined(ids, ",")));
-        out!("{at}: {}", joined(parts, " "));
+        out!("{topic_partition}: {}", joined(parts, " "));
     }
     Ok(())
 }
 
 /// The log directories of the brokers that responded.
 #[derive(Default)]
-struct Dirs(BTreeMap<i32, Vec<LogDir>>);
+struct LogDirs(BTreeMap<i32, Vec<LogDir>>);
 
-impl Dirs {
-    async fn of(admin: &Admin) -> Result<Self> {
+impl LogDirs {
+    async fn fetch(admin: &Admin) -> Result<Self> {
         Ok(Self(admin.describe_log_dirs().await?.successes()))
     }
 
     /// Returns a replica's current log directory and the one that it is moving to.
-    fn find(&self, broker_id: i32, at: &TopicPartition) -> [Option<&str>; 2] {
+    fn find(&self, broker_id: i32, topic_partition: &TopicPartition) -> [Option<&str>; 2] {
         [false, true].map(|is_future| {
-            let has = |dir: &&LogDir| dir.replicas.get(at).is_some_and(|it| it.is_future == is_future);
+            let has =
+                |dir: &&LogDir| dir.replicas.get(topic_partition).is_some_and(|it| it.is_future == is_future);
             Some(&*self.0.get(&broker_id)?.iter().find(has)?.path)
         })
     }
 
     fn json(&self, plan: &Plan) -> String {
-        let partitions = plan.iter().map(|(at, ids)| {
-            let paths: Vec<_> = ids.iter().map(|id| self.find(*id, at)[0].unwrap_or("any")).collect();
+        let partitions = plan.iter().map(|(topic_partition, ids)| {
+            let paths: Vec<_> =
+                ids.iter().map(|id| self.find(*id, topic_partition)[0].unwrap_or("any")).collect();
             format!(
                 r#"{{"topic":"{}","partition":{},"replicas":{},"log_dirs":{}}}"#,
-                at.topic,
-                at.partition,
+                topic_partition.topic,
+                topic_partition.partition,
                 json!(ids),
                 json!(paths)
             )
@@ -155,17 +157,17 @@ async fn generate(options: &Options, admin: &Admin) -> Result<()> {
     let racks =
         brokers.map(|it| (it.id, it.rack.filter(|_| !options.has("disable-rack-aware")))).collect_ordered();
     let proposed = moves::spread(current.clone(), &racks)?;
-    out!("Current partition replica assignment\n{}\n", Dirs::of(admin).await?.json(&current));
-    out!("Proposed partition reassignment configuration\n{}", Dirs::default().json(&proposed));
+    out!("Current partition replica assignment\n{}\n", LogDirs::fetch(admin).await?.json(&current));
+    out!("Proposed partition reassignment configuration\n{}", LogDirs::default().json(&proposed));
     Ok(())
 }
 
-async fn execute(options: &Options, admin: &Admin, plan: &Plan, goals: &Goals) -> Result<()> {
+async fn execute(options: &Options, admin: &Admin, plan: &Plan, dir_targets: &DirTargets) -> Result<()> {
     let parse_rate = |name| options.parsed::<i64>(name).map(|it| it.and_then(|it| u64::try_from(it).ok()));
     let rate = parse_rate("throttle")?;
     let dir_rate = parse_rate("replica-alter-log-dirs-throttle")?;
     let current = check(options, admin, plan).await?;
-    out!("Current partition replica assignment\n\n{}\n", Dirs::of(admin).await?.json(&current));
+    out!("Current partition replica assignment\n\n{}\n", LogDirs::fetch(admin).await?.json(&current));
     out!("Save this to use as the --reassignment-json-file option during rollback");
     if rate.or(dir_rate).is_some() {
         out!(
@@ -178,22 +180,30 @@ async fn execute(options: &Options, admin: &Admin, plan: &Plan, goals: &Goals) -
         out!("The inter-broker throttle limit was set to {rate} B/s");
     }
     if let Some(rate) = dir_rate {
-        throttle_dirs(admin, goals.keys().map(|it| it.0).collect(), ConfigChange::Set(rate.to_string()))
-            .await?;
+        throttle_dirs(
+            admin,
+            dir_targets.keys().map(|it| it.0).collect(),
+            ConfigChange::Set(rate.to_string()),
+        )
+        .await?;
         out!("The replica-alter-dir throttle limit was set to {rate} B/s");
     }
-    let refused = failures(
+    let errors = failures(
         admin
-            .reassign(plan.iter().map(|(at, ids)| (at.clone(), Some(ids.clone()))).collect_ordered())
+            .reassign(
+                plan.iter()
+                    .map(|(topic_partition, ids)| (topic_partition.clone(), Some(ids.clone())))
+                    .collect_ordered(),
+            )
             .await?,
     );
-    ensure!(refused.is_empty(), terse(format!("Error reassigning partition(s):\n{refused}")));
+    ensure!(errors.is_empty(), terse(format!("Error reassigning partition(s):\n{errors}")));
     out!(
         "Successfully started partition reassignment{} for {}",
         plural(plan.len()),
         joined(plan.keys(), ",")
     );
-    move_to_dirs(options, admin, goals).await
+    move_to_dirs(options, admin, dir_targets).await
 }
 
 /// Validates `plan` and returns the current assignment, without the replicas that a reassignment is still
@@ -210,37 +220,43 @@ async fn check(options: &Options, admin: &Admin, plan: &Plan) -> Result<Plan> {
         bail!(Exception::new("tools.AdminCommandFailed", format!("Unknown broker id {id}")));
     }
     let mut current = moves::current(admin, &plan.keys().cloned().collect_ordered()).await?;
-    for (at, wanted) in plan {
-        let ids = current.get_mut(at).with_context(|| format!("Unable to find partition: {at}"))?;
-        ids.retain(|id| moving.get(at).is_none_or(|it| !it.adding.contains(id)));
+    for (topic_partition, planned) in plan {
+        let ids = current
+            .get_mut(topic_partition)
+            .with_context(|| format!("Unable to find partition: {topic_partition}"))?;
+        ids.retain(|id| moving.get(topic_partition).is_none_or(|it| !it.adding.contains(id)));
         ensure!(
-            ids.len() == wanted.len() || !options.has("disallow-replication-factor-change"),
-            terse(format!("Error reassigning partition(s):\n{at}: The replication factor is changed"))
+            ids.len() == planned.len() || !options.has("disallow-replication-factor-change"),
+            terse(format!(
+                "Error reassigning partition(s):\n{topic_partition}: The replication factor is changed"
+            ))
         );
     }
     Ok(current)
 }
 
-fn failures(results: Each<TopicPartition, ()>) -> String {
+fn failures(results: AdminResults<TopicPartition, ()>) -> String {
     joined(
-        results
-            .into_iter()
-            .filter_map(|(at, it)| Some(format!("{at}: {}", Exception::of(&it.err()?).message))),
+        results.into_iter().filter_map(|(topic_partition, it)| {
+            Some(format!("{topic_partition}: {}", Exception::from_client_error(&it.err()?).message))
+        }),
         "\n",
     )
 }
 
-async fn move_to_dirs(options: &Options, admin: &Admin, goals: &Goals) -> Result<()> {
-    let began = std::time::Instant::now();
+async fn move_to_dirs(options: &Options, admin: &Admin, dir_targets: &DirTargets) -> Result<()> {
+    let started = std::time::Instant::now();
     let limit = Duration::from_millis(options.parsed("timeout")?.unwrap_or(10_000));
-    for ((id, path), partitions) in goals {
+    for ((id, path), partitions) in dir_targets {
         // A broker rejects the move until it has learned about its new replica.
         while let Err(error) = admin.move_to_log_dir(*id, path, partitions.clone()).await?.all() {
-            ensure!(error.class() == Class::Retriable && began.elapsed() < limit, error);
+            ensure!(error.class() == Class::Retriable && started.elapsed() < limit, error);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        for at in partitions {
-            out!("Successfully started moving log directory to {path} for replica {at} with broker {id} ");
+        for topic_partition in partitions {
+            out!(
+                "Successfully started moving log directory to {path} for replica {topic_partition} with broker {id} "
+            );
         }
     }
     Ok(())
@@ -252,14 +268,16 @@ async fn verify(admin: &Admin, plan: &Plan) -> Result<bool> {
     let moving = admin.list_reassignments().await?;
     let current = moves::current(admin, &plan.keys().cloned().collect_ordered()).await?;
     out!("Status of partition reassignment:");
-    for (at, wanted) in plan {
-        match current.get(at) {
-            _ if moving.contains_key(at) => out!("Reassignment of partition {at} is still in progress."),
-            Some(ids) if ids == wanted => out!("Reassignment of partition {at} is completed."),
+    for (topic_partition, planned) in plan {
+        match current.get(topic_partition) {
+            _ if moving.contains_key(topic_partition) => {
+                out!("Reassignment of partition {topic_partition} is still in progress.")
+            }
+            Some(ids) if ids == planned => out!("Reassignment of partition {topic_partition} is completed."),
             ids => out!(
-                "There is no active reassignment of partition {at}, but replica set is {} rather than {}.",
-                or(ids.map(|ids| joined(ids, ",")), ""),
-                joined(wanted, ",")
+                "There is no active reassignment of partition {topic_partition}, but replica set is {} rather than {}.",
+                display_or(ids.map(|ids| joined(ids, ",")), ""),
+                joined(planned, ",")
             ),
         }
     }
@@ -267,44 +285,60 @@ async fn verify(admin: &Admin, plan: &Plan) -> Result<bool> {
 }
 
 /// Prints the status of each move between log directories. Returns whether all of them have finished.
-async fn verify_dirs(admin: &Admin, goals: &Goals) -> Result<bool> {
-    let dirs = Dirs::of(admin).await?;
+async fn verify_dirs(admin: &Admin, dir_targets: &DirTargets) -> Result<bool> {
+    let dirs = LogDirs::fetch(admin).await?;
     let mut lines = BTreeMap::new();
-    let mut is_over = true;
-    for ((id, goal), at) in goals.iter().flat_map(|(goal, all)| all.iter().map(move |at| (goal, at))) {
-        let found = dirs.find(*id, at);
-        is_over &= matches!(found, [Some(_), None]);
+    let mut is_finished = true;
+    for ((id, target), topic_partition) in dir_targets
+        .iter()
+        .flat_map(|(target, all)| all.iter().map(move |topic_partition| (target, topic_partition)))
+    {
+        let found = dirs.find(*id, topic_partition);
+        is_finished &= matches!(found, [Some(_), None]);
         let line = match found {
-            [None, _] => format!("Partition {at} cannot be found in any live log directory on broker {id}."),
-            [Some(now), None] if now == goal => {
-                format!("Reassignment of replica {at}-{id} completed successfully.")
+            [None, _] => format!(
+                "Partition {topic_partition} cannot be found in any live log directory on broker {id}."
+            ),
+            [Some(current_dir), None] if current_dir == target => {
+                format!("Reassignment of replica {topic_partition}-{id} completed successfully.")
             }
-            [Some(now), None] => {
-                format!("Partition {at} on broker {id} is not being moved from log dir {now} to {goal}.")
+            [Some(current_dir), None] => {
+                format!(
+                    "Partition {topic_partition} on broker {id} is not being moved from log dir {current_dir} to {target}."
+                )
             }
-            [_, Some(next)] if next == goal => {
-                format!("Reassignment of replica {at}-{id} is still in progress.")
+            [_, Some(future_dir)] if future_dir == target => {
+                format!("Reassignment of replica {topic_partition}-{id} is still in progress.")
             }
-            [_, Some(next)] => {
-                format!("Partition {at} on broker {id} is being moved to log dir {next} instead of {goal}.")
+            [_, Some(future_dir)] => {
+                format!(
+                    "Partition {topic_partition} on broker {id} is being moved to log dir {future_dir} instead of {target}."
+                )
             }
         };
-        lines.insert((id, at), line);
+        lines.insert((id, topic_partition), line);
     }
     out!("{}", joined(lines.values(), "\n"));
-    Ok(is_over)
+    Ok(is_finished)
 }
 
-async fn cancel(options: &Options, admin: &Admin, plan: &Plan, goals: &Goals) -> Result<()> {
-    let moving: Vec<_> =
-        admin.list_reassignments().await?.into_keys().filter(|at| plan.contains_key(at)).collect();
-    let refused =
-        failures(admin.reassign(moving.iter().map(|at| (at.clone(), None)).collect_ordered()).await?);
+async fn cancel(options: &Options, admin: &Admin, plan: &Plan, dir_targets: &DirTargets) -> Result<()> {
+    let moving: Vec<_> = admin
+        .list_reassignments()
+        .await?
+        .into_keys()
+        .filter(|topic_partition| plan.contains_key(topic_partition))
+        .collect();
+    let errors = failures(
+        admin
+            .reassign(moving.iter().map(|topic_partition| (topic_partition.clone(), None)).collect_ordered())
+            .await?,
+    );
     ensure!(
-        refused.is_empty(),
+        errors.is_empty(),
         terse(format!(
-            "Error cancelling partition reassignment{} for:\n{refused}",
-            plural(refused.lines().count())
+            "Error cancelling partition reassignment{} for:\n{errors}",
+            plural(errors.lines().count())
         ))
     );
     match moving.len() {
@@ -315,17 +349,20 @@ async fn cancel(options: &Options, admin: &Admin, plan: &Plan, goals: &Goals) ->
             joined(moving, ",")
         ),
     }
-    let dirs = Dirs::of(admin).await?;
-    let mut back = Goals::new();
-    for (id, at) in goals.iter().flat_map(|(goal, all)| all.iter().map(|at| (goal.0, at))) {
-        if let [Some(now), Some(_)] = dirs.find(id, at) {
-            back.entry((id, now.to_owned())).or_default().insert(at.clone());
+    let dirs = LogDirs::fetch(admin).await?;
+    let mut reverts = DirTargets::new();
+    for (id, topic_partition) in dir_targets
+        .iter()
+        .flat_map(|(target, all)| all.iter().map(|topic_partition| (target.0, topic_partition)))
+    {
+        if let [Some(current_dir), Some(_)] = dirs.find(id, topic_partition) {
+            reverts.entry((id, current_dir.to_owned())).or_default().insert(topic_partition.clone());
         }
     }
-    if back.is_empty() {
+    if reverts.is_empty() {
         super::print::write("None of the specified partition moves are active.");
     }
-    move_to_dirs(options, admin, &back).await
+    move_to_dirs(options, admin, &reverts).await
 }
 
 async fn throttle_dirs(admin: &Admin, ids: Vec<i32>, change: ConfigChange) -> Result<()> {
@@ -337,9 +374,10 @@ async fn throttle_dirs(admin: &Admin, ids: Vec<i32>, change: ConfigChange) -> Re
 
 async fn unthrottle(admin: &Admin, plan: &Plan) -> Result<()> {
     let ids: Vec<_> = admin.describe_cluster().await?.brokers.iter().map(|it| it.id).collect();
-    let topics = java::hash_order(plan.keys().map(|at| &at.topic).collect_ordered::<BTreeSet<_>>(), |it| {
-        java::hash(it)
-    });
+    let topics = java::hash_order(
+        plan.keys().map(|topic_partition| &topic_partition.topic).collect_ordered::<BTreeSet<_>>(),
+        |it| java::hash(it),
+    );
     out!("Clearing broker-level throttles on broker{} {}", plural(ids.len()), joined(&ids, ","));
     throttle_dirs(admin, ids, ConfigChange::Delete).await?;
     out!("Clearing topic-level throttles on topic{} {}", plural(topics.len()), joined(&topics, ","));

@@ -11,14 +11,14 @@ use klamm_client::{Admin, Error, ErrorCode, NewTopic, TopicPartition};
 use regex::Regex;
 
 use super::options::{Options, Syntax, parse};
-use super::print::{joined, or, out};
+use super::print::{display_or, joined, out};
 use super::{Tool, java};
 use crate::session::{anchored, key_value};
 
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-topics",
     syntax: Syntax {
-        refused: &[
+        unsupported: &[
             ("--delete-config", "use `klamm config unset topic` instead"),
             ("--partition-size-limit-per-response", "this tool does not limit the size of responses"),
         ],
@@ -79,21 +79,25 @@ async fn run(options: &Options) -> Result<()> {
         id.map_or_else(|| pattern.is_match(name), |id| it.id == id)
             && !(it.is_internal && options.has("exclude-internal"))
     });
-    if let Some(wanted) = id.or(name).filter(|_| action != "list" && !options.has("if-exists")) {
-        ensure!(!topics.is_empty(), "Topic{} '{wanted}' does not exist as expected", id.map_or("", |_| "Id"));
+    if let Some(requested) = id.or(name).filter(|_| action != "list" && !options.has("if-exists")) {
+        ensure!(
+            !topics.is_empty(),
+            "Topic{} '{requested}' does not exist as expected",
+            id.map_or("", |_| "Id")
+        );
     }
     match action {
         "list" => out!("{}", joined(topics.keys(), "\n")),
         "delete" => _ = admin.delete_topics(topics.keys()).await?.all()?,
         "alter" => {
             let count = options.required("partitions")?;
-            let all = assignment(options)?;
-            let grown = topics.into_iter().map(|(topic, it)| NewPartitions {
+            let assignments = assignment(options)?;
+            let new_partitions = topics.into_iter().map(|(topic, it)| NewPartitions {
                 topic,
                 count,
-                replicas: all.iter().skip(it.partitions.len()).cloned().collect(),
+                replicas: assignments.iter().skip(it.partitions.len()).cloned().collect(),
             });
-            admin.create_partitions(grown).await?.all()?;
+            admin.create_partitions(new_partitions).await?.all()?;
         }
         _ => describe(options, &admin, topics).await?,
     }
@@ -104,9 +108,10 @@ async fn run(options: &Options) -> Result<()> {
 fn check(options: &Options) -> Result<&'static str> {
     let action = options.exactly_one(&["list", "describe", "create", "alter", "delete"])?;
     if action == "alter" && options.has("config") {
-        return Err(
-            options.refuse("--config with --alter", "use kafka-configs or `klamm config set topic` instead")
-        );
+        return Err(options.unsupported_error(
+            "--config with --alter",
+            "use kafka-configs or `klamm config set topic` instead",
+        ));
     }
     options.only_with("create", &["config", "replication-factor", "if-not-exists"])?;
     options.only_with("describe", &[&FILTERS[..], &["topics-with-overrides", "topic-id"]].concat())?;
@@ -168,8 +173,8 @@ async fn describe(
         admin.eligible_leaders(topics.keys())
     );
     let configs = configs?.all()?;
-    let moves = if_served(moves)?;
-    let eligible = if_served(eligible)?;
+    let moves = default_if_unavailable(moves)?;
+    let eligible = default_if_unavailable(eligible)?;
     let is_filtered = FILTERS.iter().any(|filter| options.has(filter));
     // In Java, the topics pass through two hash maps. The first determines the order within each bucket of
     // the second.
@@ -181,14 +186,16 @@ async fn describe(
         }
         let min_isr =
             config.get("min.insync.replicas").and_then(|it| it.value.as_ref()?.parse().ok()).unwrap_or(1);
-        for (at, it) in topic.topic_partitions().zip(&topic.partitions) {
+        for (topic_partition, it) in topic.topic_partitions().zip(&topic.partitions) {
             let isr_count = it.isr.len();
             let is_offline = it.leader.is_none();
-            let is_short = isr_count < replication_factor(it, moves.get(&at));
-            let holds = [is_short, is_offline, is_offline || isr_count < min_isr, isr_count == min_isr];
-            let is_picked = FILTERS.iter().zip(holds).any(|(filter, holds)| holds && options.has(filter));
-            if is_picked || !(is_filtered || options.has("topics-with-overrides")) {
-                print_partition(&name, it, moves.get(&at), eligible.get(&at));
+            let is_under_replicated = isr_count < replication_factor(it, moves.get(&topic_partition));
+            let matches =
+                [is_under_replicated, is_offline, is_offline || isr_count < min_isr, isr_count == min_isr];
+            let is_selected =
+                FILTERS.iter().zip(matches).any(|(filter, matches)| matches && options.has(filter));
+            if is_selected || !(is_filtered || options.has("topics-with-overrides")) {
+                print_partition(&name, it, moves.get(&topic_partition), eligible.get(&topic_partition));
             }
         }
     }
@@ -197,8 +204,8 @@ async fn describe(
 
 /// Returns an empty result if the broker is too old for the request or the caller is not authorized on the
 /// cluster. The description is then printed without this information.
-fn if_served<T: Default>(answer: Result<T, Error>) -> Result<T, Error> {
-    match answer {
+fn default_if_unavailable<T: Default>(response: Result<T, Error>) -> Result<T, Error> {
+    match response {
         Err(
             Error::Unsupported { .. } | Error::Refused { code: ErrorCode::CLUSTER_AUTHORIZATION_FAILED, .. },
         ) => Ok(T::default()),
@@ -216,16 +223,17 @@ fn print_topic(
     config: &BTreeMap<String, ConfigEntry>,
     moving: Option<&Reassignment>,
 ) {
-    let set = java::hash_order(config, |it| java::hash(it.0))
+    let overrides = java::hash_order(config, |it| java::hash(it.0))
         .into_iter()
         .filter(|it| it.1.source != ConfigSource::Default);
-    let set = joined(set.map(|(key, it)| format!("{key}={}", or(it.value.as_ref(), "null"))), ",");
+    let overrides =
+        joined(overrides.map(|(key, it)| format!("{key}={}", display_or(it.value.as_ref(), "null"))), ",");
     let id = if topic.id == ZERO_ID { String::new() } else { format!("\tTopicId: {}", topic.id) };
     let count = topic.partitions.len();
     let factor = topic.partitions.first().map_or(0, |it| replication_factor(it, moving));
-    if !(set.is_empty() && options.has("topics-with-overrides")) {
+    if !(overrides.is_empty() && options.has("topics-with-overrides")) {
         out!(
-            "Topic: {}{id}\tPartitionCount: {count}\tReplicationFactor: {factor}\tConfigs: {set}",
+            "Topic: {}{id}\tPartitionCount: {count}\tReplicationFactor: {factor}\tConfigs: {overrides}",
             topic.name
         );
     }
@@ -241,14 +249,14 @@ fn print_partition(
     let moving = moving.map(|it| {
         format!("\tAdding Replicas: {}\tRemoving Replicas: {}", ids(&it.adding), ids(&it.removing))
     });
-    let elr = or(eligible.map(|it| ids(&it[0])), "N/A");
-    let last_elr = or(eligible.map(|it| ids(&it[1])), "N/A");
+    let elr = display_or(eligible.map(|it| ids(&it[0])), "N/A");
+    let last_elr = display_or(eligible.map(|it| ids(&it[1])), "N/A");
     out!(
         "\tTopic: {topic}\tPartition: {}\tLeader: {}\tReplicas: {}\tIsr: {}{}\tElr: {elr}\tLastKnownElr: {last_elr}",
         it.partition,
-        or(it.leader, "none"),
+        display_or(it.leader, "none"),
         ids(&it.replicas),
         ids(&it.isr),
-        or(moving, "")
+        display_or(moving, "")
     );
 }

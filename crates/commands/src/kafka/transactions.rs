@@ -7,8 +7,8 @@ use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use super::Tool;
 use super::options::{Options, Syntax};
-use super::print::{cells, joined, or, out, tabbed};
-use crate::exit::wrong_use;
+use super::print::{cells, display_or, joined, out, tabbed};
+use crate::exit::usage_error;
 use crate::moves;
 use crate::session::{Selection, anchored, partitions_of};
 use crate::spec::now_ms;
@@ -84,11 +84,21 @@ async fn list(options: &Options, admin: &Admin) -> Result<()> {
 }
 
 async fn describe(admin: &Admin, id: String) -> Result<()> {
-    let it = admin.describe_transactions([&id]).await?.one()?;
+    let transaction = admin.describe_transactions([&id]).await?.one()?;
     let coordinator = admin.transaction_coordinator(&id).await?;
-    let mut row = cells![coordinator.id, id, it.producer_id, it.producer_epoch, it.state, it.timeout_ms];
-    row.extend([it.start_time_ms, it.start_time_ms.map(|ms| now_ms() - ms)].map(|ms| or(ms, "None")));
-    row.push(joined(it.partitions, ","));
+    let mut row = cells![
+        coordinator.id,
+        id,
+        transaction.producer_id,
+        transaction.producer_epoch,
+        transaction.state,
+        transaction.timeout_ms
+    ];
+    row.extend(
+        [transaction.start_time_ms, transaction.start_time_ms.map(|ms| now_ms() - ms)]
+            .map(|ms| display_or(ms, "None")),
+    );
+    row.push(joined(transaction.partitions, ","));
     let headings = "CoordinatorId TransactionalId ProducerId ProducerEpoch TransactionState TransactionTimeoutMs \
                     CurrentTransactionStartTimeMs TransactionDurationMs TopicPartitions";
     out!("{}", tabbed(headings, &[row]));
@@ -101,7 +111,7 @@ async fn describe_producers(options: &Options, admin: &Admin) -> Result<()> {
         .await?
         .one()?;
     let rows = all.iter().map(|it| {
-        let start = or(it.transaction_start_offset, "None");
+        let start = display_or(it.transaction_start_offset, "None");
         cells![
             it.producer_id,
             it.producer_epoch,
@@ -120,7 +130,7 @@ async fn describe_producers(options: &Options, admin: &Admin) -> Result<()> {
 async fn find_hanging(options: &Options, admin: &Admin) -> Result<()> {
     ensure!(
         options.has("topic") || options.has("broker-id"),
-        wrong_use("find-hanging requires --topic or --broker-id")
+        usage_error("find-hanging requires --topic or --broker-id")
     );
     options.only_with("topic", &["partition"])?;
     let partitions = options.list("partition")?;
@@ -129,18 +139,24 @@ async fn find_hanging(options: &Options, admin: &Admin) -> Result<()> {
     let mut replicas = moves::current(admin, &partitions_of(admin, selection.as_slice()).await?).await?;
     replicas.retain(|_, ids| broker.is_none_or(|id| ids.contains(&id)));
     let age_ms = MINUTE_MS.saturating_mul(options.parsed("max-transaction-timeout")?.unwrap_or(15));
-    let rows =
-        admin.hanging_transactions(replicas.into_keys().collect_ordered(), age_ms).await?.into_iter().map(
-            |it| {
-                let at = it.partition;
-                let it = it.producer;
-                let mut row =
-                    cells![at.topic, at.partition, it.producer_id, it.producer_epoch, it.coordinator_epoch];
-                let minutes = now_ms().saturating_sub(it.last_timestamp_ms) / MINUTE_MS;
-                row.extend(cells![or(it.transaction_start_offset, "-1"), it.last_timestamp_ms, minutes]);
-                row
-            },
-        );
+    let rows = admin
+        .hanging_transactions(replicas.into_keys().collect_ordered(), age_ms)
+        .await?
+        .into_iter()
+        .map(|it| {
+            let topic_partition = it.partition;
+            let it = it.producer;
+            let mut row = cells![
+                topic_partition.topic,
+                topic_partition.partition,
+                it.producer_id,
+                it.producer_epoch,
+                it.coordinator_epoch
+            ];
+            let minutes = now_ms().saturating_sub(it.last_timestamp_ms) / MINUTE_MS;
+            row.extend(cells![display_or(it.transaction_start_offset, "-1"), it.last_timestamp_ms, minutes]);
+            row
+        });
     let headings =
         "Topic Partition ProducerId ProducerEpoch CoordinatorEpoch StartOffset LastTimestamp Duration(min)";
     out!("{}", tabbed(headings, &Vec::from_iter(rows)));
@@ -149,13 +165,13 @@ async fn find_hanging(options: &Options, admin: &Admin) -> Result<()> {
 
 async fn abort(options: &Options, admin: &Admin) -> Result<()> {
     options.exactly_one(&["start-offset", "producer-id"])?;
-    let at = partition(options)?;
+    let topic_partition = partition(options)?;
     let producer = match options.parsed("start-offset")? {
         Some(offset) => {
-            let all = admin.describe_producers(singleton(at.clone())).await?.one()?;
+            let all = admin.describe_producers(singleton(topic_partition.clone())).await?.one()?;
             let open = all.into_iter().find(|it| it.transaction_start_offset == Some(offset));
             open.with_context(|| {
-                format!("Could not find any open transactions starting at offset {offset} on partition {at}")
+                format!("Could not find any open transactions starting at offset {offset} on partition {topic_partition}")
             })?
         }
         None => ProducerState {
@@ -165,5 +181,5 @@ async fn abort(options: &Options, admin: &Admin) -> Result<()> {
             ..ProducerState::default()
         },
     };
-    Ok(admin.abort_transaction(&at, producer).await?)
+    Ok(admin.abort_transaction(&topic_partition, producer).await?)
 }

@@ -11,18 +11,18 @@ use axum::response::{IntoResponse, Response};
 use klamm_protocol::ordered::CollectOrdered;
 use serde_json::{Value, json};
 
-use super::{Lags, unescaped};
+use super::{LagByCluster, percent_decode};
 use crate::lag::cluster::{ClusterLag, Group};
-use crate::lag::pair::{Pair, Reason, SLOTS, Slot, Status};
+use crate::lag::pair::{CommitSample, GroupPartition, Reason, Status, WINDOW_LEN};
 
 /// The message and the fields of a successful response, or the message of a 404 response.
-type Found = Result<(&'static str, Value), &'static str>;
+type RouteResult = Result<(&'static str, Value), &'static str>;
 
-pub(super) fn answer(lags: &Lags, path: &str, host: &str) -> Response {
-    let parts: Vec<_> = path.trim_end_matches('/').split('/').skip(2).map(unescaped).collect();
+pub(super) fn respond(lags: &LagByCluster, path: &str, host: &str) -> Response {
+    let parts: Vec<_> = path.trim_end_matches('/').split('/').skip(2).map(percent_decode).collect();
     let parts: Vec<_> = parts.iter().map(String::as_str).collect();
     let lag = parts.get(1).and_then(|name| lags.get(*name)).cloned();
-    let found = match &parts[..] {
+    let result = match &parts[..] {
         ["kafka"] => {
             let ids: BTreeMap<_, _> =
                 lags.iter().map(|(name, lag)| (name, &lag.cluster_id)).collect_ordered();
@@ -31,13 +31,13 @@ pub(super) fn answer(lags: &Lags, path: &str, host: &str) -> Response {
                 json!({"clusters": Vec::from_iter(ids.keys()), "cluster_ids": ids}),
             )))
         }
-        ["kafka", cluster, rest @ ..] => of_cluster(cluster, lag.as_deref(), rest),
+        ["kafka", cluster, rest @ ..] => route_cluster(cluster, lag.as_deref(), rest),
         _ => None,
     };
     let mut body = json!({"error": true, "message": "invalid request type", "result": {}});
-    if let Some(found) = found {
-        let is_error = found.is_err();
-        let (message, fields) = found.unwrap_or_else(|message| (message, json!({})));
+    if let Some(result) = result {
+        let is_error = result.is_err();
+        let (message, fields) = result.unwrap_or_else(|message| (message, json!({})));
         body = fields;
         body["error"] = is_error.into();
         body["message"] = message.into();
@@ -58,7 +58,7 @@ pub(super) fn answer(lags: &Lags, path: &str, host: &str) -> Response {
     (code, [(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response()
 }
 
-fn of_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Option<Found> {
+fn route_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Option<RouteResult> {
     let known = lag.ok_or("cluster not found");
     let group = |name| lag?.group(name);
     Some(match *path {
@@ -74,14 +74,14 @@ fn of_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Option<
             })
         }
         ["topic", topic, "consumers"] => known.map(|lag| {
-            let readers =
-                lag.shown_groups().filter(|(_, group)| group.pairs.keys().any(|at| *at.0 == *topic));
-            ("consumers of topic returned", json!({"consumers": Vec::from_iter(readers.map(|it| it.0))}))
+            let consumers =
+                lag.active_groups().filter(|(_, group)| group.pairs.keys().any(|at| *at.0 == *topic));
+            ("consumers of topic returned", json!({"consumers": Vec::from_iter(consumers.map(|it| it.0))}))
         }),
         ["consumer"] => known.map(|lag| {
             let statuses: BTreeMap<_, _> = lag
-                .shown_groups()
-                .map(|(name, it)| (name, json!({"status": it.status(), "reason": it.words()})))
+                .active_groups()
+                .map(|(name, it)| (name, json!({"status": it.status(), "reason": it.describe()})))
                 .collect_ordered();
             (
                 "consumer list returned",
@@ -90,7 +90,7 @@ fn of_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Option<
         }),
         ["consumer", name] => group(name)
             .ok_or("cluster or consumer not found")
-            .map(|it| ("consumer detail returned", json!({"topics": windows(it)}))),
+            .map(|it| ("consumer detail returned", json!({"topics": commit_windows(it)}))),
         ["consumer", name, view @ ("status" | "lag")] => Ok((
             "consumer status returned",
             json!({"status": status(cluster, name, group(name), view == "lag")}),
@@ -101,18 +101,18 @@ fn of_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Option<
 
 /// Returns the commit windows of each topic. The lists are indexed by partition, so a partition without a
 /// commit gets a placeholder.
-fn windows(group: &Group) -> BTreeMap<&str, Vec<Value>> {
+fn commit_windows(group: &Group) -> BTreeMap<&str, Vec<Value>> {
     let mut topics = BTreeMap::<_, Vec<_>>::new();
     for ((topic, index), pair) in &group.pairs {
-        let all = topics.entry(&**topic).or_default();
+        let partitions = topics.entry(&**topic).or_default();
         let owner = pair.owner.clone().unwrap_or_default();
-        all.resize(
+        partitions.resize(
             *index as usize,
-            json!({"offsets": vec![(); SLOTS], "owner": "", "client_id": "", "current-lag": 0}),
+            json!({"offsets": vec![(); WINDOW_LEN], "owner": "", "client_id": "", "current-lag": 0}),
         );
         let offsets: Value =
-            (pair.slots.len()..SLOTS).map(|_| Value::Null).chain(pair.slots.iter().map(slot)).collect();
-        all.push(json!({"offsets": offsets, "owner": owner.host, "client_id": owner.client_id, "current-lag": pair.verdict.lag}));
+            (pair.slots.len()..WINDOW_LEN).map(|_| Value::Null).chain(pair.slots.iter().map(slot)).collect();
+        partitions.push(json!({"offsets": offsets, "owner": owner.host, "client_id": owner.client_id, "current-lag": pair.verdict.lag}));
     }
     topics
 }
@@ -129,11 +129,11 @@ pub(crate) fn status(cluster: &str, name: &str, group: Option<&Group>, shows_all
         "maxlag": pairs().max_by_key(|(_, pair)| pair.verdict.lag).map(partition),
         "totallag": group.map_or(0, Group::lag),
         "lag_seconds": seconds(group.and_then(Group::age_ms)),
-        "reason": group.map_or("the group does not exist".to_owned(), Group::words),
+        "reason": group.map_or("the group does not exist".to_owned(), Group::describe),
     })
 }
 
-fn partition(((topic, index), pair): (&(Arc<str>, i32), &Pair)) -> Value {
+fn partition(((topic, index), pair): (&(Arc<str>, i32), &GroupPartition)) -> Value {
     let owner = pair.owner.clone().unwrap_or_default();
     let verdict = pair.verdict;
     json!({
@@ -145,17 +145,17 @@ fn partition(((topic, index), pair): (&(Arc<str>, i32), &Pair)) -> Value {
         "start": pair.slots.front().map(slot),
         "end": slot(&pair.last()),
         "current_lag": verdict.lag,
-        "complete": pair.slots.len() as f64 / SLOTS as f64,
+        "complete": pair.slots.len() as f64 / WINDOW_LEN as f64,
         "lag_seconds": seconds(verdict.age_ms),
         "estimated": verdict.is_estimated,
-        "reason": pair.words(),
+        "reason": pair.describe(),
         "expired": verdict.expired,
         "beyond_end": verdict.reason == Reason::BeyondEnd,
         "judged_at": verdict.time,
     })
 }
 
-fn slot(it: &Slot) -> Value {
+fn slot(it: &CommitSample) -> Value {
     json!({"offset": it.offset, "timestamp": it.time, "observedAt": it.time, "lag": it.lag})
 }
 

@@ -12,16 +12,16 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use tokio::sync::mpsc;
 
-use self::Of::{Cluster, Groups, Pairs, Partitions, TopicSums};
-use super::{Lags, unescaped};
+use self::Scope::{Cluster, Groups, Pairs, Partitions, TopicSums};
+use super::{LagByCluster, percent_decode};
+use crate::display;
 use crate::lag::cluster::{ClusterLag, Group, Placement};
-use crate::lag::ends::Ends;
-use crate::lag::pair::{Pair, Status};
-use crate::words;
+use crate::lag::end_offsets::EndOffsets;
+use crate::lag::pair::{GroupPartition, Status};
 
 /// If a cluster has more (group, partition) pairs than this, the series for individual pairs are omitted.
 const PAIRS_MAX: usize = 50_000;
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// The name of the group label in kafka-lag-exporter, kafka_exporter and Burrow, respectively.
 const LAG_EXPORTER: &str = "group";
@@ -31,15 +31,15 @@ const BURROW: &str = "consumer_group";
 /// What a metric family has one series for, and how to get the value. For names that end in `_seconds`, the
 /// functions return milliseconds.
 #[derive(Clone, Copy)]
-enum Of {
-    Pairs(&'static str, fn(&Pair) -> Option<i64>),
-    TopicSums(&'static str, fn(&Pair) -> i64),
+enum Scope {
+    Pairs(&'static str, fn(&GroupPartition) -> Option<i64>),
+    TopicSums(&'static str, fn(&GroupPartition) -> i64),
     Groups(&'static str, fn(&Group) -> Option<i64>),
-    Partitions(fn(Placement, &Ends) -> Option<i64>),
+    Partitions(fn(Placement, &EndOffsets) -> Option<i64>),
     Cluster(fn(&ClusterLag, &mut Writer)),
 }
 
-const FAMILIES: &[(&str, Of)] = &[
+const FAMILIES: &[(&str, Scope)] = &[
     ("kafka_consumergroup_group_offset", Pairs(LAG_EXPORTER, |it| Some(it.last().offset))),
     ("kafka_consumergroup_group_lag", Pairs(LAG_EXPORTER, |it| Some(it.verdict.lag))),
     ("kafka_consumergroup_group_lag_seconds", Pairs(LAG_EXPORTER, |it| it.verdict.age_ms)),
@@ -89,44 +89,47 @@ const FAMILIES: &[(&str, Of)] = &[
     ("burrow_kafka_consumer_partition_lag", Pairs(BURROW, |it| Some(it.verdict.lag))),
     ("burrow_kafka_consumer_current_offset", Pairs(BURROW, |it| Some(it.last().offset))),
     ("burrow_kafka_topic_partition_offset", Partitions(|_, ends| ends.end())),
-    ("klamm_lag_trouble", Cluster(trouble)),
+    ("klamm_lag_trouble", Cluster(write_unhealthy_groups)),
     (
         "klamm_lag_missing_since_seconds",
         Cluster(|lag, out| {
             lag.missing.iter().for_each(|(what, it)| out.sample(&[("what", what)], Some(it.0)))
         }),
     ),
-    ("klamm_lag_series_omitted", Cluster(|lag, out| out.sample(&[], Some(omitted(lag) as i64)))),
+    ("klamm_lag_series_omitted", Cluster(|lag, out| out.sample(&[], Some(omitted_series_count(lag) as i64)))),
 ];
 
-pub(super) fn answer(clusters: Lags, failed_notices: u64, query: &str) -> Response {
+pub(super) fn respond(clusters: LagByCluster, failed_notifications: u64, query: &str) -> Response {
     let names = query
         .split('&')
         .filter_map(|it| it.strip_prefix("names="))
-        .map(unescaped)
+        .map(percent_decode)
         .collect::<Vec<_>>()
         .join(",");
 
-    let failed = "klamm_lag_notices_failed_total";
-    let (pieces, mut written) = mpsc::channel(1);
-    let text = format!("# TYPE {failed} counter\n{failed} {failed_notices}\n");
-    tokio::spawn(Writer { text, name: "", head: String::new(), pieces }.write_all(clusters, names));
+    let counter_name = "klamm_lag_notices_failed_total";
+    let (chunks, mut receiver) = mpsc::channel(1);
+    let text = format!("# TYPE {counter_name} counter\n{counter_name} {failed_notifications}\n");
+    tokio::spawn(Writer { text, name: "", line_prefix: String::new(), chunks }.write_all(clusters, names));
     let body = Body::from_stream(futures_util::stream::poll_fn(move |context| {
-        written.poll_recv(context).map(|it| it.map(std::io::Result::Ok))
+        receiver.poll_recv(context).map(|it| it.map(std::io::Result::Ok))
     }));
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], body).into_response()
 }
 
-fn omitted(lag: &ClusterLag) -> usize {
+fn omitted_series_count(lag: &ClusterLag) -> usize {
     let pairs: usize = lag.groups.values().map(|group| group.pairs.len()).sum();
     if pairs > PAIRS_MAX { pairs * FAMILIES.iter().filter(|it| matches!(it.1, Pairs(..))).count() } else { 0 }
 }
 
 /// Writes a series for each unhealthy group. The reason label leaves out the numbers, which would create a
 /// new series in every round.
-fn trouble(lag: &ClusterLag, out: &mut Writer) {
-    for (name, group) in lag.shown_groups().filter(|(_, group)| group.status() > Status::Ok) {
-        out.sample(&[("group", &words::label(name)), ("reason", &group.gist())], Some(group.status() as i64));
+fn write_unhealthy_groups(lag: &ClusterLag, out: &mut Writer) {
+    for (name, group) in lag.active_groups().filter(|(_, group)| group.status() > Status::Ok) {
+        out.sample(
+            &[("group", &display::label(name)), ("reason", &group.summary())],
+            Some(group.status() as i64),
+        );
     }
 }
 
@@ -134,39 +137,39 @@ struct Writer {
     text: String,
     name: &'static str,
     /// The start of each line for the current family and cluster.
-    head: String,
-    pieces: mpsc::Sender<String>,
+    line_prefix: String,
+    chunks: mpsc::Sender<String>,
 }
 
 impl Writer {
     /// Writes the selected families. Returns `None` if the client has stopped reading.
-    async fn write_all(mut self, clusters: Lags, names: String) -> Option<()> {
-        for (name, of) in
+    async fn write_all(mut self, clusters: LagByCluster, names: String) -> Option<()> {
+        for (name, scope) in
             FAMILIES.iter().filter(|(name, _)| names.split(',').any(|prefix| name.starts_with(prefix)))
         {
             writeln!(self.text, "# TYPE {name} gauge").ok()?;
             for (cluster, lag) in &clusters {
-                let of_burrow = if name.starts_with("burrow") {
+                let burrow_label = if name.starts_with("burrow") {
                     format!(",cluster=\"{cluster}\"")
                 } else {
                     String::new()
                 };
                 self.name = name;
-                self.head = format!("{name}{{cluster_name=\"{cluster}\"{of_burrow}");
+                self.line_prefix = format!("{name}{{cluster_name=\"{cluster}\"{burrow_label}");
                 if name.starts_with("klamm") || lag.round_ms.is_some() && !lag.missing.contains_key("cluster")
                 {
-                    self.write_family(*of, lag).await?;
+                    self.write_family(*scope, lag).await?;
                 }
             }
         }
-        self.pieces.send(self.text).await.ok()
+        self.chunks.send(self.text).await.ok()
     }
 
-    async fn write_family(&mut self, of: Of, lag: &ClusterLag) -> Option<()> {
-        let unseen = Ends::default();
-        match of {
+    async fn write_family(&mut self, scope: Scope, lag: &ClusterLag) -> Option<()> {
+        let unseen = EndOffsets::default();
+        match scope {
             Cluster(write) => write(lag, self),
-            Pairs(..) if omitted(lag) > 0 => {}
+            Pairs(..) if omitted_series_count(lag) > 0 => {}
             Partitions(value) => {
                 for (name, topic) in &lag.topics {
                     for (index, (placement, ends)) in topic.partitions.iter().enumerate() {
@@ -178,9 +181,9 @@ impl Writer {
             }
             _ => {
                 for (name, group) in Vec::from_iter(
-                    lag.shown_groups().filter(|(_, group)| lag.grain.is_recent(group.seen_at, lag.time)),
+                    lag.active_groups().filter(|(_, group)| lag.grain.is_recent(group.seen_at, lag.time)),
                 ) {
-                    self.write_group(of, lag, &words::label(name), group);
+                    self.write_group(scope, lag, &display::label(name), group);
                     self.send_if_full().await?;
                 }
             }
@@ -188,9 +191,9 @@ impl Writer {
         Some(())
     }
 
-    fn write_group(&mut self, of: Of, lag: &ClusterLag, name: &str, group: &Group) {
+    fn write_group(&mut self, scope: Scope, lag: &ClusterLag, name: &str, group: &Group) {
         let pairs = group.pairs.iter().filter(|(_, pair)| lag.grain.is_recent(pair.verdict.time, lag.time));
-        match of {
+        match scope {
             Groups(label, value) if self.name.contains("max_lag") => {
                 self.sample(&[(label, &name), ("is_simple_consumer", &group.is_simple)], value(group))
             }
@@ -230,7 +233,7 @@ impl Writer {
     fn sample(&mut self, labels: &[(&str, &dyn Display)], value: Option<i64>) {
         let Some(value) = value else { return };
         let text = &mut self.text;
-        text.push_str(&self.head);
+        text.push_str(&self.line_prefix);
         for (name, label) in labels {
             text.extend([",", name, "=\""]);
             let start = text.len();
@@ -249,9 +252,9 @@ impl Writer {
     }
 
     async fn send_if_full(&mut self) -> Option<()> {
-        if self.text.len() >= PIECE_BYTES {
-            self.pieces
-                .send(std::mem::replace(&mut self.text, String::with_capacity(PIECE_BYTES + PIECE_BYTES / 4)))
+        if self.text.len() >= CHUNK_BYTES {
+            self.chunks
+                .send(std::mem::replace(&mut self.text, String::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 4)))
                 .await
                 .ok()?;
         }

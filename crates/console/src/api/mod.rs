@@ -13,44 +13,47 @@ use std::sync::atomic::Ordering::Relaxed;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use klamm_gate::{Credential, Refusal};
+use klamm_gate::{AuthError, Credential};
 use klamm_protocol::ordered::CollectOrdered;
 
 use crate::lag::cluster::ClusterLag;
 use crate::page::input::Input;
 use crate::site::{Cluster, Site};
-use crate::survey::sight::Sight;
+use crate::snapshot::visibility::Visibility;
 
 pub(crate) const PATHS: [&str; 4] = ["/v3/{*rest}", "/burrow/admin", "/burrow/admin/ready", "/metrics/lag"];
 
-type Lags = BTreeMap<String, Arc<ClusterLag>>;
-type Refused = (StatusCode, String);
+type LagByCluster = BTreeMap<String, Arc<ClusterLag>>;
+type ApiError = (StatusCode, String);
 
-pub(crate) async fn answer(site: &Site, request: &Parts, ip: IpAddr) -> Response {
-    route(site, request, ip).await.unwrap_or_else(|(status, why)| {
+pub(crate) async fn handle(site: &Site, request: &Parts, ip: IpAddr) -> Response {
+    route(site, request, ip).await.unwrap_or_else(|(status, message)| {
         let challenge = (status == StatusCode::UNAUTHORIZED)
             .then_some([(header::WWW_AUTHENTICATE, "Basic realm=\"Kafka\"")]);
         let body = match request.uri.path().starts_with("/v3") {
             true => (
                 [(header::CONTENT_TYPE, "application/json")],
-                serde_json::json!({"error": true, "message": why}).to_string(),
+                serde_json::json!({"error": true, "message": message}).to_string(),
             )
                 .into_response(),
-            false => format!("{why}\n").into_response(),
+            false => format!("{message}\n").into_response(),
         };
         (status, challenge, body).into_response()
     })
 }
 
-async fn route(site: &Site, request: &Parts, ip: IpAddr) -> Result<Response, Refused> {
-    site.lag_closed().map_or(Ok(()), |why| Err((StatusCode::FORBIDDEN, why.to_owned())))?;
+async fn route(site: &Site, request: &Parts, ip: IpAddr) -> Result<Response, ApiError> {
+    site.lag_closed_reason().map_or(Ok(()), |message| Err((StatusCode::FORBIDDEN, message.to_owned())))?;
     let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let query = request.uri.query().unwrap_or_default();
-    let credential = Credential::of(&request.headers);
-    let of = async |name: Option<&str>| {
-        let wanted: Vec<_> = site.clusters.iter().filter(|it| name.is_none_or(|name| name == it.0)).collect();
+    let credential = Credential::from_headers(&request.headers);
+    let lags_for = async |name: Option<&str>| {
+        let selected: Vec<_> =
+            site.clusters.iter().filter(|it| name.is_none_or(|name| name == it.0)).collect();
         // Never send a password to a cluster that it may not be meant for.
-        if !site.is_lag_public() && wanted.iter().filter(|it| it.1.door.needs_login()).count() > 1 {
+        if !site.is_lag_public()
+            && selected.iter().filter(|it| it.1.authenticator.requires_credential()).count() > 1
+        {
             return Err((
                 StatusCode::BAD_REQUEST,
                 "several clusters require authentication; select one with ?cluster=NAME, or set \
@@ -58,9 +61,9 @@ async fn route(site: &Site, request: &Parts, ip: IpAddr) -> Result<Response, Ref
                     .to_owned(),
             ));
         }
-        let mut lags = Lags::new();
-        for (name, cluster) in wanted {
-            lags.insert(name.clone(), seen(site, cluster, credential.as_ref(), ip).await?);
+        let mut lags = LagByCluster::new();
+        for (name, cluster) in selected {
+            lags.insert(name.clone(), visible_lag(site, cluster, credential.as_ref(), ip).await?);
         }
         Ok(lags)
     };
@@ -70,16 +73,16 @@ async fn route(site: &Site, request: &Parts, ip: IpAddr) -> Result<Response, Ref
             "READY".into_response()
         }
         "/burrow/admin/ready" => (StatusCode::SERVICE_UNAVAILABLE, "STARTING").into_response(),
-        "/metrics/lag" => match of(Input::of(query, &[]).text("cluster")).await? {
-            none if none.is_empty() => {
+        "/metrics/lag" => match lags_for(Input::parse(query, &[]).text("cluster")).await? {
+            empty if empty.is_empty() => {
                 return Err((StatusCode::NOT_FOUND, "there is no cluster with that name".to_owned()));
             }
-            lags => metrics::answer(lags, site.failed_notices.load(Relaxed), query),
+            lags => metrics::respond(lags, site.failed_notifications.load(Relaxed), query),
         },
         path => match path.trim_end_matches('/').split('/').nth(3) {
-            Some(name) => burrow::answer(&of(Some(&unescaped(name))).await?, path, host),
+            Some(name) => burrow::respond(&lags_for(Some(&percent_decode(name))).await?, path, host),
             // This route reveals only cluster names and ids.
-            None => burrow::answer(
+            None => burrow::respond(
                 &site.clusters.iter().map(|(name, it)| (name.clone(), it.lag.get())).collect_ordered(),
                 path,
                 host,
@@ -88,34 +91,39 @@ async fn route(site: &Site, request: &Parts, ip: IpAddr) -> Result<Response, Ref
     })
 }
 
-async fn seen(
+async fn visible_lag(
     site: &Site,
     cluster: &Cluster,
     credential: Option<&Credential>,
     ip: IpAddr,
-) -> Result<Arc<ClusterLag>, Refused> {
+) -> Result<Arc<ClusterLag>, ApiError> {
     let lag = cluster.lag.get();
-    let or_else = "set klamm.console.anonymous=lag to make only the lag public";
-    match site.closed_for(cluster) {
+    let hint = "set klamm.console.anonymous=lag to make only the lag public";
+    match site.closed_reason_for(cluster) {
         _ if site.is_lag_public() => return Ok(lag),
-        Some(why) => return Err((StatusCode::FORBIDDEN, format!("{why}; {or_else}"))),
-        None if !cluster.is_cut && !cluster.door.needs_login() => return Ok(lag),
+        Some(reason) => return Err((StatusCode::FORBIDDEN, format!("{reason}; {hint}"))),
+        None if !cluster.needs_filtering && !cluster.authenticator.requires_credential() => return Ok(lag),
         None => {}
     }
-    let cutting = async {
-        let admin = cluster.door.enter(credential, ip).await?.admin.clone();
-        let cut =
-            Box::pin(
-                async move { Ok(Sight::of(&admin).await?.cut(&admin, Arc::unwrap_or_clone(lag)).await) },
-            );
-        cluster.cut_lags.get(&site.key_of(cluster, credential, ip), cut).await.map_err(Refusal::Unreachable)
+    let filtered = async {
+        let admin = cluster.authenticator.authenticate(credential, ip).await?.admin.clone();
+        let filter = Box::pin(async move {
+            Ok(Visibility::fetch(&admin).await?.filter_lag(&admin, Arc::unwrap_or_clone(lag)).await)
+        });
+        cluster
+            .filtered_lags
+            .get(&site.cache_key(cluster, credential, ip), filter)
+            .await
+            .map_err(AuthError::Unreachable)
     };
-    cutting.await.map_err(|refusal| match refusal {
-        Refusal::Unreachable(_) => (StatusCode::SERVICE_UNAVAILABLE, refusal.to_string()),
-        Refusal::Missing | Refusal::Wrong => (StatusCode::UNAUTHORIZED, format!("{refusal}; {or_else}")),
+    filtered.await.map_err(|error| match error {
+        AuthError::Unreachable(_) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+        AuthError::MissingCredential | AuthError::InvalidCredential => {
+            (StatusCode::UNAUTHORIZED, format!("{error}; {hint}"))
+        }
     })
 }
 
-fn unescaped(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
 }

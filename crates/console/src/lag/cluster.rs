@@ -14,14 +14,14 @@ use klamm_client::TopicPartition;
 use klamm_protocol::ordered::CollectOrdered;
 use serde::{Deserialize, Serialize};
 
-use super::ends::Ends;
+use super::end_offsets::EndOffsets;
 use super::history::History;
-use super::pair::{Grain, Owner, Pair, Probe, SLOTS, Status};
+use super::pair::{GroupPartition, Owner, Probe, Status, Timing, WINDOW_LEN};
 
 const PROBES_MAX: usize = 100;
-const STRANDED: &str = "the queue's delivery state is missing or unreadable";
+const SHARE_STATE_LOST: &str = "the queue's delivery state is missing or unreadable";
 /// A group without members is hidden once it has not committed for this long.
-const FORGOTTEN_MS: i64 = 7 * 86_400_000;
+const INACTIVE_GROUP_MS: i64 = 7 * 86_400_000;
 
 /// Everything that the monitor knows about one cluster. Fields without `#[serde(skip)]` survive a restart.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ pub(crate) struct ClusterLag {
     /// The time at which the last round ended.
     pub(crate) time: i64,
     #[serde(skip)]
-    pub(crate) grain: Grain,
+    pub(crate) grain: Timing,
     #[serde(skip)]
     pub(crate) brokers: BTreeMap<i32, String>,
     /// For each kind of data that could not be fetched: since when it has been unavailable, and why.
@@ -49,7 +49,7 @@ pub(crate) struct ClusterLag {
 pub(crate) struct Topic {
     id: String,
     #[serde(skip)]
-    pub(crate) partitions: Vec<(Placement, Ends)>,
+    pub(crate) partitions: Vec<(Placement, EndOffsets)>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -63,7 +63,7 @@ pub(crate) struct Placement {
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Group {
     /// The values are boxed because each B-tree node reserves space for eleven of them.
-    pub(crate) pairs: BTreeMap<(Arc<str>, i32), Box<Pair>>,
+    pub(crate) pairs: BTreeMap<(Arc<str>, i32), Box<GroupPartition>>,
     /// When the group's commits were last observed.
     pub(crate) seen_at: i64,
     #[serde(skip)]
@@ -97,7 +97,7 @@ pub(crate) struct Incident {
 impl Group {
     /// Returns the partition with the worst status. Ties go to the partition whose records have waited
     /// longest.
-    pub(crate) fn worst(&self) -> Option<(&(Arc<str>, i32), &Pair)> {
+    pub(crate) fn worst(&self) -> Option<(&(Arc<str>, i32), &GroupPartition)> {
         self.pairs
             .iter()
             .map(|(at, pair)| (at, &**pair))
@@ -105,17 +105,17 @@ impl Group {
     }
 
     /// Records whether a share group's delivery state was found in this round.
-    pub(crate) fn handle_share_state(&mut self, now: i64, is_missing: bool, grain: Grain) {
+    pub(crate) fn handle_share_state(&mut self, now: i64, is_missing: bool, grain: Timing) {
         self.stateless_since = is_missing.then(|| self.stateless_since.unwrap_or(now));
-        self.is_stranded = self.stateless_since.is_some_and(|since| now - since >= grain.patience_ms);
+        self.is_stranded = self.stateless_since.is_some_and(|since| now - since >= grain.grace_ms);
     }
 
     /// Returns why the group is not OK, without numbers.
-    pub(crate) fn gist(&self) -> &'static str {
+    pub(crate) fn summary(&self) -> &'static str {
         if self.is_stranded {
-            return STRANDED;
+            return SHARE_STATE_LOST;
         }
-        self.worst().map_or("", |(_, pair)| pair.verdict.reason.gist())
+        self.worst().map_or("", |(_, pair)| pair.verdict.reason.summary())
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -125,14 +125,14 @@ impl Group {
         self.worst().map_or(Status::Ok, |(_, pair)| pair.status().min(Status::Err))
     }
 
-    pub(crate) fn words(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match self.worst() {
             _ if self.is_stranded => format!(
-                "{STRANDED}; if __share_group_state has lost it, stop the members and reset the group's offsets"
+                "{SHARE_STATE_LOST}; if __share_group_state has lost it, stop the members and reset the group's offsets"
             ),
             None => "no committed offsets".to_owned(),
-            Some((_, pair)) if pair.verdict.reason == super::pair::Reason::CaughtUp => pair.words(),
-            Some(((topic, partition), pair)) => format!("{topic}-{partition}: {}", pair.words()),
+            Some((_, pair)) if pair.verdict.reason == super::pair::Reason::CaughtUp => pair.describe(),
+            Some(((topic, partition), pair)) => format!("{topic}-{partition}: {}", pair.describe()),
         }
     }
 
@@ -143,11 +143,11 @@ impl Group {
     /// Returns the age of the oldest unread record. It is unknown if the age is unknown for any partition,
     /// because that partition may hold the oldest record.
     pub(crate) fn age_ms(&self) -> Option<i64> {
-        self.pairs.values().try_fold(None, |most, pair| Some(most.max(Some(pair.verdict.age_ms?))))?
+        self.pairs.values().try_fold(None, |oldest, pair| Some(oldest.max(Some(pair.verdict.age_ms?))))?
     }
 
     pub(crate) fn completeness(&self) -> f64 {
-        self.pairs.values().filter(|pair| pair.slots.len() == SLOTS).count() as f64
+        self.pairs.values().filter(|pair| pair.slots.len() == WINDOW_LEN).count() as f64
             / self.pairs.len().max(1) as f64
     }
 
@@ -158,18 +158,18 @@ impl Group {
     pub(crate) fn handle_members(&mut self, owners: Vec<(Owner, klamm_client::Partitions)>, is_stable: bool) {
         self.member_count = owners.len();
         let topics: BTreeSet<&str> =
-            owners.iter().flat_map(|(_, all)| all).map(|at| &*at.topic).collect_ordered();
+            owners.iter().flat_map(|(_, assignment)| assignment).map(|at| &*at.topic).collect_ordered();
         let members: Arc<BTreeSet<String>> =
             Arc::new(owners.iter().map(|(owner, _)| owner.member_id.clone()).collect_ordered());
         for ((topic, _), pair) in &mut self.pairs {
             // If the owner has left while other members have stayed, the topic has lost its consumer. If all
             // members have changed, the application was probably redeployed.
-            let is_deserted = pair.last_owner.as_ref().is_some_and(|(owner, others)| {
+            let lost_its_consumer = pair.last_owner.as_ref().is_some_and(|(owner, others)| {
                 !members.contains(&owner.member_id) && !members.is_disjoint(others)
             });
             // Assignments are incomplete during a rebalance, so keep the last stable state.
             let lacks_topic = if is_stable {
-                !topics.is_empty() && !is_deserted
+                !topics.is_empty() && !lost_its_consumer
             } else {
                 pair.is_unsubscribed && !owners.is_empty()
             };
@@ -189,10 +189,10 @@ impl Group {
     }
 }
 
-fn ends_of<'a>(
+fn end_offsets_of<'a>(
     topics: &'a BTreeMap<Arc<str>, Topic>,
     (topic, partition): &(Arc<str>, i32),
-) -> Option<&'a Ends> {
+) -> Option<&'a EndOffsets> {
     Some(&topics.get(topic)?.partitions.get(*partition as usize)?.1)
 }
 
@@ -201,11 +201,11 @@ impl ClusterLag {
         self.groups.get(name).filter(|it| {
             it.member_count > 0
                 || it.is_stranded
-                || it.pairs.values().any(|pair| self.time - pair.last().time < FORGOTTEN_MS)
+                || it.pairs.values().any(|pair| self.time - pair.last().time < INACTIVE_GROUP_MS)
         })
     }
 
-    pub(crate) fn shown_groups(&self) -> impl Iterator<Item = (&String, &Group)> {
+    pub(crate) fn active_groups(&self) -> impl Iterator<Item = (&String, &Group)> {
         self.groups.keys().filter_map(|name| Some((name, self.group(name)?)))
     }
 
@@ -213,27 +213,34 @@ impl ClusterLag {
     ///
     /// When a topic is deleted, or recreated with a new id, its pairs are dropped.
     pub(crate) fn handle_topics(&mut self, topics: impl Iterator<Item = (String, String, Vec<Placement>)>) {
-        let mut gone = std::mem::take(&mut self.topics);
+        let mut removed = std::mem::take(&mut self.topics);
         for (name, id, placements) in topics {
-            let kept =
-                gone.get(&*name).is_some_and(|it| it.id == id).then(|| gone.remove_entry(&*name)).flatten();
+            let existing = removed
+                .get(&*name)
+                .is_some_and(|it| it.id == id)
+                .then(|| removed.remove_entry(&*name))
+                .flatten();
             let (name, mut topic) =
-                kept.unwrap_or_else(|| (name.into(), Topic { id, partitions: Vec::new() }));
+                existing.unwrap_or_else(|| (name.into(), Topic { id, partitions: Vec::new() }));
             topic.partitions.resize_with(placements.len(), Default::default);
-            topic.partitions.iter_mut().zip(placements).for_each(|(own, placement)| own.0 = placement);
+            topic
+                .partitions
+                .iter_mut()
+                .zip(placements)
+                .for_each(|(partition, placement)| partition.0 = placement);
             self.topics.insert(name, topic);
         }
         self.groups
             .values_mut()
-            .filter(|_| !gone.is_empty())
-            .for_each(|group| group.pairs.retain(|at, _| !gone.contains_key(&at.0)));
+            .filter(|_| !removed.is_empty())
+            .for_each(|group| group.pairs.retain(|at, _| !removed.contains_key(&at.0)));
     }
 
-    pub(crate) fn ends_of(&self, at: &TopicPartition) -> Option<&Ends> {
-        ends_of(&self.topics, &(at.topic.clone(), at.partition))
+    pub(crate) fn end_offsets(&self, at: &TopicPartition) -> Option<&EndOffsets> {
+        end_offsets_of(&self.topics, &(at.topic.clone(), at.partition))
     }
 
-    pub(crate) fn ends(&mut self, at: &TopicPartition) -> Option<&mut Ends> {
+    pub(crate) fn end_offsets_mut(&mut self, at: &TopicPartition) -> Option<&mut EndOffsets> {
         Some(&mut self.topics.get_mut(&at.topic)?.partitions.get_mut(at.partition as usize)?.1)
     }
 
@@ -246,9 +253,9 @@ impl ClusterLag {
         at: &TopicPartition,
         offset: i64,
         is_commit: bool,
-    ) -> Option<&mut Pair> {
+    ) -> Option<&mut GroupPartition> {
         let key = (self.topics.get_key_value(&at.topic)?.0.clone(), at.partition);
-        let end = ends_of(&self.topics, &key)?.end();
+        let end = end_offsets_of(&self.topics, &key)?.end();
         let pair = self.groups.get_mut(group)?.pairs.entry(key).or_default();
         if pair.slots.back().is_none_or(|last| last.time < now && (is_commit || last.offset != offset)) {
             pair.commit(now, offset, end);
@@ -256,7 +263,10 @@ impl ClusterLag {
         Some(pair)
     }
 
-    fn seen_pairs(&mut self, now: i64) -> impl Iterator<Item = (&(Arc<str>, i32), &mut Pair, &Ends)> {
+    fn observed_pairs(
+        &mut self,
+        now: i64,
+    ) -> impl Iterator<Item = (&(Arc<str>, i32), &mut GroupPartition, &EndOffsets)> {
         let topics = &self.topics;
         let pairs = self
             .groups
@@ -264,21 +274,21 @@ impl ClusterLag {
             .filter(move |group| group.seen_at == now)
             .flat_map(|group| &mut group.pairs);
         pairs.filter_map(move |(at, pair)| {
-            Some((at, &mut **pair, ends_of(topics, at).filter(|ends| ends.seen_at == now)?))
+            Some((at, &mut **pair, end_offsets_of(topics, at).filter(|ends| ends.seen_at == now)?))
         })
     }
 
     /// Returns the records whose timestamps should be fetched in this round. The timestamps of the others are
     /// estimated until their turn comes.
-    pub(crate) fn probes(&mut self, now: i64) -> Vec<(TopicPartition, i64)> {
+    pub(crate) fn select_probes(&mut self, now: i64) -> Vec<(TopicPartition, i64)> {
         let grain = self.grain;
-        let needs = self.seen_pairs(now).filter_map(|(at, pair, ends)| {
-            Some((pair.need_of_probe(now, ends, grain)?, at, pair.first_unread(ends)))
+        let candidates = self.observed_pairs(now).filter_map(|(at, pair, ends)| {
+            Some((pair.probe_priority(now, ends, grain)?, at, pair.first_unread(ends)))
         });
-        let mut needs: Vec<_> = needs.collect();
-        needs.sort_unstable();
-        needs.dedup();
-        needs
+        let mut candidates: Vec<_> = candidates.collect();
+        candidates.sort_unstable();
+        candidates.dedup();
+        candidates
             .into_iter()
             .rev()
             .take(PROBES_MAX)
@@ -286,25 +296,25 @@ impl ClusterLag {
             .collect()
     }
 
-    pub(crate) fn judge(
+    pub(crate) fn evaluate(
         &mut self,
         now: i64,
         probes: &BTreeMap<(TopicPartition, i64), Probe>,
         sees_all_commits: bool,
     ) {
         let grain = self.grain;
-        for (at, pair, ends) in self.seen_pairs(now) {
+        for (at, pair, ends) in self.observed_pairs(now) {
             if let Some(probe) = probes
                 .get(&(TopicPartition { topic: at.0.clone(), partition: at.1 }, pair.first_unread(ends)))
             {
                 pair.handle_probe(*probe, ends);
             }
-            pair.judge(now, ends, grain, sees_all_commits);
+            pair.evaluate(now, ends, grain, sees_all_commits);
         }
         for group in self.groups.values_mut().filter(|it| it.seen_at == now && !it.pairs.is_empty()) {
             let lag = group.lag();
             let age_ms = group.age_ms();
-            Arc::make_mut(&mut group.history).note(now, lag, age_ms);
+            Arc::make_mut(&mut group.history).record(now, lag, age_ms);
         }
         self.time = now;
     }

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 /// For each resolution, the milliseconds per point and the number of points to keep.
-pub(crate) const GRAINS: [(i64, u32); 2] = [(60_000, 300), (1_800_000, 336)];
+pub(crate) const RESOLUTIONS: [(i64, u32); 2] = [(60_000, 300), (1_800_000, 336)];
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct History([VecDeque<Run>; 2]);
@@ -24,11 +24,11 @@ struct Run {
 
 impl History {
     /// Records the result of a round. Each point keeps the last round within its interval.
-    pub(crate) fn note(&mut self, now: i64, lag: i64, age_ms: Option<i64>) {
+    pub(crate) fn record(&mut self, now: i64, lag: i64, age_ms: Option<i64>) {
         let saturate = |value: i64| u32::try_from(value).unwrap_or(u32::MAX);
         let lag = saturate(lag);
         let age_seconds = saturate(age_ms.map_or(-1, |ms| ms / 1_000));
-        for (runs, (step_ms, count)) in self.0.iter_mut().zip(GRAINS) {
+        for (runs, (step_ms, count)) in self.0.iter_mut().zip(RESOLUTIONS) {
             let point = (now / step_ms) as u32;
             runs.pop_back_if(|run| run.first >= point);
             runs.back_mut().into_iter().for_each(|run| run.last = run.last.min(point.saturating_sub(1)));
@@ -49,11 +49,11 @@ impl History {
 
     /// Returns the time, the lag and the age in milliseconds of each point. `resolution` is an index into
     /// [`RESOLUTIONS`].
-    pub(crate) fn points(&self, grain: usize) -> impl Iterator<Item = (i64, i64, Option<i64>)> {
-        self.0[grain].iter().flat_map(move |run| {
+    pub(crate) fn points(&self, resolution: usize) -> impl Iterator<Item = (i64, i64, Option<i64>)> {
+        self.0[resolution].iter().flat_map(move |run| {
             let age_ms = (run.age_seconds < u32::MAX).then(|| 1_000 * i64::from(run.age_seconds));
             (run.first..=run.last)
-                .map(move |point| (i64::from(point) * GRAINS[grain].0, run.lag.into(), age_ms))
+                .map(move |point| (i64::from(point) * RESOLUTIONS[resolution].0, run.lag.into(), age_ms))
         })
     }
 }
@@ -70,7 +70,7 @@ mod tests {
             let mut now = 1 << 40;
             for (pause_ms, lag) in rounds {
                 now += pause_ms;
-                history.note(now, lag, None);
+                history.record(now, lag, None);
                 model.insert(now / 60_000 * 60_000, lag);
             }
             assert!(history.points(0).map(|it| (it.0, it.1)).eq(model.split_off(&(now + 1 - 300 * 60_000))));

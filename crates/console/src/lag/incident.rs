@@ -9,7 +9,7 @@ use super::cluster::{ClusterLag, Group, Incident};
 use super::pair::Status;
 
 #[derive(Clone)]
-pub(crate) struct Policy {
+pub(crate) struct NotificationPolicy {
     pub(crate) status_min: Status,
     pub(crate) groups: Regex,
     /// How often to repeat the notification for an open incident. 0 means never.
@@ -17,66 +17,66 @@ pub(crate) struct Policy {
 }
 
 #[derive(Debug, PartialEq)]
-pub(crate) struct Notice {
+pub(crate) struct Notification {
     pub(crate) id: String,
     pub(crate) group: String,
     pub(crate) since: i64,
     pub(crate) is_open: bool,
 }
 
-impl Policy {
+impl NotificationPolicy {
     /// Updates the incidents after a round, and returns the notifications to send.
     ///
     /// Every node tracks incidents, but only the node for which `is_notifier` is true sends notifications. A
     /// node that takes over this role sends the open incidents once more.
-    pub(crate) fn follow(&self, lag: &mut ClusterLag, tells: bool) -> Vec<Notice> {
+    pub(crate) fn update_incidents(&self, lag: &mut ClusterLag, is_notifier: bool) -> Vec<Notification> {
         let now = lag.time;
         let mut incidents = std::mem::take(&mut lag.incidents);
-        let mut notices = Vec::new();
-        let troubled = |name: &str| {
+        let mut notifications = Vec::new();
+        let unhealthy = |name: &str| {
             lag.group(name).filter(|group| group.status() >= self.status_min && self.groups.is_match(name))
         };
-        for name in lag.groups.keys().filter(|name| troubled(name).is_some()) {
+        for name in lag.groups.keys().filter(|name| unhealthy(name).is_some()) {
             incidents.entry(name.clone()).or_insert_with(|| Incident { since: now, ..Incident::default() });
         }
         incidents.retain(|name, it| {
-            let mut tell = |it: &Incident, is_open| {
-                notices.extend(tells.then(|| Notice {
+            let mut notify = |it: &Incident, is_open| {
+                notifications.extend(is_notifier.then(|| Notification {
                     id: it.id.clone(),
                     group: name.clone(),
                     since: it.since,
                     is_open,
                 }))
             };
-            let Some(group) = troubled(name) else {
+            let Some(group) = unhealthy(name) else {
                 let is_over = std::mem::replace(&mut it.is_calm, true);
                 if is_over {
-                    tell(it, false);
+                    notify(it, false);
                 }
                 return !is_over && !it.id.is_empty();
             };
             if it.id.is_empty() && group.seen_at > it.since {
-                it.id = id_of(&lag.cluster_id, name, group);
+                it.id = incident_id(&lag.cluster_id, name, group);
             }
             let is_due = it.told.is_none_or(|(status, at)| {
                 status < group.status() || (1..=now - at).contains(&self.repeat_ms)
             });
             if is_due && !it.id.is_empty() {
                 it.told = Some((group.status(), now));
-                tell(it, true);
+                notify(it, true);
             }
             it.is_calm = false;
-            it.told = it.told.filter(|_| tells);
+            it.told = it.told.filter(|_| is_notifier);
             true
         });
         lag.incidents = incidents;
-        notices
+        notifications
     }
 }
 
 /// Derives an incident id from the group's committed offset, so that all nodes compute the same id for a
 /// stuck group.
-fn id_of(cluster_id: &str, name: &str, group: &Group) -> String {
+fn incident_id(cluster_id: &str, name: &str, group: &Group) -> String {
     let first = group
         .pairs
         .iter()

@@ -4,7 +4,7 @@
 //! wall-clock time.
 
 pub(crate) mod cluster;
-pub(crate) mod ends;
+pub(crate) mod end_offsets;
 pub(crate) mod history;
 pub(crate) mod incident;
 pub(crate) mod pair;

@@ -9,23 +9,23 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::ends::Ends;
-use crate::words::{grouped, span};
+use super::end_offsets::EndOffsets;
+use crate::display::{format_duration, format_number};
 
 /// The number of recent commits to keep.
-pub(crate) const SLOTS: usize = 10;
+pub(crate) const WINDOW_LEN: usize = 10;
 /// A pause is remembered for this many times its length, which is long enough to cover the next pause.
-const PAUSE_KEPT_FACTOR: i64 = 6;
+const PAUSE_RETENTION_FACTOR: i64 = 6;
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Grain {
+pub(crate) struct Timing {
     pub(crate) interval_ms: i64,
     /// Records may always wait this long without an alarm. It covers a rebalance with Kafka's timeouts and
     /// the resolution of the measurement.
-    pub(crate) patience_ms: i64,
+    pub(crate) grace_ms: i64,
 }
 
-impl Grain {
+impl Timing {
     /// Returns whether something that was observed at `then` is still recent enough to report.
     pub(crate) fn is_recent(self, then: i64, now: i64) -> bool {
         now - then <= 3 * self.interval_ms.max(10_000)
@@ -55,7 +55,7 @@ pub(crate) struct Owner {
 
 /// The last commit of one round.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Slot {
+pub(crate) struct CommitSample {
     pub(crate) offset: i64,
     pub(crate) time: i64,
     pub(crate) lag: i64,
@@ -94,7 +94,7 @@ pub(crate) enum Reason {
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Verdict {
+pub(crate) struct Evaluation {
     pub(crate) reason: Reason,
     pub(crate) lag: i64,
     /// The age of the first unread record.
@@ -107,10 +107,10 @@ pub(crate) struct Verdict {
 
 /// The lag state of one group in one partition.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Pair {
+pub(crate) struct GroupPartition {
     /// The recent commits, oldest first. Never empty.
-    pub(crate) slots: VecDeque<Slot>,
-    pub(crate) verdict: Verdict,
+    pub(crate) slots: VecDeque<CommitSample>,
+    pub(crate) verdict: Evaluation,
     #[serde(skip)]
     pub(crate) owner: Option<Arc<Owner>>,
     /// The member that last owned the partition, and the ids of all members at that time.
@@ -124,7 +124,7 @@ pub(crate) struct Pair {
     waiting_since: Option<i64>,
     moved_at: i64,
     /// For each of the last offset changes, how many seconds records had waited before it.
-    waits: [u32; SLOTS],
+    waits: [u32; WINDOW_LEN],
     /// The length and the end time of the longest wait during which the partition had no owner. This captures
     /// the schedule of a periodic job.
     pause: (i64, i64),
@@ -137,7 +137,7 @@ pub(crate) struct Pair {
 impl Reason {
     /// Returns a description without numbers, or an empty string if the status is OK. The text is a metric
     /// label value.
-    pub(crate) fn gist(self) -> &'static str {
+    pub(crate) fn summary(self) -> &'static str {
         match self {
             Self::Silent(_) => "no commit while records wait",
             Self::Still(_) => "the offset stands still while records wait",
@@ -162,8 +162,8 @@ impl Reason {
     }
 }
 
-impl Pair {
-    pub(crate) fn last(&self) -> Slot {
+impl GroupPartition {
+    pub(crate) fn last(&self) -> CommitSample {
         *self.slots.back().expect("a pair has at least one commit")
     }
 
@@ -175,58 +175,62 @@ impl Pair {
         if self.slots.back().is_none_or(|last| last.offset != offset) {
             let wait_ms = self.waiting_since.take().map_or(0, |since| now - since);
             self.waits.rotate_left(1);
-            self.waits[SLOTS - 1] = (wait_ms / 1_000) as u32;
+            self.waits[WINDOW_LEN - 1] = (wait_ms / 1_000) as u32;
             if self.unowned_at >= self.moved_at {
-                self.note_pause(wait_ms, now);
+                self.record_pause(wait_ms, now);
             }
             self.moved_at = now;
             self.probe = Probe::NotYet;
         }
-        if self.slots.len() == SLOTS {
+        if self.slots.len() == WINDOW_LEN {
             self.slots.pop_front();
         }
         self.slots.reserve_exact(1);
-        self.slots.push_back(Slot { offset, time: now, lag: end.map_or(0, |end| (end - offset).max(0)) });
+        self.slots.push_back(CommitSample {
+            offset,
+            time: now,
+            lag: end.map_or(0, |end| (end - offset).max(0)),
+        });
     }
 
-    pub(crate) fn note_pause(&mut self, length_ms: i64, ended_at: i64) {
+    pub(crate) fn record_pause(&mut self, length_ms: i64, ended_at: i64) {
         // Halfway through its retention time, a pause can be replaced by a somewhat shorter one.
-        let is_aged = ended_at - self.pause.1 > PAUSE_KEPT_FACTOR / 2 * self.pause.0;
+        let is_aged = ended_at - self.pause.1 > PAUSE_RETENTION_FACTOR / 2 * self.pause.0;
         if length_ms >= self.pause_ms(ended_at) / if is_aged { 4 } else { 1 } {
             self.pause = (length_ms, ended_at);
         }
     }
 
     fn pause_ms(&self, now: i64) -> i64 {
-        if now - self.pause.1 <= PAUSE_KEPT_FACTOR * self.pause.0 { self.pause.0 } else { 0 }
+        if now - self.pause.1 <= PAUSE_RETENTION_FACTOR * self.pause.0 { self.pause.0 } else { 0 }
     }
 
-    pub(crate) fn first_unread(&self, ends: &Ends) -> i64 {
+    pub(crate) fn first_unread(&self, ends: &EndOffsets) -> i64 {
         let passed = if let Probe::NothingBefore(offset) = self.probe { offset } else { 0 };
         self.last().offset.max(passed).max(ends.start.unwrap_or(0))
     }
 
     /// Returns the priority of fetching the first unread record, or `None` if no probe is needed. A pair
     /// whose offset has not advanced comes first, because its status depends on the result.
-    pub(crate) fn need_of_probe(&self, now: i64, ends: &Ends, grain: Grain) -> Option<(bool, i64)> {
+    pub(crate) fn probe_priority(&self, now: i64, ends: &EndOffsets, timing: Timing) -> Option<(bool, i64)> {
         let offset = self.first_unread(ends);
-        let bracket = ends.bracket(offset)?;
+        let append_time = ends.append_time(offset)?;
         let is_new = matches!(self.probe, Probe::NotYet | Probe::NothingBefore(_));
         let is_needed = match self.probe {
             Probe::Time(_) => {
                 offset > self.last().offset + self.verdict.expired && ends.start == Some(offset)
             }
-            _ => self.moved_at < now || !is_sharp(bracket.after, bracket.by, now, grain),
+            _ => self.moved_at < now || !is_precise(append_time.after, append_time.by, now, timing),
         };
         is_needed.then_some((is_new && self.moved_at < now, ends.end()? - offset))
     }
 
-    pub(crate) fn handle_probe(&mut self, probe: Probe, ends: &Ends) {
+    pub(crate) fn handle_probe(&mut self, probe: Probe, ends: &EndOffsets) {
         // A producer's clock can be wrong, so clamp the timestamp to the observations before and after the
         // record.
-        self.probe = match (probe, ends.bracket(self.first_unread(ends))) {
-            (Probe::Time(time), Some(bracket)) => {
-                Probe::Time(time.min(bracket.by).max(bracket.after.unwrap_or(0)))
+        self.probe = match (probe, ends.append_time(self.first_unread(ends))) {
+            (Probe::Time(time), Some(append_time)) => {
+                Probe::Time(time.min(append_time.by).max(append_time.after.unwrap_or(0)))
             }
             _ => probe,
         };
@@ -234,29 +238,30 @@ impl Pair {
 
     /// Evaluates the lag and the status. `sees_all_commits` means that the monitor also sees commits that do
     /// not change the offset.
-    pub(crate) fn judge(&mut self, now: i64, ends: &Ends, grain: Grain, sees_all_commits: bool) {
+    pub(crate) fn evaluate(&mut self, now: i64, ends: &EndOffsets, timing: Timing, sees_all_commits: bool) {
         let offset = self.last().offset;
         let Some(end) = ends.end() else { return };
         // Restart the clock after a gap in monitoring. Do the same while the only unread offset may be a
         // transaction marker, because a record after it has only just started to wait.
-        let is_excused =
-            !grain.is_recent(self.verdict.time, now) || self.verdict.reason == Reason::MaybeMarker;
-        if is_excused && self.status() < Status::Err {
+        let restarts_clock =
+            !timing.is_recent(self.verdict.time, now) || self.verdict.reason == Reason::MaybeMarker;
+        if restarts_clock && self.status() < Status::Err {
             self.watched_since = now;
         }
         self.unowned_at = if self.owner.is_none() { now } else { self.unowned_at };
         let passed = if let Probe::NothingBefore(passed) = self.probe { passed } else { offset };
         let expired = ends.start.map_or(0, |start| start.min(end) - passed).max(0);
-        let bracket = ends.bracket(self.first_unread(ends));
-        let (since, is_estimated) = match (bracket, self.probe) {
+        let append_time = ends.append_time(self.first_unread(ends));
+        let (since, is_estimated) = match (append_time, self.probe) {
             (None, _) => (Some(now), false),
             (_, Probe::Time(time)) => (Some(time), false),
-            (Some(it), _) => (it.guess, !is_sharp(it.after, it.by, now, grain)),
+            (Some(it), _) => (it.estimate, !is_precise(it.after, it.by, now, timing)),
         };
-        let certain = bracket.map(|it| since.filter(|_| !is_estimated).unwrap_or(it.by).max(self.moved_at));
+        let certain =
+            append_time.map(|it| since.filter(|_| !is_estimated).unwrap_or(it.by).max(self.moved_at));
         self.waiting_since = certain.map(|certain| self.waiting_since.unwrap_or(certain).min(certain));
-        let lag = if bracket.is_some() { end - offset } else { 0 };
-        self.verdict = Verdict {
+        let lag = if append_time.is_some() { end - offset } else { 0 };
+        self.verdict = Evaluation {
             lag,
             age_ms: since.map(|since| (now - since).max(0)),
             is_estimated,
@@ -264,7 +269,7 @@ impl Pair {
             time: now,
             ..self.verdict
         };
-        self.verdict.reason = match self.reason(now, grain, sees_all_commits) {
+        self.verdict.reason = match self.reason(now, timing, sees_all_commits) {
             Reason::Silent(_) if self.is_unsubscribed => Reason::Reading,
             reason if reason.status() == Status::Ok && expired > 0 => Reason::Expired,
             _ if offset > end => Reason::BeyondEnd,
@@ -276,16 +281,16 @@ impl Pair {
     }
 
     /// Returns the reason from the first rule that matches.
-    fn reason(&self, now: i64, grain: Grain, sees_all_commits: bool) -> Reason {
+    fn reason(&self, now: i64, timing: Timing, sees_all_commits: bool) -> Reason {
         let last = self.last();
         let Some(since) = self.waiting_since else { return Reason::CaughtUp };
-        let pause_ms = if now - self.unowned_at < grain.patience_ms { self.pause_ms(now) } else { 0 };
+        let pause_ms = if now - self.unowned_at < timing.grace_ms { self.pause_ms(now) } else { 0 };
         let usual_ms = pause_ms.max(1_000 * i64::from(self.waits.into_iter().max().unwrap_or(0)));
         // A pair that was reported as stuck stays so until its offset advances, even if its owner is removed
         // from the group.
-        let is_named =
+        let is_reported_stuck =
             matches!(self.verdict.reason, Reason::Silent(_) | Reason::Still(_)) && self.moved_at < now;
-        let bound_ms = if is_named { grain.patience_ms } else { grain.patience_ms.max(2 * usual_ms) };
+        let bound_ms = if is_reported_stuck { timing.grace_ms } else { timing.grace_ms.max(2 * usual_ms) };
         let is_late = |since: i64| now - since.max(self.watched_since) >= bound_ms;
         let highest =
             self.slots.iter().map(|slot| slot.offset).max().filter(|highest| *highest > last.offset);
@@ -309,18 +314,18 @@ impl Pair {
     }
 
     /// Describes the reason, with its numbers.
-    pub(crate) fn words(&self) -> String {
-        let Verdict { reason, lag, age_ms, is_estimated, expired, .. } = self.verdict;
+    pub(crate) fn describe(&self) -> String {
+        let Evaluation { reason, lag, age_ms, is_estimated, expired, .. } = self.verdict;
         let offset = self.last().offset;
         let age = age_ms.map_or(String::new(), |ms| {
-            format!(", the oldest for {}{}", if is_estimated { "about " } else { "" }, span(ms))
+            format!(", the oldest for {}{}", if is_estimated { "about " } else { "" }, format_duration(ms))
         });
         let waiting = format!(
             "{} {}{age}",
-            grouped(lag),
+            format_number(lag),
             if lag == 1 { "record is waiting" } else { "records are waiting" }
         );
-        let holder =
+        let assignment =
             self.owner.as_ref().map_or("the partition is not assigned to any member".to_owned(), |it| {
                 format!(
                     "the partition is assigned to {} at {}",
@@ -328,7 +333,7 @@ impl Pair {
                     it.host.trim_start_matches('/')
                 )
             });
-        let words = match reason {
+        let description = match reason {
             Reason::Unknown => "the partition's end offset is unknown".to_owned(),
             Reason::BeyondEnd => format!("the committed offset {offset} is beyond the end offset"),
             Reason::CaughtUp | Reason::Expired if lag == 0 => "no records left to read".to_owned(),
@@ -341,25 +346,34 @@ impl Pair {
                  or a transaction marker"
                     .to_owned()
             }
-            Reason::Silent(ms) => format!("no commit for {} while {waiting}; {holder}", span(ms)),
+            Reason::Silent(ms) => {
+                format!("no commit for {} while {waiting}; {assignment}", format_duration(ms))
+            }
             Reason::Still(ms) => {
-                format!("the offset has been stuck at {offset} for {} while {waiting}; {holder}", span(ms))
+                format!(
+                    "the offset has been stuck at {offset} for {} while {waiting}; {assignment}",
+                    format_duration(ms)
+                )
             }
             Reason::Rewound(from) => format!("the offset moved back from {from} to {offset}; {waiting}"),
             Reason::FallingBehind => format!(
                 "the lag has not decreased for {}; {waiting}",
-                span(self.last().time - self.slots[0].time)
+                format_duration(self.last().time - self.slots[0].time)
             ),
             Reason::Blocked => {
                 format!("an open transaction is blocking read_committed consumers; {waiting}")
             }
         };
-        if expired > 0 { format!("{} deleted before being read; {words}", grouped(expired)) } else { words }
+        if expired > 0 {
+            format!("{} deleted before being read; {description}", format_number(expired))
+        } else {
+            description
+        }
     }
 }
 
 /// Returns whether an estimate between two observations is accurate to within one round, or to within 5% of
 /// the record's age.
-fn is_sharp(after: Option<i64>, by: i64, now: i64, grain: Grain) -> bool {
-    after.is_some_and(|after| by - after <= (grain.interval_ms * 5 / 4).max((now - by) / 20))
+fn is_precise(after: Option<i64>, by: i64, now: i64, timing: Timing) -> bool {
+    after.is_some_and(|after| by - after <= (timing.interval_ms * 5 / 4).max((now - by) / 20))
 }

@@ -5,14 +5,14 @@ use klamm_client::TopicPartition;
 use proptest::prelude::*;
 
 use super::cluster::{ClusterLag, Placement};
-use super::ends::Ends;
-use super::pair::{Owner, Probe, Slot, Status};
+use super::end_offsets::EndOffsets;
+use super::pair::{CommitSample, Owner, Probe, Status};
 use crate::settings::Settings;
 
-const BEGINNING: i64 = 1 << 40;
+const START_TIME: i64 = 1 << 40;
 
 /// The true state of a partition and a group, and a monitor that observes it.
-struct World {
+struct Simulation {
     lag: ClusterLag,
     now: i64,
     /// The append time of each offset. `None` is a transaction marker or a record that compaction removed.
@@ -25,17 +25,19 @@ struct World {
     is_stable: bool,
     may_read: bool,
     /// The input for Burrow's rules.
-    commits: Vec<Slot>,
+    commits: Vec<CommitSample>,
     ends: Vec<i64>,
 }
 
-impl World {
+impl Simulation {
     fn new() -> Self {
-        let lag =
-            ClusterLag { grain: Settings::of(&Default::default()).unwrap().grain, ..Default::default() };
+        let lag = ClusterLag {
+            grain: Settings::from_properties(&Default::default()).unwrap().timing,
+            ..Default::default()
+        };
         let mut this = Self {
             lag,
-            now: BEGINNING,
+            now: START_TIME,
             log: vec![],
             start: 0,
             offset: 0,
@@ -60,13 +62,17 @@ impl World {
         let now = self.now;
         let end = self.log.len() as i64;
         self.offset = read.map_or(self.offset, |read| (self.offset + read).clamp(0, end));
-        self.commits.extend(read.map(|_| Slot { offset: self.offset, time: now, lag: end - self.offset }));
+        self.commits.extend(read.map(|_| CommitSample {
+            offset: self.offset,
+            time: now,
+            lag: end - self.offset,
+        }));
         self.ends.push(end);
         self.lag.handle_topics(
             [("t".to_owned(), self.topic_id.to_string(), vec![Placement::default()])].into_iter(),
         );
-        self.lag.ends(&at).unwrap().observe(now, end, Some(0));
-        self.lag.ends(&at).unwrap().start = Some(self.start);
+        self.lag.end_offsets_mut(&at).unwrap().observe(now, end, Some(0));
+        self.lag.end_offsets_mut(&at).unwrap().start = Some(self.start);
         self.lag.groups.entry("g".to_owned()).or_default().seen_at = now;
         self.lag.handle_offset(now, "g", &at, self.offset, read.is_some() && self.may_read);
         let owner = Owner { client_id: "app".to_owned(), host: "/10.0.0.7".to_owned(), ..Owner::default() };
@@ -76,16 +82,20 @@ impl World {
             ),
             self.is_stable,
         );
-        let probe = |world: &Self, offset| {
-            if world.may_read {
-                world.first_time(offset).map_or(Probe::NothingBefore(end), Probe::Time)
+        let probe = |sim: &Self, offset| {
+            if sim.may_read {
+                sim.first_time(offset).map_or(Probe::NothingBefore(end), Probe::Time)
             } else {
                 Probe::Refused
             }
         };
-        let probes =
-            self.lag.probes(now).into_iter().map(|place| (place.clone(), probe(self, place.1))).collect();
-        self.lag.judge(now, &probes, self.may_read);
+        let probes = self
+            .lag
+            .select_probes(now)
+            .into_iter()
+            .map(|target| (target.clone(), probe(self, target.1)))
+            .collect();
+        self.lag.evaluate(now, &probes, self.may_read);
         self.lag.groups["g"].worst().unwrap().1.status()
     }
 
@@ -107,8 +117,8 @@ impl World {
         })
     }
 
-    fn words(&self) -> String {
-        self.lag.groups["g"].words()
+    fn describe(&self) -> String {
+        self.lag.groups["g"].describe()
     }
 
     /// Applies Burrow's documented rules to the last ten commits and end offsets.
@@ -133,75 +143,75 @@ const ALL: Option<i64> = Some(1 << 30);
 
 #[test]
 fn an_unsubscribed_topic_is_ok_while_the_group_has_members() {
-    let mut world = World::new();
-    world.subscribed = "other";
-    assert_eq!(world.play(&[(30, 5, None)])[0], "Ok 30");
-    world.is_stable = false;
-    assert_eq!(world.round(5, None), Status::Ok, "a rebalance does not change the status");
-    world.has_member = false;
-    assert_eq!(world.round(5, None), Status::Stop);
+    let mut sim = Simulation::new();
+    sim.subscribed = "other";
+    assert_eq!(sim.play(&[(30, 5, None)])[0], "Ok 30");
+    sim.is_stable = false;
+    assert_eq!(sim.round(5, None), Status::Ok, "a rebalance does not change the status");
+    sim.has_member = false;
+    assert_eq!(sim.round(5, None), Status::Stop);
 }
 
 #[test]
 fn a_topic_that_lost_its_only_consumer_counts_as_subscribed_until_all_members_are_replaced() {
-    let mut world = World::new();
-    world.play(&[(3, 5, ALL)]);
-    let group = world.lag.groups.get_mut("g").unwrap();
-    let mut is_excused = |members: &[(&str, &str)]| {
+    let mut sim = Simulation::new();
+    sim.play(&[(3, 5, ALL)]);
+    let group = sim.lag.groups.get_mut("g").unwrap();
+    let mut is_unsubscribed = |members: &[(&str, &str)]| {
         let owner = |id: &str| Owner { member_id: id.to_owned(), ..Owner::default() };
         let owners = members.iter().map(|(id, topic)| (owner(id), [TopicPartition::new(topic, 0)].into()));
         group.handle_members(owners.collect(), true);
         group.pairs.values().all(|pair| pair.is_unsubscribed)
     };
-    assert!(!is_excused(&[("a", "t"), ("b", "other")]));
-    assert!(!is_excused(&[("b", "other")]));
-    assert!(is_excused(&[("c", "other")]));
-    assert!(!is_excused(&[("c", "other"), ("d", "t")]));
-    assert!(is_excused(&[("c", "other"), ("d", "third")]));
-    assert!(is_excused(&[("c", "other")]));
+    assert!(!is_unsubscribed(&[("a", "t"), ("b", "other")]));
+    assert!(!is_unsubscribed(&[("b", "other")]));
+    assert!(is_unsubscribed(&[("c", "other")]));
+    assert!(!is_unsubscribed(&[("c", "other"), ("d", "t")]));
+    assert!(is_unsubscribed(&[("c", "other"), ("d", "third")]));
+    assert!(is_unsubscribed(&[("c", "other")]));
 }
 
 #[test]
 fn a_stuck_consumer_is_reported_after_ninety_seconds() {
-    let mut world = World::new();
-    assert_eq!(world.play(&[(20, 100, ALL), (84, 100, None)])[0], "Ok 29, Stop 75");
+    let mut sim = Simulation::new();
+    assert_eq!(sim.play(&[(20, 100, ALL), (84, 100, None)])[0], "Ok 29, Stop 75");
     assert_eq!(
-        world.words(),
+        sim.describe(),
         "t-0: no commit for 13 min while 8,400 records are waiting, the oldest for 13 min; the \
          partition is assigned to app at 10.0.0.7"
     );
     assert_eq!(
-        world.play(&[(20, 100, Some(900)), (12, 100, Some(0)), (1, 0, Some(-5)), (1, 0, Some(5))])[0],
+        sim.play(&[(20, 100, Some(900)), (12, 100, Some(0)), (1, 0, Some(-5)), (1, 0, Some(5))])[0],
         "Ok 29, Stall 3, Rewind 1, Ok 1"
     );
-    let mut by_api = World { may_read: false, ..World::new() };
+    let mut by_api = Simulation { may_read: false, ..Simulation::new() };
     assert_eq!(by_api.play(&[(12, 100, None)])[0], "Ok 9, Stall 3");
 }
 
 #[test]
 fn a_quiet_topic_is_ok_but_a_stuck_consumer_on_it_is_reported() {
-    let mut world = World::new();
-    assert_eq!(world.play(&[(300, 0, None), (1, 1, None), (1, 0, ALL)].repeat(10))[0], "Ok 3020");
-    assert_eq!(world.play(&[(300, 0, None), (1, 1, None), (99, 0, None)]), ["Ok 309, Stop 91", "Ok 400"]);
+    let mut sim = Simulation::new();
+    assert_eq!(sim.play(&[(300, 0, None), (1, 1, None), (1, 0, ALL)].repeat(10))[0], "Ok 3020");
+    assert_eq!(sim.play(&[(300, 0, None), (1, 1, None), (99, 0, None)]), ["Ok 309, Stop 91", "Ok 400"]);
 }
 
 #[test]
 fn a_single_commit_is_not_reported_as_stopped() {
-    let mut world = World::new();
-    (world.lag.groups, world.commits, world.ends) = Default::default();
-    assert_eq!(world.play(&[(1, 9, Some(4)), (5, 0, None)]), ["Ok 6", "Stall 1, Stop 5"]);
+    let mut sim = Simulation::new();
+    (sim.lag.groups, sim.commits, sim.ends) = Default::default();
+    assert_eq!(sim.play(&[(1, 9, Some(4)), (5, 0, None)]), ["Ok 6", "Stall 1, Stop 5"]);
 }
 
 #[test]
 fn transaction_markers_and_a_compacted_tail_do_not_count_as_lag() {
     for (gap, may_read) in [(1, true), (500, true), (1, false)] {
-        let mut world = World { may_read, ..World::new() };
-        world.round(5, ALL);
-        world.log.extend(vec![None; gap]);
-        assert_eq!(world.play(&[(50, 0, None)]), ["Ok 50", "Ok 9, Stop 41"]);
-        assert_eq!(world.lag.groups["g"].lag(), i64::from(!may_read));
+        let mut sim = Simulation { may_read, ..Simulation::new() };
+        sim.round(5, ALL);
+        sim.log.extend(vec![None; gap]);
+        assert_eq!(sim.play(&[(50, 0, None)]), ["Ok 50", "Ok 9, Stop 41"]);
+        assert_eq!(sim.lag.groups["g"].lag(), i64::from(!may_read));
         assert_eq!(
-            world.play(&[(2, 1, None), (1, 0, ALL)])[0],
+            sim.play(&[(2, 1, None), (1, 0, ALL)])[0],
             "Ok 3",
             "the record after the gap has only just arrived"
         );
@@ -210,56 +220,56 @@ fn transaction_markers_and_a_compacted_tail_do_not_count_as_lag() {
 
 #[test]
 fn bursts_and_small_steady_lag_are_ok_but_growing_lag_is_a_warning() {
-    let mut world = World::new();
-    assert_eq!(world.play(&[(1, 145, Some(0)), (19, 900, Some(900))]), ["Ok 20", "Ok 9, Warn 11"]);
-    assert_eq!(world.play(&[(1, 90_000, Some(3_000)), (50, 900, Some(3_000))])[0], "Ok 51");
-    assert_eq!(world.play(&[(30, 900, Some(450))])[0], "Ok 18, Warn 12");
+    let mut sim = Simulation::new();
+    assert_eq!(sim.play(&[(1, 145, Some(0)), (19, 900, Some(900))]), ["Ok 20", "Ok 9, Warn 11"]);
+    assert_eq!(sim.play(&[(1, 90_000, Some(3_000)), (50, 900, Some(3_000))])[0], "Ok 51");
+    assert_eq!(sim.play(&[(30, 900, Some(450))])[0], "Ok 18, Warn 12");
 }
 
 #[test]
 fn hourly_jobs_and_slow_consumers_are_reported_once_and_then_only_when_late() {
-    let mut world = World::new();
+    let mut sim = Simulation::new();
     let mut hour = |rounds| {
-        world.has_member = false;
-        let pause = world.play(&[(rounds, 10, None)]);
-        world.has_member = true;
-        world.play(&[(2, 10, None), (28, 10, Some(140))]);
+        sim.has_member = false;
+        let pause = sim.play(&[(rounds, 10, None)]);
+        sim.has_member = true;
+        sim.play(&[(2, 10, None), (28, 10, Some(140))]);
         pause[0].clone()
     };
     assert_eq!(hour(330), "Ok 9, Stop 321");
     (0..30).for_each(|turn| assert_eq!(hour(330 - turn), format!("Ok {}", 330 - turn)));
     assert!(hour(900).contains("Stop"));
     let slow = [(1, 1, Some(0)), (19, 0, Some(0)), (1, 0, ALL)].repeat(9);
-    assert_eq!(World::new().play(&slow)[0], "Ok 9, Stall 11, Ok 169");
+    assert_eq!(Simulation::new().play(&slow)[0], "Ok 9, Stall 11, Ok 169");
 }
 
 #[test]
 fn records_that_were_deleted_unread_are_a_warning() {
-    let mut world = World::new();
-    world.round(2_000, Some(10));
-    world.start = 1_500;
-    assert_eq!(world.play(&[(1, 0, Some(10))]), ["Warn 1", "Ok 1"]);
-    assert!(world.words().starts_with("t-0: 1,480 deleted before being read; "));
+    let mut sim = Simulation::new();
+    sim.round(2_000, Some(10));
+    sim.start = 1_500;
+    assert_eq!(sim.play(&[(1, 0, Some(10))]), ["Warn 1", "Ok 1"]);
+    assert!(sim.describe().starts_with("t-0: 1,480 deleted before being read; "));
 }
 
 #[test]
 fn outages_recreated_topics_and_offsets_beyond_the_end_are_ok() {
-    let mut world = World::new();
-    world.play(&[(12, 100, Some(99))]);
-    world.now += 3_600_000;
-    assert_eq!(world.play(&[(4, 0, None), (1, 0, ALL)])[0], "Ok 5");
-    world.topic_id = 1;
-    world.offset = 0;
-    world.log = vec![];
-    assert_eq!(world.play(&[(3, 9, Some(8))])[0], "Ok 3");
-    world.offset = 999;
-    assert_eq!((world.round(0, None), world.lag.groups["g"].lag()), (Status::Ok, 0));
-    assert_eq!(world.words(), "t-0: the committed offset 999 is beyond the end offset");
+    let mut sim = Simulation::new();
+    sim.play(&[(12, 100, Some(99))]);
+    sim.now += 3_600_000;
+    assert_eq!(sim.play(&[(4, 0, None), (1, 0, ALL)])[0], "Ok 5");
+    sim.topic_id = 1;
+    sim.offset = 0;
+    sim.log = vec![];
+    assert_eq!(sim.play(&[(3, 9, Some(8))])[0], "Ok 3");
+    sim.offset = 999;
+    assert_eq!((sim.round(0, None), sim.lag.groups["g"].lag()), (Status::Ok, 0));
+    assert_eq!(sim.describe(), "t-0: the committed offset 999 is beyond the end offset");
 }
 
 #[test]
 fn end_offsets_from_older_epochs_are_ignored_and_only_a_newer_epoch_lowers_the_end() {
-    let mut ends = Ends::default();
+    let mut ends = EndOffsets::default();
     let seen = [(50, 3), (9_000_000, 2), (40, 3), (30, 4)].map(|(end, epoch)| {
         ends.observe(1, end, Some(epoch));
         ends.end().unwrap()
@@ -269,28 +279,31 @@ fn end_offsets_from_older_epochs_are_ignored_and_only_a_newer_epoch_lowers_the_e
 
 #[test]
 fn an_incident_keeps_its_id_across_repeats_restarts_and_notifier_changes() {
-    let mut world = World::new();
-    let policy = Settings::of(&Default::default()).unwrap().policy;
-    let mut told = Vec::new();
+    let mut sim = Simulation::new();
+    let policy = Settings::from_properties(&Default::default()).unwrap().policy;
+    let mut sent = Vec::new();
     for round in 1..=500 {
-        world.round(10, ALL.filter(|_| round >= 450));
-        told.extend(
-            policy.follow(&mut world.lag, round != 400).into_iter().map(|it| (round, it.is_open, it.id)),
+        sim.round(10, ALL.filter(|_| round >= 450));
+        sent.extend(
+            policy
+                .update_incidents(&mut sim.lag, round != 400)
+                .into_iter()
+                .map(|it| (round, it.is_open, it.id)),
         );
         if round == 100 {
-            let saved = crate::state::encode(&[("c".to_owned(), world.lag.clone().into())].into());
-            world.lag = ClusterLag {
-                grain: world.lag.grain,
+            let saved = crate::state::encode(&[("c".to_owned(), sim.lag.clone().into())].into());
+            sim.lag = ClusterLag {
+                grain: sim.lag.grain,
                 ..crate::state::decode(&saved).unwrap().remove("c").unwrap()
             };
-            world.now += 100_000;
+            sim.now += 100_000;
         }
     }
     assert_eq!(
-        Vec::from_iter(told.iter().map(|it| (it.0, it.1))),
+        Vec::from_iter(sent.iter().map(|it| (it.0, it.1))),
         [(11, true), (361, true), (401, true), (451, false)]
     );
-    assert!(told.iter().all(|it| it.2 == told[0].2));
+    assert!(sent.iter().all(|it| it.2 == sent[0].2));
 }
 
 proptest! {
@@ -298,20 +311,20 @@ proptest! {
     fn lag_in_seconds_is_accurate_and_every_difference_from_burrow_is_intended(
         steps in prop::collection::vec((1..25, prop::sample::select(&[0, 0, 1, 10, 1_000][..]), prop::option::of(prop::sample::select(&[0, 0, 5, 10, 9_999, -3][..]))), 1..12),
     ) {
-        let mut world = World::new();
+        let mut sim = Simulation::new();
         let mut moved_at = 0;
         let mut waits = vec![0];
         for (records, read) in steps.into_iter().flat_map(|(rounds, records, read)| vec![(records, read); rounds as usize]) {
-            let before = world.offset;
-            let ours = world.round(records, read);
-            let burrows = world.burrow();
-            let now = world.now;
-            let age_of = |offset| now - world.first_time(offset).unwrap_or(now);
-            if world.offset != before {
+            let before = sim.offset;
+            let ours = sim.round(records, read);
+            let burrows = sim.burrow();
+            let now = sim.now;
+            let age_of = |offset| now - sim.first_time(offset).unwrap_or(now);
+            if sim.offset != before {
                 waits.push(age_of(before).min(now - std::mem::replace(&mut moved_at, now)));
             }
-            let age = age_of(world.offset);
-            let reported = world.lag.groups["g"].age_ms().unwrap();
+            let age = age_of(sim.offset);
+            let reported = sim.lag.groups["g"].age_ms().unwrap();
             prop_assert!((age - reported).abs() <= 10_000.max(age / 20), "reported an age of {reported} instead of {age}");
             // The margins allow for the resolution of the measurement.
             let bound = 90_000.max(2 * waits.iter().rev().take(10).max().unwrap());

@@ -18,17 +18,17 @@ use super::CALL_MS_MAX;
 pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// How far back the first read goes. It covers two runs of an hourly job, so that the job's schedule is known
 /// from the start.
-const PAST_MS: i64 = 130 * 60_000;
+const BACKFILL_MS: i64 = 130 * 60_000;
 /// The limit on records for the first read and for each round. Groups that commit more often than this have
 /// no schedule to learn, and OffsetFetch is used instead.
 const RECORDS_MAX: i64 = 1_000_000;
 /// The prefix of the key of an offset commit record.
-const COMMIT_TYPE: [u8; 2] = [0, 1];
+const COMMIT_KEY_PREFIX: [u8; 2] = [0, 1];
 
 #[derive(Default)]
 pub(super) struct Commits {
     /// Whether the commits are older than the last round, in which case only their pauses are used.
-    pub(super) is_past: bool,
+    pub(super) is_backfill: bool,
     /// The group name, the partition and the last commit of each pair.
     pub(super) all: Vec<(String, TopicPartition, Commit)>,
 }
@@ -42,7 +42,7 @@ pub(super) struct Commit {
 }
 
 #[derive(Default)]
-struct Raw {
+struct RawCommit {
     value: Vec<u8>,
     time: i64,
     pause: (i64, i64),
@@ -53,12 +53,12 @@ pub(super) struct CommitLog {
     runtime: Arc<dyn Runtime>,
     /// The offsets up to which the log has been read. Empty before the first read and after a failure.
     ends: BTreeMap<TopicPartition, i64>,
-    wants_past: bool,
+    needs_backfill: bool,
 }
 
 impl CommitLog {
     pub(super) fn new(consumer: Consumer, runtime: Arc<dyn Runtime>) -> Self {
-        Self { consumer, runtime, ends: BTreeMap::new(), wants_past: true }
+        Self { consumer, runtime, ends: BTreeMap::new(), needs_backfill: true }
     }
 
     /// Returns an admin client with `read_committed` isolation.
@@ -73,15 +73,15 @@ impl CommitLog {
     /// Reads up to the current end of the log. Nothing is fetched between calls.
     pub(super) async fn read(&mut self, topic: &TopicDescription) -> Result<Commits, Error> {
         let runtime = self.runtime.clone();
-        let late = Error::TimedOut {
+        let timed_out = Error::TimedOut {
             property: "the time limit of a monitoring round",
             after_ms: CALL_MS_MAX,
             last: None,
         };
         let commits = runtime
-            .until(runtime.mono().plus_ms(CALL_MS_MAX), self.read_to_end(topic))
+            .timeout_at(runtime.mono().plus_ms(CALL_MS_MAX), self.read_to_end(topic))
             .await
-            .unwrap_or(Err(late));
+            .unwrap_or(Err(timed_out));
         if commits.is_err() {
             self.consumer.assign([])?;
         }
@@ -91,17 +91,20 @@ impl CommitLog {
     async fn read_to_end(&mut self, topic: &TopicDescription) -> Result<Commits, Error> {
         let mut from = std::mem::take(&mut self.ends);
         let ends = self.admin().offsets(topic.topic_partitions(), Position::End).await?.all()?;
-        let is_past = from.len() != ends.len();
-        if is_past {
+        let is_backfill = from.len() != ends.len();
+        if is_backfill {
             // Read at least one record, to find out whether the monitor is authorized to read the topic.
-            let share =
-                if std::mem::take(&mut self.wants_past) { RECORDS_MAX / ends.len().max(1) as i64 } else { 1 };
+            let per_partition = if std::mem::take(&mut self.needs_backfill) {
+                RECORDS_MAX / ends.len().max(1) as i64
+            } else {
+                1
+            };
             from = self
                 .admin()
-                .offsets(topic.topic_partitions(), Position::Time(self.runtime.wall().0 - PAST_MS))
+                .offsets(topic.topic_partitions(), Position::Time(self.runtime.wall().0 - BACKFILL_MS))
                 .await?
                 .all()?;
-            from.iter_mut().for_each(|(at, offset)| *offset = (*offset).max(ends[at] - share));
+            from.iter_mut().for_each(|(at, offset)| *offset = (*offset).max(ends[at] - per_partition));
             self.consumer.assign(topic.topic_partitions())?;
             from.iter().try_for_each(|(at, offset)| self.consumer.seek(at, Position::Offset(*offset)))?;
         }
@@ -110,18 +113,20 @@ impl CommitLog {
         }
         ends.iter().try_for_each(|(at, end)| self.consumer.end_at(at, *end))?;
         // Decode only the last record of each key.
-        let mut last = BTreeMap::<Vec<u8>, Raw>::new();
+        let mut last = BTreeMap::<Vec<u8>, RawCommit>::new();
         while !from.is_empty() {
             match self.consumer.next().await? {
                 Some(Event::Ended(at)) => _ = from.remove(&at),
                 Some(Event::Records(records)) => {
                     for (key, record) in records
                         .iter()
-                        .filter_map(|record| Some((record.key()?.strip_prefix(&COMMIT_TYPE)?, record)))
+                        .filter_map(|record| Some((record.key()?.strip_prefix(&COMMIT_KEY_PREFIX)?, record)))
                     {
                         let time = record.timestamp().max(0);
-                        let raw = last.entry(key.to_vec()).or_insert_with(|| Raw { time, ..Raw::default() });
-                        raw.pause = raw.pause.max(((time - raw.time).min(PAST_MS), time));
+                        let raw = last
+                            .entry(key.to_vec())
+                            .or_insert_with(|| RawCommit { time, ..RawCommit::default() });
+                        raw.pause = raw.pause.max(((time - raw.time).min(BACKFILL_MS), time));
                         raw.time = time;
                         record.value().unwrap_or_default().clone_into(&mut raw.value);
                     }
@@ -131,15 +136,15 @@ impl CommitLog {
         }
         self.ends = ends;
         Ok(Commits {
-            is_past,
-            all: last.into_iter().filter_map(|(key, raw)| decoded(key.into(), raw)).collect(),
+            is_backfill,
+            all: last.into_iter().filter_map(|(key, raw)| decode_commit(key.into(), raw)).collect(),
         })
     }
 }
 
 /// Decodes a commit. Returns `None` for a record in the unknown format of a newer Kafka; OffsetFetch still
 /// reports that offset.
-fn decoded(key: Bytes, raw: Raw) -> Option<(String, TopicPartition, Commit)> {
+fn decode_commit(key: Bytes, raw: RawCommit) -> Option<(String, TopicPartition, Commit)> {
     let key: OffsetCommitKey = decode_data(key, 0).ok()?;
     let offset = if raw.value.is_empty() {
         -1

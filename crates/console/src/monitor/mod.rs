@@ -10,32 +10,34 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use klamm_client::admin::{Each, FoundOffset, GroupDescription, GroupListing, ShareOffset, TopicDescription};
+use klamm_client::admin::{
+    AdminResults, GroupDescription, GroupListing, ListedOffset, ShareOffset, TopicDescription,
+};
 use klamm_client::wire::Runtime;
 use klamm_client::{Admin, Bootstrap, Consumer, Error, ErrorCode, Offsets, Position, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
 pub(crate) use self::commit_log::OFFSETS_TOPIC;
 use self::commit_log::{CommitLog, Commits};
+use crate::display::label;
+use crate::display::pluralize;
 use crate::lag::cluster::{ClusterLag, Placement};
 use crate::lag::pair::{Owner, Probe, Status};
-use crate::words::counted;
-use crate::words::label;
 
 /// Data that rarely changes is fetched once in this many rounds.
 const FULL_ROUND_EVERY: u64 = 6;
-const GROUPS_A_REQUEST: usize = 200;
+const GROUPS_PER_REQUEST: usize = 200;
 /// An unresponsive broker delays each step of a round by at most this long.
 const CALL_MS_MAX: u64 = 4_000;
 /// The pause after an authentication failure. It is long so that retries do not get the account locked.
-const REFUSED_PAUSE_MS: i64 = 600_000;
+const AUTH_RETRY_BACKOFF_MS: i64 = 600_000;
 
 /// A monitor's current state, shared with its readers. The state is copied only if a round updates it while a
 /// response is still being written from it.
 #[derive(Clone)]
-pub(crate) struct Published(Arc<Mutex<Arc<ClusterLag>>>);
+pub(crate) struct SharedLag(Arc<Mutex<Arc<ClusterLag>>>);
 
-impl Published {
+impl SharedLag {
     pub(crate) fn new(lag: ClusterLag) -> Self {
         Self(Arc::new(Mutex::new(Arc::new(lag))))
     }
@@ -44,21 +46,21 @@ impl Published {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut ClusterLag) -> T) -> T {
-        change(Arc::make_mut(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner)))
+    pub(crate) fn update<T>(&self, update: impl FnOnce(&mut ClusterLag) -> T) -> T {
+        update(Arc::make_mut(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner)))
     }
 }
 
 pub(crate) struct Monitor {
     name: String,
-    to: Bootstrap,
+    bootstrap: Bootstrap,
     runtime: Arc<dyn Runtime>,
-    lag: Published,
+    lag: SharedLag,
     follows_log: bool,
     /// The monitor's time minus the runtime's monotonic time.
     origin: i64,
     clients: Option<(Admin, CommitLog)>,
-    refused: Option<(Error, i64)>,
+    auth_failure: Option<(Error, i64)>,
     round_count: u64,
     /// The state and the number of pairs that each group had when it was last described.
     described: BTreeMap<String, (String, usize)>,
@@ -66,40 +68,41 @@ pub(crate) struct Monitor {
 }
 
 /// The group data that one round has fetched.
-struct Groups {
+struct FetchedGroups {
     listed: BTreeMap<String, GroupListing>,
     /// Whether every broker that coordinates a group has responded.
-    is_list_whole: bool,
+    is_list_complete: bool,
     offsets: BTreeMap<String, Offsets>,
     /// The start offsets of share groups.
-    starts: BTreeMap<String, BTreeMap<TopicPartition, ShareOffset>>,
+    share_offsets: BTreeMap<String, BTreeMap<TopicPartition, ShareOffset>>,
     commits: Option<Commits>,
 }
 
 impl Monitor {
     pub(crate) fn new(
         name: String,
-        to: Bootstrap,
+        bootstrap: Bootstrap,
         runtime: Arc<dyn Runtime>,
-        lag: Published,
+        lag: SharedLag,
         follows_log: bool,
     ) -> Self {
-        let limits = ["default.api.timeout.ms", "request.timeout.ms", "socket.connection.setup.timeout.ms"];
-        let to = limits
+        let timeout_keys =
+            ["default.api.timeout.ms", "request.timeout.ms", "socket.connection.setup.timeout.ms"];
+        let bootstrap = timeout_keys
             .into_iter()
-            .fold(to, |to, key| to.set(key, CALL_MS_MAX))
+            .fold(bootstrap, |bootstrap, key| bootstrap.set(key, CALL_MS_MAX))
             .set("client.id", "klamm-monitor")
             .set("allow.auto.create.topics", false);
         let origin = runtime.wall().0.max(lag.get().time) - runtime.mono().0 as i64;
         Self {
             name,
-            to,
+            bootstrap,
             runtime,
             lag,
             follows_log,
             origin,
             clients: None,
-            refused: None,
+            auth_failure: None,
             round_count: 0,
             described: BTreeMap::new(),
             missing: BTreeMap::new(),
@@ -111,36 +114,36 @@ impl Monitor {
     }
 
     pub(crate) async fn round(&mut self) {
-        let began = self.now();
-        let asked = match self.connect().await {
-            Ok((admin, mut log)) => {
-                Box::pin(self.ask(&admin, &mut log)).await.map(|()| self.clients = Some((admin, log)))
-            }
+        let started_at = self.now();
+        let result = match self.connect().await {
+            Ok((admin, mut log)) => Box::pin(self.poll_cluster(&admin, &mut log))
+                .await
+                .map(|()| self.clients = Some((admin, log))),
             Err(error) => Err(error),
         };
         let now = self.now();
-        let is_down = self.note("cluster", asked).is_none();
-        self.lag.change(|lag| {
+        let is_down = self.ok_or_record("cluster", result).is_none();
+        self.lag.update(|lag| {
             lag.missing.retain(|what, _| self.missing.contains_key(what));
-            for (what, why) in std::mem::take(&mut self.missing) {
+            for (what, reason) in std::mem::take(&mut self.missing) {
                 if is_down && !lag.missing.contains_key(what) {
-                    tracing::warn!("the lag monitor cannot poll cluster {}: {why}", self.name);
+                    tracing::warn!("the lag monitor cannot poll cluster {}: {reason}", self.name);
                 }
-                lag.missing.entry(what).or_insert((began, String::new())).1 = why;
+                lag.missing.entry(what).or_insert((started_at, String::new())).1 = reason;
             }
-            lag.round_ms = Some(now - began);
+            lag.round_ms = Some(now - started_at);
             lag.time = if is_down { now } else { lag.time };
         });
     }
 
     async fn connect(&mut self) -> Result<(Admin, CommitLog), Error> {
-        match (self.clients.take(), &self.refused) {
+        match (self.clients.take(), &self.auth_failure) {
             (Some(clients), _) => return Ok(clients),
-            (_, Some((error, at))) if self.now() - at < REFUSED_PAUSE_MS => return Err(error.clone()),
+            (_, Some((error, at))) if self.now() - at < AUTH_RETRY_BACKOFF_MS => return Err(error.clone()),
             _ => self.round_count = 0,
         }
-        let admin = Admin::connect(&self.to).await;
-        self.refused = admin
+        let admin = Admin::connect(&self.bootstrap).await;
+        self.auth_failure = admin
             .as_ref()
             .err()
             .filter(|error| matches!(error, Error::NotLetIn { .. }))
@@ -154,91 +157,93 @@ impl Monitor {
     }
 
     /// Returns the value, or records why `what` could not be fetched.
-    fn note<T>(&mut self, what: &'static str, result: Result<T, Error>) -> Option<T> {
+    fn ok_or_record<T>(&mut self, what: &'static str, result: Result<T, Error>) -> Option<T> {
         result.inspect_err(|error| _ = self.missing.entry(what).or_insert_with(|| error.to_string())).ok()
     }
 
     /// Returns the successful results and records the failures. A group or topic that was deleted after it
     /// was listed is not a failure.
-    fn note_each<K: Ord, T>(
+    fn ok_or_record_each<K: Ord, T>(
         &mut self,
         what: &'static str,
-        each: Result<Each<K, T>, Error>,
+        each: Result<AdminResults<K, T>, Error>,
     ) -> BTreeMap<K, T> {
-        let is_gone = |error: &Error| {
+        let is_deleted = |error: &Error| {
             matches!(
                 error.code(),
                 Some(ErrorCode::GROUP_ID_NOT_FOUND | ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)
             )
         };
         let all = self
-            .note(what, each)
+            .ok_or_record(what, each)
             .into_iter()
             .flatten()
-            .filter(|(_, result)| !result.as_ref().is_err_and(is_gone));
-        all.filter_map(|(key, result)| Some((key, self.note(what, result)?))).collect_ordered()
+            .filter(|(_, result)| !result.as_ref().is_err_and(is_deleted));
+        all.filter_map(|(key, result)| Some((key, self.ok_or_record(what, result)?))).collect_ordered()
     }
 
-    async fn ask(&mut self, admin: &Admin, log: &mut CommitLog) -> Result<(), Error> {
+    async fn poll_cluster(&mut self, admin: &Admin, log: &mut CommitLog) -> Result<(), Error> {
         let cluster = admin.describe_cluster().await?;
         let topics = admin.list_topics().await?;
         let is_full = self.round_count.is_multiple_of(FULL_ROUND_EVERY);
         self.round_count += 1;
-        let mut groups = self.ask_groups(admin, log, topics.get(OFFSETS_TOPIC), is_full).await;
-        let (led, leaderless): (Vec<_>, Vec<_>) = topics
+        let mut groups = self.fetch_groups(admin, log, topics.get(OFFSETS_TOPIC), is_full).await;
+        let (with_leader, leaderless): (Vec<_>, Vec<_>) = topics
             .values()
             .flat_map(|topic| topic.topic_partitions().zip(&topic.partitions))
             .partition(|(_, it)| it.leader.is_some());
         self.missing.extend(leaderless.first().map(|(at, _)| {
-            ("ends", format!("{} without a leader, such as {at}", counted(leaderless.len(), "partition")))
+            ("ends", format!("{} without a leader, such as {at}", pluralize(leaderless.len(), "partition")))
         }));
-        let starts = self.note_each(
+        let starts = self.ok_or_record_each(
             "starts",
-            admin.offsets(led.iter().filter(|_| is_full).map(|it| it.0.clone()), Position::Beginning).await,
+            admin
+                .offsets(with_leader.iter().filter(|_| is_full).map(|it| it.0.clone()), Position::Beginning)
+                .await,
         );
-        let ends = self.note_each(
+        let ends = self.ok_or_record_each(
             "ends",
-            admin.offsets_for_times(led.into_iter().map(|it| (it.0, -1)).collect_ordered()).await,
+            admin.offsets_for_times(with_leader.into_iter().map(|it| (it.0, -1)).collect_ordered()).await,
         );
         let now = self.now().max(self.lag.get().time + 1);
         let sees_all_commits = groups.commits.is_some();
         let ahead_ms = now - self.runtime.wall().0;
         let states =
             groups.listed.iter().map(|(name, it)| (name.clone(), it.state.clone())).collect_ordered();
-        let places = self.lag.change(|lag| {
+        let probe_targets = self.lag.update(|lag| {
             lag.cluster_id = cluster.cluster_id;
             lag.brokers = cluster
                 .brokers
                 .iter()
                 .map(|it| (it.id, format!("{}:{}", it.host, it.port)))
                 .collect_ordered();
-            lag.handle_topics(topics.into_values().map(placed));
+            lag.handle_topics(topics.into_values().map(topic_placements));
             groups.check_share_state(lag, now);
-            groups.place_shared(lag, &ends);
+            groups.derive_share_offsets(lag, &ends);
             for (at, found) in ends {
-                let (Some(ends), Some(found)) = (lag.ends(&at), found) else { continue };
+                let (Some(ends), Some(found)) = (lag.end_offsets_mut(&at), found) else { continue };
                 ends.observe(now, found.offset, found.leader_epoch);
                 ends.start = starts.get(&at).copied().or(ends.start);
             }
             groups.apply(lag, now, ahead_ms);
-            lag.probes(now)
+            lag.select_probes(now)
         });
-        self.ask_members(admin, states, is_full).await;
-        let probes = self.probe(&log.admin(), places, ahead_ms).await;
-        self.lag.change(|lag| lag.judge(now, &probes, sees_all_commits));
+        self.fetch_members(admin, states, is_full).await;
+        let probes = self.probe(&log.admin(), probe_targets, ahead_ms).await;
+        self.lag.update(|lag| lag.evaluate(now, &probes, sees_all_commits));
         Ok(())
     }
 
-    async fn ask_groups(
+    async fn fetch_groups(
         &mut self,
         admin: &Admin,
         log: &mut CommitLog,
         topic: Option<&TopicDescription>,
         is_full: bool,
-    ) -> Groups {
-        let listed = self.note_each("groups", admin.list_groups().await).into_values().flatten();
+    ) -> FetchedGroups {
+        let listed = self.ok_or_record_each("groups", admin.list_groups().await).into_values().flatten();
         let listed: BTreeMap<_, _> = listed.map(|it| (it.group_id.clone(), it)).collect_ordered();
-        let is_led = topic.is_none_or(|topic| topic.partitions.iter().all(|it| it.leader.is_some()));
+        let has_all_leaders = topic.is_none_or(|topic| topic.partitions.iter().all(|it| it.leader.is_some()));
         // Also send OffsetFetch for groups that are not advancing, because a hanging transaction in the
         // offsets topic hides every commit after it.
         let lag = self.lag.get();
@@ -248,54 +253,55 @@ impl Monitor {
                     && it.pairs.values().all(|it| it.verdict.lag == 0 || it.last().time == lag.time)
             })
         };
-        let (shared, mut names): (Vec<_>, Vec<_>) =
+        let (share_groups, mut names): (Vec<_>, Vec<_>) =
             listed.keys().partition(|it| listed[*it].group_type == "share");
         names.retain(|name| is_full || !log.is_following() || !is_moving(name));
         let mut offsets = BTreeMap::new();
-        for some in names.chunks(GROUPS_A_REQUEST) {
-            offsets.extend(self.note_each("offsets", admin.group_offsets(some).await));
+        for chunk in names.chunks(GROUPS_PER_REQUEST) {
+            offsets.extend(self.ok_or_record_each("offsets", admin.group_offsets(chunk).await));
         }
         let mut starts = BTreeMap::new();
-        for some in shared.chunks(GROUPS_A_REQUEST) {
-            starts.extend(self.note_each("offsets", admin.share_group_offsets(some).await));
+        for chunk in share_groups.chunks(GROUPS_PER_REQUEST) {
+            starts.extend(self.ok_or_record_each("offsets", admin.share_group_offsets(chunk).await));
         }
         let commits = match topic {
             _ if !self.follows_log || listed.is_empty() => None,
-            Some(topic) => self.note("commit log", log.read(topic).await),
-            None => self.note("commit log", Err(Error::Invalid(format!("{OFFSETS_TOPIC} may not be seen")))),
+            Some(topic) => self.ok_or_record("commit log", log.read(topic).await),
+            None => self
+                .ok_or_record("commit log", Err(Error::Invalid(format!("{OFFSETS_TOPIC} may not be seen")))),
         };
-        Groups {
-            is_list_whole: is_led && !self.missing.contains_key("groups"),
+        FetchedGroups {
+            is_list_complete: has_all_leaders && !self.missing.contains_key("groups"),
             listed,
             offsets,
-            starts,
+            share_offsets: starts,
             commits,
         }
     }
 
-    async fn ask_members(&mut self, admin: &Admin, states: BTreeMap<String, String>, is_full: bool) {
+    async fn fetch_members(&mut self, admin: &Admin, states: BTreeMap<String, String>, is_full: bool) {
         let lag = self.lag.get();
         let before = std::mem::take(&mut self.described);
         self.described = states
             .into_iter()
             .map(|(name, state)| (name.clone(), (state, lag.groups[&name].pairs.len())))
             .collect_ordered();
-        let is_due = |(name, own): &(&String, &(String, usize))| {
-            before.get(*name) != Some(own)
-                || own.0 != "Empty" && (is_full || lag.groups[*name].status() > Status::Ok)
+        let is_due = |(name, current): &(&String, &(String, usize))| {
+            before.get(*name) != Some(current)
+                || current.0 != "Empty" && (is_full || lag.groups[*name].status() > Status::Ok)
         };
         let names: Vec<_> = self.described.iter().filter(is_due).map(|it| it.0.clone()).collect();
         drop(lag);
-        for some in names.chunks(GROUPS_A_REQUEST) {
+        for chunk in names.chunks(GROUPS_PER_REQUEST) {
             for (name, GroupDescription { members, state, .. }) in
-                self.note_each("members", admin.describe_groups(some).await)
+                self.ok_or_record_each("members", admin.describe_groups(chunk).await)
             {
                 let owners = members.into_iter().map(|it| {
                     let member_id = label(&it.member_id).into_owned();
                     let client_id = label(&it.client_id).into_owned();
                     (Owner { member_id, client_id, host: it.host }, it.assignment)
                 });
-                self.lag.change(|lag| {
+                self.lag.update(|lag| {
                     lag.groups
                         .get_mut(&name)
                         .map(|group| group.handle_members(owners.collect(), state == "Stable"))
@@ -311,41 +317,41 @@ impl Monitor {
     async fn probe(
         &mut self,
         admin: &Admin,
-        places: Vec<(TopicPartition, i64)>,
+        targets: Vec<(TopicPartition, i64)>,
         ahead_ms: i64,
     ) -> BTreeMap<(TopicPartition, i64), Probe> {
         // Fetch the last stable offsets first. If a later fetch returns nothing, there is nothing to read up
         // to these offsets.
-        let stable = self.note_each(
+        let stable = self.ok_or_record_each(
             "records",
-            admin.offsets(places.iter().map(|place| place.0.clone()), Position::End).await,
+            admin.offsets(targets.iter().map(|target| target.0.clone()), Position::End).await,
         );
-        let found = self.note(
+        let times = self.ok_or_record(
             "records",
             admin
-                .record_times(places.into_iter().filter(|place| stable.contains_key(&place.0)).collect())
+                .record_times(targets.into_iter().filter(|target| stable.contains_key(&target.0)).collect())
                 .await,
         );
-        let probe = |(place, time): ((TopicPartition, i64), Result<Option<i64>, Error>)| {
+        let probe = |(target, time): ((TopicPartition, i64), Result<Option<i64>, Error>)| {
             let probe = match time {
                 Ok(Some(time @ 0..)) => Probe::Time(time.saturating_add(ahead_ms)),
                 Ok(Some(_)) => Probe::Time(i64::MAX),
-                Ok(None) if stable[&place.0] > place.1 => Probe::NothingBefore(stable[&place.0]),
+                Ok(None) if stable[&target.0] > target.1 => Probe::NothingBefore(stable[&target.0]),
                 Ok(None) => Probe::OpenTransaction,
                 // Retention has deleted the record. Make the next round fetch the log start offsets.
                 Err(error) if error.code() == Some(ErrorCode::OFFSET_OUT_OF_RANGE) => {
                     self.round_count = 0;
                     Probe::NotYet
                 }
-                Err(error) => self.note("records", Err(error)).unwrap_or(Probe::Refused),
+                Err(error) => self.ok_or_record("records", Err(error)).unwrap_or(Probe::Refused),
             };
-            (place, probe)
+            (target, probe)
         };
-        found.into_iter().flatten().map(probe).collect_ordered()
+        times.into_iter().flatten().map(probe).collect_ordered()
     }
 }
 
-impl Groups {
+impl FetchedGroups {
     /// Detects share groups that have lost their delivery state.
     ///
     /// A share partition has no start offset until a member first fetches from it. If it has none although
@@ -359,7 +365,7 @@ impl Groups {
                     || group.stateless_since.is_some()
                     || group.pairs.contains_key(&(at.topic.clone(), at.partition))
             };
-            let is_missing = self.starts.get(name).is_none_or(|starts| {
+            let is_missing = self.share_offsets.get(name).is_none_or(|starts| {
                 starts.iter().any(|(at, offset)| offset.start_offset.is_none() && is_expected(at))
             });
             group.handle_share_state(now, is_missing, grain);
@@ -368,16 +374,21 @@ impl Groups {
 
     /// Derives offsets for share groups, which do not commit any. `ends` holds this round's end offsets,
     /// which are not in `lag` yet.
-    fn place_shared(&mut self, lag: &mut ClusterLag, ends: &BTreeMap<TopicPartition, Option<FoundOffset>>) {
-        for (name, all) in std::mem::take(&mut self.starts) {
-            let offsets = all.into_iter().filter_map(|(at, ShareOffset { start_offset, lag: open, .. })| {
-                let pair =
-                    lag.groups.get(&name).and_then(|it| it.pairs.get(&(at.topic.clone(), at.partition)));
-                let before = pair.map(|pair| pair.last().offset);
-                let end = ends.get(&at).and_then(|found| Some(found.as_ref()?.offset));
-                let ends = [lag.ends(&at).and_then(|ends| ends.end()), end];
-                Some((at, done_to(start_offset?, open, ends, before).into()))
-            });
+    fn derive_share_offsets(
+        &mut self,
+        lag: &mut ClusterLag,
+        ends: &BTreeMap<TopicPartition, Option<ListedOffset>>,
+    ) {
+        for (name, all) in std::mem::take(&mut self.share_offsets) {
+            let offsets =
+                all.into_iter().filter_map(|(at, ShareOffset { start_offset, lag: share_lag, .. })| {
+                    let pair =
+                        lag.groups.get(&name).and_then(|it| it.pairs.get(&(at.topic.clone(), at.partition)));
+                    let before = pair.map(|pair| pair.last().offset);
+                    let end = ends.get(&at).and_then(|found| Some(found.as_ref()?.offset));
+                    let ends = [lag.end_offsets_mut(&at).and_then(|ends| ends.end()), end];
+                    Some((at, share_position(start_offset?, share_lag, ends, before).into()))
+                });
             self.offsets.insert(name.clone(), offsets.collect_ordered());
         }
     }
@@ -387,7 +398,7 @@ impl Groups {
         let grain = lag.grain;
         lag.groups.retain(|name, group| {
             self.listed.contains_key(name)
-                || !self.is_list_whole
+                || !self.is_list_complete
                 || now - group.seen_at <= 2 * grain.interval_ms
         });
         for (name, listing) in self.listed {
@@ -405,7 +416,7 @@ impl Groups {
         }
         // A pair accepts one offset per round. The log was read last, so apply its commits first to give them
         // precedence.
-        let Commits { is_past, all } = self.commits.unwrap_or_default();
+        let Commits { is_backfill: is_past, all } = self.commits.unwrap_or_default();
         for (name, at, commit) in all.iter().filter(|_| !is_past) {
             commit.offset.and_then(|offset| lag.handle_offset(now, name, at, offset, true));
         }
@@ -418,7 +429,7 @@ impl Groups {
             match (commit.offset, group.pairs.get_mut(&key)) {
                 (None, _) if !is_past => _ = group.pairs.remove(&key),
                 (_, Some(pair)) if is_past => {
-                    pair.note_pause(commit.pause.0, now.min(commit.pause.1.saturating_add(ahead_ms)).max(0))
+                    pair.record_pause(commit.pause.0, now.min(commit.pause.1.saturating_add(ahead_ms)).max(0))
                 }
                 _ => {}
             }
@@ -431,12 +442,12 @@ impl Groups {
 /// The broker computed the lag at some time between the two observations in `ends`, so the result stays at
 /// `before` as far as they allow. The start offset alone is not enough, because Kafka's start offset trails
 /// by one write even when every record has been acknowledged.
-fn done_to(start: i64, open: Option<i64>, ends: [Option<i64>; 2], before: Option<i64>) -> i64 {
-    let [least, most] = ends.map(|end| Some(end? - open?));
-    [least, before.min(most)].into_iter().flatten().fold(start, i64::max)
+fn share_position(start: i64, share_lag: Option<i64>, ends: [Option<i64>; 2], before: Option<i64>) -> i64 {
+    let [lowest, highest] = ends.map(|end| Some(end? - share_lag?));
+    [lowest, before.min(highest)].into_iter().flatten().fold(start, i64::max)
 }
 
-fn placed(topic: TopicDescription) -> (String, String, Vec<Placement>) {
+fn topic_placements(topic: TopicDescription) -> (String, String, Vec<Placement>) {
     let placements = topic.partitions.iter().map(|it| Placement {
         leader: it.leader,
         is_preferred: it.leader.as_ref() == it.replicas.first(),

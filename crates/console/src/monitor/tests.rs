@@ -8,34 +8,34 @@ use klamm_testing::Cluster;
 use super::*;
 use crate::settings::Settings;
 
-struct Watched {
+struct Fixture {
     cluster: Cluster,
     monitor: Monitor,
     producer: Producer,
 }
 
-fn watch(test: impl AsyncFn(&mut Watched)) {
+fn with_monitor(test: impl AsyncFn(&mut Fixture)) {
     for follows_log in [true, false] {
         Cluster::builder().simulate(1, async |cluster| {
             cluster.admin().create_topics([NewTopic::new("t")]).await.unwrap().all().unwrap();
-            let lag = Published::new(ClusterLag {
-                grain: Settings::of(&Default::default()).unwrap().grain,
+            let lag = SharedLag::new(ClusterLag {
+                grain: Settings::from_properties(&Default::default()).unwrap().timing,
                 ..Default::default()
             });
             let monitor =
                 Monitor::new("c".to_owned(), (&cluster).into(), cluster.runtime(), lag, follows_log);
-            test(&mut Watched { producer: Producer::connect(&cluster).await.unwrap(), cluster, monitor })
+            test(&mut Fixture { producer: Producer::connect(&cluster).await.unwrap(), cluster, monitor })
                 .await;
         });
     }
 }
 
-async fn pass(seconds: u64) {
+async fn sleep_seconds(seconds: u64) {
     tokio::time::sleep(Duration::from_secs(seconds)).await;
 }
 
-impl Watched {
-    async fn write(&self, clock_ahead_ms: i64) -> i64 {
+impl Fixture {
+    async fn produce(&self, clock_ahead_ms: i64) -> i64 {
         self.producer
             .send(Record::to("t").timestamp(self.cluster.runtime().wall().0 + clock_ahead_ms))
             .await
@@ -54,33 +54,33 @@ impl Watched {
     }
 
     /// Runs `rounds` rounds, and returns the group's status and its description.
-    async fn after(&mut self, rounds: usize) -> String {
+    async fn status_after(&mut self, rounds: usize) -> String {
         for _ in 0..rounds {
-            pass(10).await;
+            sleep_seconds(10).await;
             self.monitor.round().await;
         }
         self.monitor.lag.get().group("g").map_or("gone".to_owned(), |it| {
-            format!("{:?} {}", it.worst().map_or(Status::Ok, |it| it.1.status()), it.words())
+            format!("{:?} {}", it.worst().map_or(Status::Ok, |it| it.1.status()), it.describe())
         })
     }
 }
 
 #[test]
 fn record_age_is_correct_for_old_records_and_wrong_producer_clocks() {
-    watch(async |it| {
-        it.commit(it.write(-3 * 3_600_000).await).await;
-        assert_eq!(it.after(1).await, "Ok t-0: 1 record is waiting, the oldest for 3 h");
-        it.commit(it.write(-86_400_000).await).await;
-        assert_eq!(it.after(3).await, "Ok t-0: 1 record is waiting, the oldest for 30 s");
-        it.commit(it.write(3_000_000).await).await;
+    with_monitor(async |it| {
+        it.commit(it.produce(-3 * 3_600_000).await).await;
+        assert_eq!(it.status_after(1).await, "Ok t-0: 1 record is waiting, the oldest for 3 h");
+        it.commit(it.produce(-86_400_000).await).await;
+        assert_eq!(it.status_after(3).await, "Ok t-0: 1 record is waiting, the oldest for 30 s");
+        it.commit(it.produce(3_000_000).await).await;
         assert_eq!(
-            it.after(10).await,
+            it.status_after(10).await,
             "Stop t-0: no commit for 90 s while 1 record is waiting, the oldest for 90 s; the \
              partition is not assigned to any member"
         );
         it.commit(2).await;
         assert_eq!(
-            it.after(1).await.starts_with("Stall"),
+            it.status_after(1).await.starts_with("Stall"),
             it.monitor.follows_log,
             "only the offsets topic shows a commit that does not change the offset"
         );
@@ -89,7 +89,7 @@ fn record_age_is_correct_for_old_records_and_wrong_producer_clocks() {
 
 #[test]
 fn an_open_transaction_is_reported_and_an_aborted_one_is_not_lag() {
-    watch(async |it| {
+    with_monitor(async |it| {
         it.commit(0).await;
         let mut producer = TransactionalProducer::connect(
             Bootstrap::from(&it.cluster).set("transaction.timeout.ms", 900_000),
@@ -99,32 +99,32 @@ fn an_open_transaction_is_reported_and_an_aborted_one_is_not_lag() {
         .unwrap();
         let transaction = producer.begin().await.unwrap();
         transaction.enqueue(Record::to("t")).await.unwrap();
-        assert!(it.after(12).await.starts_with("Warn t-0: an open transaction"));
+        assert!(it.status_after(12).await.starts_with("Warn t-0: an open transaction"));
         transaction.abort().await.unwrap();
-        assert_eq!(it.after(1).await, "Ok no records left to read");
+        assert_eq!(it.status_after(1).await, "Ok no records left to read");
     });
 }
 
 #[test]
 fn an_outage_is_reported_with_its_start_time_and_causes_no_alarm_afterwards() {
-    watch(async |it| {
-        it.after(1).await;
+    with_monitor(async |it| {
+        it.status_after(1).await;
         assert_eq!(
             it.cluster.admin().list_topics().await.unwrap().len(),
             1,
             "monitoring does not create a topic"
         );
-        it.commit(it.write(0).await).await;
-        it.after(2).await;
+        it.commit(it.produce(0).await).await;
+        it.status_after(2).await;
         it.cluster.kill(1);
-        it.after(30).await;
+        it.status_after(30).await;
         let lag = it.monitor.lag.get();
         assert!(
             lag.time - lag.missing["cluster"].0 > 290_000 && lag.missing["cluster"].1.contains("n1:9092")
         );
         it.cluster.restart(1).await;
         assert!(
-            it.after(3).await.starts_with("Ok t-0: 1 record is waiting, the oldest for 5 min")
+            it.status_after(3).await.starts_with("Ok t-0: 1 record is waiting, the oldest for 5 min")
                 && it.monitor.lag.get().missing.is_empty()
         );
         it.cluster
@@ -134,49 +134,53 @@ fn an_outage_is_reported_with_its_start_time_and_causes_no_alarm_afterwards() {
             .unwrap()
             .all()
             .unwrap();
-        assert_eq!(it.after(6).await, "Warn t-0: 1 deleted before being read; no records left to read");
+        assert_eq!(
+            it.status_after(6).await,
+            "Warn t-0: 1 deleted before being read; no records left to read"
+        );
         it.cluster.admin().delete_groups(["g"]).await.unwrap().all().unwrap();
-        assert_eq!(it.after(3).await, "gone");
+        assert_eq!(it.status_after(3).await, "gone");
     });
 }
 
 #[test]
 fn the_schedule_of_a_job_is_learned_from_commits_before_the_monitor_started() {
-    watch(async |it| {
-        it.commit(it.write(0).await).await;
-        pass(600).await;
-        it.commit(it.write(0).await).await;
-        assert_eq!(it.after(30).await.starts_with("Ok"), it.monitor.follows_log);
+    with_monitor(async |it| {
+        it.commit(it.produce(0).await).await;
+        sleep_seconds(600).await;
+        it.commit(it.produce(0).await).await;
+        assert_eq!(it.status_after(30).await.starts_with("Ok"), it.monitor.follows_log);
     });
 }
 
 #[test]
 fn a_share_group_without_members_is_evaluated_by_its_start_offset() {
-    watch(async |it| {
-        let start = [(TopicPartition::new("t", 0), it.write(0).await)].into();
+    with_monitor(async |it| {
+        let start = [(TopicPartition::new("t", 0), it.produce(0).await)].into();
         it.cluster.admin().alter_share_group_offsets("g", start).await.unwrap().all().unwrap();
-        assert!(it.after(1).await.starts_with("Ok t-0: 1 record is waiting"));
-        let said = it.after(12).await;
-        assert!(said.starts_with("Stop "), "{said}");
+        assert!(it.status_after(1).await.starts_with("Ok t-0: 1 record is waiting"));
+        let status = it.status_after(12).await;
+        assert!(status.starts_with("Stop "), "{status}");
     });
 }
 
 #[test]
 fn share_position_follows_the_lag_and_moves_back_only_on_a_reset() {
-    let done_to =
-        |start, open, ends: [i64; 2], before| super::done_to(start, Some(open), ends.map(Some), Some(before));
-    assert_eq!([done_to(3, 0, [8, 8], 3), done_to(3, 1, [8, 9], 8), done_to(0, 9, [9, 9], 8)], [8, 8, 0]);
+    let position = |start, share_lag, ends: [i64; 2], before| {
+        super::share_position(start, Some(share_lag), ends.map(Some), Some(before))
+    };
+    assert_eq!([position(3, 0, [8, 8], 3), position(3, 1, [8, 9], 8), position(0, 9, [9, 9], 8)], [8, 8, 0]);
 }
 
 #[test]
 fn a_share_group_whose_state_is_lost_is_an_error() {
-    watch(async |it| {
-        let start = [(TopicPartition::new("t", 0), it.write(0).await)].into();
+    with_monitor(async |it| {
+        let start = [(TopicPartition::new("t", 0), it.produce(0).await)].into();
         it.cluster.admin().alter_share_group_offsets("g", start).await.unwrap().all().unwrap();
-        it.after(1).await;
+        it.status_after(1).await;
         it.cluster.admin().delete_topics(["__share_group_state"]).await.unwrap().all().unwrap();
-        let said = it.after(12).await;
-        assert!(said.contains("the queue's delivery state is missing or unreadable"), "{said}");
+        let status = it.status_after(12).await;
+        assert!(status.contains("the queue's delivery state is missing or unreadable"), "{status}");
         assert_eq!(it.monitor.lag.get().group("g").unwrap().status(), Status::Err);
     });
 }
@@ -185,7 +189,7 @@ fn a_share_group_whose_state_is_lost_is_an_error() {
 #[test]
 fn the_age_of_the_oldest_unread_record_is_right_to_within_a_round_at_any_rate() {
     const ROUND_MS: i64 = 10_000;
-    watch(async |it| {
+    with_monitor(async |it| {
         let runtime = it.cluster.runtime();
         it.commit(0).await;
         // The time at which each offset was written.
@@ -193,15 +197,15 @@ fn the_age_of_the_oldest_unread_record_is_right_to_within_a_round_at_any_rate() 
         for records_per_round in [1, 0, 0, 20, 400, 20] {
             for _ in 0..records_per_round {
                 timestamps.push(runtime.wall().0);
-                it.write(0).await;
+                it.produce(0).await;
                 tokio::time::sleep(Duration::from_millis(ROUND_MS as u64 / 2 / records_per_round)).await;
             }
-            pass(5).await;
+            sleep_seconds(5).await;
             it.monitor.round().await;
         }
         for offset in [0, 1, 11, 21, 220, 421, 440] {
             it.commit(offset).await;
-            it.after(1).await;
+            it.status_after(1).await;
             let age_ms = it.monitor.lag.get().group("g").unwrap().age_ms().unwrap();
             let true_age_ms = runtime.wall().0 - timestamps[offset as usize];
             assert!(

@@ -16,8 +16,8 @@ pub(crate) static ASSETS: LazyLock<[Asset; 3]> = LazyLock::new(|| {
         ("js", "text/javascript; charset=utf-8", include_str!("../../assets/console.js")),
         ("svg", "image/svg+xml", include_str!("../../assets/icon.svg")),
     ]
-    .map(|(ending, media_type, text)| Asset {
-        path: format!("/assets/{:x}.{ending}", xxhash_rust::xxh3::xxh3_64(text.as_bytes())),
+    .map(|(extension, media_type, text)| Asset {
+        path: format!("/assets/{:x}.{extension}", xxhash_rust::xxh3::xxh3_64(text.as_bytes())),
         media_type,
         text,
     })

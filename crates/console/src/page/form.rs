@@ -15,7 +15,7 @@ pub(crate) struct Form {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Purpose {
     /// A form that changes nothing and is submitted with GET.
-    Ask,
+    Query,
     Change,
     Destroy,
 }
@@ -23,42 +23,42 @@ pub(super) enum Purpose {
 pub(super) struct Field {
     pub(super) name: &'static str,
     pub(super) label: &'static str,
-    pub(super) kind: Kind,
+    pub(super) kind: FieldKind,
     pub(super) hint: &'static str,
     /// The initial value, shown until the user has entered one.
     pub(super) value: String,
 }
 
-pub(super) enum Kind {
-    Line,
-    Lines,
+pub(super) enum FieldKind {
+    Text,
+    TextArea,
     /// A password field with its `autocomplete` attribute. The entered value is never sent back to the
     /// browser.
     Password(&'static str),
-    Choice(Vec<String>),
-    Check,
+    Select(Vec<String>),
+    Checkbox,
     Hidden,
 }
 
 impl Form {
-    pub(crate) fn ask(action: Link, button: impl Into<String>) -> Self {
-        Self { purpose: Purpose::Ask, action, button: button.into(), fields: Vec::new() }
+    pub(crate) fn query(action: Link, button: impl Into<String>) -> Self {
+        Self { purpose: Purpose::Query, action, button: button.into(), fields: Vec::new() }
     }
 
     pub(crate) fn change(action: Link, button: impl Into<String>) -> Self {
-        Self { purpose: Purpose::Change, ..Self::ask(action, button) }
+        Self { purpose: Purpose::Change, ..Self::query(action, button) }
     }
 
     pub(crate) fn destroy(action: Link, button: impl Into<String>) -> Self {
-        Self { purpose: Purpose::Destroy, ..Self::ask(action, button) }
+        Self { purpose: Purpose::Destroy, ..Self::query(action, button) }
     }
 
-    pub(crate) fn line(self, name: &'static str, label: &'static str) -> Self {
-        self.field(name, label, Kind::Line)
+    pub(crate) fn text(self, name: &'static str, label: &'static str) -> Self {
+        self.field(name, label, FieldKind::Text)
     }
 
-    pub(crate) fn lines(self, name: &'static str, label: &'static str) -> Self {
-        self.field(name, label, Kind::Lines)
+    pub(crate) fn text_area(self, name: &'static str, label: &'static str) -> Self {
+        self.field(name, label, FieldKind::TextArea)
     }
 
     pub(crate) fn password(
@@ -67,25 +67,25 @@ impl Form {
         label: &'static str,
         autocomplete: &'static str,
     ) -> Self {
-        self.field(name, label, Kind::Password(autocomplete))
+        self.field(name, label, FieldKind::Password(autocomplete))
     }
 
     /// Adds a drop-down list. An empty option is displayed as "any".
-    pub(crate) fn choice(
+    pub(crate) fn select(
         self,
         name: &'static str,
         label: &'static str,
-        all: impl IntoIterator<Item: ToString>,
+        options: impl IntoIterator<Item: ToString>,
     ) -> Self {
-        self.field(name, label, Kind::Choice(all.into_iter().map(|it| it.to_string()).collect()))
+        self.field(name, label, FieldKind::Select(options.into_iter().map(|it| it.to_string()).collect()))
     }
 
-    pub(crate) fn check(self, name: &'static str, label: &'static str) -> Self {
-        self.field(name, label, Kind::Check)
+    pub(crate) fn checkbox(self, name: &'static str, label: &'static str) -> Self {
+        self.field(name, label, FieldKind::Checkbox)
     }
 
     pub(crate) fn hidden(self, name: &'static str, value: impl ToString) -> Self {
-        self.field(name, name, Kind::Hidden).value(value)
+        self.field(name, name, FieldKind::Hidden).value(value)
     }
 
     /// Sets the hint of the last field.
@@ -100,7 +100,7 @@ impl Form {
         self
     }
 
-    fn field(mut self, name: &'static str, label: &'static str, kind: Kind) -> Self {
+    fn field(mut self, name: &'static str, label: &'static str, kind: FieldKind) -> Self {
         self.fields.push(Field { name, label, kind, hint: "", value: String::new() });
         self
     }

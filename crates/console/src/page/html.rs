@@ -9,11 +9,11 @@ use similar::{ChangeTag, TextDiff};
 
 use super::assets::ASSETS;
 use super::chart;
-use super::form::{Field, Form, Kind, Purpose};
+use super::form::{Field, FieldKind, Form, Purpose};
 use super::input::Input;
 use super::link::Link;
 use super::model::{Block, Cell, Page, Table, Tone};
-use crate::words::{grouped, size, span};
+use crate::display::{format_bytes, format_duration, format_number};
 
 /// The path and name of each section, and the key that opens it after `g`.
 const SECTIONS: [(&str, &str, &str); 7] = [
@@ -54,8 +54,8 @@ pub(crate) fn render(page: &Page, frame: &Frame<'_>) -> String {
                 a.skip href="#main" { "Skip to content" }
                 (header(frame))
                 main #main tabindex="-1" data-live[page.is_live] {
-                    @if !page.trail.is_empty() {
-                        nav.trail aria-label="Breadcrumb" { @for step in &page.trail { (step) " / " } }
+                    @if !page.breadcrumbs.is_empty() {
+                        nav.trail aria-label="Breadcrumb" { @for step in &page.breadcrumbs { (step) " / " } }
                     }
                     h1 { (visible(&page.title)) }
                     @if !page.tabs.is_empty() {
@@ -124,7 +124,7 @@ fn block(block: &Block, index: usize, page: &Page, frame: &Frame<'_>) -> Markup 
         Block::Form(it) => form(it, index, page, frame),
         // Browsers drop a line break at the start of `pre` or `textarea`, so add one.
         Block::Listing(name, text) => html! { pre data-copy=(name) { "\n" (visible(text)) } },
-        Block::Difference(old, new) => difference(&format!("{old}\n"), &format!("{new}\n")),
+        Block::Diff(old, new) => difference(&format!("{old}\n"), &format!("{new}\n")),
         Block::Chart(it) => chart::render(it),
     }
 }
@@ -144,7 +144,7 @@ fn difference(old: &str, new: &str) -> Markup {
     }
 }
 
-fn table(Table { name, columns, rows, orders, part }: &Table) -> Markup {
+fn table(Table { name, columns, rows, sort_links: orders, pagination: part }: &Table) -> Markup {
     let classes: Vec<_> = (0..columns.len())
         .map(|index| rows.iter().any(|row| is_number(&row[index])).then_some("n"))
         .collect();
@@ -176,13 +176,16 @@ fn is_number(cell: &Cell) -> bool {
     match cell {
         Cell::Link(text, _) => is_number(text),
         _ => {
-            matches!(cell, Cell::Number(_) | Cell::Count(_) | Cell::Bytes(_) | Cell::Span(_) | Cell::Rate(_))
+            matches!(
+                cell,
+                Cell::Number(_) | Cell::Count(_) | Cell::Bytes(_) | Cell::Duration(_) | Cell::Rate(_)
+            )
         }
     }
 }
 
 fn form(form: &Form, index: usize, page: &Page, frame: &Frame<'_>) -> Markup {
-    let is_query = form.purpose == Purpose::Ask;
+    let is_query = form.purpose == Purpose::Query;
     html! {
         form method=(if is_query { "get" } else { "post" }) action=(form.action) {
             @if !is_query { input type="hidden" name="token" value=(frame.token); }
@@ -198,26 +201,26 @@ fn form(form: &Form, index: usize, page: &Page, frame: &Frame<'_>) -> Markup {
 fn field(field: &Field, id: &str, error: Option<&str>, input: &Input) -> Markup {
     let Field { name, label, kind, hint, value } = field;
     let invalid = error.map(|_| "true");
-    let typed = input.given(name).unwrap_or(value);
+    let typed = input.raw(name).unwrap_or(value);
     let about = (error.is_some() || !hint.is_empty()).then(|| format!("{id}-about"));
     let control = match kind {
-        Kind::Hidden => return html! { input type="hidden" name=(name) value=(value); },
-        Kind::Check => {
+        FieldKind::Hidden => return html! { input type="hidden" name=(name) value=(value); },
+        FieldKind::Checkbox => {
             return html! { label.check { input type="checkbox" name=(name) checked[input.is_set(name)]; (label) } };
         }
-        Kind::Line => html! {
+        FieldKind::Text => html! {
             input id=(id) name=(name) value=(typed) aria-invalid=[invalid] aria-describedby=[&about] autofocus[invalid.is_some()]
                 autocomplete=(if *name == "username" { "username" } else { "off" }) autocapitalize="off" spellcheck="false";
         },
-        Kind::Password(autocomplete) => html! {
+        FieldKind::Password(autocomplete) => html! {
             input type="password" id=(id) name=(name) aria-invalid=[invalid] aria-describedby=[&about]
                 autofocus[invalid.is_some()] autocomplete=(autocomplete);
         },
-        Kind::Lines => html! {
+        FieldKind::TextArea => html! {
             textarea id=(id) name=(name) aria-invalid=[invalid] aria-describedby=[&about] autofocus[invalid.is_some()]
                 rows=(typed.lines().count().clamp(3, 24)) spellcheck="false" { "\n" (typed) }
         },
-        Kind::Choice(all) => html! {
+        FieldKind::Select(all) => html! {
             select id=(id) name=(name) aria-invalid=[invalid] aria-describedby=[&about] {
                 @for it in all { option value=(it) selected[it == typed] { @if it.is_empty() { "any" } @else { (it) } } }
             }
@@ -234,14 +237,14 @@ fn field(field: &Field, id: &str, error: Option<&str>, input: &Input) -> Markup 
 
 /// Replaces control characters and bidirectional overrides with visible symbols.
 fn visible(text: &str) -> Cow<'_, str> {
-    let picture = |letter| match letter {
+    let symbol = |character| match character {
         '\n' | '\t' => None,
-        '\0'..' ' => char::from_u32(0x2400 + letter as u32),
+        '\0'..' ' => char::from_u32(0x2400 + character as u32),
         '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => Some(char::REPLACEMENT_CHARACTER),
         _ => None,
     };
-    match text.chars().any(|it| picture(it).is_some()) {
-        true => text.chars().map(|it| picture(it).unwrap_or(it)).collect(),
+    match text.chars().any(|it| symbol(it).is_some()) {
+        true => text.chars().map(|it| symbol(it).unwrap_or(it)).collect(),
         false => text.into(),
     }
 }
@@ -253,11 +256,11 @@ impl Render for Cell {
             Self::Text(text) => visible(text).render_to(out),
             Self::Code(text) => html! { code { (visible(text)) } }.render_to(out),
             Self::Number(number) => number.render_to(out),
-            Self::Count(count) => grouped(*count).render_to(out),
-            Self::Bytes(bytes) => size(*bytes).render_to(out),
-            Self::Span(ms) => span(*ms).render_to(out),
+            Self::Count(count) => format_number(*count).render_to(out),
+            Self::Bytes(bytes) => format_bytes(*bytes).render_to(out),
+            Self::Duration(ms) => format_duration(*ms).render_to(out),
             Self::Rate(rate) if (0.05..10.0).contains(rate) => format!("{rate:.1}/s").render_to(out),
-            Self::Rate(rate) => (grouped(rate.round() as i64) + "/s").render_to(out),
+            Self::Rate(rate) => (format_number(rate.round() as i64) + "/s").render_to(out),
             Self::Time(ms) => match jiff::Timestamp::from_millisecond(*ms).ok().filter(|_| *ms >= 0) {
                 Some(time) => html! { time datetime=(time) { (format!("{time:.0}").replace('T', " ").replace('Z', " UTC")) } }.render_to(out),
                 None => ms.render_to(out),

@@ -10,13 +10,13 @@ pub(crate) struct Input(BTreeMap<String, String>);
 
 /// The name of an invalid parameter, and a message that says what is wrong with it.
 #[derive(Debug)]
-pub(crate) struct Mistake(pub(crate) &'static str, pub(crate) String);
+pub(crate) struct ValidationError(pub(crate) &'static str, pub(crate) String);
 
 /// The limit on parameters per request. No form has this many.
 const PARAMETERS_MAX: usize = 32;
 
 impl Input {
-    pub(crate) fn of(query: &str, form: &[u8]) -> Self {
+    pub(crate) fn parse(query: &str, form: &[u8]) -> Self {
         // Browsers submit every line break in a form as CR LF.
         let form = form_urlencoded::parse(form)
             .map(|(name, value)| (name.into_owned(), value.replace("\r\n", "\n")));
@@ -34,86 +34,93 @@ impl Input {
     }
 
     /// Returns the value exactly as it was sent, if it is present.
-    pub(crate) fn given(&self, name: &str) -> Option<&str> {
+    pub(crate) fn raw(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 
-    pub(crate) fn exact(&self, name: &str) -> &str {
-        self.given(name).unwrap_or_default()
+    pub(crate) fn raw_or_empty(&self, name: &str) -> &str {
+        self.raw(name).unwrap_or_default()
     }
 
     /// Returns the trimmed value, or `None` if it is missing or blank.
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
-        Some(self.exact(name).trim()).filter(|text| !text.is_empty())
+        Some(self.raw_or_empty(name).trim()).filter(|text| !text.is_empty())
     }
 
     pub(crate) fn is_set(&self, name: &str) -> bool {
         !matches!(self.text(name), None | Some("false" | "0" | "off"))
     }
 
-    pub(crate) fn needed(&self, name: &'static str) -> Result<&str, Mistake> {
-        self.text(name).ok_or_else(|| Mistake(name, "this field is required".to_owned()))
+    pub(crate) fn required(&self, name: &'static str) -> Result<&str, ValidationError> {
+        self.text(name).ok_or_else(|| ValidationError(name, "this field is required".to_owned()))
     }
 
     pub(crate) fn parsed<T, E: ToString>(
         &self,
         name: &'static str,
         parse: impl FnOnce(&str) -> Result<T, E>,
-    ) -> Result<Option<T>, Mistake> {
-        self.text(name).map(parse).transpose().map_err(|why| Mistake(name, why.to_string()))
+    ) -> Result<Option<T>, ValidationError> {
+        self.text(name).map(parse).transpose().map_err(|error| ValidationError(name, error.to_string()))
     }
 
     pub(crate) fn number(
         &self,
         name: &'static str,
         range: RangeInclusive<i64>,
-    ) -> Result<Option<i64>, Mistake> {
+    ) -> Result<Option<i64>, ValidationError> {
         self.parsed(name, |text| {
-            number(text)
+            parse_number(text)
                 .filter(|it| range.contains(it))
                 .ok_or_else(|| format!("enter a whole number from {} to {}", range.start(), range.end()))
         })
     }
 
-    pub(crate) fn needed_number(
+    pub(crate) fn required_number(
         &self,
         name: &'static str,
         range: RangeInclusive<i64>,
-    ) -> Result<i64, Mistake> {
-        self.needed(name).and(self.number(name, range)).map(Option::unwrap_or_default)
+    ) -> Result<i64, ValidationError> {
+        self.required(name).and(self.number(name, range)).map(Option::unwrap_or_default)
     }
 
     /// Returns the selected option, or the first option if the parameter is missing.
-    pub(crate) fn one_of<'a>(&self, name: &'static str, all: &[&'a str]) -> Result<&'a str, Mistake> {
-        let found = |text: &str| {
-            all.iter()
+    pub(crate) fn one_of<'a>(
+        &self,
+        name: &'static str,
+        options: &[&'a str],
+    ) -> Result<&'a str, ValidationError> {
+        let find_option = |text: &str| {
+            options
+                .iter()
                 .find(|it| it.eq_ignore_ascii_case(text))
-                .ok_or_else(|| format!("choose one of: {}", all.join(", ")))
+                .ok_or_else(|| format!("choose one of: {}", options.join(", ")))
         };
-        Ok(self.parsed(name, found)?.unwrap_or(&all[0]))
+        Ok(self.parsed(name, find_option)?.unwrap_or(&options[0]))
     }
 
     /// Parses lines of the form `NAME=VALUE`.
-    pub(crate) fn pairs(&self, name: &'static str) -> Result<Vec<(&str, &str)>, Mistake> {
-        let lines = self.exact(name).lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
+    pub(crate) fn pairs(&self, name: &'static str) -> Result<Vec<(&str, &str)>, ValidationError> {
+        let lines = self.raw_or_empty(name).lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
         lines
             .map(|(line, number)| {
                 let pair = line.split_once('=').map(|(key, value)| (key.trim(), value.trim()));
-                pair.ok_or_else(|| Mistake(name, format!("line {number} must have the form NAME=VALUE")))
+                pair.ok_or_else(|| {
+                    ValidationError(name, format!("line {number} must have the form NAME=VALUE"))
+                })
             })
             .collect()
     }
 }
 
 /// Parses an integer. Thousands separators are accepted, because the pages display numbers as `1,200`.
-pub(crate) fn number(text: &str) -> Option<i64> {
+pub(crate) fn parse_number(text: &str) -> Option<i64> {
     text.split(',').skip(1).all(|group| group.len() == 3).then(|| text.replace(',', "").parse().ok())?
 }
 
 /// Parses a date and time (in UTC unless it has an offset), milliseconds since the Unix epoch, or an age.
-pub(crate) fn time_ms(text: &str) -> Result<i64, &'static str> {
+pub(crate) fn parse_time_ms(text: &str) -> Result<i64, &'static str> {
     let text = text.to_lowercase().trim_end_matches("utc").trim().replace(" +", "+").replace(" -", "-");
-    let moment = || ["", "Z", "T00:00Z"].iter().find_map(|rest| format!("{text}{rest}").parse().ok());
+    let timestamp = || ["", "Z", "T00:00Z"].iter().find_map(|rest| format!("{text}{rest}").parse().ok());
     let age = || {
         let age = text
             .parse::<jiff::Span>()
@@ -128,7 +135,7 @@ pub(crate) fn time_ms(text: &str) -> Result<i64, &'static str> {
         .parse()
         .ok()
         .filter(|ms| *ms >= 100_000_000_000)
-        .or_else(|| Some(moment().or_else(age)?.as_millisecond().max(0)));
+        .or_else(|| Some(timestamp().or_else(age)?.as_millisecond().max(0)));
     ms.ok_or(
         "enter a time such as 2026-01-31 12:00 (in UTC, or with an offset such as +01:00), an age \
          such as 2h, or milliseconds since 1970",
@@ -148,9 +155,9 @@ mod tests {
             "2026-01-31T00:00Z",
             "1769817600000",
         ] {
-            assert_eq!(time_ms(text), Ok(1_769_817_600_000), "{text}");
+            assert_eq!(parse_time_ms(text), Ok(1_769_817_600_000), "{text}");
         }
-        assert!(time_ms("2026").is_err() && time_ms("2H ago").is_ok());
-        assert_eq!(["1,200", "1,2"].map(number), [Some(1_200), None]);
+        assert!(parse_time_ms("2026").is_err() && parse_time_ms("2H ago").is_ok());
+        assert_eq!(["1,200", "1,2"].map(parse_number), [Some(1_200), None]);
     }
 }

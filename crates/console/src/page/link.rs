@@ -33,7 +33,7 @@ impl Link {
     pub(crate) fn parse(text: &str) -> Self {
         let (path, query) = text.split_once('?').unwrap_or((text, ""));
         form_urlencoded::parse(query.as_bytes())
-            .fold(Self::to(names(path).iter().map(String::as_str)), |link, (name, value)| {
+            .fold(Self::to(path_segments(path).iter().map(String::as_str)), |link, (name, value)| {
                 link.with(&name, value)
             })
     }
@@ -44,7 +44,7 @@ impl Link {
 }
 
 /// Splits a path into its decoded segments. This is the inverse of [`Link::to`].
-pub(crate) fn names(path: &str) -> Vec<String> {
+pub(crate) fn path_segments(path: &str) -> Vec<String> {
     let parts = path
         .split('/')
         .filter(|part| !part.is_empty())
@@ -60,7 +60,7 @@ mod tests {
         #[test]
         fn any_name_round_trips_and_no_link_leaves_the_site(name in r"[~./\\%?#:a ä\n]{0,4}") {
             let link = Link::to([&*name, "x"]);
-            assert_eq!(names(link.as_str()), [&*name, "x"]);
+            assert_eq!(path_segments(link.as_str()), [&*name, "x"]);
             assert!(link.0[1..].split('/').all(|part| !["", ".", ".."].contains(&part)));
             let Link(parsed) = Link::parse(&name);
             assert!(parsed.starts_with('/') && !parsed.contains("//") && !parsed.contains(['\\', '\n']));

@@ -8,7 +8,7 @@ use super::link::Link;
 pub(crate) struct Page {
     pub(crate) title: String,
     /// Links to the parent pages.
-    pub(crate) trail: Vec<Cell>,
+    pub(crate) breadcrumbs: Vec<Cell>,
     /// Links to the sibling pages.
     pub(crate) tabs: Vec<(&'static str, Link)>,
     /// Whether the browser refreshes the page periodically.
@@ -30,7 +30,7 @@ pub(crate) enum Block {
     /// A name and preformatted text.
     Listing(&'static str, String),
     /// A diff between an old and a new text.
-    Difference(String, String),
+    Diff(String, String),
     Chart(Chart),
 }
 
@@ -51,7 +51,7 @@ pub(crate) enum Cell {
     Number(i64),
     Count(i64),
     Bytes(i64),
-    Span(i64),
+    Duration(i64),
     Time(i64),
     /// A rate per second.
     Rate(f64),
@@ -65,10 +65,10 @@ pub(crate) struct Table {
     pub(crate) columns: Vec<&'static str>,
     pub(crate) rows: Vec<Vec<Cell>>,
     /// The sortable columns. The column that the table is sorted by has an `aria-sort` value.
-    pub(crate) orders: Vec<(&'static str, Link, Option<&'static str>)>,
+    pub(crate) sort_links: Vec<(&'static str, Link, Option<&'static str>)>,
     /// For one page of a long table: the number of rows before it, the total number of rows, and the links to
     /// the previous and the next page.
-    pub(crate) part: Option<(usize, usize, [Option<Link>; 2])>,
+    pub(crate) pagination: Option<(usize, usize, [Option<Link>; 2])>,
 }
 
 pub(crate) struct Chart {
@@ -122,7 +122,13 @@ impl Table {
         columns: &[&'static str],
         rows: impl Iterator<Item = Vec<Cell>>,
     ) -> Self {
-        Self { name, columns: columns.to_vec(), rows: rows.collect(), orders: Vec::new(), part: None }
+        Self {
+            name,
+            columns: columns.to_vec(),
+            rows: rows.collect(),
+            sort_links: Vec::new(),
+            pagination: None,
+        }
     }
 }
 

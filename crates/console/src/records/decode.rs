@@ -9,16 +9,16 @@ use bytes::Bytes;
 use klamm_client::ConsumedRecord;
 use klamm_protocol::messages::{group_records as group, transaction_records as transaction};
 use klamm_protocol::wire::{Message, decode_data, decode_versioned};
-use klamm_registry::{KEY_SCHEMA_ID_HEADER, Remote, VALUE_SCHEMA_ID_HEADER};
+use klamm_registry::{KEY_SCHEMA_ID_HEADER, RegistryClient, VALUE_SCHEMA_ID_HEADER};
 
-use crate::words::{beginning, size};
+use crate::display::{format_bytes, truncate};
 
 /// Larger keys and values are not parsed, because the parsed tree takes many times the memory of the text.
 pub(crate) const PARSED_BYTES_MAX: usize = 2 << 20;
 const INDENTS_MAX: usize = 16;
 
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Part {
+pub(crate) enum RecordPart {
     Key,
     Value,
 }
@@ -28,13 +28,13 @@ pub(crate) struct Decoded<'a> {
     /// `None` if the bytes are not text.
     pub(crate) text: Option<Cow<'a, str>>,
     /// The format that was used to decode the bytes, or `None` if they were already text.
-    pub(crate) by: Option<String>,
+    pub(crate) format: Option<String>,
     /// Why decoding failed, if the bytes appear to be in a known format.
     pub(crate) problem: Option<String>,
 }
 
-impl Part {
-    pub(crate) fn of<'a>(self, record: &ConsumedRecord<'a>) -> Option<&'a [u8]> {
+impl RecordPart {
+    pub(crate) fn bytes_of<'a>(self, record: &ConsumedRecord<'a>) -> Option<&'a [u8]> {
         if self == Self::Key { record.key() } else { record.value() }
     }
 
@@ -42,28 +42,28 @@ impl Part {
     pub(crate) async fn decode<'a>(
         self,
         record: &ConsumedRecord<'a>,
-        registry: Option<&Remote>,
+        registry: Option<&RegistryClient>,
     ) -> Option<Decoded<'a>> {
-        let plain = Decoded::plain(self.of(record)?);
+        let plain = Decoded::plain(self.bytes_of(record)?);
         let is_key = self == Self::Key;
         let header = record.header(if is_key { KEY_SCHEMA_ID_HEADER } else { VALUE_SCHEMA_ID_HEADER });
-        let found = match (internal(record, self), registry) {
+        let decoded = match (decode_internal(record, self), registry) {
             (Some(text), _) => Some(Ok((text, "Kafka's internal format".to_owned()))),
             _ if header.is_none() && !matches!(plain.bytes, [0 | 1, ..]) => None,
             (_, Some(_)) if plain.bytes.len() > PARSED_BYTES_MAX => {
-                Some(Err(format!("it is larger than {}", size(PARSED_BYTES_MAX as i64))))
+                Some(Err(format!("it is larger than {}", format_bytes(PARSED_BYTES_MAX as i64))))
             }
             (_, Some(registry)) => {
-                let found = registry.decode(record.topic(), is_key, header, plain.bytes).await;
-                found.map(|it| {
+                let decoded = registry.decode(record.topic(), is_key, header, plain.bytes).await;
+                decoded.map(|it| {
                     it.map(|it| (it.json, format!("{} with schema {}", it.schema_type.name(), it.id)))
                 })
             }
             (_, None) => None,
         };
-        Some(match found {
-            Some(Ok((text, by))) => Decoded { text: Some(text.into()), by: Some(by), ..plain },
-            Some(Err(why)) => Decoded { problem: Some(why), ..plain },
+        Some(match decoded {
+            Some(Ok((text, by))) => Decoded { text: Some(text.into()), format: Some(by), ..plain },
+            Some(Err(error)) => Decoded { problem: Some(error), ..plain },
             None => plain,
         })
     }
@@ -76,31 +76,31 @@ impl<'a> Decoded<'a> {
         Self {
             bytes,
             text: str::from_utf8(bytes).ok().filter(|_| !is_binary).map(Cow::from),
-            by: None,
+            format: None,
             problem: None,
         }
     }
 
     /// Returns the start of the text, or of the bytes in hex, for a table cell.
-    pub(crate) fn line(&self, bytes_max: usize) -> String {
+    pub(crate) fn preview(&self, bytes_max: usize) -> String {
         let hex = || {
             format!(
                 "0x{}",
                 self.bytes.iter().take(bytes_max / 2).map(|byte| format!("{byte:02x}")).collect::<String>()
             )
         };
-        self.text.as_ref().map_or_else(|| beginning(&hex(), bytes_max), |text| beginning(text, bytes_max))
+        self.text.as_ref().map_or_else(|| truncate(&hex(), bytes_max), |text| truncate(text, bytes_max))
     }
 }
 
-fn internal(record: &ConsumedRecord<'_>, part: Part) -> Option<String> {
+fn decode_internal(record: &ConsumedRecord<'_>, part: RecordPart) -> Option<String> {
     fn text<K: Message + std::fmt::Debug, V: Message + std::fmt::Debug>(
-        part: Part,
+        part: RecordPart,
         bytes: Bytes,
     ) -> Option<String> {
         Some(match part {
-            Part::Key => format!("{:?}", decode_data::<K>(bytes.slice(2..), 0).ok()?),
-            Part::Value => format!("{:?}", decode_versioned::<V>(bytes).ok()?.1),
+            RecordPart::Key => format!("{:?}", decode_data::<K>(bytes.slice(2..), 0).ok()?),
+            RecordPart::Value => format!("{:?}", decode_versioned::<V>(bytes).ok()?.1),
         })
     }
     let text = match (record.topic(), i16::from_be_bytes(*record.key()?.first_chunk()?)) {
@@ -137,36 +137,36 @@ fn internal(record: &ConsumedRecord<'_>, part: Part) -> Option<String> {
         },
         _ => return None,
     };
-    text(part, Bytes::copy_from_slice(part.of(record).filter(|it| it.len() <= PARSED_BYTES_MAX)?))
+    text(part, Bytes::copy_from_slice(part.bytes_of(record).filter(|it| it.len() <= PARSED_BYTES_MAX)?))
 }
 
 /// Pretty-prints a JSON object or array with one line per member.
 ///
 /// Key order, numbers and escapes stay as they were written, which parsing into a tree would not preserve.
-pub(crate) fn indented(json: &str) -> Option<String> {
+pub(crate) fn pretty_json(json: &str) -> Option<String> {
     if json.len() > PARSED_BYTES_MAX || !json.trim_start().starts_with(['{', '[']) {
         return None;
     }
     serde_json::from_str::<serde::de::IgnoredAny>(json).ok()?;
     let mut out = String::new();
-    let mut letters = json.chars();
+    let mut chars = json.chars();
     let mut depth = 0;
-    while let Some(letter) = letters.find(|it| !it.is_ascii_whitespace()) {
-        let closes = matches!(letter, '}' | ']');
+    while let Some(character) = chars.find(|it| !it.is_ascii_whitespace()) {
+        let closes = matches!(character, '}' | ']');
         depth -= usize::from(closes);
         if out.ends_with([',', '{', '[']) != closes {
             out.push('\n');
             out.extend(std::iter::repeat_n("  ", depth.min(INDENTS_MAX)));
         }
-        out.push(letter);
-        match letter {
+        out.push(character);
+        match character {
             '{' | '[' => depth += 1,
             ':' => out.push(' '),
             '"' => {
-                while let Some(inner) = letters.next() {
+                while let Some(inner) = chars.next() {
                     out.push(inner);
                     match inner {
-                        '\\' => out.extend(letters.next()),
+                        '\\' => out.extend(chars.next()),
                         '"' => break,
                         _ => {}
                     }
@@ -179,12 +179,12 @@ pub(crate) fn indented(json: &str) -> Option<String> {
 }
 
 /// Returns a hex dump. Each line has a position, sixteen bytes, and their printable ASCII characters.
-pub(crate) fn dump(bytes: &[u8]) -> String {
+pub(crate) fn hex_dump(bytes: &[u8]) -> String {
     let lines = bytes.chunks(16).enumerate().map(|(index, line)| {
-        let letters: String =
+        let printable: String =
             line.iter().map(|byte| if (32..127).contains(byte) { char::from(*byte) } else { '.' }).collect();
         format!(
-            "{:04x}  {:48} {letters}\n",
+            "{:04x}  {:48} {printable}\n",
             index * 16,
             line.iter().map(|byte| format!("{byte:02x} ")).collect::<String>()
         )

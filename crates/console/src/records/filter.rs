@@ -1,12 +1,12 @@
 //! The criteria of a message search. A filter is plain data and never runs a script.
 
 use klamm_client::ConsumedRecord;
-use klamm_registry::Remote;
+use klamm_registry::RegistryClient;
 use regex::bytes::{Regex, RegexBuilder};
 use serde_json::Value;
 
-use super::decode::{Decoded, PARSED_BYTES_MAX, Part};
-use crate::page::input::{Input, Mistake};
+use super::decode::{Decoded, PARSED_BYTES_MAX, RecordPart};
+use crate::page::input::{Input, ValidationError};
 
 /// A record matches if it meets every criterion that is set.
 #[derive(Default)]
@@ -18,7 +18,7 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    pub(crate) fn of(input: &Input) -> Result<Self, Mistake> {
+    pub(crate) fn from_input(input: &Input) -> Result<Self, ValidationError> {
         let text = |text: &str| {
             RegexBuilder::new(&regex::escape(text))
                 .case_insensitive(true)
@@ -27,13 +27,13 @@ impl Filter {
                 .map_err(|_| "the search text is too long")
         };
         let equals = input.text("equals").map(str::to_owned);
-        equals.as_ref().map(|_| input.needed("path")).transpose()?;
+        equals.as_ref().map(|_| input.required("path")).transpose()?;
         Ok(Self {
-            key: input.given("key").filter(|key| !key.is_empty()).map(str::to_owned),
+            key: input.raw("key").filter(|key| !key.is_empty()).map(str::to_owned),
             text: input.parsed("text", text)?,
             field: input
                 .parsed("path", |path| {
-                    pointer(path).ok_or("enter a path such as $.order.items[0].name or $['a.b']")
+                    json_pointer(path).ok_or("enter a path such as $.order.items[0].name or $['a.b']")
                 })?
                 .map(|it| (it, equals)),
         })
@@ -41,28 +41,28 @@ impl Filter {
 
     /// Returns whether the record matches. Fails with the reason if the record cannot be decoded and might
     /// otherwise have matched.
-    pub(super) async fn fits(
+    pub(super) async fn matches(
         &self,
         record: &ConsumedRecord<'_>,
-        registry: Option<&Remote>,
+        registry: Option<&RegistryClient>,
     ) -> Result<bool, String> {
-        let key = Part::Key.decode(record, registry).await;
+        let key = RecordPart::Key.decode(record, registry).await;
         // Accept the key either as a page displays it or as raw bytes.
         let is_key = |wanted: &String| {
             key.as_ref().is_some_and(|key| {
                 key.bytes == wanted.as_bytes()
                     || match &key.text {
                         Some(text) => {
-                            key.by.is_some() && (text == wanted || text.trim_matches('"') == wanted)
+                            key.format.is_some() && (text == wanted || text.trim_matches('"') == wanted)
                         }
-                        None => key.line(wanted.len() + 2).eq_ignore_ascii_case(wanted),
+                        None => key.preview(wanted.len() + 2).eq_ignore_ascii_case(wanted),
                     }
             })
         };
         if !self.key.as_ref().is_none_or(is_key) {
             return key.and_then(|it| it.problem).map_or(Ok(false), Err);
         }
-        let value = Part::Value.decode(record, registry).await;
+        let value = RecordPart::Value.decode(record, registry).await;
         let has_text = |text: &Regex| {
             let parts = key.iter().chain(&value).map(|it| it.text.as_deref().map_or(it.bytes, str::as_bytes));
             parts
@@ -95,7 +95,7 @@ fn equals(found: &Value, wanted: &str) -> bool {
         })
 }
 
-pub(super) fn pointer(path: &str) -> Option<String> {
+pub(super) fn json_pointer(path: &str) -> Option<String> {
     let mut rest = path.strip_prefix('$').unwrap_or(path);
     let mut pointer = String::new();
     while !rest.is_empty() {

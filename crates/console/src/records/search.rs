@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use klamm_client::admin::Fetched;
 use klamm_client::{Admin, ConsumedRecord, Error, TopicPartition};
-use klamm_registry::Remote;
+use klamm_registry::RegistryClient;
 use tokio::time::Instant;
 
-use super::decode::Part;
+use super::decode::RecordPart;
 use super::filter::Filter;
 
 const FETCH_BYTES: Range<i32> = 32 << 10..2 << 20;
@@ -27,21 +27,21 @@ const FETCH_BYTES: Range<i32> = 32 << 10..2 << 20;
 const STEP_BYTES_MAX: i32 = 8 << 20;
 const WINDOW_BYTES: i64 = 4 << 20;
 /// The cost of a record in addition to its key and value.
-const RECORD_BYTES: i64 = 16;
+const RECORD_OVERHEAD_BYTES: i64 = 16;
 /// How long a search runs before it yields. It shares its thread with all pages and monitors.
-const TURN: Duration = Duration::from_millis(1);
+const TIME_SLICE: Duration = Duration::from_millis(1);
 const KEY_SHOWN_BYTES: usize = 60;
 const VALUE_SHOWN_BYTES: usize = 200;
 
 pub(crate) struct Search<'a> {
     pub(crate) admin: &'a Admin,
-    pub(crate) registry: Option<&'a Remote>,
+    pub(crate) registry: Option<&'a RegistryClient>,
     pub(crate) topic: &'a str,
     pub(crate) filter: Filter,
-    pub(crate) goes_back: bool,
+    pub(crate) is_backward: bool,
     pub(crate) reads_committed: bool,
     /// A partition to search completely before any other.
-    pub(crate) first: Option<i32>,
+    pub(crate) first_partition: Option<i32>,
     pub(crate) hits_max: usize,
     pub(crate) bytes_max: i64,
     pub(crate) deadline: Instant,
@@ -58,10 +58,10 @@ pub(crate) struct Hit {
 }
 
 #[derive(Default)]
-pub(crate) struct Found {
+pub(crate) struct SearchResult {
     pub(crate) hits: Vec<Hit>,
     /// The offsets that remain for the next page.
-    pub(crate) rest: BTreeMap<i32, Range<i64>>,
+    pub(crate) remaining: BTreeMap<i32, Range<i64>>,
     /// The timestamp up to which all partitions have been read.
     pub(crate) reached: Option<i64>,
     /// The last error in each partition.
@@ -69,14 +69,14 @@ pub(crate) struct Found {
     /// How many records could only be searched as raw bytes, and the reason for the first of them.
     pub(crate) undecoded: Option<(usize, String)>,
     bytes: i64,
-    has_moved: bool,
+    has_progressed: bool,
 }
 
 /// The state of the search in one partition.
 #[derive(Default)]
-struct Lane {
+struct Cursor {
     partition: i32,
-    rest: Range<i64>,
+    remaining: Range<i64>,
     /// The hits that have not been returned yet, in the direction of the search.
     hits: VecDeque<Hit>,
     /// The timestamp of the last record that was read, in the direction of the search.
@@ -97,100 +97,101 @@ struct Window {
     bytes: i64,
 }
 
-impl Lane {
-    fn is_open(&self) -> bool {
-        !self.rest.is_empty() && !self.has_failed
+impl Cursor {
+    fn has_more(&self) -> bool {
+        !self.remaining.is_empty() && !self.has_failed
     }
 }
 
 impl Search<'_> {
-    pub(crate) async fn run(&self, offsets: BTreeMap<i32, Range<i64>>) -> Result<Found, Error> {
-        let lane = |(partition, rest)| Lane {
+    pub(crate) async fn run(&self, offsets: BTreeMap<i32, Range<i64>>) -> Result<SearchResult, Error> {
+        let cursor = |(partition, rest)| Cursor {
             partition,
-            rest,
+            remaining: rest,
             window_length: 4,
             fetch_bytes: FETCH_BYTES.start,
-            ..Lane::default()
+            ..Cursor::default()
         };
-        let mut lanes: Vec<_> = offsets.into_iter().map(lane).collect();
-        let mut found = Found::default();
-        let order = |time: i64| if self.goes_back { !time } else { time };
-        while found.hits.len() < self.hits_max {
-            let first = lanes
-                .iter()
-                .position(|it| Some(it.partition) == self.first && (it.is_open() || !it.hits.is_empty()));
-            let lanes = if let Some(index) = first { &mut lanes[index..=index] } else { &mut lanes[..] };
-            let best = lanes
+        let mut cursors: Vec<_> = offsets.into_iter().map(cursor).collect();
+        let mut result = SearchResult::default();
+        let order = |time: i64| if self.is_backward { !time } else { time };
+        while result.hits.len() < self.hits_max {
+            let first = cursors.iter().position(|it| {
+                Some(it.partition) == self.first_partition && (it.has_more() || !it.hits.is_empty())
+            });
+            let cursors =
+                if let Some(index) = first { &mut cursors[index..=index] } else { &mut cursors[..] };
+            let best = cursors
                 .iter()
                 .zip(0..)
-                .filter_map(|(lane, index)| Some((order(lane.hits.front()?.time), index)))
+                .filter_map(|(cursor, index)| Some((order(cursor.hits.front()?.time), index)))
                 .min();
-            let may_have_better = |it: &&mut Lane| {
-                it.is_open()
+            let may_have_better = |it: &&mut Cursor| {
+                it.has_more()
                     && it.hits.is_empty()
                     && best.is_none_or(|best| it.time.map(order) < Some(best.0))
             };
-            let mut behind: Vec<_> = lanes.iter_mut().filter(may_have_better).collect();
-            if !behind.is_empty() && !self.is_spent(&found) {
-                behind.sort_by_key(|it| it.time.map(order));
-                self.step(behind, &mut found).await?;
+            let mut lagging: Vec<_> = cursors.iter_mut().filter(may_have_better).collect();
+            if !lagging.is_empty() && !self.is_budget_spent(&result) {
+                lagging.sort_by_key(|it| it.time.map(order));
+                self.step(lagging, &mut result).await?;
             } else if let Some((_, index)) = best {
-                found.hits.extend(lanes[index].hits.pop_front());
+                result.hits.extend(cursors[index].hits.pop_front());
             } else {
                 break;
             }
         }
-        let unfinished = || lanes.iter().filter(|it| !it.rest.is_empty() || !it.hits.is_empty());
-        found.reached = unfinished()
+        let unfinished = || cursors.iter().filter(|it| !it.remaining.is_empty() || !it.hits.is_empty());
+        result.reached = unfinished()
             .map(|it| it.hits.front().map(|hit| hit.time).or(it.time).map(order))
             .min()
             .flatten()
             .map(order);
-        found.rest.extend(unfinished().map(|it| {
+        result.remaining.extend(unfinished().map(|it| {
             (
                 it.partition,
                 match it.hits.front() {
-                    Some(hit) if self.goes_back => it.rest.start..hit.offset + 1,
-                    Some(hit) => hit.offset..it.rest.end,
-                    None => it.rest.clone(),
+                    Some(hit) if self.is_backward => it.remaining.start..hit.offset + 1,
+                    Some(hit) => hit.offset..it.remaining.end,
+                    None => it.remaining.clone(),
                 },
             )
         }));
-        Ok(found)
+        Ok(result)
     }
 
-    fn is_spent(&self, found: &Found) -> bool {
-        found.has_moved && (found.bytes >= self.bytes_max || Instant::now() >= self.deadline)
+    fn is_budget_spent(&self, result: &SearchResult) -> bool {
+        result.has_progressed && (result.bytes >= self.bytes_max || Instant::now() >= self.deadline)
     }
 
-    async fn step(&self, mut lanes: Vec<&mut Lane>, found: &mut Found) -> Result<(), Error> {
-        let mut wanted = BTreeMap::new();
-        let mut room = STEP_BYTES_MAX;
-        for lane in &mut lanes {
-            room -= lane.fetch_bytes;
-            if room < 0 {
+    async fn step(&self, mut cursors: Vec<&mut Cursor>, result: &mut SearchResult) -> Result<(), Error> {
+        let mut requests = BTreeMap::new();
+        let mut bytes_left = STEP_BYTES_MAX;
+        for cursor in &mut cursors {
+            bytes_left -= cursor.fetch_bytes;
+            if bytes_left < 0 {
                 break;
             }
-            let start = if self.goes_back {
-                lane.rest.start.max(lane.rest.end - lane.window_length)
+            let start = if self.is_backward {
+                cursor.remaining.start.max(cursor.remaining.end - cursor.window_length)
             } else {
-                lane.rest.start
+                cursor.remaining.start
             };
-            let window = lane.window.get_or_insert(Window { start, next: start, ..Window::default() });
-            wanted.insert(
-                TopicPartition::new(self.topic, lane.partition),
-                (window.next..lane.rest.end, lane.fetch_bytes),
+            let window = cursor.window.get_or_insert(Window { start, next: start, ..Window::default() });
+            requests.insert(
+                TopicPartition::new(self.topic, cursor.partition),
+                (window.next..cursor.remaining.end, cursor.fetch_bytes),
             );
-            lane.fetch_bytes = FETCH_BYTES.end.min(lane.fetch_bytes * 4);
+            cursor.fetch_bytes = FETCH_BYTES.end.min(cursor.fetch_bytes * 4);
         }
-        let mut answers = self.admin.fetch(wanted, self.reads_committed).await?.0;
-        for lane in lanes {
-            match answers.remove(&TopicPartition::new(self.topic, lane.partition)) {
-                Some(Ok(_)) if self.is_spent(found) => {}
-                Some(Ok(fetched)) => self.read(lane, fetched, found).await,
+        let mut responses = self.admin.fetch(requests, self.reads_committed).await?.0;
+        for cursor in cursors {
+            match responses.remove(&TopicPartition::new(self.topic, cursor.partition)) {
+                Some(Ok(_)) if self.is_budget_spent(result) => {}
+                Some(Ok(fetched)) => self.read(cursor, fetched, result).await,
                 Some(Err(error)) => {
-                    lane.has_failed = true;
-                    found.errors.insert(lane.partition, error);
+                    cursor.has_failed = true;
+                    result.errors.insert(cursor.partition, error);
                 }
                 None => break,
             }
@@ -198,54 +199,54 @@ impl Search<'_> {
         Ok(())
     }
 
-    async fn read(&self, lane: &mut Lane, mut fetched: Fetched, found: &mut Found) {
-        let mut window = lane.window.take().expect("every fetched partition has a window");
-        let is_full = |window: &Window| !self.goes_back && window.hits.len() >= self.hits_max;
-        let mut turn = Instant::now();
+    async fn read(&self, cursor: &mut Cursor, mut fetched: Fetched, result: &mut SearchResult) {
+        let mut window = cursor.window.take().expect("every fetched partition has a window");
+        let is_full = |window: &Window| !self.is_backward && window.hits.len() >= self.hits_max;
+        let mut slice_start = Instant::now();
         window.next = 'reading: loop {
             let Some(records) = fetched.next() else { break fetched.next_offset() };
             for record in
-                &records.map_err(|error| found.errors.insert(lane.partition, error)).unwrap_or_default()
+                &records.map_err(|error| result.errors.insert(cursor.partition, error)).unwrap_or_default()
             {
-                if self.is_spent(found) || is_full(&window) {
+                if self.is_budget_spent(result) || is_full(&window) {
                     break 'reading record.offset();
                 }
-                self.look_at(&record, &mut window, found).await;
-                if turn.elapsed() > TURN {
+                self.examine(&record, &mut window, result).await;
+                if slice_start.elapsed() > TIME_SLICE {
                     tokio::task::yield_now().await;
-                    turn = Instant::now();
+                    slice_start = Instant::now();
                 }
             }
         };
-        if self.goes_back && window.next < lane.rest.end {
-            lane.window = Some(window);
+        if self.is_backward && window.next < cursor.remaining.end {
+            cursor.window = Some(window);
             return;
         }
-        lane.time = window.time.or(lane.time);
-        lane.hits = window.hits;
-        found.has_moved |= window.next > window.start;
-        if self.goes_back {
-            lane.hits.make_contiguous().reverse();
-            lane.rest.end = window.start;
-            lane.window_length = (lane.window_length as f64
+        cursor.time = window.time.or(cursor.time);
+        cursor.hits = window.hits;
+        result.has_progressed |= window.next > window.start;
+        if self.is_backward {
+            cursor.hits.make_contiguous().reverse();
+            cursor.remaining.end = window.start;
+            cursor.window_length = (cursor.window_length as f64
                 * (WINDOW_BYTES as f64 / window.bytes as f64).min(4.0))
             .ceil() as i64;
         } else {
-            lane.rest.start = window.next;
+            cursor.remaining.start = window.next;
         }
     }
 
-    async fn look_at(&self, record: &ConsumedRecord<'_>, window: &mut Window, found: &mut Found) {
-        let bytes = RECORD_BYTES
+    async fn examine(&self, record: &ConsumedRecord<'_>, window: &mut Window, result: &mut SearchResult) {
+        let bytes = RECORD_OVERHEAD_BYTES
             + record.key().into_iter().chain(record.value()).map(|it| it.len() as i64).sum::<i64>();
         window.bytes += bytes;
-        found.bytes += bytes;
-        window.time = window.time.filter(|_| self.goes_back).or(Some(record.timestamp()));
-        found.has_moved |= !self.goes_back;
-        match self.filter.fits(record, self.registry).await {
+        result.bytes += bytes;
+        window.time = window.time.filter(|_| self.is_backward).or(Some(record.timestamp()));
+        result.has_progressed |= !self.is_backward;
+        match self.filter.matches(record, self.registry).await {
             Ok(true) => window.hits.push_back(self.hit(record).await),
             Ok(false) => {}
-            Err(why) => found.undecoded.get_or_insert((0, why)).0 += 1,
+            Err(reason) => result.undecoded.get_or_insert((0, reason)).0 += 1,
         }
         // Keep one hit more than a page holds, to mark where the next page starts.
         if window.hits.len() > self.hits_max + 1 {
@@ -254,13 +255,13 @@ impl Search<'_> {
     }
 
     async fn hit(&self, record: &ConsumedRecord<'_>) -> Hit {
-        let value = Part::Value.decode(record, self.registry).await;
+        let value = RecordPart::Value.decode(record, self.registry).await;
         Hit {
             partition: record.partition(),
             offset: record.offset(),
             time: record.timestamp(),
-            key: Part::Key.decode(record, self.registry).await.map(|it| it.line(KEY_SHOWN_BYTES)),
-            value: value.as_ref().map(|it| it.line(VALUE_SHOWN_BYTES)),
+            key: RecordPart::Key.decode(record, self.registry).await.map(|it| it.preview(KEY_SHOWN_BYTES)),
+            value: value.as_ref().map(|it| it.preview(VALUE_SHOWN_BYTES)),
             problem: value.and_then(|it| it.problem),
         }
     }

@@ -7,8 +7,8 @@ use klamm_testing::Cluster;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::decode::indented;
-use super::filter::{Filter, pointer};
+use super::decode::pretty_json;
+use super::filter::{Filter, json_pointer};
 use super::search::Search;
 use crate::page::input::Input;
 
@@ -17,7 +17,7 @@ type Transaction = (bool, Vec<(i32, bool, usize)>);
 
 /// Produces the transactions. Returns the timestamp, partition and offset of each hit, and whether it was
 /// committed.
-async fn write(cluster: &Cluster, transactions: &[Transaction]) -> Vec<((i64, i32, i64), bool)> {
+async fn produce(cluster: &Cluster, transactions: &[Transaction]) -> Vec<((i64, i32, i64), bool)> {
     cluster.admin().create_topics([NewTopic::new("t").partitions(3)]).await.unwrap().all().unwrap();
     let mut producer = TransactionalProducer::connect(Bootstrap::from(cluster), "x").await.unwrap();
     let mut hits = Vec::new();
@@ -58,20 +58,20 @@ proptest! {
         searches in vec((any::<[bool; 2]>(), proptest::option::of(0..3), 1..12_usize, prop_oneof![0..300_i64, Just(i64::MAX)]), 8),
     ) {
         Cluster::builder().simulate(1, async |cluster| {
-            let written = write(&cluster, &transactions).await;
+            let written = produce(&cluster, &transactions).await;
             let admin = cluster.admin();
             let ends = admin.offsets((0..3).map(|it| TopicPartition::new("t", it)), Position::End).await.unwrap().all().unwrap();
             for &([goes_back, reads_committed], first, hits_max, bytes_max) in &searches {
-                let filter = Filter::of(&Input::of("key=true", &[])).unwrap();
+                let filter = Filter::from_input(&Input::parse("key=true", &[])).unwrap();
                 let deadline = tokio::time::Instant::now() + std::time::Duration::from_hours(1);
-                let search = Search { admin, registry: None, topic: "t", filter, goes_back, reads_committed, first, hits_max, bytes_max, deadline };
+                let search = Search { admin, registry: None, topic: "t", filter, is_backward: goes_back, reads_committed, first_partition: first, hits_max, bytes_max, deadline };
                 let mut rest = BTreeMap::from_iter(ends.iter().map(|(at, end)| (at.partition, 0..*end)));
                 let mut seen = Vec::new();
                 while !rest.is_empty() {
                     let found = search.run(rest.clone()).await.unwrap();
-                    assert!(found.rest != rest && found.errors.is_empty() && found.hits.len() <= hits_max);
+                    assert!(found.remaining != rest && found.errors.is_empty() && found.hits.len() <= hits_max);
                     seen.extend(found.hits.iter().map(|it| (it.time, it.partition, it.offset)));
-                    rest = found.rest;
+                    rest = found.remaining;
                 }
                 let mut expected = Vec::from_iter(written.iter().filter(|it| it.1 || !reads_committed).map(|it| it.0));
                 expected.sort_by_key(|it| (Some(it.1) != first, if goes_back { -it.0 } else { it.0 }));
@@ -87,28 +87,30 @@ proptest! {
 
 #[test]
 fn pretty_printing_preserves_key_order_numbers_and_strings() {
-    let shown = indented(r#" {"b": 1.50e400,"a":[ ], "\",{ ":[{},"\\"]}"#).unwrap();
+    let shown = pretty_json(r#" {"b": 1.50e400,"a":[ ], "\",{ ":[{},"\\"]}"#).unwrap();
     assert_eq!(
         shown.replace('\n', "|"),
         r#"{|  "b": 1.50e400,|  "a": [],|  "\",{ ": [|    {},|    "\\"|  ]|}"#
     );
-    assert!(indented("{]").is_none() && indented(&("[".repeat(100_000) + &"]".repeat(100_000))).is_some());
+    assert!(
+        pretty_json("{]").is_none() && pretty_json(&("[".repeat(100_000) + &"]".repeat(100_000))).is_some()
+    );
 }
 
 #[test]
 fn a_path_selects_exactly_one_field() {
     assert_eq!(
-        ["$.a[0].b", "ä.b", "$['a./'][\"b\"]", "$"].map(|it| pointer(it).unwrap()),
+        ["$.a[0].b", "ä.b", "$['a./'][\"b\"]", "$"].map(|it| json_pointer(it).unwrap()),
         ["/a/0/b", "/ä/b", "/a.~1/b", ""]
     );
-    assert!(["$..a", "$.*", "$[?(@.a)]", "a['"].iter().all(|it| pointer(it).is_none()));
+    assert!(["$..a", "$.*", "$[?(@.a)]", "a['"].iter().all(|it| json_pointer(it).is_none()));
 }
 
 proptest! {
     #[test]
     fn parsers_never_panic_and_pretty_printing_preserves_values(text in r#"[\[{$]([\[\]{},:.'"\\ ä1]|"a"){0,6}[\]}]?"#) {
-        let _ = (pointer(&text), crate::page::input::time_ms(&text));
+        let _ = (json_pointer(&text), crate::page::input::parse_time_ms(&text));
         let value = |text: &str| text.parse::<serde_json::Value>().ok();
-        assert_eq!(indented(&text).and_then(|it| value(&it)), value(&text));
+        assert_eq!(pretty_json(&text).and_then(|it| value(&it)), value(&text));
     }
 }

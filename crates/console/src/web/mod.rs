@@ -3,8 +3,8 @@
 //! `middleware` authenticates the user and protects against cross-site requests. The handlers in `pages` act
 //! with that user's permissions and no others.
 
-pub(crate) mod entrance;
-pub(crate) mod first;
+mod context;
+pub(crate) mod home;
+pub(crate) mod middleware;
 mod pages;
 pub(crate) mod session;
-mod visit;

@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, header};
-use klamm_gate::{Credential, Port, Seal};
+use klamm_gate::{Credential, Port, Signer};
 use tokio::time::Instant;
 
 const IDLE_MAX: Duration = Duration::from_mins(30);
@@ -16,76 +16,81 @@ const AGE_MAX: Duration = Duration::from_hours(12);
 const SESSIONS_MAX: usize = 1_000;
 
 pub(crate) struct Sessions {
-    seal: Seal,
-    began: Instant,
+    signer: Signer,
+    started_at: Instant,
     /// The sessions, keyed by an HMAC of the cluster name and the session id.
-    all: Mutex<BTreeMap<String, Session>>,
+    entries: Mutex<BTreeMap<String, Session>>,
 }
 
 struct Session {
     credential: Credential,
-    began: Instant,
-    used: Instant,
+    started_at: Instant,
+    last_used_at: Instant,
 }
 
 impl Default for Sessions {
     fn default() -> Self {
-        Self { seal: Seal::default(), began: Instant::now(), all: Mutex::default() }
+        Self { signer: Signer::default(), started_at: Instant::now(), entries: Mutex::default() }
     }
 }
 
 impl Sessions {
-    fn alive(&self) -> MutexGuard<'_, BTreeMap<String, Session>> {
-        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+    fn lock_unexpired(&self) -> MutexGuard<'_, BTreeMap<String, Session>> {
+        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        all.retain(|_, it| now - it.used < IDLE_MAX && now - it.began < AGE_MAX);
-        all
+        entries.retain(|_, it| now - it.last_used_at < IDLE_MAX && now - it.started_at < AGE_MAX);
+        entries
     }
 
     /// Creates a session and returns its id.
-    pub(super) fn begin(&self, cluster: &str, credential: Credential) -> String {
-        let mut all = self.alive();
-        let id = Seal::random();
+    pub(super) fn create(&self, cluster: &str, credential: Credential) -> String {
+        let mut entries = self.lock_unexpired();
+        let id = Signer::random_token();
         let now = Instant::now();
         // A user who logs in repeatedly evicts their own sessions first.
-        let oldest =
-            all.iter().min_by_key(|(_, it)| (it.credential != credential, it.used)).map(|it| it.0.clone());
-        if let Some(oldest) = oldest.filter(|_| all.len() == SESSIONS_MAX) {
-            all.remove(&oldest);
+        let oldest = entries
+            .iter()
+            .min_by_key(|(_, it)| (it.credential != credential, it.last_used_at))
+            .map(|it| it.0.clone());
+        if let Some(oldest) = oldest.filter(|_| entries.len() == SESSIONS_MAX) {
+            entries.remove(&oldest);
         }
-        all.insert(self.seal.of(&["session", cluster, &id]), Session { credential, began: now, used: now });
+        entries.insert(
+            self.signer.sign(&["session", cluster, &id]),
+            Session { credential, started_at: now, last_used_at: now },
+        );
         id
     }
 
     pub(super) fn end(&self, cluster: &str, id: &str) {
-        self.alive().remove(&self.seal.of(&["session", cluster, id]));
+        self.lock_unexpired().remove(&self.signer.sign(&["session", cluster, id]));
     }
 
     /// Returns the credential of a session and marks the session as used. An automatic page refresh does not
     /// count as use.
     pub(super) fn credential(&self, cluster: &str, id: &str, headers: &HeaderMap) -> Option<Credential> {
-        let mut all = self.alive();
-        let session = all.get_mut(&self.seal.of(&["session", cluster, id]))?;
+        let mut entries = self.lock_unexpired();
+        let session = entries.get_mut(&self.signer.sign(&["session", cluster, id]))?;
         if !headers.contains_key("klamm-refresh") {
-            session.used = Instant::now();
+            session.last_used_at = Instant::now();
         }
         Some(session.credential.clone())
     }
 
     /// Returns a form token for the browser whose cookie has the value `id`.
     pub(super) fn token(&self, id: &str) -> String {
-        self.token_at(id, self.began.elapsed().as_secs() / 3_600)
+        self.token_at(id, self.started_at.elapsed().as_secs() / 3_600)
     }
 
-    pub(super) fn is_token(&self, id: &str, token: &str) -> bool {
-        let hour = self.began.elapsed().as_secs() / 3_600;
-        let sealed = self.seal.of(&[token]);
+    pub(super) fn is_valid_token(&self, id: &str, token: &str) -> bool {
+        let hour = self.started_at.elapsed().as_secs() / 3_600;
+        let signature = self.signer.sign(&[token]);
         (hour.saturating_sub(AGE_MAX.as_secs() / 3_600)..=hour)
-            .any(|hour| self.seal.of(&[&self.token_at(id, hour)]) == sealed)
+            .any(|hour| self.signer.sign(&[&self.token_at(id, hour)]) == signature)
     }
 
     fn token_at(&self, id: &str, hour: u64) -> String {
-        self.seal.of(&["form", id, &hour.to_string()])
+        self.signer.sign(&["form", id, &hour.to_string()])
     }
 }
 
@@ -99,17 +104,18 @@ pub(super) struct Cookie {
 }
 
 impl Cookie {
-    pub(super) fn of(port: &Port, cluster: Option<&str>, headers: &HeaderMap) -> Self {
+    pub(super) fn from_request(port: &Port, cluster: Option<&str>, headers: &HeaderMap) -> Self {
         let name =
             format!("klamm-{}{}=", port.address.port(), cluster.map_or(String::new(), |it| format!("-{it}")));
-        let mut all = headers
+        let mut entries = headers
             .get_all(header::COOKIE)
             .iter()
             .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-        let value = all.find_map(|it| Some(str::from_utf8(it).ok()?.trim().strip_prefix(&name)?.to_owned()));
+        let value =
+            entries.find_map(|it| Some(str::from_utf8(it).ok()?.trim().strip_prefix(&name)?.to_owned()));
         let is_behind_tls =
             headers.get(header::ORIGIN).is_some_and(|it| it.as_bytes().starts_with(b"https:"));
-        Self { name, is_secure: port.rules.has_tls() || is_behind_tls, value }
+        Self { name, is_secure: port.settings.has_tls() || is_behind_tls, value }
     }
 
     pub(super) fn set(&self, value: &str) -> [(header::HeaderName, String); 1] {
@@ -131,16 +137,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn sessions_expire_when_idle_or_old_and_tokens_are_valid_for_one_browser_for_half_a_day() {
         let sessions = Sessions::default();
-        let by_hand = HeaderMap::new();
-        let by_script = HeaderMap::from_iter([("klamm-refresh".parse().unwrap(), 1.into())]);
-        let used = sessions.begin("a", Credential::Token(String::new()));
-        let left = sessions.begin("a", Credential::Token(String::new()));
-        let token = sessions.token(&used);
-        assert!(sessions.credential("b", &used, &by_hand).is_none() && !sessions.is_token(&left, &token));
+        let user_request = HeaderMap::new();
+        let refresh_request = HeaderMap::from_iter([("klamm-refresh".parse().unwrap(), 1.into())]);
+        let active = sessions.create("a", Credential::Token(String::new()));
+        let idle = sessions.create("a", Credential::Token(String::new()));
+        let token = sessions.token(&active);
+        assert!(
+            sessions.credential("b", &active, &user_request).is_none()
+                && !sessions.is_valid_token(&idle, &token)
+        );
         for minutes in (0..900).step_by(20) {
-            assert_eq!(sessions.credential("a", &used, &by_hand).is_some(), minutes < 720);
-            assert_eq!(sessions.credential("a", &left, &by_script).is_some(), minutes < 30);
-            assert_eq!(sessions.is_token(&used, &token), minutes < 780);
+            assert_eq!(sessions.credential("a", &active, &user_request).is_some(), minutes < 720);
+            assert_eq!(sessions.credential("a", &idle, &refresh_request).is_some(), minutes < 30);
+            assert_eq!(sessions.is_valid_token(&active, &token), minutes < 780);
             tokio::time::advance(Duration::from_mins(20)).await;
         }
     }

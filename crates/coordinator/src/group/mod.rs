@@ -19,9 +19,9 @@ pub mod assignor;
 pub mod classic;
 pub mod consumer;
 pub mod offsets;
-pub mod questions;
 pub mod record;
-mod refusal;
+mod rejection;
+pub mod requests;
 pub mod settings;
 pub mod share;
 pub mod streams;
@@ -62,14 +62,14 @@ use klamm_protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOff
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
-use crate::contract::{At, Coordinator, Ctx, Outcome, ReplyKey};
+use crate::contract::{Coordinator, Ctx, Outcome, RecordPosition, ReplyKey};
 use assignor::Assignment;
 use classic::{ClassicGroup, ClassicTimer};
-use consumer::{ConsumerGroup, ConsumerTimer, Topics};
+use consumer::{ConsumerGroup, ConsumerTimer, TopicCache};
 use offsets::Offsets;
-use record::{GroupRecord, Subject};
+use record::{GroupRecord, RecordCategory};
 use settings::GroupSettings;
-use share::{Admin, ShareGroup, ShareStateOutcome, ShareTimer, Ticket};
+use share::{AdminRequest, EffectId, ShareGroup, ShareStateOutcome, ShareTimer};
 use streams::{StreamsGroup, StreamsHeartbeat, StreamsTimer};
 
 /// The context for the group coordinator's decisions.
@@ -85,7 +85,7 @@ pub struct Client {
     /// The client's address in Java's format, such as `/127.0.0.1`.
     pub host: WireStr,
     /// Restricts the topics that the client's regular expressions can match. `None` allows all topics.
-    pub sight: Option<Sight>,
+    pub topic_authorizer: Option<TopicAuthorizer>,
 }
 
 impl std::fmt::Debug for Client {
@@ -96,21 +96,21 @@ impl std::fmt::Debug for Client {
 
 /// Checks whether a client is authorized to describe the topic with a given name.
 #[derive(Clone)]
-pub struct Sight(pub Arc<dyn Fn(&str) -> bool + Send + Sync>);
+pub struct TopicAuthorizer(pub Arc<dyn Fn(&str) -> bool + Send + Sync>);
 
-impl std::fmt::Debug for Sight {
+impl std::fmt::Debug for TopicAuthorizer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("TopicAuthorizer")
     }
 }
 
-impl PartialEq for Sight {
+impl PartialEq for TopicAuthorizer {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl Eq for Sight {}
+impl Eq for TopicAuthorizer {}
 
 /// A command for the group coordinator. Every command except `ListGroups` concerns a single group. In offset
 /// requests, topics have names, and also ids where those are known.
@@ -202,7 +202,7 @@ pub enum GroupCommand {
     /// StreamsGroupDescribe for one group.
     StreamsGroupDescribe(WireStr),
     /// Reports that a streams group's missing topics could not be created.
-    StreamsTopicsRefused {
+    StreamsTopicCreationFailed {
         /// The group id.
         group_id: WireStr,
         /// The reason to report to the group's members.
@@ -261,7 +261,7 @@ pub enum GroupReply {
     /// The reply to [`GroupCommand::StreamsGroupDescribe`].
     StreamsGroupDescribe(Box<streams_group_describe::DescribedGroup>),
     /// The reply to [`GroupCommand::StreamsTopicCreationFailed`].
-    StreamsTopicsRefused,
+    StreamsTopicCreationFailed,
     /// The reply to [`GroupCommand::ListGroups`].
     ListGroups(Vec<ListedGroup>),
     /// The reply to [`GroupCommand::DeleteGroup`].
@@ -277,7 +277,7 @@ pub enum GroupEffect {
         /// The group whose state is initialized.
         group_id: Arc<str>,
         /// Identifies this effect when its result is reported.
-        ticket: Ticket,
+        ticket: EffectId,
         /// The state epoch, which is higher than that of the group's previous initialization.
         state_epoch: i32,
         /// The start offset of each partition. With -1, `share.auto.offset.reset` determines it.
@@ -288,7 +288,7 @@ pub enum GroupEffect {
         /// The group whose state is deleted.
         group_id: Arc<str>,
         /// Identifies this effect when its result is reported.
-        ticket: Ticket,
+        ticket: EffectId,
         /// The partitions to delete. Some of them may have no state.
         partitions: BTreeSet<(TopicId, i32)>,
     },
@@ -327,9 +327,9 @@ pub enum Group {
 pub struct GroupCoordinator {
     groups: BTreeMap<Arc<str>, Group>,
     offsets: Offsets,
-    topics: Topics,
-    share_work: BTreeMap<Arc<str>, share::Work>,
-    streams_soft: BTreeMap<Arc<str>, streams::Soft>,
+    topics: TopicCache,
+    share_work: BTreeMap<Arc<str>, share::PendingWork>,
+    streams_soft: BTreeMap<Arc<str>, streams::SoftState>,
 }
 
 impl Coordinator for GroupCoordinator {
@@ -340,7 +340,7 @@ impl Coordinator for GroupCoordinator {
     type Effect = GroupEffect;
     type Settings = GroupSettings;
 
-    const OUTLIVES_REFUSALS: bool = true;
+    const SURVIVES_REJECTED_APPEND: bool = true;
 
     fn decide(&mut self, cx: &GroupCtx<'_>, key: ReplyKey, command: GroupCommand, out: &mut GroupOutcome) {
         match command {
@@ -391,17 +391,17 @@ impl Coordinator for GroupCoordinator {
                 out.reply(key, GroupReply::ShareGroupPartitions(self.share_partitions(cx, &id)));
             }
             GroupCommand::AlterShareGroupOffsets(request) => {
-                self.administer_share(cx, key, Admin::Alter(request), out);
+                self.administer_share(cx, key, AdminRequest::Alter(request), out);
             }
             GroupCommand::DeleteShareGroupOffsets(request) => {
-                self.administer_share(cx, key, Admin::DeleteOffsets(request), out);
+                self.administer_share(cx, key, AdminRequest::DeleteOffsets(request), out);
             }
             GroupCommand::ShareStateChanged(outcome) => {
                 self.share_state_changed(cx, outcome, out);
                 out.reply(key, GroupReply::ShareStateChanged);
             }
             GroupCommand::DeleteGroup(id) if matches!(self.groups.get(&*id), Some(Group::Share(_))) => {
-                self.administer_share(cx, key, Admin::DeleteGroup(id), out);
+                self.administer_share(cx, key, AdminRequest::DeleteGroup(id), out);
             }
             GroupCommand::StreamsGroupHeartbeat { request, version, client } => {
                 let reply = self.streams_group_heartbeat(cx, &request, version, &client, out);
@@ -410,9 +410,9 @@ impl Coordinator for GroupCoordinator {
             GroupCommand::StreamsGroupDescribe(id) => {
                 out.reply(key, GroupReply::StreamsGroupDescribe(Box::new(self.describe_streams(cx, &id))));
             }
-            GroupCommand::StreamsTopicsRefused { group_id, reason } => {
-                self.note_creation_failure(cx, &group_id, reason);
-                out.reply(key, GroupReply::StreamsTopicsRefused);
+            GroupCommand::StreamsTopicCreationFailed { group_id, reason } => {
+                self.record_creation_failure(cx, &group_id, reason);
+                out.reply(key, GroupReply::StreamsTopicCreationFailed);
             }
             GroupCommand::ListGroups { states, types } => {
                 out.reply(key, GroupReply::ListGroups(self.list(&states, &types)));
@@ -428,7 +428,7 @@ impl Coordinator for GroupCoordinator {
         match timer {
             GroupTimer::OffsetExpiration => {
                 self.expire_offsets(cx, out);
-                self.delete_offsets_of_lost_topics(cx, out);
+                self.delete_offsets_of_missing_topics(cx, out);
                 self.set_expiration_timer(cx, out);
             }
             GroupTimer::Classic(group, timer) => self.expire_classic(cx, &group, timer, out),
@@ -438,14 +438,14 @@ impl Coordinator for GroupCoordinator {
         }
     }
 
-    fn follow_image(&mut self, cx: &GroupCtx<'_>, delta: &MetadataDelta, out: &mut GroupOutcome) {
-        self.delete_offsets_of(delta.topics_deleted.values(), out);
-        self.follow_topics(cx, delta, out);
-        self.forget_share_topics(cx, delta, out);
+    fn on_metadata_update(&mut self, cx: &GroupCtx<'_>, delta: &MetadataDelta, out: &mut GroupOutcome) {
+        self.delete_offsets_of_topics(delta.topics_deleted.values(), out);
+        self.update_topics(cx, delta, out);
+        self.remove_deleted_share_topics(cx, delta, out);
     }
 
     fn loaded(&mut self, cx: &GroupCtx<'_>, out: &mut GroupOutcome) {
-        self.delete_offsets_of_lost_topics(cx, out);
+        self.delete_offsets_of_missing_topics(cx, out);
         self.set_expiration_timer(cx, out);
         let ids: Vec<Arc<str>> = self.groups.keys().cloned().collect();
         for id in ids {
@@ -459,40 +459,42 @@ impl Coordinator for GroupCoordinator {
         }
     }
 
-    fn refused(&mut self, cx: &GroupCtx<'_>, records: &[GroupRecord], out: &mut GroupOutcome) {
+    fn on_append_rejected(&mut self, cx: &GroupCtx<'_>, records: &[GroupRecord], out: &mut GroupOutcome) {
         let mut by_group = BTreeMap::<_, Vec<_>>::new();
         for record in records {
             match record {
-                GroupRecord::GroupMetadata(key, Some(_)) => self.refused_classic(cx, &key.group, out),
-                _ => by_group.entry(record.subject()).or_default().push(record),
+                GroupRecord::GroupMetadata(key, Some(_)) => {
+                    self.on_classic_append_rejected(cx, &key.group, out)
+                }
+                _ => by_group.entry(record.category_and_group()).or_default().push(record),
             }
         }
         for ((subject, id), records) in by_group {
-            if let (Subject::Consumer | Subject::Streams, Some(Group::Classic(group))) =
+            if let (RecordCategory::Consumer | RecordCategory::Streams, Some(Group::Classic(group))) =
                 (subject, self.groups.get_mut(id))
             {
-                group.owe_tombstones(&records);
+                group.defer_tombstones(&records);
             }
             match subject {
                 // Offsets have no soft state to repair, and anything that was to be deleted just remains.
-                Subject::Offset | Subject::Classic => {}
-                Subject::Consumer => {
+                RecordCategory::Offset | RecordCategory::Classic => {}
+                RecordCategory::Consumer => {
                     let members: BTreeSet<_> =
                         records.into_iter().filter_map(consumer::member_of).collect_ordered();
-                    self.refused_consumer(cx, id, members, out);
+                    self.on_consumer_append_rejected(cx, id, members, out);
                 }
-                Subject::Share => self.refused_share(cx, id, &records, out),
-                Subject::Streams => self.refused_streams(cx, id, &records, out),
+                RecordCategory::Share => self.on_share_append_rejected(cx, id, &records, out),
+                RecordCategory::Streams => self.on_streams_append_rejected(cx, id, &records, out),
             }
         }
     }
 
-    fn apply(&mut self, at: At, record: &GroupRecord) {
-        match (record, record.subject()) {
+    fn apply(&mut self, at: RecordPosition, record: &GroupRecord) {
+        match (record, record.category_and_group()) {
             (GroupRecord::OffsetCommit(key, value), _) => self.apply_offset_commit(at, key, value.as_ref()),
             (GroupRecord::GroupMetadata(key, value), _) => self.apply_classic(&key.group, value.as_ref()),
-            (_, (Subject::Share, id)) => self.apply_share(id, record),
-            (_, (Subject::Streams, id)) => self.apply_streams(id, record),
+            (_, (RecordCategory::Share, id)) => self.apply_share(id, record),
+            (_, (RecordCategory::Streams, id)) => self.apply_streams(id, record),
             _ => self.apply_consumer(record),
         }
     }
@@ -539,8 +541,8 @@ impl GroupCoordinator {
     }
 
     fn list(&self, states: &[String], types: &[String]) -> Vec<ListedGroup> {
-        let is_wanted = |wanted: &[String], has: &str| {
-            wanted.is_empty() || wanted.iter().any(|one| one.eq_ignore_ascii_case(has))
+        let matches_filter = |filter: &[String], value: &str| {
+            filter.is_empty() || filter.iter().any(|entry| entry.eq_ignore_ascii_case(value))
         };
         self.groups
             .iter()
@@ -551,7 +553,7 @@ impl GroupCoordinator {
                     Group::Share(group) => ("share", "share", group.state_name()),
                     Group::Streams(group) => ("streams", "streams", group.state_name()),
                 };
-                (is_wanted(states, state) && is_wanted(types, group_type)).then(|| ListedGroup {
+                (matches_filter(states, state) && matches_filter(types, group_type)).then(|| ListedGroup {
                     group_id: WireStr::from(id.to_string()),
                     protocol_type: WireStr::from(protocol_type.to_owned()),
                     group_state: WireStr::from(state.to_owned()),
@@ -593,13 +595,13 @@ mod tests {
 
     #[test]
     fn late_tombstone_of_another_group_type_does_not_delete_the_group() {
-        let mut machine = GroupCoordinator::default();
-        let at = At { offset: Offset(0), transaction: None };
+        let mut coordinator = GroupCoordinator::default();
+        let at = RecordPosition { offset: Offset(0), transaction: None };
         let share = ShareGroupMetadataKey { group_id: "g".into() };
-        machine.apply(at, &GroupRecord::ShareGroupMetadata(share.clone(), Some(Default::default())));
-        machine.apply(at, &(StreamsGroupMetadataKey { group_id: "g".into() }, None).into());
-        assert!(machine.groups.contains_key("g"));
-        machine.apply(at, &(share, None).into());
-        assert!(machine.groups.is_empty());
+        coordinator.apply(at, &GroupRecord::ShareGroupMetadata(share.clone(), Some(Default::default())));
+        coordinator.apply(at, &(StreamsGroupMetadataKey { group_id: "g".into() }, None).into());
+        assert!(coordinator.groups.contains_key("g"));
+        coordinator.apply(at, &(share, None).into());
+        assert!(coordinator.groups.is_empty());
     }
 }

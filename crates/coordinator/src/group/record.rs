@@ -170,7 +170,7 @@ group_records! {
 
 /// Whether a record holds an offset or belongs to a group, and of which type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Subject {
+pub(super) enum RecordCategory {
     Offset,
     Classic,
     Consumer,
@@ -180,29 +180,29 @@ pub(super) enum Subject {
 
 impl GroupRecord {
     /// Returns the record's category and its group id.
-    pub(super) fn subject(&self) -> (Subject, &str) {
+    pub(super) fn category_and_group(&self) -> (RecordCategory, &str) {
         match self {
-            Self::OffsetCommit(key, _) => (Subject::Offset, &key.group),
-            Self::GroupMetadata(key, _) => (Subject::Classic, &key.group),
-            Self::ConsumerGroupMetadata(key, _) => (Subject::Consumer, &key.group_id),
-            Self::ConsumerGroupPartitionMetadata(key, _) => (Subject::Consumer, &key.group_id),
-            Self::ConsumerGroupMemberMetadata(key, _) => (Subject::Consumer, &key.group_id),
-            Self::ConsumerGroupTargetAssignmentMetadata(key, _) => (Subject::Consumer, &key.group_id),
-            Self::ConsumerGroupTargetAssignmentMember(key, _) => (Subject::Consumer, &key.group_id),
-            Self::ConsumerGroupCurrentMemberAssignment(key, _) => (Subject::Consumer, &key.group_id),
-            Self::ConsumerGroupRegularExpression(key, _) => (Subject::Consumer, &key.group_id),
-            Self::ShareGroupMetadata(key, _) => (Subject::Share, &key.group_id),
-            Self::ShareGroupMemberMetadata(key, _) => (Subject::Share, &key.group_id),
-            Self::ShareGroupTargetAssignmentMetadata(key, _) => (Subject::Share, &key.group_id),
-            Self::ShareGroupTargetAssignmentMember(key, _) => (Subject::Share, &key.group_id),
-            Self::ShareGroupCurrentMemberAssignment(key, _) => (Subject::Share, &key.group_id),
-            Self::ShareGroupStatePartitionMetadata(key, _) => (Subject::Share, &key.group_id),
-            Self::StreamsGroupMetadata(key, _) => (Subject::Streams, &key.group_id),
-            Self::StreamsGroupTopology(key, _) => (Subject::Streams, &key.group_id),
-            Self::StreamsGroupMemberMetadata(key, _) => (Subject::Streams, &key.group_id),
-            Self::StreamsGroupTargetAssignmentMetadata(key, _) => (Subject::Streams, &key.group_id),
-            Self::StreamsGroupTargetAssignmentMember(key, _) => (Subject::Streams, &key.group_id),
-            Self::StreamsGroupCurrentMemberAssignment(key, _) => (Subject::Streams, &key.group_id),
+            Self::OffsetCommit(key, _) => (RecordCategory::Offset, &key.group),
+            Self::GroupMetadata(key, _) => (RecordCategory::Classic, &key.group),
+            Self::ConsumerGroupMetadata(key, _) => (RecordCategory::Consumer, &key.group_id),
+            Self::ConsumerGroupPartitionMetadata(key, _) => (RecordCategory::Consumer, &key.group_id),
+            Self::ConsumerGroupMemberMetadata(key, _) => (RecordCategory::Consumer, &key.group_id),
+            Self::ConsumerGroupTargetAssignmentMetadata(key, _) => (RecordCategory::Consumer, &key.group_id),
+            Self::ConsumerGroupTargetAssignmentMember(key, _) => (RecordCategory::Consumer, &key.group_id),
+            Self::ConsumerGroupCurrentMemberAssignment(key, _) => (RecordCategory::Consumer, &key.group_id),
+            Self::ConsumerGroupRegularExpression(key, _) => (RecordCategory::Consumer, &key.group_id),
+            Self::ShareGroupMetadata(key, _) => (RecordCategory::Share, &key.group_id),
+            Self::ShareGroupMemberMetadata(key, _) => (RecordCategory::Share, &key.group_id),
+            Self::ShareGroupTargetAssignmentMetadata(key, _) => (RecordCategory::Share, &key.group_id),
+            Self::ShareGroupTargetAssignmentMember(key, _) => (RecordCategory::Share, &key.group_id),
+            Self::ShareGroupCurrentMemberAssignment(key, _) => (RecordCategory::Share, &key.group_id),
+            Self::ShareGroupStatePartitionMetadata(key, _) => (RecordCategory::Share, &key.group_id),
+            Self::StreamsGroupMetadata(key, _) => (RecordCategory::Streams, &key.group_id),
+            Self::StreamsGroupTopology(key, _) => (RecordCategory::Streams, &key.group_id),
+            Self::StreamsGroupMemberMetadata(key, _) => (RecordCategory::Streams, &key.group_id),
+            Self::StreamsGroupTargetAssignmentMetadata(key, _) => (RecordCategory::Streams, &key.group_id),
+            Self::StreamsGroupTargetAssignmentMember(key, _) => (RecordCategory::Streams, &key.group_id),
+            Self::StreamsGroupCurrentMemberAssignment(key, _) => (RecordCategory::Streams, &key.group_id),
         }
     }
 }

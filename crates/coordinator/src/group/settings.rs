@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use klamm_cluster::config::{ConfigLayers, ConfigValue, group_number};
+use klamm_cluster::config::{ConfigLayers, ConfigValue, clamped_group_override};
 use klamm_cluster::image::{ConfigResource, ConfigResourceType};
 
 use super::GroupCtx;
@@ -101,8 +101,8 @@ pub struct Timing {
 
 impl Timing {
     /// Applies the group's overrides. `keys` names the setting for each field, in order.
-    pub(super) fn of_group(self, cx: &GroupCtx<'_>, id: &Arc<str>, keys: [&str; 3]) -> Self {
-        let [session, heartbeat, assignment] = keys.map(|key| own_number(cx, id, key));
+    pub(super) fn with_group_overrides(self, cx: &GroupCtx<'_>, id: &Arc<str>, keys: [&str; 3]) -> Self {
+        let [session, heartbeat, assignment] = keys.map(|key| group_override(cx, id, key));
         Self {
             session_timeout_ms: session.unwrap_or(self.session_timeout_ms),
             heartbeat_interval_ms: heartbeat.unwrap_or(self.heartbeat_interval_ms),
@@ -119,9 +119,9 @@ impl Timing {
 }
 
 /// Returns the group's override for `key`, limited to the broker's bounds.
-pub(super) fn own_number<N: TryFrom<i64>>(cx: &GroupCtx<'_>, id: &Arc<str>, key: &str) -> Option<N> {
+pub(super) fn group_override<N: TryFrom<i64>>(cx: &GroupCtx<'_>, id: &Arc<str>, key: &str) -> Option<N> {
     let own = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone()))?;
-    group_number(own, key, &cx.settings.layers)?.try_into().ok()
+    clamped_group_override(own, key, &cx.settings.layers)?.try_into().ok()
 }
 
 /// The directions in which a non-empty group may migrate between protocols.
@@ -179,7 +179,7 @@ impl From<&ConfigLayers> for GroupSettings {
                 heartbeat_interval_ms: int("group.consumer.heartbeat.interval.ms"),
                 assignment_interval_ms: int("group.consumer.assignment.interval.ms"),
                 max_size: count("group.consumer.max.size"),
-                assignors: names_of_assignors(&list("group.consumer.assignors")),
+                assignors: assignor_names(&list("group.consumer.assignors")),
                 regex_refresh_interval_ms: u64::try_from(long("group.consumer.regex.refresh.interval.ms"))
                     .unwrap_or(0),
                 migration_policy: match policy.to_ascii_lowercase().as_str() {
@@ -217,9 +217,9 @@ impl From<&ConfigLayers> for GroupSettings {
 }
 
 /// Converts the configured assignors to the names that members use, without duplicates.
-fn names_of_assignors(given: &[String]) -> Vec<String> {
+fn assignor_names(configured: &[String]) -> Vec<String> {
     let mut names = Vec::new();
-    for name in given.iter().filter_map(|text| Assignor::from_config(text)).map(Assignor::name) {
+    for name in configured.iter().filter_map(|text| Assignor::from_config(text)).map(Assignor::name) {
         if !names.iter().any(|known| known == name) {
             names.push(name.to_owned());
         }

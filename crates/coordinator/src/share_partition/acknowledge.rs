@@ -8,8 +8,8 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 
-use super::{Change, Delivery, Reason, SharePartition, State};
-use crate::runs::count_of;
+use super::{ArchiveReason, Change, Delivery, SharePartition, State};
+use crate::runs::range_len;
 
 const GAP: i8 = 0;
 const ACCEPT: i8 = 1;
@@ -47,7 +47,7 @@ pub enum AcknowledgeError {
     NotAcquired,
     /// `share.renew.acknowledge.enable` is false.
     #[error("The group does not allow locks to be renewed.")]
-    RenewalIsOff,
+    RenewalDisabled,
 }
 
 impl AcknowledgeError {
@@ -56,7 +56,7 @@ impl AcknowledgeError {
     pub fn error_code(self) -> ErrorCode {
         match self {
             Self::Malformed | Self::NeverDelivered => ErrorCode::InvalidRequest,
-            Self::NotAcquired | Self::RenewalIsOff => ErrorCode::InvalidRecordState,
+            Self::NotAcquired | Self::RenewalDisabled => ErrorCode::InvalidRecordState,
         }
     }
 }
@@ -68,12 +68,12 @@ impl Acknowledgements {
     /// # Errors
     /// Returns [`AcknowledgeError::Malformed`] if a check fails.
     pub fn check(batches: Vec<Acknowledgement>, is_renewal: bool) -> Result<Self, AcknowledgeError> {
-        let known = GAP..=if is_renewal { RENEW } else { REJECT };
+        let valid_types = GAP..=if is_renewal { RENEW } else { REJECT };
         let mut previous = Offset(-1);
         for Acknowledgement { first, last, types } in &batches {
             let is_well_formed = (previous..=*last).contains(first)
                 && (types.len() == 1 || types.len() as u64 == last.0.abs_diff(first.0) + 1)
-                && types.iter().all(|kind| known.contains(kind));
+                && types.iter().all(|kind| valid_types.contains(kind));
             if !is_well_formed {
                 return Err(AcknowledgeError::Malformed);
             }
@@ -87,8 +87,8 @@ impl Acknowledgements {
         self.0.iter().filter(move |batch| batch.last >= start).flat_map(
             move |Acknowledgement { first, last, types }| {
                 let mut next = start.max(*first);
-                let passed = if types.len() == 1 { 0 } else { next.0 - first.0 };
-                types[passed as usize..].chunk_by(PartialEq::eq).map(move |same| {
+                let skipped = if types.len() == 1 { 0 } else { next.0 - first.0 };
+                types[skipped as usize..].chunk_by(PartialEq::eq).map(move |same| {
                     let end = if types.len() == 1 { last.plus(1) } else { next.plus(same.len() as i64) };
                     (std::mem::replace(&mut next, end)..end, same[0])
                 })
@@ -107,27 +107,30 @@ impl SharePartition {
         &mut self,
         now: MonoMs,
         member: &Arc<str>,
-        said: &Acknowledgements,
+        acknowledgements: &Acknowledgements,
     ) -> Result<bool, AcknowledgeError> {
-        self.check_holder(member, said)?;
+        self.check_holder(member, acknowledgements)?;
         let start = self.window.start();
-        let renewed =
-            said.runs(start).filter(|(_, kind)| *kind == RENEW).map(|(offsets, _)| count_of(&offsets)).sum();
+        let renewed = acknowledgements
+            .runs(start)
+            .filter(|(_, kind)| *kind == RENEW)
+            .map(|(offsets, _)| range_len(&offsets))
+            .sum();
         if renewed > 0 && !self.rules.may_renew {
-            return Err(AcknowledgeError::RenewalIsOff);
+            return Err(AcknowledgeError::RenewalDisabled);
         }
         let lock =
             (renewed > 0).then(|| self.locks.add(member, now.plus_ms(self.rules.lock_duration_ms), renewed));
         let mut needs_write = false;
-        for (offsets, kind) in said.runs(start) {
+        for (offsets, kind) in acknowledgements.runs(start) {
             needs_write |= kind != RENEW;
             match kind {
-                GAP => self.note(offsets, State::Acquired, Change::Archive(Reason::Gap)),
-                ACCEPT => self.note(offsets, State::Acquired, Change::Accept),
-                RELEASE => self.note(offsets, State::Acquired, Change::Release),
-                REJECT => self.note(offsets, State::Acquired, Change::Archive(Reason::Rejected)),
+                GAP => self.stage(offsets, State::Acquired, Change::Archive(ArchiveReason::Gap)),
+                ACCEPT => self.stage(offsets, State::Acquired, Change::Accept),
+                RELEASE => self.stage(offsets, State::Acquired, Change::Release),
+                REJECT => self.stage(offsets, State::Acquired, Change::Archive(ArchiveReason::Rejected)),
                 _ => self.window.change(offsets, |offsets, delivery| {
-                    self.locks.leave(delivery.lock, count_of(&offsets));
+                    self.locks.detach(delivery.lock, range_len(&offsets));
                     Delivery { lock, ..delivery }
                 }),
             }
@@ -135,12 +138,16 @@ impl SharePartition {
         Ok(needs_write)
     }
 
-    fn check_holder(&self, member: &str, said: &Acknowledgements) -> Result<(), AcknowledgeError> {
+    fn check_holder(
+        &self,
+        member: &str,
+        acknowledgements: &Acknowledgements,
+    ) -> Result<(), AcknowledgeError> {
         let window = self.window();
         let is_held =
-            |it: Delivery| it.rests_in(State::Acquired) && self.locks.holder(it.lock) == Some(member);
+            |it: Delivery| it.is_settled_in(State::Acquired) && self.locks.holder(it.lock) == Some(member);
         let mut previous = None;
-        for batch in said.0.iter().filter(|batch| batch.last >= window.start) {
+        for batch in acknowledgements.0.iter().filter(|batch| batch.last >= window.start) {
             if batch.last >= window.end {
                 // This is how Kafka distinguishes the two errors.
                 return Err(if window.is_empty() {
@@ -149,8 +156,8 @@ impl SharePartition {
                     AcknowledgeError::NeverDelivered
                 });
             }
-            let is_named_twice = previous.replace(batch.last) == Some(batch.first);
-            if is_named_twice
+            let overlaps_previous = previous.replace(batch.last) == Some(batch.first);
+            if overlaps_previous
                 || !self.window.within(batch.first..batch.last.plus(1)).all(|(_, it)| is_held(it))
             {
                 return Err(AcknowledgeError::NotAcquired);

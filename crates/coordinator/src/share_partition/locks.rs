@@ -38,7 +38,7 @@ impl Locks {
     }
 
     /// Detaches `offset_count` offsets from the lock, and removes the lock when none remain.
-    pub(super) fn leave(&mut self, id: Option<LockId>, offset_count: i64) {
+    pub(super) fn detach(&mut self, id: Option<LockId>, offset_count: i64) {
         let Some(id) = id else { return };
         let lock = self.by_id.get_mut(&id).expect("a lock exists while offsets refer to it");
         lock.offset_count -= offset_count;
@@ -55,12 +55,12 @@ impl Locks {
 
     /// Ends the locks for which `should_end` returns `true`, given their member and deadline. Returns whether
     /// any lock ended.
-    pub(super) fn end(&mut self, is_over: impl Fn(&str, MonoMs) -> bool) -> bool {
-        let mut is_any = false;
+    pub(super) fn end(&mut self, should_end: impl Fn(&str, MonoMs) -> bool) -> bool {
+        let mut any_ended = false;
         for Lock { member, deadline, .. } in self.by_id.values_mut() {
-            is_any |= deadline.take_if(|deadline| is_over(member, *deadline)).is_some();
+            any_ended |= deadline.take_if(|deadline| should_end(member, *deadline)).is_some();
         }
-        is_any
+        any_ended
     }
 
     pub(super) fn next_deadline(&self) -> Option<MonoMs> {

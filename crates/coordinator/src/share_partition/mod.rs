@@ -32,17 +32,17 @@ use std::ops::Range;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 
-use crate::runs::{Runs, count_of};
+use crate::runs::{Runs, range_len};
 use crate::share_state::Progress;
 pub use acknowledge::{AcknowledgeError, Acknowledgement, Acknowledgements};
-pub use acquire::{Acquired, Demand, LogBatch};
+pub use acquire::{AcquireLimits, Acquired, LogBatch};
 use locks::{LockId, Locks};
-pub use settings::{OffsetReset, Rules, ShareConfig};
-pub use write::Finished;
+pub use settings::{DeliveryRules, OffsetReset, ShareConfig};
+pub use write::WriteSummary;
 
 /// The reason why offsets are archived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reason {
+pub enum ArchiveReason {
     /// A member rejected the records.
     Rejected,
     /// The records reached the delivery count limit.
@@ -63,12 +63,12 @@ pub struct DeadLetters {
     /// The number of times that the records were delivered.
     pub delivery_count: u8,
     /// The reason why the records will not be delivered again.
-    pub reason: Reason,
+    pub reason: ArchiveReason,
 }
 
 /// The number of offsets in each state within the window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Census {
+pub struct StateCounts {
     /// Offsets that are waiting to be redelivered.
     pub available: i64,
     /// Offsets that a member has acquired.
@@ -83,7 +83,7 @@ pub struct Census {
 #[derive(Clone, Debug)]
 pub struct SharePartition {
     /// The delivery configuration. It may change between calls, but existing locks keep their deadlines.
-    pub rules: Rules,
+    pub rules: DeliveryRules,
     window: Runs<Delivery>,
     locks: Locks,
     /// Whether there is a staged change that is not part of a write yet.
@@ -108,7 +108,7 @@ enum State {
 enum Change {
     Accept,
     Release,
-    Archive(Reason),
+    Archive(ArchiveReason),
     /// The copy to the dead-letter topic has succeeded or was abandoned.
     Copied,
 }
@@ -137,7 +137,7 @@ impl State {
 
 impl Delivery {
     /// Returns whether the offset is in `state` and has no staged change.
-    fn rests_in(self, state: State) -> bool {
+    fn is_settled_in(self, state: State) -> bool {
         self.state == state && self.change.is_none()
     }
 }
@@ -148,12 +148,14 @@ impl SharePartition {
     /// Offsets between the persisted batches were in flight when the previous leader stopped, so they are
     /// available.
     #[must_use]
-    pub fn load(rules: Rules, progress: &Progress) -> Self {
+    pub fn load(rules: DeliveryRules, progress: &Progress) -> Self {
         let mut window = Runs::new(progress.start_offset);
         for batch in &progress.batches {
-            let lasting = [State::Acknowledged, State::Archiving, State::Archived];
-            let state =
-                lasting.into_iter().find(|state| *state as i8 == batch.delivery_state).unwrap_or_default();
+            let durable_states = [State::Acknowledged, State::Archiving, State::Archived];
+            let state = durable_states
+                .into_iter()
+                .find(|state| *state as i8 == batch.delivery_state)
+                .unwrap_or_default();
             let count = u8::try_from(batch.delivery_count.max(0)).unwrap_or(u8::MAX);
             window.extend_to(batch.offsets.end, Delivery::default());
             window.change(batch.offsets.clone(), |_, _| Delivery { state, count, ..Delivery::default() });
@@ -163,8 +165,9 @@ impl SharePartition {
         let archiving = window.iter().filter(|(_, delivery)| delivery.state == State::Archiving);
         let dead_letters = archiving
             .map(|(offsets, Delivery { count, .. })| {
-                let is_spent = count >= rules.delivery_count_limit;
-                let reason = if is_spent { Reason::DeliveryCountExceeded } else { Reason::Rejected };
+                let is_at_limit = count >= rules.delivery_count_limit;
+                let reason =
+                    if is_at_limit { ArchiveReason::DeliveryCountExceeded } else { ArchiveReason::Rejected };
                 DeadLetters { offsets, delivery_count: count, reason }
             })
             .collect();
@@ -188,23 +191,23 @@ impl SharePartition {
 
     /// Counts the offsets in the window by state.
     #[must_use]
-    pub fn census(&self) -> Census {
-        let mut census = Census::default();
+    pub fn state_counts(&self) -> StateCounts {
+        let mut state_counts = StateCounts::default();
         for (offsets, delivery) in self.window.iter() {
             *match delivery.state {
-                State::Available => &mut census.available,
-                State::Acquired => &mut census.acquired,
-                State::Archiving => &mut census.archiving,
-                State::Acknowledged | State::Archived => &mut census.complete,
-            } += count_of(&offsets);
+                State::Available => &mut state_counts.available,
+                State::Acquired => &mut state_counts.acquired,
+                State::Archiving => &mut state_counts.archiving,
+                State::Acknowledged | State::Archived => &mut state_counts.complete,
+            } += range_len(&offsets);
         }
-        census
+        state_counts
     }
 
     /// Returns `true` if nothing is in progress, so that a reload would produce the same state.
     #[must_use]
-    pub fn is_at_rest(&self) -> bool {
-        self.window.iter().all(|(_, it)| it.state.is_terminal() || it.rests_in(State::Available))
+    pub fn is_idle(&self) -> bool {
+        self.window.iter().all(|(_, it)| it.state.is_terminal() || it.is_settled_in(State::Available))
     }
 
     /// Returns the time at which [`SharePartition::expire`] must be called next.
@@ -229,8 +232,8 @@ impl SharePartition {
     }
 
     /// Archives the available offsets below `log_start`. Acquired records stay with their members.
-    pub fn follow_log_start(&mut self, log_start: Offset) {
-        self.pass_over(self.window.start()..log_start, Reason::LogStart);
+    pub fn archive_below_log_start(&mut self, log_start: Offset) {
+        self.archive_available(self.window.start()..log_start, ArchiveReason::LogStart);
     }
 
     /// Returns `true` if [`SharePartition::take_dead_letters`] would return any records.
@@ -245,22 +248,22 @@ impl SharePartition {
     }
 
     /// Marks these dead letters as finished, whether or not the copy succeeded.
-    pub fn copied(&mut self, offsets: Range<Offset>) {
-        self.note(offsets, State::Archiving, Change::Copied);
+    pub fn finish_dead_letters(&mut self, offsets: Range<Offset>) {
+        self.stage(offsets, State::Archiving, Change::Copied);
     }
 
     /// Archives the available part of `offsets`, which must start inside the window or at its end.
-    fn pass_over(&mut self, offsets: Range<Offset>, reason: Reason) {
+    fn archive_available(&mut self, offsets: Range<Offset>, reason: ArchiveReason) {
         if !offsets.is_empty() {
             self.window.extend_to(offsets.end, Delivery::default());
-            self.note(offsets, State::Available, Change::Archive(reason));
+            self.stage(offsets, State::Available, Change::Archive(reason));
         }
     }
 
     /// Stages `change` for those `offsets` that are in `state` and have no staged change yet.
-    fn note(&mut self, offsets: Range<Offset>, state: State, change: Change) {
+    fn stage(&mut self, offsets: Range<Offset>, state: State, change: Change) {
         self.window.change(offsets, |_, mut delivery| {
-            if delivery.rests_in(state) {
+            if delivery.is_settled_in(state) {
                 delivery.change = Some(change);
                 self.has_changes = true;
             }
@@ -271,9 +274,9 @@ impl SharePartition {
     fn release_unlocked(&mut self) -> i64 {
         let mut count = 0;
         self.window.change(self.window.covered(), |offsets, mut delivery| {
-            if delivery.rests_in(State::Acquired) && self.locks.holder(delivery.lock).is_none() {
+            if delivery.is_settled_in(State::Acquired) && self.locks.holder(delivery.lock).is_none() {
                 delivery.change = Some(Change::Release);
-                count += count_of(&offsets);
+                count += range_len(&offsets);
             }
             delivery
         });

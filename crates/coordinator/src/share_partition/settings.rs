@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use klamm_cluster::config::{ConfigLayers, duration_ms, group_number};
+use klamm_cluster::config::{ConfigLayers, clamped_group_override, duration_ms};
 use klamm_cluster::features::SHARE_VERSION;
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, ConfigValues, MetadataImage};
 
@@ -11,7 +11,7 @@ const DEAD_LETTERS_LEVEL: i16 = 2;
 
 /// The delivery configuration of a share partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rules {
+pub struct DeliveryRules {
     /// `share.record.lock.duration.ms`.
     pub lock_duration_ms: u64,
     /// `share.delivery.count.limit`.
@@ -41,29 +41,34 @@ pub enum OffsetReset {
 #[derive(Clone, Copy, Debug)]
 pub struct ShareConfig<'a> {
     image: &'a MetadataImage,
-    own: Option<&'a ConfigValues>,
+    overrides: Option<&'a ConfigValues>,
 }
 
 impl<'a> ShareConfig<'a> {
     /// Returns the configuration of `group`.
     #[must_use]
-    pub fn of(image: &'a MetadataImage, group: &Arc<str>) -> Self {
-        Self { image, own: image.config(&ConfigResource::new(ConfigResourceType::Group, group.clone())) }
+    pub fn for_group(image: &'a MetadataImage, group: &Arc<str>) -> Self {
+        Self {
+            image,
+            overrides: image.config(&ConfigResource::new(ConfigResourceType::Group, group.clone())),
+        }
     }
 
     /// Returns the delivery rules, using the broker's defaults and bounds from `layers`.
     #[must_use]
-    pub fn rules(self, layers: &ConfigLayers) -> Rules {
-        let number = |of_broker: &str| {
-            let own = self.own.and_then(|own| group_number(own, of_broker.strip_prefix("group.")?, layers));
-            own.or_else(|| layers.integer(of_broker)).unwrap_or(0)
+    pub fn rules(self, layers: &ConfigLayers) -> DeliveryRules {
+        let number = |broker_key: &str| {
+            let overridden = self.overrides.and_then(|overridden| {
+                clamped_group_override(overridden, broker_key.strip_prefix("group.")?, layers)
+            });
+            overridden.or_else(|| layers.integer(broker_key)).unwrap_or(0)
         };
-        Rules {
+        DeliveryRules {
             lock_duration_ms: number("group.share.record.lock.duration.ms").unsigned_abs(),
             delivery_count_limit: u8::try_from(number("group.share.delivery.count.limit")).unwrap_or(u8::MAX),
             record_locks_max: number("group.share.partition.max.record.locks"),
-            may_renew: !self.says("share.renew.acknowledge.enable", "false"),
-            reads_committed: self.says("share.isolation.level", "read_committed"),
+            may_renew: !self.is_set_to("share.renew.acknowledge.enable", "false"),
+            reads_committed: self.is_set_to("share.isolation.level", "read_committed"),
             has_dead_letters: self.dead_letter_topic().is_some()
                 && self.image.feature_level(SHARE_VERSION) >= DEAD_LETTERS_LEVEL,
         }
@@ -75,7 +80,7 @@ impl<'a> ShareConfig<'a> {
         const KEY: &str = "share.auto.offset.reset";
         match self.text(KEY).and_then(|text| duration_ms(text.split_once(':')?.1)) {
             Some(ms) => OffsetReset::ByDurationMs(ms),
-            None if self.says(KEY, "earliest") => OffsetReset::Earliest,
+            None if self.is_set_to(KEY, "earliest") => OffsetReset::Earliest,
             None => OffsetReset::Latest,
         }
     }
@@ -89,14 +94,14 @@ impl<'a> ShareConfig<'a> {
     /// `errors.deadletterqueue.copy.record.enable`.
     #[must_use]
     pub fn copies_records(self) -> bool {
-        self.says("errors.deadletterqueue.copy.record.enable", "true")
+        self.is_set_to("errors.deadletterqueue.copy.record.enable", "true")
     }
 
     fn text(self, name: &str) -> Option<&'a str> {
-        Some(self.own?.get(name)?.trim())
+        Some(self.overrides?.get(name)?.trim())
     }
 
-    fn says(self, name: &str, word: &str) -> bool {
-        self.text(name).is_some_and(|text| text.eq_ignore_ascii_case(word))
+    fn is_set_to(self, name: &str, value: &str) -> bool {
+        self.text(name).is_some_and(|text| text.eq_ignore_ascii_case(value))
     }
 }

@@ -3,17 +3,17 @@
 
 use klamm_protocol::ids::Offset;
 
-use super::{Change, DeadLetters, Delivery, Reason, Rules, SharePartition, State};
-use crate::runs::count_of;
+use super::{ArchiveReason, Change, DeadLetters, Delivery, DeliveryRules, SharePartition, State};
+use crate::runs::range_len;
 use crate::share_state::{Progress, StateBatch};
 
 /// The number of offsets that one write removed from delivery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Finished {
+pub struct WriteSummary {
     /// The number of offsets that members accepted.
     pub acknowledged: i64,
     /// The reason and offset count of each run that became archived or archiving.
-    pub archived: Vec<(Reason, i64)>,
+    pub archived: Vec<(ArchiveReason, i64)>,
 }
 
 impl SharePartition {
@@ -40,7 +40,7 @@ impl SharePartition {
         let mut batches = Vec::new();
         for (offsets, delivery) in self.window.within(start_offset..self.window.end()) {
             if delivery.is_terminal_once_written() {
-                complete_count += count_of(&offsets);
+                complete_count += range_len(&offsets);
             }
             if let Some(state) = delivery.written_as {
                 batches.push(StateBatch {
@@ -55,17 +55,17 @@ impl SharePartition {
     }
 
     /// Applies the changes of the completed write and advances the start offset.
-    pub fn write_succeeded(&mut self) -> Finished {
+    pub fn write_succeeded(&mut self) -> WriteSummary {
         self.is_writing = false;
-        let mut finished = Finished::default();
+        let mut summary = WriteSummary::default();
         self.window.change(self.window.covered(), |offsets, delivery| {
             let Some(state) = delivery.written_as else { return delivery };
-            let count = count_of(&offsets);
-            self.locks.leave(delivery.lock, count);
+            let count = range_len(&offsets);
+            self.locks.detach(delivery.lock, count);
             if state == State::Acknowledged {
-                finished.acknowledged += count;
+                summary.acknowledged += count;
             } else if let Some(reason) = delivery.reason() {
-                finished.archived.push((reason, count));
+                summary.archived.push((reason, count));
                 if state == State::Archiving {
                     self.dead_letters.push(DeadLetters { offsets, delivery_count: delivery.count, reason });
                 }
@@ -73,7 +73,7 @@ impl SharePartition {
             Delivery { state, count: delivery.count, ..Delivery::default() }
         });
         self.window.raise_start(self.start_once_written());
-        finished
+        summary
     }
 
     /// Handles a failed write.
@@ -100,20 +100,22 @@ impl SharePartition {
 }
 
 impl Delivery {
-    fn next_state(self, rules: &Rules) -> Option<State> {
+    fn next_state(self, rules: &DeliveryRules) -> Option<State> {
         Some(match self.change? {
             Change::Accept => State::Acknowledged,
             Change::Release if self.count < rules.delivery_count_limit => State::Available,
-            Change::Release | Change::Archive(Reason::Rejected) if rules.has_dead_letters => State::Archiving,
+            Change::Release | Change::Archive(ArchiveReason::Rejected) if rules.has_dead_letters => {
+                State::Archiving
+            }
             Change::Release | Change::Archive(_) | Change::Copied => State::Archived,
         })
     }
 
     /// Returns the reason why the in-flight write archives this offset, if it does.
-    fn reason(self) -> Option<Reason> {
+    fn reason(self) -> Option<ArchiveReason> {
         match self.change? {
             Change::Release if self.written_as != Some(State::Available) => {
-                Some(Reason::DeliveryCountExceeded)
+                Some(ArchiveReason::DeliveryCountExceeded)
             }
             Change::Archive(reason) => Some(reason),
             Change::Accept | Change::Release | Change::Copied => None,

@@ -19,17 +19,17 @@ use std::convert::Infallible;
 use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::controller::ApiError;
 use klamm_cluster::image::MetadataDelta;
-use klamm_cluster::question::questions;
+use klamm_cluster::typed_request::typed_requests;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerId};
 use klamm_protocol::messages::share_state_records::{ShareSnapshotValue, ShareUpdateValue};
 
-use crate::contract::{self, At, Coordinator, Ctx, Outcome, ReplyKey};
+use crate::contract::{self, Coordinator, Ctx, Outcome, RecordPosition, ReplyKey};
 pub use record::ShareRecord;
-use state::Merged;
+use state::MergedBatches;
 pub use state::{NO_START, Progress, ShareKey, ShareState, StateBatch, UNKNOWN_COUNT};
 
-type Question<A> = contract::Question<ShareCoordinator, A>;
+type TypedRequest<A> = contract::CoordinatorRequest<ShareCoordinator, A>;
 type ShareCtx<'a> = Ctx<'a, ShareStateSettings>;
 type ShareOutcome = Outcome<ShareCoordinator>;
 
@@ -54,7 +54,7 @@ pub enum Operation {
 }
 
 /// The state that an [`Operation`] read, or the default state if the operation reads nothing.
-pub type Operated = Result<ShareState, ApiError>;
+pub type OperationResult = Result<ShareState, ApiError>;
 
 /// A command for the share coordinator.
 #[derive(Clone, Debug)]
@@ -62,28 +62,28 @@ pub enum ShareCommand {
     /// See [`operate`].
     Operate(ShareKey, Operation),
     /// See [`prune_offset`].
-    NeededFrom,
+    PruneOffset,
 }
 
 /// A reply from the share coordinator.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ShareReply {
     /// The reply to [`ShareCommand::Operate`].
-    Operated(Operated),
+    Operate(OperationResult),
     /// The reply to [`ShareCommand::PruneOffset`].
-    NeededFrom(Offset),
+    PruneOffset(Offset),
 }
 
-questions! {
+typed_requests! {
     /// Runs an operation from one of the five share state APIs on one partition.
-    operate(key: ShareKey, operation: Operation) -> Operated {
+    operate(key: ShareKey, operation: Operation) -> OperationResult {
         ShareCommand::Operate(key, operation);
-        ShareReply::Operated(operated) => operated
+        ShareReply::Operate(operated) => operated
     }
     /// Returns the offset below which the coordinator's log is redundant and can be deleted.
-    needed_from() -> Offset {
-        ShareCommand::NeededFrom;
-        ShareReply::NeededFrom(offset) => offset
+    prune_offset() -> Offset {
+        ShareCommand::PruneOffset;
+        ShareReply::PruneOffset(offset) => offset
     }
 }
 
@@ -119,17 +119,17 @@ pub struct ColdSnapshots;
 /// The state of the share partitions stored in one partition of `__share_group_state`.
 #[derive(Debug, Default, PartialEq)]
 pub struct ShareCoordinator {
-    states: BTreeMap<ShareKey, Kept>,
+    states: BTreeMap<ShareKey, StoredState>,
     /// The offset after the last applied record.
     end: Offset,
 }
 
 #[derive(Debug, Default, PartialEq)]
-struct Kept {
+struct StoredState {
     /// The current state as a snapshot, without the batches.
     head: ShareSnapshotValue,
-    batches: Merged,
-    snapshot_at: Offset,
+    batches: MergedBatches,
+    snapshot_offset: Offset,
     update_count: u64,
 }
 
@@ -142,15 +142,15 @@ impl Coordinator for ShareCoordinator {
     type Settings = ShareStateSettings;
 
     // There is no soft state to repair.
-    const OUTLIVES_REFUSALS: bool = true;
+    const SURVIVES_REJECTED_APPEND: bool = true;
 
     fn decide(&mut self, cx: &ShareCtx<'_>, key: ReplyKey, command: ShareCommand, out: &mut ShareOutcome) {
         let reply = match command {
-            ShareCommand::Operate(of, operation) => {
-                ShareReply::Operated(self.operate(cx, of, operation, out))
+            ShareCommand::Operate(share_key, operation) => {
+                ShareReply::Operate(self.operate(cx, share_key, operation, out))
             }
-            ShareCommand::NeededFrom => ShareReply::NeededFrom(
-                self.states.values().map(|it| it.snapshot_at).min().unwrap_or(self.end),
+            ShareCommand::PruneOffset => ShareReply::PruneOffset(
+                self.states.values().map(|it| it.snapshot_offset).min().unwrap_or(self.end),
             ),
         };
         out.reply(key, reply);
@@ -159,41 +159,44 @@ impl Coordinator for ShareCoordinator {
     fn expire(&mut self, cx: &ShareCtx<'_>, _: ColdSnapshots, out: &mut ShareOutcome) {
         self.loaded(cx, out);
         // An idle coordinator writes nothing.
-        if self.states.values().all(Kept::is_cold_snapshot) {
+        if self.states.values().all(StoredState::is_cold_snapshot) {
             return;
         }
-        for (key, kept) in self.states.iter().filter(|(key, _)| cx.image.topic(key.topic).is_some()) {
-            let age_ms = cx.ms_since(kept.head.write_timestamp).map_or(u64::MAX, i64::unsigned_abs);
+        for (key, stored) in self.states.iter().filter(|(key, _)| cx.image.topic(key.topic).is_some()) {
+            let age_ms = cx.ms_since(stored.head.write_timestamp).map_or(u64::MAX, i64::unsigned_abs);
             if age_ms >= cx.settings.cold_snapshot_interval_ms {
                 let snapshot =
-                    ShareSnapshotValue { state_batches: kept.batches.batches(), ..kept.next_head(cx) };
+                    ShareSnapshotValue { state_batches: stored.batches.batches(), ..stored.next_head(cx) };
                 out.write(ShareRecord::Snapshot(key.clone(), Some(snapshot)));
             }
         }
     }
 
-    fn follow_image(&mut self, cx: &ShareCtx<'_>, delta: &MetadataDelta, out: &mut ShareOutcome) {
+    fn on_metadata_update(&mut self, cx: &ShareCtx<'_>, delta: &MetadataDelta, out: &mut ShareOutcome) {
         if !delta.topics_deleted.is_empty() {
-            self.delete_lost_topics(cx, out);
+            self.delete_missing_topics(cx, out);
         }
     }
 
     fn loaded(&mut self, cx: &ShareCtx<'_>, out: &mut ShareOutcome) {
-        self.delete_lost_topics(cx, out);
+        self.delete_missing_topics(cx, out);
         out.set_timer(ColdSnapshots, cx.mono.plus_ms(cx.settings.cold_snapshot_interval_ms));
     }
 
-    fn apply(&mut self, at: At, record: &ShareRecord) {
+    fn apply(&mut self, at: RecordPosition, record: &ShareRecord) {
         self.end = at.offset.plus(1);
-        let fresh = || Kept { snapshot_at: at.offset, ..Kept::default() };
+        let fresh = || StoredState { snapshot_offset: at.offset, ..StoredState::default() };
         match record {
             ShareRecord::Snapshot(key, None) => drop(self.states.remove(key)),
             ShareRecord::Snapshot(key, Some(snapshot)) => {
-                let mut kept =
-                    Kept { head: ShareSnapshotValue { state_batches: Vec::new(), ..*snapshot }, ..fresh() };
-                kept.batches
+                let mut stored = StoredState {
+                    head: ShareSnapshotValue { state_batches: Vec::new(), ..*snapshot },
+                    ..fresh()
+                };
+                stored
+                    .batches
                     .merge(Offset(snapshot.start_offset), snapshot.state_batches.iter().map(Into::into));
-                self.states.insert(key.clone(), kept);
+                self.states.insert(key.clone(), stored);
             }
             // The snapshot for this update may have been pruned. In that case, a newer snapshot or a
             // tombstone follows.
@@ -214,10 +217,10 @@ impl ShareCoordinator {
         key: ShareKey,
         operation: Operation,
         out: &mut ShareOutcome,
-    ) -> Operated {
-        let kept = self.states.get(&key);
-        check(cx, &key, &operation, kept)?;
-        match (operation, kept) {
+    ) -> OperationResult {
+        let stored = self.states.get(&key);
+        check(cx, &key, &operation, stored)?;
+        match (operation, stored) {
             (Operation::Initialize { state_epoch, start_offset }, _) => {
                 let snapshot = ShareSnapshotValue {
                     state_epoch,
@@ -225,23 +228,23 @@ impl ShareCoordinator {
                     delivery_complete_count: Progress::at(start_offset).delivery_complete_count,
                     create_timestamp: cx.wall.0,
                     write_timestamp: cx.wall.0,
-                    ..kept.map(|kept| kept.next_head(cx)).unwrap_or_default()
+                    ..stored.map(|stored| stored.next_head(cx)).unwrap_or_default()
                 };
                 out.write(ShareRecord::Snapshot(key, Some(snapshot)));
             }
-            (Operation::Read(leader_epoch), Some(kept)) => {
-                let mut state = ShareState { leader_epoch, ..kept.summary() };
-                if leader_epoch.0 != kept.head.leader_epoch {
-                    out.write(kept.record(cx, key, leader_epoch.0, state.progress.clone()));
+            (Operation::Read(leader_epoch), Some(stored)) => {
+                let mut state = ShareState { leader_epoch, ..stored.summary() };
+                if leader_epoch.0 != stored.head.leader_epoch {
+                    out.write(stored.record(cx, key, leader_epoch.0, state.progress.clone()));
                 }
-                state.progress.batches = kept.batches.batches();
+                state.progress.batches = stored.batches.batches();
                 return Ok(state);
             }
-            (Operation::Write(written), Some(kept)) => {
-                out.write(kept.record(cx, key, kept.head.leader_epoch, written.progress));
+            (Operation::Write(written), Some(stored)) => {
+                out.write(stored.record(cx, key, stored.head.leader_epoch, written.progress));
             }
             (Operation::Delete, Some(_)) => out.write(ShareRecord::Snapshot(key, None)),
-            (Operation::Summarize, Some(kept)) => return Ok(kept.summary()),
+            (Operation::Summarize, Some(stored)) => return Ok(stored.summary()),
             (_, None) => {}
         }
         Ok(ShareState::default())
@@ -249,7 +252,7 @@ impl ShareCoordinator {
 
     /// Deletes the state of topics that no longer exist. Their snapshots would otherwise block pruning
     /// forever.
-    fn delete_lost_topics(&self, cx: &ShareCtx<'_>, out: &mut ShareOutcome) {
+    fn delete_missing_topics(&self, cx: &ShareCtx<'_>, out: &mut ShareOutcome) {
         out.is_divisible = true;
         for key in self.states.keys().filter(|key| cx.image.topic(key.topic).is_none()) {
             out.write(ShareRecord::Snapshot(key.clone(), None));
@@ -262,7 +265,7 @@ fn check(
     cx: &ShareCtx<'_>,
     key: &ShareKey,
     operation: &Operation,
-    kept: Option<&Kept>,
+    stored: Option<&StoredState>,
 ) -> Result<(), ApiError> {
     let (leader_epoch, state_epoch) = match operation {
         Operation::Initialize { state_epoch, .. } => (None, Some(*state_epoch)),
@@ -270,18 +273,18 @@ fn check(
         Operation::Write(written) => (Some(written.leader_epoch.0), Some(written.state_epoch)),
         Operation::Delete | Operation::Summarize => (None, None),
     };
-    let is_below = |epoch: Option<i32>, least| epoch.is_some_and(|epoch| epoch < least);
-    let (code, message) = match kept {
+    let is_below = |epoch: Option<i32>, min| epoch.is_some_and(|epoch| epoch < min);
+    let (code, message) = match stored {
         _ if key.partition.0 < 0 || is_below(leader_epoch, 0) || is_below(state_epoch, 0) => {
             (ErrorCode::InvalidRequest, "The partition index and the epochs must not be negative.")
         }
         None if leader_epoch.is_some() => {
             (ErrorCode::InvalidRequest, "The share partition is not initialized.")
         }
-        Some(kept) if is_below(leader_epoch, kept.head.leader_epoch) => {
+        Some(stored) if is_below(leader_epoch, stored.head.leader_epoch) => {
             (ErrorCode::FencedLeaderEpoch, "A leader with a newer epoch has read the share partition.")
         }
-        Some(kept) if is_below(state_epoch, kept.head.state_epoch) => {
+        Some(stored) if is_below(state_epoch, stored.head.state_epoch) => {
             (ErrorCode::FencedStateEpoch, "The share partition was initialized with a newer state epoch.")
         }
         _ if cx.image.partition(key.topic, key.partition).is_none() => {
@@ -292,7 +295,7 @@ fn check(
     Err(ApiError::new(code, message))
 }
 
-impl Kept {
+impl StoredState {
     fn summary(&self) -> ShareState {
         let ShareSnapshotValue { state_epoch, leader_epoch, start_offset, delivery_complete_count, .. } =
             self.head;
@@ -325,7 +328,7 @@ impl Kept {
         let (start_offset, delivery_complete_count) =
             self.furthest(written.start_offset.0, written.delivery_complete_count);
         let is_update = self.update_count < cx.settings.updates_per_snapshot;
-        let mut merged = if is_update { Merged::default() } else { self.batches.clone() };
+        let mut merged = if is_update { MergedBatches::default() } else { self.batches.clone() };
         merged.merge(Offset(start_offset), written.batches);
         if is_update {
             let update = ShareUpdateValue {

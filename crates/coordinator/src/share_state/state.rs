@@ -135,20 +135,20 @@ impl Default for ShareState {
 /// Merged state batches, stored as `(delivery count, state)`. Where batches overlap, the higher delivery
 /// count wins, and then the higher state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Merged(Runs<Option<(i16, i8)>>);
+pub(super) struct MergedBatches(Runs<Option<(i16, i8)>>);
 
-impl Merged {
+impl MergedBatches {
     pub(super) fn merge(&mut self, start: Offset, batches: impl IntoIterator<Item = StateBatch>) {
         self.0.raise_start(start);
         for StateBatch { offsets, delivery_state, delivery_count } in batches {
             self.0.extend_to(offsets.end, None);
-            self.0.change(offsets, |_, known| known.max(Some((delivery_count, delivery_state))));
+            self.0.change(offsets, |_, value| value.max(Some((delivery_count, delivery_state))));
         }
     }
 
     pub(super) fn batches<B: From<StateBatch>>(&self) -> Vec<B> {
-        let batch = |(offsets, known): (_, Option<_>)| {
-            let (delivery_count, delivery_state) = known?;
+        let batch = |(offsets, value): (_, Option<_>)| {
+            let (delivery_count, delivery_state) = value?;
             Some(StateBatch { offsets, delivery_state, delivery_count }.into())
         };
         self.0.iter().filter_map(batch).collect()

@@ -7,8 +7,8 @@ use klamm_protocol::ids::ProducerId;
 use regex::Regex;
 
 use super::state::TransactionState;
-use super::{Remembered, TransactionCoordinator, TransactionCtx};
-use crate::re2::compile_whole;
+use super::{TransactionCoordinator, TransactionCtx, TransactionEntry};
+use crate::re2::compile_anchored;
 
 /// Selects the transactions to list.
 #[derive(Clone, Debug, Default)]
@@ -39,8 +39,8 @@ impl TransactionFilter {
     ///
     /// # Errors
     /// Fails if `pattern` is not a valid regular expression.
-    pub fn whole(pattern: &str) -> Result<Regex, regex::Error> {
-        compile_whole(pattern).map_err(regex::Error::Syntax)
+    pub fn compile_pattern(pattern: &str) -> Result<Regex, regex::Error> {
+        compile_anchored(pattern).map_err(regex::Error::Syntax)
     }
 }
 
@@ -49,14 +49,15 @@ impl TransactionCoordinator {
         let TransactionFilter { producer_ids, states, longer_than_ms, pattern } = filter;
         self.transactions
             .iter()
-            .filter(|(id, Remembered { transaction, .. })| {
+            .filter(|(id, TransactionEntry { transaction, .. })| {
                 (producer_ids.is_empty() || producer_ids.contains(&transaction.producer.id))
                     && states.as_ref().is_none_or(|states| states.contains(&transaction.state))
-                    && longer_than_ms
-                        .is_none_or(|ms| cx.ms_since(transaction.start_ms).is_none_or(|has| has > ms))
+                    && longer_than_ms.is_none_or(|ms| {
+                        cx.ms_since(transaction.start_ms).is_none_or(|elapsed_ms| elapsed_ms > ms)
+                    })
                     && pattern.as_ref().is_none_or(|pattern| pattern.is_match(id))
             })
-            .map(|(id, Remembered { transaction, .. })| ListedTransaction {
+            .map(|(id, TransactionEntry { transaction, .. })| ListedTransaction {
                 transactional_id: id.clone(),
                 producer_id: transaction.producer.id,
                 state: transaction.state,

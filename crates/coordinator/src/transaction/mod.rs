@@ -19,13 +19,13 @@
 //! - As in Kafka, the epoch before the last bump is soft state, so a retried InitProducerId is fenced after a
 //!   load.
 
+mod call_context;
 mod list;
-pub mod questions;
 mod record;
+pub mod requests;
 mod settings;
 mod state;
 mod transition;
-mod turn;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,10 +38,10 @@ use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 pub use list::{ListedTransaction, TransactionFilter};
 pub use record::TransactionRecord;
 pub use settings::TransactionSettings;
-pub use state::{EPOCH_BUMP_LEVEL, Ending, Partitions, Producer, Transaction, TransactionState};
+pub use state::{EPOCH_BUMP_LEVEL, Partitions, Producer, Transaction, TransactionResult, TransactionState};
 
-use crate::contract::{At, Coordinator, Ctx, Outcome, ReplyKey};
-use turn::Turn;
+use crate::contract::{Coordinator, Ctx, Outcome, RecordPosition, ReplyKey};
+use call_context::CallContext;
 
 /// The inputs to a transaction coordinator's decisions.
 pub type TransactionCtx<'a> = Ctx<'a, TransactionSettings>;
@@ -82,7 +82,7 @@ pub enum TransactionCommand {
         /// The producer at the time of the effect.
         producer: Producer,
         /// A newly allocated producer id.
-        fresh: ProducerId,
+        new_producer_id: ProducerId,
     },
     /// DescribeTransactions for one transactional id.
     Describe(Arc<str>),
@@ -100,7 +100,7 @@ pub struct InitProducerId {
     /// The producer's previous id and epoch (KIP-360).
     pub expected: Option<Producer>,
     /// A producer id that was allocated in response to [`TransactionReply::NeedsProducerId`].
-    pub fresh: Option<ProducerId>,
+    pub new_producer_id: Option<ProducerId>,
 }
 
 /// A request to add partitions to a transaction.
@@ -124,11 +124,11 @@ pub struct EndTxn {
     /// The producer id and epoch from the request.
     pub producer: Producer,
     /// Whether to commit or abort.
-    pub ending: Ending,
+    pub ending: TransactionResult,
     /// The `transaction.version` level that the client uses.
     pub client_version: i16,
     /// A producer id that was allocated in response to [`TransactionReply::NeedsProducerId`].
-    pub fresh: Option<ProducerId>,
+    pub new_producer_id: Option<ProducerId>,
 }
 
 /// A reply from the transaction coordinator.
@@ -148,7 +148,7 @@ pub enum TransactionReply {
     /// The reply to [`TransactionCommand::Markers`], which is `None` if the transaction is complete.
     Markers(Option<Markers>),
     /// The reply to [`TransactionCommand::MarkersWritten`] and [`TransactionCommand::AbortTimedOut`].
-    Noted,
+    Done,
     /// The reply to [`TransactionCommand::Describe`].
     Described(Option<Transaction>),
     /// The reply to [`TransactionCommand::List`].
@@ -182,7 +182,7 @@ pub struct Markers {
     /// The producer id and epoch to write in the markers.
     pub producer: Producer,
     /// Whether the transaction commits or aborts.
-    pub ending: Ending,
+    pub ending: TransactionResult,
     /// The partitions that need a marker.
     pub partitions: Partitions,
     /// The coordinator epoch, which fences the markers of earlier coordinators.
@@ -202,26 +202,26 @@ pub enum TransactionTimer {
     /// Removes transactional ids that have been unused for too long.
     Expiration,
     /// Fails the requests that have waited too long for this id's markers.
-    Patience(Arc<str>),
+    MarkerWait(Arc<str>),
 }
 
 /// The transactional ids stored in one partition.
 #[derive(Debug, Default)]
 pub struct TransactionCoordinator {
-    transactions: BTreeMap<Arc<str>, Remembered>,
-    soft: Soft,
+    transactions: BTreeMap<Arc<str>, TransactionEntry>,
+    soft: SoftState,
 }
 
 /// The latest record of a transactional id.
 #[derive(Debug)]
-struct Remembered {
+struct TransactionEntry {
     transaction: Transaction,
-    at: Offset,
+    offset: Offset,
 }
 
 /// The state that a reload discards.
 #[derive(Debug, Default)]
-struct Soft {
+struct SoftState {
     /// The epoch before the last bump. A retry of the request that caused the bump carries this epoch.
     last_epochs: BTreeMap<Arc<str>, ProducerEpoch>,
     /// The requests that are waiting for markers, in arrival order.
@@ -244,13 +244,13 @@ impl TransactionCommand {
     }
 
     /// Returns the reply that fails this command with `error`.
-    fn refused(&self, error: ErrorCode) -> TransactionReply {
+    fn error_reply(&self, error: ErrorCode) -> TransactionReply {
         match self {
             Self::InitProducerId(_) => TransactionReply::InitProducerId(Err(error)),
             Self::AddPartitions(_) => TransactionReply::AddPartitions(Err(error)),
             Self::VerifyPartitions { .. } => TransactionReply::VerifyPartitions(Err(error)),
             Self::EndTxn(_) => TransactionReply::EndTxn(Err(error)),
-            Self::MarkersWritten { .. } | Self::AbortTimedOut { .. } => TransactionReply::Noted,
+            Self::MarkersWritten { .. } | Self::AbortTimedOut { .. } => TransactionReply::Done,
             Self::Markers(_) => TransactionReply::Markers(None),
             Self::Describe(_) => TransactionReply::Described(None),
             Self::List(_) => TransactionReply::Listed(Vec::new()),
@@ -274,7 +274,7 @@ impl Coordinator for TransactionCoordinator {
         out: &mut TransactionOutcome,
     ) {
         match command.transactional_id().cloned() {
-            Some(id) => self.turn(cx, &id, out).run(key, command),
+            Some(id) => self.call_context(cx, &id, out).run(key, command),
             None => {
                 if let TransactionCommand::List(filter) = command {
                     out.reply(key, TransactionReply::Listed(self.list(cx, &filter)));
@@ -290,19 +290,19 @@ impl Coordinator for TransactionCoordinator {
                 set_abort_timer(cx, out);
             }
             TransactionTimer::Expiration => {
-                self.forget_old(cx, out);
+                self.remove_expired_ids(cx, out);
                 set_expiration_timer(cx, out);
             }
-            TransactionTimer::Patience(id) => {
+            TransactionTimer::MarkerWait(id) => {
                 for (key, command) in self.soft.parked.remove(&id).into_iter().flatten() {
-                    out.reply(key, command.refused(ErrorCode::ConcurrentTransactions));
+                    out.reply(key, command.error_reply(ErrorCode::ConcurrentTransactions));
                 }
             }
         }
     }
 
     /// The marker writer handles deleted topics, so there is nothing to do here.
-    fn follow_image(&mut self, _: &TransactionCtx<'_>, _: &MetadataDelta, _: &mut TransactionOutcome) {}
+    fn on_metadata_update(&mut self, _: &TransactionCtx<'_>, _: &MetadataDelta, _: &mut TransactionOutcome) {}
 
     /// Removes the transactional ids that the missing records may have changed.
     ///
@@ -310,10 +310,14 @@ impl Coordinator for TransactionCoordinator {
     /// therefore gets a new producer id, and an open transaction is neither committed nor aborted. If the
     /// keys of the missing records are unknown, this applies to every id whose latest record precedes the
     /// gap, except that prepared transactions are still completed.
-    fn go_on_without(&mut self, offset: Offset, about: Option<&[TransactionRecord]>) -> Vec<Arc<str>> {
-        let is_lost = |id: &Arc<str>, remembered: &mut Remembered| match about {
+    fn handle_replay_gap(
+        &mut self,
+        offset: Offset,
+        tombstones: Option<&[TransactionRecord]>,
+    ) -> Vec<Arc<str>> {
+        let is_lost = |id: &Arc<str>, entry: &mut TransactionEntry| match tombstones {
             Some(records) => records.iter().any(|record| record.transactional_id == *id),
-            None => remembered.at < offset && remembered.transaction.state.prepared().is_none(),
+            None => entry.offset < offset && entry.transaction.state.prepared().is_none(),
         };
         let lost = self.transactions.extract_if(.., is_lost);
         let is_open = |state: TransactionState| !state.may_expire();
@@ -326,23 +330,23 @@ impl Coordinator for TransactionCoordinator {
         let prepared: Vec<Arc<str>> = self
             .transactions
             .iter()
-            .filter(|(_, remembered)| remembered.transaction.state.prepared().is_some())
+            .filter(|(_, entry)| entry.transaction.state.prepared().is_some())
             .map(|(id, _)| id.clone())
             .collect();
         for id in prepared {
-            self.turn(cx, &id, out).go_on_to_markers();
+            self.call_context(cx, &id, out).request_markers();
         }
         // Without this, a partition that is reloaded more often than the timer fires would never abort a
         // transaction.
         self.abort_timed_out(cx, out);
     }
 
-    fn apply(&mut self, at: At, record: &TransactionRecord) {
+    fn apply(&mut self, at: RecordPosition, record: &TransactionRecord) {
         let id = record.transactional_id.clone();
         match &record.transaction {
             Some(transaction) => {
-                let remembered = Remembered { transaction: transaction.clone(), at: at.offset };
-                self.transactions.insert(id, remembered)
+                let entry = TransactionEntry { transaction: transaction.clone(), offset: at.offset };
+                self.transactions.insert(id, entry)
             }
             None => self.transactions.remove(&id),
         };
@@ -353,43 +357,43 @@ impl Coordinator for TransactionCoordinator {
 }
 
 impl TransactionCoordinator {
-    fn turn<'a>(
+    fn call_context<'a>(
         &'a mut self,
         cx: &'a TransactionCtx<'a>,
         id: &'a Arc<str>,
         out: &'a mut TransactionOutcome,
-    ) -> Turn<'a> {
-        Turn::new(cx, id, self.transactions.get(id), &mut self.soft, out)
+    ) -> CallContext<'a> {
+        CallContext::new(cx, id, self.transactions.get(id), &mut self.soft, out)
     }
 
     fn abort_timed_out(&mut self, cx: &TransactionCtx<'_>, out: &mut TransactionOutcome) {
         let timed_out: Vec<Arc<str>> = self
             .transactions
             .iter()
-            .filter(|(_, remembered)| remembered.transaction.is_timed_out(cx))
+            .filter(|(_, entry)| entry.transaction.is_timed_out(cx))
             .map(|(id, _)| id.clone())
             .collect();
         out.is_divisible = true;
         for id in timed_out {
-            self.turn(cx, &id, out).abort_timed_out(None);
+            self.call_context(cx, &id, out).abort_timed_out(None);
         }
     }
 
-    fn forget_old(&mut self, cx: &TransactionCtx<'_>, out: &mut TransactionOutcome) {
-        let old = self.transactions.iter().filter(|(_, Remembered { transaction, .. })| {
+    fn remove_expired_ids(&mut self, cx: &TransactionCtx<'_>, out: &mut TransactionOutcome) {
+        let expired = self.transactions.iter().filter(|(_, TransactionEntry { transaction, .. })| {
             let unused_ms = cx.ms_since(transaction.last_update_ms);
             transaction.state.may_expire() && unused_ms.is_some_and(|ms| ms >= cx.settings.id_expiration_ms)
         });
         out.is_divisible = true;
-        for (id, _) in old {
+        for (id, _) in expired {
             self.soft.last_epochs.remove(id);
-            out.write(TransactionRecord::new(id.clone(), None, level(cx)));
+            out.write(TransactionRecord::new(id.clone(), None, feature_level(cx)));
         }
     }
 }
 
 /// Returns the finalized level of `transaction.version`.
-fn level(cx: &TransactionCtx<'_>) -> i16 {
+fn feature_level(cx: &TransactionCtx<'_>) -> i16 {
     cx.image.feature_level(TRANSACTION_VERSION)
 }
 

@@ -56,10 +56,11 @@ impl Codec for TransactionRecord {
             version: *TransactionLogValue::VERSIONS.end(),
         };
         if let Some(value) = value {
-            let in_value = |source: DecodeError| RecordError::Value { kind, source };
-            let (version, value) = wire::decode_versioned::<TransactionLogValue>(value).map_err(in_value)?;
+            let value_error = |source: DecodeError| RecordError::Value { kind, source };
+            let (version, value) =
+                wire::decode_versioned::<TransactionLogValue>(value).map_err(value_error)?;
             record.version = version;
-            record.transaction = Some(transaction_of(&value)?);
+            record.transaction = Some(from_log_value(&value)?);
         }
         Ok(Some(record))
     }
@@ -73,19 +74,19 @@ impl Codec for TransactionRecord {
         let value = self
             .transaction
             .as_ref()
-            .map(|transaction| wire::encode_versioned(&value_of(transaction), self.version))
+            .map(|transaction| wire::encode_versioned(&to_log_value(transaction), self.version))
             .transpose()?;
         Ok((key.into(), value))
     }
 }
 
-fn transaction_of(value: &TransactionLogValue) -> Result<Transaction, RecordError> {
-    let state = TransactionState::of_id(value.transaction_status)
+fn from_log_value(value: &TransactionLogValue) -> Result<Transaction, RecordError> {
+    let state = TransactionState::from_id(value.transaction_status)
         .ok_or(RecordError::TransactionStatus(value.transaction_status))?;
     let mut partitions = Partitions::default();
-    for of_topic in value.transaction_partitions.iter().flatten() {
-        for partition in &of_topic.partition_ids {
-            partitions.insert(&of_topic.topic, PartitionIndex(*partition));
+    for topic in value.transaction_partitions.iter().flatten() {
+        for partition in &topic.partition_ids {
+            partitions.insert(&topic.topic, PartitionIndex(*partition));
         }
     }
     Ok(Transaction {
@@ -101,8 +102,8 @@ fn transaction_of(value: &TransactionLogValue) -> Result<Transaction, RecordErro
     })
 }
 
-fn value_of(transaction: &Transaction) -> TransactionLogValue {
-    let of_topic =
+fn to_log_value(transaction: &Transaction) -> TransactionLogValue {
+    let to_schema =
         |(topic, partitions): (&Arc<str>, &std::collections::BTreeSet<PartitionIndex>)| PartitionsSchema {
             topic: WireStr::from(topic.to_string()),
             partition_ids: partitions.iter().map(|partition| partition.0).collect(),
@@ -116,7 +117,7 @@ fn value_of(transaction: &Transaction) -> TransactionLogValue {
         transaction_timeout_ms: transaction.timeout_ms,
         transaction_status: transaction.state as i8,
         transaction_partitions: (transaction.state != TransactionState::Empty)
-            .then(|| transaction.partitions.topics().map(of_topic).collect()),
+            .then(|| transaction.partitions.topics().map(to_schema).collect()),
         transaction_last_update_timestamp_ms: transaction.last_update_ms,
         transaction_start_timestamp_ms: transaction.start_ms,
         client_transaction_version: transaction.client_version,
@@ -164,10 +165,10 @@ mod tests {
 
     #[test]
     fn decode_accepts_tombstones_skips_unknown_types_and_rejects_unknown_statuses() {
-        let forgotten = TransactionRecord::new("id".into(), None, 2);
-        let (key, value) = forgotten.encode().unwrap();
+        let tombstone = TransactionRecord::new("id".into(), None, 2);
+        let (key, value) = tombstone.encode().unwrap();
         assert_eq!(value, None);
-        assert_eq!(TransactionRecord::decode(Some(key.clone()), None).unwrap(), Some(forgotten));
+        assert_eq!(TransactionRecord::decode(Some(key.clone()), None).unwrap(), Some(tombstone));
         assert_eq!(TransactionRecord::decode(Some(Bytes::from_static(&[0, 9, 1])), None).unwrap(), None);
         assert!(matches!(TransactionRecord::decode(None, None), Err(RecordError::NoKey)));
         let dead = TransactionLogValue { transaction_status: 6, ..Default::default() };

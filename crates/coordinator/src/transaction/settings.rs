@@ -14,7 +14,7 @@ pub struct TransactionSettings {
     /// `transaction.remove.expired.transaction.cleanup.interval.ms`.
     pub expiration_interval_ms: u64,
     /// `add.partitions.to.txn.retry.backoff.max.ms`: how long a request waits for markers.
-    pub patience_ms: u64,
+    pub marker_wait_ms: u64,
 }
 
 impl From<&ConfigLayers> for TransactionSettings {
@@ -26,7 +26,7 @@ impl From<&ConfigLayers> for TransactionSettings {
             abort_interval_ms: interval("transaction.abort.timed.out.transaction.cleanup.interval.ms"),
             id_expiration_ms: number("transactional.id.expiration.ms"),
             expiration_interval_ms: interval("transaction.remove.expired.transaction.cleanup.interval.ms"),
-            patience_ms: interval("add.partitions.to.txn.retry.backoff.max.ms"),
+            marker_wait_ms: interval("add.partitions.to.txn.retry.backoff.max.ms"),
         }
     }
 }

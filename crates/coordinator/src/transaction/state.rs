@@ -39,23 +39,22 @@ impl Partitions {
     /// Returns `true` if the set contains the partition.
     #[must_use]
     pub fn contains(&self, topic: &str, partition: PartitionIndex) -> bool {
-        self.0.get(topic).is_some_and(|of_topic| of_topic.contains(&partition))
+        self.0.get(topic).is_some_and(|topic_partitions| topic_partitions.contains(&partition))
     }
 
     /// Returns `true` if the set contains all of `others`.
     #[must_use]
     pub fn contains_all(&self, others: &Self) -> bool {
-        others
-            .0
-            .iter()
-            .all(|(topic, wanted)| self.0.get(topic).is_some_and(|of_topic| wanted.is_subset(of_topic)))
+        others.0.iter().all(|(topic, wanted)| {
+            self.0.get(topic).is_some_and(|topic_partitions| wanted.is_subset(topic_partitions))
+        })
     }
 
     /// Adds a partition.
     pub fn insert(&mut self, topic: &str, partition: PartitionIndex) {
         match self.0.get_mut(topic) {
-            Some(of_topic) => {
-                of_topic.insert(partition);
+            Some(topic_partitions) => {
+                topic_partitions.insert(partition);
             }
             None => {
                 self.0.insert(topic.into(), singleton(partition));
@@ -77,7 +76,9 @@ impl Partitions {
 
     /// Iterates over the individual partitions.
     pub fn iter(&self) -> impl Iterator<Item = (&Arc<str>, PartitionIndex)> {
-        self.0.iter().flat_map(|(topic, of_topic)| of_topic.iter().map(move |partition| (topic, *partition)))
+        self.0.iter().flat_map(|(topic, topic_partitions)| {
+            topic_partitions.iter().map(move |partition| (topic, *partition))
+        })
     }
 }
 
@@ -111,7 +112,7 @@ impl TransactionState {
 
     /// Returns the state with this numeric id.
     #[must_use]
-    pub fn of_id(id: i8) -> Option<Self> {
+    pub fn from_id(id: i8) -> Option<Self> {
         Self::ALL.into_iter().find(|state| *state as i8 == id)
     }
 
@@ -130,20 +131,20 @@ impl TransactionState {
 
     /// Returns the transaction's result if its markers are being written.
     #[must_use]
-    pub fn prepared(self) -> Option<Ending> {
+    pub fn prepared(self) -> Option<TransactionResult> {
         match self {
-            Self::PrepareCommit => Some(Ending::Commit),
-            Self::PrepareAbort => Some(Ending::Abort),
+            Self::PrepareCommit => Some(TransactionResult::Commit),
+            Self::PrepareAbort => Some(TransactionResult::Abort),
             _ => None,
         }
     }
 
     /// Returns the result of the last transaction if it is complete.
     #[must_use]
-    pub fn completed(self) -> Option<Ending> {
+    pub fn completed(self) -> Option<TransactionResult> {
         match self {
-            Self::CompleteCommit => Some(Ending::Commit),
-            Self::CompleteAbort => Some(Ending::Abort),
+            Self::CompleteCommit => Some(TransactionResult::Commit),
+            Self::CompleteAbort => Some(TransactionResult::Abort),
             _ => None,
         }
     }
@@ -157,14 +158,14 @@ impl TransactionState {
 
 /// Whether a transaction commits or aborts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum TransactionResult {
     /// The transaction's writes take effect.
     Commit,
     /// The transaction's writes are discarded.
     Abort,
 }
 
-impl Ending {
+impl TransactionResult {
     pub(super) fn prepare(self) -> TransactionState {
         match self {
             Self::Commit => TransactionState::PrepareCommit,
@@ -225,11 +226,11 @@ mod tests {
     #[test]
     fn state_ids_match_the_record_format() {
         for (id, state) in (0..).zip(TransactionState::ALL) {
-            assert_eq!(TransactionState::of_id(id), Some(state), "{}", state.name());
+            assert_eq!(TransactionState::from_id(id), Some(state), "{}", state.name());
         }
         // Kafka's `Dead` and `PrepareEpochFence` states are never written.
-        assert_eq!(TransactionState::of_id(6), None);
-        assert_eq!(TransactionState::of_id(-1), None);
+        assert_eq!(TransactionState::from_id(6), None);
+        assert_eq!(TransactionState::from_id(-1), None);
     }
 
     #[test]

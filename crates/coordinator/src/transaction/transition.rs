@@ -10,7 +10,8 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
 
 use super::state::{
-    EPOCH_BUMP_LEVEL, Ending, PRODUCER_EPOCH_LAST, Partitions, Producer, Transaction, TransactionState,
+    EPOCH_BUMP_LEVEL, PRODUCER_EPOCH_LAST, Partitions, Producer, Transaction, TransactionResult,
+    TransactionState,
 };
 use super::{AddPartitions, EndTxn, InitProducerId};
 
@@ -22,7 +23,7 @@ pub(super) enum NoTransition {
     /// The request fails with this error.
     Error(ErrorCode),
     /// The request must wait until the transaction's markers are written.
-    NotYet,
+    AwaitingMarkers,
     /// The request needs a newly allocated producer id.
     NeedsProducerId,
 }
@@ -49,9 +50,10 @@ pub(super) fn initialize(
     request: &InitProducerId,
     now_ms: i64,
 ) -> Result<Initialization, NoTransition> {
-    let InitProducerId { timeout_ms, expected, fresh, .. } = *request;
+    let InitProducerId { timeout_ms, expected, new_producer_id, .. } = *request;
     let Some(current) = current else {
-        let producer = Producer { id: fresh.ok_or(NoTransition::NeedsProducerId)?, epoch: ProducerEpoch(0) };
+        let producer =
+            Producer { id: new_producer_id.ok_or(NoTransition::NeedsProducerId)?, epoch: ProducerEpoch(0) };
         let new = Transaction {
             producer,
             previous_producer_id: producer.id,
@@ -65,10 +67,10 @@ pub(super) fn initialize(
         };
         return Ok(Initialization::Ready(new, None));
     };
-    refuse_while_prepared(current)?;
-    let now = current.producer;
+    check_not_prepared(current)?;
+    let current_producer = current.producer;
     let is_known = |expected: Producer| {
-        expected.id == now.id
+        expected.id == current_producer.id
             || expected.id == current.previous_producer_id && expected.epoch >= PRODUCER_EPOCH_LAST
     };
     if !expected.is_none_or(is_known) {
@@ -78,15 +80,19 @@ pub(super) fn initialize(
         return Ok(Initialization::AbortFirst);
     }
     let (producer, last) = match expected {
-        _ if current.is_epoch_exhausted() && expected.is_none_or(|expected| expected.epoch == now.epoch) => {
-            let id = fresh.ok_or(NoTransition::NeedsProducerId)?;
-            (Producer { id, epoch: ProducerEpoch(0) }, expected.map(|_| now.epoch))
+        _ if current.is_epoch_exhausted()
+            && expected.is_none_or(|expected| expected.epoch == current_producer.epoch) =>
+        {
+            let id = new_producer_id.ok_or(NoTransition::NeedsProducerId)?;
+            (Producer { id, epoch: ProducerEpoch(0) }, expected.map(|_| current_producer.epoch))
         }
-        None => (bumped(now), None),
-        Some(expected) if expected.epoch == now.epoch => (bumped(now), Some(now.epoch)),
+        None => (bumped(current_producer), None),
+        Some(expected) if expected.epoch == current_producer.epoch => {
+            (bumped(current_producer), Some(current_producer.epoch))
+        }
         // This is a retry after a lost response. If another producer had started since, there would be no
         // last epoch.
-        Some(expected) if Some(expected.epoch) == last_epoch => (now, last_epoch),
+        Some(expected) if Some(expected.epoch) == last_epoch => (current_producer, last_epoch),
         Some(_) => return Err(ErrorCode::ProducerFenced.into()),
     };
     let next = Transaction {
@@ -96,16 +102,16 @@ pub(super) fn initialize(
         partitions: Partitions::default(),
         start_ms: -1,
         last_update_ms: now_ms,
-        ..changed(current)
+        ..with_previous_id(current)
     };
     Ok(Initialization::Ready(next, last))
 }
 
 /// Defers a request while markers are being written. This comes before other checks, because the producer may
 /// already be using its next id.
-fn refuse_while_prepared(current: &Transaction) -> Result<(), NoTransition> {
+fn check_not_prepared(current: &Transaction) -> Result<(), NoTransition> {
     match current.state.prepared() {
-        Some(_) => Err(NoTransition::NotYet),
+        Some(_) => Err(NoTransition::AwaitingMarkers),
         None => Ok(()),
     }
 }
@@ -128,7 +134,7 @@ pub(super) fn add_partitions(
     now_ms: i64,
 ) -> Result<Option<Transaction>, NoTransition> {
     let AddPartitions { producer, partitions, client_version, .. } = request;
-    refuse_while_prepared(current)?;
+    check_not_prepared(current)?;
     check_producer(current, *producer)?;
     let is_ongoing = current.state == TransactionState::Ongoing;
     if is_ongoing && current.partitions.contains_all(partitions) {
@@ -139,7 +145,7 @@ pub(super) fn add_partitions(
         start_ms: if is_ongoing { current.start_ms } else { now_ms },
         last_update_ms: now_ms,
         client_version: *client_version,
-        ..changed(current)
+        ..with_previous_id(current)
     };
     next.partitions.extend(partitions);
     Ok(Some(next))
@@ -147,66 +153,70 @@ pub(super) fn add_partitions(
 
 /// The result of EndTxn.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum EndTransition {
     /// The transaction is prepared, and its markers must be written next.
     Prepared(Transaction),
     /// The transaction has already ended, and the request is a retry after a lost response.
-    WasEnded,
+    AlreadyEnded,
 }
 
 /// Handles a client's request to end its transaction.
-pub(super) fn end(current: &Transaction, request: &EndTxn, now_ms: i64) -> Result<End, NoTransition> {
+pub(super) fn end(
+    current: &Transaction,
+    request: &EndTxn,
+    now_ms: i64,
+) -> Result<EndTransition, NoTransition> {
     if request.client_version < EPOCH_BUMP_LEVEL {
-        end_of_version_1(current, request, now_ms)
+        end_v1(current, request, now_ms)
     } else {
-        end_of_version_2(current, request, now_ms)
+        end_v2(current, request, now_ms)
     }
 }
 
-fn end_of_version_1(current: &Transaction, request: &EndTxn, now_ms: i64) -> Result<End, NoTransition> {
+fn end_v1(current: &Transaction, request: &EndTxn, now_ms: i64) -> Result<EndTransition, NoTransition> {
     let EndTxn { producer, ending, .. } = *request;
     check_producer(current, producer)?;
-    refuse_while_prepared(current)?;
+    check_not_prepared(current)?;
     match current.state {
-        TransactionState::Ongoing => Ok(End::Prepared(prepare(current, ending, 0, None, now_ms)?)),
-        state if state.completed() == Some(ending) => Ok(End::WasEnded),
+        TransactionState::Ongoing => Ok(EndTransition::Prepared(prepare(current, ending, 0, None, now_ms)?)),
+        state if state.completed() == Some(ending) => Ok(EndTransition::AlreadyEnded),
         _ => Err(ErrorCode::InvalidTxnState.into()),
     }
 }
 
 /// In version 2 every transaction has its own epoch, which distinguishes a retry from the end of the next
 /// transaction.
-fn end_of_version_2(current: &Transaction, request: &EndTxn, now_ms: i64) -> Result<End, NoTransition> {
-    let EndTxn { producer, ending, client_version, fresh, .. } = *request;
-    refuse_while_prepared(current)?;
-    let now = current.producer;
-    let is_retry_over_overflow = current.previous_producer_id == producer.id
+fn end_v2(current: &Transaction, request: &EndTxn, now_ms: i64) -> Result<EndTransition, NoTransition> {
+    let EndTxn { producer, ending, client_version, new_producer_id, .. } = *request;
+    check_not_prepared(current)?;
+    let current_producer = current.producer;
+    let is_retry_after_overflow = current.previous_producer_id == producer.id
         && producer.epoch == PRODUCER_EPOCH_LAST
-        && now.epoch == ProducerEpoch(0);
+        && current_producer.epoch == ProducerEpoch(0);
     // If the epoch was not bumped by EndTxn, a client with the previous epoch was fenced by another producer.
-    let is_retry_over_bump =
-        current.client_version >= EPOCH_BUMP_LEVEL && Some(now.epoch.0) == producer.epoch.0.checked_add(1);
-    if now.id != producer.id && !is_retry_over_overflow {
+    let is_retry_after_bump = current.client_version >= EPOCH_BUMP_LEVEL
+        && Some(current_producer.epoch.0) == producer.epoch.0.checked_add(1);
+    if current_producer.id != producer.id && !is_retry_after_overflow {
         return Err(ErrorCode::InvalidProducerIdMapping.into());
     }
-    let is_retry = is_retry_over_bump || is_retry_over_overflow;
+    let is_retry = is_retry_after_bump || is_retry_after_overflow;
     let is_epoch_valid = match current.state {
-        TransactionState::Ongoing | TransactionState::Empty => producer.epoch == now.epoch,
-        _ => is_retry || producer.epoch == now.epoch,
+        TransactionState::Ongoing | TransactionState::Empty => producer.epoch == current_producer.epoch,
+        _ => is_retry || producer.epoch == current_producer.epoch,
     };
     if !is_epoch_valid {
         return Err(ErrorCode::ProducerFenced.into());
     }
     match current.state {
         TransactionState::Ongoing => {
-            Ok(End::Prepared(prepare(current, ending, client_version, fresh, now_ms)?))
+            Ok(EndTransition::Prepared(prepare(current, ending, client_version, new_producer_id, now_ms)?))
         }
-        state if is_retry && state.completed() == Some(ending) => Ok(End::WasEnded),
+        state if is_retry && state.completed() == Some(ending) => Ok(EndTransition::AlreadyEnded),
         // A client aborts if it does not know whether any part of its transaction reached the coordinator.
-        _ if !is_retry && ending == Ending::Abort => {
-            let mut next = prepare(current, ending, client_version, fresh, now_ms)?;
+        _ if !is_retry && ending == TransactionResult::Abort => {
+            let mut next = prepare(current, ending, client_version, new_producer_id, now_ms)?;
             next.start_ms = now_ms;
-            Ok(End::Prepared(next))
+            Ok(EndTransition::Prepared(next))
         }
         _ => Err(ErrorCode::InvalidTxnState.into()),
     }
@@ -217,27 +227,27 @@ fn end_of_version_2(current: &Transaction, request: &EndTxn, now_ms: i64) -> Res
 pub(super) fn fence(
     current: &Transaction,
     level: i16,
-    fresh: Option<ProducerId>,
+    new_producer_id: Option<ProducerId>,
     now_ms: i64,
 ) -> Result<Transaction, NoTransition> {
     if level >= EPOCH_BUMP_LEVEL {
-        return prepare(current, Ending::Abort, level, fresh, now_ms);
+        return prepare(current, TransactionResult::Abort, level, new_producer_id, now_ms);
     }
-    let mut next = prepare(current, Ending::Abort, 0, None, now_ms)?;
+    let mut next = prepare(current, TransactionResult::Abort, 0, None, now_ms)?;
     next.producer = bumped(current.producer);
     Ok(next)
 }
 
 fn prepare(
     current: &Transaction,
-    ending: Ending,
+    ending: TransactionResult,
     client_version: i16,
-    fresh: Option<ProducerId>,
+    new_producer_id: Option<ProducerId>,
     now_ms: i64,
 ) -> Result<Transaction, NoTransition> {
     let bumps = client_version >= EPOCH_BUMP_LEVEL;
     let next_producer_id = match bumps && current.is_epoch_exhausted() {
-        true => fresh.ok_or(NoTransition::NeedsProducerId)?,
+        true => new_producer_id.ok_or(NoTransition::NeedsProducerId)?,
         false => NO_ID,
     };
     Ok(Transaction {
@@ -246,12 +256,12 @@ fn prepare(
         state: ending.prepare(),
         last_update_ms: now_ms,
         client_version,
-        ..changed(current)
+        ..with_previous_id(current)
     })
 }
 
 /// Completes the transaction after every partition has received its marker.
-pub(super) fn complete(current: &Transaction, ending: Ending, now_ms: i64) -> Transaction {
+pub(super) fn complete(current: &Transaction, ending: TransactionResult, now_ms: i64) -> Transaction {
     let has_successor = current.client_version >= EPOCH_BUMP_LEVEL && current.next_producer_id != NO_ID;
     Transaction {
         producer: match has_successor {
@@ -262,11 +272,11 @@ pub(super) fn complete(current: &Transaction, ending: Ending, now_ms: i64) -> Tr
         state: ending.complete(),
         partitions: Partitions::default(),
         last_update_ms: now_ms,
-        ..changed(current)
+        ..with_previous_id(current)
     }
 }
 
-fn changed(current: &Transaction) -> Transaction {
+fn with_previous_id(current: &Transaction) -> Transaction {
     Transaction { previous_producer_id: current.producer.id, ..current.clone() }
 }
 

@@ -64,22 +64,27 @@ pub fn instance(instance_id: &str) -> JoinGroupRequest {
 
 impl World {
     pub fn join(&mut self, client_id: &str, request: JoinGroupRequest) -> ReplyKey {
-        self.join_by(client_id, request, 9)
+        self.join_with_version(client_id, request, 9)
     }
 
-    pub fn join_by(&mut self, client_id: &str, request: JoinGroupRequest, version: i16) -> ReplyKey {
-        self.ask(GroupCommand::JoinGroup { request, version, client: client(client_id) })
+    pub fn join_with_version(
+        &mut self,
+        client_id: &str,
+        request: JoinGroupRequest,
+        version: i16,
+    ) -> ReplyKey {
+        self.send(GroupCommand::JoinGroup { request, version, client: client(client_id) })
     }
 
     /// Obtains a member id from the coordinator.
     pub fn new_id(&mut self, client_id: &str) -> String {
         let key = self.join(client_id, consumer());
-        let response = self.joined(key);
+        let response = self.join_response(key);
         assert_eq!(response.error_code, ErrorCode::MemberIdRequired.code());
         response.member_id.as_str().to_owned()
     }
 
-    pub fn joined(&mut self, key: ReplyKey) -> JoinGroupResponse {
+    pub fn join_response(&mut self, key: ReplyKey) -> JoinGroupResponse {
         match self.take_reply(key) {
             Some(GroupReply::JoinGroup(response)) => response,
             other => panic!("expected a JoinGroup response, got {other:?}"),
@@ -92,7 +97,7 @@ impl World {
             member_id: text(id),
             assignment: Bytes::from_static(assignment.as_bytes()),
         });
-        self.ask(GroupCommand::SyncGroup(SyncGroupRequest {
+        self.send(GroupCommand::SyncGroup(SyncGroupRequest {
             group_id: text("g"),
             generation_id,
             member_id: text(id),
@@ -103,7 +108,7 @@ impl World {
         }))
     }
 
-    pub fn synced(&mut self, key: ReplyKey) -> SyncGroupResponse {
+    pub fn sync_response(&mut self, key: ReplyKey) -> SyncGroupResponse {
         match self.take_reply(key) {
             Some(GroupReply::SyncGroup(response)) => response,
             other => panic!("expected a SyncGroup response, got {other:?}"),
@@ -140,11 +145,11 @@ impl World {
 
     /// Commits an offset for `t-0`.
     pub fn commit(&mut self, id: &str, generation: i32, offset: i64) -> ErrorCode {
-        self.commit_of(id, generation, (TopicId::default(), 0), offset)
+        self.commit_partition(id, generation, (TopicId::default(), 0), offset)
     }
 
     /// Commits an offset for a partition of `t`. The topic id may be the default.
-    pub fn commit_of(
+    pub fn commit_partition(
         &mut self,
         id: &str,
         generation: i32,
@@ -188,17 +193,19 @@ impl World {
 
     /// Creates a consumer group that is stable in its first generation, with the first member as its leader.
     /// The initial rebalance delay must be disabled.
-    pub fn stable(&mut self, client_ids: &[&str]) -> Vec<String> {
+    pub fn stable_group(&mut self, client_ids: &[&str]) -> Vec<String> {
         let ids: Vec<String> = client_ids.iter().map(|id| self.new_id(id)).collect();
         let keys: Vec<ReplyKey> =
             ids.iter().zip(client_ids).map(|(id, client_id)| self.join(client_id, member(id))).collect();
         self.advance(0);
-        let leader =
-            ids.iter().zip(keys).find_map(|(id, key)| (self.joined(key).leader == **id).then(|| id.clone()));
+        let leader = ids
+            .iter()
+            .zip(keys)
+            .find_map(|(id, key)| (self.join_response(key).leader == **id).then(|| id.clone()));
         let leader = leader.expect("the group has a leader");
         let keys: Vec<ReplyKey> = ids.iter().map(|id| self.sync_as(id, 1, &leader, &ids)).collect();
         for key in keys {
-            assert_eq!(self.synced(key).error_code, 0);
+            assert_eq!(self.sync_response(key).error_code, 0);
         }
         ids
     }
@@ -210,7 +217,7 @@ impl World {
             member_id: text(id),
             assignment: Bytes::copy_from_slice(id.as_bytes()),
         });
-        self.ask(GroupCommand::SyncGroup(SyncGroupRequest {
+        self.send(GroupCommand::SyncGroup(SyncGroupRequest {
             group_id: text("g"),
             generation_id,
             member_id: text(id),
@@ -221,6 +228,6 @@ impl World {
 }
 
 /// Returns a world with the initial rebalance delay disabled.
-pub fn prompt_world() -> World {
+pub fn world_without_delay() -> World {
     World::with_configs(&[("group.initial.rebalance.delay.ms", "0")])
 }

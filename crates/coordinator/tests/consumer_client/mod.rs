@@ -33,7 +33,7 @@ pub fn join(member_id: &str, topics: &[&str]) -> ConsumerGroupHeartbeatRequest {
 }
 
 /// Returns a heartbeat with no changes.
-pub fn beat(member_id: &str, member_epoch: i32) -> ConsumerGroupHeartbeatRequest {
+pub fn heartbeat(member_id: &str, member_epoch: i32) -> ConsumerGroupHeartbeatRequest {
     ConsumerGroupHeartbeatRequest {
         group_id: text("g"),
         member_id: text(member_id),
@@ -52,21 +52,24 @@ pub fn owning(
         topic_id: topic.0,
         partitions: partitions.to_vec(),
     });
-    ConsumerGroupHeartbeatRequest { topic_partitions: Some(owned.collect()), ..beat(member_id, member_epoch) }
+    ConsumerGroupHeartbeatRequest {
+        topic_partitions: Some(owned.collect()),
+        ..heartbeat(member_id, member_epoch)
+    }
 }
 
-pub fn of_instance(
+pub fn with_instance_id(
     instance_id: &str,
     request: ConsumerGroupHeartbeatRequest,
 ) -> ConsumerGroupHeartbeatRequest {
     ConsumerGroupHeartbeatRequest { instance_id: Some(text(instance_id)), ..request }
 }
 
-pub fn say(world: &mut World, request: ConsumerGroupHeartbeatRequest) -> ConsumerGroupHeartbeatResponse {
-    say_in(world, 1, request)
+pub fn send(world: &mut World, request: ConsumerGroupHeartbeatRequest) -> ConsumerGroupHeartbeatResponse {
+    send_with_version(world, 1, request)
 }
 
-pub fn say_in(
+pub fn send_with_version(
     world: &mut World,
     version: i16,
     request: ConsumerGroupHeartbeatRequest,

@@ -5,7 +5,7 @@ use klamm_cluster::features::SHARE_VERSION;
 use klamm_cluster::record::MetadataRecord;
 use klamm_coordinator::contract::ReplyKey;
 use klamm_coordinator::group::share::ShareStateOutcome;
-use klamm_coordinator::group::{GroupCommand, GroupEffect, questions};
+use klamm_coordinator::group::{GroupCommand, GroupEffect, requests};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::TopicId;
 use klamm_protocol::messages::alter_share_group_offsets::{
@@ -32,10 +32,10 @@ pub fn world() -> (World, TopicId) {
 
 pub fn join(member_id: &str, topics: &[&str]) -> ShareGroupHeartbeatRequest {
     let subscribed_topic_names = Some(topics.iter().map(|name| (*name).to_owned().into()).collect());
-    ShareGroupHeartbeatRequest { subscribed_topic_names, ..beat(member_id, 0) }
+    ShareGroupHeartbeatRequest { subscribed_topic_names, ..heartbeat(member_id, 0) }
 }
 
-pub fn beat(member_id: &str, member_epoch: i32) -> ShareGroupHeartbeatRequest {
+pub fn heartbeat(member_id: &str, member_epoch: i32) -> ShareGroupHeartbeatRequest {
     ShareGroupHeartbeatRequest {
         group_id: "g".into(),
         member_id: member_id.to_owned().into(),
@@ -45,7 +45,7 @@ pub fn beat(member_id: &str, member_epoch: i32) -> ShareGroupHeartbeatRequest {
 }
 
 pub fn send(world: &mut World, request: ShareGroupHeartbeatRequest) -> ReplyKey {
-    world.ask(GroupCommand::ShareGroupHeartbeat { request, client: client("c") })
+    world.send(GroupCommand::ShareGroupHeartbeat { request, client: client("c") })
 }
 
 pub fn alter(world: &mut World, topic: &str, offsets: &[(i32, i64)]) -> ReplyKey {
@@ -55,7 +55,7 @@ pub fn alter(world: &mut World, topic: &str, offsets: &[(i32, i64)]) -> ReplyKey
     };
     let partitions = offsets.iter().map(partition).collect();
     let topics = vec![AlterShareGroupOffsetsRequestTopic { topic_name: topic.to_owned().into(), partitions }];
-    world.ask(GroupCommand::AlterShareGroupOffsets(AlterShareGroupOffsetsRequest {
+    world.send(GroupCommand::AlterShareGroupOffsets(AlterShareGroupOffsetsRequest {
         group_id: "g".into(),
         topics,
     }))
@@ -63,25 +63,25 @@ pub fn alter(world: &mut World, topic: &str, offsets: &[(i32, i64)]) -> ReplyKey
 
 pub fn delete_offsets(world: &mut World, topic: &str) -> ReplyKey {
     let topics = vec![DeleteShareGroupOffsetsRequestTopic { topic_name: topic.to_owned().into() }];
-    world.ask(GroupCommand::DeleteShareGroupOffsets(DeleteShareGroupOffsetsRequest {
+    world.send(GroupCommand::DeleteShareGroupOffsets(DeleteShareGroupOffsetsRequest {
         group_id: "g".into(),
         topics,
     }))
 }
 
 pub fn delete_group(world: &mut World) -> ReplyKey {
-    world.ask(GroupCommand::DeleteGroup("g".into()))
+    world.send(GroupCommand::DeleteGroup("g".into()))
 }
 
 pub fn describe(world: &mut World) -> DescribedGroup {
-    world.answer(questions::share_group_describe("g".into()))
+    world.request(requests::share_group_describe("g".into()))
 }
 
 /// Reports that `effect` has completed. The partitions in `failed` get `COORDINATOR_NOT_AVAILABLE`.
 pub fn report(world: &mut World, effect: &GroupEffect, failed: &[(TopicId, i32)]) {
     let (GroupEffect::InitializeShareState { group_id, ticket, .. }
     | GroupEffect::DeleteShareState { group_id, ticket, .. }) = effect.clone();
-    let failed = failed.iter().map(|one| (*one, ErrorCode::CoordinatorNotAvailable)).collect();
-    world.answer(questions::share_state_changed(ShareStateOutcome { group_id, ticket, failed }));
+    let failed = failed.iter().map(|partition| (*partition, ErrorCode::CoordinatorNotAvailable)).collect();
+    world.request(requests::share_state_changed(ShareStateOutcome { group_id, ticket, failed }));
     world.advance(0);
 }

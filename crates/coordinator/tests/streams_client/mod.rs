@@ -1,6 +1,6 @@
 //! Helpers that send the requests of a Streams application's threads to group `g`.
 
-use klamm_coordinator::group::questions;
+use klamm_coordinator::group::requests;
 use klamm_coordinator::group::streams::StreamsHeartbeat;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::streams_group_describe::DescribedGroup;
@@ -73,7 +73,7 @@ pub fn join_with(member_id: &str, parts: &[&str]) -> Request {
 }
 
 /// Returns a heartbeat with no changes.
-pub fn beat(member_id: &str, member_epoch: i32) -> Request {
+pub fn heartbeat(member_id: &str, member_epoch: i32) -> Request {
     Request {
         group_id: "g".into(),
         member_id: member_id.to_owned().into(),
@@ -88,26 +88,26 @@ pub fn owning(member_id: &str, member_epoch: i32, active: &[i32], standby: &[i32
         let ids = RequestTaskIds { subtopology_id: "0".into(), partitions: partitions.to_vec() };
         Some(if partitions.is_empty() { Vec::new() } else { vec![ids] })
     });
-    Request { active_tasks, standby_tasks, warmup_tasks, ..beat(member_id, member_epoch) }
+    Request { active_tasks, standby_tasks, warmup_tasks, ..heartbeat(member_id, member_epoch) }
 }
 
-pub fn ask(world: &mut World, request: Request) -> StreamsHeartbeat {
-    world.answer(questions::streams_group_heartbeat(request, 1, client("c")))
+pub fn send(world: &mut World, request: Request) -> StreamsHeartbeat {
+    world.request(requests::streams_group_heartbeat(request, 1, client("c")))
 }
 
 /// Sends a heartbeat that must succeed.
 #[track_caller]
-pub fn say(world: &mut World, request: Request) -> Response {
-    let response = ask(world, request).response;
+pub fn send_ok(world: &mut World, request: Request) -> Response {
+    let response = send(world, request).response;
     assert_eq!(response.error_code, 0, "{:?}", response.error_message);
     response
 }
 
 /// Sends a heartbeat that must not write any records, and returns its error code.
 #[track_caller]
-pub fn refusal(world: &mut World, request: Request) -> ErrorCode {
+pub fn send_err(world: &mut World, request: Request) -> ErrorCode {
     let written = world.log.len();
-    let error = ErrorCode::of(ask(world, request).response.error_code);
+    let error = ErrorCode::of(send(world, request).response.error_code);
     assert_eq!(world.log.len(), written);
     error
 }
@@ -120,8 +120,8 @@ pub fn tasks(response: &Response) -> Option<[Vec<i32>; 2]> {
 
 /// Sends a heartbeat and formats the response as `epoch [active] [standby] !status`.
 #[track_caller]
-pub fn told(world: &mut World, request: Request) -> String {
-    let response = say(world, request);
+pub fn send_summary(world: &mut World, request: Request) -> String {
+    let response = send_ok(world, request);
     let mut words = vec![response.member_epoch.to_string()];
     words.extend(tasks(&response).iter().flatten().map(|partitions| format!("{partitions:?}")));
     words.extend(response.status.iter().flatten().map(|status| format!("!{}", status.status_code)));
@@ -129,7 +129,7 @@ pub fn told(world: &mut World, request: Request) -> String {
 }
 
 pub fn describe(world: &mut World) -> DescribedGroup {
-    world.answer(questions::streams_group_describe("g".into()))
+    world.request(requests::streams_group_describe("g".into()))
 }
 
 pub fn state(world: &mut World) -> String {

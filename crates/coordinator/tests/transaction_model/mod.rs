@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use klamm_coordinator::contract::ReplyKey;
-use klamm_coordinator::transaction::{EPOCH_BUMP_LEVEL, Ending, Producer};
+use klamm_coordinator::transaction::{EPOCH_BUMP_LEVEL, Producer, TransactionResult};
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
 
 /// A value, identified by the number of its transaction and its index within that transaction.
@@ -12,16 +12,16 @@ pub type Value = (usize, usize);
 
 enum Entry {
     Data(ProducerId, Value),
-    Marker(ProducerId, Ending),
+    Marker(ProducerId, TransactionResult),
 }
 
 /// The log's state for one producer.
 #[derive(Default)]
-struct Known {
+struct ProducerState {
     epoch: ProducerEpoch,
     is_open: bool,
     /// The verification request that was sent to the coordinator since the last marker.
-    asked: Option<ReplyKey>,
+    pending_verification: Option<ReplyKey>,
     /// The epoch that the coordinator has verified since the last marker.
     verified: Option<ProducerEpoch>,
 }
@@ -29,55 +29,55 @@ struct Known {
 #[derive(Default)]
 pub struct Partition {
     entries: Vec<Entry>,
-    known: BTreeMap<ProducerId, Known>,
+    producers: BTreeMap<ProducerId, ProducerState>,
 }
 
 impl Partition {
     pub fn needs_verification(&self, producer: Producer) -> bool {
-        !self.known.get(&producer.id).is_some_and(|known| known.is_open && known.epoch == producer.epoch)
+        !self.producers.get(&producer.id).is_some_and(|state| state.is_open && state.epoch == producer.epoch)
     }
 
     /// Records that a verification request was sent to the coordinator.
     pub fn begin_verification(&mut self, producer: Producer, key: ReplyKey) {
-        self.known.entry(producer.id).or_default().asked = Some(key);
+        self.producers.entry(producer.id).or_default().pending_verification = Some(key);
     }
 
     /// Records a successful verification. It is ignored if a marker was written since the request.
     pub fn confirm_verification(&mut self, producer: Producer, key: ReplyKey) {
-        let known = self.known.entry(producer.id).or_default();
-        if known.asked.take() == Some(key) {
-            known.verified = Some(producer.epoch);
+        let state = self.producers.entry(producer.id).or_default();
+        if state.pending_verification.take() == Some(key) {
+            state.verified = Some(producer.epoch);
         }
     }
 
     /// Returns a producer that has an open transaction.
     pub fn open_producer(&self) -> Option<ProducerId> {
-        self.known.iter().find(|(_, known)| known.is_open).map(|(id, _)| *id)
+        self.producers.iter().find(|(_, state)| state.is_open).map(|(id, _)| *id)
     }
 
     /// Appends the value and returns whether the log accepted it.
     pub fn append(&mut self, producer: Producer, value: Value) -> bool {
-        let known = self.known.entry(producer.id).or_default();
-        let is_open = known.is_open && known.epoch == producer.epoch;
-        if producer.epoch < known.epoch || !is_open && known.verified != Some(producer.epoch) {
+        let state = self.producers.entry(producer.id).or_default();
+        let is_open = state.is_open && state.epoch == producer.epoch;
+        if producer.epoch < state.epoch || !is_open && state.verified != Some(producer.epoch) {
             return false;
         }
-        *known = Known { epoch: producer.epoch, is_open: true, ..Known::default() };
+        *state = ProducerState { epoch: producer.epoch, is_open: true, ..ProducerState::default() };
         self.entries.push(Entry::Data(producer.id, value));
         true
     }
 
-    pub fn end(&mut self, producer: Producer, ending: Ending, version: i16) {
-        let known = self.known.entry(producer.id).or_default();
+    pub fn end(&mut self, producer: Producer, ending: TransactionResult, version: i16) {
+        let state = self.producers.entry(producer.id).or_default();
         let is_late = if version >= EPOCH_BUMP_LEVEL {
-            producer.epoch <= known.epoch && known.is_open
+            producer.epoch <= state.epoch && state.is_open
         } else {
-            producer.epoch < known.epoch
+            producer.epoch < state.epoch
         };
         if is_late {
             return;
         }
-        *known = Known { epoch: producer.epoch, is_open: false, ..Known::default() };
+        *state = ProducerState { epoch: producer.epoch, is_open: false, ..ProducerState::default() };
         self.entries.push(Entry::Marker(producer.id, ending));
     }
 
@@ -90,7 +90,7 @@ impl Partition {
                 Entry::Data(producer, value) => open.entry(*producer).or_default().push((offset, *value)),
                 Entry::Marker(producer, ending) => {
                     let values = open.remove(producer).unwrap_or_default();
-                    if *ending == Ending::Commit {
+                    if *ending == TransactionResult::Commit {
                         seen.extend(values);
                     }
                 }

@@ -16,7 +16,7 @@ use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::features::TRANSACTION_VERSION;
 use klamm_cluster::image::MetadataImage;
 use klamm_cluster::record::MetadataRecord;
-use klamm_coordinator::contract::{At, Coordinator, Ctx, Outcome, ReplyKey, TimerOp};
+use klamm_coordinator::contract::{Coordinator, Ctx, Outcome, RecordPosition, ReplyKey, TimerOp};
 use klamm_coordinator::record::Codec;
 use klamm_coordinator::transaction::{
     Partitions, Producer, Transaction, TransactionCommand, TransactionCoordinator, TransactionCtx,
@@ -32,7 +32,7 @@ use klamm_protocol::wire::WireStr;
 const WALL_START: WallMs = WallMs(1_000_000);
 /// The wall-clock offsets that simulations use: behind by more than any timeout, correct, and ahead by more
 /// than any retention.
-pub const CLOCKS_MS: [i64; 3] = [-900_000, 0, 30 * 24 * 3_600_000];
+pub const CLOCK_OFFSETS_MS: [i64; 3] = [-900_000, 0, 30 * 24 * 3_600_000];
 
 /// A reply or effect that is waiting for a commit.
 enum Held {
@@ -42,7 +42,7 @@ enum Held {
 
 /// A coordinator, its log and the transcript.
 pub struct World {
-    pub machine: TransactionCoordinator,
+    pub coordinator: TransactionCoordinator,
     pub now: MonoMs,
     /// The offset of the wall clock from the true time.
     pub clock_ms: i64,
@@ -52,7 +52,7 @@ pub struct World {
     /// The effects that are committed but have not been performed yet.
     pub effects: VecDeque<TransactionEffect>,
     /// Whether records are committed as soon as they are written.
-    pub commits_at_once: bool,
+    pub auto_commit: bool,
     log: Vec<(Bytes, Option<Bytes>)>,
     committed: usize,
     held: VecDeque<(usize, Held)>,
@@ -78,13 +78,13 @@ impl World {
         let record = MetadataRecord::FeatureLevel(feature);
         image.apply(image.next_offset(), &record);
         let mut world = Self {
-            machine: TransactionCoordinator::default(),
+            coordinator: TransactionCoordinator::default(),
             now: MonoMs(0),
             clock_ms: 0,
             loaded_clock_ms: 0,
             settings: TransactionSettings::from(&ConfigLayers::default()),
             effects: VecDeque::new(),
-            commits_at_once: true,
+            auto_commit: true,
             log: Vec::new(),
             committed: 0,
             held: VecDeque::new(),
@@ -97,29 +97,29 @@ impl World {
             next_producer_id: 1000,
             epoch: LeaderEpoch(0),
         };
-        world.turn(|machine, cx, out| machine.loaded(cx, out));
+        world.drive(|coordinator, cx, out| coordinator.loaded(cx, out));
         world
     }
 
     /// Allocates a new producer id.
-    pub fn fresh_id(&mut self) -> ProducerId {
+    pub fn allocate_producer_id(&mut self) -> ProducerId {
         self.next_producer_id += 1;
         ProducerId(self.next_producer_id - 1)
     }
 
     /// Sends a command. Use [`Self::take_reply`] to get the reply once it is available.
-    pub fn ask(&mut self, command: TransactionCommand) -> ReplyKey {
+    pub fn send(&mut self, command: TransactionCommand) -> ReplyKey {
         let key = ReplyKey(self.next_key);
         self.next_key += 1;
-        writeln!(self.transcript, "> #{} {}", key.0, shown(&command)).unwrap();
+        writeln!(self.transcript, "> #{} {}", key.0, format_debug(&command)).unwrap();
         self.parked.insert(key);
-        self.turn(|machine, cx, out| machine.decide(cx, key, command, out));
+        self.drive(|coordinator, cx, out| coordinator.decide(cx, key, command, out));
         key
     }
 
     /// Sends a command that gets an immediate reply, and returns that reply.
     pub fn call(&mut self, command: TransactionCommand) -> TransactionReply {
-        let key = self.ask(command);
+        let key = self.send(command);
         self.take_reply(key).expect("the reply is immediate")
     }
 
@@ -140,11 +140,11 @@ impl World {
             match held {
                 Held::Reply(key, reply) => {
                     assert!(self.parked.remove(&key), "#{} got a second reply or was never sent", key.0);
-                    writeln!(self.transcript, "< #{} {}", key.0, shown(&reply)).unwrap();
+                    writeln!(self.transcript, "< #{} {}", key.0, format_debug(&reply)).unwrap();
                     self.replies.insert(key, reply);
                 }
                 Held::Effect(effect) => {
-                    writeln!(self.transcript, "* {}", shown(&effect)).unwrap();
+                    writeln!(self.transcript, "* {}", format_debug(&effect)).unwrap();
                     self.effects.push_back(effect);
                 }
             }
@@ -172,9 +172,9 @@ impl World {
             self.timers.remove(&timer);
             let start = self.transcript.len();
             writeln!(self.transcript, "@ {} ms: {timer:?}", self.now.0).unwrap();
-            let heard = self.transcript.len();
-            self.turn(|machine, cx, out| machine.expire(cx, timer, out));
-            if self.transcript.trim_end().len() < heard {
+            let header_end = self.transcript.len();
+            self.drive(|coordinator, cx, out| coordinator.expire(cx, timer, out));
+            if self.transcript.trim_end().len() < header_end {
                 // Omit timers that had no effect.
                 self.transcript.truncate(start);
             }
@@ -183,7 +183,7 @@ impl World {
     }
 
     /// Returns whether any transactional id has expired.
-    pub fn has_forgotten(&self) -> bool {
+    pub fn has_expired_id(&self) -> bool {
         self.log.iter().any(|(_, value)| value.is_none())
     }
 
@@ -198,13 +198,13 @@ impl World {
         self.loaded_clock_ms = self.clock_ms;
         self.parked.clear();
         self.epoch.0 += 1;
-        self.machine = TransactionCoordinator::default();
+        self.coordinator = TransactionCoordinator::default();
         for (offset, (key, value)) in (0..).zip(&self.log) {
             let record = TransactionRecord::decode(Some(key.clone()), value.clone());
             let record = record.expect("the record decodes").expect("the record type is known");
-            self.machine.apply(At { offset: Offset(offset), transaction: None }, &record);
+            self.coordinator.apply(RecordPosition { offset: Offset(offset), transaction: None }, &record);
         }
-        self.turn(|machine, cx, out| machine.loaded(cx, out));
+        self.drive(|coordinator, cx, out| coordinator.loaded(cx, out));
     }
 
     /// Returns the offset of the next record.
@@ -222,7 +222,7 @@ impl World {
         std::mem::take(&mut self.transcript)
     }
 
-    fn turn(
+    fn drive(
         &mut self,
         call: impl FnOnce(&mut TransactionCoordinator, &TransactionCtx<'_>, &mut TransactionOutcome),
     ) {
@@ -230,21 +230,21 @@ impl World {
         let cx = Ctx {
             mono: self.now,
             wall: WallMs(WALL_START.0 + self.clock_ms).plus_ms(self.now.0),
-            unset_wall: WallMs(WALL_START.0 + self.loaded_clock_ms).plus_ms(self.now.0),
+            unadjusted_wall: WallMs(WALL_START.0 + self.loaded_clock_ms).plus_ms(self.now.0),
             leader_epoch: self.epoch,
             image: &self.image,
             settings: &self.settings,
             batch_bytes_max: 1_048_588,
             random: &|| 0,
         };
-        call(&mut self.machine, &cx, &mut out);
+        call(&mut self.coordinator, &cx, &mut out);
         for record in out.records {
-            let at = At { offset: Offset(self.log.len() as i64), transaction: None };
-            writeln!(self.transcript, "  {}: {}", at.offset.0, written(&record)).unwrap();
+            let at = RecordPosition { offset: Offset(self.log.len() as i64), transaction: None };
+            writeln!(self.transcript, "  {}: {}", at.offset.0, format_record(&record)).unwrap();
             let (key, value) = record.encode().expect("the record can be encoded");
             let decoded = TransactionRecord::decode(Some(key.clone()), value.clone()).unwrap();
             assert_eq!(decoded.as_ref(), Some(&record), "the record must round-trip");
-            self.machine.apply(at, &record);
+            self.coordinator.apply(at, &record);
             self.log.push((key, value));
         }
         let end = self.log.len();
@@ -257,7 +257,7 @@ impl World {
                 TimerOp::Cancel(timer) => self.timers.remove(&timer),
             };
         }
-        if self.commits_at_once || self.committed == end {
+        if self.auto_commit || self.committed == end {
             self.commit();
         }
         if !self.transcript.is_empty() && !self.transcript.ends_with("\n\n") {
@@ -278,13 +278,13 @@ pub fn partitions(indexes: &[i32]) -> Partitions {
     partitions
 }
 
-fn shown_partitions(partitions: &Partitions) -> String {
-    let each: Vec<String> =
+fn format_partitions(partitions: &Partitions) -> String {
+    let names: Vec<String> =
         partitions.iter().map(|(topic, partition)| format!("{topic}-{partition}")).collect();
-    each.join(" ")
+    names.join(" ")
 }
 
-fn written(record: &TransactionRecord) -> String {
+fn format_record(record: &TransactionRecord) -> String {
     let id = &record.transactional_id;
     let Some(Transaction { producer, previous_producer_id, next_producer_id, state, partitions, .. }) =
         &record.transaction
@@ -299,13 +299,13 @@ fn written(record: &TransactionRecord) -> String {
         write!(text, " before {next_producer_id}").unwrap();
     }
     if !partitions.is_empty() {
-        write!(text, " [{}]", shown_partitions(partitions)).unwrap();
+        write!(text, " [{}]", format_partitions(partitions)).unwrap();
     }
     text
 }
 
 /// Returns the `Debug` output without its noisiest parts.
-fn shown(value: &impl std::fmt::Debug) -> String {
+fn format_debug(value: &impl std::fmt::Debug) -> String {
     format!("{value:?}")
         .replace("transactional_id: ", "")
         .replace("Producer { id: ", "Producer { ")

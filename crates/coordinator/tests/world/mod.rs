@@ -8,8 +8,8 @@
 //! Invariants: a key gets at most one reply, and only if its request was sent. Every record decodes to the
 //! value that was written.
 
-mod refusal;
-mod shown;
+mod rejection;
+mod transcript;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,9 @@ use bytes::Bytes;
 use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::image::{ConfigResourceType, MetadataDelta, MetadataImage};
 use klamm_cluster::record::MetadataRecord;
-use klamm_coordinator::contract::{At, Coordinator, Ctx, Outcome, Question, ReplyKey, TimerOp};
+use klamm_coordinator::contract::{
+    Coordinator, CoordinatorRequest, Ctx, Outcome, RecordPosition, ReplyKey, TimerOp,
+};
 use klamm_coordinator::group::record::GroupRecord;
 use klamm_coordinator::group::settings::GroupSettings;
 use klamm_coordinator::group::{Client, GroupCommand, GroupCoordinator, GroupEffect, GroupReply, GroupTimer};
@@ -35,19 +37,19 @@ use klamm_protocol::wire::WireStr;
 pub const WALL_START: WallMs = WallMs(1_000_000);
 /// The wall-clock offsets that simulations use: behind by more than any timeout, correct, and ahead by more
 /// than any retention.
-pub const CLOCKS_MS: [i64; 3] = [-900_000, 0, 30 * 24 * 3_600_000];
+pub const CLOCK_OFFSETS_MS: [i64; 3] = [-900_000, 0, 30 * 24 * 3_600_000];
 
 /// An encoded record in the partition's log.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    at: At,
+    at: RecordPosition,
     key: Bytes,
     value: Option<Bytes>,
 }
 
 /// A coordinator, its log and the transcript.
 pub struct World {
-    pub machine: GroupCoordinator,
+    pub coordinator: GroupCoordinator,
     pub log: Vec<Entry>,
     pub now: MonoMs,
     /// The offset of the wall clock from the true time.
@@ -59,7 +61,7 @@ pub struct World {
     /// The largest batch that the topic accepts.
     pub batch_bytes_max: usize,
     /// The number of upcoming appends that the log rejects.
-    pub refusals_left: u32,
+    pub rejections_left: u32,
     pub timers: BTreeMap<GroupTimer, MonoMs>,
     /// The requests that have no reply yet.
     pub parked: BTreeSet<ReplyKey>,
@@ -70,7 +72,7 @@ pub struct World {
     /// Omits requests, replies and records from the transcript, since formatting them takes most of the time.
     pub is_quiet: bool,
     transcript: String,
-    given: BTreeMap<String, String>,
+    configs: BTreeMap<String, String>,
     next_key: u64,
     next_offset: Offset,
     next_topic: u128,
@@ -86,7 +88,7 @@ impl World {
     /// Creates a world with these broker settings.
     pub fn with_configs(configs: &[(&str, &str)]) -> Self {
         let mut world = Self {
-            machine: GroupCoordinator::default(),
+            coordinator: GroupCoordinator::default(),
             log: Vec::new(),
             now: MonoMs(0),
             clock_ms: 0,
@@ -94,14 +96,14 @@ impl World {
             image: MetadataImage::default(),
             settings: GroupSettings::from(&ConfigLayers::default()),
             batch_bytes_max: 1_048_588,
-            refusals_left: 0,
+            rejections_left: 0,
             timers: BTreeMap::new(),
             parked: BTreeSet::new(),
             effects: Vec::new(),
             replies: BTreeMap::new(),
             is_quiet: false,
             transcript: String::new(),
-            given: BTreeMap::new(),
+            configs: BTreeMap::new(),
             next_key: 1,
             next_offset: Offset(0),
             next_topic: 1,
@@ -116,8 +118,8 @@ impl World {
 
     /// Changes a broker setting.
     pub fn set_config(&mut self, name: &str, value: &str) {
-        self.given.insert(name.to_owned(), value.to_owned());
-        self.settings = GroupSettings::from(&ConfigLayers::new(self.given.clone()));
+        self.configs.insert(name.to_owned(), value.to_owned());
+        self.settings = GroupSettings::from(&ConfigLayers::new(self.configs.clone()));
     }
 
     /// Changes a setting of group `g`.
@@ -131,8 +133,8 @@ impl World {
     }
 
     /// Like [`Self::call`], but takes a typed request and returns its typed response.
-    pub fn answer<A>(&mut self, question: Question<GroupCoordinator, A>) -> A {
-        (question.answer)(self.call(question.command))
+    pub fn request<A>(&mut self, request: CoordinatorRequest<GroupCoordinator, A>) -> A {
+        (request.extract_response)(self.call(request.command))
     }
 
     /// Returns the current wall-clock time.
@@ -141,18 +143,18 @@ impl World {
     }
 
     /// Sends a command. Use [`Self::take_reply`] to get the reply once it is available.
-    pub fn ask(&mut self, command: GroupCommand) -> ReplyKey {
+    pub fn send(&mut self, command: GroupCommand) -> ReplyKey {
         let key = ReplyKey(self.next_key);
         self.next_key += 1;
-        writeln!(self.transcript, "> #{} {}", key.0, shown(self.is_quiet, &command)).unwrap();
+        writeln!(self.transcript, "> #{} {}", key.0, format_debug(self.is_quiet, &command)).unwrap();
         self.parked.insert(key);
-        self.turn(|machine, cx, out| machine.decide(cx, key, command, out));
+        self.drive(|coordinator, cx, out| coordinator.decide(cx, key, command, out));
         key
     }
 
     /// Sends a command that gets an immediate reply, and returns that reply.
     pub fn call(&mut self, command: GroupCommand) -> GroupReply {
-        let key = self.ask(command);
+        let key = self.send(command);
         self.take_reply(key).expect("the reply is immediate")
     }
 
@@ -183,10 +185,11 @@ impl World {
             self.now = self.now.max(at);
             self.timers.remove(&timer);
             let start = self.transcript.len();
-            writeln!(self.transcript, "@ {} ms: {}", self.now.0, shown(self.is_quiet, &timer)).unwrap();
-            let heard = self.transcript.len();
-            self.turn(|machine, cx, out| machine.expire(cx, timer, out));
-            if self.transcript.len() == heard + 1 {
+            writeln!(self.transcript, "@ {} ms: {}", self.now.0, format_debug(self.is_quiet, &timer))
+                .unwrap();
+            let header_end = self.transcript.len();
+            self.drive(|coordinator, cx, out| coordinator.expire(cx, timer, out));
+            if self.transcript.len() == header_end + 1 {
                 // Omit timers that had no effect.
                 self.transcript.truncate(start);
             }
@@ -204,7 +207,7 @@ impl World {
     /// wall clock as the true time. Returns the pending requests, which will never get a reply.
     pub fn crash(&mut self) -> BTreeSet<ReplyKey> {
         writeln!(self.transcript, "! crash").unwrap();
-        self.machine = GroupCoordinator::default();
+        self.coordinator = GroupCoordinator::default();
         self.timers.clear();
         self.loaded_clock_ms = self.clock_ms;
         let dropped = std::mem::take(&mut self.parked);
@@ -215,9 +218,10 @@ impl World {
     fn load(&mut self) {
         for Entry { at, key, value } in &self.log {
             let decoded = GroupRecord::decode(Some(key.clone()), value.clone());
-            self.machine.apply(*at, &decoded.expect("the record decodes").expect("the record type is known"));
+            self.coordinator
+                .apply(*at, &decoded.expect("the record decodes").expect("the record type is known"));
         }
-        self.turn(|machine, cx, out| machine.loaded(cx, out));
+        self.drive(|coordinator, cx, out| coordinator.loaded(cx, out));
     }
 
     /// Compacts the log like the log cleaner: keeps the last record for each key and removes tombstones.
@@ -230,19 +234,19 @@ impl World {
 
     /// Appends a record as if another coordinator had written it.
     pub fn append(&mut self, record: GroupRecord) {
-        self.apply_and_keep(record, None);
+        self.apply_and_store(record, None);
     }
 
     /// Returns the transcript since the previous call.
     pub fn take_transcript(&mut self) -> String {
-        shown::shorten_uuids(&std::mem::take(&mut self.transcript))
+        transcript::shorten_uuids(&std::mem::take(&mut self.transcript))
     }
 
     /// Creates a topic, or adds partitions to an existing one.
     pub fn create_topic(&mut self, name: &str, partition_count: i32) -> TopicId {
-        let known = self.image.topic_by_name(name).map(|topic| (topic.id, topic.partitions.len()));
+        let existing = self.image.topic_by_name(name).map(|topic| (topic.id, topic.partitions.len()));
         let mut records = Vec::new();
-        let (id, first) = known.unwrap_or_else(|| {
+        let (id, first) = existing.unwrap_or_else(|| {
             let id = TopicId(Uuid(self.next_topic));
             self.next_topic += 1;
             let name = WireStr::from(name.to_owned());
@@ -277,11 +281,11 @@ impl World {
         records.iter().for_each(|record| self.image.apply(self.image.next_offset(), record));
         let delta = MetadataDelta::between(&before, &self.image);
         writeln!(self.transcript, "> new image").unwrap();
-        self.turn(|machine, cx, out| machine.follow_image(cx, &delta, out));
+        self.drive(|coordinator, cx, out| coordinator.on_metadata_update(cx, &delta, out));
     }
 
     /// Makes one call to the coordinator and handles its outcome as the host would.
-    fn turn(
+    fn drive(
         &mut self,
         call: impl FnOnce(&mut GroupCoordinator, &Ctx<'_, GroupSettings>, &mut Outcome<GroupCoordinator>),
     ) {
@@ -293,25 +297,25 @@ impl World {
         let cx = Ctx {
             mono: self.now,
             wall: self.wall(),
-            unset_wall: WallMs(WALL_START.0 + self.loaded_clock_ms).plus_ms(self.now.0),
+            unadjusted_wall: WallMs(WALL_START.0 + self.loaded_clock_ms).plus_ms(self.now.0),
             leader_epoch: LeaderEpoch(0),
             image: &self.image,
             settings: &self.settings,
             batch_bytes_max: self.batch_bytes_max,
             random: &random,
         };
-        call(&mut self.machine, &cx, &mut out);
-        if let Some(error) = refusal::why(&out, &mut self.refusals_left, self.batch_bytes_max) {
+        call(&mut self.coordinator, &cx, &mut out);
+        if let Some(error) = rejection::append_error(&out, &mut self.rejections_left, self.batch_bytes_max) {
             writeln!(self.transcript, "! refused: {}", error.name()).unwrap();
-            refusal::refuse(&mut self.machine, &cx, &mut out, error);
+            rejection::reject(&mut self.coordinator, &cx, &mut out, error);
         }
         let transaction = out.transaction.map(|(producer, _)| producer);
         for record in out.records {
-            self.apply_and_keep(record, transaction);
+            self.apply_and_store(record, transaction);
         }
         for (key, reply) in out.replies {
             assert!(self.parked.remove(&key), "#{} got a second reply or was never sent", key.0);
-            writeln!(self.transcript, "< #{} {}", key.0, shown(self.is_quiet, &reply)).unwrap();
+            writeln!(self.transcript, "< #{} {}", key.0, format_debug(self.is_quiet, &reply)).unwrap();
             self.replies.insert(key, reply);
         }
         self.effects.append(&mut out.effects);
@@ -326,13 +330,13 @@ impl World {
         }
     }
 
-    fn apply_and_keep(&mut self, record: GroupRecord, transaction: Option<ProducerId>) {
-        let at = At { offset: self.take_offset(), transaction };
-        writeln!(self.transcript, "  {}: {}", at.offset.0, shown(self.is_quiet, &record)).unwrap();
+    fn apply_and_store(&mut self, record: GroupRecord, transaction: Option<ProducerId>) {
+        let at = RecordPosition { offset: self.take_offset(), transaction };
+        writeln!(self.transcript, "  {}: {}", at.offset.0, format_debug(self.is_quiet, &record)).unwrap();
         let (key, value) = record.encode().expect("the record can be encoded");
         let decoded = GroupRecord::decode(Some(key.clone()), value.clone()).unwrap();
         assert_eq!(decoded.as_ref(), Some(&record), "the record must round-trip");
-        self.machine.apply(at, &record);
+        self.coordinator.apply(at, &record);
         self.log.push(Entry { at, key, value });
     }
 
@@ -343,11 +347,11 @@ impl World {
     }
 }
 
-fn shown(is_quiet: bool, what: &impl std::fmt::Debug) -> String {
-    if is_quiet { String::new() } else { shown::debug(what) }
+fn format_debug(is_quiet: bool, value: &impl std::fmt::Debug) -> String {
+    if is_quiet { String::new() } else { transcript::debug(value) }
 }
 
 /// Returns a client on localhost with this client id.
 pub fn client(id: &str) -> Client {
-    Client { id: id.to_owned().into(), host: "/127.0.0.1".into(), sight: None }
+    Client { id: id.to_owned().into(), host: "/127.0.0.1".into(), topic_authorizer: None }
 }

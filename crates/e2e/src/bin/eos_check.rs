@@ -8,9 +8,9 @@
 use anyhow::{Result, bail};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use klamm_e2e::broker;
-use klamm_e2e::cut_produce;
-use klamm_e2e::exactly_once::faults::Kinds;
+use klamm_e2e::exactly_once::faults::FaultKinds;
 use klamm_e2e::exactly_once::series::Series;
+use klamm_e2e::idempotent_produce;
 use klamm_e2e::java::{KAFKA_VERSION, Tools};
 use klamm_e2e::server::Product;
 use std::path::PathBuf;
@@ -20,12 +20,12 @@ use std::path::PathBuf;
 #[command(name = "eos_check")]
 struct Arguments {
     /// The broker implementation to test. Kafka requires Java.
-    #[arg(long, value_enum, default_value_t = Name::Klamm)]
-    broker: Name,
+    #[arg(long, value_enum, default_value_t = ProductName::Klamm)]
+    broker: ProductName,
     /// Run transactions on three nodes of the `--broker` implementation, plus any brokers listed here:
     /// `--cluster`, `--cluster=kafka,klamm`.
     #[arg(long, value_enum, num_args = 0.., require_equals = true, value_delimiter = ',')]
-    cluster: Option<Vec<Name>>,
+    cluster: Option<Vec<ProductName>>,
     /// The Kafka release to use.
     #[arg(long, default_value = KAFKA_VERSION)]
     kafka_version: String,
@@ -40,7 +40,7 @@ struct Arguments {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Name {
+enum ProductName {
     Klamm,
     Kafka,
 }
@@ -93,17 +93,17 @@ struct Produce {
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    let wants_java = arguments.broker == Name::Kafka
-        || arguments.cluster.iter().flatten().any(|name| *name == Name::Kafka)
+    let needs_java = arguments.broker == ProductName::Kafka
+        || arguments.cluster.iter().flatten().any(|name| *name == ProductName::Kafka)
         || matches!(&arguments.check, Check::Transactions(Transactions { java: true, .. }));
-    let tools = if wants_java { Tools::need_version("eos_check", &arguments.kafka_version) } else { None };
+    let tools = if needs_java { Tools::require_version("eos_check", &arguments.kafka_version) } else { None };
     let product_of = |name| match (name, &tools) {
-        (Name::Klamm, _) => Ok(Product::Klamm),
-        (Name::Kafka, Some(tools)) => Ok(Product::Kafka(tools)),
-        (Name::Kafka, None) => bail!("running Kafka requires Java and Maven"),
+        (ProductName::Klamm, _) => Ok(Product::Klamm),
+        (ProductName::Kafka, Some(tools)) => Ok(Product::Kafka(tools)),
+        (ProductName::Kafka, None) => bail!("running Kafka requires Java and Maven"),
     };
     let product = product_of(arguments.broker)?;
-    let temporary = broker::folder();
+    let temporary = broker::temp_dir();
     let folder = arguments.folder.as_deref().unwrap_or_else(|| temporary.path());
     std::fs::create_dir_all(folder)?;
     match arguments.check {
@@ -119,16 +119,16 @@ fn main() -> Result<()> {
         }) => {
             let java = if java { tools.as_ref() } else { None };
             let rounds = first_round..first_round + rounds;
-            let kinds = if no_kills { Kinds::Suspensions } else { Kinds::Both };
+            let kinds = if no_kills { FaultKinds::Suspensions } else { FaultKinds::Both };
             let series = Series {
                 product,
                 seed: arguments.seed,
                 rounds,
                 faults,
                 kinds,
-                cuts,
+                network_faults: cuts,
                 java,
-                is_own_client: own_client,
+                uses_klamm_client: own_client,
             };
             let result = match arguments.cluster {
                 None => series.run(folder),
@@ -153,8 +153,9 @@ fn main() -> Result<()> {
                 Product::Klamm => &[("klamm.durability", &durability)],
                 Product::Kafka(_) => &[],
             };
-            let (tally, cuts) = cut_produce::run(product, folder, settings, records, arguments.seed);
-            println!("{tally:?} {cuts:?}");
+            let (tally, drop_counts) =
+                idempotent_produce::run(product, folder, settings, records, arguments.seed);
+            println!("{tally:?} {drop_counts:?}");
             if !tally.is_exactly(records) {
                 bail!(
                     "expected each of the {records} records exactly once, in order, at its acknowledged \

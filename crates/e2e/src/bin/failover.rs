@@ -20,11 +20,11 @@ fn main() {
     let partition: i32 = partition.parse().expect("PARTITION must be a number");
     let limit = Duration::from_secs(seconds.parse().expect("SECONDS must be a number"));
     let producer = clients::producer(bootstrap, &[("linger.ms", "0"), ("message.timeout.ms", "60000")]);
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut acked = 0;
-    let mut last = begun;
+    let mut last = started;
     let mut number = 0;
-    while begun.elapsed() < limit {
+    while started.elapsed() < limit {
         let record: BaseRecord<'_, [u8], [u8], Box<usize>> =
             BaseRecord::with_opaque_to(topic, Box::new(number)).partition(partition).payload(b"0123456789");
         clients::send(&producer, record);
@@ -35,7 +35,7 @@ fn main() {
             let now = Instant::now();
             let pause_ms = last.elapsed().as_millis();
             if pause_ms >= PAUSE_MS_MIN && acked > 0 {
-                println!("{:6.2} s: no acknowledgement for {pause_ms} ms", begun.elapsed().as_secs_f64());
+                println!("{:6.2} s: no acknowledgement for {pause_ms} ms", started.elapsed().as_secs_f64());
             }
             acked = count;
             last = now;

@@ -11,7 +11,7 @@ use klamm_e2e::kafka_cluster::KafkaCluster;
 use klamm_e2e::recorder::Recorder;
 use klamm_e2e::{binary, clients, wait};
 use klamm_protocol::api_key::ApiKey;
-use klamm_protocol_tests::transcript::{self, KLAMM};
+use klamm_protocol_tests::transcript::{self, KLAMM_NODE_ID};
 use rdkafka::producer::BaseRecord;
 use rustix::process::Signal;
 
@@ -20,31 +20,33 @@ this. Made by `cargo run -p klamm-e2e --bin record_joining`, which wants Java an
 const FILE: &str = "crates/protocol-tests/src/joining.txt";
 const TOPIC: &str = "recorded";
 /// Makes Kafka take snapshots early and write no no-op records.
-const KAFKA: &str = "metadata.log.max.record.bytes.between.snapshots=1000\nmetadata.max.idle.interval.ms=0\n";
+const KAFKA_SETTINGS: &str =
+    "metadata.log.max.record.bytes.between.snapshots=1000\nmetadata.max.idle.interval.ms=0\n";
 /// Makes Klamm fetch snapshots in several chunks and remove a lagging follower from the ISR quickly.
-const OURS: &str = "controller.quorum.fetch.snapshot.max.bytes=1000\nreplica.lag.time.max.ms=1500\n";
+const KLAMM_SETTINGS: &str =
+    "controller.quorum.fetch.snapshot.max.bytes=1000\nreplica.lag.time.max.ms=1500\n";
 
 fn main() -> Result<()> {
-    let tools = Tools::need("record_joining").context("Java or Maven is missing")?;
-    let folder = broker::folder();
+    let tools = Tools::require("record_joining").context("Java or Maven is missing")?;
+    let folder = broker::temp_dir();
     let recorder = Recorder::default();
-    let told = |node: usize, port| recorder.stand_before(i32::try_from(node).expect("an id"), port);
-    let cluster = KafkaCluster::start_behind(&tools, folder.path(), KAFKA, told);
+    let advertised_port = |node: usize, port| recorder.start_proxy(i32::try_from(node).expect("an id"), port);
+    let cluster = KafkaCluster::start_with_proxies(&tools, folder.path(), KAFKA_SETTINGS, advertised_port);
     wait::until("every controller to write a snapshot", || {
         let has_snapshot = |index| has_snapshot(&cluster.data(index).join("__cluster_metadata-0"));
         (0..3).all(has_snapshot).then_some(())
     });
     let port = reserve_port();
     let dirs = ["first", "second"].map(|name| folder.path().join(name).display().to_string());
-    let advertised = recorder.stand_before(KLAMM, port);
-    let ours = Options::of_file(&cluster.properties_of(KLAMM, port, OURS))
+    let advertised = recorder.start_proxy(KLAMM_NODE_ID, port);
+    let klamm = Options::from_file(&cluster.write_broker_properties(KLAMM_NODE_ID, port, KLAMM_SETTINGS))
         .set("advertised.listeners", format!("PLAINTEXT://127.0.0.1:{advertised}"))
         .set("log.dirs", dirs.join(","))
         .start();
 
     let exchanges = recorder.exchanges();
-    let mut own = exchanges.iter().filter(|exchange| exchange.is_by_klamm());
-    let registered = own.rfind(|exchange| exchange.api() == ApiKey::BrokerRegistration);
+    let mut klamm_exchanges = exchanges.iter().filter(|exchange| exchange.is_from_klamm());
+    let registered = klamm_exchanges.rfind(|exchange| exchange.api() == ApiKey::BrokerRegistration);
     let controller = registered.context("the Klamm broker did not register")?.node;
     let stopped = controller % 3 + 1;
     let other = (controller + 1) % 3 + 1;
@@ -52,7 +54,7 @@ fn main() -> Result<()> {
     clients::create_topic_on(
         &bootstrap,
         TOPIC,
-        &[&[KLAMM, stopped, other], &[controller, KLAMM, other]],
+        &[&[KLAMM_NODE_ID, stopped, other], &[controller, KLAMM_NODE_ID, other]],
         &[],
     );
     produce(&bootstrap);
@@ -62,9 +64,9 @@ fn main() -> Result<()> {
     produce(&bootstrap);
     cluster.signal(suspended, Signal::CONT);
     wait::until("all replicas to be in the ISR", || {
-        (clients::in_sync(&ours.bootstrap(), TOPIC) == [3, 3]).then_some(())
+        (clients::isr_sizes(&klamm.bootstrap(), TOPIC) == [3, 3]).then_some(())
     });
-    assert!(ours.stop_gracefully().success());
+    assert!(klamm.stop_gracefully().success());
     let text = transcript::write(ABOUT, &recorder.exchanges());
     std::fs::write(binary::workspace_root().join(FILE), text)?;
     Ok(())

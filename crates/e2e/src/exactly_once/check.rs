@@ -3,7 +3,9 @@
 //! The check deliberately does not constrain the order of two concurrent transactions within a partition,
 //! because Kafka leaves it undefined (see `order`).
 
-use super::history::{Copy, History, Outcome, Place, Reads, Record, Transaction, TransactionId, Write};
+use super::history::{
+    CopyJob, History, Outcome, Reads, Record, TopicPartition, Transaction, TransactionId, Write,
+};
 use super::order::{self, Spans};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,33 +14,33 @@ use std::collections::{BTreeMap, BTreeSet};
 #[allow(missing_docs, reason = "the documentation of each variant explains its fields")]
 pub enum Anomaly {
     /// A record from a committed transaction, or an acknowledged non-transactional record, cannot be read.
-    LostWrite { transaction: Option<TransactionId>, place: Place, value: u64 },
+    LostWrite { transaction: Option<TransactionId>, topic_partition: TopicPartition, value: u64 },
     /// A record is not at the offset at which it was acknowledged.
-    AcknowledgedElsewhere { place: Place, offset: i64, value: u64 },
+    WrongOffset { topic_partition: TopicPartition, offset: i64, value: u64 },
     /// A `read_committed` consumer read a record of an aborted transaction.
-    AbortedRead { transaction: TransactionId, place: Place, offset: i64 },
+    AbortedRead { transaction: TransactionId, topic_partition: TopicPartition, offset: i64 },
     /// Only some records of a transaction with an unknown outcome were read.
     Torn { transaction: TransactionId, read: usize, written: usize },
     /// A record names a transaction that did not write it.
-    Stranger { place: Place, offset: i64, value: u64 },
+    UnexpectedRecord { topic_partition: TopicPartition, offset: i64, value: u64 },
     /// The same record appears twice, either in one log or among the committed records of a topic.
-    Duplicate { place: Place, offsets: (i64, i64), value: u64 },
+    Duplicate { topic_partition: TopicPartition, offsets: (i64, i64), value: u64 },
     /// An input record was not copied.
-    LostCopy { input: Place, offset: i64, value: u64 },
+    LostCopy { input: TopicPartition, offset: i64, value: u64 },
     /// An output record has no corresponding input record.
-    InventedCopy { output: Place, offset: i64, value: u64 },
+    UnexpectedCopy { output: TopicPartition, offset: i64, value: u64 },
     /// A copy appears after the copy of a later input record.
-    DisorderedCopy { output: Place, offset: i64, value: u64 },
+    OutOfOrderCopy { output: TopicPartition, offset: i64, value: u64 },
     /// The group's committed offset is not past the last input record.
-    PositionLags { input: Place, committed: Option<i64>, last: i64 },
+    CommittedOffsetLags { input: TopicPartition, committed: Option<i64>, last: i64 },
     /// Offsets do not strictly increase.
-    OffsetsFall { place: Place, offset: i64 },
+    NonMonotonicOffsets { topic_partition: TopicPartition, offset: i64 },
     /// The record that a `read_committed` consumer saw at this offset is not in the log.
-    NotInLog { place: Place, offset: i64 },
+    NotInLog { topic_partition: TopicPartition, offset: i64 },
     /// A consumer that ran during the round saw a different record at this offset than the final read did.
-    ReadsDiffer { place: Place, offset: i64 },
+    ReadsDiffer { topic_partition: TopicPartition, offset: i64 },
     /// The last stable offset stays below the high watermark although no transaction is open.
-    StableOffsetStuck { place: Place, last_stable_offset: i64, end: i64 },
+    StableOffsetStuck { topic_partition: TopicPartition, last_stable_offset: i64, end: i64 },
     /// A commit succeeded although another client had taken over the transactional ID.
     FencedCommit { transaction: TransactionId },
     /// The order of these transactions, by partition offsets or by time, forms a cycle.
@@ -47,40 +49,48 @@ pub enum Anomaly {
 
 /// Returns all anomalies in `history`.
 pub fn check(history: &History) -> Vec<Anomaly> {
-    let mut found = BTreeSet::new();
-    for (place, reads) in &history.partitions {
-        check_offsets(place, reads, &mut found);
-        check_live(place, reads, &mut found);
+    let mut anomalies = BTreeSet::new();
+    for (topic_partition, reads) in &history.partitions {
+        check_offsets(topic_partition, reads, &mut anomalies);
+        check_live(topic_partition, reads, &mut anomalies);
     }
-    check_writes(history, &mut found);
-    check_origins(history, &mut found);
-    check_duplicates(history, &mut found);
+    check_writes(history, &mut anomalies);
+    check_origins(history, &mut anomalies);
+    check_duplicates(history, &mut anomalies);
     for copy in &history.copies {
-        check_copy(history, copy, &mut found);
+        check_copy(history, copy, &mut anomalies);
     }
-    found.extend(order::cycle(&axes(history)).map(|transactions| Anomaly::Cycle { transactions }));
-    found.into_iter().collect()
+    anomalies.extend(order::cycle(&axes(history)).map(|transactions| Anomaly::Cycle { transactions }));
+    anomalies.into_iter().collect()
 }
 
-fn check_offsets(place: &Place, reads: &Reads, found: &mut BTreeSet<Anomaly>) {
-    for records in [&reads.committed, &reads.raw].into_iter().chain(&reads.live) {
+fn check_offsets(topic_partition: &TopicPartition, reads: &Reads, anomalies: &mut BTreeSet<Anomaly>) {
+    for records in [&reads.committed, &reads.uncommitted].into_iter().chain(&reads.live) {
         for pair in records.windows(2).filter(|pair| pair[0].offset >= pair[1].offset) {
-            found.insert(Anomaly::OffsetsFall { place: place.clone(), offset: pair[1].offset });
+            anomalies.insert(Anomaly::NonMonotonicOffsets {
+                topic_partition: topic_partition.clone(),
+                offset: pair[1].offset,
+            });
         }
     }
-    let raw = by_offset(&reads.raw);
+    let raw = by_offset(&reads.uncommitted);
     for record in reads.committed.iter().filter(|record| raw.get(&record.offset) != Some(record)) {
-        found.insert(Anomaly::NotInLog { place: place.clone(), offset: record.offset });
+        anomalies
+            .insert(Anomaly::NotInLog { topic_partition: topic_partition.clone(), offset: record.offset });
     }
-    let Reads { last_stable_offset, end, .. } = *reads;
+    let Reads { last_stable_offset, high_watermark: end, .. } = *reads;
     if last_stable_offset != end {
-        found.insert(Anomaly::StableOffsetStuck { place: place.clone(), last_stable_offset, end });
+        anomalies.insert(Anomaly::StableOffsetStuck {
+            topic_partition: topic_partition.clone(),
+            last_stable_offset,
+            end,
+        });
     }
 }
 
 /// Checks that each consumer that ran during the round saw the same records as the final read, up to the last
 /// offset that it reached.
-fn check_live(place: &Place, reads: &Reads, found: &mut BTreeSet<Anomaly>) {
+fn check_live(topic_partition: &TopicPartition, reads: &Reads, anomalies: &mut BTreeSet<Anomaly>) {
     let expected = by_offset(&reads.committed);
     for live in &reads.live {
         let Some(reached) = live.iter().map(|record| record.offset).max() else { continue };
@@ -88,42 +98,51 @@ fn check_live(place: &Place, reads: &Reads, found: &mut BTreeSet<Anomaly>) {
         let offsets: BTreeSet<_> =
             expected.range(..=reached).map(|(at, _)| *at).chain(seen.keys().copied()).collect();
         if let Some(offset) = offsets.into_iter().find(|offset| expected.get(offset) != seen.get(offset)) {
-            found.insert(Anomaly::ReadsDiffer { place: place.clone(), offset });
+            anomalies.insert(Anomaly::ReadsDiffer { topic_partition: topic_partition.clone(), offset });
         }
     }
 }
 
 /// Checks that each written record is present or absent as its transaction's outcome requires.
-fn check_writes(history: &History, found: &mut BTreeSet<Anomaly>) {
-    let committed = Contents::of(history, |reads| &reads.committed);
-    let raw = Contents::of(history, |reads| &reads.raw);
-    let plain = history.plain.iter().map(|write| (None, write));
+fn check_writes(history: &History, anomalies: &mut BTreeSet<Anomaly>) {
+    let committed = OffsetIndex::new(history, |reads| &reads.committed);
+    let raw = OffsetIndex::new(history, |reads| &reads.uncommitted);
+    let plain = history.non_transactional.iter().map(|write| (None, write));
     let transactional = history.transactions.iter();
     let transactional = transactional
         .flat_map(|(id, transaction)| transaction.writes.iter().map(move |write| (Some(id), write)));
     for (id, write) in plain.chain(transactional) {
-        let place = &write.place;
+        let topic_partition = &write.topic_partition;
         let value = write.value;
         if let Some(offset) = write.offset
-            && !raw.at(place, id, value).contains(&offset)
+            && !raw.offsets_of(topic_partition, id, value).contains(&offset)
         {
-            found.insert(Anomaly::AcknowledgedElsewhere { place: place.clone(), offset, value });
+            anomalies.insert(Anomaly::WrongOffset {
+                topic_partition: topic_partition.clone(),
+                offset,
+                value,
+            });
         }
         let is_committed = id.is_none_or(|id| history.transactions[id].outcome == Outcome::Committed);
-        if is_committed && committed.at(place, id, value).is_empty() {
-            found.insert(Anomaly::LostWrite { transaction: id.cloned(), place: place.clone(), value });
+        if is_committed && committed.offsets_of(topic_partition, id, value).is_empty() {
+            anomalies.insert(Anomaly::LostWrite {
+                transaction: id.cloned(),
+                topic_partition: topic_partition.clone(),
+                value,
+            });
         }
     }
     for (id, transaction) in &history.transactions {
         let writes = &transaction.writes;
-        let is_read = |write: &&Write| !committed.at(&write.place, Some(id), write.value).is_empty();
+        let is_read =
+            |write: &&Write| !committed.offsets_of(&write.topic_partition, Some(id), write.value).is_empty();
         let read = writes.iter().filter(is_read).count();
         match transaction.outcome {
             Outcome::Committed if transaction.is_fenced => {
-                found.insert(Anomaly::FencedCommit { transaction: id.clone() });
+                anomalies.insert(Anomaly::FencedCommit { transaction: id.clone() });
             }
             Outcome::Unknown if read > 0 && read < writes.len() => {
-                found.insert(Anomaly::Torn { transaction: id.clone(), read, written: writes.len() });
+                anomalies.insert(Anomaly::Torn { transaction: id.clone(), read, written: writes.len() });
             }
             _ => {}
         }
@@ -132,79 +151,98 @@ fn check_writes(history: &History, found: &mut BTreeSet<Anomaly>) {
 
 /// Checks that each record that was read was also written, and that no committed read comes from an aborted
 /// transaction.
-fn check_origins(history: &History, found: &mut BTreeSet<Anomaly>) {
-    for (place, reads) in &history.partitions {
-        for (record, id) in labelled(&reads.raw).chain(labelled(&reads.committed)) {
+fn check_origins(history: &History, anomalies: &mut BTreeSet<Anomaly>) {
+    for (topic_partition, reads) in &history.partitions {
+        for (record, id) in
+            with_transaction_ids(&reads.uncommitted).chain(with_transaction_ids(&reads.committed))
+        {
             let writes = history.transactions.get(id).map_or(&[][..], |transaction| &transaction.writes);
-            if !writes.iter().any(|write| write.value == record.value && write.place == *place) {
+            if !writes
+                .iter()
+                .any(|write| write.value == record.value && write.topic_partition == *topic_partition)
+            {
                 let offset = record.offset;
                 let value = record.value;
-                found.insert(Anomaly::Stranger { place: place.clone(), offset, value });
+                anomalies.insert(Anomaly::UnexpectedRecord {
+                    topic_partition: topic_partition.clone(),
+                    offset,
+                    value,
+                });
             }
         }
-        for (Record { offset, .. }, id) in labelled(&reads.committed) {
-            if history.transactions.get(id).is_some_and(|by| by.outcome == Outcome::Aborted) {
+        for (Record { offset, .. }, id) in with_transaction_ids(&reads.committed) {
+            if history.transactions.get(id).is_some_and(|writer| writer.outcome == Outcome::Aborted) {
                 let transaction = id.clone();
                 let offset = *offset;
-                found.insert(Anomaly::AbortedRead { transaction, place: place.clone(), offset });
+                anomalies.insert(Anomaly::AbortedRead {
+                    transaction,
+                    topic_partition: topic_partition.clone(),
+                    offset,
+                });
             }
         }
     }
 }
 
-fn check_duplicates(history: &History, found: &mut BTreeSet<Anomaly>) {
+fn check_duplicates(history: &History, anomalies: &mut BTreeSet<Anomaly>) {
     let mut committed = BTreeMap::new();
-    for (place, reads) in &history.partitions {
-        let mut note = |first: Option<i64>, record: &Record| {
+    for (topic_partition, reads) in &history.partitions {
+        let mut report_duplicate = |first: Option<i64>, record: &Record| {
             if let Some(first) = first {
                 let offsets = (first, record.offset);
-                found.insert(Anomaly::Duplicate { place: place.clone(), offsets, value: record.value });
+                anomalies.insert(Anomaly::Duplicate {
+                    topic_partition: topic_partition.clone(),
+                    offsets,
+                    value: record.value,
+                });
             }
         };
         for record in &reads.committed {
-            note(committed.insert((&place.topic, record.value), record.offset), record);
+            report_duplicate(committed.insert((&topic_partition.topic, record.value), record.offset), record);
         }
         let mut raw = BTreeMap::new();
-        for (record, id) in labelled(&reads.raw) {
-            note(raw.insert((id, record.value), record.offset), record);
+        for (record, id) in with_transaction_ids(&reads.uncommitted) {
+            report_duplicate(raw.insert((id, record.value), record.offset), record);
         }
     }
 }
 
-fn check_copy(history: &History, copy: &Copy, found: &mut BTreeSet<Anomaly>) {
-    let nothing = Reads::default();
-    let reads = |place: &Place| history.partitions.get(place).unwrap_or(&nothing);
+fn check_copy(history: &History, copy: &CopyJob, anomalies: &mut BTreeSet<Anomaly>) {
+    let empty = Reads::default();
+    let reads = |topic_partition: &TopicPartition| history.partitions.get(topic_partition).unwrap_or(&empty);
     let input = &reads(&copy.input).committed;
     let inputs: BTreeMap<u64, i64> = input.iter().map(|record| (record.value, record.offset)).collect();
     let outputs = || {
-        copy.outputs.iter().flat_map(|place| reads(place).committed.iter().map(move |record| (place, record)))
+        copy.outputs.iter().flat_map(|topic_partition| {
+            reads(topic_partition).committed.iter().map(move |record| (topic_partition, record))
+        })
     };
     let copied: BTreeSet<u64> = outputs().map(|(_, record)| record.value).collect();
     for record in input.iter().filter(|record| !copied.contains(&record.value)) {
         let input = copy.input.clone();
         let offset = record.offset;
         let value = record.value;
-        found.insert(Anomaly::LostCopy { input, offset, value });
+        anomalies.insert(Anomaly::LostCopy { input, offset, value });
     }
     // An output partition may also hold copies from other partitions of the same input topic.
-    let inputs_of_all: BTreeSet<u64> = history
+    let all_inputs: BTreeSet<u64> = history
         .copies
         .iter()
         .filter(|other| other.input.topic == copy.input.topic)
         .flat_map(|other| reads(&other.input).committed.iter().map(|record| record.value))
         .collect();
     let mut highest = BTreeMap::new();
-    for (place, Record { offset, value, .. }) in outputs() {
-        let output = place.clone();
+    for (topic_partition, Record { offset, value, .. }) in outputs() {
+        let output = topic_partition.clone();
         let offset = *offset;
         let value = *value;
         match inputs.get(&value) {
-            Some(at) if highest.get(place).is_some_and(|highest| highest > at) => {
-                found.insert(Anomaly::DisorderedCopy { output, offset, value });
+            Some(at) if highest.get(topic_partition).is_some_and(|highest| highest > at) => {
+                anomalies.insert(Anomaly::OutOfOrderCopy { output, offset, value });
             }
-            Some(at) => drop(highest.insert(place, *at)),
-            None if !inputs_of_all.contains(&value) => {
-                found.insert(Anomaly::InventedCopy { output, offset, value });
+            Some(at) => drop(highest.insert(topic_partition, *at)),
+            None if !all_inputs.contains(&value) => {
+                anomalies.insert(Anomaly::UnexpectedCopy { output, offset, value });
             }
             None => {}
         }
@@ -214,7 +252,7 @@ fn check_copy(history: &History, copy: &Copy, found: &mut BTreeSet<Anomaly>) {
     {
         let input = copy.input.clone();
         let committed = copy.committed_offset;
-        found.insert(Anomaly::PositionLags { input, committed, last });
+        anomalies.insert(Anomaly::CommittedOffsetLags { input, committed, last });
     }
 }
 
@@ -224,7 +262,7 @@ fn axes(history: &History) -> Vec<Spans> {
     let mut effective = BTreeSet::new();
     for reads in history.partitions.values() {
         let mut spans = Spans::new();
-        for (record, id) in labelled(&reads.committed) {
+        for (record, id) in with_transaction_ids(&reads.committed) {
             let offset = u64::try_from(record.offset).unwrap_or_default();
             let span = spans.entry(id.clone()).or_insert((offset, offset));
             *span = (span.0.min(offset), span.1.max(offset));
@@ -237,7 +275,7 @@ fn axes(history: &History) -> Vec<Spans> {
     axes
 }
 
-fn labelled(records: &[Record]) -> impl Iterator<Item = (&Record, &TransactionId)> {
+fn with_transaction_ids(records: &[Record]) -> impl Iterator<Item = (&Record, &TransactionId)> {
     records.iter().filter_map(|record| Some((record, record.transaction.as_ref()?)))
 }
 
@@ -246,21 +284,26 @@ fn by_offset(records: &[Record]) -> BTreeMap<i64, &Record> {
 }
 
 /// An index from a record's partition, transaction and value to the offsets at which it appears.
-struct Contents<'a>(BTreeMap<(&'a Place, Option<&'a TransactionId>, u64), Vec<i64>>);
+struct OffsetIndex<'a>(BTreeMap<(&'a TopicPartition, Option<&'a TransactionId>, u64), Vec<i64>>);
 
-impl<'a> Contents<'a> {
-    fn of(history: &'a History, select: impl Fn(&'a Reads) -> &'a Vec<Record>) -> Self {
+impl<'a> OffsetIndex<'a> {
+    fn new(history: &'a History, select: impl Fn(&'a Reads) -> &'a Vec<Record>) -> Self {
         let mut contents: BTreeMap<_, Vec<i64>> = BTreeMap::new();
-        for (place, reads) in &history.partitions {
+        for (topic_partition, reads) in &history.partitions {
             for Record { offset, value, transaction } in select(reads) {
-                contents.entry((place, transaction.as_ref(), *value)).or_default().push(*offset);
+                contents.entry((topic_partition, transaction.as_ref(), *value)).or_default().push(*offset);
             }
         }
         Self(contents)
     }
 
-    fn at<'b>(&'b self, place: &'b Place, id: Option<&'b TransactionId>, value: u64) -> &'b [i64] {
-        self.0.get(&(place, id, value)).map_or(&[], Vec::as_slice)
+    fn offsets_of<'b>(
+        &'b self,
+        topic_partition: &'b TopicPartition,
+        id: Option<&'b TransactionId>,
+        value: u64,
+    ) -> &'b [i64] {
+        self.0.get(&(topic_partition, id, value)).map_or(&[], Vec::as_slice)
     }
 }
 

@@ -3,8 +3,8 @@
 
 use super::*;
 
-fn place(topic: &str, partition: i32) -> Place {
-    Place { topic: topic.to_owned(), partition }
+fn topic_partition(topic: &str, partition: i32) -> TopicPartition {
+    TopicPartition { topic: topic.to_owned(), partition }
 }
 
 fn id(client: &str, number: u64) -> TransactionId {
@@ -22,32 +22,37 @@ fn id(client: &str, number: u64) -> TransactionId {
 /// out-0  0: 1@c/0   1: commit
 /// out-9  0: 3@c/1   1: commit
 /// ```
-struct Script {
+struct Fixture {
     history: History,
 }
 
-impl Script {
-    fn good() -> Self {
-        let mut script = Self { history: History::default() };
-        script.transaction(("g", 0), Outcome::Committed, (1, 4), &[("in", 0, 1, Some(0))]);
-        script.transaction(("g", 1), Outcome::Aborted, (5, 6), &[("in", 0, 2, Some(1))]);
-        script.transaction(("h", 0), Outcome::Committed, (2, 9), &[("in", 0, 3, Some(3))]);
-        script.transaction(("c", 0), Outcome::Committed, (10, 11), &[("out", 0, 1, Some(0))]);
-        script.transaction(("c", 1), Outcome::Committed, (12, 13), &[("out", 9, 3, Some(0))]);
-        script.reads("in", 0, &[(0, 1, "g", 0), (3, 3, "h", 0)], &[(1, 2, "g", 1)], 5);
-        script.reads("out", 0, &[(0, 1, "c", 0)], &[], 2);
-        script.reads("out", 9, &[(0, 3, "c", 1)], &[], 2);
-        let outputs = vec![place("out", 0), place("out", 9)];
-        script.history.copies.push(Copy { input: place("in", 0), outputs, committed_offset: Some(4) });
+impl Fixture {
+    fn valid() -> Self {
+        let mut fixture = Self { history: History::default() };
+        fixture.transaction(("g", 0), Outcome::Committed, (1, 4), &[("in", 0, 1, Some(0))]);
+        fixture.transaction(("g", 1), Outcome::Aborted, (5, 6), &[("in", 0, 2, Some(1))]);
+        fixture.transaction(("h", 0), Outcome::Committed, (2, 9), &[("in", 0, 3, Some(3))]);
+        fixture.transaction(("c", 0), Outcome::Committed, (10, 11), &[("out", 0, 1, Some(0))]);
+        fixture.transaction(("c", 1), Outcome::Committed, (12, 13), &[("out", 9, 3, Some(0))]);
+        fixture.reads("in", 0, &[(0, 1, "g", 0), (3, 3, "h", 0)], &[(1, 2, "g", 1)], 5);
+        fixture.reads("out", 0, &[(0, 1, "c", 0)], &[], 2);
+        fixture.reads("out", 9, &[(0, 3, "c", 1)], &[], 2);
+        let outputs = vec![topic_partition("out", 0), topic_partition("out", 9)];
+        fixture.history.copies.push(CopyJob {
+            input: topic_partition("in", 0),
+            outputs,
+            committed_offset: Some(4),
+        });
         // Add one non-transactional record.
-        let write = Write { place: place("plain", 0), value: 8, offset: Some(0) };
-        script.history.plain.push(write);
+        let write = Write { topic_partition: topic_partition("plain", 0), value: 8, offset: Some(0) };
+        fixture.history.non_transactional.push(write);
         let record = Record { offset: 0, value: 8, transaction: None };
         let committed = vec![record.clone()];
         let raw = vec![record];
-        let reads = Reads { committed, raw, live: Vec::new(), last_stable_offset: 1, end: 1 };
-        script.history.partitions.insert(place("plain", 0), reads);
-        script
+        let reads =
+            Reads { committed, uncommitted: raw, live: Vec::new(), last_stable_offset: 1, high_watermark: 1 };
+        fixture.history.partitions.insert(topic_partition("plain", 0), reads);
+        fixture
     }
 
     fn transaction(
@@ -58,7 +63,7 @@ impl Script {
         writes: &[(&str, i32, u64, Option<i64>)],
     ) {
         let writes = writes.iter().map(|(topic, partition, value, offset)| Write {
-            place: place(topic, *partition),
+            topic_partition: topic_partition(topic, *partition),
             value: *value,
             offset: *offset,
         });
@@ -68,7 +73,7 @@ impl Script {
             began,
             ended,
             writes: writes.collect(),
-            remarks: Vec::new(),
+            errors: Vec::new(),
         };
         self.history.transactions.insert(id(client, number), transaction);
     }
@@ -81,8 +86,8 @@ impl Script {
         aborted: &[(i64, u64, &str, u64)],
         end: i64,
     ) {
-        let records = |of: &[(i64, u64, &str, u64)]| -> Vec<Record> {
-            let records = of.iter().map(|(offset, value, client, number)| Record {
+        let records = |specs: &[(i64, u64, &str, u64)]| -> Vec<Record> {
+            let records = specs.iter().map(|(offset, value, client, number)| Record {
                 offset: *offset,
                 value: *value,
                 transaction: Some(id(client, *number)),
@@ -93,201 +98,237 @@ impl Script {
         let mut raw = [committed.clone(), records(aborted)].concat();
         raw.sort_by_key(|record| record.offset);
         let live = vec![committed.clone()];
-        let reads = Reads { committed, raw, live, last_stable_offset: end, end };
-        self.history.partitions.insert(place(topic, partition), reads);
+        let reads = Reads { committed, uncommitted: raw, live, last_stable_offset: end, high_watermark: end };
+        self.history.partitions.insert(topic_partition(topic, partition), reads);
     }
 
-    fn at(&mut self, topic: &str, partition: i32) -> &mut Reads {
-        self.history.partitions.get_mut(&place(topic, partition)).expect("the partition is in the fixture")
+    fn reads_mut(&mut self, topic: &str, partition: i32) -> &mut Reads {
+        self.history
+            .partitions
+            .get_mut(&topic_partition(topic, partition))
+            .expect("the partition is in the fixture")
     }
 
-    fn of(&mut self, client: &str, number: u64) -> &mut Transaction {
+    fn transaction_mut(&mut self, client: &str, number: u64) -> &mut Transaction {
         self.history.transactions.get_mut(&id(client, number)).expect("the transaction is in the fixture")
     }
 
-    fn finds(&self) -> Vec<Anomaly> {
+    fn anomalies(&self) -> Vec<Anomaly> {
         check(&self.history)
     }
 }
 
 #[test]
 fn a_valid_history_has_no_anomalies() {
-    assert_eq!(Script::good().finds(), []);
+    assert_eq!(Fixture::valid().anomalies(), []);
     assert_eq!(check(&History::default()), []);
 }
 
 #[test]
 fn a_committed_record_that_is_not_read_is_lost() {
-    let mut script = Script::good();
-    let reads = script.at("out", 0);
+    let mut fixture = Fixture::valid();
+    let reads = fixture.reads_mut("out", 0);
     reads.committed.clear();
     reads.live.clear();
-    let lost = Anomaly::LostWrite { transaction: Some(id("c", 0)), place: place("out", 0), value: 1 };
-    let not_copied = Anomaly::LostCopy { input: place("in", 0), offset: 0, value: 1 };
-    assert_eq!(script.finds(), [lost, not_copied]);
+    let lost = Anomaly::LostWrite {
+        transaction: Some(id("c", 0)),
+        topic_partition: topic_partition("out", 0),
+        value: 1,
+    };
+    let not_copied = Anomaly::LostCopy { input: topic_partition("in", 0), offset: 0, value: 1 };
+    assert_eq!(fixture.anomalies(), [lost, not_copied]);
 }
 
 #[test]
 fn a_missing_non_transactional_record_is_lost() {
-    let mut script = Script::good();
-    script.at("plain", 0).committed.clear();
-    script.at("plain", 0).raw.clear();
-    let lost = Anomaly::LostWrite { transaction: None, place: place("plain", 0), value: 8 };
-    let moved = Anomaly::AcknowledgedElsewhere { place: place("plain", 0), offset: 0, value: 8 };
-    assert_eq!(script.finds(), [lost, moved]);
+    let mut fixture = Fixture::valid();
+    fixture.reads_mut("plain", 0).committed.clear();
+    fixture.reads_mut("plain", 0).uncommitted.clear();
+    let lost =
+        Anomaly::LostWrite { transaction: None, topic_partition: topic_partition("plain", 0), value: 8 };
+    let moved = Anomaly::WrongOffset { topic_partition: topic_partition("plain", 0), offset: 0, value: 8 };
+    assert_eq!(fixture.anomalies(), [lost, moved]);
 }
 
 #[test]
 fn an_aborted_record_must_still_be_at_its_acknowledged_offset() {
-    let mut script = Script::good();
-    script.of("g", 1).writes[0].offset = Some(2);
-    let found = Anomaly::AcknowledgedElsewhere { place: place("in", 0), offset: 2, value: 2 };
-    assert_eq!(script.finds(), [found]);
+    let mut fixture = Fixture::valid();
+    fixture.transaction_mut("g", 1).writes[0].offset = Some(2);
+    let expected = Anomaly::WrongOffset { topic_partition: topic_partition("in", 0), offset: 2, value: 2 };
+    assert_eq!(fixture.anomalies(), [expected]);
 }
 
 #[test]
 fn detects_a_read_of_an_aborted_record() {
-    let mut script = Script::good();
-    script.of("h", 0).outcome = Outcome::Aborted;
-    let found = Anomaly::AbortedRead { transaction: id("h", 0), place: place("in", 0), offset: 3 };
-    assert_eq!(script.finds(), [found]);
+    let mut fixture = Fixture::valid();
+    fixture.transaction_mut("h", 0).outcome = Outcome::Aborted;
+    let expected = Anomaly::AbortedRead {
+        transaction: id("h", 0),
+        topic_partition: topic_partition("in", 0),
+        offset: 3,
+    };
+    assert_eq!(fixture.anomalies(), [expected]);
 }
 
 #[test]
 fn a_transaction_with_an_unknown_outcome_must_be_complete_or_absent() {
-    let mut script = Script::good();
-    script.of("c", 1).outcome = Outcome::Unknown;
-    assert_eq!(script.finds(), []);
-    let absent = Write { place: place("out", 9), value: 77, offset: None };
-    script.of("c", 1).writes.push(absent);
-    assert_eq!(script.finds(), [Anomaly::Torn { transaction: id("c", 1), read: 1, written: 2 }]);
-    script.of("g", 1).outcome = Outcome::Unknown;
-    script.of("c", 1).writes.pop();
-    assert_eq!(script.finds(), [], "a transaction with no visible records counts as aborted");
+    let mut fixture = Fixture::valid();
+    fixture.transaction_mut("c", 1).outcome = Outcome::Unknown;
+    assert_eq!(fixture.anomalies(), []);
+    let absent = Write { topic_partition: topic_partition("out", 9), value: 77, offset: None };
+    fixture.transaction_mut("c", 1).writes.push(absent);
+    assert_eq!(fixture.anomalies(), [Anomaly::Torn { transaction: id("c", 1), read: 1, written: 2 }]);
+    fixture.transaction_mut("g", 1).outcome = Outcome::Unknown;
+    fixture.transaction_mut("c", 1).writes.pop();
+    assert_eq!(fixture.anomalies(), [], "a transaction with no visible records counts as aborted");
 }
 
 #[test]
 fn detects_a_record_that_its_transaction_did_not_write() {
-    let mut script = Script::good();
-    script.of("g", 1).writes.clear();
-    let found = Anomaly::Stranger { place: place("in", 0), offset: 1, value: 2 };
-    assert_eq!(script.finds(), [found]);
+    let mut fixture = Fixture::valid();
+    fixture.transaction_mut("g", 1).writes.clear();
+    let expected =
+        Anomaly::UnexpectedRecord { topic_partition: topic_partition("in", 0), offset: 1, value: 2 };
+    assert_eq!(fixture.anomalies(), [expected]);
 }
 
 #[test]
 fn detects_an_input_that_is_copied_twice() {
-    let mut script = Script::good();
-    script.transaction(("c", 2), Outcome::Committed, (14, 15), &[("out", 9, 1, Some(2))]);
-    script.reads("out", 9, &[(0, 3, "c", 1), (2, 1, "c", 2)], &[], 4);
-    let found = Anomaly::Duplicate { place: place("out", 9), offsets: (0, 2), value: 1 };
+    let mut fixture = Fixture::valid();
+    fixture.transaction(("c", 2), Outcome::Committed, (14, 15), &[("out", 9, 1, Some(2))]);
+    fixture.reads("out", 9, &[(0, 3, "c", 1), (2, 1, "c", 2)], &[], 4);
+    let expected =
+        Anomaly::Duplicate { topic_partition: topic_partition("out", 9), offsets: (0, 2), value: 1 };
     // The second copy of 1 also comes after the copy of 3.
-    let disordered = Anomaly::DisorderedCopy { output: place("out", 9), offset: 2, value: 1 };
-    assert_eq!(script.finds(), [found, disordered]);
+    let disordered = Anomaly::OutOfOrderCopy { output: topic_partition("out", 9), offset: 2, value: 1 };
+    assert_eq!(fixture.anomalies(), [expected, disordered]);
 }
 
 #[test]
 fn detects_a_duplicate_within_an_aborted_transaction() {
-    let mut script = Script::good();
-    script.reads("in", 0, &[(0, 1, "g", 0), (3, 3, "h", 0)], &[(1, 2, "g", 1), (2, 2, "g", 1)], 5);
-    assert_eq!(script.finds(), [Anomaly::Duplicate { place: place("in", 0), offsets: (1, 2), value: 2 }]);
+    let mut fixture = Fixture::valid();
+    fixture.reads("in", 0, &[(0, 1, "g", 0), (3, 3, "h", 0)], &[(1, 2, "g", 1), (2, 2, "g", 1)], 5);
+    assert_eq!(
+        fixture.anomalies(),
+        [Anomaly::Duplicate { topic_partition: topic_partition("in", 0), offsets: (1, 2), value: 2 }]
+    );
 }
 
 #[test]
 fn detects_an_input_that_is_not_copied() {
-    let mut script = Script::good();
-    script.of("c", 1).outcome = Outcome::Aborted;
-    script.reads("out", 9, &[], &[(0, 3, "c", 1)], 2);
-    let found = Anomaly::LostCopy { input: place("in", 0), offset: 3, value: 3 };
-    assert_eq!(script.finds(), [found]);
+    let mut fixture = Fixture::valid();
+    fixture.transaction_mut("c", 1).outcome = Outcome::Aborted;
+    fixture.reads("out", 9, &[], &[(0, 3, "c", 1)], 2);
+    let expected = Anomaly::LostCopy { input: topic_partition("in", 0), offset: 3, value: 3 };
+    assert_eq!(fixture.anomalies(), [expected]);
 }
 
 #[test]
 fn detects_a_copy_without_an_input() {
-    let mut script = Script::good();
-    script.of("c", 1).writes[0].value = 2;
-    script.reads("out", 9, &[(0, 2, "c", 1)], &[], 2);
-    let lost = Anomaly::LostCopy { input: place("in", 0), offset: 3, value: 3 };
-    let invented = Anomaly::InventedCopy { output: place("out", 9), offset: 0, value: 2 };
-    assert_eq!(script.finds(), [lost, invented]);
+    let mut fixture = Fixture::valid();
+    fixture.transaction_mut("c", 1).writes[0].value = 2;
+    fixture.reads("out", 9, &[(0, 2, "c", 1)], &[], 2);
+    let lost = Anomaly::LostCopy { input: topic_partition("in", 0), offset: 3, value: 3 };
+    let invented = Anomaly::UnexpectedCopy { output: topic_partition("out", 9), offset: 0, value: 2 };
+    assert_eq!(fixture.anomalies(), [lost, invented]);
 }
 
 #[test]
 fn detects_copies_in_the_wrong_order() {
-    let mut script = Script::good();
-    script.history.transactions.remove(&id("c", 1));
-    script.of("c", 0).writes = [(3, 0), (1, 1)]
-        .map(|(value, at)| Write { place: place("out", 0), value, offset: Some(at) })
+    let mut fixture = Fixture::valid();
+    fixture.history.transactions.remove(&id("c", 1));
+    fixture.transaction_mut("c", 0).writes = [(3, 0), (1, 1)]
+        .map(|(value, at)| Write { topic_partition: topic_partition("out", 0), value, offset: Some(at) })
         .to_vec();
-    script.reads("out", 0, &[(0, 3, "c", 0), (1, 1, "c", 0)], &[], 3);
-    script.reads("out", 9, &[], &[], 0);
-    let found = Anomaly::DisorderedCopy { output: place("out", 0), offset: 1, value: 1 };
-    assert_eq!(script.finds(), [found]);
+    fixture.reads("out", 0, &[(0, 3, "c", 0), (1, 1, "c", 0)], &[], 3);
+    fixture.reads("out", 9, &[], &[], 0);
+    let expected = Anomaly::OutOfOrderCopy { output: topic_partition("out", 0), offset: 1, value: 1 };
+    assert_eq!(fixture.anomalies(), [expected]);
 }
 
 #[test]
 fn detects_a_lagging_committed_offset() {
     for committed in [None, Some(3)] {
-        let mut script = Script::good();
-        script.history.copies[0].committed_offset = committed;
-        assert_eq!(script.finds(), [Anomaly::PositionLags { input: place("in", 0), committed, last: 3 }]);
+        let mut fixture = Fixture::valid();
+        fixture.history.copies[0].committed_offset = committed;
+        assert_eq!(
+            fixture.anomalies(),
+            [Anomaly::CommittedOffsetLags { input: topic_partition("in", 0), committed, last: 3 }]
+        );
     }
 }
 
 #[test]
 fn detects_decreasing_offsets() {
-    let mut script = Script::good();
-    script.at("in", 0).raw.swap(0, 1);
-    assert_eq!(script.finds(), [Anomaly::OffsetsFall { place: place("in", 0), offset: 0 }]);
+    let mut fixture = Fixture::valid();
+    fixture.reads_mut("in", 0).uncommitted.swap(0, 1);
+    assert_eq!(
+        fixture.anomalies(),
+        [Anomaly::NonMonotonicOffsets { topic_partition: topic_partition("in", 0), offset: 0 }]
+    );
 }
 
 #[test]
 fn detects_a_committed_read_that_is_not_in_the_log() {
-    let mut script = Script::good();
-    script.of("c", 0).writes[0].offset = None;
-    script.at("out", 0).raw.clear();
-    assert_eq!(script.finds(), [Anomaly::NotInLog { place: place("out", 0), offset: 0 }]);
+    let mut fixture = Fixture::valid();
+    fixture.transaction_mut("c", 0).writes[0].offset = None;
+    fixture.reads_mut("out", 0).uncommitted.clear();
+    assert_eq!(
+        fixture.anomalies(),
+        [Anomaly::NotInLog { topic_partition: topic_partition("out", 0), offset: 0 }]
+    );
 }
 
 #[test]
 fn detects_a_live_read_that_differs_from_the_final_read() {
     let aborted = Record { offset: 1, value: 2, transaction: Some(id("g", 1)) };
-    let mut script = Script::good();
-    script.at("in", 0).live[0].insert(1, aborted);
-    assert_eq!(script.finds(), [Anomaly::ReadsDiffer { place: place("in", 0), offset: 1 }]);
-    let mut script = Script::good();
-    script.at("in", 0).live[0].remove(0);
-    assert_eq!(script.finds(), [Anomaly::ReadsDiffer { place: place("in", 0), offset: 0 }]);
-    script.at("in", 0).live[0].clear();
-    assert_eq!(script.finds(), [], "a consumer that stopped early is not an anomaly");
+    let mut fixture = Fixture::valid();
+    fixture.reads_mut("in", 0).live[0].insert(1, aborted);
+    assert_eq!(
+        fixture.anomalies(),
+        [Anomaly::ReadsDiffer { topic_partition: topic_partition("in", 0), offset: 1 }]
+    );
+    let mut fixture = Fixture::valid();
+    fixture.reads_mut("in", 0).live[0].remove(0);
+    assert_eq!(
+        fixture.anomalies(),
+        [Anomaly::ReadsDiffer { topic_partition: topic_partition("in", 0), offset: 0 }]
+    );
+    fixture.reads_mut("in", 0).live[0].clear();
+    assert_eq!(fixture.anomalies(), [], "a consumer that stopped early is not an anomaly");
 }
 
 #[test]
 fn detects_a_stuck_last_stable_offset() {
-    let mut script = Script::good();
-    script.at("in", 0).last_stable_offset = 3;
-    let found = Anomaly::StableOffsetStuck { place: place("in", 0), last_stable_offset: 3, end: 5 };
-    assert_eq!(script.finds(), [found]);
+    let mut fixture = Fixture::valid();
+    fixture.reads_mut("in", 0).last_stable_offset = 3;
+    let expected = Anomaly::StableOffsetStuck {
+        topic_partition: topic_partition("in", 0),
+        last_stable_offset: 3,
+        end: 5,
+    };
+    assert_eq!(fixture.anomalies(), [expected]);
 }
 
 #[test]
 fn detects_a_commit_by_a_fenced_client() {
-    let mut script = Script::good();
-    script.of("c", 1).is_fenced = true;
-    assert_eq!(script.finds(), [Anomaly::FencedCommit { transaction: id("c", 1) }]);
-    script.of("g", 1).is_fenced = true;
-    assert_eq!(script.finds().len(), 1, "a fenced transaction that aborted is not an anomaly");
+    let mut fixture = Fixture::valid();
+    fixture.transaction_mut("c", 1).is_fenced = true;
+    assert_eq!(fixture.anomalies(), [Anomaly::FencedCommit { transaction: id("c", 1) }]);
+    fixture.transaction_mut("g", 1).is_fenced = true;
+    assert_eq!(fixture.anomalies().len(), 1, "a fenced transaction that aborted is not an anomaly");
 }
 
 #[test]
 fn detects_transactions_in_opposite_orders_in_two_partitions() {
     let two_partitions = |other: &[(i64, u64, &str, u64)]| {
-        let mut script = Script { history: History::default() };
+        let mut fixture = Fixture { history: History::default() };
         let writes = |offset: i64, value| [("a", 0, value, Some(offset)), ("b", 0, value + 10, None)];
-        script.transaction(("x", 0), Outcome::Committed, (1, 3), &writes(0, 1));
-        script.transaction(("y", 0), Outcome::Committed, (2, 4), &writes(1, 2));
-        script.reads("a", 0, &[(0, 1, "x", 0), (1, 2, "y", 0)], &[], 4);
-        script.reads("b", 0, other, &[], 4);
-        script.finds()
+        fixture.transaction(("x", 0), Outcome::Committed, (1, 3), &writes(0, 1));
+        fixture.transaction(("y", 0), Outcome::Committed, (2, 4), &writes(1, 2));
+        fixture.reads("a", 0, &[(0, 1, "x", 0), (1, 2, "y", 0)], &[], 4);
+        fixture.reads("b", 0, other, &[], 4);
+        fixture.anomalies()
     };
     assert_eq!(two_partitions(&[(0, 11, "x", 0), (1, 12, "y", 0)]), []);
     let transactions = vec![id("x", 0), id("y", 0)];
@@ -296,12 +337,12 @@ fn detects_transactions_in_opposite_orders_in_two_partitions() {
 
 #[test]
 fn detects_a_log_order_that_contradicts_real_time() {
-    let mut script = Script { history: History::default() };
-    script.transaction(("x", 0), Outcome::Committed, (1, 2), &[("a", 0, 1, Some(1))]);
-    script.transaction(("x", 1), Outcome::Committed, (3, 4), &[("a", 0, 2, Some(0))]);
-    script.reads("a", 0, &[(0, 2, "x", 1), (1, 1, "x", 0)], &[], 4);
-    assert_eq!(script.finds(), [Anomaly::Cycle { transactions: vec![id("x", 0), id("x", 1)] }]);
+    let mut fixture = Fixture { history: History::default() };
+    fixture.transaction(("x", 0), Outcome::Committed, (1, 2), &[("a", 0, 1, Some(1))]);
+    fixture.transaction(("x", 1), Outcome::Committed, (3, 4), &[("a", 0, 2, Some(0))]);
+    fixture.reads("a", 0, &[(0, 2, "x", 1), (1, 1, "x", 0)], &[], 4);
+    assert_eq!(fixture.anomalies(), [Anomaly::Cycle { transactions: vec![id("x", 0), id("x", 1)] }]);
     // Kafka allows either order for concurrent transactions.
-    script.of("x", 1).began = 2;
-    assert_eq!(script.finds(), []);
+    fixture.transaction_mut("x", 1).began = 2;
+    assert_eq!(fixture.anomalies(), []);
 }

@@ -8,7 +8,7 @@
 //! - After any outcome other than a commit, the next transaction begins only when the previous instance's
 //!   transaction has ended.
 
-use super::history::{Outcome, Place, Transaction, TransactionId, Write};
+use super::history::{Outcome, TopicPartition, Transaction, TransactionId, Write};
 use super::journal::Journal;
 use crate::clients::{self, Deliveries, Delivery};
 use rdkafka::consumer::ConsumerGroupMetadata;
@@ -19,7 +19,7 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 /// The timeout for one librdkafka call. A call that times out is retried.
-const CALL: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The settings that all clients of a round share.
 #[derive(Clone, Debug)]
@@ -38,17 +38,17 @@ pub struct Client<'a> {
     producer: ThreadedProducer<Deliveries>,
     next_number: u64,
     next_delivery: usize,
-    open: Option<Open>,
+    open: Option<OpenTransaction>,
 }
 
-struct Open {
+struct OpenTransaction {
     number: u64,
     began: u64,
     /// The records sent so far, each with the number that identifies its delivery result.
     writes: Vec<(usize, Write)>,
     /// Whether a call failed, in which case the transaction can only be aborted.
     has_failed: bool,
-    remarks: Vec<String>,
+    errors: Vec<String>,
 }
 
 impl<'a> Client<'a> {
@@ -57,23 +57,23 @@ impl<'a> Client<'a> {
     /// # Panics
     /// Panics if that does not succeed before the round's deadline.
     pub fn new(settings: &'a Settings, journal: &'a Journal, id: &str) -> Self {
-        let producer = successor(settings, journal, id);
+        let producer = initialised_producer(settings, journal, id);
         Self { settings, journal, id: id.to_owned(), producer, next_number: 0, next_delivery: 0, open: None }
     }
 
     /// Begins a transaction.
     pub fn begin(&mut self) {
-        let began = self.journal.moment();
+        let began = self.journal.tick();
         while let Err(error) = self.producer.begin_transaction() {
-            self.remark("begin", &error);
-            self.renew();
+            self.record_error("begin", &error);
+            self.replace_producer();
         }
-        self.open = Some(Open {
+        self.open = Some(OpenTransaction {
             number: self.next_number,
             began,
             writes: Vec::new(),
             has_failed: false,
-            remarks: Vec::new(),
+            errors: Vec::new(),
         });
         self.next_number += 1;
     }
@@ -82,45 +82,51 @@ impl<'a> Client<'a> {
     ///
     /// # Panics
     /// Panics if no transaction is open.
-    pub fn write(&mut self, place: &Place, value: u64) {
+    pub fn write(&mut self, topic_partition: &TopicPartition, value: u64) {
         let delivery = self.next_delivery;
         self.next_delivery += 1;
         let open = self.open.as_mut().expect("a transaction is open");
         let payload = format!("{value} {}/{}", self.id, open.number);
-        let record = BaseRecord::<[u8], [u8], _>::with_opaque_to(&place.topic, Box::new(delivery))
-            .partition(place.partition)
+        let record = BaseRecord::<[u8], [u8], _>::with_opaque_to(&topic_partition.topic, Box::new(delivery))
+            .partition(topic_partition.partition)
             .payload(payload.as_bytes());
         open.has_failed |= self.producer.send(record).is_err();
-        open.writes.push((delivery, Write { place: place.clone(), value, offset: None }));
+        open.writes.push((delivery, Write { topic_partition: topic_partition.clone(), value, offset: None }));
     }
 
     /// Adds the group's next offset for `topic_partition` to the open transaction.
     ///
     /// # Panics
     /// Panics if no transaction is open.
-    pub fn write_offset(&mut self, place: &Place, offset: i64, group: ConsumerGroupMetadata) {
+    pub fn write_offset(
+        &mut self,
+        topic_partition: &TopicPartition,
+        offset: i64,
+        group: ConsumerGroupMetadata,
+    ) {
         let mut list = TopicPartitionList::new();
-        list.add_partition_offset(&place.topic, place.partition, Offset::Offset(offset)).expect("an offset");
+        list.add_partition_offset(&topic_partition.topic, topic_partition.partition, Offset::Offset(offset))
+            .expect("an offset");
         let offsets = Arc::new((list, group));
         loop {
             // The call may never return if its coordinator has left the cluster (see docs/transactions.md).
-            let (sender, answer) = mpsc::channel();
+            let (sender, receiver) = mpsc::channel();
             let producer = self.producer.clone();
             let offsets = offsets.clone();
             std::thread::spawn(move || {
-                let sent = producer.send_offsets_to_transaction(&offsets.0, &offsets.1, CALL);
+                let sent = producer.send_offsets_to_transaction(&offsets.0, &offsets.1, CALL_TIMEOUT);
                 drop(producer);
                 sender.send(sent)
             });
-            match answer.recv_timeout(2 * CALL) {
+            match receiver.recv_timeout(2 * CALL_TIMEOUT) {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => {
-                    self.remark("send offsets", &error);
+                    self.record_error("send offsets", &error);
                     if is_retriable(&error) {
                         continue;
                     }
                 }
-                Err(_) => self.renew(),
+                Err(_) => self.replace_producer(),
             }
             self.open.as_mut().expect("a transaction is open").has_failed = true;
             return;
@@ -132,15 +138,15 @@ impl<'a> Client<'a> {
         if self.open.as_ref().is_some_and(|open| open.has_failed) {
             return self.abort();
         }
-        self.settle();
-        while let Err(error) = self.producer.commit_transaction(CALL) {
-            self.remark("commit", &error);
+        self.wait_for_deliveries();
+        while let Err(error) = self.producer.commit_transaction(CALL_TIMEOUT) {
+            self.record_error("commit", &error);
             match &error {
                 KafkaError::Transaction(reason) if reason.txn_requires_abort() => {
                     return self.abort_or(Outcome::Unknown);
                 }
                 KafkaError::Transaction(reason) if !reason.is_retriable() => {
-                    self.renew();
+                    self.replace_producer();
                     return self.end(Outcome::Unknown, false);
                 }
                 // Either the flush timed out or the commit is still in progress, so retry.
@@ -151,11 +157,11 @@ impl<'a> Client<'a> {
     }
 
     /// Waits until all sent records have delivery results, or until the call timeout expires.
-    pub fn settle(&self) {
+    pub fn wait_for_deliveries(&self) {
         // The client's own flush polls only ten times a second, which would dominate the duration of a
         // transaction.
-        let all = || (self.producer.in_flight_count() == 0).then_some(());
-        crate::wait::until_by(Instant::now() + CALL, all);
+        let all_delivered = || (self.producer.in_flight_count() == 0).then_some(());
+        crate::wait::until_by(Instant::now() + CALL_TIMEOUT, all_delivered);
     }
 
     /// Aborts the open transaction. If the broker rejects the abort, the next producer instance aborts it.
@@ -165,63 +171,63 @@ impl<'a> Client<'a> {
 
     /// Like [`Self::abort`], but records `outcome` if the abort is not acknowledged.
     fn abort_or(&mut self, outcome: Outcome) -> Outcome {
-        while let Err(error) = self.producer.abort_transaction(CALL) {
-            self.remark("abort", &error);
+        while let Err(error) = self.producer.abort_transaction(CALL_TIMEOUT) {
+            self.record_error("abort", &error);
             if !is_retriable(&error) {
-                self.renew();
+                self.replace_producer();
                 return self.end(outcome, false);
             }
         }
-        if self.note_deliveries() {
-            self.renew();
+        if self.record_deliveries() {
+            self.replace_producer();
         }
         self.end(Outcome::Aborted, false)
     }
 
     /// Drops the producer instance without ending the transaction or waiting for in-flight requests. The next
     /// instance finds the transaction open.
-    pub fn vanish(&mut self) -> Outcome {
-        self.renew();
+    pub fn crash(&mut self) -> Outcome {
+        self.replace_producer();
         self.end(Outcome::Aborted, false)
     }
 
     /// Abandons the transaction. No producer takes over the transactional ID, so only the transaction timeout
     /// ends it.
-    pub fn vanish_for_ever(mut self) {
-        self.settle();
+    pub fn abandon(mut self) {
+        self.wait_for_deliveries();
         self.end(Outcome::Aborted, false);
     }
 
     /// Lets another instance take over the transactional ID when the transaction is ready to commit. The
     /// fenced instance then writes `extra` and attempts the commit, which must fail.
-    pub fn be_replaced(&mut self, more: Option<(&Place, u64)>) -> Outcome {
-        self.settle();
-        let next = successor(self.settings, self.journal, &self.id);
-        if let Some((place, value)) = more {
-            self.write(place, value);
+    pub fn commit_after_fencing(&mut self, extra: Option<(&TopicPartition, u64)>) -> Outcome {
+        self.wait_for_deliveries();
+        let next = initialised_producer(self.settings, self.journal, &self.id);
+        if let Some((topic_partition, value)) = extra {
+            self.write(topic_partition, value);
         }
-        let answer = self.producer.commit_transaction(CALL);
-        if let Err(error) = &answer {
-            self.remark("commit after fencing", error);
+        let result = self.producer.commit_transaction(CALL_TIMEOUT);
+        if let Err(error) = &result {
+            self.record_error("commit after fencing", error);
         }
         self.producer = next;
-        self.end(if answer.is_ok() { Outcome::Committed } else { Outcome::Aborted }, true)
+        self.end(if result.is_ok() { Outcome::Committed } else { Outcome::Aborted }, true)
     }
 
     /// Replaces the producer instance. The old instance is dropped before the new one is initialized.
-    fn renew(&mut self) {
-        self.note_deliveries();
-        self.producer = instance(self.settings, &self.id);
+    fn replace_producer(&mut self) {
+        self.record_deliveries();
+        self.producer = create_producer(self.settings, &self.id);
         while !initialise(&self.producer, self.journal, &self.id) {
-            self.producer = instance(self.settings, &self.id);
+            self.producer = create_producer(self.settings, &self.id);
         }
     }
 
     /// Records an error in the open transaction. Panics if the round's deadline has passed.
-    fn remark(&mut self, call: &str, error: &KafkaError) {
-        self.journal.check_time(&self.id, error);
+    fn record_error(&mut self, call: &str, error: &KafkaError) {
+        self.journal.check_deadline(&self.id, error);
         if let Some(open) = &mut self.open {
-            open.remarks.push(format!("{call}: {error}"));
+            open.errors.push(format!("{call}: {error}"));
         }
     }
 
@@ -231,13 +237,13 @@ impl<'a> Client<'a> {
     /// After a purge, this instance must not be used again. librdkafka 2.12.1 reuses the purged sequence
     /// numbers for the next transaction, even if the purged records had been sent and were awaiting a retry.
     /// A broker that stored them treats the new records as duplicates, so the new records are lost.
-    fn note_deliveries(&mut self) -> bool {
+    fn record_deliveries(&mut self) -> bool {
         let mut were_purged = false;
         let Some(open) = &mut self.open else { return false };
         for (number, delivery) in self.producer.context().take() {
             match delivery {
                 Delivery::Acknowledged(_, offset) => {
-                    if let Some((_, write)) = open.writes.iter_mut().find(|(of, _)| *of == number) {
+                    if let Some((_, write)) = open.writes.iter_mut().find(|(id, _)| *id == number) {
                         write.offset = Some(offset);
                     }
                 }
@@ -248,27 +254,28 @@ impl<'a> Client<'a> {
     }
 
     fn end(&mut self, outcome: Outcome, is_fenced: bool) -> Outcome {
-        self.note_deliveries();
-        let Open { number, began, writes, remarks, .. } = self.open.take().expect("a transaction is open");
-        let ended = if outcome == Outcome::Unknown { u64::MAX } else { self.journal.moment() };
+        self.record_deliveries();
+        let OpenTransaction { number, began, writes, errors, .. } =
+            self.open.take().expect("a transaction is open");
+        let ended = if outcome == Outcome::Unknown { u64::MAX } else { self.journal.tick() };
         let writes = writes.into_iter().map(|(_, write)| write).collect();
-        let transaction = Transaction { outcome, is_fenced, began, ended, writes, remarks };
-        self.journal.note(TransactionId { client: self.id.clone(), number }, transaction);
+        let transaction = Transaction { outcome, is_fenced, began, ended, writes, errors };
+        self.journal.record(TransactionId { client: self.id.clone(), number }, transaction);
         outcome
     }
 }
 
 /// Creates a producer instance and takes over the transactional ID with it.
-fn successor(settings: &Settings, journal: &Journal, id: &str) -> ThreadedProducer<Deliveries> {
+fn initialised_producer(settings: &Settings, journal: &Journal, id: &str) -> ThreadedProducer<Deliveries> {
     loop {
-        let producer = instance(settings, id);
+        let producer = create_producer(settings, id);
         if initialise(&producer, journal, id) {
             return producer;
         }
     }
 }
 
-fn instance(settings: &Settings, id: &str) -> ThreadedProducer<Deliveries> {
+fn create_producer(settings: &Settings, id: &str) -> ThreadedProducer<Deliveries> {
     clients::config(&settings.bootstrap)
         .set("transactional.id", id)
         .set("transaction.timeout.ms", settings.transaction_timeout_ms.to_string())
@@ -287,8 +294,8 @@ fn instance(settings: &Settings, id: &str) -> ThreadedProducer<Deliveries> {
 
 /// Initializes transactions and returns whether that succeeded. After a failure, the instance is unusable.
 fn initialise(producer: &ThreadedProducer<Deliveries>, journal: &Journal, id: &str) -> bool {
-    while let Err(error) = producer.init_transactions(CALL) {
-        journal.check_time(id, &error);
+    while let Err(error) = producer.init_transactions(CALL_TIMEOUT) {
+        journal.check_deadline(id, &error);
         if !is_retriable(&error) {
             return false;
         }

@@ -3,10 +3,10 @@
 //! copiers share.
 
 use super::client::{Client, Settings};
-use super::history::{Outcome, Place};
+use super::history::{Outcome, TopicPartition};
 use super::journal::Journal;
 use crate::clients;
-use crate::random::Random;
+use crate::random::Rng;
 use rdkafka::Message;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
@@ -14,16 +14,16 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 /// The timeout for one request. A request that times out is retried.
-const CALL: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The configuration of one copier.
 pub struct Copier {
     /// The transactional ID, which is also the group ID.
     pub id: String,
     /// The partition to read.
-    pub input: Place,
+    pub input: TopicPartition,
     /// The copier's own output partition, followed by the shared one.
-    pub outputs: [Place; 2],
+    pub outputs: [TopicPartition; 2],
 }
 
 impl Copier {
@@ -36,7 +36,7 @@ impl Copier {
         &self,
         settings: &Settings,
         journal: &Journal,
-        mut random: Random,
+        mut rng: Rng,
         last_input: &OnceLock<Option<i64>>,
     ) {
         let consumer = clients::consumer(
@@ -65,25 +65,25 @@ impl Copier {
             if last_input.get().is_some_and(|last| last.is_none_or(|last| last < next)) {
                 return;
             }
-            let records = poll(&consumer, usize::try_from(random.between(1..=20)).expect("fits in a usize"));
+            let records = poll(&consumer, usize::try_from(rng.between(1..=20)).expect("fits in a usize"));
             let Some(&(last, _)) = records.last() else {
-                journal.check_time(&self.id, &"no input");
+                journal.check_deadline(&self.id, &"no input");
                 continue;
             };
             client.begin();
             for (_, value) in &records {
-                client.write(&self.outputs[usize::from(random.percent(50))], *value);
+                client.write(&self.outputs[usize::from(rng.percent(50))], *value);
             }
             let group = consumer.group_metadata().expect("a group");
             client.write_offset(&self.input, last + 1, group);
-            let outcome = match random.between(0..=99) {
+            let outcome = match rng.between(0..=99) {
                 0..7 => client.abort(),
                 7..15 => {
-                    client.settle();
+                    client.wait_for_deliveries();
                     client.abort()
                 }
-                15..19 => client.vanish(),
-                19..22 => client.be_replaced(None),
+                15..19 => client.crash(),
+                19..22 => client.commit_after_fencing(None),
                 _ => client.commit(),
             };
             position = (outcome == Outcome::Committed).then_some(last + 1);
@@ -95,7 +95,7 @@ impl Copier {
         loop {
             match committed_offset(consumer, &self.input) {
                 Ok(offset) => return offset,
-                Err(error) => journal.check_time(&self.id, &error),
+                Err(error) => journal.check_deadline(&self.id, &error),
             }
         }
     }
@@ -105,11 +105,16 @@ impl Copier {
 ///
 /// # Errors
 /// Returns the client's error message if the offset cannot be fetched in time.
-pub fn committed_offset(consumer: &BaseConsumer, place: &Place) -> Result<Option<i64>, String> {
+pub fn committed_offset(
+    consumer: &BaseConsumer,
+    topic_partition: &TopicPartition,
+) -> Result<Option<i64>, String> {
     let mut list = TopicPartitionList::new();
-    list.add_partition(&place.topic, place.partition);
-    let answer = consumer.committed_offsets(list, CALL).map_err(|error| error.to_string())?;
-    let element = answer.find_partition(&place.topic, place.partition).ok_or("no such partition")?;
+    list.add_partition(&topic_partition.topic, topic_partition.partition);
+    let offsets = consumer.committed_offsets(list, CALL_TIMEOUT).map_err(|error| error.to_string())?;
+    let element = offsets
+        .find_partition(&topic_partition.topic, topic_partition.partition)
+        .ok_or("no such partition")?;
     element.error().map_err(|error| error.to_string())?;
     Ok(match element.offset() {
         Offset::Offset(offset) => Some(offset),

@@ -2,14 +2,14 @@
 
 use super::journal::Journal;
 use crate::cluster::Cluster;
-use crate::random::Random;
+use crate::random::Rng;
 use crate::server::Server;
 use crate::wait;
 use std::time::{Duration, Instant};
 
 /// If clients make no progress for this long between faults, the round is considered hung. This is many times
 /// the startup time of a broker, and longer than any transaction timeout.
-const PROGRESS_WITHIN: Duration = Duration::from_secs(60);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A fault of a single broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub enum Fault {
 
 impl Fault {
     /// Injects the fault. The server is running again when this returns.
-    pub fn strike(&self, server: &mut Server<'_>) {
+    pub fn inject(&self, server: &mut Server<'_>) {
         match self {
             Self::Kill => {
                 server.kill_9();
@@ -42,47 +42,47 @@ impl Fault {
 #[derive(Clone, Copy, Debug)]
 pub struct NodeFault {
     node: usize,
-    kind: Absence,
+    kind: NodeFaultKind,
     /// How long the node is unavailable, which may be shorter or longer than its session timeout.
-    away_ms: u64,
+    duration_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Absence {
+enum NodeFaultKind {
     Killed,
     Suspended,
     Stopped,
-    CutOff,
+    Isolated,
 }
 
 impl NodeFault {
     /// Like [`plan`], but cycles through the kinds of node fault. Nodes are isolated only if `isolates` is
     /// set.
-    pub fn plan(count: usize, node_count: usize, cuts: bool, random: &mut Random) -> Vec<(u64, Self)> {
-        let kinds = [Absence::Killed, Absence::Suspended, Absence::Stopped]
+    pub fn plan(count: usize, node_count: usize, isolates: bool, rng: &mut Rng) -> Vec<(u64, Self)> {
+        let kinds = [NodeFaultKind::Killed, NodeFaultKind::Suspended, NodeFaultKind::Stopped]
             .into_iter()
-            .chain(cuts.then_some(Absence::CutOff));
+            .chain(isolates.then_some(NodeFaultKind::Isolated));
         let faults = kinds.cycle().take(count).map(|kind| {
-            let node = random.between(0..=node_count as u64 - 1) as usize;
-            (random.between(3..=40), Self { node, kind, away_ms: random.between(20..=7_000) })
+            let node = rng.between(0..=node_count as u64 - 1) as usize;
+            (rng.between(3..=40), Self { node, kind, duration_ms: rng.between(20..=7_000) })
         });
         faults.collect()
     }
 
     /// Injects the fault. All replicas are in sync again when this returns.
-    pub fn strike(&self, cluster: &mut Cluster<'_>) {
+    pub fn inject(&self, cluster: &mut Cluster<'_>) {
         match self.kind {
-            Absence::Killed => cluster.kill_9(self.node),
-            Absence::Suspended => cluster.set_suspended(self.node, true),
-            Absence::Stopped => cluster.stop(self.node),
-            Absence::CutOff => cluster.set_cut_off(self.node, true),
+            NodeFaultKind::Killed => cluster.kill_9(self.node),
+            NodeFaultKind::Suspended => cluster.set_suspended(self.node, true),
+            NodeFaultKind::Stopped => cluster.stop(self.node),
+            NodeFaultKind::Isolated => cluster.set_isolated(self.node, true),
         }
         // This sleep is the duration of the fault, not a wait for a condition.
-        std::thread::sleep(Duration::from_millis(self.away_ms));
+        std::thread::sleep(Duration::from_millis(self.duration_ms));
         match self.kind {
-            Absence::Suspended => cluster.set_suspended(self.node, false),
-            Absence::CutOff => cluster.set_cut_off(self.node, false),
-            Absence::Killed | Absence::Stopped => {}
+            NodeFaultKind::Suspended => cluster.set_suspended(self.node, false),
+            NodeFaultKind::Isolated => cluster.set_isolated(self.node, false),
+            NodeFaultKind::Killed | NodeFaultKind::Stopped => {}
         }
         cluster.start_stopped();
     }
@@ -90,7 +90,7 @@ impl NodeFault {
 
 /// The kinds of fault that a round uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kinds {
+pub enum FaultKinds {
     /// Alternating kills and suspensions.
     Both,
     /// Suspensions only, which avoids a bug in Kafka (including 4.4.0).
@@ -102,12 +102,15 @@ pub enum Kinds {
 
 /// Plans the faults of a round. Each comes with the number of additional transactions that must end before it
 /// is injected.
-pub fn plan(count: usize, kinds: Kinds, random: &mut Random) -> Vec<(u64, Fault)> {
+pub fn plan(count: usize, kinds: FaultKinds, rng: &mut Rng) -> Vec<(u64, Fault)> {
     let faults = (0..count).map(|number| {
-        let after = random.between(3..=40);
+        let after = rng.between(3..=40);
         // The pause may be shorter or longer than the clients' socket timeout of 1 s.
-        let pause_ms = random.between(20..=2_000);
-        (after, if kinds == Kinds::Both && number % 2 == 0 { Fault::Kill } else { Fault::Suspend(pause_ms) })
+        let pause_ms = rng.between(20..=2_000);
+        (
+            after,
+            if kinds == FaultKinds::Both && number % 2 == 0 { Fault::Kill } else { Fault::Suspend(pause_ms) },
+        )
     });
     faults.collect()
 }
@@ -116,21 +119,21 @@ pub fn plan(count: usize, kinds: Kinds, random: &mut Random) -> Vec<(u64, Fault)
 ///
 /// # Panics
 /// Panics if the clients stop making progress.
-pub fn run<F: std::fmt::Debug>(journal: &Journal, plan: &[(u64, F)], mut suffer: impl FnMut(&F)) {
-    let mut awaited = journal.finished();
+pub fn run<F: std::fmt::Debug>(journal: &Journal, plan: &[(u64, F)], mut inject: impl FnMut(&F)) {
+    let mut target = journal.finished();
     for (after, fault) in plan {
-        awaited += after;
-        wait_for(journal, awaited, fault);
-        suffer(fault);
-        awaited = journal.finished();
+        target += after;
+        wait_for(journal, target, fault);
+        inject(fault);
+        target = journal.finished();
     }
-    wait_for(journal, awaited + 20, &"the end");
+    wait_for(journal, target + 20, &"the end");
     journal.end_faults();
 }
 
 fn wait_for(journal: &Journal, finished: u64, what: &dyn std::fmt::Debug) {
     let reached =
-        wait::until_by(Instant::now() + PROGRESS_WITHIN, || (journal.finished() >= finished).then_some(()));
+        wait::until_by(Instant::now() + PROGRESS_TIMEOUT, || (journal.finished() >= finished).then_some(()));
     assert!(
         reached.is_some(),
         "timed out before {what:?}: only {} of {finished} transactions ended",
@@ -144,10 +147,10 @@ mod tests {
 
     #[test]
     fn the_seed_and_fault_kinds_determine_the_plan() {
-        let draw = |seed, kinds| plan(6, kinds, &mut Random::of(seed));
-        assert_eq!(draw(1, Kinds::Both), draw(1, Kinds::Both));
-        assert_ne!(draw(1, Kinds::Both), draw(2, Kinds::Both));
+        let draw = |seed, kinds| plan(6, kinds, &mut Rng::from_seed(seed));
+        assert_eq!(draw(1, FaultKinds::Both), draw(1, FaultKinds::Both));
+        assert_ne!(draw(1, FaultKinds::Both), draw(2, FaultKinds::Both));
         let kills = |kinds| draw(1, kinds).iter().filter(|(_, fault)| *fault == Fault::Kill).count();
-        assert_eq!((kills(Kinds::Both), kills(Kinds::Suspensions)), (3, 0));
+        assert_eq!((kills(FaultKinds::Both), kills(FaultKinds::Suspensions)), (3, 0));
     }
 }

@@ -2,12 +2,12 @@
 //! all generators share. Some of its transactions abort, and some are never finished.
 
 use super::client::{Client, Settings};
-use super::history::Place;
+use super::history::TopicPartition;
 use super::journal::Journal;
-use crate::random::Random;
+use crate::random::Rng;
 
 /// The timeout of an abandoned transaction. Consumers of its partitions are blocked for this long.
-const LOST_MS: u32 = 2_000;
+const ABANDONED_TIMEOUT_MS: u32 = 2_000;
 
 /// The configuration of one generator.
 pub struct Generator {
@@ -16,50 +16,50 @@ pub struct Generator {
     /// The start of this generator's values. Each generator has its own range.
     pub first_value: u64,
     /// The partitions to write to. Only the last one is shared (see `order`).
-    pub places: Vec<Place>,
+    pub partitions: Vec<TopicPartition>,
 }
 
 impl Generator {
     /// Writes transactions until fault injection ends.
-    pub fn run(&self, settings: &Settings, journal: &Journal, mut random: Random) {
+    pub fn run(&self, settings: &Settings, journal: &Journal, mut rng: Rng) {
         let mut client = Client::new(settings, journal, &self.id);
         let mut value = self.first_value;
-        let mut is_lost_one_due = true;
+        let mut should_abandon_one = true;
         while !journal.are_faults_over() {
-            journal.check_time(&self.id, &"faults");
+            journal.check_deadline(&self.id, &"faults");
             client.begin();
-            self.write_some(&mut client, &mut value, &mut random);
-            match random.between(0..=99) {
+            self.write_some(&mut client, &mut value, &mut rng);
+            match rng.between(0..=99) {
                 0..7 => client.abort(),
                 7..15 => {
-                    client.settle();
+                    client.wait_for_deliveries();
                     client.abort()
                 }
-                15..19 => client.vanish(),
+                15..19 => client.crash(),
                 19..22 => {
                     value += 1;
-                    let more = random.percent(50).then(|| (&self.places[0], value));
-                    client.be_replaced(more)
+                    let extra = rng.percent(50).then(|| (&self.partitions[0], value));
+                    client.commit_after_fencing(extra)
                 }
                 _ => client.commit(),
             };
             // Abandon one transaction, using a transactional ID that is never reused.
-            if is_lost_one_due && random.percent(5) {
-                is_lost_one_due = false;
-                let settings = Settings { transaction_timeout_ms: LOST_MS, ..settings.clone() };
-                let mut lost = Client::new(&settings, journal, &format!("{}-lost", self.id));
-                lost.begin();
-                self.write_some(&mut lost, &mut value, &mut random);
-                lost.vanish_for_ever();
+            if should_abandon_one && rng.percent(5) {
+                should_abandon_one = false;
+                let settings = Settings { transaction_timeout_ms: ABANDONED_TIMEOUT_MS, ..settings.clone() };
+                let mut abandoned = Client::new(&settings, journal, &format!("{}-lost", self.id));
+                abandoned.begin();
+                self.write_some(&mut abandoned, &mut value, &mut rng);
+                abandoned.abandon();
             }
         }
     }
 
-    fn write_some(&self, client: &mut Client<'_>, value: &mut u64, random: &mut Random) {
-        for _ in 0..random.between(1..=20) {
+    fn write_some(&self, client: &mut Client<'_>, value: &mut u64, rng: &mut Rng) {
+        for _ in 0..rng.between(1..=20) {
             *value += 1;
-            let place = random.between(0..=self.places.len() as u64 - 1);
-            client.write(&self.places[usize::try_from(place).expect("fits in a usize")], *value);
+            let index = rng.between(0..=self.partitions.len() as u64 - 1);
+            client.write(&self.partitions[usize::try_from(index).expect("fits in a usize")], *value);
         }
     }
 }

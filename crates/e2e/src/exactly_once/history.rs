@@ -23,14 +23,14 @@ impl fmt::Display for TransactionId {
 
 /// A partition of a topic.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct TopicPartition {
     /// The topic name.
     pub topic: String,
     /// The partition index.
     pub partition: i32,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for TopicPartition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.topic, self.partition)
     }
@@ -51,7 +51,7 @@ pub enum Outcome {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
     /// The destination partition.
-    pub place: Place,
+    pub topic_partition: TopicPartition,
     /// The record's value.
     pub value: u64,
     /// The offset at which the broker acknowledged the record, if it did.
@@ -73,7 +73,7 @@ pub struct Transaction {
     /// The records that the transaction sent.
     pub writes: Vec<Write>,
     /// The errors that the client saw, for debugging.
-    pub remarks: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 /// One record that was read.
@@ -93,23 +93,23 @@ pub struct Reads {
     /// The final read with `read_committed`.
     pub committed: Vec<Record>,
     /// The final read with `read_uncommitted`.
-    pub raw: Vec<Record>,
+    pub uncommitted: Vec<Record>,
     /// The records that each `read_committed` consumer saw during the writes and faults, starting at the
     /// first offset.
     pub live: Vec<Vec<Record>>,
     /// The last stable offset at the end of the round.
     pub last_stable_offset: i64,
     /// The high watermark at the end of the round.
-    pub end: i64,
+    pub high_watermark: i64,
 }
 
 /// The partitions and final position of one copier.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Copy {
+pub struct CopyJob {
     /// The partition that the copier read.
-    pub input: Place,
+    pub input: TopicPartition,
     /// The partitions that the copier wrote.
-    pub outputs: Vec<Place>,
+    pub outputs: Vec<TopicPartition>,
     /// The group's committed offset at the end of the round.
     pub committed_offset: Option<i64>,
 }
@@ -120,33 +120,37 @@ pub struct History {
     /// All transactions and their writes.
     pub transactions: BTreeMap<TransactionId, Transaction>,
     /// The acknowledged non-transactional writes.
-    pub plain: Vec<Write>,
+    pub non_transactional: Vec<Write>,
     /// The reads of each partition.
-    pub partitions: BTreeMap<Place, Reads>,
+    pub partitions: BTreeMap<TopicPartition, Reads>,
     /// The copy jobs that had to complete.
-    pub copies: Vec<Copy>,
+    pub copies: Vec<CopyJob>,
 }
 
 impl fmt::Display for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (id, transaction) in &self.transactions {
-            let Transaction { outcome, is_fenced, began, ended, writes, remarks } = transaction;
+            let Transaction { outcome, is_fenced, began, ended, writes, errors } = transaction;
             let fenced = if *is_fenced { " fenced" } else { "" };
             write!(f, "transaction {id} {outcome:?}{fenced} {began}..{ended}:")?;
             write_all(f, writes)?;
-            for remark in remarks {
-                writeln!(f, "  {remark}")?;
+            for error in errors {
+                writeln!(f, "  {error}")?;
             }
         }
         write!(f, "plain:")?;
-        write_all(f, &self.plain)?;
-        for Copy { input, outputs, committed_offset } in &self.copies {
-            let outputs: Vec<String> = outputs.iter().map(Place::to_string).collect();
+        write_all(f, &self.non_transactional)?;
+        for CopyJob { input, outputs, committed_offset } in &self.copies {
+            let outputs: Vec<String> = outputs.iter().map(TopicPartition::to_string).collect();
             writeln!(f, "copy {input} to {} committed {committed_offset:?}", outputs.join(" "))?;
         }
-        for (place, reads) in &self.partitions {
-            writeln!(f, "partition {place} stable {} end {}", reads.last_stable_offset, reads.end)?;
-            let kinds = [("committed", &reads.committed), ("raw", &reads.raw)];
+        for (topic_partition, reads) in &self.partitions {
+            writeln!(
+                f,
+                "partition {topic_partition} stable {} end {}",
+                reads.last_stable_offset, reads.high_watermark
+            )?;
+            let kinds = [("committed", &reads.committed), ("raw", &reads.uncommitted)];
             let live = reads.live.iter().map(|records| ("live", records));
             for (kind, records) in kinds.into_iter().chain(live) {
                 write!(f, "  {kind}:")?;
@@ -164,10 +168,10 @@ impl fmt::Display for History {
 }
 
 fn write_all(f: &mut fmt::Formatter<'_>, writes: &[Write]) -> fmt::Result {
-    for Write { place, value, offset } in writes {
+    for Write { topic_partition, value, offset } in writes {
         match offset {
-            Some(offset) => write!(f, " {place}@{offset}={value}")?,
-            None => write!(f, " {place}@?={value}")?,
+            Some(offset) => write!(f, " {topic_partition}@{offset}={value}")?,
+            None => write!(f, " {topic_partition}@?={value}")?,
         }
     }
     writeln!(f)

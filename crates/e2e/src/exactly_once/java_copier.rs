@@ -4,7 +4,7 @@
 //! It does not report its transactions, so only its copies are checked.
 
 use super::copier::committed_offset;
-use super::history::{Copy, History, Place, Write};
+use super::history::{CopyJob, History, TopicPartition, Write};
 use super::journal::Journal;
 use super::reader;
 use crate::clients::{self, Delivery};
@@ -25,8 +25,8 @@ pub struct JavaCopier<'a> {
     tools: &'a Tools,
     bootstrap: String,
     id: String,
-    input: Place,
-    output: Place,
+    input: TopicPartition,
+    output: TopicPartition,
     written: Vec<Write>,
 }
 
@@ -36,13 +36,13 @@ impl<'a> JavaCopier<'a> {
     /// # Panics
     /// Panics if the broker rejects a topic or a record.
     pub fn new(tools: &'a Tools, bootstrap: &str, name: &str) -> Self {
-        let place = |stem: &str| {
+        let create_partition = |stem: &str| {
             let topic = format!("{name}-java-{stem}");
             clients::create_topic(bootstrap, &topic, 1, &[]);
-            Place { topic, partition: 0 }
+            TopicPartition { topic, partition: 0 }
         };
-        let input = place("in");
-        let output = place("out");
+        let input = create_partition("in");
+        let output = create_partition("out");
         let producer = clients::producer(bootstrap, &[]);
         for number in 0..RECORDS {
             let payload = reader::payload(FIRST_VALUE + number, None);
@@ -54,7 +54,7 @@ impl<'a> JavaCopier<'a> {
         clients::flush(&producer);
         let written = producer.context().take().into_iter().map(|(number, delivery)| {
             let Delivery::Acknowledged(_, offset) = delivery else { panic!("{number}: {delivery:?}") };
-            Write { place: input.clone(), value: FIRST_VALUE + number as u64, offset: Some(offset) }
+            Write { topic_partition: input.clone(), value: FIRST_VALUE + number as u64, offset: Some(offset) }
         });
         let written = written.collect();
         Self { tools, bootstrap: bootstrap.to_owned(), id: format!("{name}-java"), input, output, written }
@@ -66,13 +66,13 @@ impl<'a> JavaCopier<'a> {
     /// Panics if the round's deadline passes.
     pub fn run(&self, journal: &Journal) {
         loop {
-            let mut process = Running(self.start());
+            let mut process = KillOnDrop(self.start());
             let stderr = Lines::read(process.0.stderr.take().expect("piped"));
             let ended =
                 crate::wait::until_by(journal.deadline(), || process.0.try_wait().expect("wait for java"));
             match ended {
                 Some(status) if status.success() => return,
-                _ => journal.check_time(&self.id, &stderr.text()),
+                _ => journal.check_deadline(&self.id, &stderr.text()),
             }
         }
     }
@@ -105,22 +105,24 @@ impl<'a> JavaCopier<'a> {
     ///
     /// # Panics
     /// Panics if they cannot be read.
-    pub fn note(self, history: &mut History) {
-        for place in [&self.input, &self.output] {
-            history.partitions.insert(place.clone(), reader::read_at_end(&self.bootstrap, place));
+    pub fn add_to_history(self, history: &mut History) {
+        for topic_partition in [&self.input, &self.output] {
+            history
+                .partitions
+                .insert(topic_partition.clone(), reader::read_at_end(&self.bootstrap, topic_partition));
         }
         let group = clients::consumer(&self.bootstrap, &[("group.id", &self.id)]);
         let committed_offset =
             committed_offset(&group, &self.input).expect("fetch the group's committed offset");
-        history.plain.extend(self.written);
-        history.copies.push(Copy { input: self.input, outputs: vec![self.output], committed_offset });
+        history.non_transactional.extend(self.written);
+        history.copies.push(CopyJob { input: self.input, outputs: vec![self.output], committed_offset });
     }
 }
 
 /// Kills the process when dropped, in case the round ends before the copier does.
-struct Running(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Running {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         self.0.kill().ok();
         self.0.wait().ok();

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// A round that takes longer than this is considered hung on an unresponsive broker.
-const ROUND_LIMIT: Duration = Duration::from_secs(180);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The state that the threads of a round share.
 pub struct Journal {
@@ -28,7 +28,7 @@ impl Default for Journal {
             finished: AtomicU64::new(0),
             faults_over: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
-            deadline: Instant::now() + ROUND_LIMIT,
+            deadline: Instant::now() + ROUND_TIMEOUT,
         }
     }
 }
@@ -36,7 +36,7 @@ impl Default for Journal {
 impl Journal {
     /// Returns a unique logical timestamp. An operation that ended before another began has the lower
     /// timestamp.
-    pub fn moment(&self) -> u64 {
+    pub fn tick(&self) -> u64 {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
@@ -44,9 +44,9 @@ impl Journal {
     ///
     /// # Panics
     /// Panics if the transaction has already been recorded.
-    pub fn note(&self, id: TransactionId, transaction: Transaction) {
-        let before = self.transactions.lock().expect("transactions").insert(id, transaction);
-        assert_eq!(before, None, "the transaction was recorded twice");
+    pub fn record(&self, id: TransactionId, transaction: Transaction) {
+        let previous = self.transactions.lock().expect("transactions").insert(id, transaction);
+        assert_eq!(previous, None, "the transaction was recorded twice");
         self.finished.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -81,9 +81,9 @@ impl Journal {
     /// # Panics
     /// Panics if the round has failed or its deadline has passed. The message names the `client` and what it
     /// is `waiting_for`.
-    pub fn check_time(&self, who: &str, what: &dyn std::fmt::Debug) {
-        assert!(!self.has_failed.load(Ordering::SeqCst), "{who}: the round failed: {what:?}");
-        assert!(Instant::now() < self.deadline, "{who}: the round timed out: {what:?}");
+    pub fn check_deadline(&self, client: &str, waiting_for: &dyn std::fmt::Debug) {
+        assert!(!self.has_failed.load(Ordering::SeqCst), "{client}: the round failed: {waiting_for:?}");
+        assert!(Instant::now() < self.deadline, "{client}: the round timed out: {waiting_for:?}");
     }
 
     /// Returns all recorded transactions.

@@ -18,9 +18,9 @@ pub type Spans = BTreeMap<TransactionId, (u64, u64)>;
 
 /// Returns a shortest cycle, or `None` if the axes agree on an order.
 pub fn cycle(axes: &[Spans]) -> Option<Vec<TransactionId>> {
-    let graph = Graph::of(axes);
-    let starts = graph.on_cycles().into_iter().filter(|node| *node < graph.ids.len());
-    starts.filter_map(|start| graph.path_back(start)).min_by_key(Vec::len)
+    let graph = Graph::from_axes(axes);
+    let starts = graph.cycle_candidates().into_iter().filter(|node| *node < graph.ids.len());
+    starts.filter_map(|start| graph.shortest_cycle_from(start)).min_by_key(Vec::len)
 }
 
 /// The precedence graph. Its nodes are the transactions, followed by the points of all axes.
@@ -30,7 +30,7 @@ struct Graph {
 }
 
 impl Graph {
-    fn of(axes: &[Spans]) -> Self {
+    fn from_axes(axes: &[Spans]) -> Self {
         let mut numbers: BTreeMap<&TransactionId, usize> =
             axes.iter().flat_map(Spans::keys).map(|id| (id, 0)).collect();
         for (number, slot) in numbers.values_mut().enumerate() {
@@ -48,9 +48,9 @@ impl Graph {
                 edges.push(next.into_iter().chain([*number]).collect());
             }
             for (id, (_, last)) in spans {
-                let behind = begins.partition_point(|(first, _)| first <= last);
-                if behind < begins.len() {
-                    edges[numbers[id]].push(points + behind);
+                let first_after = begins.partition_point(|(first, _)| first <= last);
+                if first_after < begins.len() {
+                    edges[numbers[id]].push(points + first_after);
                 }
             }
         }
@@ -59,43 +59,43 @@ impl Graph {
 
     /// Returns the nodes that may be on a cycle: those that remain after repeatedly removing nodes without
     /// predecessors, and then nodes without successors.
-    fn on_cycles(&self) -> Vec<usize> {
+    fn cycle_candidates(&self) -> Vec<usize> {
         let mut reversed = vec![Vec::new(); self.edges.len()];
         for (from, targets) in self.edges.iter().enumerate() {
             for &to in targets {
                 reversed[to].push(from);
             }
         }
-        let mut stays = vec![true; self.edges.len()];
+        let mut remains = vec![true; self.edges.len()];
         for (forward, backward) in [(&self.edges, &reversed), (&reversed, &self.edges)] {
             let mut degrees: Vec<usize> = backward
                 .iter()
-                .map(|sources| sources.iter().filter(|source| stays[**source]).count())
+                .map(|sources| sources.iter().filter(|source| remains[**source]).count())
                 .collect();
-            let mut free: Vec<usize> =
-                (0..degrees.len()).filter(|node| stays[*node] && degrees[*node] == 0).collect();
-            while let Some(node) = free.pop() {
-                stays[node] = false;
-                for &to in forward[node].iter().filter(|to| stays[**to]) {
+            let mut removable: Vec<usize> =
+                (0..degrees.len()).filter(|node| remains[*node] && degrees[*node] == 0).collect();
+            while let Some(node) = removable.pop() {
+                remains[node] = false;
+                for &to in forward[node].iter().filter(|to| remains[**to]) {
                     degrees[to] -= 1;
                     if degrees[to] == 0 {
-                        free.push(to);
+                        removable.push(to);
                     }
                 }
             }
         }
-        (0..stays.len()).filter(|node| stays[*node]).collect()
+        (0..remains.len()).filter(|node| remains[*node]).collect()
     }
 
     /// Returns the transactions on a shortest path from `start` back to itself.
-    fn path_back(&self, start: usize) -> Option<Vec<TransactionId>> {
+    fn shortest_cycle_from(&self, start: usize) -> Option<Vec<TransactionId>> {
         let mut came_from = vec![None; self.edges.len()];
         let mut queue = VecDeque::from([start]);
         while let Some(node) = queue.pop_front() {
             for &to in &self.edges[node] {
                 if to == start {
-                    let way = std::iter::successors(Some(node), |node| came_from[*node]);
-                    let mut ids: Vec<_> = way.filter_map(|node| self.ids.get(node).cloned()).collect();
+                    let path = std::iter::successors(Some(node), |node| came_from[*node]);
+                    let mut ids: Vec<_> = path.filter_map(|node| self.ids.get(node).cloned()).collect();
                     ids.reverse();
                     return Some(ids);
                 }
@@ -113,9 +113,9 @@ impl Graph {
 mod tests {
     use super::*;
 
-    fn spans(of: &[(&str, u64, u64)]) -> Spans {
+    fn spans(entries: &[(&str, u64, u64)]) -> Spans {
         let id = |client: &str| TransactionId { client: client.to_owned(), number: 0 };
-        of.iter().map(|(client, first, last)| (id(client), (*first, *last))).collect()
+        entries.iter().map(|(client, first, last)| (id(client), (*first, *last))).collect()
     }
 
     fn names(cycle: Option<Vec<TransactionId>>) -> Option<Vec<String>> {
@@ -151,27 +151,27 @@ mod tests {
 
     #[test]
     fn cycle_detection_matches_a_naive_all_pairs_search() {
-        let mut random = crate::random::Random::of(3);
+        let mut rng = crate::random::Rng::from_seed(3);
         let names = ["a", "b", "c", "d"];
-        let mut found = 0;
+        let mut cycle_count = 0;
         for _ in 0..2_000 {
             let axes: Vec<Spans> = (0..2)
                 .map(|_| {
-                    let of: Vec<_> = names
+                    let entries: Vec<_> = names
                         .iter()
                         .map(|name| {
-                            let first = random.between(0..=9);
-                            (*name, first, first + random.between(0..=3))
+                            let first = rng.between(0..=9);
+                            (*name, first, first + rng.between(0..=3))
                         })
                         .collect();
-                    spans(&of)
+                    spans(&entries)
                 })
                 .collect();
             let reference = has_cycle_naively(&axes);
             assert_eq!(cycle(&axes).is_some(), reference, "{axes:?}");
-            found += u32::from(reference);
+            cycle_count += u32::from(reference);
         }
-        assert!((100..1_900).contains(&found), "{found}");
+        assert!((100..1_900).contains(&cycle_count), "{cycle_count}");
     }
 
     fn has_cycle_naively(axes: &[Spans]) -> bool {

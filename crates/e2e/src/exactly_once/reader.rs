@@ -1,6 +1,6 @@
 //! Reads partitions, both during a round and at its end.
 
-use super::history::{Place, Reads, Record, TransactionId};
+use super::history::{Reads, Record, TopicPartition, TransactionId};
 use super::journal::Journal;
 use crate::clients;
 use rdkafka::Message;
@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 /// How long the last stable offset may stay below the high watermark after all writes have stopped. This is
 /// longer than any transaction timeout.
-const STABLE_WITHIN: Duration = Duration::from_secs(45);
+const STABLE_OFFSET_TIMEOUT: Duration = Duration::from_secs(45);
 /// The timeout for one request. A request that times out is retried.
-const CALL: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a record's payload: the value, followed by the transaction ID or `-`.
 pub fn payload(value: u64, transaction: Option<&TransactionId>) -> String {
@@ -24,7 +24,7 @@ pub fn payload(value: u64, transaction: Option<&TransactionId>) -> String {
 }
 
 /// Parses a payload that [`payload`] created. Any other payload gets the value `u64::MAX`.
-fn record(offset: i64, payload: &[u8]) -> Record {
+fn parse_record(offset: i64, payload: &[u8]) -> Record {
     let parsed = std::str::from_utf8(payload).ok().and_then(|text| {
         let (value, label) = text.split_once(' ')?;
         let transaction = match label {
@@ -40,20 +40,26 @@ fn record(offset: i64, payload: &[u8]) -> Record {
 }
 
 /// Reads all `partitions` with `read_committed` until fault injection ends.
-pub fn read_live(bootstrap: &str, journal: &Journal, places: &[Place]) -> BTreeMap<Place, Vec<Record>> {
+pub fn read_live(
+    bootstrap: &str,
+    journal: &Journal,
+    partitions: &[TopicPartition],
+) -> BTreeMap<TopicPartition, Vec<Record>> {
     let consumer = consumer(bootstrap, "read_committed");
     let mut list = TopicPartitionList::new();
-    for place in places {
-        list.add_partition_offset(&place.topic, place.partition, Offset::Beginning).expect("a partition");
+    for topic_partition in partitions {
+        list.add_partition_offset(&topic_partition.topic, topic_partition.partition, Offset::Beginning)
+            .expect("a partition");
     }
     consumer.assign(&list).expect("assign");
-    let mut seen: BTreeMap<Place, Vec<Record>> = BTreeMap::new();
+    let mut seen: BTreeMap<TopicPartition, Vec<Record>> = BTreeMap::new();
     while !journal.are_faults_over() {
         // Ignore errors, which mean the end of a partition or an unavailable broker.
         if let Some(Ok(message)) = consumer.poll(Duration::from_millis(50)) {
-            let place = Place { topic: message.topic().to_owned(), partition: message.partition() };
-            let record = record(message.offset(), message.payload().unwrap_or_default());
-            seen.entry(place).or_default().push(record);
+            let topic_partition =
+                TopicPartition { topic: message.topic().to_owned(), partition: message.partition() };
+            let record = parse_record(message.offset(), message.payload().unwrap_or_default());
+            seen.entry(topic_partition).or_default().push(record);
         }
     }
     seen
@@ -64,32 +70,37 @@ pub fn read_live(bootstrap: &str, journal: &Journal, places: &[Place]) -> BTreeM
 ///
 /// # Panics
 /// Panics if the partition cannot be read.
-pub fn read_at_end(bootstrap: &str, place: &Place) -> Reads {
+pub fn read_at_end(bootstrap: &str, topic_partition: &TopicPartition) -> Reads {
     let committed = consumer(bootstrap, "read_committed");
-    let raw = consumer(bootstrap, "read_uncommitted");
-    let ends = || Some((end(&committed, place)?, end(&raw, place)?));
-    let deadline = Instant::now() + STABLE_WITHIN;
+    let uncommitted = consumer(bootstrap, "read_uncommitted");
+    let ends =
+        || Some((end_offset(&committed, topic_partition)?, end_offset(&uncommitted, topic_partition)?));
+    let deadline = Instant::now() + STABLE_OFFSET_TIMEOUT;
     let stable = crate::wait::until_by(deadline, || ends().filter(|(stable, end)| stable == end));
-    let (last_stable_offset, end) = stable.or_else(ends).expect("fetch the partition's end offsets");
+    let (last_stable_offset, high_watermark) =
+        stable.or_else(ends).expect("fetch the partition's end offsets");
     Reads {
-        committed: read(&committed, place),
-        raw: read(&raw, place),
+        committed: read(&committed, topic_partition),
+        uncommitted: read(&uncommitted, topic_partition),
         live: Vec::new(),
         last_stable_offset,
-        end,
+        high_watermark,
     }
 }
 
 /// Returns the end offset at the consumer's isolation level.
-fn end(consumer: &BaseConsumer, place: &Place) -> Option<i64> {
-    consumer.fetch_watermarks(&place.topic, place.partition, CALL).ok().map(|(_, end)| end)
+fn end_offset(consumer: &BaseConsumer, topic_partition: &TopicPartition) -> Option<i64> {
+    consumer
+        .fetch_watermarks(&topic_partition.topic, topic_partition.partition, CALL_TIMEOUT)
+        .ok()
+        .map(|(_, end)| end)
 }
 
-fn read(consumer: &BaseConsumer, place: &Place) -> Vec<Record> {
-    clients::assign(consumer, &place.topic, place.partition, Offset::Beginning);
+fn read(consumer: &BaseConsumer, topic_partition: &TopicPartition) -> Vec<Record> {
+    clients::assign(consumer, &topic_partition.topic, topic_partition.partition, Offset::Beginning);
     let mut records = Vec::new();
     clients::read_to_end(consumer, |message| {
-        records.push(record(message.offset(), message.payload().unwrap_or_default()));
+        records.push(parse_record(message.offset(), message.payload().unwrap_or_default()));
     });
     records
 }
@@ -107,10 +118,13 @@ mod tests {
         let id = TransactionId { client: "a-b/c".to_owned(), number: 7 };
         for transaction in [None, Some(id)] {
             let text = payload(5, transaction.as_ref());
-            assert_eq!(record(3, text.as_bytes()), Record { offset: 3, value: 5, transaction });
+            assert_eq!(parse_record(3, text.as_bytes()), Record { offset: 3, value: 5, transaction });
         }
-        for odd in ["", "5", "x -", "5 nobody", "5 a/b"] {
-            assert_eq!(record(3, odd.as_bytes()), Record { offset: 3, value: u64::MAX, transaction: None });
+        for malformed in ["", "5", "x -", "5 nobody", "5 a/b"] {
+            assert_eq!(
+                parse_record(3, malformed.as_bytes()),
+                Record { offset: 3, value: u64::MAX, transaction: None }
+            );
         }
     }
 }

@@ -1,14 +1,14 @@
 //! Runs rounds in sequence on one data directory and prints a summary of each.
 
 use super::check::{Anomaly, check};
-use super::faults::{self, Kinds, NodeFault};
+use super::faults::{self, FaultKinds, NodeFault};
 use super::history::{History, Outcome};
 use super::round::Round;
 use crate::broker::reserve_port;
 use crate::cluster::Cluster;
-use crate::cutting_proxy::{CuttingProxy, Plan};
+use crate::dropping_proxy::{DroppingProxy, Plan};
 use crate::java::Tools;
-use crate::random::Random;
+use crate::random::Rng;
 use crate::server::{Product, Server};
 use std::ops::Range;
 use std::path::Path;
@@ -17,7 +17,7 @@ use std::time::Instant;
 /// The API keys whose connections are dropped, which cover every request of a transaction: Produce, Fetch,
 /// OffsetFetch, FindCoordinator, InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn and
 /// TxnOffsetCommit.
-const CUT: &[i16] = &[0, 1, 9, 10, 22, 24, 25, 26, 28];
+const DROPPED_API_KEYS: &[i16] = &[0, 1, 9, 10, 22, 24, 25, 26, 28];
 
 /// Broker settings that check for timed-out transactions often, so that abandoned transactions are aborted
 /// within the round.
@@ -36,13 +36,13 @@ pub struct Series<'a> {
     /// The number of faults in each round.
     pub faults: usize,
     /// The kinds of fault to inject.
-    pub kinds: Kinds,
+    pub kinds: FaultKinds,
     /// Whether to also drop client connections throughout.
-    pub cuts: bool,
+    pub network_faults: bool,
     /// If this is set, Kafka's own copier also runs.
     pub java: Option<&'a Tools>,
     /// Whether to produce and copy with `klamm-client` instead of librdkafka.
-    pub is_own_client: bool,
+    pub uses_klamm_client: bool,
 }
 
 /// A round with anomalies.
@@ -66,20 +66,22 @@ impl Series<'_> {
     /// # Panics
     /// Panics if a round hangs, or if the broker does not recover.
     pub fn run(&self, folder: &Path) -> Result<(), Box<Failure>> {
-        let proxy_port = self.cuts.then(reserve_port);
+        let proxy_port = self.network_faults.then(reserve_port);
         let mut server = Server::new(self.product, folder, proxy_port, SETTINGS);
-        let plan = Plan::new(self.seed, CUT, 5..=60);
-        let proxy = proxy_port.map(|port| CuttingProxy::start(port, server.address(), plan));
+        let plan = Plan::new(self.seed, DROPPED_API_KEYS, 5..=60);
+        let proxy = proxy_port.map(|port| DroppingProxy::start(port, server.address(), plan));
         for number in self.rounds.clone() {
             let durability = if number % 2 == 0 { "flushed" } else { "page_cache" };
             server.kill_9();
             server.set("klamm.durability", durability);
             server.start();
-            let mut random = Random::of(self.seed).part(number);
-            let faults = faults::plan(self.faults, self.kinds, &mut random);
+            let mut rng = Rng::from_seed(self.seed).fork(number);
+            let faults = faults::plan(self.faults, self.kinds, &mut rng);
             eprintln!("round {number} of seed {}, {durability}: {faults:?}", self.seed);
-            self.judge(number, random, server.bootstrap(), &faults, |fault| fault.strike(&mut server))?;
-            proxy.iter().for_each(|proxy| eprintln!("  connections dropped so far: {:?}", proxy.cuts()));
+            self.run_round(number, rng, server.bootstrap(), &faults, |fault| fault.inject(&mut server))?;
+            proxy
+                .iter()
+                .for_each(|proxy| eprintln!("  connections dropped so far: {:?}", proxy.drop_counts()));
         }
         Ok(())
     }
@@ -96,12 +98,12 @@ impl Series<'_> {
     /// Panics if a round hangs, or if a node does not rejoin the ISR.
     pub fn run_on_cluster(&self, folder: &Path, brokers: &[Product<'_>]) -> Result<(), Box<Failure>> {
         let mut cluster =
-            Cluster::start(&[&[self.product; 3], brokers].concat(), folder, self.cuts, SETTINGS);
+            Cluster::start(&[&[self.product; 3], brokers].concat(), folder, self.network_faults, SETTINGS);
         for number in self.rounds.clone() {
-            let mut random = Random::of(self.seed).part(number);
-            let faults = NodeFault::plan(self.faults, cluster.node_count(), self.cuts, &mut random);
+            let mut rng = Rng::from_seed(self.seed).fork(number);
+            let faults = NodeFault::plan(self.faults, cluster.node_count(), self.network_faults, &mut rng);
             eprintln!("round {number} of seed {}: {faults:?}", self.seed);
-            self.judge(number, random, cluster.bootstrap(), &faults, |fault| fault.strike(&mut cluster))?;
+            self.run_round(number, rng, cluster.bootstrap(), &faults, |fault| fault.inject(&mut cluster))?;
         }
         Ok(())
     }
@@ -111,26 +113,26 @@ impl Series<'_> {
     ///
     /// # Errors
     /// Returns the round if it has anomalies.
-    pub fn judge<F: std::fmt::Debug>(
+    pub fn run_round<F: std::fmt::Debug>(
         &self,
         number: u64,
-        random: Random,
+        rng: Rng,
         bootstrap: String,
         plan: &[(u64, F)],
-        suffer: impl FnMut(&F),
+        inject: impl FnMut(&F),
     ) -> Result<(), Box<Failure>> {
-        let began = Instant::now();
+        let started = Instant::now();
         let round = Round {
             name: format!("round-{number}"),
-            random,
+            rng,
             java: self.java,
-            is_own_client: self.is_own_client,
+            uses_klamm_client: self.uses_klamm_client,
         };
-        let history = round.run(bootstrap, |journal| faults::run(journal, plan, suffer));
+        let history = round.run(bootstrap, |journal| faults::run(journal, plan, inject));
         let anomalies = check(&history);
         eprintln!(
             "  {:.1} s: {}, {} anomalies",
-            began.elapsed().as_secs_f64(),
+            started.elapsed().as_secs_f64(),
             summary(&history),
             anomalies.len()
         );
@@ -143,8 +145,9 @@ impl Series<'_> {
 }
 
 fn summary(history: &History) -> String {
-    let count = |outcome| history.transactions.values().filter(|of| of.outcome == outcome).count();
-    let fenced = history.transactions.values().filter(|of| of.is_fenced).count();
+    let count =
+        |outcome| history.transactions.values().filter(|transaction| transaction.outcome == outcome).count();
+    let fenced = history.transactions.values().filter(|transaction| transaction.is_fenced).count();
     let copied: usize = history
         .copies
         .iter()

@@ -13,14 +13,14 @@ use klamm_e2e::{binary, clients, wait};
 use rdkafka::Message as _;
 use rdkafka::consumer::Consumer as _;
 
-const WAVE: u32 = 20_000;
+const RECORDS_PER_WAVE: u32 = 20_000;
 
 type Seen = Arc<Mutex<BTreeSet<u32>>>;
 
 /// A consumer process whose output is collected. Dropping it kills the process.
-struct Printing(Child);
+struct ConsumerProcess(Child);
 
-impl Printing {
+impl ConsumerProcess {
     fn start(command: &mut Command, seen: &Seen) -> Self {
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -32,7 +32,7 @@ impl Printing {
     }
 }
 
-impl Drop for Printing {
+impl Drop for ConsumerProcess {
     fn drop(&mut self) {
         let _ = (self.0.kill(), self.0.wait());
     }
@@ -40,7 +40,7 @@ impl Drop for Printing {
 
 /// Runs a mixed group in which a Klamm consumer is first the leader and later a follower. `kind` is
 /// `consumer` or the name of an assignor, and is also used as the topic name and group ID.
-pub fn share_a_group(tools: &Tools, address: &str, kind: &str) {
+pub fn run_mixed_group(tools: &Tools, address: &str, kind: &str) {
     let admin = Admin::connect(address).wait().unwrap();
     let producer = Producer::connect(address).wait().unwrap();
     let seen = Seen::default();
@@ -68,23 +68,23 @@ pub fn share_a_group(tools: &Tools, address: &str, kind: &str) {
             format!("{flag}={key}={}", if key.ends_with("strategy") { &*class } else { value })
         }))
     };
-    let ours = || {
-        Printing::start(
+    let start_klamm_consumer = || {
+        ConsumerProcess::start(
             Command::new(binary::klamm()).args(["consume", kind, "-b", address]).args(options("--set")),
             &seen,
         )
     };
-    let until = |what: &str, holds: &dyn Fn() -> bool| {
-        let held = wait::until_by(Instant::now() + Duration::from_secs(180), || holds().then_some(()));
+    let until = |what: &str, condition: &dyn Fn() -> bool| {
+        let reached = wait::until_by(Instant::now() + Duration::from_secs(180), || condition().then_some(()));
         assert!(
-            held.is_some(),
+            reached.is_some(),
             "{kind}: timed out waiting for {what}: {:?}",
             admin.describe_groups([kind]).wait()
         );
     };
     // Each membership change happens while a wave of records is being consumed.
     let wave = |number: u32, members: usize| {
-        let shares = || {
+        let assignment_sizes = || {
             Some(Vec::from_iter(
                 admin
                     .describe_groups([kind])
@@ -94,41 +94,46 @@ pub fn share_a_group(tools: &Tools, address: &str, kind: &str) {
                     .ok()?
                     .members
                     .iter()
-                    .map(|it| it.assignment.len()),
+                    .map(|member| member.assignment.len()),
             ))
         };
-        until("an even assignment", &|| shares() == Some(vec![6 / members; members]));
-        (number * WAVE..(number + 1) * WAVE).for_each(|it| {
-            drop(producer.enqueue(Record::to(kind).key(it).value(it.to_string())).wait().unwrap())
+        until("an even assignment", &|| assignment_sizes() == Some(vec![6 / members; members]));
+        (number * RECORDS_PER_WAVE..(number + 1) * RECORDS_PER_WAVE).for_each(|record_number| {
+            drop(
+                producer
+                    .enqueue(Record::to(kind).key(record_number).value(record_number.to_string()))
+                    .wait()
+                    .unwrap(),
+            )
         });
         producer.flush().wait().unwrap();
     };
-    let first = ours();
+    let first = start_klamm_consumer();
     wave(0, 1);
     let mut java = tools.command("org.apache.kafka.tools.consumer.ConsoleConsumer");
-    let java = Printing::start(
+    let java = ConsumerProcess::start(
         java.args(["--bootstrap-server", address, "--topic", kind]).args(options("--command-property")),
         &seen,
     );
     let consumer = clients::consumer(address, &settings);
-    let own = seen.clone();
+    let thread_seen = seen.clone();
     let librdkafka = Arc::new(());
     consumer.subscribe(&[kind]).unwrap();
-    let is_wanted = Arc::downgrade(&librdkafka);
+    let keep_running = Arc::downgrade(&librdkafka);
     std::thread::spawn(move || {
-        while is_wanted.strong_count() > 0 {
+        while keep_running.strong_count() > 0 {
             let number = consumer
                 .poll(Duration::from_millis(100))
-                .and_then(|it| it.ok()?.payload_view::<str>()?.ok()?.parse::<u32>().ok());
-            own.lock().unwrap().extend(number);
+                .and_then(|message| message.ok()?.payload_view::<str>()?.ok()?.parse::<u32>().ok());
+            thread_seen.lock().unwrap().extend(number);
         }
     });
     wave(1, 3);
     drop(first);
     wave(2, 2);
-    let _second = ours();
+    let _second = start_klamm_consumer();
     wave(3, 3);
     drop((java, librdkafka));
     wave(4, 1);
-    until("all records to be read", &|| seen.lock().unwrap().len() == 5 * WAVE as usize);
+    until("all records to be read", &|| seen.lock().unwrap().len() == 5 * RECORDS_PER_WAVE as usize);
 }

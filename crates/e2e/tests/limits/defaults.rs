@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use klamm_e2e::broker::Broker;
 use klamm_e2e::clients;
-use klamm_e2e::raw::{self, Answer, ask};
+use klamm_e2e::raw::{self, Reply, send_request};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::*;
 use klamm_protocol::records::BatchBuilder;
@@ -42,7 +42,7 @@ fn produce(stream: &mut TcpStream, batches: Vec<bytes::Bytes>) -> Vec<produce::P
     let mut request = request! { produce::ProduceRequest { acks = -1, timeout_ms = 30_000, topic_data [name = "t".into()] }};
     let data = |records| produce::PartitionProduceData { index: 0, records: Some(Records::Inline(records)) };
     request.topic_data[0].partition_data = batches.into_iter().map(data).collect();
-    ask(stream, &request, 9).expect("a response").responses.remove(0).partition_responses
+    send_request(stream, &request, 9).expect("a response").responses.remove(0).partition_responses
 }
 
 #[test]
@@ -61,24 +61,25 @@ fn request_batch_and_fetch_sizes_are_limited() {
         produce(&mut stream, vec![batch(largest + 1)])[0].error_code,
         ErrorCode::MessageTooLarge.code()
     );
-    assert_eq!(raw::exchange(broker.address(), &104_857_601_u32.to_be_bytes()), Answer::Closed);
+    assert_eq!(raw::exchange(broker.address(), &104_857_601_u32.to_be_bytes()), Reply::Closed);
 
     let fetch = request! { fetch::FetchRequest { topics [topic = "t".into(), partitions [partition_max_bytes = i32::MAX]] }};
-    let fetched = ask(&mut stream, &fetch, 11).expect("a response").responses.remove(0).partitions.remove(0);
+    let fetched =
+        send_request(&mut stream, &fetch, 11).expect("a response").responses.remove(0).partitions.remove(0);
     assert!((50 << 20..=57_671_680).contains(&fetched.records.expect("records").len_bytes()));
 }
 
 #[test]
 fn the_number_of_items_in_a_request_is_limited() {
     let broker = Broker::start();
-    let is_answered = |name: String, count| {
+    let gets_response = |name: String, count| {
         let mut request =
             request! { describe_producers::DescribeProducersRequest { topics [name = name.into()] }};
         request.topics[0].partition_indexes = (0..count).collect();
-        ask(&mut raw::connect(broker.address()), &request, 0).is_some()
+        send_request(&mut raw::connect(broker.address()), &request, 0).is_some()
     };
-    assert!(is_answered("t".to_owned(), 261_000) && !is_answered("t".to_owned(), 262_144));
-    assert!(is_answered("t".repeat(249), 175_000) && !is_answered("t".repeat(32_000), 4_200));
+    assert!(gets_response("t".to_owned(), 261_000) && !gets_response("t".to_owned(), 262_144));
+    assert!(gets_response("t".repeat(249), 175_000) && !gets_response("t".repeat(32_000), 4_200));
     broker.line_with(&["DescribeProducers", "klamm.response.max.bytes"]);
 }
 
@@ -89,16 +90,20 @@ fn record_errors_and_error_message_lengths_are_limited() {
     let mut stream = raw::connect(broker.address());
     let mut without_keys = BatchBuilder::new();
     (0..300).for_each(|_| without_keys.push(0, None, None, &[]));
-    let refused = produce(&mut stream, vec![without_keys.build(); 3]);
-    assert_eq!(Vec::from_iter(refused.iter().map(|it| it.record_errors.len())), [300, 200, 0]);
-    assert!(refused.iter().all(|it| it.error_code == ErrorCode::InvalidRecord.code()));
+    let rejected = produce(&mut stream, vec![without_keys.build(); 3]);
+    assert_eq!(Vec::from_iter(rejected.iter().map(|it| it.record_errors.len())), [300, 200, 0]);
+    assert!(rejected.iter().all(|it| it.error_code == ErrorCode::InvalidRecord.code()));
 
-    for (name_bytes, is_whole) in [(4_000, true), (32_767, false)] {
+    for (name_bytes, is_complete) in [(4_000, true), (32_767, false)] {
         let name = "?".repeat(name_bytes);
         let describe = request! { describe_configs::DescribeConfigsRequest { resources [resource_type = 2, resource_name = name.clone().into()] }};
-        let message =
-            ask(&mut stream, &describe, 4).expect("a response").results.remove(0).error_message.unwrap();
-        assert!(message.len() <= 4_096 && message.contains(&name) == is_whole);
+        let message = send_request(&mut stream, &describe, 4)
+            .expect("a response")
+            .results
+            .remove(0)
+            .error_message
+            .unwrap();
+        assert!(message.len() <= 4_096 && message.contains(&name) == is_complete);
     }
 }
 
@@ -112,17 +117,18 @@ fn new_partition_counts_and_commit_metadata_are_limited() {
             validate_only = true, topics [name = "new".into(), num_partitions = count, replication_factor = 1]
         }};
         assert_eq!(
-            ErrorCode::of(ask(&mut stream, &create, 7).expect("a response").topics[0].error_code),
+            ErrorCode::of(send_request(&mut stream, &create, 7).expect("a response").topics[0].error_code),
             expected
         );
     }
-    ask(&mut stream, &request! { find_coordinator::FindCoordinatorRequest { key = "g".into() }}, 3);
+    send_request(&mut stream, &request! { find_coordinator::FindCoordinatorRequest { key = "g".into() }}, 3);
     for (metadata_bytes, expected) in [(4_096, ErrorCode::None), (4_097, ErrorCode::OffsetMetadataTooLarge)] {
         let commit = request! { offset_commit::OffsetCommitRequest {
             group_id = "g".into(), topics [name = "t".into(), partitions [committed_metadata = Some("m".repeat(metadata_bytes).into())]]
         }};
         let error = klamm_e2e::wait::until("the coordinator", || {
-            let error = ErrorCode::of(ask(&mut stream, &commit, 8)?.topics[0].partitions[0].error_code);
+            let error =
+                ErrorCode::of(send_request(&mut stream, &commit, 8)?.topics[0].partitions[0].error_code);
             (![ErrorCode::CoordinatorLoadInProgress, ErrorCode::NotCoordinator].contains(&error))
                 .then_some(error)
         });

@@ -1,15 +1,15 @@
 //! Builds well-formed requests, for any API and version, that amplify memory use as much as possible.
 
 use bytes::Bytes;
-use klamm_e2e::random::Random;
+use klamm_e2e::random::Rng;
 use klamm_e2e::raw::Batch;
 use klamm_protocol::cost::request_cost;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::wire::{DecodeError, Decoder, Request, Source, Value, WireStr, encode_data};
 
 /// The name of an existing topic, which is also used as the group ID.
-pub const KNOWN: &str = "known";
-const LONGEST_BYTES: usize = i16::MAX as usize;
+pub const KNOWN_NAME: &str = "known";
+const STRING_BYTES_MAX: usize = i16::MAX as usize;
 /// Limits arrays of single bytes, which cost almost nothing.
 const COUNT_MAX: usize = 100_000;
 
@@ -34,32 +34,27 @@ pub struct Shape {
 impl Shape {
     /// Returns a random shape whose cost is just within `bytes_max`, or occasionally just beyond it. The flag
     /// is `true` if the cost is within the limit.
-    pub fn draw<R: Request>(
-        random: &mut Random,
-        version: i16,
-        topic_id: Uuid,
-        bytes_max: usize,
-    ) -> (Self, bool) {
+    pub fn random<R: Request>(rng: &mut Rng, version: i16, topic_id: Uuid, bytes_max: usize) -> (Self, bool) {
         let mut shape = Self {
             long_array: usize::MAX,
             count: 1,
-            has_distinct_names: random.draw().is_multiple_of(2),
-            has_distinct_numbers: random.draw().is_multiple_of(2),
-            long_strings: [0, 0, 1, 2, random.draw(), u64::MAX][random.draw() as usize % 6],
-            empty_arrays: random.draw(),
+            has_distinct_names: rng.next_u64().is_multiple_of(2),
+            has_distinct_numbers: rng.next_u64().is_multiple_of(2),
+            long_strings: [0, 0, 1, 2, rng.next_u64(), u64::MAX][rng.next_u64() as usize % 6],
+            empty_arrays: rng.next_u64(),
             topic_id,
-            seed: random.draw(),
+            seed: rng.next_u64(),
         };
         let array_count = shape.build::<R>(version).1;
         if array_count == 0 {
             return (shape, true);
         }
-        shape.long_array = random.draw() as usize % array_count;
-        let one = Self { count: 1, ..shape.clone() }.cost::<R>(version);
-        let two = Self { count: 2, ..shape.clone() }.cost::<R>(version);
-        let Some(spare_bytes) = bytes_max.checked_sub(one) else { return (shape, false) };
-        let count_max = spare_bytes / (two - one).max(1) + 1;
-        shape.count = (count_max + usize::from(random.draw().is_multiple_of(8))).min(COUNT_MAX);
+        shape.long_array = rng.next_u64() as usize % array_count;
+        let cost_of_one = Self { count: 1, ..shape.clone() }.cost::<R>(version);
+        let cost_of_two = Self { count: 2, ..shape.clone() }.cost::<R>(version);
+        let Some(spare_bytes) = bytes_max.checked_sub(cost_of_one) else { return (shape, false) };
+        let count_max = spare_bytes / (cost_of_two - cost_of_one).max(1) + 1;
+        shape.count = (count_max + usize::from(rng.next_u64().is_multiple_of(8))).min(COUNT_MAX);
         let is_within = shape.count <= count_max;
         (shape, is_within)
     }
@@ -98,7 +93,7 @@ struct Generator<'a> {
 impl Generator<'_> {
     fn one_of<T: Copy>(&mut self, values: &[T]) -> T {
         self.position.numbers += 1;
-        values[Random::of(self.shape.seed ^ self.position.numbers).draw() as usize % values.len()]
+        values[Rng::from_seed(self.shape.seed ^ self.position.numbers).next_u64() as usize % values.len()]
     }
 
     /// Returns a small number, which is valid as an index, count, ID or timeout.
@@ -160,14 +155,14 @@ impl Source for Generator<'_> {
         self.position.strings += 1;
         let name = match self.element.filter(|_| self.shape.has_distinct_names) {
             Some(index) => format!("{index:06}"),
-            None => KNOWN.to_owned(),
+            None => KNOWN_NAME.to_owned(),
         };
-        Ok(if is_long { "x".repeat(LONGEST_BYTES - name.len()) + &name } else { name }.into())
+        Ok(if is_long { "x".repeat(STRING_BYTES_MAX - name.len()) + &name } else { name }.into())
     }
 
     fn nullable_bytes(&mut self, _: bool) -> Result<Option<Bytes>, DecodeError> {
         static BATCH: std::sync::LazyLock<Bytes> =
-            std::sync::LazyLock::new(|| Batch::of_one_record().bytes().into());
+            std::sync::LazyLock::new(|| Batch::with_one_record().bytes().into());
         Ok(Some(BATCH.clone()))
     }
 
@@ -183,14 +178,14 @@ impl Source for Generator<'_> {
             return T::get_many(self, usize::from(!is_empty), flexible, version).map(Some);
         }
         let start = self.position;
-        let mut all = Vec::with_capacity(self.shape.count);
+        let mut elements = Vec::with_capacity(self.shape.count);
         for element in 0..self.shape.count {
             self.position = start;
             self.element = Some(element);
-            all.push(T::get(self, flexible, version)?);
+            elements.push(T::get(self, flexible, version)?);
         }
         self.element = None;
-        Ok(Some(all))
+        Ok(Some(elements))
     }
 
     fn presence(&mut self, _: bool) -> Result<bool, DecodeError> {

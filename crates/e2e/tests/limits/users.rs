@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use klamm_e2e::broker::{self, Broker, Options};
-use klamm_e2e::raw::{self, ask};
+use klamm_e2e::raw::{self, send_request};
 use klamm_e2e::{binary, process, wait};
 use klamm_protocol::messages::*;
 
 use super::defaults::{address_of, http, status};
-use crate::desk::{AUTHORIZER, PLAIN};
 use crate::rights::request;
+use crate::shell::{AUTHORIZER, PLAIN};
 
 const ANN: &str = "Authorization: Basic YW5uOnB3";
 const BOB: &str = "Authorization: Basic Ym9iOnB3";
@@ -33,7 +33,7 @@ fn start(folder: &std::path::Path) -> Broker {
 
 #[test]
 fn the_registry_logs_changes_and_denials() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let broker = start(folder.path());
     let call = |line: &str, user: &str, body: &str| {
         http(address_of(&broker.registry()), &format!("{line} HTTP/1.1\r\n{user}"), body)
@@ -52,11 +52,11 @@ fn the_registry_logs_changes_and_denials() {
 
 #[test]
 fn one_request_writes_a_bounded_number_of_denials() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let broker = start(folder.path());
     let request =
         describe_groups::DescribeGroupsRequest { groups: vec!["g".into(); 1_000], ..Default::default() };
-    ask(&mut raw::log_in(broker.address(), "bob", "pw").expect("authenticate"), &request, 5)
+    send_request(&mut raw::authenticate(broker.address(), "bob", "pw").expect("authenticate"), &request, 5)
         .expect("a response");
     broker.line_with(&["further denials", "User:bob"]);
     assert_eq!(broker.output().matches(" denied ").count(), 50);
@@ -64,7 +64,7 @@ fn one_request_writes_a_bounded_number_of_denials() {
 
 #[test]
 fn unfinished_bodies_of_one_user_leave_slots_for_another() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let broker = start(folder.path());
     let registry = address_of(&broker.registry());
     let stall = |user: &str| {
@@ -95,7 +95,7 @@ fn unfinished_bodies_of_one_user_leave_slots_for_another() {
 
 #[test]
 fn an_old_password_is_tried_once_for_many_requests() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let broker = start(folder.path());
     let registry = address_of(&broker.registry());
     let head = format!("GET /subjects HTTP/1.1\r\nHost: localhost\r\n{OLD_BOB}\r\nConnection: close\r\n\r\n");
@@ -110,18 +110,18 @@ fn an_old_password_is_tried_once_for_many_requests() {
 
 #[test]
 fn a_group_with_the_longest_name_breaks_neither_the_list_nor_the_monitor() {
-    let folder = broker::folder();
+    let folder = broker::temp_dir();
     let broker = start(folder.path());
-    let mut stream = raw::log_in(broker.address(), "ann", "pw").expect("authenticate");
+    let mut stream = raw::authenticate(broker.address(), "ann", "pw").expect("authenticate");
     let group_id = "g".repeat(32_754);
     let create = request! { create_topics::CreateTopicsRequest { topics [name = "t".into(), num_partitions = 1, replication_factor = 1] }};
-    ask(&mut stream, &create, 7);
-    ask(&mut stream, &request! { find_coordinator::FindCoordinatorRequest { key = "g".into() }}, 3);
+    send_request(&mut stream, &create, 7);
+    send_request(&mut stream, &request! { find_coordinator::FindCoordinatorRequest { key = "g".into() }}, 3);
     let join = request! { consumer_group_heartbeat::ConsumerGroupHeartbeatRequest {
         group_id = group_id.clone().into(), member_id = "m".into(), rebalance_timeout_ms = 60_000,
         subscribed_topic_names = Some(vec!["t".into()]), topic_partitions = Some(Vec::new())
     }};
-    wait::until("the group", || (ask(&mut stream, &join, 1)?.error_code == 0).then_some(()));
+    wait::until("the group", || (send_request(&mut stream, &join, 1)?.error_code == 0).then_some(()));
     let metrics = wait::until("the group's series", || {
         let text = http(address_of(&broker.console()), &format!("GET /metrics/lag HTTP/1.0\r\n{ANN}"), "");
         text.contains("consumergroup=\"ggg").then_some(text)

@@ -4,8 +4,8 @@
 use std::net::TcpStream;
 
 use klamm_e2e::java::Tools;
-use klamm_e2e::kafka::{Layout, Node};
-use klamm_e2e::raw::{self, Batch, ask};
+use klamm_e2e::kafka::{Node, QuorumKind};
+use klamm_e2e::raw::{self, Batch, send_request};
 use klamm_e2e::{broker, clients, wait};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
@@ -19,39 +19,39 @@ use crate::rights::request;
 #[test]
 #[ignore = "interop: needs Java"]
 fn invalid_share_group_requests_get_the_same_errors_as_on_kafka() {
-    let Some(tools) = Tools::need("invalid_share_group_requests_get_the_same_errors_as_on_kafka") else {
+    let Some(tools) = Tools::require("invalid_share_group_requests_get_the_same_errors_as_on_kafka") else {
         return;
     };
     let run_scenario = |is_kafka: bool| {
-        let folder = broker::folder();
+        let folder = broker::temp_dir();
         let settings = [
             ("log.dirs", &*folder.path().join("data").display().to_string()),
             ("group.share.record.lock.duration.ms", "60000"),
             // Otherwise a stalled Kafka broker is fenced, which releases its record locks.
             ("broker.session.timeout.ms", "60000"),
         ];
-        let node = Node::new(&tools, folder.path(), Layout::Static, 1, &settings);
+        let node = Node::new(&tools, folder.path(), QuorumKind::Static, 1, &settings);
         node.format();
         let _running = (is_kafka.then(|| node.start_kafka()), (!is_kafka).then(|| node.klamm().start()));
-        let mut talk = Talk::begin(&node);
-        talk.acknowledgements();
-        talk.sessions();
-        talk.heartbeats();
-        talk.heard
+        let mut scenario = Scenario::set_up(&node);
+        scenario.acknowledgements();
+        scenario.sessions();
+        scenario.heartbeats();
+        scenario.transcript
     };
-    let ours = run_scenario(false);
-    let kafkas = run_scenario(true);
-    println!("{}", kafkas.join("\n"));
-    let differences: Vec<_> = ours.iter().zip(&kafkas).filter(|(here, there)| here != there).collect();
+    let klamm = run_scenario(false);
+    let kafka = run_scenario(true);
+    println!("{}", kafka.join("\n"));
+    let differences: Vec<_> = klamm.iter().zip(&kafka).filter(|(ours, theirs)| ours != theirs).collect();
     assert!(differences.is_empty(), "{differences:#?}");
 }
 
-struct Talk {
+struct Scenario {
     stream: TcpStream,
     topic_id: Uuid,
     /// The share session epoch for the next request of member `a`.
     epoch: i32,
-    heard: Vec<String>,
+    transcript: Vec<String>,
 }
 
 fn heartbeat(member: &str, member_epoch: i32) -> ShareGroupHeartbeatRequest {
@@ -61,39 +61,47 @@ fn heartbeat(member: &str, member_epoch: i32) -> ShareGroupHeartbeatRequest {
     })
 }
 
-impl Talk {
+impl Scenario {
     /// Sets up the group so that member `a` has acquired offsets 0 to 4 and `b` has acquired 5 and 6. Offset
     /// 7 has never been delivered.
-    fn begin(node: &Node<'_>) -> Self {
+    fn set_up(node: &Node<'_>) -> Self {
         clients::create_topic(&node.bootstrap(), "t", 1, &[]);
         let mut stream = raw::connect(node.address());
         for _ in 0..8 {
-            let records = Some(klamm_protocol::wire::Records::Inline(Batch::of_one_record().bytes().into()));
+            let records =
+                Some(klamm_protocol::wire::Records::Inline(Batch::with_one_record().bytes().into()));
             let produce = request!(produce::ProduceRequest {
                 acks = -1, timeout_ms = 30_000, topic_data [name = "t".into(), partition_data [records = records]]
             });
             wait::until("a record", || {
-                ask(&mut stream, &produce, 9)
+                send_request(&mut stream, &produce, 9)
                     .filter(|it| it.responses[0].partition_responses[0].error_code == 0)
             });
         }
         let topic_id = wait::until("the group", || {
-            ask(&mut stream, &request!(find_coordinator::FindCoordinatorRequest { key = "g".into() }), 3);
+            send_request(
+                &mut stream,
+                &request!(find_coordinator::FindCoordinatorRequest { key = "g".into() }),
+                3,
+            );
             let start = request!(alter_share_group_offsets::AlterShareGroupOffsetsRequest {
                 group_id = "g".into(), topics [topic_name = "t".into(), partitions []]
             });
-            ask(&mut stream, &start, 0)?.responses.pop().filter(|it| it.partitions[0].error_code == 0)
+            send_request(&mut stream, &start, 0)?
+                .responses
+                .pop()
+                .filter(|it| it.partitions[0].error_code == 0)
         });
-        let mut talk = Self { stream, topic_id: topic_id.topic_id, epoch: 0, heard: Vec::new() };
+        let mut scenario = Self { stream, topic_id: topic_id.topic_id, epoch: 0, transcript: Vec::new() };
         for (member, count) in [("b", 0), ("a", 5), ("b", 2)] {
             wait::until("records", || {
-                let fetch = talk.fetch(member, 0, count);
-                let answer = ask(&mut talk.stream, &fetch, 2)?;
-                let mut partitions = answer.responses.iter().flat_map(|it| &it.partitions);
+                let fetch = scenario.fetch(member, 0, count);
+                let response = send_request(&mut scenario.stream, &fetch, 2)?;
+                let mut partitions = response.responses.iter().flat_map(|it| &it.partitions);
                 (count == 0 || partitions.any(|it| !it.acquired_records.is_empty())).then_some(())
             });
         }
-        Self { epoch: 1, ..talk }
+        Self { epoch: 1, ..scenario }
     }
 
     fn fetch(&self, member: &'static str, epoch: i32, count: i32) -> ShareFetchRequest {
@@ -104,8 +112,12 @@ impl Talk {
         })
     }
 
-    fn acknowledge(&mut self, said: &[(i64, i64, &[i8])], change: impl FnOnce(&mut ShareAcknowledgeRequest)) {
-        let batches = said.iter().map(|&(first_offset, last_offset, types)| AcknowledgementBatch {
+    fn acknowledge(
+        &mut self,
+        ranges: &[(i64, i64, &[i8])],
+        change: impl FnOnce(&mut ShareAcknowledgeRequest),
+    ) {
+        let batches = ranges.iter().map(|&(first_offset, last_offset, types)| AcknowledgementBatch {
             first_offset,
             last_offset,
             acknowledge_types: types.to_vec(),
@@ -115,27 +127,30 @@ impl Talk {
             topics [topic_id = self.topic_id, partitions [acknowledgement_batches = batches.collect()]]
         });
         change(&mut request);
-        let answer = ask(&mut self.stream, &request, 2).expect("a response");
-        self.epoch += i32::from(answer.error_code == 0);
-        let of_partitions =
-            answer.responses.iter().flat_map(|it| &it.partitions).map(|it| ErrorCode::of(it.error_code));
-        let whole = ErrorCode::of(answer.error_code);
-        let of_partitions = Vec::from_iter(of_partitions);
-        self.heard.push(format!("{}: acknowledge {said:?}: {whole:?} {of_partitions:?}", self.heard.len()));
+        let response = send_request(&mut self.stream, &request, 2).expect("a response");
+        self.epoch += i32::from(response.error_code == 0);
+        let partition_errors =
+            response.responses.iter().flat_map(|it| &it.partitions).map(|it| ErrorCode::of(it.error_code));
+        let top_level_error = ErrorCode::of(response.error_code);
+        let partition_errors = Vec::from_iter(partition_errors);
+        self.transcript.push(format!(
+            "{}: acknowledge {ranges:?}: {top_level_error:?} {partition_errors:?}",
+            self.transcript.len()
+        ));
     }
 
-    fn ask_fetch(&mut self, what: &str, request: ShareFetchRequest) {
-        let answer = ask(&mut self.stream, &request, 2).expect("a response");
-        let partitions = answer.responses.iter().flat_map(|it| &it.partitions).map(|it| {
+    fn send_fetch(&mut self, label: &str, request: ShareFetchRequest) {
+        let response = send_request(&mut self.stream, &request, 2).expect("a response");
+        let partitions = response.responses.iter().flat_map(|it| &it.partitions).map(|it| {
             let acquired = it
                 .acquired_records
                 .iter()
                 .flat_map(|it| (it.first_offset..=it.last_offset).map(|offset| (offset, it.delivery_count)));
             (ErrorCode::of(it.error_code), ErrorCode::of(it.acknowledge_error_code), Vec::from_iter(acquired))
         });
-        self.heard.push(format!(
-            "fetch, {what}: {:?} {:?}",
-            ErrorCode::of(answer.error_code),
+        self.transcript.push(format!(
+            "fetch, {label}: {:?} {:?}",
+            ErrorCode::of(response.error_code),
             Vec::from_iter(partitions)
         ));
     }
@@ -157,7 +172,7 @@ impl Talk {
             &[(1, 1, &[2])],
             &[],
         ];
-        all.into_iter().for_each(|said| self.acknowledge(said, |_| {}));
+        all.into_iter().for_each(|ranges| self.acknowledge(ranges, |_| {}));
         let first: &[(i64, i64, &[i8])] = &[(0, 0, &[1])];
         self.acknowledge(first, |it| it.topics[0].topic_id = Uuid(7));
         self.acknowledge(first, |it| it.topics[0].partitions[0].partition_index = 9);
@@ -170,33 +185,33 @@ impl Talk {
         self.acknowledge(&[(2, 2, &[4])], |it| it.is_renew_ack = true);
         // Of all the acknowledgements so far, only the one for offset 1 has taken effect.
         self.acknowledge(&[(0, 0, &[2]), (2, 4, &[2, 3, 0])], |_| {});
-        self.ask_fetch("released records", self.fetch("a", self.epoch, 2));
+        self.send_fetch("released records", self.fetch("a", self.epoch, 2));
         self.epoch += 1;
         self.acknowledge(first, |_| {});
         self.acknowledge(first, |_| {});
     }
 
     fn sessions(&mut self) {
-        self.ask_fetch("a stale epoch", self.fetch("a", 1, 1));
-        self.ask_fetch("no session", self.fetch("c", 1, 1));
-        self.ask_fetch("closing a session that does not exist", self.fetch("c", -1, 1));
-        self.ask_fetch("no member", self.fetch("", 0, 1));
+        self.send_fetch("a stale epoch", self.fetch("a", 1, 1));
+        self.send_fetch("no session", self.fetch("c", 1, 1));
+        self.send_fetch("closing a session that does not exist", self.fetch("c", -1, 1));
+        self.send_fetch("no member", self.fetch("", 0, 1));
         let opening = self.fetch("c", 0, 1);
         let changed = |change: fn(&mut ShareFetchRequest)| {
             let mut request = opening.clone();
             change(&mut request);
             request
         };
-        self.ask_fetch("a renewal that also requests records", changed(|it| it.is_renew_ack = true));
-        self.ask_fetch("an unknown topic", changed(|it| it.topics[0].topic_id = Uuid(7)));
-        self.ask_fetch("an unknown partition", changed(|it| it.topics[0].partitions[0].partition_index = 9));
+        self.send_fetch("a renewal that also requests records", changed(|it| it.is_renew_ack = true));
+        self.send_fetch("an unknown topic", changed(|it| it.topics[0].topic_id = Uuid(7)));
+        self.send_fetch("an unknown partition", changed(|it| it.topics[0].partitions[0].partition_index = 9));
         let with_acknowledgements =
             changed(|it| it.topics[0].partitions[0].acknowledgement_batches.push(Default::default()));
-        self.ask_fetch("acknowledgements in a new session", with_acknowledgements);
+        self.send_fetch("acknowledgements in a new session", with_acknowledgements);
     }
 
     fn heartbeats(&mut self) {
-        for (what, request) in [
+        for (label, request) in [
             ("no member", heartbeat("", 0)),
             ("a long member id", heartbeat(&"m".repeat(37), 0)),
             ("no group", ShareGroupHeartbeatRequest { group_id: "".into(), ..heartbeat("m", 0) }),
@@ -215,8 +230,8 @@ impl Talk {
             ("joining", heartbeat("m", 0)),
             ("an epoch that was never assigned", heartbeat("m", 99)),
         ] {
-            let answer = ask(&mut self.stream, &request, 1).expect("a response");
-            self.heard.push(format!("heartbeat, {what}: {:?}", ErrorCode::of(answer.error_code)));
+            let response = send_request(&mut self.stream, &request, 1).expect("a response");
+            self.transcript.push(format!("heartbeat, {label}: {:?}", ErrorCode::of(response.error_code)));
         }
     }
 }

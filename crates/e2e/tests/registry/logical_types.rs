@@ -7,7 +7,7 @@ use klamm_e2e::python;
 use serde::{Deserialize, Serialize};
 
 use super::PYTHON_PACKAGES;
-use crate::desk::Desk;
+use crate::shell::Shell;
 
 const AVRO: &str = r#"{"type": "record", "name": "Order", "fields": [
     {"name": "id", "type": {"type": "string", "logicalType": "uuid"}},
@@ -49,9 +49,9 @@ struct Order {
 #[ignore = "interop: needs Java, kcat and OpenSSL"]
 fn python_and_rust_read_each_other() {
     let name = "registry::logical_types::python_and_rust_read_each_other";
-    let Some(desk) = Desk::new() else { return };
-    let Some(python) = python::need_with(name, &PYTHON_PACKAGES) else { return };
-    let broker = desk.options("PLAINTEXT").start();
+    let Some(shell) = Shell::new() else { return };
+    let Some(python) = python::require_with(name, &PYTHON_PACKAGES) else { return };
+    let broker = shell.options("PLAINTEXT").start();
     let properties = Properties::new().set("bootstrap.servers", broker.bootstrap());
     let registry = SchemaRegistry::new(&broker.registry()).unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -79,9 +79,9 @@ fn python_and_rust_read_each_other() {
     for (file, text) in
         [("order.avsc", AVRO), ("order.json", JSON), ("order.proto", PROTO), ("decimal.proto", DECIMAL)]
     {
-        desk.write(file, text);
+        shell.write(file, text);
     }
-    desk.sh(&format!(
+    shell.sh(&format!(
         "mkdir -p confluent/type; mv decimal.proto confluent/type
         packages=$({python:?} -c 'import site; print(site.getsitepackages()[0])')
         {python:?} -m grpc_tools.protoc -I. -I$packages --python_out=. order.proto confluent/type/decimal.proto

@@ -4,10 +4,10 @@ use klamm_e2e::raw::Batch;
 use klamm_protocol::messages::*;
 use klamm_protocol::wire::Records;
 
-use super::{ALL, ALLOW, Case, Matrix, THERE, acl};
+use super::{ALL, ALLOW, Case, EXISTING, Matrix, acl};
 
 /// A producer ID that no producer has.
-const NOBODY: i64 = 1 << 40;
+const UNKNOWN_PRODUCER_ID: i64 = 1 << 40;
 const TRANSACTIONAL: i16 = 0x10;
 
 macro_rules! rows {
@@ -16,7 +16,7 @@ macro_rules! rows {
     };
 }
 
-pub(super) fn ask_all(matrix: &mut Matrix) {
+pub(super) fn send_all(matrix: &mut Matrix) {
     records(matrix);
     groups(matrix);
     transactions(matrix);
@@ -27,7 +27,7 @@ pub(super) fn ask_all(matrix: &mut Matrix) {
 }
 
 fn batch(attributes: i16) -> Option<Records> {
-    Some(Records::Inline(Batch { attributes, ..Batch::of_one_record() }.bytes().into()))
+    Some(Records::Inline(Batch { attributes, ..Batch::with_one_record() }.bytes().into()))
 }
 
 fn records(matrix: &mut Matrix) {
@@ -103,7 +103,7 @@ fn groups(matrix: &mut Matrix) {
         describe_share_group_offsets::DescribeShareGroupOffsetsRequest {
             groups [group_id = c.name(), topics [topic_name = c.name(), partitions []]]
         }
-        alter_share_group_offsets::AlterShareGroupOffsetsRequest { group_id = THERE.into(), topics [topic_name = c.name()] }
+        alter_share_group_offsets::AlterShareGroupOffsetsRequest { group_id = EXISTING.into(), topics [topic_name = c.name()] }
         delete_share_group_offsets::DeleteShareGroupOffsetsRequest { group_id = c.name(), topics [topic_name = c.name()] }
         initialize_share_group_state::InitializeShareGroupStateRequest { topics [topic_id = c.topic_id, partitions []] }
         read_share_group_state::ReadShareGroupStateRequest { topics [topic_id = c.topic_id, partitions []] }
@@ -112,7 +112,7 @@ fn groups(matrix: &mut Matrix) {
         delete_share_group_state::DeleteShareGroupStateRequest { topics [topic_id = c.topic_id, partitions []] }
         list_groups::ListGroupsRequest {}
         offset_commit::OffsetCommitRequest {
-            group_id = THERE.into(), topics [name = c.name(), topic_id = c.topic_id, partitions []]
+            group_id = EXISTING.into(), topics [name = c.name(), topic_id = c.topic_id, partitions []]
         }
         offset_fetch::OffsetFetchRequest {
             if (c.version < 8) { group_id = c.name(), topics [name = c.name(), partition_indexes []] },
@@ -122,7 +122,7 @@ fn groups(matrix: &mut Matrix) {
             if ((2..8).contains(&c.version)) { group_id = c.name(), topics = None },
             if (c.version >= 8) { groups [group_id = c.name(), topics = None] }
         }
-        offset_delete::OffsetDeleteRequest { group_id = THERE.into(), topics [name = c.name(), partitions []] }
+        offset_delete::OffsetDeleteRequest { group_id = EXISTING.into(), topics [name = c.name(), partitions []] }
         delete_groups::DeleteGroupsRequest { groups_names = vec![c.name()] }
     }
 }
@@ -136,18 +136,18 @@ fn transactions(matrix: &mut Matrix) {
         init_producer_id::InitProducerIdRequest { transactional_id = Some(c.name()) }
         init_producer_id::InitProducerIdRequest { transactional_id = None }
         add_partitions_to_txn::AddPartitionsToTxnRequest {
-            if (c.version >= 4) { transactions [transactional_id = c.name(), producer_id = NOBODY] },
+            if (c.version >= 4) { transactions [transactional_id = c.name(), producer_id = UNKNOWN_PRODUCER_ID] },
             if (c.version < 4) {
-                v3_and_below_transactional_id = c.name(), v3_and_below_producer_id = NOBODY,
+                v3_and_below_transactional_id = c.name(), v3_and_below_producer_id = UNKNOWN_PRODUCER_ID,
                 v3_and_below_topics [name = c.name(), partitions []]
             }
         }
         add_offsets_to_txn::AddOffsetsToTxnRequest {
-            transactional_id = c.name(), producer_id = NOBODY, group_id = c.name()
+            transactional_id = c.name(), producer_id = UNKNOWN_PRODUCER_ID, group_id = c.name()
         }
-        end_txn::EndTxnRequest { transactional_id = c.name(), producer_id = NOBODY }
+        end_txn::EndTxnRequest { transactional_id = c.name(), producer_id = UNKNOWN_PRODUCER_ID }
         txn_offset_commit::TxnOffsetCommitRequest {
-            transactional_id = c.name(), producer_id = NOBODY, group_id = c.name(),
+            transactional_id = c.name(), producer_id = UNKNOWN_PRODUCER_ID, group_id = c.name(),
             topics [name = c.name(), topic_id = c.topic_id, partitions []]
         }
         write_txn_markers::WriteTxnMarkersRequest {
@@ -213,7 +213,7 @@ fn topics(matrix: &mut Matrix) {
         }
         metadata::MetadataRequest {
             allow_auto_topic_creation = c.version < 4, include_topic_authorized_operations = c.version >= 8,
-            topics [name = Some(if c.version < 4 { THERE.into() } else { c.name() })]
+            topics [name = Some(if c.version < 4 { EXISTING.into() } else { c.name() })]
         }
         metadata::MetadataRequest { if (c.version >= 12) { topics [name = None, topic_id = c.topic_id] } }
         metadata::MetadataRequest { topics [name = Some("x-cannot be created".into())] }

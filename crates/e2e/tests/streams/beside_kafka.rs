@@ -16,15 +16,17 @@ use klamm_protocol::messages::streams_group_heartbeat::{
 };
 use klamm_protocol::wire::WireStr;
 
-use super::formatted;
-use crate::desk::{AUTHORIZER, PLAIN};
+use super::formatted_node;
+use crate::shell::{AUTHORIZER, PLAIN};
 
 const GROUPS: [&str; 4] = ["g", "missing", "ordered", "new"];
 
 #[test]
 #[ignore = "interop: needs Java"]
 fn streams_groups_respond_as_on_kafka_and_migrate_both_ways() {
-    let Some(tools) = Tools::need("streams_groups_respond_as_on_kafka_and_migrate_both_ways") else { return };
+    let Some(tools) = Tools::require("streams_groups_respond_as_on_kafka_and_migrate_both_ways") else {
+        return;
+    };
     let settings = [
         ("group.streams.initial.rebalance.delay.ms", "0"),
         ("group.streams.assignment.interval.ms", "0"),
@@ -39,98 +41,104 @@ fn streams_groups_respond_as_on_kafka_and_migrate_both_ways() {
             &format!("{PLAIN} required user_app=\"pw\";"),
         ),
     ];
-    let folders = [broker::folder(), broker::folder()];
+    let folders = [broker::temp_dir(), broker::temp_dir()];
     let prepare = |folder: &std::path::Path| {
-        let node = formatted(&tools, folder, &settings);
-        let login = SocketAddr::from(([127, 0, 0, 1], broker::reserve_port()));
-        node.add_listener("SASL_PLAINTEXT", login);
-        (node, login)
+        let node = formatted_node(&tools, folder, &settings);
+        let sasl_address = SocketAddr::from(([127, 0, 0, 1], broker::reserve_port()));
+        node.add_listener("SASL_PLAINTEXT", sasl_address);
+        (node, sasl_address)
     };
-    let (ours, our_login) = prepare(folders[0].path());
-    let (node, login) = prepare(folders[1].path());
-    let _klamm = ours.klamm().start();
+    let (klamm_node, klamm_sasl_address) = prepare(folders[0].path());
+    let (node, sasl_address) = prepare(folders[1].path());
+    let _klamm = klamm_node.klamm().start();
     let kafka = node.start_kafka();
-    let answers = conversation(&ours, our_login).into_iter().zip(conversation(&node, login));
-    println!("compared {} responses", answers.len());
-    let differences: Vec<_> = answers.filter(|(here, there)| here != there).collect();
+    let responses =
+        run_scenario(&klamm_node, klamm_sasl_address).into_iter().zip(run_scenario(&node, sasl_address));
+    println!("compared {} responses", responses.len());
+    let differences: Vec<_> =
+        responses.filter(|(klamm_response, kafka_response)| klamm_response != kafka_response).collect();
     assert!(differences.is_empty(), "{differences:#?}");
 
-    let before = Talk::new(&node).picture();
+    let before = Scenario::new(&node).snapshot();
     kafka.stop();
     let klamm = node.klamm().start();
-    let mut talk = Talk::new(&node);
-    assert_eq!(talk.picture(), before);
+    let mut scenario = Scenario::new(&node);
+    assert_eq!(scenario.snapshot(), before);
     // Make one change of each kind, and leave a revocation in progress.
-    talk.say(join("new", "a", &["t +log"]));
-    talk.say(join("new", "b", &["t +log"]));
-    talk.say(join("g", "c", &["t +log"]));
-    talk.say(beat("g", "c", -1));
-    talk.say(beat("missing", "a", -1));
-    raw::ask(&mut talk.stream, &DeleteGroupsRequest { groups_names: vec![text("missing")] }, 2);
-    let before = talk.picture();
+    scenario.send(join("new", "a", &["t +log"]));
+    scenario.send(join("new", "b", &["t +log"]));
+    scenario.send(join("g", "c", &["t +log"]));
+    scenario.send(heartbeat("g", "c", -1));
+    scenario.send(heartbeat("missing", "a", -1));
+    raw::send_request(&mut scenario.stream, &DeleteGroupsRequest { groups_names: vec![text("missing")] }, 2);
+    let before = scenario.snapshot();
     assert_eq!(before.each_ref().map(|group| &*group.group_state), ["Stable", "", "Stable", "Reconciling"]);
     assert!(klamm.stop_gracefully().success());
     let _kafka = node.start_kafka();
-    assert_eq!(Talk::new(&node).picture(), before);
+    assert_eq!(Scenario::new(&node).snapshot(), before);
 }
 
-fn conversation(node: &Node<'_>, login: SocketAddr) -> Vec<String> {
+fn run_scenario(node: &Node<'_>, sasl_address: SocketAddr) -> Vec<String> {
     for (topic, partition_count) in [("t", 2), ("log", 2), ("wide", 5)] {
         clients::create_topic(&node.bootstrap(), topic, partition_count, &[]);
     }
-    let mut talk = Talk::new(node);
-    talk.members();
-    talk.topologies();
-    talk.rights(login);
-    talk.heard
+    let mut scenario = Scenario::new(node);
+    scenario.members();
+    scenario.topologies();
+    scenario.acls(sasl_address);
+    scenario.transcript
 }
 
-struct Talk {
+struct Scenario {
     stream: TcpStream,
-    heard: Vec<String>,
+    transcript: Vec<String>,
 }
 
-impl Talk {
+impl Scenario {
     fn new(node: &Node<'_>) -> Self {
-        let mut talk = Self { stream: raw::connect(node.address()), heard: Vec::new() };
+        let mut scenario = Self { stream: raw::connect(node.address()), transcript: Vec::new() };
         wait::until("the coordinator", || {
-            raw::ask(&mut talk.stream, &FindCoordinatorRequest { key: text("g"), ..Default::default() }, 3);
-            (talk.describe("nobody").error_code == 69).then_some(())
+            raw::send_request(
+                &mut scenario.stream,
+                &FindCoordinatorRequest { key: text("g"), ..Default::default() },
+                3,
+            );
+            (scenario.describe("nobody").error_code == 69).then_some(())
         });
-        talk
+        scenario
     }
 
     fn members(&mut self) {
-        let of_b = |request| Request { instance_id: Some(text("i")), ..request };
+        let as_static_member = |request| Request { instance_id: Some(text("i")), ..request };
         let join = |member| join("g", member, &["t +log"]);
         for request in [
-            beat("g", "a", 1),
-            beat("g", "a", -1),
-            beat("g", "a", 0),
+            heartbeat("g", "a", 1),
+            heartbeat("g", "a", -1),
+            heartbeat("g", "a", 0),
             Request { topology: None, ..join("a") },
             join("a"),
-            of_b(join("b1")),
-            beat("g", "a", 2),
+            as_static_member(join("b1")),
+            heartbeat("g", "a", 2),
             owning("a", 2, &[0], &[1]),
-            of_b(beat("g", "b1", 3)),
+            as_static_member(heartbeat("g", "b1", 3)),
             owning("a", 3, &[2], &[]),
-            beat("g", "a", 2),
-            beat("g", "a", 9),
-            beat("g", "a", -2),
-            beat("g", "a", -3),
-            beat("g", "c", 3),
-            of_b(join("b2")),
-            of_b(beat("g", "b1", -2)),
-            of_b(join("b2")),
-            of_b(beat("g", "b1", 3)),
-            Request { shutdown_application: true, ..beat("g", "a", -1) },
-            of_b(beat("g", "b2", 3)),
+            heartbeat("g", "a", 2),
+            heartbeat("g", "a", 9),
+            heartbeat("g", "a", -2),
+            heartbeat("g", "a", -3),
+            heartbeat("g", "c", 3),
+            as_static_member(join("b2")),
+            as_static_member(heartbeat("g", "b1", -2)),
+            as_static_member(join("b2")),
+            as_static_member(heartbeat("g", "b1", 3)),
+            Request { shutdown_application: true, ..heartbeat("g", "a", -1) },
+            as_static_member(heartbeat("g", "b2", 3)),
             self::join("g", "c", &["t"]),
         ] {
             let is_joining = request.member_epoch == 0;
             // Kafka reports the partition counts of internal topics only from a group's second heartbeat on.
-            if self.say(request).member_epoch != 2 || !is_joining {
-                self.look("g");
+            if self.send(request).member_epoch != 2 || !is_joining {
+                self.record_description("g");
             }
         }
     }
@@ -148,21 +156,21 @@ impl Talk {
             ("fixed", &["wide >x", "t <x:3 ="]),
             ("narrow", &["wide +log"]),
         ];
-        for (group, parts) in topologies {
-            self.say(join(group, "a", parts));
-            self.look(group);
+        for (group, subtopologies) in topologies {
+            self.send(join(group, "a", subtopologies));
+            self.record_description(group);
         }
         // The order of the subtopologies determines which writer sets a topic's partition count.
-        let mut parts = vec!["t"; 14];
-        parts[0] = "t >r1 >r2 >r3";
-        parts[1] = "<r1 <r2 <r3 +s1";
-        parts[2] = "t <r4 = +s2";
-        parts[9] = "wide >r1 >r4";
-        parts[10] = "wide >r2";
-        parts[12] = "wide >r3";
-        self.await_status(&join("ordered", "a", &parts), "");
+        let mut subtopologies = vec!["t"; 14];
+        subtopologies[0] = "t >r1 >r2 >r3";
+        subtopologies[1] = "<r1 <r2 <r3 +s1";
+        subtopologies[2] = "t <r4 = +s2";
+        subtopologies[9] = "wide >r1 >r4";
+        subtopologies[10] = "wide >r2";
+        subtopologies[12] = "wide >r3";
+        self.await_status(&join("ordered", "a", &subtopologies), "");
         let topology = self.describe("ordered").topology;
-        self.heard.push(format!("{topology:?}"));
+        self.transcript.push(format!("{topology:?}"));
 
         let mut request = join("misconfigured", "a", &["t +s3"]);
         let topic = &mut request.topology.as_mut().expect("a join request has a topology").subtopologies[0]
@@ -172,7 +180,7 @@ impl Talk {
     }
 
     /// Sends requests as a user who may read groups, describe topics that begin with `t`, and create `t-own`.
-    fn rights(&mut self, login: SocketAddr) {
+    fn acls(&mut self, sasl_address: SocketAddr) {
         let creations = [(3, "*", 3, 3), (2, "t", 4, 8), (2, "t-own", 3, 5)].map(
             |(resource_type, name, resource_pattern_type, operation)| AclCreation {
                 resource_type,
@@ -184,41 +192,42 @@ impl Talk {
                 permission_type: 3,
             },
         );
-        raw::ask(&mut self.stream, &CreateAclsRequest { creations: creations.into() }, 3);
-        self.stream = raw::log_in(login, "app", "pw").expect("authenticate");
+        raw::send_request(&mut self.stream, &CreateAclsRequest { creations: creations.into() }, 3);
+        self.stream = raw::authenticate(sasl_address, "app", "pw").expect("authenticate");
         self.await_status(&join("own", "a", &["t +t-own"]), "");
         for part in ["wide", "t +log", "t >log", "t +t-other"] {
-            self.say(join("other", "a", &[part]));
+            self.send(join("other", "a", &[part]));
         }
-        self.look("other");
-        self.look("g");
+        self.record_description("other");
+        self.record_description("g");
     }
 
     /// Repeats `request` until a status contains `detail`, and records the statuses. If `detail` is empty,
     /// waits until there is no status.
-    fn await_status(&mut self, request: &Request, words: &str) {
+    fn await_status(&mut self, request: &Request, detail: &str) {
         let statuses = wait::until("a status", || {
-            let statuses = raw::ask(&mut self.stream, request, 1).filter(|it| it.error_code == 0)?.status?;
-            let has_words = statuses.iter().any(|status| status.status_detail.contains(words));
-            (has_words != words.is_empty()).then_some(statuses)
+            let statuses =
+                raw::send_request(&mut self.stream, request, 1).filter(|it| it.error_code == 0)?.status?;
+            let has_detail = statuses.iter().any(|status| status.status_detail.contains(detail));
+            (has_detail != detail.is_empty()).then_some(statuses)
         });
-        self.heard.push(format!("{statuses:?}"));
+        self.transcript.push(format!("{statuses:?}"));
     }
 
-    fn say(&mut self, request: Request) -> Response {
-        let mut response = raw::ask(&mut self.stream, &request, 1).expect("a response");
+    fn send(&mut self, request: Request) -> Response {
+        let mut response = raw::send_request(&mut self.stream, &request, 1).expect("a response");
         response.endpoint_information_epoch = 0;
         response
             .partitions_by_user_endpoint
             .iter_mut()
             .for_each(|all| all.sort_by_key(|it| it.user_endpoint.host.clone()));
-        self.heard.push(format!("{response:?}"));
+        self.transcript.push(format!("{response:?}"));
         response
     }
 
-    fn look(&mut self, group: &str) {
+    fn record_description(&mut self, group: &str) {
         let group = self.describe(group);
-        self.heard.push(format!("{group:?}"));
+        self.transcript.push(format!("{group:?}"));
     }
 
     fn describe(&mut self, group: &str) -> DescribedGroup {
@@ -227,7 +236,8 @@ impl Talk {
             include_authorized_operations: true,
             include_topology_description: true,
         };
-        let mut group = raw::ask(&mut self.stream, &request, 1).expect("a response").groups.remove(0);
+        let mut group =
+            raw::send_request(&mut self.stream, &request, 1).expect("a response").groups.remove(0);
         group.members.sort_by_key(|member| member.member_id.clone());
         for part in group.topology.iter_mut().flat_map(|it| &mut it.subtopologies).flatten() {
             part.repartition_source_topics.sort_by_key(|topic| topic.name.clone());
@@ -237,14 +247,14 @@ impl Talk {
 
     /// Describes the groups after one heartbeat from each member. A coordinator whose state differs in any
     /// way would bump their epochs.
-    fn picture(&mut self) -> [DescribedGroup; 4] {
+    fn snapshot(&mut self) -> [DescribedGroup; 4] {
         GROUPS.map(|group| {
             for member in self.describe(group).members {
                 let request = Request {
                     instance_id: member.instance_id,
-                    ..beat(group, &member.member_id, member.member_epoch)
+                    ..heartbeat(group, &member.member_id, member.member_epoch)
                 };
-                assert_eq!(self.say(request).error_code, 0);
+                assert_eq!(self.send(request).error_code, 0);
             }
             // After loading a group, Kafka shows the computed partition counts only once the group writes
             // another record.
@@ -263,7 +273,7 @@ fn text(text: &str) -> WireStr {
     text.to_owned().into()
 }
 
-fn beat(group: &str, member: &str, member_epoch: i32) -> Request {
+fn heartbeat(group: &str, member: &str, member_epoch: i32) -> Request {
     Request { group_id: text(group), member_id: text(member), member_epoch, ..Default::default() }
 }
 
@@ -272,17 +282,17 @@ fn owning(member: &str, epoch: i32, active: &[i32], standby: &[i32]) -> Request 
         let ids = RequestTaskIds { subtopology_id: text("0"), partitions: partitions.to_vec() };
         Some(if partitions.is_empty() { Vec::new() } else { vec![ids] })
     });
-    Request { active_tasks, standby_tasks, warmup_tasks, ..beat("g", member, epoch) }
+    Request { active_tasks, standby_tasks, warmup_tasks, ..heartbeat("g", member, epoch) }
 }
 
 /// Builds a join request. The first letter of the member ID is its process ID.
-fn join(group: &str, member: &str, parts: &[&str]) -> Request {
+fn join(group: &str, member: &str, subtopologies: &[&str]) -> Request {
     Request {
         group_id: text(group),
         rebalance_timeout_ms: 900_000,
         topology: Some(Topology {
             epoch: 0,
-            subtopologies: parts.iter().copied().enumerate().map(subtopology).collect(),
+            subtopologies: subtopologies.iter().copied().enumerate().map(subtopology).collect(),
         }),
         process_id: Some(text(&member[..1])),
         user_endpoint: (group == "g").then(|| RequestEndpoint { host: text(member), port: 80 }),

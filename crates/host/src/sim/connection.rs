@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::timeline::Timeline;
 use crate::out_queue::{OutPart, OutQueue};
-use crate::transport::{Interest, Sent, Transport};
+use crate::transport::{Interest, SendOutcome, Transport};
 
 /// The number of bytes that a simulated socket buffers before the sender must wait.
 const PIPE_BYTES_MAX: usize = 64 * 1024;
@@ -21,7 +21,7 @@ pub(super) struct Pipe {
     state: Mutex<PipeState>,
     changed: Notify,
     /// The channel to the task that carries data over the link. Without a link, data arrives immediately.
-    carrier: Option<mpsc::UnboundedSender<Parcel>>,
+    link: Option<mpsc::UnboundedSender<Packet>>,
 }
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ struct PipeState {
     /// The bytes that have arrived.
     bytes: BytesMut,
     /// The bytes that were sent and have not arrived yet.
-    under_way: BytesMut,
+    in_flight: BytesMut,
     is_closed: bool,
     /// True if the sender has reset the connection, which discards the bytes in flight.
     is_reset: bool,
@@ -38,7 +38,7 @@ struct PipeState {
 }
 
 /// The data that one call sent over a link.
-pub(super) struct Parcel {
+pub(super) struct Packet {
     pub(super) sent_at: Instant,
     /// The number of bytes. Zero marks the end of the connection.
     pub(super) bytes: usize,
@@ -46,15 +46,15 @@ pub(super) struct Parcel {
 
 impl Pipe {
     /// Creates a pipe over a link, and the receiver for the task that carries its packets.
-    pub(super) fn over_link() -> (Arc<Self>, mpsc::UnboundedReceiver<Parcel>) {
-        let (carrier, parcels) = mpsc::unbounded_channel();
-        (Arc::new(Self { carrier: Some(carrier), ..Self::default() }), parcels)
+    pub(super) fn over_link() -> (Arc<Self>, mpsc::UnboundedReceiver<Packet>) {
+        let (link, packets) = mpsc::unbounded_channel();
+        (Arc::new(Self { link: Some(link), ..Self::default() }), packets)
     }
 
     /// Delivers `bytes` of the bytes in flight.
     pub(super) fn deliver(&self, bytes: usize) {
         let mut state = self.state();
-        let arrived = state.under_way.split_to(bytes);
+        let arrived = state.in_flight.split_to(bytes);
         state.bytes.unsplit(arrived);
         drop(state);
         self.changed.notify_waiters();
@@ -82,27 +82,27 @@ impl Pipe {
     }
 
     /// Moves as much from the front of `queue` as fits into the pipe, and adds the amount to `sent`.
-    fn fill(&self, queue: &mut OutQueue, bytes_max: usize, sent: &mut Sent) -> io::Result<()> {
+    fn fill(&self, queue: &mut OutQueue, bytes_max: usize, sent: &mut SendOutcome) -> io::Result<()> {
         while sent.bytes < bytes_max {
             let Some(part) = queue.parts().next() else { break };
             let mut state = self.state();
             if state.is_closed {
                 return Err(io::ErrorKind::BrokenPipe.into());
             }
-            let room = state.room_bytes().min(bytes_max - sent.bytes);
-            if room == 0 {
+            let capacity = state.free_bytes().min(bytes_max - sent.bytes);
+            if capacity == 0 {
                 sent.is_full = true;
                 break;
             }
-            let to = if self.carrier.is_some() { &mut state.under_way } else { &mut state.bytes };
+            let to = if self.link.is_some() { &mut state.in_flight } else { &mut state.bytes };
             let count = match part {
                 OutPart::Bytes(bytes) => {
-                    let count = room.min(bytes.len());
+                    let count = capacity.min(bytes.len());
                     to.put_slice(&bytes[..count]);
                     count
                 }
                 OutPart::File(region) => {
-                    let mut copy = vec![0; room.min(region.len_bytes as usize)];
+                    let mut copy = vec![0; capacity.min(region.len_bytes as usize)];
                     let count = region.read_at(&mut copy, region.position)?;
                     if count == 0 {
                         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -120,10 +120,10 @@ impl Pipe {
 
     /// Notifies the link, or else the receiver, that `bytes` were added.
     fn send(&self, bytes: usize) {
-        match &self.carrier {
-            Some(carrier) => {
+        match &self.link {
+            Some(link) => {
                 // The link's task exits when the connection has ended.
-                let _ = carrier.send(Parcel { sent_at: Instant::now(), bytes });
+                let _ = link.send(Packet { sent_at: Instant::now(), bytes });
             }
             None => self.changed.notify_waiters(),
         }
@@ -135,14 +135,14 @@ impl Pipe {
 }
 
 /// One end of a connection. It is closed when its process ends.
-pub(super) struct End {
+pub(super) struct Endpoint {
     incoming: Arc<Pipe>,
     outgoing: Arc<Pipe>,
     is_closed: AtomicBool,
     resets_on_close: AtomicBool,
 }
 
-impl End {
+impl Endpoint {
     pub(super) fn new(incoming: Arc<Pipe>, outgoing: Arc<Pipe>) -> Arc<Self> {
         Arc::new(Self {
             incoming,
@@ -157,7 +157,7 @@ impl End {
         if self.is_closed.swap(true, Ordering::Relaxed) {
             return;
         }
-        if self.outgoing.carrier.is_none() {
+        if self.outgoing.link.is_none() {
             self.incoming.close();
             self.outgoing.close();
             return;
@@ -168,15 +168,15 @@ impl End {
     }
 
     /// Simulates a power loss. Over a link, the other end is not notified.
-    pub(super) fn lose(&self) {
-        if self.outgoing.carrier.is_some() {
+    pub(super) fn lose_power(&self) {
+        if self.outgoing.link.is_some() {
             self.outgoing.state().is_sender_lost = true;
             self.incoming.state().is_receiver_lost = true;
         }
         self.close();
     }
 
-    fn refuse_if_closed(&self) -> io::Result<()> {
+    fn check_open(&self) -> io::Result<()> {
         if self.is_closed.load(Ordering::Relaxed) { Err(io::ErrorKind::NotConnected.into()) } else { Ok(()) }
     }
 }
@@ -184,20 +184,20 @@ impl End {
 /// One end of a simulated connection. Sending copies the data at that moment, which exposes a file region
 /// that changed before it was sent.
 pub struct SimTransport {
-    end: Arc<End>,
+    end: Arc<Endpoint>,
     timeline: Timeline,
     name: String,
 }
 
 impl SimTransport {
-    pub(super) fn new(end: Arc<End>, timeline: Timeline, name: String) -> Self {
+    pub(super) fn new(end: Arc<Endpoint>, timeline: Timeline, name: String) -> Self {
         Self { end, timeline, name }
     }
 }
 
 impl Transport for SimTransport {
     fn try_read(&mut self, into: &mut BytesMut) -> io::Result<usize> {
-        self.end.refuse_if_closed()?;
+        self.end.check_open()?;
         let mut state = self.end.incoming.state();
         if state.bytes.is_empty() {
             return if state.is_closed { Ok(0) } else { Err(io::ErrorKind::WouldBlock.into()) };
@@ -210,12 +210,12 @@ impl Transport for SimTransport {
         Ok(count)
     }
 
-    fn try_send(&mut self, queue: &mut OutQueue, bytes_max: usize) -> io::Result<Sent> {
-        self.end.refuse_if_closed()?;
-        let mut sent = Sent::default();
+    fn try_send(&mut self, queue: &mut OutQueue, bytes_max: usize) -> io::Result<SendOutcome> {
+        self.end.check_open()?;
+        let mut sent = SendOutcome::default();
         let filled = self.end.outgoing.fill(queue, bytes_max, &mut sent);
         if sent.bytes > 0 {
-            self.timeline.note(format_args!("{} sends {} bytes", self.name, sent.bytes));
+            self.timeline.trace(format_args!("{} sends {} bytes", self.name, sent.bytes));
             self.end.outgoing.send(sent.bytes);
         }
         filled.map(|()| sent)
@@ -227,11 +227,11 @@ impl Transport for SimTransport {
     }
 
     async fn ready(&mut self, interest: Interest) -> io::Result<()> {
-        let End { incoming, outgoing, .. } = &*self.end;
+        let Endpoint { incoming, outgoing, .. } = &*self.end;
         loop {
             let readable = incoming.changed.notified();
             let writable = outgoing.changed.notified();
-            self.end.refuse_if_closed()?;
+            self.end.check_open()?;
             {
                 let state = incoming.state();
                 if interest.read && (!state.bytes.is_empty() || state.is_closed) {
@@ -240,7 +240,7 @@ impl Transport for SimTransport {
             }
             {
                 let state = outgoing.state();
-                if interest.write && (state.room_bytes() > 0 || state.is_closed) {
+                if interest.write && (state.free_bytes() > 0 || state.is_closed) {
                     return Ok(());
                 }
             }
@@ -253,8 +253,8 @@ impl Transport for SimTransport {
 }
 
 impl PipeState {
-    fn room_bytes(&self) -> usize {
-        PIPE_BYTES_MAX.saturating_sub(self.bytes.len() + self.under_way.len())
+    fn free_bytes(&self) -> usize {
+        PIPE_BYTES_MAX.saturating_sub(self.bytes.len() + self.in_flight.len())
     }
 }
 

@@ -10,23 +10,23 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-use klamm_log::disk::{MemoryDisk, Waits, simulate_waits};
+use klamm_log::disk::{MemoryDisk, SimulatedWaits, simulate_waits};
 use tokio::runtime::Handle;
 
 /// How long a job waits before it retries a lock that another job holds.
-const LOCK_MS: u64 = 1;
+const LOCK_RETRY_MS: u64 = 1;
 
 #[derive(Clone, Copy)]
-enum Turn {
-    Job,
+enum JobState {
+    Running,
     /// The job waits for this many milliseconds.
-    World(u64),
+    Waiting(u64),
     Done,
 }
 
 /// A job and the means to schedule its thread.
 pub(super) struct Job {
-    turn: Mutex<Turn>,
+    state: Mutex<JobState>,
     changed: Condvar,
     /// True once the process is killed. Every later disk operation fails without effect.
     is_killed: AtomicBool,
@@ -41,35 +41,35 @@ impl Job {
         pause_ms: impl Fn(u64) -> Option<u64> + Send + 'static,
         work: impl FnOnce() + Send + 'static,
     ) -> Arc<Self> {
-        let turn = Mutex::new(Turn::World(0));
+        let state = Mutex::new(JobState::Waiting(0));
         let changed = Condvar::new();
-        let job = Arc::new(Self { turn, changed, is_killed: AtomicBool::new(false) });
-        let of_thread = job.clone();
+        let job = Arc::new(Self { state, changed, is_killed: AtomicBool::new(false) });
+        let thread_job = job.clone();
         let runtime = Handle::current();
         std::thread::spawn(move || {
             let _entered = runtime.enter();
-            of_thread.wait_for_turn();
-            simulate_waits(Some(Rc::new(OnThread { job: of_thread.clone(), pause_ms })));
+            thread_job.wait_until_resumed();
+            simulate_waits(Some(Rc::new(JobWaits { job: thread_job.clone(), pause_ms })));
             work();
             simulate_waits(None);
-            of_thread.give_back(Turn::Done);
+            thread_job.yield_to_simulation(JobState::Done);
         });
         job
     }
 
     /// Runs the job until it waits. Returns the length of the wait in milliseconds, or `None` if the job has
     /// finished.
-    pub(super) fn go_on(&self) -> Option<u64> {
-        let mut turn = self.turn.lock().expect("the lock is not poisoned");
-        if let Turn::World(_) = *turn {
-            *turn = Turn::Job;
+    pub(super) fn resume(&self) -> Option<u64> {
+        let mut state = self.state.lock().expect("the lock is not poisoned");
+        if let JobState::Waiting(_) = *state {
+            *state = JobState::Running;
             self.changed.notify_all();
         }
         loop {
-            match *turn {
-                Turn::World(waits_ms) => return Some(waits_ms),
-                Turn::Done => return None,
-                Turn::Job => turn = self.changed.wait(turn).expect("the lock is not poisoned"),
+            match *state {
+                JobState::Waiting(waits_ms) => return Some(waits_ms),
+                JobState::Done => return None,
+                JobState::Running => state = self.changed.wait(state).expect("the lock is not poisoned"),
             }
         }
     }
@@ -79,30 +79,30 @@ impl Job {
         self.is_killed.store(true, Ordering::Relaxed);
     }
 
-    fn give_back(&self, turn: Turn) {
-        *self.turn.lock().expect("the lock is not poisoned") = turn;
+    fn yield_to_simulation(&self, state: JobState) {
+        *self.state.lock().expect("the lock is not poisoned") = state;
         self.changed.notify_all();
     }
 
-    fn wait_for_turn(&self) {
-        let mut turn = self.turn.lock().expect("the lock is not poisoned");
-        while !matches!(*turn, Turn::Job) {
-            turn = self.changed.wait(turn).expect("the lock is not poisoned");
+    fn wait_until_resumed(&self) {
+        let mut state = self.state.lock().expect("the lock is not poisoned");
+        while !matches!(*state, JobState::Running) {
+            state = self.changed.wait(state).expect("the lock is not poisoned");
         }
     }
 
     fn wait(&self, ms: u64) {
-        self.give_back(Turn::World(ms));
-        self.wait_for_turn();
+        self.yield_to_simulation(JobState::Waiting(ms));
+        self.wait_until_resumed();
     }
 }
 
-struct OnThread<P> {
+struct JobWaits<P> {
     job: Arc<Job>,
     pause_ms: P,
 }
 
-impl<P: Fn(u64) -> Option<u64>> Waits for OnThread<P> {
+impl<P: Fn(u64) -> Option<u64>> SimulatedWaits for JobWaits<P> {
     fn wait_for_device(&self, ms: u64) -> io::Result<()> {
         let is_killed = || self.job.is_killed.load(Ordering::Relaxed);
         if !is_killed()
@@ -110,11 +110,11 @@ impl<P: Fn(u64) -> Option<u64>> Waits for OnThread<P> {
         {
             self.job.wait(ms);
         }
-        refuse_if(is_killed())
+        fail_if_killed(is_killed())
     }
 
     fn wait_for_lock(&self) {
-        self.job.wait(LOCK_MS);
+        self.job.wait(LOCK_RETRY_MS);
     }
 }
 
@@ -135,13 +135,13 @@ impl Jobs {
     }
 
     pub(super) fn remove(&self, job: &Arc<Job>) {
-        self.jobs().retain(|one| !Arc::ptr_eq(one, job));
+        self.jobs().retain(|other| !Arc::ptr_eq(other, job));
     }
 
     /// Like [`Job::resume`], and allows blocking on the disk while the job runs.
-    pub(super) fn go_on(&self, job: &Job) -> Option<u64> {
+    pub(super) fn resume(&self, job: &Job) -> Option<u64> {
         self.disk.forbid_waits(false);
-        let waits_ms = job.go_on();
+        let waits_ms = job.resume();
         self.disk.forbid_waits(true);
         waits_ms
     }
@@ -151,7 +151,7 @@ impl Jobs {
         let mut killed = std::mem::take(&mut *self.jobs());
         killed.iter().for_each(|job| job.kill());
         while !killed.is_empty() {
-            killed.retain(|job| self.go_on(job).is_some());
+            killed.retain(|job| self.resume(job).is_some());
         }
     }
 
@@ -165,17 +165,17 @@ impl Jobs {
 #[derive(Default)]
 pub(super) struct Worker {
     /// The jobs of the process that is currently doing a potentially slow write.
-    patient: Mutex<Option<Arc<Jobs>>>,
+    blocking_jobs: Mutex<Option<Arc<Jobs>>>,
     /// True while a killed process's state is being dropped, which must not change the disk.
     is_killed: AtomicBool,
 }
 
 impl Worker {
     /// Runs `work`, which may wait for a lock that one of `jobs` holds.
-    pub(super) fn patiently<T>(&self, jobs: &Arc<Jobs>, work: impl FnOnce() -> T) -> T {
-        *self.patient() = Some(jobs.clone());
+    pub(super) fn run_blocking<T>(&self, jobs: &Arc<Jobs>, work: impl FnOnce() -> T) -> T {
+        *self.blocking_jobs() = Some(jobs.clone());
         let result = work();
-        *self.patient() = None;
+        *self.blocking_jobs() = None;
         result
     }
 
@@ -186,30 +186,30 @@ impl Worker {
         self.is_killed.store(was_killed, Ordering::Relaxed);
     }
 
-    fn patient(&self) -> MutexGuard<'_, Option<Arc<Jobs>>> {
-        self.patient.lock().expect("the lock is not poisoned")
+    fn blocking_jobs(&self) -> MutexGuard<'_, Option<Arc<Jobs>>> {
+        self.blocking_jobs.lock().expect("the lock is not poisoned")
     }
 }
 
 /// How the simulation's main thread waits.
-pub(super) struct OnWorker(pub(super) Arc<Worker>);
+pub(super) struct WorkerWaits(pub(super) Arc<Worker>);
 
-impl Waits for OnWorker {
+impl SimulatedWaits for WorkerWaits {
     fn wait_for_device(&self, _ms: u64) -> io::Result<()> {
-        refuse_if(self.0.is_killed.load(Ordering::Relaxed))
+        fail_if_killed(self.0.is_killed.load(Ordering::Relaxed))
     }
 
     fn wait_for_lock(&self) {
-        let jobs = self.0.patient().clone();
+        let jobs = self.0.blocking_jobs().clone();
         let jobs =
             jobs.expect("a network worker must not wait for a lock whose holder is waiting for the disk");
         let waiting = jobs.jobs().clone();
         for job in waiting {
-            let _ = jobs.go_on(&job);
+            let _ = jobs.resume(&job);
         }
     }
 }
 
-fn refuse_if(is_killed: bool) -> io::Result<()> {
+fn fail_if_killed(is_killed: bool) -> io::Result<()> {
     if is_killed { Err(io::Error::other("the process was killed")) } else { Ok(()) }
 }

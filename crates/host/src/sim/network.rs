@@ -14,12 +14,12 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-use super::connection::{End, Parcel, Pipe, SimTransport};
+use super::connection::{Endpoint, Packet, Pipe, SimTransport};
 use super::timeline::Timeline;
 use crate::transport::{CONNECT_MS_MAX, Listener};
 
 /// Ephemeral ports are assigned above this one.
-const ANY_PORT_MIN: u16 = 40_000;
+const EPHEMERAL_PORT_MIN: u16 = 40_000;
 
 /// Linux first retransmits after this time, and then doubles the interval up to the maximum.
 const RETRANSMIT_MS_MIN: u64 = 200;
@@ -36,12 +36,12 @@ pub(super) struct Network {
 #[derive(Default)]
 struct State {
     machines: BTreeMap<String, IpAddr>,
-    off: BTreeSet<IpAddr>,
+    powered_off: BTreeSet<IpAddr>,
     /// The links by (source, destination). A missing link has no delay.
     links: BTreeMap<(IpAddr, IpAddr), Link>,
     /// The listening ports. The key includes the machine, because each has its own loopback address.
     ports: BTreeMap<(IpAddr, SocketAddr), Port>,
-    ports_drawn: u16,
+    ephemeral_port_counter: u16,
     backs_off: bool,
 }
 
@@ -63,7 +63,7 @@ impl Network {
     pub(super) fn switch_on(&self, name: &str, ip: IpAddr) {
         let mut state = self.state();
         state.machines.insert(name.to_owned(), ip);
-        state.off.remove(&ip);
+        state.powered_off.remove(&ip);
         drop(state);
         self.changed.notify_waiters();
     }
@@ -74,7 +74,7 @@ impl Network {
     }
 
     /// Resolves a machine's name or parses an IP address.
-    pub(super) fn look_up(&self, name: &str) -> io::Result<IpAddr> {
+    pub(super) fn resolve(&self, name: &str) -> io::Result<IpAddr> {
         match self.state().machines.get(name) {
             Some(ip) => Ok(*ip),
             None => name.parse().map_err(io::Error::other),
@@ -96,14 +96,14 @@ impl Network {
 
     /// Waits until data sent at `sent_at` arrives, which requires the link to be up and the destination to be
     /// powered on.
-    async fn cross(&self, from: IpAddr, to: IpAddr, mut sent_at: Instant) {
+    async fn transmit(&self, from: IpAddr, to: IpAddr, mut sent_at: Instant) {
         loop {
             let delay_ms = self.link(from, to).delay_ms;
             tokio::time::sleep_until(sent_at + Duration::from_millis(delay_ms)).await;
             if self.is_open(from, to) {
                 return;
             }
-            self.opened(from, to).await;
+            self.wait_until_open(from, to).await;
             if self.state().backs_off {
                 tokio::time::sleep_until(next_retransmission(sent_at, Instant::now())).await;
             }
@@ -111,7 +111,7 @@ impl Network {
         }
     }
 
-    async fn opened(&self, from: IpAddr, to: IpAddr) {
+    async fn wait_until_open(&self, from: IpAddr, to: IpAddr) {
         loop {
             let changed = self.changed.notified();
             if self.is_open(from, to) {
@@ -122,17 +122,17 @@ impl Network {
     }
 
     fn is_open(&self, from: IpAddr, to: IpAddr) -> bool {
-        !self.link(from, to).is_cut && !self.state().off.contains(&to)
+        !self.link(from, to).is_cut && !self.state().powered_off.contains(&to)
     }
 
     fn link(&self, from: IpAddr, to: IpAddr) -> Link {
         self.state().links.get(&(from, to)).copied().unwrap_or_default()
     }
 
-    fn draw_port(&self) -> u16 {
+    fn next_ephemeral_port(&self) -> u16 {
         let mut state = self.state();
-        state.ports_drawn = (state.ports_drawn + 1) % (u16::MAX - ANY_PORT_MIN);
-        ANY_PORT_MIN + state.ports_drawn
+        state.ephemeral_port_counter = (state.ephemeral_port_counter + 1) % (u16::MAX - EPHEMERAL_PORT_MIN);
+        EPHEMERAL_PORT_MIN + state.ephemeral_port_counter
     }
 
     /// Finds the listener on a machine's port.
@@ -151,23 +151,23 @@ impl Network {
         self: Arc<Self>,
         (from, to): (SocketAddr, SocketAddr),
         (pipe, back): (Arc<Pipe>, Arc<Pipe>),
-        mut parcels: mpsc::UnboundedReceiver<Parcel>,
+        mut packets: mpsc::UnboundedReceiver<Packet>,
         timeline: Timeline,
     ) {
-        while let Some(Parcel { sent_at, bytes }) = parcels.recv().await {
-            self.cross(from.ip(), to.ip(), sent_at).await;
+        while let Some(Packet { sent_at, bytes }) = packets.recv().await {
+            self.transmit(from.ip(), to.ip(), sent_at).await;
             if pipe.is_sender_lost() {
                 return;
             }
             if pipe.is_receiver_lost() {
                 // The restarted machine does not know the connection and responds with a reset.
-                self.cross(to.ip(), from.ip(), Instant::now()).await;
+                self.transmit(to.ip(), from.ip(), Instant::now()).await;
             } else if bytes > 0 && !pipe.is_reset() {
-                timeline.note(format_args!("{from} -> {to} delivers {bytes} bytes"));
+                timeline.trace(format_args!("{from} -> {to} delivers {bytes} bytes"));
                 pipe.deliver(bytes);
                 continue;
             }
-            timeline.note(format_args!("{from} -> {to} has ended"));
+            timeline.trace(format_args!("{from} -> {to} has ended"));
             pipe.close();
             back.close();
             return;
@@ -196,27 +196,27 @@ pub(super) struct Interface {
     ip: IpAddr,
     timeline: Timeline,
     /// The open connections, or `None` once the process has ended.
-    ends: Mutex<Option<Vec<Weak<End>>>>,
+    endpoints: Mutex<Option<Vec<Weak<Endpoint>>>>,
 }
 
 impl Interface {
     pub(super) fn new(network: Arc<Network>, ip: IpAddr, timeline: Timeline) -> Arc<Self> {
-        Arc::new(Self { network, ip, timeline, ends: Mutex::new(Some(Vec::new())) })
+        Arc::new(Self { network, ip, timeline, endpoints: Mutex::new(Some(Vec::new())) })
     }
 
     pub(super) fn ip(&self) -> IpAddr {
         self.ip
     }
 
-    pub(super) fn look_up(&self, name: &str) -> io::Result<IpAddr> {
-        self.network.look_up(name)
+    pub(super) fn resolve(&self, name: &str) -> io::Result<IpAddr> {
+        self.network.resolve(name)
     }
 
     pub(super) fn bind(self: &Arc<Self>, ip: IpAddr, port: u16) -> io::Result<SimListener> {
         if !(ip.is_unspecified() || ip.is_loopback() || ip == self.ip) {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
-        let port = if port == 0 { self.network.draw_port() } else { port };
+        let port = if port == 0 { self.network.next_ephemeral_port() } else { port };
         let address = SocketAddr::from((ip, port));
         if self.network.port(self.ip, address).is_ok() {
             return Err(io::ErrorKind::AddrInUse.into());
@@ -226,59 +226,59 @@ impl Interface {
     }
 
     /// Connects to a port on the same machine, without delay.
-    pub(super) fn connect_here(&self, to: SocketAddr) -> io::Result<SimTransport> {
-        let from = SocketAddr::new(self.ip, self.network.draw_port());
+    pub(super) fn connect_local(&self, to: SocketAddr) -> io::Result<SimTransport> {
+        let from = SocketAddr::new(self.ip, self.network.next_ephemeral_port());
         let (port, interface) = self.network.port(self.ip, to)?;
         let up = Arc::new(Pipe::default());
         let down = Arc::new(Pipe::default());
-        let near = End::new(down.clone(), up.clone());
-        let far = interface.open(End::new(up, down), format!("broker {from}"));
+        let near = Endpoint::new(down.clone(), up.clone());
+        let far = interface.open(Endpoint::new(up, down), format!("broker {from}"));
         port.incoming.send((far, from)).map_err(|_| io::ErrorKind::ConnectionRefused)?;
-        self.timeline.note(format_args!("connect {from} -> {to}"));
+        self.timeline.trace(format_args!("connect {from} -> {to}"));
         Ok(SimTransport::new(near, self.timeline.clone(), format!("client {from}")))
     }
 
     /// Connects to any machine, using the link if it is a different one.
     pub(super) async fn connect(&self, to: SocketAddr) -> io::Result<SimTransport> {
         if to.ip() == self.ip || to.ip().is_loopback() {
-            return self.connect_here(to);
+            return self.connect_local(to);
         }
-        let from = SocketAddr::new(self.ip, self.network.draw_port());
-        self.timeline.note(format_args!("connect {from} -> {to}"));
-        let shaking_hands = async {
-            self.network.cross(from.ip(), to.ip(), Instant::now()).await;
-            let connected = self.connect_there(from, to);
-            self.network.cross(to.ip(), from.ip(), Instant::now()).await;
+        let from = SocketAddr::new(self.ip, self.network.next_ephemeral_port());
+        self.timeline.trace(format_args!("connect {from} -> {to}"));
+        let handshake = async {
+            self.network.transmit(from.ip(), to.ip(), Instant::now()).await;
+            let connected = self.connect_remote(from, to);
+            self.network.transmit(to.ip(), from.ip(), Instant::now()).await;
             connected
         };
-        let connected = tokio::time::timeout(Duration::from_millis(CONNECT_MS_MAX), shaking_hands).await;
+        let connected = tokio::time::timeout(Duration::from_millis(CONNECT_MS_MAX), handshake).await;
         let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         if let Err(error) = &connected {
-            self.timeline.note(format_args!("{from} -> {to} fails: {error}"));
+            self.timeline.trace(format_args!("{from} -> {to} fails: {error}"));
         }
         connected
     }
 
-    fn connect_there(&self, from: SocketAddr, to: SocketAddr) -> io::Result<SimTransport> {
+    fn connect_remote(&self, from: SocketAddr, to: SocketAddr) -> io::Result<SimTransport> {
         let (port, interface) = self.network.port(to.ip(), to)?;
         let (up, sent_up) = Pipe::over_link();
         let (down, sent_down) = Pipe::over_link();
-        let near = self.open(End::new(down.clone(), up.clone()), format!("{from} -> {to}"));
-        let far = interface.open(End::new(up.clone(), down.clone()), format!("{to} -> {from}"));
-        let of_near = self.timeline.clone();
-        let of_far = interface.timeline.clone();
-        let carry = |way, pipes, parcels, timeline| {
-            tokio::task::spawn(self.network.clone().carry(way, pipes, parcels, timeline));
+        let near = self.open(Endpoint::new(down.clone(), up.clone()), format!("{from} -> {to}"));
+        let far = interface.open(Endpoint::new(up.clone(), down.clone()), format!("{to} -> {from}"));
+        let near_timeline = self.timeline.clone();
+        let far_timeline = interface.timeline.clone();
+        let carry = |route, pipes, packets, timeline| {
+            tokio::task::spawn(self.network.clone().carry(route, pipes, packets, timeline));
         };
-        carry((from, to), (up.clone(), down.clone()), sent_up, of_far);
-        carry((to, from), (down, up), sent_down, of_near);
+        carry((from, to), (up.clone(), down.clone()), sent_up, far_timeline);
+        carry((to, from), (down, up), sent_down, near_timeline);
         port.incoming.send((far, from)).map_err(|_| io::ErrorKind::ConnectionRefused)?;
         Ok(near)
     }
 
     /// Registers `end` with this process, so that it is closed when the process ends.
-    fn open(&self, end: Arc<End>, name: String) -> SimTransport {
-        match &mut *self.ends() {
+    fn open(&self, end: Arc<Endpoint>, name: String) -> SimTransport {
+        match &mut *self.endpoints() {
             Some(ends) => {
                 ends.retain(|end| end.strong_count() > 0);
                 ends.push(Arc::downgrade(&end));
@@ -290,23 +290,23 @@ impl Interface {
 
     /// Closes all connections and ports, as the operating system does when a process ends.
     pub(super) fn close(&self) {
-        self.close_by(End::close);
+        self.close_with(Endpoint::close);
     }
 
     /// Powers the machine off, without closing its connections.
     pub(super) fn switch_off(&self) {
-        self.network.state().off.insert(self.ip);
-        self.close_by(End::lose);
+        self.network.state().powered_off.insert(self.ip);
+        self.close_with(Endpoint::lose_power);
     }
 
-    fn close_by(&self, close: impl Fn(&End)) {
+    fn close_with(&self, close: impl Fn(&Endpoint)) {
         self.network.state().ports.retain(|(machine, _), _| *machine != self.ip);
-        let ends = self.ends().take();
+        let ends = self.endpoints().take();
         ends.into_iter().flatten().filter_map(|end| end.upgrade()).for_each(|end| close(&end));
     }
 
-    fn ends(&self) -> MutexGuard<'_, Option<Vec<Weak<End>>>> {
-        self.ends.lock().expect("the lock is not poisoned")
+    fn endpoints(&self) -> MutexGuard<'_, Option<Vec<Weak<Endpoint>>>> {
+        self.endpoints.lock().expect("the lock is not poisoned")
     }
 }
 

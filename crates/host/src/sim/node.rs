@@ -39,7 +39,7 @@ struct Node {
     worker: Arc<Worker>,
     tasks: Arc<Tasks>,
     jobs: Arc<Jobs>,
-    do_jobs_wait: bool,
+    interleaves_jobs: bool,
     is_killed: AtomicBool,
     wall_ahead_ms: AtomicI64,
 }
@@ -50,7 +50,7 @@ impl SimHost {
         interface: Arc<Interface>,
         disk: Arc<MemoryDisk>,
         worker: Arc<Worker>,
-        do_jobs_wait: bool,
+        interleaves_jobs: bool,
     ) -> Self {
         // Code that is not offloaded must not block on the device.
         disk.forbid_waits(true);
@@ -65,7 +65,7 @@ impl SimHost {
             worker,
             tasks,
             jobs,
-            do_jobs_wait,
+            interleaves_jobs,
             is_killed,
             wall_ahead_ms,
         }))
@@ -77,7 +77,7 @@ impl SimHost {
     /// # Errors
     /// Returns `ConnectionRefused` if nothing is listening on the address.
     pub fn connect_client(&self, address: SocketAddr) -> io::Result<SimTransport> {
-        self.0.interface.connect_here(address)
+        self.0.interface.connect_local(address)
     }
 
     /// The machine's address.
@@ -87,8 +87,8 @@ impl SimHost {
     }
 
     /// Writes a line to the trace.
-    pub fn note(&self, event: std::fmt::Arguments<'_>) {
-        self.0.timeline.note(event);
+    pub fn trace(&self, event: std::fmt::Arguments<'_>) {
+        self.0.timeline.trace(event);
     }
 
     /// Kills the process. Its tasks and jobs end wherever they are, and its connections and ports are closed.
@@ -97,7 +97,7 @@ impl SimHost {
     /// Only resources that tasks own are released, so a disk lock that the scenario itself holds remains. If
     /// a task of this process calls this, that task ends at its next await.
     pub fn kill(&self) {
-        self.end("is killed", Interface::close);
+        self.terminate("is killed", Interface::close);
     }
 
     /// Cuts the machine's power and returns the disk as the next start will find it.
@@ -106,15 +106,15 @@ impl SimHost {
     /// are gone only when it sends data and the machine is powered on again.
     #[must_use]
     pub fn cut_power(&self) -> Arc<MemoryDisk> {
-        let left = self.0.disk.after_power_cut(self.0.timeline.draw());
-        self.end("loses its power", Interface::switch_off);
-        Arc::new(left)
+        let disk = self.0.disk.after_power_cut(self.0.timeline.next_random());
+        self.terminate("loses its power", Interface::switch_off);
+        Arc::new(disk)
     }
 
     /// Suspends the process like SIGSTOP. Its tasks pause, while its clocks keep running and its connections
     /// stay open.
     pub fn suspend(&self) {
-        self.note(format_args!("is suspended"));
+        self.trace(format_args!("is suspended"));
         self.0.tasks.suspend();
     }
 
@@ -134,11 +134,11 @@ impl SimHost {
         self.0.is_killed.load(Ordering::Relaxed)
     }
 
-    fn end(&self, how: &str, close: impl FnOnce(&Interface)) {
+    fn terminate(&self, event: &str, close: impl FnOnce(&Interface)) {
         if self.0.is_killed.swap(true, Ordering::Relaxed) {
             return;
         }
-        self.note(format_args!("{how}"));
+        self.trace(format_args!("{event}"));
         // Close the connections first, so that peers receive nothing that is sent while the rest is dropped.
         close(&self.0.interface);
         self.kill_jobs();
@@ -157,13 +157,13 @@ impl SimHost {
         if self.is_killed() { std::future::pending().await } else { result }
     }
 
-    fn refuse_if_killed(&self) -> io::Result<()> {
+    fn check_alive(&self) -> io::Result<()> {
         if self.is_killed() { Err(io::Error::other("the process was killed")) } else { Ok(()) }
     }
 
     /// Runs a job that yields to other work whenever it waits. The job runs to completion even if its future
     /// is dropped.
-    async fn offload_waiting<T: Send + 'static>(
+    async fn offload_interleaved<T: Send + 'static>(
         &self,
         delay_ms: u64,
         work: impl FnOnce() -> T + Send + 'static,
@@ -171,8 +171,8 @@ impl SimHost {
         let (sender, result) = oneshot::channel();
         let timeline = self.0.timeline.clone();
         let pause_ms = move |slow_ms| {
-            let is_pause = slow_ms > 0 || timeline.draw().is_multiple_of(PAUSE_EVERY);
-            is_pause.then(|| slow_ms + timeline.draw() % 3)
+            let is_pause = slow_ms > 0 || timeline.next_random().is_multiple_of(PAUSE_EVERY);
+            is_pause.then(|| slow_ms + timeline.next_random() % 3)
         };
         let job = Job::start(pause_ms, move || {
             let _ = sender.send(catch_unwind(AssertUnwindSafe(work)));
@@ -181,7 +181,7 @@ impl SimHost {
         jobs.add(job.clone());
         tokio::task::spawn(async move {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
-            while let Some(waits_ms) = jobs.go_on(&job) {
+            while let Some(waits_ms) = jobs.resume(&job) {
                 match waits_ms {
                     0 => tokio::task::yield_now().await,
                     _ => tokio::time::sleep(Duration::from_millis(waits_ms)).await,
@@ -201,7 +201,7 @@ impl SimHost {
 impl Host for SimHost {
     type Transport = SimTransport;
     type Listener = SimListener;
-    const SMALLER_BY: u32 = 1_024;
+    const SCALE_DOWN_FACTOR: u32 = 1_024;
 
     fn mono(&self) -> MonoMs {
         self.0.timeline.now()
@@ -213,7 +213,7 @@ impl Host for SimHost {
     }
 
     fn random(&self) -> u128 {
-        u128::from(self.0.timeline.draw()) << 64 | u128::from(self.0.timeline.draw())
+        u128::from(self.0.timeline.next_random()) << 64 | u128::from(self.0.timeline.next_random())
     }
 
     fn disk(&self) -> Arc<dyn Disk> {
@@ -221,7 +221,7 @@ impl Host for SimHost {
     }
 
     fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        self.note(format_args!("spawn {name}"));
+        self.trace(format_args!("spawn {name}"));
         self.0.tasks.spawn(task);
     }
 
@@ -231,11 +231,11 @@ impl Host for SimHost {
     }
 
     async fn offload<T: Send + 'static>(&self, pool: Pool, job: impl FnOnce() -> T + Send + 'static) -> T {
-        let delay_ms = self.0.timeline.draw() % 4;
-        self.note(format_args!("offload {pool:?} takes {delay_ms} ms"));
+        let delay_ms = self.0.timeline.next_random() % 4;
+        self.trace(format_args!("offload {pool:?} takes {delay_ms} ms"));
         self.unless_killed(()).await;
-        if self.0.do_jobs_wait {
-            let result = self.offload_waiting(delay_ms, job).await;
+        if self.0.interleaves_jobs {
+            let result = self.offload_interleaved(delay_ms, job).await;
             return self.unless_killed(result).await;
         }
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
@@ -251,28 +251,28 @@ impl Host for SimHost {
     }
 
     fn maybe_slow<T>(&self, pressure: &DirPressure, job: impl FnOnce() -> T) -> T {
-        let result = self.0.worker.patiently(&self.0.jobs, job);
-        if self.0.timeline.draw().is_multiple_of(SLOW_WRITE_EVERY) {
+        let result = self.0.worker.run_blocking(&self.0.jobs, job);
+        if self.0.timeline.next_random().is_multiple_of(SLOW_WRITE_EVERY) {
             let now = self.mono();
-            pressure.note_write(now, now.plus_ms(DirPressure::SLOW_WRITE_MS), Some(true));
+            pressure.record_write(now, now.plus_ms(DirPressure::SLOW_WRITE_MS), Some(true));
         }
         result
     }
 
     async fn bind(&self, name: &str, port: u16) -> io::Result<SimListener> {
-        self.refuse_if_killed()?;
+        self.check_alive()?;
         let ip =
-            if name.is_empty() { Ipv4Addr::UNSPECIFIED.into() } else { self.0.interface.look_up(name)? };
+            if name.is_empty() { Ipv4Addr::UNSPECIFIED.into() } else { self.0.interface.resolve(name)? };
         self.0.interface.bind(ip, port)
     }
 
     async fn connect(&self, name: &str, port: u16) -> io::Result<SimTransport> {
-        self.refuse_if_killed()?;
-        let ip = self.0.interface.look_up(name)?;
+        self.check_alive()?;
+        let ip = self.0.interface.resolve(name)?;
         self.0.interface.connect(SocketAddr::new(ip, port)).await
     }
 
-    async fn look_up(&self, name: &str) -> io::Result<Vec<IpAddr>> {
-        Ok(vec![self.0.interface.look_up(name)?])
+    async fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
+        Ok(vec![self.0.interface.resolve(name)?])
     }
 }

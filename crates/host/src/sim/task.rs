@@ -28,7 +28,7 @@ struct State {
 /// The handle through which the runtime polls one task.
 struct Task {
     id: u64,
-    of: Arc<Tasks>,
+    owner: Arc<Tasks>,
 }
 
 impl Tasks {
@@ -48,7 +48,7 @@ impl Tasks {
         state.next_id += 1;
         state.tasks.insert(id, Some(Box::pin(task)));
         drop(state);
-        tokio::task::spawn(Task { id, of: self.clone() });
+        tokio::task::spawn(Task { id, owner: self.clone() });
     }
 
     /// Drops all tasks. If the caller is one of them, it is dropped at its next await.
@@ -80,30 +80,30 @@ impl Future for Task {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if let Some(woken) = &mut self.of.state().suspended {
+        if let Some(woken) = &mut self.owner.state().suspended {
             woken.push(context.waker().clone());
             return Poll::Pending;
         }
-        let Some(mut task) = self.of.state().tasks.get_mut(&self.id).and_then(Option::take) else {
+        let Some(mut task) = self.owner.state().tasks.get_mut(&self.id).and_then(Option::take) else {
             return Poll::Ready(());
         };
         if task.as_mut().poll(context).is_ready() {
             return Poll::Ready(());
         }
-        let mut state = self.of.state();
-        if let Some(place) = state.tasks.get_mut(&self.id) {
-            *place = Some(task);
+        let mut state = self.owner.state();
+        if let Some(slot) = state.tasks.get_mut(&self.id) {
+            *slot = Some(task);
             return Poll::Pending;
         }
         drop(state);
-        self.of.worker.as_killed(|| drop(task));
+        self.owner.worker.as_killed(|| drop(task));
         Poll::Ready(())
     }
 }
 
 impl Drop for Task {
     fn drop(&mut self) {
-        let task = self.of.state().tasks.remove(&self.id);
+        let task = self.owner.state().tasks.remove(&self.id);
         drop(task);
     }
 }

@@ -27,7 +27,7 @@ async fn receive(connection: &mut SimTransport) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-async fn pass(host: &SimHost, ms: u64) {
+async fn sleep(host: &SimHost, ms: u64) {
     host.sleep_until(host.mono().plus_ms(ms)).await;
 }
 
@@ -35,7 +35,7 @@ async fn pass(host: &SimHost, ms: u64) {
 async fn is_silent(host: &SimHost, connection: &mut SimTransport) -> bool {
     tokio::select! { biased;
         _ = receive(connection) => false,
-        () = pass(host, HOUR_MS) => true,
+        () = sleep(host, HOUR_MS) => true,
     }
 }
 
@@ -112,9 +112,9 @@ fn data_is_delayed_and_a_cut_link_holds_it_until_it_heals() {
 }
 
 /// A value that a task owns and that tries to write to the disk when it is dropped.
-struct Tidy(SimHost);
+struct WritesOnDrop(SimHost);
 
-impl Drop for Tidy {
+impl Drop for WritesOnDrop {
     fn drop(&mut self) {
         assert!(self.0.disk().open(Path::new("/tidy"), OpenMode::Create).is_err());
     }
@@ -131,12 +131,12 @@ fn a_kill_ends_tasks_and_connections_and_releases_the_disk() {
         assert_eq!(receive(&mut connection).await, "ask");
 
         let held = Arc::new(());
-        let has = (Tidy(b.clone()), held.clone());
+        let owned = (WritesOnDrop(b.clone()), held.clone());
         b.spawn("waits", async move {
             std::future::pending::<()>().await;
-            drop(has);
+            drop(owned);
         });
-        pass(&a, 1).await;
+        sleep(&a, 1).await;
         b.kill();
         assert_eq!(Arc::strong_count(&held), 1, "the task is dropped immediately");
         let late = held.clone();
@@ -160,14 +160,14 @@ fn a_task_may_kill_its_own_process() {
     run_world(1, |world| async move {
         let host = world.start("a", Arc::default());
         let held = Arc::new(());
-        let of_task = held.clone();
-        let own = host.clone();
+        let task_held = held.clone();
+        let task_host = host.clone();
         host.spawn("ends itself", async move {
-            own.kill();
+            task_host.kill();
             std::future::pending::<()>().await;
-            drop(of_task);
+            drop(task_held);
         });
-        pass(&host, 1).await;
+        sleep(&host, 1).await;
         assert!(host.is_killed());
         assert_eq!(Arc::strong_count(&held), 1);
     });
@@ -182,19 +182,19 @@ fn a_kill_ends_a_job_between_two_steps() {
         disk.set_slow("/first", 100);
         let killed = world.start("a", disk.clone());
         let other = world.start("b", Arc::default());
-        let of_task = killed.clone();
+        let task_host = killed.clone();
         killed.spawn("offloads", async move {
-            let disk = of_task.disk();
+            let disk = task_host.disk();
             let job = move || {
                 disk.open(first, OpenMode::Create)?.sync_all()?;
                 disk.open(second, OpenMode::Create).map(drop)
             };
-            let _ = of_task.offload(Pool::Flush, job).await;
+            let _ = task_host.offload(Pool::Flush, job).await;
         });
-        pass(&other, 50).await;
+        sleep(&other, 50).await;
         killed.kill();
         assert!(other.offload(Pool::Flush, || true).await, "other machines keep running");
-        pass(&other, 100).await;
+        sleep(&other, 100).await;
         assert!(disk.exists(first).unwrap() && !disk.exists(second).unwrap());
     });
 }
@@ -209,13 +209,13 @@ fn a_power_cut_is_silent_to_peers_and_keeps_synced_data() {
         file.sync_all().unwrap();
         disk.sync_dir(Path::new("/")).unwrap();
         let mut connection = Host::connect(&a, "b", 9092).await.unwrap();
-        let left = b.cut_power();
+        let surviving_disk = b.cut_power();
         send(&mut connection, "ask");
         assert!(is_silent(&a, &mut connection).await, "the connection is half-open");
         let unreachable = Host::connect(&a, "b", 9092).await.err().unwrap();
         assert_eq!(unreachable.kind(), std::io::ErrorKind::TimedOut);
 
-        let b = world.start("b", left);
+        let b = world.start("b", surviving_disk);
         assert!(b.disk().exists(Path::new("/synced")).unwrap());
         assert_eq!(receive(&mut connection).await, "", "the restarted machine resets the connection");
     });
@@ -247,10 +247,10 @@ fn time_passes_while_a_job_waits_and_a_kill_ends_it_between_two_steps() {
     let second = Path::new("/second");
     disk.set_slow("/first", 100);
     run_interleaved(1, disk.clone(), |host| async move {
-        let of_job = host.disk();
+        let job_disk = host.disk();
         let job = host.offload(Pool::Flush, move || {
-            of_job.open(first, OpenMode::Create)?.sync_all()?;
-            of_job.open(second, OpenMode::Create).map(drop)
+            job_disk.open(first, OpenMode::Create)?.sync_all()?;
+            job_disk.open(second, OpenMode::Create).map(drop)
         });
         let halfway = host.mono().plus_ms(50);
         tokio::select! { biased;

@@ -28,7 +28,7 @@ impl Timeline {
     }
 
     /// Returns a handle to the same timeline that prefixes its events with a node's name.
-    pub(super) fn of_node(&self, name: &str) -> Self {
+    pub(super) fn for_node(&self, name: &str) -> Self {
         Self { node: name.into(), ..self.clone() }
     }
 
@@ -36,7 +36,7 @@ impl Timeline {
         MonoMs(u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    pub(super) fn draw(&self) -> u64 {
+    pub(super) fn next_random(&self) -> u64 {
         // SplitMix64: small, and good enough to vary delays and ids.
         let mut run = self.run();
         run.rng = run.rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -46,7 +46,7 @@ impl Timeline {
         z ^ (z >> 31)
     }
 
-    pub(super) fn note(&self, event: Arguments<'_>) {
+    pub(super) fn trace(&self, event: Arguments<'_>) {
         let now = self.now().0;
         let node = &self.node;
         let space = if node.is_empty() { "" } else { " " };

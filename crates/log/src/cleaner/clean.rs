@@ -14,21 +14,21 @@ use klamm_protocol::ids::{Offset, ProducerId};
 use klamm_protocol::records::BatchRewriter;
 use klamm_protocol::time::WallMs;
 
-use super::filter::{DECOMPRESSED_BYTES_MAX, Filter, LastOfProducer, last_of_producers};
-use super::group::{Size, group};
+use super::filter::{DECOMPRESSED_BYTES_MAX, Filter, ProducerLastRecord, producer_last_records};
+use super::group::{SegmentSizes, group};
 use super::key_map::KeyMap;
 use super::last_offsets::LastOffsets;
 use super::range::CleanableRange;
-use super::reader::Reader;
-use super::rewrite::{Place, Rewrite};
+use super::reader::BatchReader;
+use super::rewrite::{Rewrite, RewriteContext};
 use super::swap::CleanedGroup;
-use super::transactions::Transactions;
-use crate::disk::Patience;
+use super::transactions::TransactionTracker;
+use crate::disk::BlockingMode;
 use crate::error::LogError;
-use crate::files::{self, CLEANED, INDEX, TIME_INDEX, remove_if_there};
+use crate::files::{self, CLEANED, INDEX, TIME_INDEX, remove_if_exists};
 use crate::log::Log;
 use crate::producer::end_marker;
-use crate::read::{Held, PartitionView};
+use crate::read::{BufferedBytes, PartitionView};
 use crate::segment::{Entry, Segment, WalkError};
 
 /// The settings for one cleaning.
@@ -80,24 +80,24 @@ pub enum Step {
     Done(Offset),
     /// Retention or truncation removed segments that were being cleaned. The caller must abandon the
     /// cleaning.
-    Overtaken,
+    Invalidated,
 }
 
 /// A cleaning in progress.
 pub struct Cleaning {
-    place: Place,
+    context: RewriteContext,
     settings: CleanSettings,
     range: CleanableRange,
     view: Arc<PartitionView>,
     /// The closed segments below the first uncleanable offset.
     segments: Vec<Arc<Segment>>,
-    producers: BTreeMap<ProducerId, LastOfProducer>,
+    producers: BTreeMap<ProducerId, ProducerLastRecord>,
     high_watermark: Offset,
     /// The log end offset when the cleaning began. Its decisions depend only on records below this offset.
     log_end: Offset,
     map: KeyMap,
     phase: Phase,
-    reader: Reader,
+    reader: BatchReader,
     rewriter: BatchRewriter,
     stats: CleanStats,
     repaired: Vec<PathBuf>,
@@ -105,14 +105,14 @@ pub struct Cleaning {
 
 enum Phase {
     Begin,
-    Map { segment: usize, position: u32, transactions: Transactions },
+    Map { segment: usize, position: u32, transactions: TransactionTracker },
     Groups(Box<Groups>),
 }
 
 struct Groups {
-    left: VecDeque<Vec<Arc<Segment>>>,
+    remaining: VecDeque<Vec<Arc<Segment>>>,
     rewrite: Option<Rewrite>,
-    transactions: Transactions,
+    transactions: TransactionTracker,
     last_offsets: LastOffsets,
 }
 
@@ -123,12 +123,12 @@ impl Log {
         range: CleanableRange,
         settings: CleanSettings,
     ) -> Result<Cleaning, LogError> {
-        self.refuse_if_poisoned()?;
+        self.check_not_poisoned()?;
         let (limits, segments) = self.view.load();
         let is_below = |segment: &&Arc<Segment>| segment.base_offset() < range.first_uncleanable;
         let closed = &segments[..segments.len() - 1];
         Ok(Cleaning {
-            place: Place {
+            context: RewriteContext {
                 disk: Arc::clone(&self.disk),
                 dir: self.dir.clone(),
                 config: self.config.clone(),
@@ -137,12 +137,12 @@ impl Log {
             },
             view: Arc::clone(&self.view),
             segments: closed.iter().take_while(is_below).cloned().collect(),
-            producers: last_of_producers(&self.producers, limits.high_watermark.offset),
+            producers: producer_last_records(&self.producers, limits.high_watermark.offset),
             high_watermark: limits.high_watermark.offset,
             log_end: limits.end.offset,
             map: KeyMap::new(settings.map_bytes, settings.load_factor, &range.dirty(), settings.hash_key),
             phase: Phase::Begin,
-            reader: Reader::new(settings.buffer_bytes),
+            reader: BatchReader::new(settings.buffer_bytes),
             rewriter: BatchRewriter::new(),
             stats: CleanStats::default(),
             repaired: Vec::new(),
@@ -161,24 +161,24 @@ impl Cleaning {
     pub fn step(&mut self) -> Result<Step, LogError> {
         let step = match &mut self.phase {
             Phase::Begin => self.begin(),
-            Phase::Map { .. } => self.map(),
+            Phase::Map { .. } => self.map_keys(),
             Phase::Groups(_) => self.rewrite(),
         };
         match step {
             // The files of a segment that has left the view can be deleted while the cleaner is reading them.
-            Err(_) if self.is_overtaken() => Ok(Step::Overtaken),
+            Err(_) if self.is_invalidated() => Ok(Step::Invalidated),
             step => step,
         }
     }
 
-    fn is_overtaken(&self) -> bool {
-        let is_gone = |segment: &Arc<Segment>| !self.view.is_current(segment);
+    fn is_invalidated(&self) -> bool {
+        let is_removed = |segment: &Arc<Segment>| !self.view.is_current(segment);
         match &self.phase {
-            Phase::Begin | Phase::Map { .. } => self.segments.iter().any(is_gone),
+            Phase::Begin | Phase::Map { .. } => self.segments.iter().any(is_removed),
             Phase::Groups(groups) => {
-                let Groups { left, rewrite, .. } = &**groups;
-                let under_way = rewrite.iter().flat_map(Rewrite::sources);
-                left.iter().flatten().chain(under_way).any(is_gone)
+                let Groups { remaining: left, rewrite, .. } = &**groups;
+                let in_progress = rewrite.iter().flat_map(Rewrite::sources);
+                left.iter().flatten().chain(in_progress).any(is_removed)
             }
         }
     }
@@ -205,11 +205,11 @@ impl Cleaning {
     }
 
     fn begin(&mut self) -> Result<Step, LogError> {
-        let Place { disk, dir, .. } = &self.place;
+        let RewriteContext { disk, dir, .. } = &self.context;
         // Delete any files that an earlier cleaning failed to delete.
         let entries = disk.list_dir(dir).map_err(LogError::io("list", dir))?;
         for entry in entries.iter().filter(|entry| entry.name.ends_with(CLEANED)) {
-            remove_if_there(&**disk, &dir.join(&entry.name))?;
+            remove_if_exists(&**disk, &dir.join(&entry.name))?;
         }
         // The new segments are durable from the start. Everything that justifies removing a record from the
         // old ones, such as a producer's later batch or the end of a transaction, must therefore be durable
@@ -223,9 +223,13 @@ impl Cleaning {
         let first_dirty = self.segments.partition_point(|s| s.base_offset() <= self.range.first_dirty);
         for segment in &self.segments[first_dirty.saturating_sub(1)..] {
             let all = 0..segment.size_bytes();
-            let checked =
-                self.view.check_aborted_in(segment.base_offset(), all, Held::default(), &mut self.repaired);
-            checked.map_err(|error| error.into_log_error(&self.place.dir))?;
+            let checked = self.view.check_aborted_in(
+                segment.base_offset(),
+                all,
+                BufferedBytes::default(),
+                &mut self.repaired,
+            );
+            checked.map_err(|error| error.into_log_error(&self.context.dir))?;
         }
         let transactions = self.transactions(self.range.first_dirty)?;
         self.phase = Phase::Map { segment: first_dirty.saturating_sub(1), position: 0, transactions };
@@ -234,7 +238,7 @@ impl Cleaning {
 
     /// Collects the aborted transactions whose marker is at or after `from`. This includes later segments,
     /// because a transaction may end in one of them.
-    fn transactions(&self, from: Offset) -> Result<Transactions, LogError> {
+    fn transactions(&self, from: Offset) -> Result<TransactionTracker, LogError> {
         let mut aborted = Vec::new();
         for segment in self.view.load().1.iter() {
             let listed = segment
@@ -243,10 +247,10 @@ impl Cleaning {
                 .map_err(LogError::io("read the .txnindex of", segment.file().path()))?;
             aborted.extend(listed.iter().filter(|entry| entry.last_offset >= from).copied());
         }
-        Ok(Transactions::new(aborted))
+        Ok(TransactionTracker::new(aborted))
     }
 
-    fn map(&mut self) -> Result<Step, LogError> {
+    fn map_keys(&mut self) -> Result<Step, LogError> {
         let Phase::Map { segment: index, position, transactions } = &mut self.phase else {
             unreachable!("only called in the map phase")
         };
@@ -261,12 +265,12 @@ impl Cleaning {
             *position = found.map_or(limit, |entry| entry.position);
         }
         let mut is_full = false;
-        let began = *position;
-        if began < limit {
+        let start_position = *position;
+        if start_position < limit {
             let map = &mut self.map;
             let rewriter = &mut self.rewriter;
-            let file = segment.reader(Patience::Waits).map_err(LogError::io("open", path))?;
-            let read = self.reader.read(&file, began, limit, |entry, bytes| {
+            let file = segment.reader(BlockingMode::Blocking).map_err(LogError::io("open", path))?;
+            let read = self.reader.read(&file, start_position, limit, |entry, bytes| {
                 let is_mapped = map_batch(map, rewriter, transactions, first_dirty, entry, bytes)?;
                 if is_mapped && entry.last_offset >= first_dirty {
                     map.cover(entry.last_offset);
@@ -276,7 +280,7 @@ impl Cleaning {
             });
             *position = read.map_err(|error| error.into_log_error(path))?;
         }
-        let io_bytes = u64::from(*position - began);
+        let io_bytes = u64::from(*position - start_position);
         self.stats.mapped_bytes += io_bytes;
         if is_full {
             return self.begin_groups();
@@ -291,7 +295,7 @@ impl Cleaning {
     }
 
     fn begin_groups(&mut self) -> Result<Step, LogError> {
-        let Place { disk, dir, config, .. } = &self.place;
+        let RewriteContext { disk, dir, config, .. } = &self.context;
         let end = self.end();
         let count = self.segments.partition_point(|segment| segment.base_offset() < end);
         let mut sizes = Vec::with_capacity(count);
@@ -305,7 +309,7 @@ impl Cleaning {
                     Err(error) => Err(LogError::io("stat", &path)(error)),
                 }
             };
-            sizes.push(Size {
+            sizes.push(SegmentSizes {
                 base,
                 log_bytes: u64::from(segment.size_bytes()),
                 index_bytes: index_bytes(INDEX)?,
@@ -315,10 +319,10 @@ impl Cleaning {
         let bytes = u64::from(config.segment_bytes);
         let index_bytes = u64::from(config.segment_index_bytes);
         let groups = group(&sizes, bytes, index_bytes, self.range.first_uncleanable);
-        let left = groups.into_iter().map(|range| self.segments[range].to_vec()).collect();
+        let remaining = groups.into_iter().map(|range| self.segments[range].to_vec()).collect();
         let transactions = self.transactions(Offset(0))?;
         let last_offsets = self.map.last_offsets();
-        let groups = Groups { left, rewrite: None, transactions, last_offsets };
+        let groups = Groups { remaining, rewrite: None, transactions, last_offsets };
         self.phase = Phase::Groups(Box::new(groups));
         Ok(Step::Working { io_bytes: 0 })
     }
@@ -326,10 +330,10 @@ impl Cleaning {
     fn rewrite(&mut self) -> Result<Step, LogError> {
         let end = self.end();
         let Phase::Groups(groups) = &mut self.phase else { unreachable!("only called in the groups phase") };
-        let Groups { left, rewrite, transactions, last_offsets } = &mut **groups;
+        let Groups { remaining: left, rewrite, transactions, last_offsets } = &mut **groups;
         let Some(current) = rewrite else {
             let Some(sources) = left.pop_front() else { return Ok(Step::Done(end)) };
-            *rewrite = Some(Rewrite::begin(self.place.clone(), sources)?);
+            *rewrite = Some(Rewrite::begin(self.context.clone(), sources)?);
             return Ok(Step::Working { io_bytes: 0 });
         };
         if current.is_done() {
@@ -345,12 +349,12 @@ impl Cleaning {
             now_ms: self.settings.now.0,
             delete_retention_ms: self.settings.delete_retention_ms,
         };
-        let done = current.step(&mut self.reader, &mut self.rewriter, &filter, transactions)?;
-        self.stats.read_bytes += done.read_bytes;
-        self.stats.written_bytes += done.written_bytes;
-        self.stats.read_records += done.read_records;
-        self.stats.kept_records += done.kept_records;
-        Ok(Step::Working { io_bytes: done.read_bytes + done.written_bytes })
+        let progress = current.step(&mut self.reader, &mut self.rewriter, &filter, transactions)?;
+        self.stats.read_bytes += progress.read_bytes;
+        self.stats.written_bytes += progress.written_bytes;
+        self.stats.read_records += progress.read_records;
+        self.stats.kept_records += progress.kept_records;
+        Ok(Step::Working { io_bytes: progress.read_bytes + progress.written_bytes })
     }
 
     fn end(&self) -> Offset {
@@ -362,7 +366,7 @@ impl Cleaning {
 fn map_batch(
     map: &mut KeyMap,
     rewriter: &mut BatchRewriter,
-    transactions: &mut Transactions,
+    transactions: &mut TransactionTracker,
     first_dirty: Offset,
     entry: &Entry,
     bytes: &[u8],
@@ -384,9 +388,9 @@ fn map_batch(
     let mut failure = None;
     let records = records.map_while(|record| record.map_err(|error| failure = Some(error)).ok());
     let dirty = records.filter(|record| record.offset >= first_dirty);
-    let has_room = map.put_all(dirty.map(|record| (record.key, record.offset)));
+    let all_fit = map.put_all(dirty.map(|record| (record.key, record.offset)));
     match failure {
         Some(error) => Err(invalid(error.to_string())),
-        None => Ok(has_room),
+        None => Ok(all_fit),
     }
 }

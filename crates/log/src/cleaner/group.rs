@@ -10,7 +10,7 @@ use klamm_protocol::ids::Offset;
 
 /// The sizes of a segment that determine its grouping.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Size {
+pub(super) struct SegmentSizes {
     pub base: Offset,
     pub log_bytes: u64,
     pub index_bytes: u64,
@@ -18,7 +18,12 @@ pub(super) struct Size {
 }
 
 /// Returns the groups as index ranges into `sizes`. `end` is the first offset after the last segment.
-pub(super) fn group(sizes: &[Size], segment_bytes: u64, index_bytes: u64, end: Offset) -> Vec<Range<usize>> {
+pub(super) fn group(
+    sizes: &[SegmentSizes],
+    segment_bytes: u64,
+    index_bytes: u64,
+    end: Offset,
+) -> Vec<Range<usize>> {
     let mut groups: Vec<Range<usize>> = Vec::new();
     let mut log = 0;
     let mut index = 0;
@@ -49,8 +54,8 @@ pub(super) fn group(sizes: &[Size], segment_bytes: u64, index_bytes: u64, end: O
 mod tests {
     use super::*;
 
-    fn size(base: i64, log_bytes: u64) -> Size {
-        Size { base: Offset(base), log_bytes, index_bytes: 8, time_index_bytes: 12 }
+    fn size(base: i64, log_bytes: u64) -> SegmentSizes {
+        SegmentSizes { base: Offset(base), log_bytes, index_bytes: 8, time_index_bytes: 12 }
     }
 
     #[test]

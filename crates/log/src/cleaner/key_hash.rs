@@ -10,9 +10,9 @@ pub(super) struct KeyHash {
     second: u64,
 }
 
-struct State([u64; 4]);
+struct SipState([u64; 4]);
 
-impl State {
+impl SipState {
     #[inline]
     fn round(&mut self) {
         let [a, b, c, d] = &mut self.0;
@@ -52,8 +52,8 @@ impl KeyHash {
 
     /// Returns the hash of `bytes` as two 64-bit halves.
     #[inline]
-    pub(super) fn of(&self, bytes: &[u8]) -> [u64; 2] {
-        let mut state = State([
+    pub(super) fn hash_bytes(&self, bytes: &[u8]) -> [u64; 2] {
+        let mut state = SipState([
             self.first ^ 0x736f_6d65_7073_6575,
             self.second ^ 0x646f_7261_6e64_6f6d ^ 0xee,
             self.first ^ 0x6c79_6765_6e65_7261,
@@ -82,13 +82,15 @@ mod tests {
     fn the_hash_is_siphash_2_4_128() {
         // These are the first test vectors of the reference implementation.
         let hash = KeyHash::new(u128::from_le_bytes(std::array::from_fn(|n| n as u8)));
-        let of = |bytes: &[u8]| -> Vec<u8> { hash.of(bytes).iter().flat_map(|h| h.to_le_bytes()).collect() };
+        let digest = |bytes: &[u8]| -> Vec<u8> {
+            hash.hash_bytes(bytes).iter().flat_map(|h| h.to_le_bytes()).collect()
+        };
         assert_eq!(
-            of(&[]),
+            digest(&[]),
             [0xa3, 0x81, 0x7f, 0x04, 0xba, 0x25, 0xa8, 0xe6, 0x6d, 0xf6, 0x72, 0x14, 0xc7, 0x55, 0x02, 0x93]
         );
         assert_eq!(
-            of(&[0]),
+            digest(&[0]),
             [0xda, 0x87, 0xc1, 0xd8, 0x6b, 0x99, 0xaf, 0x44, 0x34, 0x76, 0x59, 0x11, 0x9b, 0x22, 0xfc, 0x45]
         );
     }

@@ -28,7 +28,7 @@ const SLOTS_MIN: usize = 16;
 /// The number of slots that are prefetched together, which is more than the number of cache misses that a
 /// core can have in flight. In a large map every lookup is a cache miss, and taking the misses one at a time
 /// accounts for half of the cleaning time.
-const WARM_KEYS: usize = 32;
+const PREFETCH_KEYS: usize = 32;
 
 /// Four words of hash, followed by the relative offset plus one. A last word of 0 marks a free slot.
 type Slot = [u32; SLOT_BYTES / 4];
@@ -63,16 +63,16 @@ impl KeyMap {
     }
 
     /// Prefetches the slots in which `keys` will be looked up, many at a time.
-    pub(super) fn warm<'k>(&self, mut keys: impl Iterator<Item = &'k [u8]>) {
-        let mut hashes = [0; WARM_KEYS];
+    pub(super) fn prefetch<'k>(&self, mut keys: impl Iterator<Item = &'k [u8]>) {
+        let mut hashes = [0; PREFETCH_KEYS];
         loop {
             let mut count = 0;
             for (hash, key) in hashes.iter_mut().zip(&mut keys) {
-                *hash = self.hash.of(key)[0];
+                *hash = self.hash.hash_bytes(key)[0];
                 count += 1;
             }
             self.touch(hashes[..count].iter().copied());
-            if count < WARM_KEYS {
+            if count < PREFETCH_KEYS {
                 return;
             }
         }
@@ -94,16 +94,16 @@ impl KeyMap {
         &mut self,
         mut records: impl Iterator<Item = (Option<&'k [u8]>, Offset)>,
     ) -> bool {
-        let mut waiting = [(None, Offset(0)); WARM_KEYS];
+        let mut pending = [(None, Offset(0)); PREFETCH_KEYS];
         loop {
             let mut count = 0;
-            for (place, (key, offset)) in waiting.iter_mut().zip(&mut records) {
-                *place = (key.map(|key| self.hash.of(key)), offset);
+            for (pending_entry, (key, offset)) in pending.iter_mut().zip(&mut records) {
+                *pending_entry = (key.map(|key| self.hash.hash_bytes(key)), offset);
                 count += 1;
             }
-            let waiting = &waiting[..count];
-            self.touch(waiting.iter().filter_map(|(hash, _)| Some((*hash)?[0])));
-            for (hash, offset) in waiting {
+            let pending = &pending[..count];
+            self.touch(pending.iter().filter_map(|(hash, _)| Some((*hash)?[0])));
+            for (hash, offset) in pending {
                 if let Some(hash) = hash
                     && !self.put_hashed(*hash, *offset)
                 {
@@ -111,7 +111,7 @@ impl KeyMap {
                 }
                 self.cover(*offset);
             }
-            if count < WARM_KEYS {
+            if count < PREFETCH_KEYS {
                 return true;
             }
         }
@@ -137,14 +137,14 @@ impl KeyMap {
         let mut slot = to_slot(hash, relative);
         let mut at = self.home(hash[0]);
         let mut distance = 0;
-        let mut is_mine = true;
+        let mut is_carrying_new_key = true;
         loop {
-            let found = self.slots[at];
-            if is_mine && found[4] != 0 && found[..4] == slot[..4] {
-                self.slots[at][4] = found[4].max(relative);
+            let occupant = self.slots[at];
+            if is_carrying_new_key && occupant[4] != 0 && occupant[..4] == slot[..4] {
+                self.slots[at][4] = occupant[4].max(relative);
                 return true;
             }
-            if found[4] == 0 {
+            if occupant[4] == 0 {
                 if self.count == self.count_max {
                     return false;
                 }
@@ -152,37 +152,37 @@ impl KeyMap {
                 self.count += 1;
                 return true;
             }
-            let found_distance = self.distance(&found, at);
-            if found_distance < distance {
+            let occupant_distance = self.distance(&occupant, at);
+            if occupant_distance < distance {
                 // The key is not in the map. Displace the entry that is closer to its home slot.
-                if is_mine && self.count == self.count_max {
+                if is_carrying_new_key && self.count == self.count_max {
                     return false;
                 }
-                is_mine = false;
+                is_carrying_new_key = false;
                 self.slots[at] = slot;
-                slot = found;
-                distance = found_distance;
+                slot = occupant;
+                distance = occupant_distance;
             }
-            at = self.behind(at);
+            at = self.next_slot(at);
             distance += 1;
         }
     }
 
     /// Returns the last offset of `key`, if the key is in the map.
     pub(super) fn get(&self, key: &[u8]) -> Option<Offset> {
-        let hash = self.hash.of(key);
+        let hash = self.hash.hash_bytes(key);
         let wanted = to_slot(hash, 0);
         let mut at = self.home(hash[0]);
         let mut distance = 0;
         loop {
-            let found = &self.slots[at];
-            if found[4] == 0 || self.distance(found, at) < distance {
+            let occupant = &self.slots[at];
+            if occupant[4] == 0 || self.distance(occupant, at) < distance {
                 return None;
             }
-            if found[..4] == wanted[..4] {
-                return Some(Offset(self.first.0 + i64::from(found[4]) - 1));
+            if occupant[..4] == wanted[..4] {
+                return Some(Offset(self.first.0 + i64::from(occupant[4]) - 1));
             }
-            at = self.behind(at);
+            at = self.next_slot(at);
             distance += 1;
         }
     }
@@ -219,7 +219,7 @@ impl KeyMap {
     }
 
     #[inline]
-    fn behind(&self, at: usize) -> usize {
+    fn next_slot(&self, at: usize) -> usize {
         if at + 1 == self.slots.len() { 0 } else { at + 1 }
     }
 }
@@ -256,8 +256,8 @@ mod tests {
                 for (n, key) in keys.iter().enumerate() {
                     let offset = Offset(100 + n as i64);
                     let is_put = map.put(&key.to_be_bytes(), offset);
-                    let has_room = model.contains_key(key) || model.len() < map.count_max;
-                    prop_assert_eq!(is_put, has_room);
+                    let fits = model.contains_key(key) || model.len() < map.count_max;
+                    prop_assert_eq!(is_put, fits);
                     if is_put {
                         model.insert(*key, offset);
                     }

@@ -33,7 +33,7 @@ impl LastOffsets {
     }
 
     /// Returns whether the bitmap covers all of `offsets`.
-    pub(super) fn has_all(&self, offsets: &RangeInclusive<Offset>) -> bool {
+    pub(super) fn covers(&self, offsets: &RangeInclusive<Offset>) -> bool {
         self.offsets.contains(offsets.start()) && self.offsets.contains(offsets.end())
     }
 
@@ -46,8 +46,8 @@ impl LastOffsets {
     }
 
     /// Returns whether the bitmap covers all of `offsets` and none of them is the last of its key.
-    pub(super) fn has_none_of(&self, offsets: &RangeInclusive<Offset>) -> bool {
-        if !self.has_all(offsets) {
+    pub(super) fn are_all_superseded(&self, offsets: &RangeInclusive<Offset>) -> bool {
+        if !self.covers(offsets) {
             return false;
         }
         let relative = |offset: &Offset| (offset.0 - self.offsets.start.0) as u64;
@@ -84,19 +84,19 @@ mod tests {
             ranges in proptest::collection::vec((90i64..410, 0i64..150), 1..20),
         ) {
             let mut last = LastOffsets::new(Offset(100), Offset(end), offsets_max);
-            let behind = end.min(100 + offsets_max as i64);
+            let covered_end = end.min(100 + offsets_max as i64);
             inserted.iter().for_each(|relative| last.insert(*relative as u64));
             let model: BTreeSet<i64> = inserted.iter().map(|relative| 100 + relative).collect();
             for offset in 90..410 {
-                let expected = (100..behind).contains(&offset).then(|| model.contains(&offset));
+                let expected = (100..covered_end).contains(&offset).then(|| model.contains(&offset));
                 prop_assert_eq!(last.is_last(Offset(offset)), expected, "{}", offset);
             }
             for (first, count) in ranges {
                 let offsets = Offset(first)..=Offset(first + count);
-                let has_all = first >= 100 && first + count < behind;
-                prop_assert_eq!(last.has_all(&offsets), has_all);
+                let has_all = first >= 100 && first + count < covered_end;
+                prop_assert_eq!(last.covers(&offsets), has_all);
                 let expected = has_all && model.range(first..=first + count).next().is_none();
-                prop_assert_eq!(last.has_none_of(&offsets), expected);
+                prop_assert_eq!(last.are_all_superseded(&offsets), expected);
             }
         }
     }

@@ -36,5 +36,5 @@ mod swap;
 mod transactions;
 
 pub use clean::{CleanSettings, CleanStats, Cleaning, Step};
-pub use range::{CleanableRange, Lags};
-pub use swap::{CleanedGroup, Replaced};
+pub use range::{CleanableRange, CompactionLags};
+pub use swap::{CleanedGroup, ReplacedSegments};

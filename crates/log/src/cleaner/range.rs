@@ -10,13 +10,13 @@ use std::ops::Range;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::WallMs;
 
-use crate::disk::Patience;
+use crate::disk::BlockingMode;
 use crate::error::ReadError;
 use crate::read::PartitionView;
 
 /// A topic's compaction lag settings, together with the current time.
 #[derive(Clone, Copy, Debug)]
-pub struct Lags {
+pub struct CompactionLags {
     /// `min.compaction.lag.ms`.
     pub min_ms: i64,
     /// `max.compaction.lag.ms`.
@@ -44,7 +44,7 @@ pub struct CleanableRange {
 
 /// A summary of a segment. The timestamps are only read if a lag setting needs them, and are -1 otherwise.
 #[derive(Clone, Copy, Debug)]
-struct Facts {
+struct SegmentSummary {
     base: Offset,
     size_bytes: u64,
     /// The largest timestamp, or the file's modification time if no record has a timestamp.
@@ -56,16 +56,20 @@ struct Facts {
 impl CleanableRange {
     /// Computes the cleanable range of a log that has been cleaned up to `checkpoint`. If a lag is
     /// configured, this reads a few bytes from each dirty segment.
-    pub fn of(view: &PartitionView, checkpoint: Option<Offset>, lags: &Lags) -> Result<Self, ReadError> {
+    pub fn compute(
+        view: &PartitionView,
+        checkpoint: Option<Offset>,
+        lags: &CompactionLags,
+    ) -> Result<Self, ReadError> {
         let (limits, segments) = view.load();
         let range = limits.log_start..limits.end.offset;
         let (first_dirty, is_checkpoint_invalid) = first_dirty(checkpoint, &range);
         let first = segments.floor(first_dirty);
         let closed = &segments[..segments.len() - 1];
-        let mut facts = Vec::with_capacity(closed.len());
+        let mut summaries = Vec::with_capacity(closed.len());
         for (index, segment) in closed.iter().enumerate() {
             let is_dirty = index >= first && segment.size_bytes() > 0;
-            let mut this = Facts {
+            let mut summary = SegmentSummary {
                 base: segment.base_offset(),
                 size_bytes: u64::from(segment.size_bytes()),
                 newest: -1,
@@ -73,18 +77,18 @@ impl CleanableRange {
             };
             if is_dirty && lags.min_ms > 0 {
                 let newest = segment.timestamp_for_age().map_err(|error| segment.read_error(error))?;
-                this.newest = newest.unwrap_or(-1);
+                summary.newest = newest.unwrap_or(-1);
             }
             if is_dirty && lags.max_ms < i64::MAX {
                 let entry = segment
-                    .first_at_or_behind(0, segment.size_bytes(), Patience::Waits)
+                    .first_at_or_after(0, segment.size_bytes(), BlockingMode::Blocking)
                     .map_err(|error| error.into_read_error(segment.file().path()))?;
-                this.oldest = entry.map_or(-1, |entry| entry.max_timestamp);
+                summary.oldest = entry.map_or(-1, |entry| entry.max_timestamp);
             }
-            facts.push(this);
+            summaries.push(summary);
         }
         let active = segments.active().base_offset();
-        let decided = decide(&facts, active, limits.last_stable.offset, first_dirty, lags);
+        let decided = compute_range(&summaries, active, limits.last_stable.offset, first_dirty, lags);
         Ok(Self { is_checkpoint_invalid, ..decided })
     }
 
@@ -118,22 +122,22 @@ fn first_dirty(checkpoint: Option<Offset>, log: &Range<Offset>) -> (Offset, bool
     }
 }
 
-fn decide(
-    closed: &[Facts],
+fn compute_range(
+    closed: &[SegmentSummary],
     active: Offset,
     last_stable: Offset,
     first_dirty: Offset,
-    lags: &Lags,
+    lags: &CompactionLags,
 ) -> CleanableRange {
     let is_dirty = |index: usize| closed.get(index + 1).map_or(active, |next| next.base) > first_dirty;
     let young_from = lags.now.0.saturating_sub(lags.min_ms);
-    let is_young = |(index, facts): &(usize, &Facts)| {
-        is_dirty(*index) && lags.min_ms > 0 && facts.size_bytes > 0 && facts.newest > young_from
+    let is_young = |(index, summary): &(usize, &SegmentSummary)| {
+        is_dirty(*index) && lags.min_ms > 0 && summary.size_bytes > 0 && summary.newest > young_from
     };
-    let young = closed.iter().enumerate().find(is_young).map(|(_, facts)| facts.base);
+    let young = closed.iter().enumerate().find(is_young).map(|(_, summary)| summary.base);
     let bound = active.min(last_stable).min(young.unwrap_or(active));
     // Only whole segments are cleaned, so the segment that contains the bound is left alone.
-    let bases = || closed.iter().map(|facts| facts.base).chain([active]);
+    let bases = || closed.iter().map(|summary| summary.base).chain([active]);
     let first_uncleanable = bases().rev().find(|base| *base <= bound).unwrap_or(bound);
     let mut range = CleanableRange {
         first_dirty,
@@ -143,17 +147,17 @@ fn decide(
         overdue_ms: 0,
         is_checkpoint_invalid: false,
     };
-    let must_be_before = lags.now.0.saturating_sub(lags.max_ms.max(0));
-    for (index, facts) in closed.iter().enumerate() {
+    let overdue_before = lags.now.0.saturating_sub(lags.max_ms.max(0));
+    for (index, summary) in closed.iter().enumerate() {
         if !is_dirty(index) {
-            range.clean_bytes += facts.size_bytes;
+            range.clean_bytes += summary.size_bytes;
             continue;
         }
-        if facts.oldest > 0 {
-            range.overdue_ms = range.overdue_ms.max(must_be_before.saturating_sub(facts.oldest));
+        if summary.oldest > 0 {
+            range.overdue_ms = range.overdue_ms.max(overdue_before.saturating_sub(summary.oldest));
         }
-        if facts.base < first_uncleanable {
-            range.cleanable_bytes += facts.size_bytes;
+        if summary.base < first_uncleanable {
+            range.cleanable_bytes += summary.size_bytes;
         }
     }
     range
@@ -163,44 +167,47 @@ fn decide(
 mod tests {
     use super::*;
 
-    fn facts(base: i64, size_bytes: u64, oldest: i64, newest: i64) -> Facts {
-        Facts { base: Offset(base), size_bytes, newest, oldest }
+    fn summary(base: i64, size_bytes: u64, oldest: i64, newest: i64) -> SegmentSummary {
+        SegmentSummary { base: Offset(base), size_bytes, newest, oldest }
     }
 
-    fn decided(active: i64, last_stable: i64, first_dirty: i64, lags: Lags) -> CleanableRange {
-        let closed = [facts(0, 10, 5, 10), facts(100, 20, 15, 30), facts(200, 40, 25, 20)];
-        decide(&closed, Offset(active), Offset(last_stable), Offset(first_dirty), &lags)
+    fn range_for(active: i64, last_stable: i64, first_dirty: i64, lags: CompactionLags) -> CleanableRange {
+        let closed = [summary(0, 10, 5, 10), summary(100, 20, 15, 30), summary(200, 40, 25, 20)];
+        compute_range(&closed, Offset(active), Offset(last_stable), Offset(first_dirty), &lags)
     }
 
-    const NO_LAGS: Lags = Lags { min_ms: 0, max_ms: i64::MAX, now: WallMs(100) };
+    const NO_LAGS: CompactionLags = CompactionLags { min_ms: 0, max_ms: i64::MAX, now: WallMs(100) };
 
     #[test]
     fn whole_segments_below_every_bound_are_cleaned() {
-        let range = decided(300, 300, 0, NO_LAGS);
+        let range = range_for(300, 300, 0, NO_LAGS);
         assert_eq!((range.first_uncleanable.0, range.cleanable_bytes, range.clean_bytes), (300, 70, 0));
-        let range = decided(300, 250, 100, NO_LAGS);
+        let range = range_for(300, 250, 100, NO_LAGS);
         assert_eq!((range.first_uncleanable.0, range.cleanable_bytes, range.clean_bytes), (200, 20, 10));
         assert!((range.dirty_ratio() - 2.0 / 3.0).abs() < 1e-9);
         assert!(range.is_due(0.5) && !range.is_due(0.7));
         // If the key map filled up in the middle of a segment, that segment is still dirty.
-        let range = decided(300, 300, 150, NO_LAGS);
+        let range = range_for(300, 300, 150, NO_LAGS);
         assert_eq!((range.clean_bytes, range.cleanable_bytes), (10, 60));
-        let range = decided(300, 300, 300, NO_LAGS);
+        let range = range_for(300, 300, 300, NO_LAGS);
         assert_eq!((range.clean_bytes, range.cleanable_bytes), (70, 0));
         assert!(!range.is_due(0.0));
-        assert!(!decided(300, 50, 0, NO_LAGS).is_due(0.0), "no whole segment is below the open transaction");
+        assert!(
+            !range_for(300, 50, 0, NO_LAGS).is_due(0.0),
+            "no whole segment is below the open transaction"
+        );
     }
 
     #[test]
     fn min_lag_excludes_young_segments_and_max_lag_makes_old_ones_due() {
-        let range = decided(300, 300, 0, Lags { min_ms: 75, ..NO_LAGS });
+        let range = range_for(300, 300, 0, CompactionLags { min_ms: 75, ..NO_LAGS });
         assert_eq!(range.first_uncleanable.0, 100, "a record with timestamp 30 is newer than 100 - 75");
-        let range = decided(300, 300, 0, Lags { min_ms: 70, ..NO_LAGS });
+        let range = range_for(300, 300, 0, CompactionLags { min_ms: 70, ..NO_LAGS });
         assert_eq!(range.first_uncleanable.0, 300);
-        let range = decided(300, 300, 100, Lags { max_ms: 80, ..NO_LAGS });
+        let range = range_for(300, 300, 100, CompactionLags { max_ms: 80, ..NO_LAGS });
         assert_eq!(range.overdue_ms, 5, "15 is older than 100 - 80");
         assert!(range.is_due(0.99));
-        assert_eq!(decided(300, 300, 100, Lags { max_ms: 85, ..NO_LAGS }).overdue_ms, 0);
+        assert_eq!(range_for(300, 300, 100, CompactionLags { max_ms: 85, ..NO_LAGS }).overdue_ms, 0);
     }
 
     #[test]

@@ -18,7 +18,7 @@ const BUFFER_BYTES_MIN: usize = BATCH_HEADER_BYTES;
 /// some headroom.
 const KEPT_BYTES_MAX: usize = 2 << 20;
 
-pub(super) struct Reader {
+pub(super) struct BatchReader {
     /// The buffer keeps the length of the longest read so far, so that no byte is zeroed twice.
     buffer: Vec<u8>,
     /// The number of bytes that the last read put into the buffer.
@@ -26,7 +26,7 @@ pub(super) struct Reader {
     buffer_bytes: usize,
 }
 
-impl Reader {
+impl BatchReader {
     pub(super) fn new(buffer_bytes: usize) -> Self {
         Self { buffer: Vec::new(), filled: 0, buffer_bytes: buffer_bytes.max(BUFFER_BYTES_MIN) }
     }
@@ -39,12 +39,12 @@ impl Reader {
         file: &dyn ReadAt,
         position: u32,
         limit: u32,
-        mut each: impl FnMut(&Entry, &[u8]) -> Result<bool, WalkError>,
+        mut visit: impl FnMut(&Entry, &[u8]) -> Result<bool, WalkError>,
     ) -> Result<u32, WalkError> {
         let io = |source: io::Error| WalkError::Io { position: u64::from(position), source };
-        let left = (limit - position) as usize;
+        let remaining = (limit - position) as usize;
         self.filled = 0;
-        self.fill(file, position, left.min(self.buffer_bytes)).map_err(io)?;
+        self.fill(file, position, remaining.min(self.buffer_bytes)).map_err(io)?;
         let mut at = position;
         while at < limit {
             let start = (at - position) as usize;
@@ -66,7 +66,7 @@ impl Reader {
                 let reason = "a wrong CRC".to_owned();
                 return Err(WalkError::Invalid { position: u64::from(at), reason });
             }
-            if !each(&entry, bytes)? {
+            if !visit(&entry, bytes)? {
                 break;
             }
             at = entry.end();
@@ -82,8 +82,8 @@ impl Reader {
         if self.buffer.len() < len {
             self.buffer.resize(len, 0);
         }
-        let behind = u64::from(position) + self.filled as u64;
-        self.filled += read_full_at(file, &mut self.buffer[self.filled..len], behind)?;
+        let read_position = u64::from(position) + self.filled as u64;
+        self.filled += read_full_at(file, &mut self.buffer[self.filled..len], read_position)?;
         Ok(())
     }
 }

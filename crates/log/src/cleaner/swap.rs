@@ -26,7 +26,7 @@ use klamm_protocol::ids::Offset;
 
 use crate::disk::Disk;
 use crate::error::LogError;
-use crate::files::{self, CLEANED, DELETED, INDEX, LOG, SWAP, TIME_INDEX, TXN_INDEX, remove_if_there};
+use crate::files::{self, CLEANED, DELETED, INDEX, LOG, SWAP, TIME_INDEX, TXN_INDEX, remove_if_exists};
 use crate::limits::{Limits, LogPosition};
 use crate::log::Log;
 use crate::producer::snapshot_path;
@@ -46,7 +46,7 @@ pub struct CleanedGroup {
 
 /// The files of the segments that a swap replaced, which are ready to be deleted.
 #[must_use = "call `remove` to free the disk space of the old segments"]
-pub struct Replaced {
+pub struct ReplacedSegments {
     disk: Arc<dyn Disk>,
     deleted: Vec<PathBuf>,
 }
@@ -57,10 +57,10 @@ impl Log {
     ///
     /// # Errors
     /// If the swap fails halfway, the files are in an intermediate state and the log is poisoned.
-    pub fn replace_segments(&mut self, group: &CleanedGroup) -> Result<Option<Replaced>, LogError> {
-        self.refuse_if_poisoned()?;
+    pub fn replace_segments(&mut self, group: &CleanedGroup) -> Result<Option<ReplacedSegments>, LogError> {
+        self.check_not_poisoned()?;
         let segments = self.view.segments();
-        let Some(first) = find(&segments, &group.sources) else {
+        let Some(first) = find_sources(&segments, &group.sources) else {
             discard(&*self.disk, &self.dir, group)?;
             return Ok(None);
         };
@@ -73,22 +73,22 @@ impl Log {
         segments: &Segments,
         first: usize,
         group: &CleanedGroup,
-    ) -> Result<Replaced, LogError> {
+    ) -> Result<ReplacedSegments, LogError> {
         let disk = Arc::clone(&self.disk);
         let dir = self.dir.clone();
-        self.refuse_other_cleaned(group)?;
+        self.remove_stale_cleaned_files(group)?;
         // Rename the lowest segment last. Until it is renamed, recovery rolls back the whole swap.
         for output in group.outputs.iter().rev() {
             rename_all(&*disk, &dir, output.base_offset(), CLEANED, SWAP)?;
             sync(&*disk, &dir)?;
         }
-        let behind = &segments[first + group.sources.len()..];
+        let following = &segments[first + group.sources.len()..];
         let list = |outputs: Vec<Arc<Segment>>| {
             let kept = segments[..first].iter().cloned();
-            Segments::new(kept.chain(outputs).chain(behind.iter().cloned()).collect())
+            Segments::new(kept.chain(outputs).chain(following.iter().cloned()).collect())
         };
         self.view.publish_segments(list(group.outputs.clone()));
-        self.move_limits(group, behind[0].base_offset());
+        self.move_limits(group, following[0].base_offset());
         self.version += 1;
         let mut deleted = Vec::with_capacity(group.sources.len());
         for source in &group.sources {
@@ -105,19 +105,19 @@ impl Log {
         for base in group.sources.iter().map(|source| source.base_offset()).filter(|base| is_replaced(*base))
         {
             for suffix in [INDEX, TIME_INDEX, TXN_INDEX] {
-                remove_if_there(&*disk, &files::segment_file(&dir, base, suffix))?;
+                remove_if_exists(&*disk, &files::segment_file(&dir, base, suffix))?;
             }
-            remove_if_there(&*disk, &snapshot_path(&dir, base))?;
+            remove_if_exists(&*disk, &snapshot_path(&dir, base))?;
         }
         sync(&*disk, &dir)?;
         let named = group.outputs.iter().map(|output| Arc::new(output.to_closed(&disk, &dir)));
         self.view.publish_segments(list(named.collect()));
-        Ok(Replaced { disk, deleted })
+        Ok(ReplacedSegments { disk, deleted })
     }
 
     /// Deletes `.cleaned` files that do not belong to `group`, because they would make recovery roll back
     /// this swap.
-    fn refuse_other_cleaned(&self, group: &CleanedGroup) -> Result<(), LogError> {
+    fn remove_stale_cleaned_files(&self, group: &CleanedGroup) -> Result<(), LogError> {
         let entries = self.disk.list_dir(&self.dir).map_err(LogError::io("list", &self.dir))?;
         for entry in entries.iter().filter(|entry| entry.name.ends_with(CLEANED)) {
             let path = self.dir.join(&entry.name);
@@ -127,7 +127,7 @@ impl Log {
                 })
             });
             if !is_ours {
-                remove_if_there(&*self.disk, &path)?;
+                remove_if_exists(&*self.disk, &path)?;
             }
         }
         Ok(())
@@ -138,14 +138,14 @@ impl Log {
     fn move_limits(&self, group: &CleanedGroup, next: Offset) {
         let at = LogPosition { offset: next, segment_base: next, position: 0 };
         let moved = |limit: LogPosition| {
-            let is_in = group.sources.iter().any(|source| source.base_offset() == limit.segment_base);
+            let is_in_source = group.sources.iter().any(|source| source.base_offset() == limit.segment_base);
             // The whole output is durable and readable.
-            if is_in && limit.offset <= next { at } else { limit }
+            if is_in_source && limit.offset <= next { at } else { limit }
         };
-        self.view.advance(|now| {
-            let flushed = moved(now.flushed);
-            let durable = moved(now.durable);
-            Some(Limits { flushed, durable, high_watermark: moved(now.high_watermark), ..*now })
+        self.view.advance(|current| {
+            let flushed = moved(current.flushed);
+            let durable = moved(current.durable);
+            Some(Limits { flushed, durable, high_watermark: moved(current.high_watermark), ..*current })
         });
     }
 }
@@ -158,19 +158,19 @@ impl CleanedGroup {
     }
 }
 
-impl Replaced {
+impl ReplacedSegments {
     /// Deletes the files of the old segments. Reads in progress continue, because they hold the files open.
     pub fn remove(self) -> Result<(), LogError> {
-        self.deleted.iter().try_for_each(|path| remove_if_there(&*self.disk, path))
+        self.deleted.iter().try_for_each(|path| remove_if_exists(&*self.disk, path))
     }
 }
 
 /// Returns the index of `sources` in the log, if exactly these segments are still there and another segment
 /// follows them.
-fn find(segments: &Segments, sources: &[Arc<Segment>]) -> Option<usize> {
+fn find_sources(segments: &Segments, sources: &[Arc<Segment>]) -> Option<usize> {
     let first = segments.floor(sources.first()?.base_offset());
-    let there = segments.get(first..first + sources.len())?;
-    let is_same = there.iter().zip(sources).all(|(here, source)| Arc::ptr_eq(here, source));
+    let current = segments.get(first..first + sources.len())?;
+    let is_same = current.iter().zip(sources).all(|(segment, source)| Arc::ptr_eq(segment, source));
     (is_same && first + sources.len() < segments.len()).then_some(first)
 }
 
@@ -178,7 +178,7 @@ fn discard(disk: &dyn Disk, dir: &Path, group: &CleanedGroup) -> Result<(), LogE
     group.outputs.iter().try_for_each(|output| {
         SUFFIXES.iter().try_for_each(|suffix| {
             let name = format!("{suffix}{CLEANED}");
-            remove_if_there(disk, &files::segment_file(dir, output.base_offset(), &name))
+            remove_if_exists(disk, &files::segment_file(dir, output.base_offset(), &name))
         })
     })
 }

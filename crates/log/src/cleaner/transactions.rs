@@ -14,33 +14,33 @@ use crate::producer::EndMarker;
 use crate::segment::AbortedTransaction;
 
 #[derive(Clone, Debug)]
-pub(super) struct Transactions {
+pub(super) struct TransactionTracker {
     /// The aborted transactions that the scan has not reached yet, ordered by first offset.
-    ahead: VecDeque<AbortedTransaction>,
-    aborted: BTreeMap<ProducerId, Aborted>,
+    upcoming: VecDeque<AbortedTransaction>,
+    aborted: BTreeMap<ProducerId, OngoingAborted>,
     /// The producers for which the scan has seen a batch of a committed transaction.
     committed: BTreeSet<ProducerId>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Aborted {
+struct OngoingAborted {
     transaction: AbortedTransaction,
     has_batches: bool,
 }
 
 /// The result of processing a control batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Marked {
+pub(super) struct MarkerStatus {
     /// Whether no batch of the marker's transaction remains.
-    pub is_done: bool,
+    pub is_discardable: bool,
     /// The entry to add to the cleaned transaction index.
     pub aborted: Option<AbortedTransaction>,
 }
 
-impl Transactions {
+impl TransactionTracker {
     pub(super) fn new(mut aborted: Vec<AbortedTransaction>) -> Self {
         aborted.sort_by_key(|transaction| transaction.first_offset);
-        Self { ahead: aborted.into(), aborted: BTreeMap::new(), committed: BTreeSet::new() }
+        Self { upcoming: aborted.into(), aborted: BTreeMap::new(), committed: BTreeSet::new() }
     }
 
     /// Processes a data batch and returns whether it was aborted.
@@ -62,23 +62,23 @@ impl Transactions {
     }
 
     /// Processes a control batch. `marker` is its content, if the batch ends a transaction.
-    pub(super) fn on_control(&mut self, header: &BatchHeader, marker: Option<&EndMarker>) -> Marked {
+    pub(super) fn on_control(&mut self, header: &BatchHeader, marker: Option<&EndMarker>) -> MarkerStatus {
         self.begin_up_to(header.base_offset, header.last_offset());
         match marker {
             // An empty control batch was emptied by an earlier cleaning, when its transaction had no batches
             // left.
-            None => Marked { is_done: header.record_count == 0, aborted: None },
+            None => MarkerStatus { is_discardable: header.record_count == 0, aborted: None },
             Some(EndMarker { is_commit: true, .. }) => {
-                Marked { is_done: !self.committed.remove(&header.producer_id), aborted: None }
+                MarkerStatus { is_discardable: !self.committed.remove(&header.producer_id), aborted: None }
             }
             Some(EndMarker { is_commit: false, .. }) => {
-                let ends_here = |known: &Aborted| known.transaction.last_offset >= header.base_offset;
+                let ends_here = |known: &OngoingAborted| known.transaction.last_offset >= header.base_offset;
                 let ended = self.aborted.remove(&header.producer_id);
                 let ended = ended.filter(|known| known.has_batches && ends_here(known));
                 // Even if no index lists the batches as aborted, their marker must be retained.
                 let has_batches = self.committed.remove(&header.producer_id);
-                Marked {
-                    is_done: ended.is_none() && !has_batches,
+                MarkerStatus {
+                    is_discardable: ended.is_none() && !has_batches,
                     aborted: ended.map(|aborted| aborted.transaction),
                 }
             }
@@ -86,12 +86,12 @@ impl Transactions {
     }
 
     fn begin_up_to(&mut self, base: Offset, last: Offset) {
-        while self.ahead.front().is_some_and(|next| next.first_offset <= last) {
-            let Some(next) = self.ahead.pop_front() else { break };
-            let begun = Aborted { transaction: next, has_batches: false };
+        while self.upcoming.front().is_some_and(|next| next.first_offset <= last) {
+            let Some(next) = self.upcoming.pop_front() else { break };
+            let begun = OngoingAborted { transaction: next, has_batches: false };
             // A transaction has ended once the scan is past its marker's offset, even if the marker was
             // removed.
-            let is_open = |known: &Aborted| known.transaction.last_offset >= base;
+            let is_open = |known: &OngoingAborted| known.transaction.last_offset >= base;
             if next.last_offset >= base && !self.aborted.get(&next.producer_id).is_some_and(is_open) {
                 self.aborted.insert(next.producer_id, begun);
             }
@@ -131,42 +131,42 @@ mod tests {
     #[test]
     fn aborted_batches_are_discarded_and_their_marker_is_retained_while_they_exist() {
         let listed = vec![aborted(1, 12, 14), aborted(1, 2, 5)];
-        let mut transactions = Transactions::new(listed.clone());
+        let mut transactions = TransactionTracker::new(listed.clone());
         assert!(!transactions.on_batch(&header(1, 1, false)), "before the transaction");
         assert!(!transactions.on_batch(&header(2, 2, false)), "a batch of another producer");
         assert!(transactions.on_batch(&header(2, 1, false)));
         let marked = transactions.on_control(&header(5, 1, true), Some(&end(false)));
-        assert_eq!(marked, Marked { is_done: false, aborted: Some(listed[1]) });
+        assert_eq!(marked, MarkerStatus { is_discardable: false, aborted: Some(listed[1]) });
         // The batches of the second transaction have already been removed.
         let marked = transactions.on_control(&header(14, 1, true), Some(&end(false)));
-        assert_eq!(marked, Marked { is_done: true, aborted: None });
+        assert_eq!(marked, MarkerStatus { is_discardable: true, aborted: None });
         assert!(!transactions.on_batch(&header(15, 1, false)));
     }
 
     #[test]
     fn commit_marker_is_discardable_when_its_transaction_has_no_batches() {
-        let mut transactions = Transactions::new(Vec::new());
+        let mut transactions = TransactionTracker::new(Vec::new());
         transactions.on_batch(&header(1, 1, false));
-        assert!(!transactions.on_control(&header(2, 1, true), Some(&end(true))).is_done);
-        assert!(transactions.on_control(&header(3, 1, true), Some(&end(true))).is_done);
+        assert!(!transactions.on_control(&header(2, 1, true), Some(&end(true))).is_discardable);
+        assert!(transactions.on_control(&header(3, 1, true), Some(&end(true))).is_discardable);
         assert!(
-            !transactions.on_control(&header(4, 1, true), None).is_done,
+            !transactions.on_control(&header(4, 1, true), None).is_discardable,
             "a control batch that is not a transaction marker"
         );
         let empty = BatchHeader { record_count: 0, ..header(5, 1, true) };
-        assert!(transactions.on_control(&empty, None).is_done);
+        assert!(transactions.on_control(&empty, None).is_discardable);
     }
 
     #[test]
     fn aborted_entry_whose_marker_was_removed_does_not_affect_later_batches() {
-        let mut transactions = Transactions::new(vec![aborted(1, 2, 5), aborted(1, 9, 20)]);
+        let mut transactions = TransactionTracker::new(vec![aborted(1, 2, 5), aborted(1, 9, 20)]);
         assert!(!transactions.on_batch(&header(7, 1, false)));
         assert!(transactions.on_batch(&header(9, 1, false)));
-        let mut transactions = Transactions::new(vec![aborted(1, 2, 5)]);
+        let mut transactions = TransactionTracker::new(vec![aborted(1, 2, 5)]);
         assert!(transactions.on_batch(&header(3, 1, false)));
         assert!(!transactions.on_batch(&header(7, 1, false)), "the scan is past the transaction's marker");
         assert!(
-            !transactions.on_control(&header(8, 1, true), Some(&end(false))).is_done,
+            !transactions.on_control(&header(8, 1, true), Some(&end(false))).is_discardable,
             "no index lists the transaction as aborted"
         );
     }

@@ -124,7 +124,7 @@ mod tests {
     fn malformed_file_error_reports_the_line() {
         let disk = MemoryDisk::new();
         let path = Path::new("/c");
-        for (text, wrong) in [
+        for (text, expected_line) in [
             ("\n", 1),
             ("1\n0\n", 1),
             ("0\n2\na 0 1\n", 2),
@@ -137,7 +137,7 @@ mod tests {
             file.set_len(0).unwrap();
             write_all_at(&*file, text.as_bytes(), 0).unwrap();
             match read_offsets(&disk, path).unwrap_err() {
-                LogError::Malformed { line, .. } => assert_eq!(line, wrong, "{text:?}"),
+                LogError::Malformed { line, .. } => assert_eq!(line, expected_line, "{text:?}"),
                 other => panic!("{other}"),
             }
         }

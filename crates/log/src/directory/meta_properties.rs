@@ -38,16 +38,16 @@ pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<MetaProperties>, LogEr
         Err(error) => return Err(LogError::io("read", &path)(error)),
     };
     let malformed = |line, reason: String| LogError::Malformed { path: path.clone(), line, reason };
-    let mut found: BTreeMap<String, (usize, String)> = BTreeMap::new();
+    let mut properties: BTreeMap<String, (usize, String)> = BTreeMap::new();
     for (index, line) in String::from_utf8_lossy(&bytes).lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with(['#', '!']) {
             continue;
         }
         let (key, value) = split(line);
-        found.insert(key, (index + 1, value));
+        properties.insert(key, (index + 1, value));
     }
-    let mut take = |key: &str| found.remove(key);
+    let mut take = |key: &str| properties.remove(key);
     let required = |key: &str, value: Option<(usize, String)>| {
         value.ok_or_else(|| malformed(1, format!("{key} is missing")))
     };
@@ -65,7 +65,7 @@ pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<MetaProperties>, LogEr
             Some(DirectoryId(Uuid::parse(&text).map_err(|error| malformed(line, error.to_string()))?))
         }
     };
-    let others = found.into_iter().map(|(key, (_, value))| (key, value)).collect_ordered();
+    let others = properties.into_iter().map(|(key, (_, value))| (key, value)).collect_ordered();
     Ok(Some(MetaProperties { cluster_id, node_id, directory_id, others }))
 }
 

@@ -35,7 +35,7 @@ pub struct LogDirectory {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     _lock: Box<dyn DiskLock>,
-    made_lock: bool,
+    created_lock_file: bool,
 }
 
 /// The content of the clean shutdown file.
@@ -127,18 +127,18 @@ impl LogDirectory {
     pub fn open(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, LogError> {
         create_durably(&*disk, path)?;
         let lock_path = path.join(LOCK);
-        let made_lock = !disk.exists(&lock_path).map_err(LogError::io("stat", &lock_path))?;
+        let created_lock_file = !disk.exists(&lock_path).map_err(LogError::io("stat", &lock_path))?;
         let lock = disk.lock_file(&lock_path).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => LogError::Locked { path: lock_path.clone() },
             _ => LogError::io("lock", &lock_path)(error),
         })?;
-        Ok(Self { disk, path: path.to_owned(), _lock: lock, made_lock })
+        Ok(Self { disk, path: path.to_owned(), _lock: lock, created_lock_file })
     }
 
     /// Releases a directory that will not be used after all, and deletes the lock file if
     /// [`LogDirectory::open`] created it.
-    pub fn leave(self) {
-        if self.made_lock {
+    pub fn release_unused(self) {
+        if self.created_lock_file {
             // Kafka deletes this file at every shutdown, but a leftover file is harmless, so errors are
             // ignored.
             let _ = self.disk.remove_file(&self.path.join(LOCK));
@@ -176,13 +176,13 @@ impl LogDirectory {
     /// Lists the partition directories, sorted by topic and partition.
     pub fn partitions(&self) -> Result<Vec<PartitionDirectory>, LogError> {
         let entries = self.disk.list_dir(&self.path).map_err(LogError::io("list", &self.path))?;
-        let mut found: Vec<PartitionDirectory> = entries
+        let mut directories: Vec<PartitionDirectory> = entries
             .iter()
             .filter(|entry| entry.is_dir)
             .filter_map(|entry| PartitionDirectory::parse(&entry.name))
             .collect();
-        found.sort();
-        Ok(found)
+        directories.sort();
+        Ok(directories)
     }
 
     /// Renames a partition's directory durably, so that the new name survives a crash.
@@ -283,7 +283,7 @@ fn create_durably(disk: &dyn Disk, path: &Path) -> Result<(), LogError> {
         missing.push(ancestor);
     }
     disk.create_dir_all(path).map_err(LogError::io("create", path))?;
-    for parent in missing.iter().rev().filter_map(|made| made.parent()) {
+    for parent in missing.iter().rev().filter_map(|created| created.parent()) {
         disk.sync_dir(parent).map_err(LogError::io("sync", parent))?;
     }
     Ok(())

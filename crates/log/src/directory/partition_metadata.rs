@@ -52,7 +52,7 @@ pub fn write(disk: &dyn Disk, dir: &Path, topic_id: TopicId) -> Result<(), LogEr
 
 /// Writes the file into a new directory. The directory's own entry is made durable first, so that the
 /// existence of the file implies that the directory is durable.
-pub(crate) fn begin(disk: &dyn Disk, dir: &Path, topic_id: TopicId) -> Result<(), LogError> {
+pub(crate) fn create(disk: &dyn Disk, dir: &Path, topic_id: TopicId) -> Result<(), LogError> {
     if let Some(parent) = dir.parent() {
         disk.sync_dir(parent).map_err(LogError::io("sync", parent))?;
     }
@@ -66,7 +66,7 @@ pub(crate) fn check(disk: &dyn Disk, dir: &Path, expected: TopicId) -> Result<Op
         Ok(Some(found)) if found == expected => Ok(None),
         Ok(Some(found)) => Err(LogError::TopicIdMismatch { path: dir.join(NAME), found, expected }),
         // An earlier attempt to create the partition may have been interrupted here.
-        Ok(None) => begin(disk, dir, expected).map(|()| None),
+        Ok(None) => create(disk, dir, expected).map(|()| None),
         Err(LogError::Malformed { path, .. }) => write(disk, dir, expected).map(|()| Some(path)),
         Err(error) => Err(error),
     }

@@ -14,10 +14,10 @@
 //! only added up.
 
 mod content;
-mod draw;
 mod faults;
 mod file;
 mod names;
+mod rng;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,11 +25,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use self::content::Content;
-pub use self::draw::Draw;
 pub use self::faults::Fault;
 use self::faults::{Call, Faults};
 use self::file::MemoryFile;
-use self::names::{Names, Node};
+use self::names::{Namespace, Node};
+pub use self::rng::SeededRng;
 use super::waiting::simulated;
 use super::{DirectoryEntry, Disk, DiskFile, DiskLock, FileSystem, Metadata, OpenMode};
 
@@ -89,7 +89,7 @@ pub struct MemoryDisk(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    names: Names,
+    names: Namespace,
     locks: BTreeSet<PathBuf>,
     journal: Vec<DiskOperation>,
     faults: Faults,
@@ -101,7 +101,7 @@ struct State {
     steps_done: u64,
     is_off: bool,
     /// Whether a directory sync has failed.
-    has_lost_names: bool,
+    has_failed_dir_sync: bool,
     /// The files that were evicted from the page cache, each with the pages that have been read back since.
     evicted: BTreeMap<PathBuf, BTreeSet<u64>>,
     /// Whether reads that would block on the device fail instead.
@@ -229,8 +229,8 @@ impl MemoryDisk {
     /// Returns whether a directory sync has failed. After such a failure, a journaling file system accepts no
     /// more changes until it is remounted.
     #[must_use]
-    pub fn has_lost_names(&self) -> bool {
-        self.state().has_lost_names
+    pub fn has_failed_dir_sync(&self) -> bool {
+        self.state().has_failed_dir_sync
     }
 
     /// Simulates a failed background write-back of a file's dirty pages that has not been reported to any
@@ -249,7 +249,7 @@ impl MemoryDisk {
     #[must_use]
     pub fn after_power_cut(&self, seed: u64) -> Self {
         let state = self.state();
-        let names = state.names.after_power_cut(&mut Draw::new(seed));
+        let names = state.names.after_power_cut(&mut SeededRng::new(seed));
         let capacities = state.capacities.clone();
         Self(Arc::new(Mutex::new(State { names, capacities, ..State::default() })))
     }
@@ -307,7 +307,7 @@ impl State {
     }
 
     /// Applies an injected fault, if there is one, to a call that either fails or succeeds as a whole.
-    fn failure(&mut self, call: Call, path: &Path) -> io::Result<()> {
+    fn apply_fault(&mut self, call: Call, path: &Path) -> io::Result<()> {
         match self.faults.take(call, path) {
             Some(
                 Fault::Write(kind)
@@ -322,25 +322,25 @@ impl State {
                 self.busy_ms += ms;
                 Ok(())
             }
-            Some(Fault::ShortWrite(_) | Fault::FlippedPastCache) | None => Ok(()),
+            Some(Fault::ShortWrite(_) | Fault::DirectReadBitFlip) | None => Ok(()),
         }
     }
 
     /// Fails if there is not enough disk space for the file to grow by `growth_bytes`.
-    fn refuse_if_full(&self, path: &Path, growth_bytes: u64) -> io::Result<()> {
+    fn check_capacity(&self, path: &Path, growth_bytes: u64) -> io::Result<()> {
         let is_full = |(dir, capacity): (&PathBuf, &u64)| {
             path.starts_with(dir) && self.names.used_bytes(dir) + growth_bytes > *capacity
         };
         if self.capacities.iter().any(is_full) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
-    fn refuse_if_off(&self) -> io::Result<()> {
+    fn check_power(&self) -> io::Result<()> {
         if self.is_off { Err(io::Error::other("the power is off")) } else { Ok(()) }
     }
 
     /// Begins a mutating call. Returns `true` if the power fails during this call.
-    fn step(&mut self) -> io::Result<bool> {
-        self.refuse_if_off()?;
+    fn begin_step(&mut self) -> io::Result<bool> {
+        self.check_power()?;
         self.steps_done += 1;
         match &mut self.steps_left {
             Some(0) => self.is_off = true,
@@ -351,9 +351,9 @@ impl State {
     }
 
     /// Ends a mutating call. Returns an error if the power failed during it.
-    fn done(&mut self, operation: DiskOperation) -> io::Result<()> {
+    fn finish_step(&mut self, operation: DiskOperation) -> io::Result<()> {
         self.journal.push(operation);
-        self.refuse_if_off()
+        self.check_power()
     }
 }
 
@@ -363,30 +363,36 @@ impl Disk for MemoryDisk {
             self.wait(0)?;
         }
         let mut state = self.state();
-        state.refuse_if_off()?;
-        state.faults.refuse_without_descriptor()?;
+        state.check_power()?;
+        state.faults.check_descriptors()?;
         let content = match (state.names.find(path), mode) {
             (Some(Node::Dir(_)), _) => return Err(io::ErrorKind::IsADirectory.into()),
             (Some(_), OpenMode::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
             (Some(Node::File(file)), _) => file,
             (None, OpenMode::Read | OpenMode::Write) => return Err(io::ErrorKind::NotFound.into()),
             (None, OpenMode::Create | OpenMode::CreateNew) => {
-                state.step()?;
-                state.failure(Call::Create, path)?;
+                state.begin_step()?;
+                state.apply_fault(Call::Create, path)?;
                 let file = state.names.create_file(path, Content::default())?;
-                state.done(DiskOperation::Create(path.to_owned()))?;
+                state.finish_step(DiskOperation::Create(path.to_owned()))?;
                 file
             }
         };
         let writable = mode != OpenMode::Read;
-        let heard = content.lock().expect("mutex poisoned").told_failures().into();
-        Ok(Arc::new(MemoryFile { disk: self.clone(), path: path.to_owned(), content, writable, heard }))
+        let seen_failures = content.lock().expect("mutex poisoned").reported_failures().into();
+        Ok(Arc::new(MemoryFile {
+            disk: self.clone(),
+            path: path.to_owned(),
+            content,
+            writable,
+            seen_failures,
+        }))
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         self.wait(0)?;
         let mut state = self.state();
-        state.refuse_if_off()?;
+        state.check_power()?;
         let mut missing = Vec::new();
         for dir in path.ancestors() {
             match state.names.find(dir) {
@@ -396,9 +402,9 @@ impl Disk for MemoryDisk {
             }
         }
         for dir in missing.into_iter().rev() {
-            state.step()?;
+            state.begin_step()?;
             state.names.create_dir(dir)?;
-            state.done(DiskOperation::CreateDir(dir.to_owned()))?;
+            state.finish_step(DiskOperation::CreateDir(dir.to_owned()))?;
         }
         Ok(())
     }
@@ -406,44 +412,44 @@ impl Disk for MemoryDisk {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.wait(0)?;
         let mut state = self.state();
-        state.step()?;
-        state.failure(Call::Rename, from)?;
+        state.begin_step()?;
+        state.apply_fault(Call::Rename, from)?;
         state.names.rename(from, to)?;
-        state.done(DiskOperation::Rename(from.to_owned(), to.to_owned()))
+        state.finish_step(DiskOperation::Rename(from.to_owned(), to.to_owned()))
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         self.wait(0)?;
         let mut state = self.state();
-        state.refuse_if_off()?;
+        state.check_power()?;
         if state.names.file(path).is_none() {
             return Err(io::ErrorKind::NotFound.into());
         }
-        state.step()?;
+        state.begin_step()?;
         state.names.remove_file(path)?;
-        state.done(DiskOperation::Remove(path.to_owned()))
+        state.finish_step(DiskOperation::Remove(path.to_owned()))
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
         self.wait(0)?;
         let mut state = self.state();
-        state.faults.refuse_without_descriptor()?;
-        state.step()?;
+        state.faults.check_descriptors()?;
+        state.begin_step()?;
         state.names.remove_dir_all(path)?;
-        state.done(DiskOperation::Remove(path.to_owned()))
+        state.finish_step(DiskOperation::Remove(path.to_owned()))
     }
 
     fn list_dir(&self, path: &Path) -> io::Result<Vec<DirectoryEntry>> {
         let state = self.state();
-        state.refuse_if_off()?;
-        state.faults.refuse_without_descriptor()?;
+        state.check_power()?;
+        state.faults.check_descriptors()?;
         let entry = |(name, node)| DirectoryEntry { name, is_dir: matches!(node, Node::Dir(_)) };
         Ok(state.names.list(path)?.into_iter().map(entry).collect())
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
         let state = self.state();
-        state.refuse_if_off()?;
+        state.check_power()?;
         match state.names.find(path) {
             Some(Node::File(file)) => {
                 Ok(Metadata { len_bytes: names::len_of(&file), is_dir: false, modified_ms: 0 })
@@ -456,22 +462,23 @@ impl Disk for MemoryDisk {
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         self.wait_for_sync(path)?;
         let mut state = self.state();
-        state.faults.refuse_without_descriptor()?;
-        if state.step()? {
-            return state.done(DiskOperation::SyncDir(path.to_owned()));
+        state.faults.check_descriptors()?;
+        if state.begin_step()? {
+            return state.finish_step(DiskOperation::SyncDir(path.to_owned()));
         }
-        let failure = state.failure(Call::SyncDir, path).and_then(|()| state.failure(Call::Sync, path));
+        let failure =
+            state.apply_fault(Call::SyncDir, path).and_then(|()| state.apply_fault(Call::Sync, path));
         if let Err(error) = failure {
             state.names.fail_sync(path)?;
-            state.has_lost_names = true;
+            state.has_failed_dir_sync = true;
             return Err(error);
         }
         state.names.sync(path)?;
-        state.done(DiskOperation::SyncDir(path.to_owned()))
+        state.finish_step(DiskOperation::SyncDir(path.to_owned()))
     }
 
     fn file_system(&self, path: &Path) -> io::Result<Arc<dyn FileSystem>> {
-        self.state().faults.refuse_without_descriptor()?;
+        self.state().faults.check_descriptors()?;
         Ok(Arc::new(MemoryFileSystem { disk: self.clone(), path: path.to_owned() }))
     }
 
@@ -485,15 +492,15 @@ impl Disk for MemoryDisk {
 
     fn total_bytes(&self, path: &Path) -> io::Result<u64> {
         let state = self.state();
-        let of = state.capacities.iter().filter(|(dir, _)| path.starts_with(dir));
-        Ok(of.map(|(_, capacity)| *capacity).min().unwrap_or(u64::MAX))
+        let limits = state.capacities.iter().filter(|(dir, _)| path.starts_with(dir));
+        Ok(limits.map(|(_, capacity)| *capacity).min().unwrap_or(u64::MAX))
     }
 
     fn available_bytes(&self, path: &Path) -> io::Result<u64> {
         let state = self.state();
-        let of = state.capacities.iter().filter(|(dir, _)| path.starts_with(dir));
-        let left = of.map(|(dir, capacity)| capacity.saturating_sub(state.names.used_bytes(dir)));
-        Ok(left.min().unwrap_or(u64::MAX))
+        let limits = state.capacities.iter().filter(|(dir, _)| path.starts_with(dir));
+        let available = limits.map(|(dir, capacity)| capacity.saturating_sub(state.names.used_bytes(dir)));
+        Ok(available.min().unwrap_or(u64::MAX))
     }
 }
 
@@ -501,15 +508,15 @@ impl FileSystem for MemoryFileSystem {
     fn sync(&self) -> io::Result<()> {
         self.disk.wait_for_sync(&self.path)?;
         let mut state = self.disk.state();
-        if state.step()? {
-            return state.done(DiskOperation::SyncAll);
+        if state.begin_step()? {
+            return state.finish_step(DiskOperation::SyncAll);
         }
-        if let Err(error) = state.failure(Call::Sync, &self.path) {
+        if let Err(error) = state.apply_fault(Call::Sync, &self.path) {
             state.names.fail_sync_all(&self.path);
             return Err(error);
         }
         state.names.sync_all(&self.path);
-        state.done(DiskOperation::SyncAll)
+        state.finish_step(DiskOperation::SyncAll)
     }
 }
 
@@ -535,9 +542,9 @@ mod tests {
         disk.inject(Fault::Write(io::ErrorKind::StorageFull));
         let error = write_all_at(&*file, b"x", 5).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-        let mut back = [0; 9];
-        assert_eq!(read_full_at(&*file, &mut back, 0).unwrap(), 5);
-        assert_eq!(&back[..5], b"hello");
+        let mut buffer = [0; 9];
+        assert_eq!(read_full_at(&*file, &mut buffer, 0).unwrap(), 5);
+        assert_eq!(&buffer[..5], b"hello");
         let writes = disk.take_journal().iter().filter(|o| matches!(o, DiskOperation::Write { .. })).count();
         assert_eq!(writes, 2);
     }
@@ -578,9 +585,9 @@ mod tests {
         write_all_at(&*file, b"lost", 4).unwrap();
         assert!(file.sync_data().is_err() && disk.is_off());
         assert!(file.len().is_err() && disk.list_dir(Path::new("/")).is_err());
-        let found: BTreeSet<Vec<u8>> =
+        let outcomes: BTreeSet<Vec<u8>> =
             (0..40).map(|seed| disk.after_power_cut(seed).read_file(path, 99).unwrap()).collect();
-        assert!(found.contains(&b"safe"[..]) && found.contains(&b"safelost"[..]), "{found:?}");
-        assert!(found.iter().all(|bytes| bytes.starts_with(b"safe")));
+        assert!(outcomes.contains(&b"safe"[..]) && outcomes.contains(&b"safelost"[..]), "{outcomes:?}");
+        assert!(outcomes.iter().all(|bytes| bytes.starts_with(b"safe")));
     }
 }

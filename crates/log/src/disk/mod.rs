@@ -12,9 +12,9 @@ mod memory;
 mod real;
 mod waiting;
 
-pub use memory::{DiskOperation, Draw, Fault, MemoryDisk};
+pub use memory::{DiskOperation, Fault, MemoryDisk, SeededRng};
 pub use real::{RealDisk, thread_waits};
-pub use waiting::{DiskMutex, Waits, simulate_waits};
+pub use waiting::{DiskMutex, SimulatedWaits, simulate_waits};
 
 use std::io::{self, IoSlice};
 use std::os::fd::BorrowedFd;
@@ -57,16 +57,16 @@ pub enum Residency {
 
 /// Whether a read may block on the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Patience {
+pub enum BlockingMode {
     /// The caller runs on a thread that may block.
-    Waits,
+    Blocking,
     /// The read fails with `WouldBlock` if the data is not in memory or the file is not open. Network workers
     /// read in this mode.
-    OnlyMemory,
+    NonBlocking,
 }
 
 /// Reads a file in the given [`BlockingMode`].
-pub(crate) struct Patient<'a>(pub(crate) &'a dyn DiskFile, pub(crate) Patience);
+pub(crate) struct DiskFileReader<'a>(pub(crate) &'a dyn DiskFile, pub(crate) BlockingMode);
 
 /// An entry in a directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -184,7 +184,7 @@ pub trait ReadAt: Send + Sync {
 
     /// Returns the bytes from `position` that are already buffered in this process and can be used without
     /// copying. The slice may end before the file does.
-    fn held_from(&self, _position: u64) -> Option<&[u8]> {
+    fn buffered_from(&self, _position: u64) -> Option<&[u8]> {
         None
     }
 }
@@ -193,11 +193,11 @@ pub trait ReadAt: Send + Sync {
 pub trait DiskFile: ReadAt {
     /// Like [`ReadAt::read_at`], but fails with `WouldBlock` instead of waiting for the device. If the
     /// operating system cannot tell whether the data is in memory, this blocks.
-    fn read_at_now(&self, buf: &mut [u8], position: u64) -> io::Result<usize>;
+    fn read_at_nonblocking(&self, buf: &mut [u8], position: u64) -> io::Result<usize>;
     /// Like [`ReadAt::read_at`], but uses direct I/O, which leaves nothing in the page cache. The buffer, its
     /// length and the position must be aligned to [`DIRECT_ALIGN_BYTES`]. Fails if the operating system or
     /// the file system does not support direct reads.
-    fn read_past_cache(&self, buf: &mut [u8], position: u64) -> io::Result<usize>;
+    fn read_direct(&self, buf: &mut [u8], position: u64) -> io::Result<usize>;
     /// Writes up to [`IO_SLICES_MAX`] slices with one system call. The write may be partial.
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], position: u64) -> io::Result<usize>;
     /// Writes the dirty pages in the range back to the device and waits for that. This makes nothing durable,
@@ -222,18 +222,18 @@ pub trait DiskFile: ReadAt {
     fn residency(&self, position: u64, len_bytes: u64) -> Residency;
     /// Returns whether no page of the range is in the page cache, so that a read returns the device's
     /// content.
-    fn is_on_device_alone(&self, position: u64, len_bytes: u64) -> bool;
+    fn is_uncached(&self, position: u64, len_bytes: u64) -> bool;
     /// Evicts the clean pages that lie entirely within the range from the page cache. After a failed flush,
     /// clean pages may never have reached the device. On ext4, data that is written to them again only
     /// reaches the device once they have been evicted.
-    fn forget_clean(&self, position: u64, len_bytes: u64) -> io::Result<()>;
+    fn evict_clean_pages(&self, position: u64, len_bytes: u64) -> io::Result<()>;
 }
 
-impl ReadAt for Patient<'_> {
+impl ReadAt for DiskFileReader<'_> {
     fn read_at(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
         match self.1 {
-            Patience::Waits => self.0.read_at(buf, position),
-            Patience::OnlyMemory => self.0.read_at_now(buf, position),
+            BlockingMode::Blocking => self.0.read_at(buf, position),
+            BlockingMode::NonBlocking => self.0.read_at_nonblocking(buf, position),
         }
     }
 }
@@ -253,10 +253,10 @@ pub fn read_full_at(file: &dyn ReadAt, buf: &mut [u8], position: u64) -> io::Res
 }
 
 /// Like [`read_full_at`], but uses [`DiskFile::read_direct`].
-pub(crate) fn read_full_past_cache(file: &dyn DiskFile, buf: &mut [u8], position: u64) -> io::Result<usize> {
+pub(crate) fn read_full_direct(file: &dyn DiskFile, buf: &mut [u8], position: u64) -> io::Result<usize> {
     let mut read = 0;
     while read < buf.len() {
-        match file.read_past_cache(&mut buf[read..], position + read as u64) {
+        match file.read_direct(&mut buf[read..], position + read as u64) {
             Ok(0) => break,
             Ok(count) => read += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,

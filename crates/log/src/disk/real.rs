@@ -20,14 +20,14 @@ pub struct RealDisk;
 /// block of memory, and the host of a virtual machine reclaims free blocks of 128 KiB or more. Touching such
 /// a block again cost 2.5 us/KiB: writing 600 MiB took 1.5 s of CPU time in 1 MiB writes and 0.13 s in 64 KiB
 /// writes (0.11 s if the host had reclaimed nothing).
-const ONE_WRITE_BYTES: usize = 64 * 1024;
+const WRITE_BYTES_MAX: usize = 64 * 1024;
 
 /// A direct read is sent to the device in chunks of this size, and a concurrent flush waits for one chunk.
 /// Larger chunks delay the flush for longer. Smaller ones delay it more often and use more CPU. ADR 0012 has
 /// the measurements.
 const DIRECT_READ_BYTES_MAX: usize = 64 * 1024;
 
-const FAR_BEHIND_THE_END: u64 = 1 << 62;
+const FAR_PAST_EOF: u64 = 1 << 62;
 
 struct RealFile(File);
 
@@ -110,7 +110,7 @@ impl Disk for RealDisk {
     /// Older kernels are unsupported, because their `syncfs` does not report failed writes.
     #[cfg(target_os = "linux")]
     fn file_system(&self, path: &Path) -> io::Result<Arc<dyn FileSystem>> {
-        if !tells_of_lost_writes(rustix::system::uname().release().to_bytes()) {
+        if !syncfs_reports_errors(rustix::system::uname().release().to_bytes()) {
             return Err(io::ErrorKind::Unsupported.into());
         }
         Ok(Arc::new(RealFileSystem(File::open(path)?)))
@@ -141,25 +141,25 @@ impl Disk for RealDisk {
 
 /// Returns how many bytes of `slices` one call writes. A write that is longer than [`WRITE_BYTES_MAX`] stops
 /// at the next multiple of that size, and a shorter one is written in full.
-fn one_write_bytes(slices: &[IoSlice<'_>], position: u64) -> usize {
+fn next_write_len(slices: &[IoSlice<'_>], position: u64) -> usize {
     let mut total = 0;
     let is_long = slices.iter().any(|slice| {
         total += slice.len();
-        total > ONE_WRITE_BYTES
+        total > WRITE_BYTES_MAX
     });
-    if is_long { ONE_WRITE_BYTES - (position % ONE_WRITE_BYTES as u64) as usize } else { total }
+    if is_long { WRITE_BYTES_MAX - (position % WRITE_BYTES_MAX as u64) as usize } else { total }
 }
 
 /// Returns the first `len_bytes` bytes of `slices`.
-fn cut<'a>(slices: &'a [IoSlice<'_>], mut room: usize) -> Vec<IoSlice<'a>> {
+fn truncate_slices<'a>(slices: &'a [IoSlice<'_>], mut len_bytes: usize) -> Vec<IoSlice<'a>> {
     let mut kept = Vec::with_capacity(slices.len().min(8));
     for slice in slices {
-        if room == 0 {
+        if len_bytes == 0 {
             break;
         }
-        let len = slice.len().min(room);
+        let len = slice.len().min(len_bytes);
         kept.push(IoSlice::new(&slice[..len]));
-        room -= len;
+        len_bytes -= len;
     }
     kept
 }
@@ -172,18 +172,18 @@ impl ReadAt for RealFile {
 
 impl DiskFile for RealFile {
     #[cfg(target_os = "linux")]
-    fn read_at_now(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
+    fn read_at_nonblocking(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
         use rustix::io::{Errno, ReadWriteFlags, preadv2};
-        let read_now = |buf: &mut [u8], position| {
+        let read_nowait = |buf: &mut [u8], position| {
             preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], position, ReadWriteFlags::NOWAIT)
         };
-        match read_now(buf, position) {
+        match read_nowait(buf, position) {
             // The file system, an old kernel or a sandbox does not support non-blocking reads.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.0.read_at(buf, position),
             // XFS rejects every non-blocking read while the file is being written, even one far past the end
             // of the file. In that case, read normally if the range is cached.
             Err(Errno::AGAIN)
-                if read_now(&mut [0], FAR_BEHIND_THE_END) == Err(Errno::AGAIN)
+                if read_nowait(&mut [0], FAR_PAST_EOF) == Err(Errno::AGAIN)
                     && self.residency(position, buf.len() as u64) == Residency::Hot =>
             {
                 self.0.read_at(buf, position)
@@ -193,23 +193,23 @@ impl DiskFile for RealFile {
     }
 
     #[cfg(not(target_os = "linux"))]
-    fn read_at_now(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
+    fn read_at_nonblocking(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
         self.0.read_at(buf, position)
     }
 
     /// Opens a second file description through `/proc`, which works even if the file was renamed. Setting
     /// `O_DIRECT` on the existing one would affect all readers.
     #[cfg(target_os = "linux")]
-    fn read_past_cache(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
+    fn read_direct(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
         use std::os::fd::AsRawFd;
         use std::os::unix::fs::OpenOptionsExt;
         let path = format!("/proc/self/fd/{}", self.0.as_raw_fd());
         let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path)?;
         let mut count = 0;
-        for piece in buf.chunks_mut(DIRECT_READ_BYTES_MAX) {
-            let read = file.read_at(piece, position + count as u64)?;
+        for chunk in buf.chunks_mut(DIRECT_READ_BYTES_MAX) {
+            let read = file.read_at(chunk, position + count as u64)?;
             count += read;
-            if read < piece.len() {
+            if read < chunk.len() {
                 break;
             }
         }
@@ -217,13 +217,13 @@ impl DiskFile for RealFile {
     }
 
     #[cfg(not(target_os = "linux"))]
-    fn read_past_cache(&self, _buf: &mut [u8], _position: u64) -> io::Result<usize> {
+    fn read_direct(&self, _buf: &mut [u8], _position: u64) -> io::Result<usize> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
-        let room = one_write_bytes(slices, position);
-        match cut(slices, room).as_slice() {
+        let len_bytes = next_write_len(slices, position);
+        match truncate_slices(slices, len_bytes).as_slice() {
             [one] => self.0.write_at(one, position),
             several => write_vectored_at(&self.0, several, position),
         }
@@ -287,19 +287,19 @@ impl DiskFile for RealFile {
         }
     }
 
-    fn is_on_device_alone(&self, position: u64, len_bytes: u64) -> bool {
+    fn is_uncached(&self, position: u64, len_bytes: u64) -> bool {
         cached_pages(&self.0, position, len_bytes) == Some(0)
     }
 
     #[cfg(target_os = "linux")]
-    fn forget_clean(&self, position: u64, len_bytes: u64) -> io::Result<()> {
+    fn evict_clean_pages(&self, position: u64, len_bytes: u64) -> io::Result<()> {
         let len_bytes = std::num::NonZeroU64::new(len_bytes);
         Ok(rustix::fs::fadvise(&self.0, position, len_bytes, rustix::fs::Advice::DontNeed)?)
     }
 
     /// Does nothing. On these systems, the caller can only write the data again.
     #[cfg(not(target_os = "linux"))]
-    fn forget_clean(&self, _position: u64, _len_bytes: u64) -> io::Result<()> {
+    fn evict_clean_pages(&self, _position: u64, _len_bytes: u64) -> io::Result<()> {
         Ok(())
     }
 }
@@ -370,7 +370,7 @@ pub fn thread_waits() -> i64 {
 
 /// Returns whether `syncfs` reports failed writes on this kernel release. It does so since Linux 5.8.
 #[cfg(target_os = "linux")]
-fn tells_of_lost_writes(release: &[u8]) -> bool {
+fn syncfs_reports_errors(release: &[u8]) -> bool {
     let mut numbers = release.split(|byte| !byte.is_ascii_digit()).map(|digits| {
         std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<u32>().ok()).unwrap_or(0)
     });
@@ -420,9 +420,9 @@ mod tests {
         let parts: Vec<[u8; 3]> = (0..3000u32).map(|i| [i as u8, (i >> 8) as u8, 7]).collect();
         let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|p| IoSlice::new(p)).collect();
         write_all_vectored_at(&*file, &mut slices, 5).unwrap();
-        let mut back = vec![0; 9000];
-        assert_eq!(read_full_at(&*file, &mut back, 5).unwrap(), 9000);
-        assert_eq!(back, parts.concat());
+        let mut buffer = vec![0; 9000];
+        assert_eq!(read_full_at(&*file, &mut buffer, 5).unwrap(), 9000);
+        assert_eq!(buffer, parts.concat());
         assert_eq!(file.len().unwrap(), 9005);
     }
 
@@ -431,19 +431,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = RealDisk.open(&dir.path().join("f"), OpenMode::CreateNew).unwrap();
         let head = [1u8; 61];
-        let body = vec![2u8; 3 * ONE_WRITE_BYTES];
+        let body = vec![2u8; 3 * WRITE_BYTES_MAX];
         let long = [IoSlice::new(&head), IoSlice::new(&body)];
         let mut position = 7;
         position += file.write_vectored_at(&long, position).unwrap() as u64;
-        assert_eq!(position, ONE_WRITE_BYTES as u64);
+        assert_eq!(position, WRITE_BYTES_MAX as u64);
         position += file.write_vectored_at(&long, position).unwrap() as u64;
-        assert_eq!(position, 2 * ONE_WRITE_BYTES as u64);
-        let short = [IoSlice::new(&head), IoSlice::new(&body[..ONE_WRITE_BYTES - head.len()])];
-        assert_eq!(file.write_vectored_at(&short, position + 9).unwrap(), ONE_WRITE_BYTES);
+        assert_eq!(position, 2 * WRITE_BYTES_MAX as u64);
+        let short = [IoSlice::new(&head), IoSlice::new(&body[..WRITE_BYTES_MAX - head.len()])];
+        assert_eq!(file.write_vectored_at(&short, position + 9).unwrap(), WRITE_BYTES_MAX);
         write_all_vectored_at(&*file, &mut [IoSlice::new(&head), IoSlice::new(&body)], 7).unwrap();
-        let mut back = vec![0; head.len() + body.len()];
-        assert_eq!(read_full_at(&*file, &mut back, 7).unwrap(), back.len());
-        assert_eq!(back, [&head[..], &body[..]].concat());
+        let mut buffer = vec![0; head.len() + body.len()];
+        assert_eq!(read_full_at(&*file, &mut buffer, 7).unwrap(), buffer.len());
+        assert_eq!(buffer, [&head[..], &body[..]].concat());
     }
 
     #[test]
@@ -452,11 +452,11 @@ mod tests {
         let file = RealDisk.open(&dir.path().join("f"), OpenMode::CreateNew).unwrap();
         super::super::write_all_at(&*file, &[1; 100_000], 0).unwrap();
         assert_ne!(file.residency(10, 90_000), Residency::Cold);
-        let mut back = [0; 90_000];
-        assert_eq!(file.read_at_now(&mut back, 10).unwrap(), back.len());
-        assert!(back.iter().all(|byte| *byte == 1));
+        let mut buffer = [0; 90_000];
+        assert_eq!(file.read_at_nonblocking(&mut buffer, 10).unwrap(), buffer.len());
+        assert!(buffer.iter().all(|byte| *byte == 1));
         assert_eq!(
-            file.read_at_now(&mut back, 100_000).unwrap(),
+            file.read_at_nonblocking(&mut buffer, 100_000).unwrap(),
             0,
             "a read at the end of the file does not block"
         );
@@ -473,16 +473,20 @@ mod tests {
         file.sync_all().unwrap();
         let evict = rustix::fs::Advice::DontNeed;
         rustix::fs::fadvise(file.fd().unwrap(), 0, None, evict).unwrap();
-        let mut back = [0; 4096];
+        let mut buffer = [0; 4096];
         let flags = rustix::io::ReadWriteFlags::NOWAIT;
-        let asked = rustix::io::preadv2(file.fd().unwrap(), &mut [io::IoSliceMut::new(&mut back)], 0, flags);
-        if matches!(asked, Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS)) {
+        let probe =
+            rustix::io::preadv2(file.fd().unwrap(), &mut [io::IoSliceMut::new(&mut buffer)], 0, flags);
+        if matches!(probe, Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS)) {
             return;
         }
         let waited = (0..8).filter(|part| {
             let position = part * len_bytes as u64 / 8;
             let waits_before = thread_waits();
-            let _ = (file.read_at_now(&mut back, position), file.read_at_now(&mut back, position));
+            let _ = (
+                file.read_at_nonblocking(&mut buffer, position),
+                file.read_at_nonblocking(&mut buffer, position),
+            );
             thread_waits() != waits_before
         });
         // A thread occasionally blocks for unrelated reasons.
@@ -497,12 +501,12 @@ mod tests {
         let file = RealDisk.open(&path, OpenMode::CreateNew).unwrap();
         let bytes: Vec<u8> = (0..2 * DIRECT_READ_BYTES_MAX + 5).map(|at| (at / 7) as u8).collect();
         crate::disk::write_all_at(&*file, &bytes, 0).unwrap();
-        let mut room = vec![0; 3 * DIRECT_READ_BYTES_MAX];
-        let start = room.as_ptr().align_offset(DIRECT_ALIGN_BYTES);
-        let into = &mut room[start..start + 2 * DIRECT_READ_BYTES_MAX + DIRECT_ALIGN_BYTES];
+        let mut allocation = vec![0; 3 * DIRECT_READ_BYTES_MAX];
+        let start = allocation.as_ptr().align_offset(DIRECT_ALIGN_BYTES);
+        let into = &mut allocation[start..start + 2 * DIRECT_READ_BYTES_MAX + DIRECT_ALIGN_BYTES];
         // The direct read must not depend on the file's name.
         std::fs::rename(&path, dir.path().join("g")).unwrap();
-        match file.read_past_cache(into, DIRECT_ALIGN_BYTES as u64) {
+        match file.read_direct(into, DIRECT_ALIGN_BYTES as u64) {
             Ok(count) => assert_eq!(into[..count], bytes[DIRECT_ALIGN_BYTES..]),
             // Not every file system supports direct reads. That is the only acceptable error.
             Err(error) => assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{error}"),
@@ -512,14 +516,14 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn syncfs_is_used_only_from_linux_5_8() {
-        for (release, tells) in [
+        for (release, expected) in [
             ("5.8.0-63-generic", true),
             ("6.18.44", true),
             ("10", true),
             ("5.7.19", false),
             ("4.19.0-27", false),
         ] {
-            assert_eq!(tells_of_lost_writes(release.as_bytes()), tells, "{release}");
+            assert_eq!(syncfs_reports_errors(release.as_bytes()), expected, "{release}");
         }
     }
 

@@ -9,11 +9,11 @@ use std::rc::Rc;
 use std::sync::{LockResult, Mutex, MutexGuard, TryLockError, TryLockResult};
 
 thread_local! {
-    static SIMULATED: RefCell<Option<Rc<dyn Waits>>> = const { RefCell::new(None) };
+    static SIMULATED: RefCell<Option<Rc<dyn SimulatedWaits>>> = const { RefCell::new(None) };
 }
 
 /// What a simulated thread does at the points where a real thread would block.
-pub trait Waits {
+pub trait SimulatedWaits {
     /// Waits for a device operation that takes `ms` milliseconds.
     ///
     /// # Errors
@@ -24,11 +24,11 @@ pub trait Waits {
 }
 
 /// Sets how the current thread waits from now on. With `None`, it blocks normally.
-pub fn simulate_waits(waits: Option<Rc<dyn Waits>>) {
+pub fn simulate_waits(waits: Option<Rc<dyn SimulatedWaits>>) {
     SIMULATED.set(waits);
 }
 
-pub(super) fn simulated() -> Option<Rc<dyn Waits>> {
+pub(super) fn simulated() -> Option<Rc<dyn SimulatedWaits>> {
     SIMULATED.with_borrow(Clone::clone)
 }
 

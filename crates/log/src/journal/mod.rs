@@ -15,8 +15,8 @@
 //! half covers are flushed. A half is reused only after it has been durably cleared. Everything after an
 //! incomplete round is ignored.
 
-mod put_back;
 mod read;
+mod restore;
 mod round;
 
 use std::io::ErrorKind;
@@ -26,8 +26,8 @@ use std::sync::{Arc, MutexGuard};
 use crate::disk::{Disk, DiskFile, DiskMutex, OpenMode, ZEROS, write_all_at};
 use crate::error::LogError;
 
-pub use put_back::JournaledBatches;
 pub use read::{JournaledTails, read_journal};
+pub use restore::JournaledBatches;
 pub use round::JournalRound;
 
 /// The journal's file name. It sits next to the partition directories, where Kafka ignores everything but
@@ -39,7 +39,7 @@ pub struct CommitJournal {
     /// The handle for writing rounds.
     file: Arc<dyn DiskFile>,
     /// A second handle for clearing a half while rounds are written. Each handle reports a lost write once.
-    file_to_empty: Arc<dyn DiskFile>,
+    file_for_clearing: Arc<dyn DiskFile>,
     path: PathBuf,
     half_bytes: u32,
     writer: DiskMutex<Writer>,
@@ -71,7 +71,7 @@ impl CommitJournal {
     /// Returns [`LogError::Io`] if a disk operation fails. No file is left behind in that case.
     pub fn create(disk: &dyn Disk, dir: &Path, half_bytes: u32) -> Result<Self, LogError> {
         let path = dir.join(JOURNAL);
-        let made = || {
+        let create_file = || {
             let file = disk.open(&path, OpenMode::Create)?;
             file.set_len(0)?;
             let mut position = 0;
@@ -84,10 +84,10 @@ impl CommitJournal {
             disk.sync_dir(dir)?;
             Ok((file, disk.open(&path, OpenMode::Write)?))
         };
-        match made() {
-            Ok((file, file_to_empty)) => {
+        match create_file() {
+            Ok((file, file_for_clearing)) => {
                 let writer = Writer { half: 0, generation: 1, round_count: 0, position: 0 };
-                Ok(Self { file, file_to_empty, path, half_bytes, writer: DiskMutex::new(writer) })
+                Ok(Self { file, file_for_clearing, path, half_bytes, writer: DiskMutex::new(writer) })
             }
             Err(error) => {
                 let _ = disk.remove_file(&path);
@@ -103,7 +103,7 @@ impl CommitJournal {
     /// Fails if the flush fails. As after any failed flush, it is unknown what is durable, so the log
     /// directory must go offline.
     pub fn write(&self, round: JournalRound) -> Result<bool, LogError> {
-        let mut writer = self.locked();
+        let mut writer = self.lock_writer();
         let bytes = round.finish(writer.generation, writer.round_count);
         let end = u64::from(writer.position) + bytes.len() as u64;
         if end > u64::from(self.half_bytes) {
@@ -122,14 +122,14 @@ impl CommitJournal {
     /// Returns whether the current half is more than three quarters full.
     #[must_use]
     pub fn is_nearly_full(&self) -> bool {
-        self.locked().position > self.half_bytes / 4 * 3
+        self.lock_writer().position > self.half_bytes / 4 * 3
     }
 
     /// Switches to the other half, which must have been cleared, and returns the current one. The batches in
     /// the returned half belong to logs that are already dirty, so it can be cleared once a flush that starts
     /// now has covered those logs.
-    pub fn turn(&self) -> FullHalf {
-        let mut writer = self.locked();
+    pub fn switch_half(&self) -> FullHalf {
+        let mut writer = self.lock_writer();
         let full = FullHalf { half: writer.half, has_rounds: writer.round_count > 0 };
         if full.has_rounds {
             let half = 1 - writer.half;
@@ -142,12 +142,12 @@ impl CommitJournal {
     ///
     /// # Errors
     /// See [`CommitJournal::write`].
-    pub fn empty(&self, full: FullHalf) -> Result<(), LogError> {
+    pub fn clear(&self, full: FullHalf) -> Result<(), LogError> {
         if !full.has_rounds {
             return Ok(());
         }
-        write_all_at(&*self.file_to_empty, &[0; round::HEADER_BYTES], self.start_of(full.half))
-            .and_then(|()| self.file_to_empty.sync_data())
+        write_all_at(&*self.file_for_clearing, &[0; round::HEADER_BYTES], self.start_of(full.half))
+            .and_then(|()| self.file_for_clearing.sync_data())
             .map_err(LogError::io("clear", &self.path))
     }
 
@@ -155,7 +155,7 @@ impl CommitJournal {
         u64::from(half) * u64::from(self.half_bytes)
     }
 
-    fn locked(&self) -> MutexGuard<'_, Writer> {
+    fn lock_writer(&self) -> MutexGuard<'_, Writer> {
         self.writer.lock().expect("mutex poisoned")
     }
 }

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 
 use super::JOURNAL;
-use super::put_back::JournaledBatches;
-use super::round::FoundRound;
+use super::restore::JournaledBatches;
+use super::round::ParsedRound;
 use crate::disk::{Disk, OpenMode, read_full_at};
 use crate::error::LogError;
 
@@ -40,7 +40,7 @@ pub fn read_journal(disk: &dyn Disk, dir: &Path) -> Result<JournaledTails, LogEr
         let mut bytes = vec![0; half_bytes as usize];
         let read = read_full_at(&*file, &mut bytes, start).map_err(LogError::io("read", &path))?;
         bytes.truncate(read);
-        halves.push(rounds(Bytes::from(bytes)));
+        halves.push(parse_rounds(Bytes::from(bytes)));
     }
     halves.sort_by_key(|rounds| rounds.first().map(|first| first.generation));
     let mut tails = JournaledTails::new();
@@ -51,16 +51,16 @@ pub fn read_journal(disk: &dyn Disk, dir: &Path) -> Result<JournaledTails, LogEr
 }
 
 /// Parses the rounds of one half, up to the first one that is incomplete or out of sequence.
-fn rounds(mut half: Bytes) -> Vec<FoundRound> {
-    let mut found: Vec<FoundRound> = Vec::new();
-    while let Some(round) = FoundRound::parse(&half) {
-        let is_next = round.number as usize == found.len()
-            && found.first().is_none_or(|first| first.generation == round.generation);
+fn parse_rounds(mut half: Bytes) -> Vec<ParsedRound> {
+    let mut parsed: Vec<ParsedRound> = Vec::new();
+    while let Some(round) = ParsedRound::parse(&half) {
+        let is_next = round.number as usize == parsed.len()
+            && parsed.first().is_none_or(|first| first.generation == round.generation);
         if !is_next {
             break;
         }
         half = half.slice(round.size_bytes..);
-        found.push(round);
+        parsed.push(round);
     }
-    found
+    parsed
 }

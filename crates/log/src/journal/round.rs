@@ -33,7 +33,7 @@ const CHECKED_FROM: usize = 8;
 pub struct JournalRound(Vec<u8>);
 
 /// A round that was read from the journal, with its size in the file.
-pub(super) struct FoundRound {
+pub(super) struct ParsedRound {
     pub generation: u64,
     pub number: u32,
     pub entries: Vec<(TopicId, PartitionIndex, Bytes)>,
@@ -70,9 +70,9 @@ impl JournalRound {
                 self.0[start + 20..start + ENTRY_HEADER_BYTES].copy_from_slice(&count.to_be_bytes());
                 Ok(true)
             }
-            refused => {
+            not_added => {
                 self.0.truncate(start);
-                refused
+                not_added
             }
         }
     }
@@ -95,7 +95,7 @@ impl Default for JournalRound {
     }
 }
 
-impl FoundRound {
+impl ParsedRound {
     /// Parses the round at the start of `bytes`. Returns `None` if no round starts there or if it is
     /// incomplete.
     pub(super) fn parse(bytes: &Bytes) -> Option<Self> {

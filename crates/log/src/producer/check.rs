@@ -128,15 +128,15 @@ fn check_sequence(
     let sequence = header.base_sequence;
     let current = entry.producer_epoch;
     let last = entry.last_sequence();
-    if let Some(asked) = check.verification {
-        if asked.bumps_epoch && sequence != 0 && entry.batches().is_empty() {
+    if let Some(verification) = check.verification {
+        if verification.bumps_epoch && sequence != 0 && entry.batches().is_empty() {
             return Err(AppendError::OutOfOrderSequence(format!(
                 "Invalid sequence number for producer {id} at offset {offset} in partition \
                  {partition}: {sequence} (incoming seq. number). Expected sequence 0, because the \
                  producer bumps its epoch for each transaction and has no batches in this partition"
             )));
         }
-        if let Some(lowest) = asked.earlier_than(sequence) {
+        if let Some(lowest) = verification.earlier_than(sequence) {
             return Err(AppendError::OutOfOrderSequence(format!(
                 "Out of order sequence number for producer {id} at offset {offset} in partition {partition}: \
                  {sequence} (incoming seq. number), {lowest} (earliest seen sequence)"

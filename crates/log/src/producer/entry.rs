@@ -41,7 +41,7 @@ pub struct ProducerEntry {
 }
 
 impl BatchMetadata {
-    fn of(header: &BatchHeader) -> Self {
+    fn from_header(header: &BatchHeader) -> Self {
         Self {
             last_sequence: header.last_sequence(),
             last_offset: header.last_offset(),
@@ -137,16 +137,16 @@ impl ProducerEntry {
             self.batches.rotate_left(1);
             self.batch_count -= 1;
         }
-        self.batches[usize::from(self.batch_count)] = BatchMetadata::of(header);
+        self.batches[usize::from(self.batch_count)] = BatchMetadata::from_header(header);
         self.batch_count += 1;
         self.last_timestamp = header.max_timestamp;
     }
 
     /// Fills in what a snapshot omits, while the log is read backwards. `header` supplies either the
     /// timestamp of the oldest known batch or the batch directly before it.
-    pub(crate) fn recall_batch(&mut self, header: &BatchHeader) {
+    pub(crate) fn restore_older_batch(&mut self, header: &BatchHeader) {
         let count = usize::from(self.batch_count);
-        let older = BatchMetadata::of(header);
+        let older = BatchMetadata::from_header(header);
         if count == 0 || header.producer_epoch != self.producer_epoch {
             return;
         }

@@ -22,7 +22,7 @@ pub(crate) use check::{AppendCheck, check_batch};
 pub use entry::{BatchMetadata, ProducerEntry};
 pub(crate) use marker::read_marker;
 pub use marker::{EndMarker, end_marker};
-pub(crate) use replay::{apply_all, walk_headers};
+pub(crate) use replay::{replay_batches, walk_headers};
 pub(crate) use snapshot::{list_snapshots, read_snapshot, snapshot_path, write_snapshot};
 pub(crate) use state::is_expired;
 pub use state::{ProducerState, UnstableTransaction};

@@ -11,13 +11,13 @@ use klamm_protocol::time::WallMs;
 
 use super::marker::read_marker;
 use super::state::ProducerState;
-use crate::disk::Patience;
+use crate::disk::BlockingMode;
 use crate::limits::LogPosition;
 use crate::segment::{AbortedTransaction, Entry, Segment, Walk, WalkError, scan_buffer};
 
 /// Applies the batches within `positions` to `state`. Returns the aborted transactions whose markers are in
 /// that range.
-pub(crate) fn apply_all(
+pub(crate) fn replay_batches(
     state: &mut ProducerState,
     segment: &Arc<Segment>,
     positions: Range<u32>,
@@ -31,13 +31,13 @@ pub(crate) fn apply_all(
             segment_base: segment.base_offset(),
             position: entry.position,
         };
-        let done = state.apply(header, first, marker.as_ref(), appended);
-        if let Some(done) = done.filter(|done| done.is_aborted) {
+        let completed = state.apply(header, first, marker.as_ref(), appended);
+        if let Some(completed) = completed.filter(|completed| completed.is_aborted) {
             aborted.push(AbortedTransaction {
-                producer_id: done.producer_id,
-                first_offset: done.first_offset,
-                last_offset: done.last_offset,
-                last_stable_offset: done.last_stable_offset,
+                producer_id: completed.producer_id,
+                first_offset: completed.first_offset,
+                last_offset: completed.last_offset,
+                last_stable_offset: completed.last_stable_offset,
             });
         }
         Ok(())
@@ -50,16 +50,16 @@ pub(crate) fn walk_headers(
     segment: &Arc<Segment>,
     start: u32,
     limit: u32,
-    mut each: impl FnMut(&Walk<'_>, &Entry, &BatchHeader) -> Result<(), WalkError>,
+    mut visit: impl FnMut(&Walk<'_>, &Entry, &BatchHeader) -> Result<(), WalkError>,
 ) -> Result<(), WalkError> {
     let file = segment
-        .reader(Patience::Waits)
+        .reader(BlockingMode::Blocking)
         .map_err(|source| WalkError::Io { position: u64::from(start), source })?;
     let mut buffer = scan_buffer(u64::from(limit.saturating_sub(start)));
     let mut walk = segment.walk(&file, start, limit, &mut buffer);
     while let Some(entry) = walk.next()? {
         if let Some(header) = entry.header.filter(BatchHeader::has_producer_id) {
-            each(&walk, &entry, &header)?;
+            visit(&walk, &entry, &header)?;
         }
     }
     Ok(())

@@ -70,9 +70,9 @@ fn encode(state: &ProducerState) -> Vec<u8> {
     bytes.extend([0; 4]);
     bytes.extend(i32::try_from(count).expect("the number of producers fits in an i32").to_be_bytes());
     for (id, entry) in state.iter() {
-        let none =
+        let no_batch =
             BatchMetadata { last_sequence: -1, last_offset: Offset(-1), offset_delta: 0, timestamp: -1 };
-        let last = entry.batches().last().copied().unwrap_or(none);
+        let last = entry.batches().last().copied().unwrap_or(no_batch);
         bytes.extend(id.0.to_be_bytes());
         bytes.extend(entry.producer_epoch.0.to_be_bytes());
         bytes.extend(last.last_sequence.to_be_bytes());

@@ -101,8 +101,8 @@ impl ProducerState {
                 let open = UnstableTransaction { producer_id: id, producer_epoch, first, last_offset: None };
                 self.unstable.insert(header.base_offset, open);
             }
-            Some(known) if is_new_epoch => {
-                if let Some(open) = self.unstable.get_mut(&known) {
+            Some(first_offset) if is_new_epoch => {
+                if let Some(open) = self.unstable.get_mut(&first_offset) {
                     open.producer_epoch = producer_epoch;
                 }
             }
@@ -152,7 +152,7 @@ impl ProducerState {
     }
 
     /// Removes the transactions whose markers are below the high watermark. Returns whether any were removed.
-    pub(crate) fn forget_stable(&mut self, high_watermark: Offset) -> bool {
+    pub(crate) fn remove_stable(&mut self, high_watermark: Offset) -> bool {
         let before = self.unstable.len();
         self.unstable
             .retain(|_, transaction| transaction.last_offset.is_none_or(|marker| marker >= high_watermark));

@@ -78,7 +78,7 @@ pub(crate) struct Verification {
     pub bumps_epoch: bool,
     pub is_verified: bool,
     /// The number of verification requests that are waiting for a response or never received one.
-    asking_count: u32,
+    pending_count: u32,
 }
 
 impl Verification {
@@ -91,33 +91,37 @@ impl Verification {
 /// The verification state of all producers of one log.
 #[derive(Debug, Default)]
 pub(crate) struct Verifications {
-    of: BTreeMap<(ProducerId, ProducerEpoch), Verification>,
+    entries: BTreeMap<(ProducerId, ProducerEpoch), Verification>,
 }
 
 impl Verifications {
     pub(crate) fn get(&self, id: ProducerId, epoch: ProducerEpoch) -> Option<&Verification> {
-        self.of.get(&(id, epoch))
+        self.entries.get(&(id, epoch))
     }
 
     /// Begins a verification, or joins the existing one for the same producer and epoch. If there are too
     /// many entries, the oldest one is evicted.
     pub(crate) fn begin(&mut self, claim: &TransactionClaim, now_ms: i64) -> VerificationTicket {
         let key = (claim.producer_id, claim.producer_epoch);
-        if self.of.len() >= VERIFICATIONS_MAX && !self.of.contains_key(&key) {
-            let oldest = self.of.iter().min_by_key(|(_, entry)| entry.ticket.0).map(|(known, _)| *known);
-            if let Some(known) = oldest {
-                self.of.remove(&known);
+        if self.entries.len() >= VERIFICATIONS_MAX && !self.entries.contains_key(&key) {
+            let oldest = self
+                .entries
+                .iter()
+                .min_by_key(|(_, entry)| entry.ticket.0)
+                .map(|(oldest_key, _)| *oldest_key);
+            if let Some(oldest_key) = oldest {
+                self.entries.remove(&oldest_key);
             }
         }
-        let entry = self.of.entry(key).or_insert_with(|| Verification {
+        let entry = self.entries.entry(key).or_insert_with(|| Verification {
             ticket: VerificationTicket::next(),
             began_ms: now_ms,
             lowest_sequence: claim.base_sequence,
             bumps_epoch: claim.bumps_epoch,
             is_verified: false,
-            asking_count: 0,
+            pending_count: 0,
         });
-        entry.asking_count = entry.asking_count.saturating_add(1);
+        entry.pending_count = entry.pending_count.saturating_add(1);
         if is_before(claim.base_sequence, entry.lowest_sequence) {
             entry.lowest_sequence = claim.base_sequence;
         }
@@ -126,62 +130,62 @@ impl Verifications {
 
     /// Records that the coordinator has verified the transaction.
     pub(crate) fn confirm(&mut self, id: ProducerId, epoch: ProducerEpoch, ticket: VerificationTicket) {
-        if let Some(entry) = self.of.get_mut(&(id, epoch)).filter(|entry| entry.ticket == ticket) {
-            entry.asking_count = entry.asking_count.saturating_sub(1);
+        if let Some(entry) = self.entries.get_mut(&(id, epoch)).filter(|entry| entry.ticket == ticket) {
+            entry.pending_count = entry.pending_count.saturating_sub(1);
             entry.is_verified = true;
         }
     }
 
     /// Records that the coordinator does not know the transaction, and that a retry would not help.
-    pub(crate) fn refuse(&mut self, id: ProducerId, epoch: ProducerEpoch, ticket: VerificationTicket) {
-        if let Some(entry) = self.of.get_mut(&(id, epoch)).filter(|entry| entry.ticket == ticket) {
-            entry.asking_count = entry.asking_count.saturating_sub(1);
-            if entry.asking_count == 0 && !entry.is_verified {
-                self.of.remove(&(id, epoch));
+    pub(crate) fn reject(&mut self, id: ProducerId, epoch: ProducerEpoch, ticket: VerificationTicket) {
+        if let Some(entry) = self.entries.get_mut(&(id, epoch)).filter(|entry| entry.ticket == ticket) {
+            entry.pending_count = entry.pending_count.saturating_sub(1);
+            if entry.pending_count == 0 && !entry.is_verified {
+                self.entries.remove(&(id, epoch));
             }
         }
     }
 
     /// Removes the entries that an appended batch makes obsolete, because its transaction is now open or has
     /// ended.
-    pub(crate) fn note_batch(&mut self, header: &BatchHeader) {
-        if self.of.is_empty() || !header.attributes.is_transactional() {
+    pub(crate) fn on_append(&mut self, header: &BatchHeader) {
+        if self.entries.is_empty() || !header.attributes.is_transactional() {
             return;
         }
         let id = header.producer_id;
         let epoch = header.producer_epoch;
-        let of_producer = (id, ProducerEpoch(i16::MIN))..=(id, epoch);
-        let stays = |known: &(ProducerId, ProducerEpoch), entry: &Verification| {
+        let producer_keys = (id, ProducerEpoch(i16::MIN))..=(id, epoch);
+        let should_keep = |key: &(ProducerId, ProducerEpoch), entry: &Verification| {
             // The marker carries the epoch of the next transaction, whose verification may already have
             // begun.
-            header.attributes.is_control() && entry.bumps_epoch && known.1 == epoch
+            header.attributes.is_control() && entry.bumps_epoch && key.1 == epoch
         };
-        let gone: Vec<_> = self
-            .of
-            .range(of_producer)
-            .filter(|(known, entry)| !stays(known, entry))
-            .map(|(known, _)| *known)
+        let obsolete: Vec<_> = self
+            .entries
+            .range(producer_keys)
+            .filter(|(key, entry)| !should_keep(key, entry))
+            .map(|(key, _)| *key)
             .collect();
-        for known in gone {
-            self.of.remove(&known);
+        for key in obsolete {
+            self.entries.remove(&key);
         }
     }
 
     /// Removes the entries that are older than `expiration_ms`, the expiration time for producers.
     pub(crate) fn expire(&mut self, now_ms: i64, expiration_ms: i64) {
-        self.of.retain(|_, entry| now_ms.saturating_sub(entry.began_ms) < expiration_ms);
+        self.entries.retain(|_, entry| now_ms.saturating_sub(entry.began_ms) < expiration_ms);
     }
 
     /// Removes all entries, because the log has changed since they were created.
     pub(crate) fn clear(&mut self) {
-        self.of.clear();
+        self.entries.clear();
     }
 }
 
 /// Returns whether the sequence number `first` comes before `second`. Sequence numbers wrap around after
 /// 2^31 - 1.
-fn is_before(one: i32, other: i32) -> bool {
-    let ahead = (i64::from(other) - i64::from(one)).rem_euclid(1 << 31);
+fn is_before(first: i32, second: i32) -> bool {
+    let ahead = (i64::from(second) - i64::from(first)).rem_euclid(1 << 31);
     ahead > 0 && ahead < SEQUENCES_AHEAD_MAX
 }
 
@@ -195,27 +199,30 @@ mod tests {
         TransactionClaim { producer_id: ID, producer_epoch: ProducerEpoch(epoch), base_sequence, bumps_epoch }
     }
 
-    fn is_verified(known: &Verifications, epoch: i16) -> Option<bool> {
-        known.get(ID, ProducerEpoch(epoch)).map(|entry| entry.is_verified)
+    fn is_verified(verifications: &Verifications, epoch: i16) -> Option<bool> {
+        verifications.get(ID, ProducerEpoch(epoch)).map(|entry| entry.is_verified)
     }
 
     #[test]
     fn concurrent_verifications_share_a_ticket_and_track_the_lowest_sequence() {
-        let mut known = Verifications::default();
-        let ticket = known.begin(&claim(0, 5, false), 0);
-        assert_eq!(known.begin(&claim(0, 3, false), 1), ticket);
-        assert_eq!(known.begin(&claim(0, 9, false), 2), ticket);
-        let entry = known.get(ID, ProducerEpoch(0)).unwrap();
+        let mut verifications = Verifications::default();
+        let ticket = verifications.begin(&claim(0, 5, false), 0);
+        assert_eq!(verifications.begin(&claim(0, 3, false), 1), ticket);
+        assert_eq!(verifications.begin(&claim(0, 9, false), 2), ticket);
+        let entry = verifications.get(ID, ProducerEpoch(0)).unwrap();
         assert_eq!([3, 5, i32::MAX].map(|sequence| entry.earlier_than(sequence)), [None, Some(3), None]);
-        let next = known.begin(&claim(1, 0, false), 2);
+        let next = verifications.begin(&claim(1, 0, false), 2);
         assert_ne!(next, ticket, "a new epoch starts a new verification");
-        known.confirm(ID, ProducerEpoch(1), ticket);
-        assert_eq!((is_verified(&known, 0), is_verified(&known, 1)), (Some(false), Some(false)));
+        verifications.confirm(ID, ProducerEpoch(1), ticket);
+        assert_eq!(
+            (is_verified(&verifications, 0), is_verified(&verifications, 1)),
+            (Some(false), Some(false))
+        );
     }
 
     #[test]
     fn sequence_comparison_handles_wraparound() {
-        for (one, other, is) in [
+        for (one, other, expected) in [
             (0, 1, true),
             (1, 0, false),
             (4, 4, false),
@@ -223,60 +230,60 @@ mod tests {
             (2, i32::MAX - 1, false),
             (-1, -1, false),
         ] {
-            assert_eq!(is_before(one, other), is, "{one} {other}");
+            assert_eq!(is_before(one, other), expected, "{one} {other}");
         }
     }
 
     #[test]
     fn rejection_removes_the_entry_only_when_no_other_request_is_pending() {
-        let mut known = Verifications::default();
-        let ticket = known.begin(&claim(0, 0, false), 0);
-        known.begin(&claim(0, 1, false), 0);
-        known.refuse(ID, ProducerEpoch(0), ticket);
-        known.confirm(ID, ProducerEpoch(0), ticket);
-        assert_eq!(is_verified(&known, 0), Some(true));
-        known.begin(&claim(0, 1, false), 0);
-        known.refuse(ID, ProducerEpoch(0), ticket);
-        assert_eq!(is_verified(&known, 0), Some(true), "a verified entry stays verified");
-        let ticket = known.begin(&claim(1, 0, false), 0);
-        known.refuse(ID, ProducerEpoch(1), ticket);
-        assert_eq!(is_verified(&known, 1), None);
+        let mut verifications = Verifications::default();
+        let ticket = verifications.begin(&claim(0, 0, false), 0);
+        verifications.begin(&claim(0, 1, false), 0);
+        verifications.reject(ID, ProducerEpoch(0), ticket);
+        verifications.confirm(ID, ProducerEpoch(0), ticket);
+        assert_eq!(is_verified(&verifications, 0), Some(true));
+        verifications.begin(&claim(0, 1, false), 0);
+        verifications.reject(ID, ProducerEpoch(0), ticket);
+        assert_eq!(is_verified(&verifications, 0), Some(true), "a verified entry stays verified");
+        let ticket = verifications.begin(&claim(1, 0, false), 0);
+        verifications.reject(ID, ProducerEpoch(1), ticket);
+        assert_eq!(is_verified(&verifications, 1), None);
     }
 
     #[test]
     fn old_entries_expire() {
-        let mut known = Verifications::default();
-        let ticket = known.begin(&claim(0, 0, false), 10);
-        known.confirm(ID, ProducerEpoch(0), ticket);
-        known.expire(109, 100);
-        assert_eq!(is_verified(&known, 0), Some(true));
-        known.expire(110, 100);
-        assert_eq!(is_verified(&known, 0), None);
+        let mut verifications = Verifications::default();
+        let ticket = verifications.begin(&claim(0, 0, false), 10);
+        verifications.confirm(ID, ProducerEpoch(0), ticket);
+        verifications.expire(109, 100);
+        assert_eq!(is_verified(&verifications, 0), Some(true));
+        verifications.expire(110, 100);
+        assert_eq!(is_verified(&verifications, 0), None);
     }
 
     #[test]
     fn oldest_entry_is_evicted_at_the_limit_and_its_ticket_becomes_invalid() {
-        let mut known = Verifications::default();
-        let of = |id| TransactionClaim { producer_id: ProducerId(id), ..claim(0, 0, false) };
+        let mut verifications = Verifications::default();
+        let claim_for = |id| TransactionClaim { producer_id: ProducerId(id), ..claim(0, 0, false) };
         // The first producer to be verified has the largest id, and later begins a second verification.
-        let first = known.begin(&of(i64::MAX), 0);
-        let second = known.begin(&of(0), 0);
+        let first = verifications.begin(&claim_for(i64::MAX), 0);
+        let second = verifications.begin(&claim_for(0), 0);
         for id in 1..VERIFICATIONS_MAX as i64 - 1 {
-            known.begin(&of(id), 0);
+            verifications.begin(&claim_for(id), 0);
         }
-        assert_eq!(known.begin(&of(i64::MAX), 1), first, "no entry has been evicted yet");
-        known.begin(&of(-1), 1);
-        assert_eq!(known.of.len(), VERIFICATIONS_MAX);
-        let is_verified = |known: &Verifications, id| {
-            known.get(ProducerId(id), ProducerEpoch(0)).map(|entry| entry.is_verified)
+        assert_eq!(verifications.begin(&claim_for(i64::MAX), 1), first, "no entry has been evicted yet");
+        verifications.begin(&claim_for(-1), 1);
+        assert_eq!(verifications.entries.len(), VERIFICATIONS_MAX);
+        let is_verified = |verifications: &Verifications, id| {
+            verifications.get(ProducerId(id), ProducerEpoch(0)).map(|entry| entry.is_verified)
         };
-        known.confirm(ProducerId(i64::MAX), ProducerEpoch(0), first);
-        assert_eq!(is_verified(&known, i64::MAX), None);
-        assert_ne!(known.begin(&of(i64::MAX), 1), first);
-        known.confirm(ProducerId(i64::MAX), ProducerEpoch(0), first);
-        assert_eq!(is_verified(&known, i64::MAX), Some(false));
-        known.confirm(ProducerId(0), ProducerEpoch(0), second);
-        assert_eq!(is_verified(&known, 0), None, "the next oldest entry was evicted");
-        assert_eq!(is_verified(&known, 1), Some(false));
+        verifications.confirm(ProducerId(i64::MAX), ProducerEpoch(0), first);
+        assert_eq!(is_verified(&verifications, i64::MAX), None);
+        assert_ne!(verifications.begin(&claim_for(i64::MAX), 1), first);
+        verifications.confirm(ProducerId(i64::MAX), ProducerEpoch(0), first);
+        assert_eq!(is_verified(&verifications, i64::MAX), Some(false));
+        verifications.confirm(ProducerId(0), ProducerEpoch(0), second);
+        assert_eq!(is_verified(&verifications, 0), None, "the next oldest entry was evicted");
+        assert_eq!(is_verified(&verifications, 1), Some(false));
     }
 }

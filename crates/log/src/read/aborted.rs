@@ -18,12 +18,14 @@ use std::path::PathBuf;
 use klamm_protocol::ids::{Offset, ProducerId};
 use klamm_protocol::time::WallMs;
 
-use super::past_cache::Held;
+use super::direct_io::BufferedBytes;
 use super::view::{PartitionView, Segments};
-use crate::disk::Patience;
+use crate::disk::BlockingMode;
 use crate::error::{LogError, ReadError};
 use crate::limits::{Limits, LogPosition};
-use crate::producer::{ProducerState, apply_all, list_snapshots, read_marker, read_snapshot, snapshot_path};
+use crate::producer::{
+    ProducerState, list_snapshots, read_marker, read_snapshot, replay_batches, snapshot_path,
+};
 use crate::segment::{AbortedTransaction, FileRegion, WalkError, scan_buffer};
 
 impl PartitionView {
@@ -38,16 +40,16 @@ impl PartitionView {
         region: &FileRegion,
         up_to: LogPosition,
     ) -> Result<Vec<AbortedTransaction>, ReadError> {
-        self.aborted_transactions_as(Patience::Waits, from, region, up_to)
+        self.aborted_transactions_with_mode(BlockingMode::Blocking, from, region, up_to)
     }
 
     /// Like [`PartitionView::aborted_transactions`], but with an explicit blocking mode.
     ///
     /// # Errors
     /// See [`PartitionView::read_with_mode`].
-    pub fn aborted_transactions_as(
+    pub fn aborted_transactions_with_mode(
         &self,
-        patience: Patience,
+        blocking_mode: BlockingMode,
         from: Offset,
         region: &FileRegion,
         up_to: LogPosition,
@@ -56,7 +58,8 @@ impl PartitionView {
         let first = segments.floor(from);
         let mut listed = Vec::new();
         for segment in &segments[first..] {
-            let entries = segment.transactions.entries_as(patience).map_err(|e| segment.read_error(e))?;
+            let entries =
+                segment.transactions.entries_with_mode(blocking_mode).map_err(|e| segment.read_error(e))?;
             listed.extend(entries.iter().filter(|entry| entry.last_offset >= from).copied());
         }
         // The log start offset moves before segments and their files are deleted. Check it last, so that an
@@ -70,17 +73,17 @@ impl PartitionView {
         if listed.is_empty() {
             return Ok(listed);
         }
-        let behind = self.offset_behind(&segments, region, up_to, patience)?;
-        listed.retain(|entry| entry.first_offset < behind);
+        let end_offset = self.offset_after(&segments, region, up_to, blocking_mode)?;
+        listed.retain(|entry| entry.first_offset < end_offset);
         Ok(listed)
     }
 
     /// Returns whether the result of [`PartitionView::aborted_transactions`] can be trusted for `region`.
     #[must_use]
-    pub fn knows_aborted(&self, region: &FileRegion) -> bool {
+    pub fn has_checked_aborted(&self, region: &FileRegion) -> bool {
         let segments = self.segments();
         let segment = &segments[segments.floor(region.segment_base)];
-        segment.transactions.has_checked(&bytes_of(region))
+        segment.transactions.has_checked(&byte_range(region))
     }
 
     /// Compares the transaction indexes with the markers for the transactions in `region`, and rebuilds any
@@ -97,8 +100,9 @@ impl PartitionView {
         bytes: Option<&[u8]>,
         repaired: &mut Vec<PathBuf>,
     ) -> Result<(), ReadError> {
-        let held = bytes.map_or(Held::default(), |bytes| Held::of(bytes, region.position));
-        self.check_aborted_in(region.segment_base, bytes_of(region), held, repaired)
+        let buffered =
+            bytes.map_or(BufferedBytes::default(), |bytes| BufferedBytes::new(bytes, region.position));
+        self.check_aborted_in(region.segment_base, byte_range(region), buffered, repaired)
     }
 
     /// Like [`PartitionView::check_aborted`], but for any byte range of a segment.
@@ -106,22 +110,22 @@ impl PartitionView {
         &self,
         segment_base: Offset,
         bytes: Range<u32>,
-        held: Held<'_>,
+        buffered: BufferedBytes<'_>,
         repaired: &mut Vec<PathBuf>,
     ) -> Result<(), ReadError> {
-        self.look_at(|limits, segments| {
+        self.with_consistent_state(|limits, segments| {
             let first = segments.floor(segment_base);
             let segment = &segments[first];
             if segment.base_offset() != segment_base || segment.transactions.has_checked(&bytes) {
                 return Ok(());
             }
-            match find_unlisted(limits, segments, first, &bytes, held) {
+            match find_unlisted(limits, segments, first, &bytes, buffered) {
                 Ok(unlisted) => {
                     for index in unlisted {
-                        list_anew(limits, segments, index)?;
+                        rebuild_transaction_index(limits, segments, index)?;
                         repaired.push(segments[index].transactions.path().to_owned());
                     }
-                    segment.transactions.note_checked(bytes.clone());
+                    segment.transactions.mark_checked(bytes.clone());
                     Ok(())
                 }
                 Err((index, WalkError::Io { source, .. })) => Err(segments[index].read_error(source)),
@@ -132,12 +136,12 @@ impl PartitionView {
     }
 
     /// Returns the offset of the first batch after `region`.
-    fn offset_behind(
+    fn offset_after(
         &self,
         segments: &Segments,
         region: &FileRegion,
         up_to: LogPosition,
-        patience: Patience,
+        blocking_mode: BlockingMode,
     ) -> Result<Offset, ReadError> {
         let index = segments.floor(region.segment_base);
         let segment = &segments[index];
@@ -147,7 +151,7 @@ impl PartitionView {
         let end = u32::try_from(region.position + u64::from(region.len_bytes)).unwrap_or(u32::MAX);
         // Skip past unreadable bytes. Returning an extra transaction is harmless, but omitting one is not.
         let found = segment
-            .first_at_or_behind(end, segment.limit_for(up_to), patience)
+            .first_at_or_after(end, segment.limit_for(up_to), blocking_mode)
             .map_err(|error| error.into_read_error(segment.file().path()))?;
         Ok(match (found, segments.get(index + 1)) {
             (Some(entry), _) => entry.base_offset,
@@ -157,7 +161,7 @@ impl PartitionView {
     }
 }
 
-fn bytes_of(region: &FileRegion) -> Range<u32> {
+fn byte_range(region: &FileRegion) -> Range<u32> {
     let start = u32::try_from(region.position).unwrap_or(u32::MAX);
     start..start.saturating_add(region.len_bytes)
 }
@@ -169,7 +173,7 @@ fn find_unlisted(
     segments: &Segments,
     first: usize,
     bytes: &Range<u32>,
-    held: Held<'_>,
+    buffered: BufferedBytes<'_>,
 ) -> Result<BTreeSet<usize>, (usize, WalkError)> {
     let mut unlisted = BTreeSet::new();
     let mut open: BTreeSet<ProducerId> = BTreeSet::new();
@@ -177,10 +181,10 @@ fn find_unlisted(
         let failed = |error| (index, error);
         let io = |source| (index, WalkError::Io { position: 0, source });
         let start = if index == first { bytes.start } else { 0 };
-        let file = segment.reader(Patience::Waits).map_err(io)?;
+        let file = segment.reader(BlockingMode::Blocking).map_err(io)?;
         let limit = segment.limit_for(limits.end);
         let mut buffer = scan_buffer(u64::from(limit.saturating_sub(start)));
-        let file = if index == first { held } else { Held::default() }.over(&file);
+        let file = if index == first { buffered } else { BufferedBytes::default() }.overlay(&file);
         let mut walk = segment.walk(&file, start, limit, &mut buffer);
         loop {
             // Stop before reading another header that is not needed.
@@ -213,7 +217,7 @@ fn find_unlisted(
     Ok(unlisted)
 }
 
-fn list_anew(limits: &Limits, segments: &Segments, index: usize) -> Result<(), ReadError> {
+fn rebuild_transaction_index(limits: &Limits, segments: &Segments, index: usize) -> Result<(), ReadError> {
     let segment = &segments[index];
     let limit = segment.limit_for(limits.end);
     let listed = aborted_in(segments, index, limit, limits.log_start).map_err(|error| match error {
@@ -263,7 +267,7 @@ fn aborted_in(
     let mut aborted = Vec::new();
     for (at, segment) in segments.iter().enumerate().take(index + 1).skip(first) {
         let limit = if at == index { limit } else { segment.size_bytes() };
-        aborted = apply_all(&mut state, segment, 0..limit, WallMs(0))
+        aborted = replay_batches(&mut state, segment, 0..limit, WallMs(0))
             .map_err(|error| error.into_log_error(segment.file().path()))?;
     }
     Ok(aborted)

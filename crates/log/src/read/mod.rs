@@ -7,13 +7,13 @@
 //! - `direct_io` reads old segments without evicting other data from the page cache.
 
 mod aborted;
-mod past_cache;
+mod direct_io;
 mod timestamps;
 mod verify;
 mod view;
 
-pub(crate) use past_cache::Held;
-pub use past_cache::ReadBuffer;
+pub(crate) use direct_io::BufferedBytes;
+pub use direct_io::ReadBuffer;
 pub use timestamps::TimestampOffset;
 pub use verify::{CheckedRead, Corruption};
 pub use view::{PartitionView, Segments};

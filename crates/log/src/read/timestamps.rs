@@ -11,7 +11,7 @@ use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchHeader, RecordIter, Scratch, decompress};
 
 use super::view::PartitionView;
-use crate::disk::{Patience, read_full_at};
+use crate::disk::{BlockingMode, read_full_at};
 use crate::error::ReadError;
 use crate::limits::LogPosition;
 use crate::segment::{Entry, Segment, Walk, WalkError, scan_buffer};
@@ -37,7 +37,7 @@ impl PartitionView {
         timestamp: i64,
         up_to: LogPosition,
     ) -> Result<Option<TimestampOffset>, ReadError> {
-        self.look_at(|limits, segments| {
+        self.with_consistent_state(|limits, segments| {
             let up_to = if up_to.offset > limits.end.offset { limits.end } else { up_to };
             for segment in &segments[segments.floor(limits.log_start)..] {
                 let limit = segment.limit_for(up_to);
@@ -57,7 +57,7 @@ impl PartitionView {
     /// Returns the first record with the largest timestamp (`ListOffsets` timestamp -3, KIP-734). Returns
     /// `None` if that record is not below `up_to` or if no record has a timestamp.
     pub fn max_timestamp(&self, up_to: LogPosition) -> Result<Option<TimestampOffset>, ReadError> {
-        self.look_at(|limits, segments| {
+        self.with_consistent_state(|limits, segments| {
             let mut largest: Option<(i64, &Arc<Segment>)> = None;
             for segment in &segments[segments.floor(limits.log_start)..] {
                 let timestamp = segment.max_timestamp().map_err(|e| segment.read_error(e))?;
@@ -82,10 +82,14 @@ fn search(
 ) -> Result<Option<TimestampOffset>, WalkError> {
     let io = |source| WalkError::Io { position: 0, source };
     // No timestamp before the batch of the floor entry is larger than that entry's timestamp.
-    let known = segment.time_index.floor(timestamp).and_then(|entry| segment.confirmed(entry)).map_err(io)?;
-    let relative = known.map_or(0, |entry| entry.relative_offset);
-    let start =
-        segment.offset_index.floor(relative, Patience::Waits).map_err(io)?.map_or(0, |entry| entry.position);
+    let floor_entry =
+        segment.time_index.floor(timestamp).and_then(|entry| segment.verify_time_entry(entry)).map_err(io)?;
+    let relative = floor_entry.map_or(0, |entry| entry.relative_offset);
+    let start = segment
+        .offset_index
+        .floor(relative, BlockingMode::Blocking)
+        .map_err(io)?
+        .map_or(0, |entry| entry.position);
     let found = search_from(segment, timestamp, from, start, limit);
     match found {
         // The index is only a hint. A wrong entry may point past the target or into the middle of a batch, so
@@ -104,10 +108,11 @@ fn search_from(
     start: u32,
     limit: u32,
 ) -> Result<Option<TimestampOffset>, WalkError> {
-    let file = segment.reader(Patience::Waits).map_err(|source| WalkError::Io { position: 0, source })?;
+    let file =
+        segment.reader(BlockingMode::Blocking).map_err(|source| WalkError::Io { position: 0, source })?;
     let mut buffer = scan_buffer(u64::from(limit.saturating_sub(start)));
     let mut walk = segment.walk(&file, start, limit, &mut buffer);
-    let mut before = segment.base_offset();
+    let mut previous_end = segment.base_offset();
     while let Some(entry) = walk.next()? {
         if entry.max_timestamp >= timestamp && entry.last_offset >= from {
             let found = match &entry.header {
@@ -115,7 +120,7 @@ fn search_from(
                 // The offsets inside a compressed message set of the old formats are unknown without reading
                 // it. Returning the lowest possible offset skips no records.
                 None => Some(TimestampOffset {
-                    offset: before.max(from),
+                    offset: previous_end.max(from),
                     timestamp: entry.max_timestamp,
                     leader_epoch: LeaderEpoch(-1),
                 }),
@@ -135,7 +140,7 @@ fn search_from(
                 };
             }
         }
-        before = entry.next_offset();
+        previous_end = entry.next_offset();
     }
     Ok(None)
 }

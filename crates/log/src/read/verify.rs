@@ -26,13 +26,13 @@ use std::sync::Arc;
 
 use klamm_protocol::ids::Offset;
 
-use super::past_cache::{self, Held, Over, Placed, ReadBuffer};
+use super::direct_io::{self, BufferedBytes, BufferedFile, BufferedRegion, ReadBuffer};
 use super::view::PartitionView;
-use crate::disk::{Patience, ReadAt};
+use crate::disk::{BlockingMode, ReadAt};
 use crate::error::ReadError;
 use crate::leader_epochs::LeaderEpochs;
 use crate::limits::LogPosition;
-use crate::quarantine::Quarantined;
+use crate::quarantine::QuarantinedRange;
 use crate::segment::{
     Entry, FileRegion, LOOKUP_BUFFER_BYTES, Segment, SegmentFile, UNIT_BYTES, Walk, WalkError, units_of,
 };
@@ -41,7 +41,7 @@ use crate::tail;
 /// The buffer holds two units, so that verifying one unit usually takes one read.
 const BUFFER_BYTES: usize = 128 << 10;
 /// The maximum number of attempts for a read that restarts because a range in its way was quarantined.
-const ROUNDS_MAX: usize = 16;
+const ATTEMPTS_MAX: usize = 16;
 
 /// A corrupt range that has just been found and has not been reported yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct Corruption {
     /// The segment's file.
     pub path: PathBuf,
     /// The corrupt range and its cause.
-    pub range: Quarantined,
+    pub range: QuarantinedRange,
 }
 
 /// A region whose bytes have been read and verified.
@@ -58,7 +58,7 @@ pub struct CheckedRead {
     /// The location of the region in its file.
     pub region: FileRegion,
     /// The location of the region in the reader's [`ReadBuffer`], if it was read with direct I/O.
-    pub place: Option<Range<usize>>,
+    pub buffer_range: Option<Range<usize>>,
 }
 
 /// The bounds that a segment's batches are checked against.
@@ -66,14 +66,14 @@ struct Bounds<'a> {
     /// The position after the last complete batch.
     limit: u32,
     /// The offset that follows at `limit`.
-    behind: Offset,
+    next_offset: Offset,
     /// The base offset of the active segment.
     end_segment: Offset,
     epochs: &'a LeaderEpochs,
 }
 
 /// A batch that failed verification.
-struct Fault {
+struct CorruptBatch {
     position: u32,
     /// The end position according to the batch's header, if the header can be read.
     end: Option<u32>,
@@ -82,22 +82,22 @@ struct Fault {
     cause: String,
 }
 
-enum Failure {
+enum VerifyError {
     Io(io::Error),
-    Fault(Fault),
+    Corrupt(CorruptBatch),
 }
 
 impl PartitionView {
     /// Returns whether every batch that a reader of `region` depends on is intact. This never blocks on the
     /// disk: it returns `false` if any data that it needs around the region is cold.
-    pub fn check(&self, region: &FileRegion) -> bool {
-        let (start, end) = region.looked_at();
+    pub fn check_in_memory(&self, region: &FileRegion) -> bool {
+        let (start, end) = region.examined_range();
         // A sequential reader has already verified the first units.
         let mut units = units_of(start, end);
         units.start = units.clone().find(|unit| !region.file.checked.has(*unit)).unwrap_or(units.end);
         let is_good = self.with_segment(region.segment_base, |segment, bounds| {
             Arc::ptr_eq(segment.file(), &region.file)
-                && verify(segment, &bytes_of(&units), bounds, Depth::InMemory).is_ok_and(|()| {
+                && verify(segment, &byte_range(&units), bounds, VerifyMode::InMemory).is_ok_and(|()| {
                     region.file.checked.set(units.clone());
                     true
                 })
@@ -117,9 +117,9 @@ impl PartitionView {
         up_to: LogPosition,
         max_bytes: u32,
         at_least_one: bool,
-        found: &mut Vec<Corruption>,
+        corruptions: &mut Vec<Corruption>,
     ) -> Result<Option<FileRegion>, ReadError> {
-        let read = self.read_inspected(from, up_to, max_bytes, at_least_one, None, found)?;
+        let read = self.read_and_verify(from, up_to, max_bytes, at_least_one, None, corruptions)?;
         Ok(read.map(|read| read.region))
     }
 
@@ -136,37 +136,37 @@ impl PartitionView {
         max_bytes: u32,
         at_least_one: bool,
         buffer: &mut ReadBuffer,
-        found: &mut Vec<Corruption>,
+        corruptions: &mut Vec<Corruption>,
     ) -> Result<Option<CheckedRead>, ReadError> {
-        self.read_inspected(from, up_to, max_bytes, at_least_one, Some(buffer), found)
+        self.read_and_verify(from, up_to, max_bytes, at_least_one, Some(buffer), corruptions)
     }
 
-    fn read_inspected(
+    fn read_and_verify(
         &self,
         from: Offset,
         up_to: LogPosition,
         max_bytes: u32,
         at_least_one: bool,
         mut buffer: Option<&mut ReadBuffer>,
-        found: &mut Vec<Corruption>,
+        corruptions: &mut Vec<Corruption>,
     ) -> Result<Option<CheckedRead>, ReadError> {
-        let mut rounds = 0;
+        let mut attempts = 0;
         loop {
-            rounds += 1;
+            attempts += 1;
             let mut read = self.read(from, up_to, max_bytes, at_least_one);
-            let mut placed = None;
+            let mut direct_read = None;
             let (file, segment_base, range) = match &mut read {
                 Ok(Some(region)) => {
                     if let Some(buffer) = buffer.as_deref_mut() {
-                        placed = self.place(region, buffer);
+                        direct_read = self.try_direct_read(region, buffer);
                     }
-                    let (start, end) = region.looked_at();
+                    let (start, end) = region.examined_range();
                     (Arc::clone(&region.file), region.segment_base, start..end)
                 }
                 // No batch starts where one should, so there is corruption at or before this position.
                 Err(ReadError::Corrupt { path, position, .. }) => {
                     let at = u32::try_from(*position).unwrap_or(u32::MAX - 1);
-                    let (_, segments) = self.consistent();
+                    let (_, segments) = self.load_consistent();
                     match segments.iter().find(|segment| segment.file().path() == path) {
                         Some(segment) => (Arc::clone(segment.file()), segment.base_offset(), at..at + 1),
                         None => return read.map(|_| None),
@@ -174,26 +174,30 @@ impl PartitionView {
                 }
                 _ => return read.map(|_| None),
             };
-            let found_before = found.len();
-            let held = placed.as_ref().zip(buffer.as_deref()).map(|(placed, buffer)| placed.held(buffer));
-            let was_current = self.inspect(&file, segment_base, &range, held, found)?;
-            if was_current && found.len() == found_before {
-                let place = placed.map(|placed| placed.region);
-                return read.map(|region| region.map(|region| CheckedRead { region, place }));
+            let corruptions_before = corruptions.len();
+            let buffered = direct_read
+                .as_ref()
+                .zip(buffer.as_deref())
+                .map(|(direct_read, buffer)| direct_read.buffered_bytes(buffer));
+            let was_current =
+                self.verify_and_quarantine(&file, segment_base, &range, buffered, corruptions)?;
+            if was_current && corruptions.len() == corruptions_before {
+                let buffer_range = direct_read.map(|direct_read| direct_read.region);
+                return read.map(|region| region.map(|region| CheckedRead { region, buffer_range }));
             }
-            if placed.is_some() {
+            if direct_read.is_some() {
                 buffer = None;
             }
-            if rounds == ROUNDS_MAX {
+            if attempts == ATTEMPTS_MAX {
                 return Err(ReadError::Truncated { offset: from });
             }
         }
     }
 
-    fn place(&self, region: &mut FileRegion, buffer: &mut ReadBuffer) -> Option<Placed> {
+    fn try_direct_read(&self, region: &mut FileRegion, buffer: &mut ReadBuffer) -> Option<BufferedRegion> {
         self.with_segment(region.segment_base, |segment, bounds| {
-            let grows = segment.base_offset() == bounds.end_segment;
-            if grows { None } else { past_cache::place(segment, region, buffer) }
+            let is_active = segment.base_offset() == bounds.end_segment;
+            if is_active { None } else { direct_io::read_region(segment, region, buffer) }
         })?
     }
 
@@ -205,27 +209,32 @@ impl PartitionView {
     pub fn check_segment(
         &self,
         segment: &Segment,
-        found: &mut Vec<Corruption>,
-    ) -> Result<Vec<Quarantined>, ReadError> {
-        let _ =
-            self.inspect(segment.file(), segment.base_offset(), &(0..segment.size_bytes()), None, found)?;
+        corruptions: &mut Vec<Corruption>,
+    ) -> Result<Vec<QuarantinedRange>, ReadError> {
+        let _ = self.verify_and_quarantine(
+            segment.file(),
+            segment.base_offset(),
+            &(0..segment.size_bytes()),
+            None,
+            corruptions,
+        )?;
         Ok(segment.file().quarantined())
     }
 
     /// Verifies a range and quarantines the corrupt batches in it. Returns `false` if the segment with this
     /// file has been removed in the meantime, or if the `buffered` bytes fail verification.
-    pub(crate) fn inspect(
+    pub(crate) fn verify_and_quarantine(
         &self,
         file: &Arc<SegmentFile>,
         segment_base: Offset,
         range: &Range<u32>,
-        held: Option<Held<'_>>,
-        found: &mut Vec<Corruption>,
+        buffered: Option<BufferedBytes<'_>>,
+        corruptions: &mut Vec<Corruption>,
     ) -> Result<bool, ReadError> {
         let units = units_of(range.start, range.end);
-        let (range, depth) = match held {
-            Some(held) => (range.clone(), Depth::Held(held)),
-            None => (bytes_of(&units), Depth::All),
+        let (range, mode) = match buffered {
+            Some(buffered) => (range.clone(), VerifyMode::Buffered(buffered)),
+            None => (byte_range(&units), VerifyMode::All),
         };
         let inspected = self.with_segment(segment_base, |segment, bounds| {
             if !Arc::ptr_eq(segment.file(), file) {
@@ -233,14 +242,14 @@ impl PartitionView {
             }
             loop {
                 let failed = |source| segment.read_error(source);
-                match verify(segment, &range, bounds, depth) {
+                match verify(segment, &range, bounds, mode) {
                     Ok(()) => break,
-                    Err(Failure::Io(source)) => return Err(failed(source)),
+                    Err(VerifyError::Io(source)) => return Err(failed(source)),
                     // The bytes may have been corrupted in transit, so a read through the page cache makes
                     // the final decision.
-                    Err(Failure::Fault(_)) if held.is_some() => return Ok(false),
-                    Err(Failure::Fault(fault)) => {
-                        let range = isolate(segment, fault, bounds).map_err(failed)?;
+                    Err(VerifyError::Corrupt(_)) if buffered.is_some() => return Ok(false),
+                    Err(VerifyError::Corrupt(fault)) => {
+                        let range = find_corrupt_range(segment, fault, bounds).map_err(failed)?;
                         if !self.is_current(segment) {
                             return Ok(false);
                         }
@@ -248,12 +257,12 @@ impl PartitionView {
                         if !segment.file().quarantine.add(range.clone()) {
                             return Err(ReadError::Quarantined { path, range });
                         }
-                        found.push(Corruption { path, range });
+                        corruptions.push(Corruption { path, range });
                     }
                 }
             }
             // Verifying the buffered bytes says nothing about the bytes that the page cache will hold.
-            if held.is_none() {
+            if buffered.is_none() {
                 segment.file().checked.set(units.clone());
             }
             Ok(true)
@@ -261,50 +270,50 @@ impl PartitionView {
         inspected.unwrap_or(Ok(false))
     }
 
-    fn with_segment<T>(&self, base: Offset, look: impl FnOnce(&Segment, &Bounds<'_>) -> T) -> Option<T> {
-        let (limits, segments) = self.consistent();
+    fn with_segment<T>(&self, base: Offset, action: impl FnOnce(&Segment, &Bounds<'_>) -> T) -> Option<T> {
+        let (limits, segments) = self.load_consistent();
         let index = segments.floor(base);
         let segment = segments.get(index).filter(|segment| segment.base_offset() == base)?;
-        let behind = match segments.get(index + 1) {
+        let next_offset = match segments.get(index + 1) {
             Some(next) if base != limits.end.segment_base => next.base_offset(),
             _ => limits.end.offset,
         };
         let epochs = self.leader_epochs();
         let limit = segment.limit_for(limits.end);
         let end_segment = limits.end.segment_base;
-        Some(look(segment, &Bounds { limit, behind, end_segment, epochs: &epochs }))
+        Some(action(segment, &Bounds { limit, next_offset, end_segment, epochs: &epochs }))
     }
 }
 
 /// Which batches are verified and where their bytes come from.
 #[derive(Clone, Copy)]
-enum Depth<'a> {
+enum VerifyMode<'a> {
     /// Verify every batch, reading from the disk if necessary.
     All,
     /// Verify every batch, but fail if its bytes are not in memory.
     InMemory,
     /// Verify every batch that ends within the range, using bytes that have already been read.
-    Held(Held<'a>),
+    Buffered(BufferedBytes<'a>),
 }
 
-impl<'a> Depth<'a> {
-    fn patience(self) -> Patience {
+impl<'a> VerifyMode<'a> {
+    fn blocking_mode(self) -> BlockingMode {
         match self {
-            Self::All | Self::Held(_) => Patience::Waits,
-            Self::InMemory => Patience::OnlyMemory,
+            Self::All | Self::Buffered(_) => BlockingMode::Blocking,
+            Self::InMemory => BlockingMode::NonBlocking,
         }
     }
 
-    fn over(self, file: &'a dyn ReadAt) -> Over<'a> {
+    fn overlay(self, file: &'a dyn ReadAt) -> BufferedFile<'a> {
         match self {
-            Self::Held(held) => held.over(file),
-            Self::All | Self::InMemory => Held::default().over(file),
+            Self::Buffered(buffered) => buffered.overlay(file),
+            Self::All | Self::InMemory => BufferedBytes::default().overlay(file),
         }
     }
 }
 
 /// Returns the byte range that `units` covers.
-fn bytes_of(units: &Range<u32>) -> Range<u32> {
+fn byte_range(units: &Range<u32>) -> Range<u32> {
     units.start.saturating_mul(UNIT_BYTES)..units.end.saturating_mul(UNIT_BYTES)
 }
 
@@ -314,23 +323,24 @@ fn verify(
     segment: &Segment,
     range: &Range<u32>,
     bounds: &Bounds<'_>,
-    depth: Depth<'_>,
-) -> Result<(), Failure> {
+    mode: VerifyMode<'_>,
+) -> Result<(), VerifyError> {
     let begin = range.start;
     let end = range.end.min(bounds.limit);
     let ranges = segment.file().quarantine.ranges().unwrap_or_default();
     let before = ranges.iter().rev().find(|range| range.position <= begin);
-    let (mut at, mut expected) = anchor(segment, begin, before, bounds, depth).map_err(Failure::Io)?;
+    let (mut at, mut expected) =
+        find_scan_start(segment, begin, before, bounds, mode).map_err(VerifyError::Io)?;
     while at < end {
         let next = ranges.iter().find(|range| range.position >= at);
-        let (limit, behind) =
-            next.map_or((bounds.limit, bounds.behind), |range| (range.position, range.offset));
-        let span = Span { at, expected, limit, behind, end };
-        verify_span(segment, &span, bounds.epochs, depth, |entry| {
+        let (limit, next_offset) =
+            next.map_or((bounds.limit, bounds.next_offset), |range| (range.position, range.offset));
+        let span = Span { at, expected, limit, next_offset, end };
+        verify_span(segment, &span, bounds.epochs, mode, |entry| {
             let touched = entry.position.max(begin)..entry.end().min(end);
-            match depth {
-                Depth::All | Depth::InMemory => !touched.is_empty(),
-                Depth::Held(_) => !touched.is_empty() && entry.end() <= end,
+            match mode {
+                VerifyMode::All | VerifyMode::InMemory => !touched.is_empty(),
+                VerifyMode::Buffered(_) => !touched.is_empty() && entry.end() <= end,
             }
         })?;
         let Some(next) = next else { break };
@@ -342,29 +352,31 @@ fn verify(
 
 /// Returns the position of a batch that starts at or before `begin`, and the lowest base offset that this
 /// batch may have.
-fn anchor(
+fn find_scan_start(
     segment: &Segment,
     begin: u32,
-    before: Option<&Quarantined>,
+    before: Option<&QuarantinedRange>,
     bounds: &Bounds<'_>,
-    depth: Depth<'_>,
+    mode: VerifyMode<'_>,
 ) -> io::Result<(u32, Offset)> {
-    let sure = before.map_or((0, segment.base_offset()), |range| (range.end_position, range.end_offset));
-    let patience = depth.patience();
-    let Some(proposed) = segment.offset_index.floor_by_position(begin, patience)? else { return Ok(sure) };
-    if proposed.position <= sure.0 || proposed.position >= bounds.limit {
-        return Ok(sure);
+    let fallback = before.map_or((0, segment.base_offset()), |range| (range.end_position, range.end_offset));
+    let blocking_mode = mode.blocking_mode();
+    let Some(hint) = segment.offset_index.floor_by_position(begin, blocking_mode)? else {
+        return Ok(fallback);
+    };
+    if hint.position <= fallback.0 || hint.position >= bounds.limit {
+        return Ok(fallback);
     }
     let mut buffer = [0; 64];
-    let file = segment.reader(patience)?;
-    let file = depth.over(&file);
-    let mut walk = Walk::new(&file, u64::from(proposed.position), u64::from(bounds.limit), &mut buffer);
-    let last_offset = segment.base_offset().0 + i64::from(proposed.relative_offset);
+    let file = segment.reader(blocking_mode)?;
+    let file = mode.overlay(&file);
+    let mut walk = Walk::new(&file, u64::from(hint.position), u64::from(bounds.limit), &mut buffer);
+    let last_offset = segment.base_offset().0 + i64::from(hint.relative_offset);
     Ok(match walk.next() {
         // The index and the header agree, which two independent bit flips would not cause by chance.
         Ok(Some(entry)) if entry.last_offset.0 == last_offset => (entry.position, entry.base_offset),
         Err(WalkError::Io { source, .. }) => return Err(source),
-        _ => sure,
+        _ => fallback,
     })
 }
 
@@ -374,7 +386,7 @@ struct Span {
     expected: Offset,
     limit: u32,
     /// The offset that follows at `limit`.
-    behind: Offset,
+    next_offset: Offset,
     /// Batches that start at or after this position are not verified. Only the offset of the first one is
     /// used.
     end: u32,
@@ -384,37 +396,37 @@ fn verify_span(
     segment: &Segment,
     span: &Span,
     epochs: &LeaderEpochs,
-    depth: Depth<'_>,
+    mode: VerifyMode<'_>,
     must_check: impl Fn(&Entry) -> bool,
-) -> Result<(), Failure> {
-    let file = segment.reader(depth.patience()).map_err(Failure::Io)?;
-    let file = depth.over(&file);
+) -> Result<(), VerifyError> {
+    let file = segment.reader(mode.blocking_mode()).map_err(VerifyError::Io)?;
+    let file = mode.overlay(&file);
     let len = (span.limit - span.at).min(span.end.saturating_sub(span.at).saturating_add(64)) as usize;
-    let is_held = file.held_from(u64::from(span.at)).is_some();
-    let mut buffer = vec![0; if is_held { LOOKUP_BUFFER_BYTES } else { len.clamp(64, BUFFER_BYTES) }];
+    let is_buffered = file.buffered_from(u64::from(span.at)).is_some();
+    let mut buffer = vec![0; if is_buffered { LOOKUP_BUFFER_BYTES } else { len.clamp(64, BUFFER_BYTES) }];
     let mut walk = Walk::new(&file, u64::from(span.at), u64::from(span.limit), &mut buffer);
     let mut expected = span.expected;
     // The previous batch if there was an offset gap before it, and the offset that was expected instead.
-    let mut behind_gap: Option<(Entry, Offset)> = None;
+    let mut after_gap: Option<(Entry, Offset)> = None;
     let out_of_order = |entry: &Entry, expected: Offset| {
-        fault(
+        corrupt_batch(
             entry,
             expected,
             format!("the batch has base offset {}, but offset {expected} was expected", entry.base_offset),
         )
     };
-    while behind_gap.is_some() || walk.position() < u64::from(span.end) {
+    while after_gap.is_some() || walk.position() < u64::from(span.end) {
         let entry = match walk.next() {
             Ok(Some(entry)) => entry,
             Ok(None) => {
-                return match behind_gap {
-                    Some((held, expected)) if held.next_offset() > span.behind => {
-                        Err(out_of_order(&held, expected))
+                return match after_gap {
+                    Some((previous, expected)) if previous.next_offset() > span.next_offset => {
+                        Err(out_of_order(&previous, expected))
                     }
                     _ => Ok(()),
                 };
             }
-            Err(WalkError::Io { source, .. }) => return Err(Failure::Io(source)),
+            Err(WalkError::Io { source, .. }) => return Err(VerifyError::Io(source)),
             Err(WalkError::Torn { position } | WalkError::Invalid { position, .. })
                 if position >= u64::from(span.end) =>
             {
@@ -424,11 +436,11 @@ fn verify_span(
         };
         // The previous batch's base offset is too high if the next batch is intact and does not start after
         // it.
-        if let Some((held, before)) = behind_gap.take()
-            && (before..held.next_offset()).contains(&entry.base_offset)
-            && walk.is_intact(&entry).map_err(Failure::Io)?
+        if let Some((previous, before)) = after_gap.take()
+            && (before..previous.next_offset()).contains(&entry.base_offset)
+            && walk.is_intact(&entry).map_err(VerifyError::Io)?
         {
-            return Err(out_of_order(&held, before));
+            return Err(out_of_order(&previous, before));
         }
         if entry.position >= span.end {
             return Ok(());
@@ -437,8 +449,8 @@ fn verify_span(
             return Err(out_of_order(&entry, expected));
         }
         if must_check(&entry) {
-            if !walk.is_intact(&entry).map_err(Failure::Io)? {
-                return Err(fault(&entry, expected, "a wrong CRC".to_owned()));
+            if !walk.is_intact(&entry).map_err(VerifyError::Io)? {
+                return Err(corrupt_batch(&entry, expected, "a wrong CRC".to_owned()));
             }
             // For a batch that contains the log start offset, the epoch cache only covers the end of the
             // batch.
@@ -453,43 +465,47 @@ fn verify_span(
                     "the batch has leader epoch {}, but its offset belongs to epoch {known}",
                     header.leader_epoch
                 );
-                return Err(fault(&entry, expected, cause));
+                return Err(corrupt_batch(&entry, expected, cause));
             }
         }
         if entry.base_offset > expected {
-            behind_gap = Some((entry, expected));
+            after_gap = Some((entry, expected));
         }
         expected = entry.next_offset();
     }
     Ok(())
 }
 
-fn fault(entry: &Entry, expected: Offset, cause: String) -> Failure {
-    Failure::Fault(Fault { position: entry.position, end: Some(entry.end()), expected, cause })
+fn corrupt_batch(entry: &Entry, expected: Offset, cause: String) -> VerifyError {
+    VerifyError::Corrupt(CorruptBatch { position: entry.position, end: Some(entry.end()), expected, cause })
 }
 
-fn unreadable(error: WalkError, expected: Offset) -> Failure {
+fn unreadable(error: WalkError, expected: Offset) -> VerifyError {
     let (position, cause) = match error {
-        WalkError::Io { source, .. } => return Failure::Io(source),
+        WalkError::Io { source, .. } => return VerifyError::Io(source),
         WalkError::Torn { position } => (position, "an incomplete batch".to_owned()),
         WalkError::Invalid { position, reason } => (position, reason),
     };
     // A walk stays below its limit, which fits in a `u32`.
     let position = u32::try_from(position).unwrap_or(u32::MAX);
-    Failure::Fault(Fault { position, end: None, expected, cause })
+    VerifyError::Corrupt(CorruptBatch { position, end: None, expected, cause })
 }
 
 /// Returns the range to quarantine for a corrupt batch, which extends to the next valid batch.
-fn isolate(segment: &Segment, fault: Fault, bounds: &Bounds<'_>) -> io::Result<Quarantined> {
-    let Fault { position, end, expected, cause } = fault;
-    let file = segment.reader(Patience::Waits)?;
+fn find_corrupt_range(
+    segment: &Segment,
+    fault: CorruptBatch,
+    bounds: &Bounds<'_>,
+) -> io::Result<QuarantinedRange> {
+    let CorruptBatch { position, end, expected, cause } = fault;
+    let file = segment.reader(BlockingMode::Blocking)?;
     // Stop at the next quarantined range, so that known corrupt bytes are never treated as valid.
     let ranges = segment.file().quarantine.ranges().unwrap_or_default();
-    let (limit, behind) = ranges
+    let (limit, next_offset) = ranges
         .iter()
         .find(|range| range.position >= position)
-        .map_or((bounds.limit, bounds.behind), |range| (range.position, range.offset));
-    let follows = |entry: &Entry| entry.next_offset() <= behind;
+        .map_or((bounds.limit, bounds.next_offset), |range| (range.position, range.offset));
+    let follows = |entry: &Entry| entry.next_offset() <= next_offset;
     let next = match end {
         Some(end) if end == limit => None,
         Some(end) if end < limit => {
@@ -503,11 +519,11 @@ fn isolate(segment: &Segment, fault: Fault, bounds: &Bounds<'_>) -> io::Result<Q
         }
         next => next,
     };
-    Ok(Quarantined {
+    Ok(QuarantinedRange {
         position,
         end_position: next.map_or(limit, |entry| entry.position),
         offset: expected,
-        end_offset: next.map_or(behind, |entry| entry.base_offset).max(expected),
+        end_offset: next.map_or(next_offset, |entry| entry.base_offset).max(expected),
         cause,
     })
 }

@@ -19,19 +19,19 @@ use arc_swap::{ArcSwap, Guard};
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::time::WallMs;
 
-use crate::disk::Patience;
+use crate::disk::BlockingMode;
 use crate::error::ReadError;
 use crate::flush_state::FlushState;
 use crate::leader_epochs::{EpochEnd, LeaderEpochs};
 use crate::limits::{Limits, LimitsCell, LogPosition};
 use crate::producer::UnstableTransaction;
-use crate::quarantine::Quarantined;
-use crate::retention::{Bounds, HeadCut, RetentionLimits, SegmentFacts, decide};
+use crate::quarantine::QuarantinedRange;
+use crate::retention::{HeadTruncation, OffsetBounds, RetentionLimits, SegmentMetadata, decide};
 use crate::segment::{Entry, FileRegion, Segment, WalkError};
 
 /// The maximum number of attempts to load consistent limits and segments. Each retry means that something was
 /// published in between.
-const LOOKS_MAX: usize = 16;
+const ATTEMPTS_MAX: usize = 16;
 
 /// A log's segments, oldest first. The list is never empty, and its last segment is the active one.
 pub struct Segments(Vec<Arc<Segment>>);
@@ -93,7 +93,7 @@ impl PartitionView {
     /// Returns limits and segments that are consistent with each other.
     #[must_use]
     pub fn load(&self) -> (Limits, Arc<Segments>) {
-        let (limits, segments) = self.consistent();
+        let (limits, segments) = self.load_consistent();
         (limits, Guard::into_inner(segments))
     }
 
@@ -102,9 +102,9 @@ impl PartitionView {
     ///
     /// The `last_stable` that it returns is recomputed, and `durable` is raised to at least `flushed`.
     /// Returns the published limits, or `None` if nothing changed.
-    pub fn advance(&self, by: impl FnOnce(&Limits) -> Option<Limits>) -> Option<Limits> {
+    pub fn advance(&self, compute: impl FnOnce(&Limits) -> Option<Limits>) -> Option<Limits> {
         self.limits.update(|current| {
-            let mut next = by(current)?;
+            let mut next = compute(current)?;
             if next.durable.offset <= next.flushed.offset {
                 next.durable = next.flushed;
             }
@@ -118,24 +118,24 @@ impl PartitionView {
 
     /// Raises the high watermark to `to`, but not past the log end offset. This never lowers it.
     pub fn raise_high_watermark(&self, to: LogPosition) -> Option<Limits> {
-        self.advance(|now| {
-            let to = if to.offset > now.end.offset { now.end } else { to };
-            (to.offset > now.high_watermark.offset).then_some(Limits { high_watermark: to, ..*now })
+        self.advance(|current| {
+            let to = if to.offset > current.end.offset { current.end } else { to };
+            (to.offset > current.high_watermark.offset).then_some(Limits { high_watermark: to, ..*current })
         })
     }
 
     /// Raises the high watermark to the log end offset. This is for a single replica that treats data in the
     /// page cache as committed.
     pub fn raise_high_watermark_to_end(&self) -> Option<Limits> {
-        self.advance(|now| Some(Limits { high_watermark: now.end, ..*now }))
+        self.advance(|current| Some(Limits { high_watermark: current.end, ..*current }))
     }
 
     /// Raises the high watermark to the durable position. This is for a single replica that only treats
     /// durable data as committed.
     pub fn raise_high_watermark_to_durable(&self) -> Option<Limits> {
-        self.advance(|now| {
-            (now.durable.offset > now.high_watermark.offset)
-                .then_some(Limits { high_watermark: now.durable, ..*now })
+        self.advance(|current| {
+            (current.durable.offset > current.high_watermark.offset)
+                .then_some(Limits { high_watermark: current.durable, ..*current })
         })
     }
 
@@ -159,7 +159,7 @@ impl PartitionView {
         max_bytes: u32,
         at_least_one: bool,
     ) -> Result<Option<FileRegion>, ReadError> {
-        self.read_as(Patience::Waits, from, up_to, max_bytes, at_least_one)
+        self.read_with_mode(BlockingMode::Blocking, from, up_to, max_bytes, at_least_one)
     }
 
     /// Like [`PartitionView::read`], but with an explicit blocking mode.
@@ -167,20 +167,22 @@ impl PartitionView {
     /// # Errors
     /// Fails like [`PartitionView::read`]. A non-blocking read also fails with [`ReadError::Io`] of kind
     /// `WouldBlock` (see [`ReadError::would_block`]) if the index or the batch is not in memory.
-    pub fn read_as(
+    pub fn read_with_mode(
         &self,
-        patience: Patience,
+        blocking_mode: BlockingMode,
         from: Offset,
         up_to: LogPosition,
         max_bytes: u32,
         at_least_one: bool,
     ) -> Result<Option<FileRegion>, ReadError> {
-        let Some(Found { segment, entry, limit, searched_from }) = self.find(from, up_to, patience)? else {
+        let Some(LocatedBatch { segment, entry, limit, searched_from }) =
+            self.find(from, up_to, blocking_mode)?
+        else {
             return Ok(None);
         };
         let file = Arc::clone(segment.file());
         let handle = file.get().map_err(|source| segment.read_error(source))?;
-        let limit = file.quarantine.behind(entry.position).map_or(limit, |start| start.min(limit));
+        let limit = file.quarantine.next_start_after(entry.position).map_or(limit, |start| start.min(limit));
         Ok(Some({
             let len = (limit - entry.position).min(max_bytes);
             let len_bytes = match entry.size_bytes {
@@ -204,8 +206,8 @@ impl PartitionView {
     /// log.
     pub fn position_of(&self, offset: Offset) -> Result<LogPosition, ReadError> {
         let end = self.limits().end;
-        Ok(match self.find(offset, end, Patience::Waits)? {
-            Some(Found { segment, entry, .. }) => LogPosition {
+        Ok(match self.find(offset, end, BlockingMode::Blocking)? {
+            Some(LocatedBatch { segment, entry, .. }) => LogPosition {
                 offset: entry.base_offset,
                 segment_base: segment.base_offset(),
                 position: entry.position,
@@ -251,41 +253,45 @@ impl PartitionView {
     ///
     /// # Errors
     /// Fails without a decision if the age of a segment cannot be read.
-    pub fn decide_retention(&self, limits: &RetentionLimits, now: WallMs) -> Result<HeadCut, ReadError> {
+    pub fn decide_retention(
+        &self,
+        limits: &RetentionLimits,
+        now: WallMs,
+    ) -> Result<HeadTruncation, ReadError> {
         let (current, segments) = self.load();
-        let bounds = Bounds {
+        let bounds = OffsetBounds {
             log_start: current.log_start,
             high_watermark: current.high_watermark.offset,
             end: current.end.offset,
         };
-        let facts: Vec<SegmentFacts> = segments
+        let summaries: Vec<SegmentMetadata> = segments
             .iter()
             .take_while(|segment| segment.base_offset() <= current.end.segment_base)
-            .map(|segment| SegmentFacts {
+            .map(|segment| SegmentMetadata {
                 base_offset: segment.base_offset(),
                 size_bytes: segment.size_bytes(),
             })
             .collect();
-        let cut = decide(limits, &bounds, &facts, now, |index| {
+        let decision = decide(limits, &bounds, &summaries, now, |index| {
             let segment = &segments[index];
             segment.timestamp_for_age().map_err(|error| segment.read_error(error))
         })?;
-        Ok(HeadCut { generation: current.generation, ..cut })
+        Ok(HeadTruncation { generation: current.generation, ..decision })
     }
 
     /// Runs `action` on consistent limits and segments. If it fails and the segments have changed in the
     /// meantime, it is retried, because their files may have been renamed.
-    pub(crate) fn look_at<T>(
+    pub(crate) fn with_consistent_state<T>(
         &self,
-        mut look: impl FnMut(&Limits, &Segments) -> Result<T, ReadError>,
+        mut action: impl FnMut(&Limits, &Segments) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
-        let mut looks = 0;
+        let mut attempts = 0;
         loop {
-            let (limits, segments) = self.consistent();
-            looks += 1;
-            match look(&limits, &segments) {
-                Err(_) if looks < LOOKS_MAX && !Arc::ptr_eq(&segments, &self.segments.load()) => {}
-                done => return done,
+            let (limits, segments) = self.load_consistent();
+            attempts += 1;
+            match action(&limits, &segments) {
+                Err(_) if attempts < ATTEMPTS_MAX && !Arc::ptr_eq(&segments, &self.segments.load()) => {}
+                result => return result,
             }
         }
     }
@@ -324,14 +330,14 @@ impl PartitionView {
         self.segments.load_full()
     }
 
-    pub(crate) fn consistent(&self) -> (Limits, Guard<Arc<Segments>>) {
-        let mut looks = 0;
+    pub(crate) fn load_consistent(&self) -> (Limits, Guard<Arc<Segments>>) {
+        let mut attempts = 0;
         loop {
             let limits = self.limits.load();
             let segments = self.segments.load();
             let base = limits.end.segment_base;
-            looks += 1;
-            if segments[segments.floor(base)].base_offset() == base || looks == LOOKS_MAX {
+            attempts += 1;
+            if segments[segments.floor(base)].base_offset() == base || attempts == ATTEMPTS_MAX {
                 return (limits, segments);
             }
         }
@@ -342,10 +348,10 @@ impl PartitionView {
         // The transactions are ordered by first offset. The first one that is open, or whose marker is not
         // yet below the high watermark, holds back the last stable offset.
         let unstable = self.unstable.load();
-        let holding = unstable
+        let first_unstable = unstable
             .iter()
             .find(|transaction| transaction.last_offset.is_none_or(|marker| marker >= watermark.offset));
-        match holding {
+        match first_unstable {
             Some(transaction) if transaction.first.offset < watermark.offset => {
                 // Deleted records do not hold back the last stable offset.
                 LogPosition { offset: transaction.first.offset.max(limits.log_start), ..transaction.first }
@@ -354,10 +360,15 @@ impl PartitionView {
         }
     }
 
-    fn find(&self, from: Offset, up_to: LogPosition, patience: Patience) -> Result<Option<Found>, ReadError> {
-        let mut looks = 0;
+    fn find(
+        &self,
+        from: Offset,
+        up_to: LogPosition,
+        blocking_mode: BlockingMode,
+    ) -> Result<Option<LocatedBatch>, ReadError> {
+        let mut attempts = 0;
         loop {
-            let (limits, segments) = self.consistent();
+            let (limits, segments) = self.load_consistent();
             if from < limits.log_start || from > limits.end.offset {
                 return Err(ReadError::OffsetOutOfRange {
                     offset: from,
@@ -370,19 +381,21 @@ impl PartitionView {
             if from >= up_to.offset {
                 return Ok(None);
             }
-            let found = find_in(&segments, from, up_to, patience);
-            match found.and_then(|found| within(found, limits.end.offset)) {
-                Ok(Some(found)) if !self.is_current(&found.segment) && looks < LOOKS_MAX => looks += 1,
+            let found = find_in(&segments, from, up_to, blocking_mode);
+            match found.and_then(|found| check_within_log(found, limits.end.offset)) {
+                Ok(Some(found)) if !self.is_current(&found.segment) && attempts < ATTEMPTS_MAX => {
+                    attempts += 1
+                }
                 Ok(found) => return Ok(found),
-                Err((segment, Lost::Quarantined(range))) => {
+                Err((segment, LocateError::Quarantined(range))) => {
                     return Err(ReadError::Quarantined { path: segment.file().path().to_owned(), range });
                 }
-                Err((segment, Lost::Walk(error))) => {
-                    looks += 1;
+                Err((segment, LocateError::Walk(error))) => {
+                    attempts += 1;
                     if self.is_current(&segment) && limits.generation == self.generation() {
                         return Err(error.into_read_error(segment.file().path()));
                     }
-                    if looks == LOOKS_MAX {
+                    if attempts == ATTEMPTS_MAX {
                         return Err(ReadError::Truncated { offset: from });
                     }
                 }
@@ -394,13 +407,13 @@ impl PartitionView {
     /// different file, so a file that was opened by that name in the meantime cannot be trusted.
     pub(crate) fn is_current(&self, segment: &Segment) -> bool {
         let segments = self.segments.load();
-        let now = segments.get(segments.floor(segment.base_offset()));
-        now.is_some_and(|now| Arc::ptr_eq(now.file(), segment.file()))
+        let current = segments.get(segments.floor(segment.base_offset()));
+        current.is_some_and(|current| Arc::ptr_eq(current.file(), segment.file()))
     }
 }
 
 /// The batch that contains an offset.
-struct Found {
+struct LocatedBatch {
     segment: Arc<Segment>,
     entry: Entry,
     /// The position up to which the segment may be read.
@@ -409,14 +422,17 @@ struct Found {
 }
 
 /// The reason why a batch could not be located.
-enum Lost {
+enum LocateError {
     Walk(WalkError),
-    Quarantined(Quarantined),
+    Quarantined(QuarantinedRange),
 }
 
 /// Rejects a batch whose offsets are past the log end offset. This check is needed because the CRC does not
 /// cover the base offset.
-fn within(found: Option<Found>, end: Offset) -> Result<Option<Found>, (Arc<Segment>, Lost)> {
+fn check_within_log(
+    found: Option<LocatedBatch>,
+    end: Offset,
+) -> Result<Option<LocatedBatch>, (Arc<Segment>, LocateError)> {
     let Some(found) = found else { return Ok(None) };
     if found.entry.next_offset() <= end {
         return Ok(Some(found));
@@ -426,15 +442,15 @@ fn within(found: Option<Found>, end: Offset) -> Result<Option<Found>, (Arc<Segme
         "the batch ends at offset {}, which is past the log end offset {end}",
         found.entry.next_offset()
     );
-    Err((found.segment, Lost::Walk(WalkError::Invalid { position, reason })))
+    Err((found.segment, LocateError::Walk(WalkError::Invalid { position, reason })))
 }
 
 fn find_in(
     segments: &Segments,
     from: Offset,
     up_to: LogPosition,
-    patience: Patience,
-) -> Result<Option<Found>, (Arc<Segment>, Lost)> {
+    blocking_mode: BlockingMode,
+) -> Result<Option<LocatedBatch>, (Arc<Segment>, LocateError)> {
     // Compaction may have removed the end of a segment, in which case the batch is in a later one.
     for segment in &segments[segments.floor(from)..] {
         let limit = segment.limit_for(up_to);
@@ -443,14 +459,14 @@ fn find_in(
         }
         let with_segment = |error| (Arc::clone(segment), error);
         if let Some(range) = segment.file().quarantine.at_offset(from) {
-            return Err(with_segment(Lost::Quarantined(range)));
+            return Err(with_segment(LocateError::Quarantined(range)));
         }
-        match segment.search(from, limit, patience) {
+        match segment.search(from, limit, blocking_mode) {
             Ok(Some((entry, searched_from))) => {
-                return Ok(Some(Found { segment: Arc::clone(segment), entry, limit, searched_from }));
+                return Ok(Some(LocatedBatch { segment: Arc::clone(segment), entry, limit, searched_from }));
             }
             Ok(None) => {}
-            Err(error) => return Err(with_segment(Lost::Walk(error))),
+            Err(error) => return Err(with_segment(LocateError::Walk(error))),
         }
     }
     Ok(None)

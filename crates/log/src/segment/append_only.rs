@@ -31,7 +31,7 @@ impl AppendOnly {
     /// Appends `value`. Only the thread that owns the log may call this.
     pub(crate) fn push(&self, value: u64) {
         let len = self.len.load(Ordering::Relaxed);
-        let (chunk, index) = place(len);
+        let (chunk, index) = chunk_and_index(len);
         let numbers = self.chunks.get_or_init(Box::default)[chunk]
             .get_or_init(|| (0..FIRST_CHUNK << (2 * chunk)).map(|_| AtomicU64::new(0)).collect());
         numbers[index].store(value, Ordering::Relaxed);
@@ -40,7 +40,7 @@ impl AppendOnly {
 
     /// Returns the element at `index`. The caller must have observed that `index` is below `len`.
     pub(crate) fn get(&self, index: usize) -> u64 {
-        let (chunk, index) = place(index);
+        let (chunk, index) = chunk_and_index(index);
         let chunks = self.chunks.get().expect("a non-empty list should have allocated chunks");
         let numbers = chunks[chunk].get().expect("the chunk for an index below `len` should be allocated");
         numbers[index].load(Ordering::Relaxed)
@@ -59,7 +59,7 @@ impl AppendOnly {
     }
 }
 
-fn place(index: usize) -> (usize, usize) {
+fn chunk_and_index(index: usize) -> (usize, usize) {
     // The chunks before chunk `k` hold `FIRST_CHUNK * (4^k - 1) / 3` elements in total.
     let chunk = (3 * index / FIRST_CHUNK + 1).ilog2() as usize / 2;
     (chunk, index - FIRST_CHUNK * ((1 << (2 * chunk)) - 1) / 3)

@@ -41,12 +41,12 @@ pub(crate) fn units_of(start: u32, end: u32) -> std::ops::Range<u32> {
 
 impl CheckedUnits {
     /// Creates the set for a file whose first `size_bytes` were written before this process started.
-    pub(crate) fn of_file_with(size_bytes: u32) -> Self {
+    pub(crate) fn with_existing_bytes(size_bytes: u32) -> Self {
         Self { own_from: AtomicU32::new(size_bytes.div_ceil(UNIT_BYTES)), chunks: OnceLock::new() }
     }
 
     /// Creates the set for a file that this process did not write.
-    pub(crate) fn of_foreign() -> Self {
+    pub(crate) fn all_unchecked() -> Self {
         Self { own_from: AtomicU32::new(u32::MAX), chunks: OnceLock::new() }
     }
 
@@ -119,19 +119,19 @@ mod tests {
 
     #[test]
     fn appended_data_is_checked_and_existing_data_is_not() {
-        let units = CheckedUnits::of_file_with(U + 1);
+        let units = CheckedUnits::with_existing_bytes(U + 1);
         assert!(!units.covers(0, 1) && !units.covers(U, U + 5) && !units.covers(U, 3 * U));
         assert!(units.covers(2 * U, u32::MAX) && units.covers(7, 7));
         assert!(units.chunks.get().is_none(), "no bits should be allocated before the first read");
         units.set(0..2);
         assert!(units.covers(0, u32::MAX));
-        let foreign = CheckedUnits::of_foreign();
+        let foreign = CheckedUnits::all_unchecked();
         assert!(!foreign.covers(u32::MAX - 1, u32::MAX));
     }
 
     #[test]
     fn clear_affects_only_the_cold_range() {
-        let units = CheckedUnits::of_file_with(0);
+        let units = CheckedUnits::with_existing_bytes(0);
         units.clear(units_of(3 * U + 1, 5 * U));
         assert!(units.covers(0, 3 * U) && units.covers(5 * U, u32::MAX));
         assert!(!units.has(3) && !units.has(4));
@@ -147,7 +147,7 @@ mod tests {
             own_from in 0u32..5000,
             steps in proptest::collection::vec((any::<bool>(), 0u32..5000, 0u32..200), 0..40),
         ) {
-            let units = CheckedUnits::of_file_with(own_from * U);
+            let units = CheckedUnits::with_existing_bytes(own_from * U);
             let mut naive: Vec<bool> = (0..5200).map(|unit| unit >= own_from).collect();
             for (is_set, first, count) in steps {
                 if is_set { units.set(first..first + count) } else { units.clear(first..first + count) }

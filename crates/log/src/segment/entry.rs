@@ -214,7 +214,7 @@ pub(crate) struct Walk<'a> {
     /// The number of valid bytes in `buffer`.
     buffered: usize,
     /// File contents that are already in memory. If set, this is the window instead of `buffer`.
-    held: Option<&'a [u8]>,
+    borrowed: Option<&'a [u8]>,
     position: u64,
     limit: u64,
     skipped: Option<Ranges>,
@@ -228,7 +228,7 @@ impl<'a> Walk<'a> {
             buffer,
             window_position: position,
             buffered: 0,
-            held: None,
+            borrowed: None,
             position,
             limit,
             skipped: None,
@@ -248,12 +248,12 @@ impl<'a> Walk<'a> {
 
     /// Discards the buffered bytes and restarts at `position`, after the file's contents have changed.
     /// `limit` is the new end of the file.
-    pub(crate) fn look_again(&mut self, position: u32, limit: u64) {
+    pub(crate) fn restart_at(&mut self, position: u32, limit: u64) {
         self.position = u64::from(position);
         self.limit = limit;
         self.window_position = self.position;
         self.buffered = 0;
-        self.held = None;
+        self.borrowed = None;
     }
 
     /// Returns the position of the next entry.
@@ -277,9 +277,9 @@ impl<'a> Walk<'a> {
         if start.saturating_add(wanted as u64) > self.window().len() as u64 {
             let len = available.min(self.buffer.len() as u64) as usize;
             self.window_position = self.position;
-            let held = self.file.held_from(self.position).filter(|held| held.len() >= wanted);
-            self.held = held.map(|held| &held[..available.min(held.len() as u64) as usize]);
-            if self.held.is_none() {
+            let bytes = self.file.buffered_from(self.position).filter(|bytes| bytes.len() >= wanted);
+            self.borrowed = bytes.map(|bytes| &bytes[..available.min(bytes.len() as u64) as usize]);
+            if self.borrowed.is_none() {
                 self.buffered = read_full_at(self.file, &mut self.buffer[..len], self.position)
                     .map_err(|source| WalkError::Io { position: self.position, source })?;
             }
@@ -298,7 +298,7 @@ impl<'a> Walk<'a> {
     }
 
     fn window(&self) -> &[u8] {
-        self.held.unwrap_or(&self.buffer[..self.buffered])
+        self.borrowed.unwrap_or(&self.buffer[..self.buffered])
     }
 
     /// Returns whether the entry last returned by `next` has a valid checksum.

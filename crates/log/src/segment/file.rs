@@ -10,8 +10,8 @@ use klamm_protocol::ids::Offset;
 
 use super::checked::{CheckedUnits, units_of};
 use super::lazy_file::LazyFile;
-use crate::disk::{Disk, DiskFile, OpenMode, Patience, ReadAt, Residency, read_full_at};
-use crate::quarantine::{Quarantine, Quarantined};
+use crate::disk::{BlockingMode, Disk, DiskFile, OpenMode, ReadAt, Residency, read_full_at};
+use crate::quarantine::{Quarantine, QuarantinedRange};
 
 /// A segment's log file and the verification state of its contents.
 pub struct SegmentFile {
@@ -20,7 +20,7 @@ pub struct SegmentFile {
     pub(crate) quarantine: Quarantine,
     /// Everything below this position has been read with direct I/O, or was skipped by a reader of later
     /// data.
-    past_cache_end: AtomicU32,
+    direct_read_end: AtomicU32,
 }
 
 /// A byte range in a segment file. It starts at a batch boundary, but the last batch may be incomplete.
@@ -49,18 +49,18 @@ pub(crate) struct SegmentReader<'a> {
     pub(super) file: &'a SegmentFile,
     pub(super) handle: Arc<dyn DiskFile>,
     pub(super) size_bytes: u32,
-    pub(super) patience: Patience,
+    pub(super) blocking_mode: BlockingMode,
 }
 
 impl ReadAt for SegmentReader<'_> {
     fn read_at(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
-        match self.handle.read_at_now(buf, position) {
+        match self.handle.read_at_nonblocking(buf, position) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let from = u32::try_from(position).unwrap_or(u32::MAX);
                 self.file.checked.clear(units_of(from, self.size_bytes));
-                match self.patience {
-                    Patience::Waits => self.handle.read_at(buf, position),
-                    Patience::OnlyMemory => Err(error),
+                match self.blocking_mode {
+                    BlockingMode::Blocking => self.handle.read_at(buf, position),
+                    BlockingMode::NonBlocking => Err(error),
                 }
             }
             read => read,
@@ -71,7 +71,7 @@ impl ReadAt for SegmentReader<'_> {
 impl SegmentFile {
     /// Creates a `SegmentFile` whose contents are all unchecked.
     pub(crate) fn new(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
-        Self::with(LazyFile::new(disk, path, OpenMode::Write), CheckedUnits::of_foreign())
+        Self::from_parts(LazyFile::new(disk, path, OpenMode::Write), CheckedUnits::all_unchecked())
     }
 
     /// Wraps an open file that will be appended to. Its first `size_bytes` were written by an earlier
@@ -83,11 +83,11 @@ impl SegmentFile {
         size_bytes: u32,
     ) -> Self {
         let file = LazyFile::new(disk, path, OpenMode::Write).with_open(file);
-        Self::with(file, CheckedUnits::of_file_with(size_bytes))
+        Self::from_parts(file, CheckedUnits::with_existing_bytes(size_bytes))
     }
 
-    fn with(file: LazyFile, checked: CheckedUnits) -> Self {
-        Self { file, checked, quarantine: Quarantine::default(), past_cache_end: AtomicU32::new(0) }
+    fn from_parts(file: LazyFile, checked: CheckedUnits) -> Self {
+        Self { file, checked, quarantine: Quarantine::default(), direct_read_end: AtomicU32::new(0) }
     }
 
     /// Returns the path that the file had when it was published. It may have been renamed since.
@@ -103,18 +103,18 @@ impl SegmentFile {
 
     /// Returns the ranges of the file that were found to be corrupt.
     #[must_use]
-    pub fn quarantined(&self) -> Vec<Quarantined> {
+    pub fn quarantined(&self) -> Vec<QuarantinedRange> {
         self.quarantine.ranges().map_or_else(Vec::new, |ranges| ranges.to_vec())
     }
 
     /// Returns whether direct reads have already reached `end`, which means that the data is being read
     /// again.
-    pub(crate) fn was_read_past_cache(&self, end: u32) -> bool {
-        end <= self.past_cache_end.load(Ordering::Relaxed)
+    pub(crate) fn was_read_direct(&self, end: u32) -> bool {
+        end <= self.direct_read_end.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn note_read_past_cache(&self, end: u32) {
-        self.past_cache_end.fetch_max(end, Ordering::Relaxed);
+    pub(crate) fn record_direct_read(&self, end: u32) {
+        self.direct_read_end.fetch_max(end, Ordering::Relaxed);
     }
 
     /// Closes the file until its next use. The file must not be dirty.
@@ -156,18 +156,18 @@ impl FileRegion {
     /// since.
     #[must_use]
     pub fn is_checked(&self) -> bool {
-        let (start, end) = self.looked_at();
+        let (start, end) = self.examined_range();
         self.file.checked.covers(start, end)
     }
 
     /// Marks the region as unchecked because it is cold. Its contents must be verified after they are read.
-    pub fn forget_checked(&self) {
-        let (start, end) = self.looked_at();
+    pub fn mark_unchecked(&self) {
+        let (start, end) = self.examined_range();
         self.file.checked.clear(units_of(start, end));
     }
 
     /// Returns the byte range that the read result depends on: the region and the headers scanned to find it.
-    pub(crate) fn looked_at(&self) -> (u32, u32) {
+    pub(crate) fn examined_range(&self) -> (u32, u32) {
         let end = u32::try_from(self.position + u64::from(self.len_bytes)).unwrap_or(u32::MAX);
         (self.searched_from, end)
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use super::append_only::AppendOnly;
 use super::lazy_file::LazyFile;
-use crate::disk::{Disk, OpenMode, Patience, Patient, read_full_at};
+use crate::disk::{BlockingMode, Disk, DiskFileReader, OpenMode, read_full_at};
 
 /// The size of an `.index` entry.
 pub const OFFSET_ENTRY_BYTES: usize = 8;
@@ -50,7 +50,7 @@ pub(crate) trait IndexEntry: Copy {
     fn decode(bytes: &[u8]) -> Self;
     fn encode(&self, out: &mut Vec<u8>);
     /// Returns whether `next` is a valid successor of `self`.
-    fn rises_to(&self, next: &Self) -> bool;
+    fn precedes(&self, next: &Self) -> bool;
     /// Returns whether all fields are zero, as in a zero-filled file.
     fn is_zero(&self) -> bool;
 }
@@ -67,7 +67,7 @@ impl IndexEntry for OffsetEntry {
         out.extend_from_slice(&self.position.to_be_bytes());
     }
 
-    fn rises_to(&self, next: &Self) -> bool {
+    fn precedes(&self, next: &Self) -> bool {
         self.relative_offset < next.relative_offset && self.position < next.position
     }
 
@@ -89,7 +89,7 @@ impl IndexEntry for TimeEntry {
         out.extend_from_slice(&self.relative_offset.to_be_bytes());
     }
 
-    fn rises_to(&self, next: &Self) -> bool {
+    fn precedes(&self, next: &Self) -> bool {
         self.timestamp < next.timestamp && self.relative_offset <= next.relative_offset
     }
 
@@ -99,12 +99,12 @@ impl IndexEntry for TimeEntry {
 }
 
 /// Decodes entries from an index file for as long as they increase. The rest of the file is ignored.
-pub(crate) fn decode_rising<E: IndexEntry>(bytes: &[u8]) -> Vec<E> {
+pub(crate) fn decode_valid_prefix<E: IndexEntry>(bytes: &[u8]) -> Vec<E> {
     let mut entries: Vec<E> = Vec::new();
     let mut chunks = bytes.chunks_exact(E::BYTES).map(E::decode).peekable();
     while let Some(entry) = chunks.next() {
         let follows = match entries.last() {
-            Some(last) => last.rises_to(&entry),
+            Some(last) => last.precedes(&entry),
             None => !(entry.is_zero() && chunks.peek().is_some_and(E::is_zero)),
         };
         if !follows {
@@ -135,16 +135,19 @@ impl OffsetIndex {
     }
 
     /// Returns the last entry at or below `relative_offset`.
-    pub(crate) fn floor(&self, relative_offset: u32, patience: Patience) -> io::Result<Option<OffsetEntry>> {
+    pub(crate) fn floor(
+        &self,
+        relative_offset: u32,
+        blocking_mode: BlockingMode,
+    ) -> io::Result<Option<OffsetEntry>> {
         match self {
             Self::Memory(list) => {
                 let after = list
                     .partition_point(list.len(), |packed| unpack(packed).relative_offset <= relative_offset);
                 Ok(after.checked_sub(1).map(|index| unpack(list.get(index))))
             }
-            Self::File(file) => {
-                file.last_before(|entry: &OffsetEntry| entry.relative_offset <= relative_offset, patience)
-            }
+            Self::File(file) => file
+                .last_before(|entry: &OffsetEntry| entry.relative_offset <= relative_offset, blocking_mode),
         }
     }
 
@@ -152,14 +155,16 @@ impl OffsetIndex {
     pub(crate) fn floor_by_position(
         &self,
         position: u32,
-        patience: Patience,
+        blocking_mode: BlockingMode,
     ) -> io::Result<Option<OffsetEntry>> {
         match self {
             Self::Memory(list) => {
                 let after = list.partition_point(list.len(), |packed| unpack(packed).position <= position);
                 Ok(after.checked_sub(1).map(|index| unpack(list.get(index))))
             }
-            Self::File(file) => file.last_before(|entry: &OffsetEntry| entry.position <= position, patience),
+            Self::File(file) => {
+                file.last_before(|entry: &OffsetEntry| entry.position <= position, blocking_mode)
+            }
         }
     }
 
@@ -201,7 +206,7 @@ impl TimeIndex {
                 Ok(after.checked_sub(1).map(|index| self.in_memory_at(index)))
             }
             Self::File(file) => {
-                file.last_before(|entry: &TimeEntry| entry.timestamp <= timestamp, Patience::Waits)
+                file.last_before(|entry: &TimeEntry| entry.timestamp <= timestamp, BlockingMode::Blocking)
             }
         }
     }
@@ -218,7 +223,7 @@ impl TimeIndex {
             Self::Memory { offsets, .. } => {
                 Ok(offsets.len().checked_sub(1).map(|index| self.in_memory_at(index)))
             }
-            Self::File(file) => file.last_before(|_: &TimeEntry| true, Patience::Waits),
+            Self::File(file) => file.last_before(|_: &TimeEntry| true, BlockingMode::Blocking),
         }
     }
 
@@ -266,26 +271,26 @@ impl IndexFile {
     fn last_before<E: IndexEntry>(
         &self,
         is_before: impl Fn(&E) -> bool,
-        patience: Patience,
+        blocking_mode: BlockingMode,
     ) -> io::Result<Option<E>> {
-        let file = match self.0.get_as(patience) {
+        let file = match self.0.get_with_mode(blocking_mode) {
             Ok(file) => file,
             // Without an index, the scan starts at the beginning of the segment.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
         let len_bytes = file.len()?;
-        let file = Patient(&*file, patience);
-        let holds = |index: u64, entry: &E| (index == 0 || !entry.is_zero()) && is_before(entry);
+        let file = DiskFileReader(&*file, blocking_mode);
+        let is_in_prefix = |index: u64, entry: &E| (index == 0 || !entry.is_zero()) && is_before(entry);
         let mut low = 0;
         let mut high = len_bytes / E::BYTES as u64;
-        let mut one = [0; TIME_ENTRY_BYTES];
-        let one = &mut one[..E::BYTES];
+        let mut entry_buffer = [0; TIME_ENTRY_BYTES];
+        let entry_buffer = &mut entry_buffer[..E::BYTES];
         while high - low > WINDOW_ENTRIES {
             let middle = low + (high - low) / 2;
-            if read_full_at(&file, one, middle * E::BYTES as u64)? < E::BYTES {
+            if read_full_at(&file, entry_buffer, middle * E::BYTES as u64)? < E::BYTES {
                 high = middle;
-            } else if holds(middle, &E::decode(one)) {
+            } else if is_in_prefix(middle, &E::decode(entry_buffer)) {
                 low = middle;
             } else {
                 high = middle;
@@ -297,7 +302,7 @@ impl IndexFile {
         let mut entries = window[..read].chunks_exact(E::BYTES).map(E::decode).zip(low..);
         let mut last = None;
         for (entry, index) in &mut entries {
-            if !holds(index, &entry) {
+            if !is_in_prefix(index, &entry) {
                 break;
             }
             last = Some(entry);
@@ -340,7 +345,7 @@ mod tests {
     use crate::disk::MemoryDisk;
     use proptest::prelude::*;
 
-    fn rising() -> impl Strategy<Value = Vec<OffsetEntry>> {
+    fn increasing_entries() -> impl Strategy<Value = Vec<OffsetEntry>> {
         proptest::collection::vec((1u32..50, 1u32..9000), 0..2000).prop_map(|steps| {
             let mut last = OffsetEntry { relative_offset: 0, position: 0 };
             let step = |(offset, position): (u32, u32)| {
@@ -356,7 +361,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(40))]
         #[test]
         fn memory_and_file_lookups_match_a_linear_search(
-            entries in rising(),
+            entries in increasing_entries(),
             zeros in 0usize..3000,
             targets in proptest::collection::vec(0u32..100_000, 1..20),
         ) {
@@ -370,13 +375,13 @@ mod tests {
             let file = OffsetIndex::File(IndexFile::new(Arc::new(disk.clone()), path.to_owned()));
             for offset in targets {
                 let naive = entries.iter().rev().find(|e| e.relative_offset <= offset).copied();
-                prop_assert_eq!(memory.floor(offset, Patience::Waits).unwrap(), naive);
-                prop_assert_eq!(file.floor(offset, Patience::Waits).unwrap().filter(|e| !e.is_zero()), naive);
+                prop_assert_eq!(memory.floor(offset, BlockingMode::Blocking).unwrap(), naive);
+                prop_assert_eq!(file.floor(offset, BlockingMode::Blocking).unwrap().filter(|e| !e.is_zero()), naive);
                 let naive = entries.iter().rev().find(|e| e.position <= offset).copied();
-                prop_assert_eq!(memory.floor_by_position(offset, Patience::Waits).unwrap(), naive);
+                prop_assert_eq!(memory.floor_by_position(offset, BlockingMode::Blocking).unwrap(), naive);
             }
             let read = disk.read_file(path, 1 << 20).unwrap();
-            prop_assert_eq!(decode_rising::<OffsetEntry>(&read), entries);
+            prop_assert_eq!(decode_valid_prefix::<OffsetEntry>(&read), entries);
         }
     }
 
@@ -401,7 +406,7 @@ mod tests {
         let mut bytes = Vec::new();
         entries.iter().for_each(|e| e.encode(&mut bytes));
         bytes.extend([0; 36]);
-        assert_eq!(decode_rising::<TimeEntry>(&bytes), entries);
-        assert!(decode_rising::<TimeEntry>(&[0; 36]).is_empty());
+        assert_eq!(decode_valid_prefix::<TimeEntry>(&bytes), entries);
+        assert!(decode_valid_prefix::<TimeEntry>(&[0; 36]).is_empty());
     }
 }

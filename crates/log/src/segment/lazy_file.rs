@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwapOption;
 
-use crate::disk::{Disk, DiskFile, Metadata, OpenMode, Patience};
+use crate::disk::{BlockingMode, Disk, DiskFile, Metadata, OpenMode};
 
 pub(crate) struct LazyFile {
     disk: Arc<dyn Disk>,
@@ -63,8 +63,8 @@ impl LazyFile {
 
     /// Like `get`, but fails with `WouldBlock` in non-blocking mode if the file is closed, because opening it
     /// may block.
-    pub(crate) fn get_as(&self, patience: Patience) -> io::Result<Arc<dyn DiskFile>> {
-        if patience == Patience::OnlyMemory && self.opened.load().is_none() {
+    pub(crate) fn get_with_mode(&self, blocking_mode: BlockingMode) -> io::Result<Arc<dyn DiskFile>> {
+        if blocking_mode == BlockingMode::NonBlocking && self.opened.load().is_none() {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         self.get()
@@ -94,10 +94,10 @@ mod tests {
         write_all_at(&*disk.open(&path, OpenMode::Create).unwrap(), b"abc", 0).unwrap();
         let file = LazyFile::new(disk.clone(), path.clone(), OpenMode::Read);
         assert!(!file.close_if_idle(), "the file was never opened");
-        let refused = file.get_as(Patience::OnlyMemory).err().unwrap();
-        assert_eq!(refused.kind(), io::ErrorKind::WouldBlock);
-        let handle = file.get_as(Patience::Waits).unwrap();
-        assert!(file.get_as(Patience::OnlyMemory).is_ok());
+        let error = file.get_with_mode(BlockingMode::NonBlocking).err().unwrap();
+        assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+        let handle = file.get_with_mode(BlockingMode::Blocking).unwrap();
+        assert!(file.get_with_mode(BlockingMode::NonBlocking).is_ok());
         assert!(Arc::ptr_eq(&handle, &file.get().unwrap()));
         assert!(!file.close_if_idle(), "the file was just used");
         assert!(file.close_if_idle());

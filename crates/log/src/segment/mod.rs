@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
 
 use klamm_protocol::ids::Offset;
 
-use crate::disk::{Disk, Patience, ReadAt, Residency};
+use crate::disk::{BlockingMode, Disk, ReadAt, Residency};
 use crate::error::ReadError;
 use crate::files;
 use crate::limits::LogPosition;
@@ -35,8 +35,8 @@ pub(crate) use checked::{UNIT_BYTES, units_of};
 pub(crate) use entry::{Entry, LOOKUP_BUFFER_BYTES, Walk, WalkError, is_intact, scan_buffer};
 pub use file::{FileRegion, SegmentFile};
 pub(crate) use index::{
-    OFFSET_ENTRY_BYTES, OffsetEntry, OffsetIndex, TIME_ENTRY_BYTES, TimeEntry, TimeIndex, decode_rising,
-    write_entries,
+    OFFSET_ENTRY_BYTES, OffsetEntry, OffsetIndex, TIME_ENTRY_BYTES, TimeEntry, TimeIndex,
+    decode_valid_prefix, write_entries,
 };
 pub use transaction_index::AbortedTransaction;
 pub(crate) use transaction_index::TransactionIndex;
@@ -142,15 +142,15 @@ impl Segment {
 
     /// Returns the largest timestamp in the segment, or -1 if no record has a timestamp.
     pub fn max_timestamp(&self) -> io::Result<i64> {
-        let known = self.max_timestamp.load(Ordering::Acquire);
-        if known != TIMESTAMP_UNKNOWN {
-            return Ok(known);
+        let cached = self.max_timestamp.load(Ordering::Acquire);
+        if cached != TIMESTAMP_UNKNOWN {
+            return Ok(cached);
         }
-        let last = self.confirmed(self.time_index.last()?)?;
+        let last = self.verify_time_entry(self.time_index.last()?)?;
         // In a complete index, the last entry has the largest timestamp and usually refers to the last batch.
-        let found = self.walked_max_timestamp(last)?;
-        self.max_timestamp.store(found, Ordering::Release);
-        Ok(found)
+        let max_timestamp = self.scan_max_timestamp(last)?;
+        self.max_timestamp.store(max_timestamp, Ordering::Release);
+        Ok(max_timestamp)
     }
 
     /// Returns the timestamp that retention uses: the largest record timestamp, or the file's modification
@@ -166,7 +166,7 @@ impl Segment {
 
     /// Returns the time index entry only if the batch that it refers to has the same timestamp. The check is
     /// needed because the index file may be corrupt.
-    pub(crate) fn confirmed(&self, entry: Option<TimeEntry>) -> io::Result<Option<TimeEntry>> {
+    pub(crate) fn verify_time_entry(&self, entry: Option<TimeEntry>) -> io::Result<Option<TimeEntry>> {
         let Some(entry) = entry else { return Ok(None) };
         let offset = Offset(self.base_offset.0 + i64::from(entry.relative_offset));
         match self.locate(offset, self.size_bytes()) {
@@ -213,7 +213,7 @@ impl Segment {
 
     /// Returns the first entry below `limit` whose last offset is at or above `from`.
     pub(crate) fn locate(&self, from: Offset, limit: u32) -> Result<Option<Entry>, WalkError> {
-        Ok(self.search(from, limit, Patience::Waits)?.map(|(entry, _)| entry))
+        Ok(self.search(from, limit, BlockingMode::Blocking)?.map(|(entry, _)| entry))
     }
 
     /// Like `locate`, but also returns the position at which the search started.
@@ -221,23 +221,23 @@ impl Segment {
         &self,
         from: Offset,
         limit: u32,
-        patience: Patience,
+        blocking_mode: BlockingMode,
     ) -> Result<Option<(Entry, u32)>, WalkError> {
         let relative = u32::try_from((from.0 - self.base_offset.0).max(0)).unwrap_or(u32::MAX);
         let io = |source| WalkError::Io { position: 0, source };
-        let proposed =
-            self.offset_index.floor(relative, patience).map_err(io)?.map_or(0, |entry| entry.position);
-        if proposed > 0 && proposed < limit {
-            match self.first_reaching(from, proposed, limit, patience) {
+        let hint =
+            self.offset_index.floor(relative, blocking_mode).map_err(io)?.map_or(0, |entry| entry.position);
+        if hint > 0 && hint < limit {
+            match self.scan_for_offset(from, hint, limit, blocking_mode) {
                 // The index pointed past the target, so it is wrong. It is only a hint; search from the
                 // start.
-                Ok(Some(entry)) if entry.position == proposed && entry.base_offset > from => {}
-                Ok(found) => return Ok(found.map(|entry| (entry, proposed))),
+                Ok(Some(entry)) if entry.position == hint && entry.base_offset > from => {}
+                Ok(found) => return Ok(found.map(|entry| (entry, hint))),
                 Err(error @ WalkError::Io { .. }) => return Err(error),
                 Err(_) => {}
             }
         }
-        Ok(self.first_reaching(from, 0, limit, patience)?.map(|entry| (entry, 0)))
+        Ok(self.scan_for_offset(from, 0, limit, blocking_mode)?.map(|entry| (entry, 0)))
     }
 
     /// Returns a `Walk` that skips the quarantined ranges.
@@ -253,19 +253,19 @@ impl Segment {
     }
 
     /// Returns the first entry below `limit` that starts at or after `position`.
-    pub(crate) fn first_at_or_behind(
+    pub(crate) fn first_at_or_after(
         &self,
         position: u32,
         limit: u32,
-        patience: Patience,
+        blocking_mode: BlockingMode,
     ) -> Result<Option<Entry>, WalkError> {
         let io = |source| WalkError::Io { position: 0, source };
         let start = self
             .offset_index
-            .floor_by_position(position, patience)
+            .floor_by_position(position, blocking_mode)
             .map_err(io)?
             .map_or(0, |entry| entry.position);
-        let file = self.reader_at(start, limit, patience).map_err(io)?;
+        let file = self.reader_at(start, limit, blocking_mode).map_err(io)?;
         let mut buffer = [0; LOOKUP_BUFFER_BYTES];
         let mut walk = self.walk(&file, start, limit, &mut buffer);
         while let Some(entry) = walk.next()? {
@@ -276,15 +276,15 @@ impl Segment {
         Ok(None)
     }
 
-    fn first_reaching(
+    fn scan_for_offset(
         &self,
         from: Offset,
         start: u32,
         limit: u32,
-        patience: Patience,
+        blocking_mode: BlockingMode,
     ) -> Result<Option<Entry>, WalkError> {
         let io = |source| WalkError::Io { position: 0, source };
-        let file = self.reader_at(start, limit, patience).map_err(io)?;
+        let file = self.reader_at(start, limit, blocking_mode).map_err(io)?;
         let mut buffer = [0; LOOKUP_BUFFER_BYTES];
         let mut walk = self.walk(&file, start, limit, &mut buffer);
         while let Some(entry) = walk.next()? {
@@ -297,19 +297,24 @@ impl Segment {
 
     /// Returns a reader for the segment's batches. In non-blocking mode, fails with `WouldBlock` if the file
     /// is not open.
-    pub(crate) fn reader(&self, patience: Patience) -> io::Result<SegmentReader<'_>> {
-        let handle = self.file.file.get_as(patience)?;
-        Ok(SegmentReader { file: &self.file, handle, size_bytes: self.size_bytes(), patience })
+    pub(crate) fn reader(&self, blocking_mode: BlockingMode) -> io::Result<SegmentReader<'_>> {
+        let handle = self.file.file.get_with_mode(blocking_mode)?;
+        Ok(SegmentReader { file: &self.file, handle, size_bytes: self.size_bytes(), blocking_mode })
     }
 
     /// Like `reader`, for a caller that starts reading at `start`.
-    fn reader_at(&self, start: u32, limit: u32, patience: Patience) -> io::Result<SegmentReader<'_>> {
-        let reader = self.reader(patience)?;
-        if patience == Patience::OnlyMemory && !self.is_growing() {
+    fn reader_at(
+        &self,
+        start: u32,
+        limit: u32,
+        blocking_mode: BlockingMode,
+    ) -> io::Result<SegmentReader<'_>> {
+        let reader = self.reader(blocking_mode)?;
+        if blocking_mode == BlockingMode::NonBlocking && !self.is_growing() {
             // A non-blocking read that fails still starts device I/O, which costs this thread more than a
             // page cache residency check.
-            let looked_at = u64::from(limit.saturating_sub(start)).min(LOOKUP_BUFFER_BYTES as u64);
-            if reader.handle.residency(u64::from(start), looked_at) == Residency::Cold {
+            let lookup_bytes = u64::from(limit.saturating_sub(start)).min(LOOKUP_BUFFER_BYTES as u64);
+            if reader.handle.residency(u64::from(start), lookup_bytes) == Residency::Cold {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
         }
@@ -318,21 +323,22 @@ impl Segment {
 
     /// Scans for the largest timestamp, starting at the batch of the time index entry `from`. That entry
     /// already holds the largest timestamp of all earlier batches.
-    fn walked_max_timestamp(&self, from: Option<TimeEntry>) -> io::Result<i64> {
+    fn scan_max_timestamp(&self, from: Option<TimeEntry>) -> io::Result<i64> {
         let relative = from.map_or(0, |entry| entry.relative_offset);
-        let start = self.offset_index.floor(relative, Patience::Waits)?.map_or(0, |entry| entry.position);
-        let mut found = from.map_or(-1, |entry| entry.timestamp);
+        let start =
+            self.offset_index.floor(relative, BlockingMode::Blocking)?.map_or(0, |entry| entry.position);
+        let mut max_timestamp = from.map_or(-1, |entry| entry.timestamp);
         let start = if from.is_some() { start } else { 0 };
         let mut buffer = scan_buffer(u64::from(self.size_bytes().saturating_sub(start)));
-        let file = self.reader(Patience::Waits)?;
+        let file = self.reader(BlockingMode::Blocking)?;
         let mut walk = self.walk(&file, start, self.size_bytes(), &mut buffer);
         loop {
             match walk.next() {
-                Ok(Some(entry)) => found = entry.max_timestamp.max(found),
-                Ok(None) => return Ok(found),
+                Ok(Some(entry)) => max_timestamp = entry.max_timestamp.max(max_timestamp),
+                Ok(None) => return Ok(max_timestamp),
                 Err(WalkError::Io { source, .. }) => return Err(source),
                 // The offset index is wrong and did not point to a batch boundary.
-                Err(_) if start > 0 => return self.walked_max_timestamp(None),
+                Err(_) if start > 0 => return self.scan_max_timestamp(None),
                 Err(_) => return Err(io::ErrorKind::InvalidData.into()),
             }
         }

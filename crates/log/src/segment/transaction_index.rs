@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 
 use klamm_protocol::ids::{Offset, ProducerId};
 
-use crate::disk::{Disk, DiskMutex, OpenMode, Patience, write_all_at};
+use crate::disk::{BlockingMode, Disk, DiskMutex, OpenMode, write_all_at};
 
 const ENTRY_BYTES: usize = 34;
 /// Enough for more aborted transactions than there can be markers in a 2 GiB segment.
@@ -44,7 +44,7 @@ pub(crate) struct TransactionIndex {
     /// Whether the file may have unflushed data.
     is_dirty: AtomicBool,
     /// Whether the file lacks entries that are in memory.
-    is_file_behind: AtomicBool,
+    is_file_stale: AtomicBool,
     /// The byte range of the segment for which the list is known to be complete.
     checked: Mutex<Range<u32>>,
 }
@@ -57,7 +57,7 @@ impl TransactionIndex {
             path,
             entries: DiskMutex::new(None),
             is_dirty: AtomicBool::new(true),
-            is_file_behind: AtomicBool::new(false),
+            is_file_stale: AtomicBool::new(false),
             checked: Mutex::new(0..0),
         }
     }
@@ -76,15 +76,15 @@ impl TransactionIndex {
         checked.start <= bytes.start && bytes.end <= checked.end
     }
 
-    pub(crate) fn note_checked(&self, bytes: Range<u32>) {
+    pub(crate) fn mark_checked(&self, bytes: Range<u32>) {
         let mut checked = self.checked.lock().expect("mutex poisoned");
-        let meets = bytes.start <= checked.end && checked.start <= bytes.end;
-        *checked = if meets { checked.start.min(bytes.start)..checked.end.max(bytes.end) } else { bytes };
+        let touches = bytes.start <= checked.end && checked.start <= bytes.end;
+        *checked = if touches { checked.start.min(bytes.start)..checked.end.max(bytes.end) } else { bytes };
     }
 
     /// Marks the entire list as checked, because this process wrote it or rebuilt it from all the markers.
-    pub(crate) fn note_all_checked(&self) {
-        self.note_checked(0..u32::MAX);
+    pub(crate) fn mark_all_checked(&self) {
+        self.mark_checked(0..u32::MAX);
     }
 
     pub(crate) fn entries(&self) -> io::Result<Arc<Vec<AbortedTransaction>>> {
@@ -93,10 +93,13 @@ impl TransactionIndex {
 
     /// Like `entries`, but in non-blocking mode it neither reads the file nor waits for another thread that
     /// is reading it.
-    pub(crate) fn entries_as(&self, patience: Patience) -> io::Result<Arc<Vec<AbortedTransaction>>> {
-        match patience {
-            Patience::Waits => self.entries(),
-            Patience::OnlyMemory => {
+    pub(crate) fn entries_with_mode(
+        &self,
+        blocking_mode: BlockingMode,
+    ) -> io::Result<Arc<Vec<AbortedTransaction>>> {
+        match blocking_mode {
+            BlockingMode::Blocking => self.entries(),
+            BlockingMode::NonBlocking => {
                 let entries = self.entries.try_lock().ok().and_then(|entries| entries.clone());
                 entries.ok_or_else(|| io::ErrorKind::WouldBlock.into())
             }
@@ -127,11 +130,11 @@ impl TransactionIndex {
         let mut entries = slot.as_ref().expect("existing entries should be loaded before an append").to_vec();
         entries.push(entry);
         self.is_dirty.store(true, Ordering::Release);
-        if !self.is_file_behind.load(Ordering::Acquire) {
+        if !self.is_file_stale.load(Ordering::Acquire) {
             let position = ((entries.len() - 1) * ENTRY_BYTES) as u64;
             let file = self.disk.open(&self.path, OpenMode::Create);
             if file.and_then(|file| write_all_at(&*file, &encode(&entry), position)).is_err() {
-                self.is_file_behind.store(true, Ordering::Release);
+                self.is_file_stale.store(true, Ordering::Release);
             }
         }
         *slot = Some(Arc::new(entries));
@@ -143,31 +146,31 @@ impl TransactionIndex {
     /// writer writes the file later.
     pub(crate) fn repair(&self, mut listed: Vec<AbortedTransaction>, up_to: Offset) -> io::Result<()> {
         let mut slot = self.entries.lock().expect("mutex poisoned");
-        let known = self.load(&mut slot)?;
-        listed.extend(known.iter().filter(|entry| entry.last_offset >= up_to));
-        self.is_file_behind.store(true, Ordering::Release);
+        let existing = self.load(&mut slot)?;
+        listed.extend(existing.iter().filter(|entry| entry.last_offset >= up_to));
+        self.is_file_stale.store(true, Ordering::Release);
         *slot = Some(Arc::new(listed));
         Ok(())
     }
 
     /// Writes any entries that exist only in memory. Only the log's writer may call this.
     pub(crate) fn write_missing(&self) -> io::Result<()> {
-        if self.is_file_behind.load(Ordering::Acquire) { self.sync() } else { Ok(()) }
+        if self.is_file_stale.load(Ordering::Acquire) { self.sync() } else { Ok(()) }
     }
 
     /// Makes all entries durable. This must precede a producer snapshot, because recovery does not look for
     /// markers below a snapshot. Only the log's writer may call this.
     pub(crate) fn sync(&self) -> io::Result<()> {
-        if self.is_file_behind.load(Ordering::Acquire) {
+        if self.is_file_stale.load(Ordering::Acquire) {
             self.create(&self.entries()?)?;
             self.is_dirty.store(true, Ordering::Release);
-            self.is_file_behind.store(false, Ordering::Release);
+            self.is_file_stale.store(false, Ordering::Release);
         }
         if self.is_dirty.load(Ordering::Acquire) {
             match self.disk.open(&self.path, OpenMode::Write) {
                 // After a failed flush, only data that is written again will be flushed again.
                 Ok(file) => {
-                    file.sync_data().inspect_err(|_| self.is_file_behind.store(true, Ordering::Release))?
+                    file.sync_data().inspect_err(|_| self.is_file_stale.store(true, Ordering::Release))?
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
@@ -185,7 +188,7 @@ impl TransactionIndex {
     }
 
     /// Caches the entries that the file will contain once it has its final name.
-    pub(crate) fn remember(&self, entries: Vec<AbortedTransaction>) {
+    pub(crate) fn set_cached_entries(&self, entries: Vec<AbortedTransaction>) {
         *self.entries.lock().expect("mutex poisoned") = Some(Arc::new(entries));
     }
 
@@ -200,7 +203,7 @@ impl TransactionIndex {
             write_all_at(&*file, &entries.iter().flat_map(encode).collect::<Vec<u8>>(), 0)?;
             file.sync_data()?;
         }
-        self.is_file_behind.store(false, Ordering::Release);
+        self.is_file_stale.store(false, Ordering::Release);
         *self.entries.lock().expect("mutex poisoned") = Some(Arc::new(entries));
         Ok(())
     }
@@ -280,7 +283,7 @@ mod tests {
         assert!(index.sync().is_err());
         index.sync().unwrap();
         disk.sync_dir(Path::new("/")).unwrap();
-        let kept = TransactionIndex::new(Arc::new(disk.after_power_cut(0)), path.to_owned());
-        assert_eq!(*kept.entries().unwrap(), [entry, entry]);
+        let reopened = TransactionIndex::new(Arc::new(disk.after_power_cut(0)), path.to_owned());
+        assert_eq!(*reopened.entries().unwrap(), [entry, entry]);
     }
 }

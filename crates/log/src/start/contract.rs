@@ -45,7 +45,7 @@ pub struct RecoveryReport {
     /// The number of bytes that were verified.
     pub checked_bytes: u64,
     /// The number of batches that were missing from the segments and restored from the commit journal.
-    pub put_back: u64,
+    pub restored_batches: u64,
     /// The tails that were truncated, in order.
     pub truncations: Vec<Truncation>,
     /// Segments whose index files were missing or wrong.
@@ -57,12 +57,12 @@ pub struct RecoveryReport {
     /// Metadata files that were ignored because their contents are invalid.
     pub ignored: Vec<PathBuf>,
     /// Corruption found in durable data. The bytes are left in place, and reading them returns an error.
-    pub corrupt: Vec<CorruptPlace>,
+    pub corrupt: Vec<CorruptLocation>,
 }
 
 /// The location of corrupt bytes found below the recovery point while opening a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CorruptPlace {
+pub struct CorruptLocation {
     /// The segment file.
     pub path: PathBuf,
     /// The byte position in the file.
@@ -71,8 +71,8 @@ pub struct CorruptPlace {
     pub reason: String,
 }
 
-impl CorruptPlace {
-    pub(crate) fn of(path: &Path, fault: &WalkError) -> Self {
+impl CorruptLocation {
+    pub(crate) fn from_walk_error(path: &Path, fault: &WalkError) -> Self {
         let (position, reason) = match fault {
             WalkError::Invalid { position, reason } => (*position, reason.clone()),
             WalkError::Torn { position } | WalkError::Io { position, .. } => {
@@ -109,6 +109,6 @@ pub enum Tail {
         /// A description of the corruption.
         reason: String,
         /// The file to which the tail was saved.
-        kept: PathBuf,
+        saved_path: PathBuf,
     },
 }

@@ -15,12 +15,12 @@ use klamm_protocol::ids::Offset;
 use crate::disk::{Disk, OpenMode};
 use crate::error::LogError;
 use crate::files::{
-    self, CLEANED, DELETED, INDEX, LOG, SWAP, TIME_INDEX, TXN_INDEX, remove_if_there, remove_segment,
+    self, CLEANED, DELETED, INDEX, LOG, SWAP, TIME_INDEX, TXN_INDEX, remove_if_exists, remove_segment,
 };
 use crate::segment::{Walk, scan_buffer};
 
 /// Completes or removes all leftovers in `dir`, and returns the affected files.
-pub(crate) fn finish(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogError> {
+pub(crate) fn clean_up(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogError> {
     let entries = disk.list_dir(dir).map_err(LogError::io("list", dir))?;
     let names: Vec<&str> = entries.iter().filter(|e| !e.is_dir).map(|e| e.name.as_str()).collect();
     let mut touched = Vec::new();
@@ -31,7 +31,7 @@ pub(crate) fn finish(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogErr
             && lowest_cleaned.is_some_and(|lowest| base_in(name).is_none_or(|base| base >= lowest))
     };
     for name in names.iter().filter(|name| is_incomplete(name)) {
-        remove_if_there(disk, &dir.join(name))?;
+        remove_if_exists(disk, &dir.join(name))?;
         touched.push(dir.join(name));
     }
     let sync = || disk.sync_dir(dir).map_err(LogError::io("sync", dir));
@@ -43,7 +43,7 @@ pub(crate) fn finish(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogErr
     let mut swaps = Vec::new();
     for name in names.into_iter().filter(|name| !is_incomplete(name)) {
         if name.ends_with(DELETED) || name.ends_with(CLEANED) || name.ends_with(".tmp") {
-            remove_if_there(disk, &dir.join(name))?;
+            remove_if_exists(disk, &dir.join(name))?;
             touched.push(dir.join(name));
         } else if name.ends_with(SWAP) {
             swaps.push(name);
@@ -61,7 +61,7 @@ pub(crate) fn finish(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogErr
     for entry in &entries {
         let Some(base) = files::base_of(&entry.name, LOG) else { continue };
         if replaced.as_ref().is_some_and(|range| range.contains(&base)) {
-            remove_old(disk, dir, base, &swaps)?;
+            remove_replaced(disk, dir, base, &swaps)?;
         }
     }
     if !swaps.is_empty() {
@@ -84,14 +84,14 @@ pub(crate) fn finish(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogErr
 
 /// Removes a replaced segment. Its producer snapshot remains valid for a replacement with the same base
 /// offset.
-fn remove_old(disk: &dyn Disk, dir: &Path, base: Offset, swaps: &[&str]) -> Result<(), LogError> {
-    let has_heir =
+fn remove_replaced(disk: &dyn Disk, dir: &Path, base: Offset, swaps: &[&str]) -> Result<(), LogError> {
+    let has_replacement =
         swaps.iter().any(|name| name.strip_suffix(SWAP).and_then(|n| files::base_of(n, LOG)) == Some(base));
-    if !has_heir {
+    if !has_replacement {
         return remove_segment(disk, dir, base);
     }
     for suffix in [TXN_INDEX, TIME_INDEX, INDEX] {
-        remove_if_there(disk, &files::segment_file(dir, base, suffix))?;
+        remove_if_exists(disk, &files::segment_file(dir, base, suffix))?;
     }
     Ok(())
 }

@@ -19,14 +19,14 @@ use crate::active::ActiveSegment;
 use crate::directory::partition_metadata;
 use crate::disk::Disk;
 use crate::error::LogError;
-use crate::files::{self, INDEX, LOG, TIME_INDEX, TXN_INDEX, remove_if_there};
+use crate::files::{self, INDEX, LOG, TIME_INDEX, TXN_INDEX, remove_if_exists};
 use crate::flush_state::FlushState;
 use crate::leader_epochs::LeaderEpochs;
 use crate::limits::{Limits, LogPosition};
 use crate::log::Log;
 use crate::producer::{Verifications, list_snapshots, snapshot_path};
 use crate::read::{PartitionView, Segments};
-use crate::removal::Outgoing;
+use crate::removal::PendingRemovals;
 
 impl Log {
     /// Creates the partition directory and an empty log that starts at `log_start`.
@@ -35,10 +35,10 @@ impl Log {
         let dir = open.dir.clone();
         disk.create_dir_all(&dir).map_err(LogError::io("create", &dir))?;
         // The file must be durable before the first append, because Kafka treats a log without it as a stray.
-        partition_metadata::begin(&*disk, &dir, open.topic_id)?;
+        partition_metadata::create(&*disk, &dir, open.topic_id)?;
         let (log, _) = Self::open(OpenLog { was_clean: true, ..open })?;
         disk.sync_dir(&dir).map_err(LogError::io("sync", &dir))?;
-        log.view.names_are_durable();
+        log.view.mark_dir_durable();
         Ok(log)
     }
 
@@ -47,8 +47,8 @@ impl Log {
         let OpenLog { disk, dir, .. } = &open;
         let mut report = RecoveryReport::default();
         report.ignored.extend(partition_metadata::check(&**disk, dir, open.topic_id)?);
-        report.leftovers = leftovers::finish(&**disk, dir)?;
-        let had_files = segment_bases(&**disk, dir)?;
+        report.leftovers = leftovers::clean_up(&**disk, dir)?;
+        let existing_segments = segment_bases(&**disk, dir)?;
         let mut epochs = match LeaderEpochs::load(&**disk, dir) {
             Err(LogError::Malformed { path, .. }) => {
                 report.ignored.push(path);
@@ -57,8 +57,8 @@ impl Log {
             loaded => loaded?,
         };
         let stored = epochs.clone();
-        let recovered = Recovery::new(&open, &mut epochs, &mut report).run(had_files)?;
-        let Recovered { mut segments, mut active, end, below } = recovered;
+        let recovered = Recovery::new(&open, &mut epochs, &mut report).run(existing_segments)?;
+        let Recovered { mut segments, mut active, end, below_log_start: below } = recovered;
 
         let first_base = segments.first().map_or(active.shape.base_offset, |segment| segment.base_offset());
         let log_start = open.log_start.max(first_base);
@@ -70,7 +70,7 @@ impl Log {
             let bases = segments.iter().map(|segment| segment.base_offset());
             for base in below.into_iter().chain(bases).chain([active.shape.base_offset]) {
                 set_segment_aside(&open, base, reason.clone(), &mut report)?;
-                remove_if_there(&**disk, &snapshot_path(dir, base))?;
+                remove_if_exists(&**disk, &snapshot_path(dir, base))?;
             }
             segments.clear();
             active = ActiveSegment::create(disk, dir, log_start, open.now)?;
@@ -121,9 +121,9 @@ impl Log {
             snapshot_position: (Offset(-1), 0),
             has_unstored_epochs: false,
             poisoned: None,
-            outgoing: Outgoing::new(Arc::clone(disk), dir.clone()),
+            pending_removals: PendingRemovals::new(Arc::clone(disk), dir.clone()),
         };
-        log.remove_snapshots_of_what_is_lost(rebuilt.trusted)?;
+        log.remove_untrusted_snapshots(rebuilt.trusted)?;
         log.remove_stray_snapshots(end.offset)?;
         log.set_high_watermark(open.high_watermark, &mut report)?;
         // Everything is durable, so close the file. Most partitions are idle, and an append or read reopens
@@ -134,20 +134,20 @@ impl Log {
 
     fn set_high_watermark(
         &mut self,
-        at: Option<Offset>,
+        checkpointed: Option<Offset>,
         report: &mut RecoveryReport,
     ) -> Result<(), LogError> {
         self.publish_unstable();
         let limits = self.view.limits();
-        let to = match at {
+        let position = match checkpointed {
             None => limits.end,
             Some(offset) if offset >= limits.end.offset => limits.end,
             // Never exceed the checkpointed value: it is unknown how much of a corrupt range was committed.
             Some(offset) => readable_position(&self.view, &self.dir, offset.max(limits.log_start), report)?,
         };
-        let floor = LogPosition { offset: to.offset.max(limits.log_start), ..to };
-        self.view.advance(|now| Some(Limits { high_watermark: floor, ..*now }));
-        self.producers.forget_stable(floor.offset);
+        let floor = LogPosition { offset: position.offset.max(limits.log_start), ..position };
+        self.view.advance(|current| Some(Limits { high_watermark: floor, ..*current }));
+        self.producers.remove_stable(floor.offset);
         self.publish_unstable();
         Ok(())
     }
@@ -155,11 +155,11 @@ impl Log {
     /// Removes the snapshots above `trusted`, because the records that they cover may have been lost. In a
     /// compacted log there may be a hole below them. The removal is durable, because the next startup would
     /// otherwise trust them.
-    fn remove_snapshots_of_what_is_lost(&self, trusted: Offset) -> Result<(), LogError> {
+    fn remove_untrusted_snapshots(&self, trusted: Offset) -> Result<(), LogError> {
         let offsets = list_snapshots(&*self.disk, &self.dir).map_err(LogError::io("list", &self.dir))?;
         let lost: Vec<Offset> = offsets.into_iter().filter(|offset| *offset > trusted).collect();
         for offset in &lost {
-            remove_if_there(&*self.disk, &snapshot_path(&self.dir, *offset))?;
+            remove_if_exists(&*self.disk, &snapshot_path(&self.dir, *offset))?;
         }
         if lost.is_empty() {
             Ok(())
@@ -176,7 +176,7 @@ impl Log {
         for offset in offsets {
             let is_base = segments.iter().any(|segment| segment.base_offset() == offset);
             if offset > end || !(is_base || offset == self.last_snapshot) {
-                remove_if_there(&*self.disk, &snapshot_path(&self.dir, offset))?;
+                remove_if_exists(&*self.disk, &snapshot_path(&self.dir, offset))?;
             }
         }
         Ok(())
@@ -206,7 +206,7 @@ fn segment_bases(disk: &dyn Disk, dir: &Path) -> Result<Vec<(Offset, u32)>, LogE
             if let Some(base) = files::base_of(&entry.name, suffix)
                 && bases.binary_search_by_key(&base, |(base, _)| *base).is_err()
             {
-                remove_if_there(disk, &dir.join(&entry.name))?;
+                remove_if_exists(disk, &dir.join(&entry.name))?;
             }
         }
     }

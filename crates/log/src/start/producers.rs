@@ -16,13 +16,13 @@ use klamm_protocol::ids::{Offset, ProducerId};
 use klamm_protocol::records::BatchHeader;
 use klamm_protocol::time::WallMs;
 
-use super::contract::{CorruptPlace, OpenLog, RecoveryReport};
-use crate::disk::Patience;
+use super::contract::{CorruptLocation, OpenLog, RecoveryReport};
+use crate::disk::BlockingMode;
 use crate::error::{LogError, ReadError};
-use crate::files::{self, LOG, remove_if_there};
+use crate::files::{self, LOG, remove_if_exists};
 use crate::limits::LogPosition;
 use crate::producer::{
-    ProducerEntry, ProducerState, apply_all, is_expired, list_snapshots, read_snapshot, snapshot_path,
+    ProducerEntry, ProducerState, is_expired, list_snapshots, read_snapshot, replay_batches, snapshot_path,
     walk_headers,
 };
 use crate::read::{Corruption, PartitionView, Segments};
@@ -30,11 +30,11 @@ use crate::segment::{AbortedTransaction, WalkError};
 
 /// How far back to search for a producer's batches. If its last five batches span more than this, a retry of
 /// an older one may go undetected. The same can happen in Kafka, which does not search at all.
-const RECALL_BYTES_MAX: u64 = 4 << 20;
+const LOOKBACK_BYTES_MAX: u64 = 4 << 20;
 /// The step size of the backward search. Each step is read forwards.
-const RECALL_STEP_BYTES: u32 = 256 << 10;
+const LOOKBACK_STEP_BYTES: u32 = 256 << 10;
 
-pub(crate) struct Rebuilt {
+pub(crate) struct RebuiltProducers {
     pub state: ProducerState,
     pub last_snapshot: Offset,
     /// Snapshots above this offset were not trusted.
@@ -43,22 +43,22 @@ pub(crate) struct Rebuilt {
 
 /// How many times the rebuild restarts after quarantining a single corrupt range. After that, any segment
 /// with more corruption is verified in full.
-const NARROW_ROUNDS_MAX: usize = 16;
+const SINGLE_RANGE_RETRIES_MAX: usize = 16;
 
 /// Rebuilds the producer state as of the end of `view`. Corrupt batches are quarantined and skipped.
 pub(crate) fn rebuild_producers(
     open: &OpenLog,
     view: &PartitionView,
     report: &mut RecoveryReport,
-) -> Result<Rebuilt, LogError> {
-    let mut rounds = 0;
+) -> Result<RebuiltProducers, LogError> {
+    let mut retries = 0;
     loop {
         let error = match rebuild_once(open, view, report) {
             Err(error @ LogError::Corrupt { .. }) => error,
             rebuilt => return rebuilt,
         };
-        rounds += 1;
-        quarantine(view, error, rounds > NARROW_ROUNDS_MAX, report)?;
+        retries += 1;
+        quarantine(view, error, retries > SINGLE_RANGE_RETRIES_MAX, report)?;
     }
 }
 
@@ -70,22 +70,22 @@ pub(crate) fn rebuild_producers(
 fn quarantine(
     view: &PartitionView,
     error: LogError,
-    is_wide: bool,
+    scan_whole_segment: bool,
     report: &mut RecoveryReport,
 ) -> Result<(), LogError> {
     let LogError::Corrupt { path, position, .. } = &error else { return Err(error) };
     let segments = view.segments();
-    let mut found = Vec::new();
+    let mut corruptions = Vec::new();
     if let Some(segment) = segments.iter().find(|segment| segment.file().path() == path) {
         let at = u32::try_from(*position).unwrap_or(u32::MAX - 1);
-        let range = if is_wide { 0..segment.size_bytes() } else { at..at + 1 };
-        view.inspect(segment.file(), segment.base_offset(), &range, None, &mut found)
+        let range = if scan_whole_segment { 0..segment.size_bytes() } else { at..at + 1 };
+        view.verify_and_quarantine(segment.file(), segment.base_offset(), &range, None, &mut corruptions)
             .map_err(|error| error.into_log_error(path))?;
     }
-    if found.is_empty() {
+    if corruptions.is_empty() {
         return Err(error);
     }
-    report.corrupt.extend(found.into_iter().map(|Corruption { path, range }| CorruptPlace {
+    report.corrupt.extend(corruptions.into_iter().map(|Corruption { path, range }| CorruptLocation {
         path,
         position: u64::from(range.position),
         reason: range.cause,
@@ -109,15 +109,15 @@ pub(crate) fn readable_position(
                 return Ok(LogPosition { offset: range.offset, segment_base, position: range.position });
             }
             Err(error) => error.into_log_error(dir),
-            Ok(found) if found.offset <= offset || found.position == 0 => return Ok(found),
+            Ok(located) if located.offset <= offset || located.position == 0 => return Ok(located),
             // Either compaction left a gap, or the preceding batch has a corrupt offset.
-            Ok(found) => {
-                let path = files::segment_file(dir, found.segment_base, LOG);
-                let position = u64::from(found.position - 1);
+            Ok(located) => {
+                let path = files::segment_file(dir, located.segment_base, LOG);
+                let position = u64::from(located.position - 1);
                 let reason = "no batch contains the offset".to_owned();
                 match quarantine(view, LogError::Corrupt { path, position, reason }, false, report) {
-                    Err(LogError::Corrupt { .. }) => return Ok(found),
-                    looked => looked?,
+                    Err(LogError::Corrupt { .. }) => return Ok(located),
+                    result => result?,
                 }
                 continue;
             }
@@ -130,7 +130,7 @@ fn rebuild_once(
     open: &OpenLog,
     view: &PartitionView,
     report: &mut RecoveryReport,
-) -> Result<Rebuilt, LogError> {
+) -> Result<RebuiltProducers, LogError> {
     let (limits, segments) = view.load();
     let mut state = ProducerState::default();
     // A snapshot above the recovery point may have survived a crash that lost the transaction index entries
@@ -141,10 +141,10 @@ fn rebuild_once(
     // Ignore a snapshot older than the first segment, because the records in between are gone. A producer
     // that wrote some of them would be rejected as out of order forever, whereas an unknown producer may
     // continue at any sequence number.
-    let found = newest_snapshot(open, durable, report)?.filter(|(offset, _)| *offset >= first_base);
+    let snapshot = newest_snapshot(open, durable, report)?.filter(|(offset, _)| *offset >= first_base);
     let mut from = first_base;
     let mut last_snapshot = Offset(-1);
-    if let Some((offset, entries)) = found {
+    if let Some((offset, entries)) = snapshot {
         last_snapshot = offset;
         from = offset;
         for (id, mut entry) in entries {
@@ -160,7 +160,7 @@ fn rebuild_once(
             state.restore(id, entry, first);
         }
         if !state.is_empty() {
-            recall(&mut state, &segments, from)?;
+            restore_recent_batches(&mut state, &segments, from)?;
         }
     }
     // After an unclean shutdown, the transaction index may list markers that the log has lost.
@@ -168,7 +168,7 @@ fn rebuild_once(
         replay(&mut state, &segments, from, open.now)?;
     }
     state.expire(open.now.into(), open.config.producer_id_expiration_ms);
-    Ok(Rebuilt { state, last_snapshot, trusted: durable })
+    Ok(RebuiltProducers { state, last_snapshot, trusted: durable })
 }
 
 /// Returns the start position of a transaction. If its first records are deleted or unreadable, returns the
@@ -183,20 +183,20 @@ fn transaction_start(
     Ok(LogPosition { offset: first, ..at })
 }
 
-type Entries = Vec<(ProducerId, ProducerEntry)>;
+type SnapshotEntries = Vec<(ProducerId, ProducerEntry)>;
 
 fn newest_snapshot(
     open: &OpenLog,
     end: Offset,
     report: &mut RecoveryReport,
-) -> Result<Option<(Offset, Entries)>, LogError> {
+) -> Result<Option<(Offset, SnapshotEntries)>, LogError> {
     let offsets = list_snapshots(&*open.disk, &open.dir).map_err(LogError::io("list", &open.dir))?;
     for offset in offsets.into_iter().rev().filter(|offset| *offset <= end) {
         let path = snapshot_path(&open.dir, offset);
         match read_snapshot(&*open.disk, &path).map_err(LogError::io("read", &path))? {
             Some(entries) => return Ok(Some((offset, entries))),
             None => {
-                remove_if_there(&*open.disk, &path)?;
+                remove_if_exists(&*open.disk, &path)?;
                 report.bad_snapshots.push(path);
             }
         }
@@ -209,38 +209,43 @@ fn newest_snapshot(
 fn replay(state: &mut ProducerState, segments: &Segments, from: Offset, now: WallMs) -> Result<(), LogError> {
     for segment in &segments[segments.floor(from)..] {
         let path = segment.file().path();
-        let failed = |error: WalkError| error.into_log_error(path);
-        let first = segment.locate(from, segment.size_bytes()).map_err(failed)?;
+        let to_log_error = |error: WalkError| error.into_log_error(path);
+        let first = segment.locate(from, segment.size_bytes()).map_err(to_log_error)?;
         let start = first.map_or(segment.size_bytes(), |first| first.position);
-        let aborted = apply_all(state, segment, start..segment.size_bytes(), now).map_err(failed)?;
+        let aborted =
+            replay_batches(state, segment, start..segment.size_bytes(), now).map_err(to_log_error)?;
         let io = |source| LogError::Io { action: "rebuild the .txnindex of", path: path.to_owned(), source };
-        let known = segment.transactions.entries().map_err(io)?;
-        let relisted_from = first.map_or(from, |first| first.base_offset);
-        let mut listed: Vec<AbortedTransaction> =
-            known.iter().filter(|entry| entry.last_offset < relisted_from).copied().collect();
-        listed.extend(aborted);
-        if listed != **known {
-            segment.transactions.replace(listed).map_err(io)?;
+        let existing = segment.transactions.entries().map_err(io)?;
+        let rebuilt_from = first.map_or(from, |first| first.base_offset);
+        let mut rebuilt: Vec<AbortedTransaction> =
+            existing.iter().filter(|entry| entry.last_offset < rebuilt_from).copied().collect();
+        rebuilt.extend(aborted);
+        if rebuilt != **existing {
+            segment.transactions.replace(rebuilt).map_err(io)?;
         }
         if start == 0 {
-            segment.transactions.note_all_checked();
+            segment.transactions.mark_all_checked();
         }
     }
     Ok(())
 }
 
 /// Reads headers backwards from `from` until the recent batches of every producer are known.
-fn recall(state: &mut ProducerState, segments: &Segments, from: Offset) -> Result<(), LogError> {
-    let mut wanted: Vec<ProducerId> = state.iter().map(|(id, _)| id).collect();
-    let mut left_bytes = RECALL_BYTES_MAX;
+fn restore_recent_batches(
+    state: &mut ProducerState,
+    segments: &Segments,
+    from: Offset,
+) -> Result<(), LogError> {
+    let mut incomplete: Vec<ProducerId> = state.iter().map(|(id, _)| id).collect();
+    let mut remaining_bytes = LOOKBACK_BYTES_MAX;
     for segment in segments[..=segments.floor(from)].iter().rev() {
-        let failed = |error: WalkError| error.into_log_error(segment.file().path());
+        let to_log_error = |error: WalkError| error.into_log_error(segment.file().path());
         let size = segment.size_bytes();
-        let mut end = segment.locate(from, size).map_err(failed)?.map_or(size, |entry| entry.position);
+        let mut end = segment.locate(from, size).map_err(to_log_error)?.map_or(size, |entry| entry.position);
         while end > 0 {
-            let io = |source| failed(WalkError::Io { position: u64::from(end), source });
-            let target = end.saturating_sub(RECALL_STEP_BYTES);
-            let floor = segment.offset_index.floor_by_position(target, Patience::Waits).map_err(io)?;
+            let io = |source| to_log_error(WalkError::Io { position: u64::from(end), source });
+            let target = end.saturating_sub(LOOKBACK_STEP_BYTES);
+            let floor = segment.offset_index.floor_by_position(target, BlockingMode::Blocking).map_err(io)?;
             let start = floor.map_or(0, |entry| entry.position).min(target);
             let mut headers: Vec<BatchHeader> = Vec::new();
             walk_headers(segment, start, end, |_, _, header| {
@@ -249,15 +254,15 @@ fn recall(state: &mut ProducerState, segments: &Segments, from: Offset) -> Resul
                 }
                 Ok(())
             })
-            .map_err(failed)?;
+            .map_err(to_log_error)?;
             for header in headers.iter().rev() {
                 if let Some(entry) = state.get_mut(header.producer_id) {
-                    entry.recall_batch(header);
+                    entry.restore_older_batch(header);
                 }
             }
-            wanted.retain(|id| state.get(*id).is_some_and(|entry| !entry.is_complete()));
-            left_bytes = left_bytes.saturating_sub(u64::from(end - start));
-            if wanted.is_empty() || left_bytes == 0 {
+            incomplete.retain(|id| state.get(*id).is_some_and(|entry| !entry.is_complete()));
+            remaining_bytes = remaining_bytes.saturating_sub(u64::from(end - start));
+            if incomplete.is_empty() || remaining_bytes == 0 {
                 return Ok(());
             }
             end = start;

@@ -22,20 +22,20 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::contract::{CorruptPlace, OpenLog, RecoveryReport, Tail, Truncation};
-use super::renew::renew;
+use super::contract::{CorruptLocation, OpenLog, RecoveryReport, Tail, Truncation};
+use super::renew::rewrite_unflushed;
 use crate::active::ActiveSegment;
 use crate::disk::{Disk, DiskFile, OpenMode, ReadAt};
 use crate::error::LogError;
 use crate::files::{
-    self, INDEX, LEADER_EPOCH_CHECKPOINT, LOG, TIME_INDEX, TXN_INDEX, remove_if_there, remove_segment,
+    self, INDEX, LEADER_EPOCH_CHECKPOINT, LOG, TIME_INDEX, TXN_INDEX, remove_if_exists, remove_segment,
 };
 use crate::leader_epochs::LeaderEpochs;
 use crate::limits::LogPosition;
-use crate::quarantine::Quarantined;
+use crate::quarantine::QuarantinedRange;
 use crate::segment::{
     Entry, LOOKUP_BUFFER_BYTES, OffsetEntry, OffsetIndex, Segment, SegmentFile, TimeEntry, TimeIndex, Walk,
-    WalkError, decode_rising, is_intact, scan_buffer,
+    WalkError, decode_valid_prefix, is_intact, scan_buffer,
 };
 use crate::tail;
 use klamm_protocol::ids::Offset;
@@ -49,7 +49,7 @@ pub(crate) struct Recovery<'a> {
     /// Whether a leader epoch checkpoint existed. Epochs are compared only if it did.
     has_epochs: bool,
     /// The number of durable batches that agree with the checkpoint, minus the number that contradict it.
-    epochs_right: i64,
+    epoch_agreement: i64,
     report: &'a mut RecoveryReport,
 }
 
@@ -59,11 +59,11 @@ pub(crate) struct Recovered {
     pub active: ActiveSegment,
     pub end: LogPosition,
     /// The segments that are entirely below the log start offset, if that offset is past the log end.
-    pub below: Vec<Offset>,
+    pub below_log_start: Vec<Offset>,
 }
 
 /// The result of scanning one segment.
-struct Walked {
+struct SegmentScan {
     active: ActiveSegment,
     next_offset: Offset,
     fault: Option<WalkError>,
@@ -75,7 +75,7 @@ struct Walked {
 
 /// The context of a batch within the log.
 #[derive(Clone, Copy)]
-struct Place {
+struct BatchContext {
     /// The base offset of the batch's segment.
     base: Offset,
     /// The base offset of the next segment.
@@ -91,19 +91,19 @@ impl<'a> Recovery<'a> {
         report: &'a mut RecoveryReport,
     ) -> Self {
         let has_epochs = epochs.latest().is_some();
-        Self { open, epochs, has_epochs, epochs_right: 0, report }
+        Self { open, epochs, has_epochs, epoch_agreement: 0, report }
     }
 
     pub(crate) fn run(mut self, mut bases: Vec<(Offset, u32)>) -> Result<Recovered, LogError> {
         let OpenLog { disk, dir, log_start, .. } = self.open;
         // Segments that end at or below the log start offset are from an interrupted deletion, provided that
         // the log start offset is correct.
-        let below = bases.iter().skip(1).take_while(|(next, _)| next <= log_start).count();
-        let mut below: Vec<Offset> = bases.drain(..below).map(|(base, _)| base).collect();
+        let below_log_start = bases.iter().skip(1).take_while(|(next, _)| next <= log_start).count();
+        let mut below_log_start: Vec<Offset> = bases.drain(..below_log_start).map(|(base, _)| base).collect();
         let Some((last, _)) = bases.last().copied() else {
             let active = ActiveSegment::create(disk, dir, *log_start, self.open.now)?;
             let end = LogPosition { offset: *log_start, segment_base: *log_start, position: 0 };
-            return Ok(Recovered { segments: Vec::new(), active, end, below });
+            return Ok(Recovered { segments: Vec::new(), active, end, below_log_start });
         };
         // An empty segment results from a failed roll or from lost data.
         for (base, _) in bases.extract_if(1.., |(base, size)| *size == 0 && *base != last) {
@@ -120,7 +120,7 @@ impl<'a> Recovery<'a> {
             bases.iter().rev().map(|(base, _)| *base).find(|base| *base < point).unwrap_or(bases[0].0)
         };
         let mut segments = Vec::new();
-        let mut walked = None;
+        let mut last_scan = None;
         let mut expected = bases[0].0;
         for (index, (base, size)) in bases.iter().copied().enumerate() {
             let next = bases.get(index + 1).map(|(next, _)| *next);
@@ -131,34 +131,34 @@ impl<'a> Recovery<'a> {
                 continue;
             }
             let is_last = base == last;
-            let mut this = self.walk(base, !self.open.was_clean, next, expected)?;
+            let mut scan = self.scan_segment(base, !self.open.was_clean, next, expected)?;
             let point = self.open.recovery_point;
-            let is_as_left = point.0 == 0 || this.next_offset == point;
-            if self.open.was_clean && is_last && (this.fault.is_some() || !is_as_left) {
+            let ends_at_recovery_point = point.0 == 0 || scan.next_offset == point;
+            if self.open.was_clean && is_last && (scan.fault.is_some() || !ends_at_recovery_point) {
                 // The clean shutdown marker was wrong, so verify the entire segment.
-                this = self.walk(base, true, next, expected)?;
+                scan = self.scan_segment(base, true, next, expected)?;
             }
-            expected = this.next_offset;
-            let mut is_torn = this.fault.is_some();
-            if let Some(fault) = this.fault.take() {
+            expected = scan.next_offset;
+            let mut is_torn = scan.fault.is_some();
+            if let Some(fault) = scan.fault.take() {
                 let has_more = bases[index + 1..].iter().any(|(_, size)| *size > 0);
-                let was_room = self.cut(&this, &fault, has_more)?;
+                let was_prefill = self.truncate_invalid_tail(&scan, &fault, has_more)?;
                 // A roll trims the prefilled space, but the next segment can become durable before the trim
                 // does.
-                let is_continued = bases.get(index + 1).is_some_and(|(next, _)| *next == this.next_offset);
-                is_torn = !(was_room && is_continued);
+                let is_continued = bases.get(index + 1).is_some_and(|(next, _)| *next == scan.next_offset);
+                is_torn = !(was_prefill && is_continued);
             }
             // Segments are written back in any order. One may have lost its tail, or the next one may have
             // lost its directory entry, while later ones survived. A failed roll may also have left its file
             // while the previous segment kept growing.
             let point = self.open.recovery_point;
             let is_gap = bases.get(index + 1).is_some_and(|(next, _)| {
-                *next < this.next_offset && *next >= point
-                    || !self.open.config.is_compacted && *next != this.next_offset && *next > point
+                *next < scan.next_offset && *next >= point
+                    || !self.open.config.is_compacted && *next != scan.next_offset && *next > point
             });
             if !is_last && !is_torn && !is_gap {
-                self.finish(&mut this.active)?;
-                segments.push(Arc::new(this.active.segment.to_closed(disk, dir)));
+                self.finish(&mut scan.active)?;
+                segments.push(Arc::new(scan.active.segment.to_closed(disk, dir)));
                 continue;
             }
             if is_torn || is_gap {
@@ -167,82 +167,85 @@ impl<'a> Recovery<'a> {
                     set_segment_aside(self.open, *later, reason, self.report)?;
                 }
             }
-            walked = Some(this);
+            last_scan = Some(scan);
             break;
         }
-        let mut walked = walked.expect("the last segment should always be scanned");
-        let path = walked.active.segment.file().path().to_owned();
+        let mut last_scan = last_scan.expect("the last segment should always be scanned");
+        let path = last_scan.active.segment.file().path().to_owned();
         let point = self.open.recovery_point;
-        if walked.next_offset < point && walked.next_offset > *log_start {
-            let position = u64::from(walked.active.size);
+        if last_scan.next_offset < point && last_scan.next_offset > *log_start {
+            let position = u64::from(last_scan.active.size);
             let reason = format!(
                 "the log ends at {}, but it had been flushed up to offset {point}",
-                walked.next_offset
+                last_scan.next_offset
             );
-            self.report.corrupt.push(CorruptPlace { path: path.clone(), position, reason });
+            self.report.corrupt.push(CorruptLocation { path: path.clone(), position, reason });
         }
         // A corrupt batch is an isolated mismatch, whereas a corrupt checkpoint disagrees with most batches.
-        if self.epochs_right < 0 {
+        if self.epoch_agreement < 0 {
             *self.epochs = LeaderEpochs::default();
             self.report.ignored.push(dir.join(LEADER_EPOCH_CHECKPOINT));
         }
-        if walked.next_offset >= *log_start {
-            for base in below.drain(..) {
+        if last_scan.next_offset >= *log_start {
+            for base in below_log_start.drain(..) {
                 remove_segment(&**disk, dir, base)?;
                 self.report.leftovers.push(files::segment_file(dir, base, LOG));
             }
         }
-        if !walked.has_indexes && !self.open.was_clean {
-            walked.active.write_indexes(&**disk, dir).map_err(LogError::io("write the indexes in", dir))?;
+        if !last_scan.has_indexes && !self.open.was_clean {
+            last_scan
+                .active
+                .write_indexes(&**disk, dir)
+                .map_err(LogError::io("write the indexes in", dir))?;
             // The indexes must be durable, or the next startup could find and trust the stale ones.
-            files::sync_indexes(&**disk, dir, walked.active.shape.base_offset)?;
+            files::sync_indexes(&**disk, dir, last_scan.active.shape.base_offset)?;
         }
         // If nothing is after the recovery point, everything is already durable.
-        let is_recovered = walked.next_offset != point && !self.open.was_clean
+        let needs_flush = last_scan.next_offset != point && !self.open.was_clean
             || segments.last().is_some_and(|s| s.base_offset() >= first_checked)
             || !self.report.truncations.is_empty();
-        if is_recovered {
+        if needs_flush {
             // Data that was only in the page cache must be durable before it can be read.
             for segment in segments.iter().filter(|s| s.base_offset() >= first_checked) {
                 flush(segment)?;
             }
-            flush(&walked.active.segment)?;
+            flush(&last_scan.active.segment)?;
             disk.sync_dir(dir).map_err(LogError::io("sync", &path))?;
         }
         let end = LogPosition {
-            offset: walked.next_offset,
-            segment_base: walked.active.shape.base_offset,
-            position: walked.active.size,
+            offset: last_scan.next_offset,
+            segment_base: last_scan.active.shape.base_offset,
+            position: last_scan.active.size,
         };
-        Ok(Recovered { segments, active: walked.active, end, below })
+        Ok(Recovered { segments, active: last_scan.active, end, below_log_start })
     }
 
     /// Scans a segment, starting at its last trusted index entry.
-    fn walk(
+    fn scan_segment(
         &mut self,
         base: Offset,
         must_check: bool,
         next: Option<Offset>,
         expected: Offset,
-    ) -> Result<Walked, LogError> {
+    ) -> Result<SegmentScan, LogError> {
         let OpenLog { disk, dir, config, .. } = self.open;
         let path = files::segment_file(dir, base, LOG);
         let file = disk.open(&path, OpenMode::Write).map_err(LogError::io("open", &path))?;
         let mut len = file.len().map_err(LogError::io("stat", &path))?;
-        let trust = if must_check { self.open.recovery_point } else { Offset(i64::MAX) };
-        let (offsets, times, is_as_written) = self.trusted_indexes(base, &*file, len, trust)?;
+        let trusted_end = if must_check { self.open.recovery_point } else { Offset(i64::MAX) };
+        let (offsets, times, index_files_match) = self.trusted_indexes(base, &*file, len, trusted_end)?;
         let start = offsets.last().map_or(0, |entry| entry.position);
         if must_check {
-            let behind_point =
-                self.position_behind_point(&*file, start, len).map_err(LogError::io("read", &path))?;
-            renew(&*file, behind_point, len).map_err(LogError::io("rewrite", &path))?;
+            let unflushed_start =
+                self.first_unflushed_position(&*file, start, len).map_err(LogError::io("read", &path))?;
+            rewrite_unflushed(&*file, unflushed_start, len).map_err(LogError::io("rewrite", &path))?;
         }
         let segment_file =
-            SegmentFile::growing(Arc::clone(disk), path.clone(), Arc::clone(&file), size_of(len));
+            SegmentFile::growing(Arc::clone(disk), path.clone(), Arc::clone(&file), to_segment_size(len));
         let indexes = (OffsetIndex::in_memory(&offsets), TimeIndex::in_memory(&times));
         let max_timestamp = times.last().map_or(-1, |entry| entry.timestamp);
         let segment = Segment::active(disk, dir, Arc::new(segment_file), base, start, indexes, max_timestamp);
-        let mut active = ActiveSegment::new(Arc::new(segment), self.open.now, is_as_written);
+        let mut active = ActiveSegment::new(Arc::new(segment), self.open.now, index_files_match);
         if start > 0
             && let Some(first) = entry_at(&*file, 0, len)
         {
@@ -252,15 +255,15 @@ impl<'a> Recovery<'a> {
         let mut buffer = scan_buffer(len);
         let mut batches = Walk::new(&*file, u64::from(start), len, &mut buffer);
         let mut is_first = start > 0;
-        let mut put_back_up_to = None;
+        let mut restored_at = None;
         let fault = loop {
             let checked = match batches.next() {
                 Ok(Some(entry)) => {
                     let expected = if is_first { entry.base_offset.max(base) } else { next_offset };
                     let may_skip = is_first || config.is_compacted;
                     is_first = false;
-                    let at = Place { base, next, expected };
-                    self.check(&batches, &entry, &at, must_check, may_skip)
+                    let context = BatchContext { base, next, expected };
+                    self.validate_batch(&batches, &entry, &context, must_check, may_skip)
                         .map_err(|reason| WalkError::Invalid { position: u64::from(entry.position), reason })
                         .map(|()| Some(entry))
                 }
@@ -271,16 +274,16 @@ impl<'a> Recovery<'a> {
                 Err(WalkError::Io { source, .. }) => return Err(LogError::io("read", &path)(source)),
                 Err(error) => Err(error),
             };
-            let is_behind = must_check && next_offset >= self.open.recovery_point;
-            if is_behind && put_back_up_to < Some(next_offset) && !matches!(checked, Ok(Some(_))) {
+            let is_past_recovery_point = must_check && next_offset >= self.open.recovery_point;
+            if is_past_recovery_point && restored_at < Some(next_offset) && !matches!(checked, Ok(Some(_))) {
                 let journaled = &self.open.journaled;
-                let put_back = journaled.put_back(&*file, active.size, next_offset, next, self.epochs);
-                let (count, end) = put_back.map_err(LogError::io("write to", &path))?;
+                let restored = journaled.restore(&*file, active.size, next_offset, next, self.epochs);
+                let (count, end) = restored.map_err(LogError::io("write to", &path))?;
                 if count > 0 {
-                    put_back_up_to = Some(next_offset);
-                    self.report.put_back += count;
+                    restored_at = Some(next_offset);
+                    self.report.restored_batches += count;
                     len = len.max(end);
-                    batches.look_again(active.size, len);
+                    batches.restart_at(active.size, len);
                     continue;
                 }
             }
@@ -289,41 +292,51 @@ impl<'a> Recovery<'a> {
                 Ok(None) => break None,
                 // Durable bytes are never truncated, so continue with the next valid batch.
                 Err(fault) if next_offset < self.open.recovery_point => {
-                    let place = CorruptPlace::of(&path, &fault);
-                    let at = place.position;
-                    let failed = LogError::io("read", &path);
-                    match tail::next_valid(&*file, at, len, next_offset).map_err(failed)? {
-                        Some(good) => {
-                            let at = Place { base, next, expected: next_offset };
-                            self.keep_from_readers(&batches, &active.segment, &place, &at, &good)?;
-                            next_offset = good.base_offset;
-                            batches.jump_to(good.position);
-                            active.keep_up_to(good.position);
+                    let location = CorruptLocation::from_walk_error(&path, &fault);
+                    let at = location.position;
+                    let to_log_error = LogError::io("read", &path);
+                    match tail::next_valid(&*file, at, len, next_offset).map_err(to_log_error)? {
+                        Some(next_valid) => {
+                            let context = BatchContext { base, next, expected: next_offset };
+                            self.quarantine_wrong_offset(
+                                &batches,
+                                &active.segment,
+                                &location,
+                                &context,
+                                &next_valid,
+                            )?;
+                            next_offset = next_valid.base_offset;
+                            batches.jump_to(next_valid.position);
+                            active.keep_up_to(next_valid.position);
                         }
-                        None if tail::is_room(&*file, at, len).map_err(LogError::io("read", &path))? => {
+                        None if tail::is_prefill(&*file, at, len).map_err(LogError::io("read", &path))? => {
                             break Some(fault);
                         }
                         None => {
                             if next.is_none() {
                                 next_offset = self.open.recovery_point;
                             }
-                            active.keep_up_to(size_of(len));
-                            self.report.corrupt.push(place);
+                            active.keep_up_to(to_segment_size(len));
+                            self.report.corrupt.push(location);
                             break None;
                         }
                     }
-                    self.report.corrupt.push(place);
+                    self.report.corrupt.push(location);
                     continue;
                 }
                 Err(fault) => break Some(fault),
             };
-            let is_behind_point = entry.base_offset >= self.open.recovery_point;
-            if let Some(header) = entry.header.filter(|_| self.has_epochs && !is_behind_point) {
-                let known = self.epochs.epoch_for_offset(entry.base_offset);
-                self.epochs_right +=
-                    known.map_or(0, |known| if known == header.leader_epoch { 1 } else { -1 });
+            let is_past_recovery_point = entry.base_offset >= self.open.recovery_point;
+            if let Some(header) = entry.header.filter(|_| self.has_epochs && !is_past_recovery_point) {
+                let checkpoint_epoch = self.epochs.epoch_for_offset(entry.base_offset);
+                self.epoch_agreement +=
+                    checkpoint_epoch.map_or(
+                        0,
+                        |checkpoint_epoch| if checkpoint_epoch == header.leader_epoch { 1 } else { -1 },
+                    );
             }
-            if let Some(header) = entry.header.filter(|_| must_check && (is_behind_point || !self.has_epochs))
+            if let Some(header) =
+                entry.header.filter(|_| must_check && (is_past_recovery_point || !self.has_epochs))
                 && self.epochs.latest().is_none_or(|latest| latest.leader_epoch < header.leader_epoch)
             {
                 self.epochs.assign(header.leader_epoch, entry.base_offset);
@@ -335,12 +348,12 @@ impl<'a> Recovery<'a> {
             next_offset = entry.next_offset();
         };
         active.segment.grow_to(active.size, active.max_timestamp());
-        Ok(Walked { active, next_offset, fault, len, has_indexes: is_as_written })
+        Ok(SegmentScan { active, next_offset, fault, len, has_indexes: index_files_match })
     }
 
     /// Returns the position of the first batch that may not be durable. `start` is the position of a durable
     /// batch.
-    fn position_behind_point(&self, file: &dyn DiskFile, start: u32, len: u64) -> io::Result<u32> {
+    fn first_unflushed_position(&self, file: &dyn DiskFile, start: u32, len: u64) -> io::Result<u32> {
         let mut buffer = [0; LOOKUP_BUFFER_BYTES];
         let mut walk = Walk::new(file, u64::from(start), len, &mut buffer);
         let mut position = start;
@@ -354,15 +367,15 @@ impl<'a> Recovery<'a> {
     }
 
     /// Performs the checks that cannot be made on a header in isolation.
-    fn check(
+    fn validate_batch(
         &self,
         walk: &Walk<'_>,
         entry: &Entry,
-        at: &Place,
+        context: &BatchContext,
         must_check: bool,
         may_skip: bool,
     ) -> Result<(), String> {
-        let Place { base, expected, .. } = *at;
+        let BatchContext { base, expected, .. } = *context;
         if entry.base_offset < expected || entry.last_offset < entry.base_offset {
             return Err(format!("found offset {}, expected at least {expected}", entry.base_offset));
         }
@@ -381,21 +394,23 @@ impl<'a> Recovery<'a> {
         if !is_compacted && entry.position > 0 && expected < point && point <= entry.base_offset {
             return Err(format!("found offset {}, expected {expected}", entry.base_offset));
         }
-        if let Some(next) = self.contradicted(walk, entry, at).map_err(|error| error.to_string())? {
+        if let Some(next) =
+            self.overlapping_successor(walk, entry, context).map_err(|error| error.to_string())?
+        {
             return Err(format!(
                 "batch ends at offset {}, but the next batch starts at offset {next}",
                 entry.last_offset
             ));
         }
-        let is_behind_point = entry.base_offset >= self.open.recovery_point;
-        if is_behind_point && !may_skip && entry.header.is_some() && entry.base_offset != expected {
+        let is_past_recovery_point = entry.base_offset >= self.open.recovery_point;
+        if is_past_recovery_point && !may_skip && entry.header.is_some() && entry.base_offset != expected {
             return Err(format!("found offset {}, expected {expected}", entry.base_offset));
         }
-        if let Some(header) = entry.header.filter(|_| self.has_epochs && is_behind_point) {
-            let known = self.epochs.epoch_for_offset(entry.base_offset);
-            if known.is_some_and(|known| known != header.leader_epoch) {
+        if let Some(header) = entry.header.filter(|_| self.has_epochs && is_past_recovery_point) {
+            let checkpoint_epoch = self.epochs.epoch_for_offset(entry.base_offset);
+            if checkpoint_epoch.is_some_and(|checkpoint_epoch| checkpoint_epoch != header.leader_epoch) {
                 return Err(format!(
-                    "batch has leader epoch {}, but the checkpoint has {known:?}",
+                    "batch has leader epoch {}, but the checkpoint has {checkpoint_epoch:?}",
                     header.leader_epoch
                 ));
             }
@@ -408,21 +423,26 @@ impl<'a> Recovery<'a> {
     ///
     /// A batch has a corrupt offset if there is a gap before it and its offsets overlap those of a valid
     /// successor, in this segment or in the `next` one. In that case, returns the successor's base offset.
-    fn contradicted(&self, walk: &Walk<'_>, entry: &Entry, at: &Place) -> io::Result<Option<Offset>> {
-        let Place { expected, next, .. } = *at;
+    fn overlapping_successor(
+        &self,
+        walk: &Walk<'_>,
+        entry: &Entry,
+        context: &BatchContext,
+    ) -> io::Result<Option<Offset>> {
+        let BatchContext { expected, next, .. } = *context;
         if entry.base_offset == expected {
             return Ok(None);
         }
-        let goes_back = |found: &Entry| (expected..entry.next_offset()).contains(&found.base_offset);
-        if let Some(found) = entry_at(walk.file(), entry.end(), walk.limit()) {
-            let is_good = goes_back(&found) && is_intact(walk.file(), &found)?;
-            return Ok(is_good.then_some(found.base_offset));
+        let overlaps = |successor: &Entry| (expected..entry.next_offset()).contains(&successor.base_offset);
+        if let Some(successor) = entry_at(walk.file(), entry.end(), walk.limit()) {
+            let is_good = overlaps(&successor) && is_intact(walk.file(), &successor)?;
+            return Ok(is_good.then_some(successor.base_offset));
         }
         let Some(next) = next.filter(|next| *next < entry.next_offset()) else { return Ok(None) };
         let file = self.open.disk.open(&files::segment_file(&self.open.dir, next, LOG), OpenMode::Read)?;
-        let found = entry_at(&*file, 0, file.len()?).filter(goes_back);
-        Ok(match found {
-            Some(found) if is_intact(&*file, &found)? => Some(found.base_offset),
+        let successor = entry_at(&*file, 0, file.len()?).filter(overlaps);
+        Ok(match successor {
+            Some(successor) if is_intact(&*file, &successor)? => Some(successor.base_offset),
             _ => None,
         })
     }
@@ -432,27 +452,31 @@ impl<'a> Recovery<'a> {
     /// A reader can detect a damaged batch, but cannot determine which of two overlapping batches has the
     /// wrong offset. No other corruption is quarantined here, because a marker in the damaged range must
     /// still end its transaction.
-    fn keep_from_readers(
+    fn quarantine_wrong_offset(
         &self,
         walk: &Walk<'_>,
         segment: &Segment,
-        place: &CorruptPlace,
-        at: &Place,
-        good: &Entry,
+        location: &CorruptLocation,
+        context: &BatchContext,
+        next_valid: &Entry,
     ) -> Result<(), LogError> {
-        let position = size_of(place.position);
+        let position = to_segment_size(location.position);
         let Some(bad) =
-            entry_at(walk.file(), position, walk.limit()).filter(|bad| bad.end() == good.position)
+            entry_at(walk.file(), position, walk.limit()).filter(|bad| bad.end() == next_valid.position)
         else {
             return Ok(());
         };
-        if self.contradicted(walk, &bad, at).map_err(LogError::io("read", &place.path))?.is_some() {
-            segment.file().quarantine.add(Quarantined {
+        if self
+            .overlapping_successor(walk, &bad, context)
+            .map_err(LogError::io("read", &location.path))?
+            .is_some()
+        {
+            segment.file().quarantine.add(QuarantinedRange {
                 position: bad.position,
-                end_position: good.position,
-                offset: at.expected,
-                end_offset: good.base_offset,
-                cause: place.reason.clone(),
+                end_position: next_valid.position,
+                offset: context.expected,
+                end_offset: next_valid.base_offset,
+                cause: location.reason.clone(),
             });
         }
         Ok(())
@@ -460,44 +484,49 @@ impl<'a> Recovery<'a> {
 
     /// Truncates a segment at its first invalid byte. Returns `true` if the tail was only prefilled space.
     ///
-    /// `has_more` means that later segments contain data. The tail then cannot be a torn write, because
+    /// `has_ready_request` means that later segments contain data. The tail then cannot be a torn write, because
     /// nothing follows a torn write.
-    fn cut(&mut self, walked: &Walked, fault: &WalkError, has_more: bool) -> Result<bool, LogError> {
+    fn truncate_invalid_tail(
+        &mut self,
+        scan: &SegmentScan,
+        fault: &WalkError,
+        has_more: bool,
+    ) -> Result<bool, LogError> {
         let OpenLog { disk, dir, .. } = self.open;
-        let file = walked.active.segment.file();
-        let open = file.get().map_err(LogError::io("open", file.path()))?;
-        let position = u64::from(walked.active.size);
+        let file = scan.active.segment.file();
+        let handle = file.get().map_err(LogError::io("open", file.path()))?;
+        let position = u64::from(scan.active.size);
         let reason = match fault {
             WalkError::Invalid { reason, .. } => reason.clone(),
             WalkError::Torn { .. } | WalkError::Io { .. } => "incomplete batch".to_owned(),
         };
-        let tail = tail::examine(&*open, position, walked.len, walked.next_offset)
+        let tail = tail::examine(&*handle, position, scan.len, scan.next_offset)
             .map_err(LogError::io("read", file.path()))?;
-        let base = walked.active.shape.base_offset;
+        let base = scan.active.shape.base_offset;
         let tail = match tail {
             tail::Kind::Zeros => Tail::Zeros,
             tail::Kind::NothingValid if !self.open.was_clean && !has_more => Tail::Torn(reason),
             // A clean shutdown leaves no torn writes.
-            tail::Kind::NothingValid | tail::Kind::ValidBehind => {
-                let kept = files::kept_file(&**disk, dir, base, position)?;
-                if let Err(error) = tail::copy(&**disk, &*open, position, walked.len, &kept) {
+            tail::Kind::NothingValid | tail::Kind::ValidBatchFollows => {
+                let saved_path = files::saved_tail_path(&**disk, dir, base, position)?;
+                if let Err(error) = tail::copy(&**disk, &*handle, position, scan.len, &saved_path) {
                     // A partial copy is useless, and each retry would leave another one.
-                    let _ = disk.remove_file(&kept);
-                    return Err(LogError::io("save the corrupt tail to", &kept)(error));
+                    let _ = disk.remove_file(&saved_path);
+                    return Err(LogError::io("save the corrupt tail to", &saved_path)(error));
                 }
                 disk.sync_dir(dir).map_err(LogError::io("sync", dir))?;
-                Tail::Corrupt { reason, kept }
+                Tail::Corrupt { reason, saved_path }
             }
         };
-        open.set_len(position).map_err(LogError::io("truncate", file.path()))?;
-        let was_room = tail == Tail::Zeros;
+        handle.set_len(position).map_err(LogError::io("truncate", file.path()))?;
+        let was_prefill = tail == Tail::Zeros;
         self.report.truncations.push(Truncation {
             path: file.path().to_owned(),
             position,
-            removed_bytes: walked.len - position,
+            removed_bytes: scan.len - position,
             tail,
         });
-        Ok(was_room)
+        Ok(was_prefill)
     }
 
     /// Durably writes the indexes of a closed segment, because they will not be rebuilt later.
@@ -515,24 +544,24 @@ impl<'a> Recovery<'a> {
     ) -> Result<(), LogError> {
         let OpenLog { disk, dir, .. } = self.open;
         let path = files::segment_file(dir, base, INDEX);
-        let has = |suffix| {
+        let exists = |suffix| {
             let path = files::segment_file(dir, base, suffix);
             disk.exists(&path).map_err(LogError::io("stat", &path))
         };
-        if size == 0 || (has(INDEX)? && has(TIME_INDEX)?) {
+        if size == 0 || (exists(INDEX)? && exists(TIME_INDEX)?) {
             return Ok(());
         }
-        remove_if_there(&**disk, &path)?;
-        remove_if_there(&**disk, &files::segment_file(dir, base, TIME_INDEX))?;
-        let mut walked = self.walk(base, false, next, base)?;
-        if let Some(fault) = walked.fault {
+        remove_if_exists(&**disk, &path)?;
+        remove_if_exists(&**disk, &files::segment_file(dir, base, TIME_INDEX))?;
+        let mut scan = self.scan_segment(base, false, next, base)?;
+        if let Some(fault) = scan.fault {
             // Without an index, every lookup starts at the beginning of the segment, which is slow but
             // correct.
-            let place = CorruptPlace::of(walked.active.segment.file().path(), &fault);
-            self.report.corrupt.push(place);
+            let location = CorruptLocation::from_walk_error(scan.active.segment.file().path(), &fault);
+            self.report.corrupt.push(location);
             return Ok(());
         }
-        self.finish(&mut walked.active)?;
+        self.finish(&mut scan.active)?;
         self.report.rebuilt_indexes.push(path);
         Ok(())
     }
@@ -544,18 +573,18 @@ impl<'a> Recovery<'a> {
         base: Offset,
         file: &dyn ReadAt,
         len: u64,
-        trust: Offset,
+        trusted_end: Offset,
     ) -> Result<(Vec<OffsetEntry>, Vec<TimeEntry>, bool), LogError> {
         let dir = &self.open.dir;
         let index_path = files::segment_file(dir, base, INDEX);
-        let bytes = self.read_if_there(&index_path)?;
-        let time_bytes = self.read_if_there(&files::segment_file(dir, base, TIME_INDEX))?;
-        let mut offsets: Vec<OffsetEntry> = decode_rising(&bytes);
-        let mut times: Vec<TimeEntry> = decode_rising(&time_bytes);
+        let bytes = self.read_if_exists(&index_path)?;
+        let time_bytes = self.read_if_exists(&files::segment_file(dir, base, TIME_INDEX))?;
+        let mut offsets: Vec<OffsetEntry> = decode_valid_prefix(&bytes);
+        let mut times: Vec<TimeEntry> = decode_valid_prefix(&time_bytes);
         offsets.retain(|entry| {
-            u64::from(entry.position) < len && base.0 + i64::from(entry.relative_offset) < trust.0
+            u64::from(entry.position) < len && base.0 + i64::from(entry.relative_offset) < trusted_end.0
         });
-        if trust != Offset(i64::MAX) {
+        if trusted_end != Offset(i64::MAX) {
             // After a crash, the time index may have lost more entries than the offset index. It is valid
             // only up to its last entry.
             let covered = times.last().map(|entry| entry.relative_offset);
@@ -564,7 +593,7 @@ impl<'a> Recovery<'a> {
         // The scan starts at the last remaining entry, so that entry must be correct.
         let confirmed = offsets.last().is_none_or(|entry| {
             entry_at(file, entry.position, len)
-                .is_some_and(|found| found.last_offset.0 == base.0 + i64::from(entry.relative_offset))
+                .is_some_and(|batch| batch.last_offset.0 == base.0 + i64::from(entry.relative_offset))
         });
         if !confirmed {
             offsets.clear();
@@ -576,11 +605,11 @@ impl<'a> Recovery<'a> {
         if times.is_empty() && !offsets.is_empty() {
             offsets.clear();
         }
-        let is_as_written = offsets.len() * 8 == bytes.len() && times.len() * 12 == time_bytes.len();
-        Ok((offsets, times, is_as_written))
+        let index_files_match = offsets.len() * 8 == bytes.len() && times.len() * 12 == time_bytes.len();
+        Ok((offsets, times, index_files_match))
     }
 
-    fn read_if_there(&self, path: &Path) -> Result<Vec<u8>, LogError> {
+    fn read_if_exists(&self, path: &Path) -> Result<Vec<u8>, LogError> {
         match self.open.disk.read_file(path, INDEX_BYTES_MAX) {
             Ok(bytes) => Ok(bytes),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -598,17 +627,17 @@ pub(crate) fn set_segment_aside(
 ) -> Result<(), LogError> {
     let OpenLog { disk, dir, .. } = open;
     let path = files::segment_file(dir, base, LOG);
-    let kept = files::kept_file(&**disk, dir, base, 0)?;
+    let saved_path = files::saved_tail_path(&**disk, dir, base, 0)?;
     let removed_bytes = disk.metadata(&path).map_err(LogError::io("stat", &path))?.len_bytes;
-    disk.rename(&path, &kept).map_err(LogError::io("rename", &path))?;
+    disk.rename(&path, &saved_path).map_err(LogError::io("rename", &path))?;
     for suffix in [INDEX, TIME_INDEX, TXN_INDEX] {
-        remove_if_there(&**disk, &files::segment_file(dir, base, suffix))?;
+        remove_if_exists(&**disk, &files::segment_file(dir, base, suffix))?;
     }
     if removed_bytes > 0 {
-        let tail = Tail::Corrupt { reason, kept };
+        let tail = Tail::Corrupt { reason, saved_path };
         report.truncations.push(Truncation { path, position: 0, removed_bytes, tail });
     } else {
-        remove_if_there(&**disk, &kept)?;
+        remove_if_exists(&**disk, &saved_path)?;
     }
     Ok(())
 }
@@ -630,6 +659,6 @@ fn entry_at(file: &dyn ReadAt, position: u32, len: u64) -> Option<Entry> {
 }
 
 /// Converts a file length to a segment size. The 4 GiB limit was checked when the segments were listed.
-fn size_of(len: u64) -> u32 {
+fn to_segment_size(len: u64) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }

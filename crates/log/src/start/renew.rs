@@ -31,17 +31,17 @@ const FIRST_ALIGN_BYTES: u64 = 64 << 10;
 ///
 /// # Errors
 /// Returns an error if the device is still failing.
-pub(crate) fn renew(file: &dyn DiskFile, start: u32, len_bytes: u64) -> io::Result<()> {
+pub(crate) fn rewrite_unflushed(file: &dyn DiskFile, start: u32, len_bytes: u64) -> io::Result<()> {
     let start = u64::from(start);
     let mut buffer = Vec::new();
-    let mut is_renewed = false;
+    let mut has_rewritten = false;
     // The bytes before `start` in the same folio are durable, but are rewritten with it.
     let mut next = if start < len_bytes { start - start % FIRST_ALIGN_BYTES } else { len_bytes };
     while next < len_bytes {
         let window = next;
         next = (window - window % WINDOW_BYTES + WINDOW_BYTES).min(len_bytes);
         let size_bytes = next - window;
-        if file.is_on_device_alone(window, size_bytes) {
+        if file.is_uncached(window, size_bytes) {
             continue;
         }
         buffer.resize(size_bytes as usize, 0);
@@ -51,14 +51,14 @@ pub(crate) fn renew(file: &dyn DiskFile, start: u32, len_bytes: u64) -> io::Resu
         if is_blank(in_doubt, start >= window) {
             continue;
         }
-        if !is_renewed {
+        if !has_rewritten {
             // Flush first, because only clean pages can be evicted. An error here is the earlier failure that
             // was never reported.
             let _ = file.sync_data();
-            is_renewed = true;
+            has_rewritten = true;
         }
-        file.forget_clean(window, size_bytes)?;
+        file.evict_clean_pages(window, size_bytes)?;
         write_all_at(file, &buffer[..count], window)?;
     }
-    if is_renewed { file.sync_data() } else { Ok(()) }
+    if has_rewritten { file.sync_data() } else { Ok(()) }
 }

@@ -3,17 +3,17 @@
 
 use std::collections::BTreeMap;
 
-use klamm_log::cleaner::{CleanSettings, CleanStats, CleanableRange, Lags, Step};
+use klamm_log::cleaner::{CleanSettings, CleanStats, CleanableRange, CompactionLags, Step};
 use klamm_log::{Log, LogError};
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{
-    BATCH_HEADER_BYTES, BatchHeader, BatchRewriter, RecordIter, Scanned, check_crc, scan_batches,
+    BATCH_HEADER_BYTES, BatchHeader, BatchRewriter, RecordIter, ScannedEntry, check_crc, scan_batches,
 };
 use klamm_protocol::time::WallMs;
 
 /// A decoded record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Read {
+pub struct DecodedRecord {
     pub offset: i64,
     pub timestamp: i64,
     pub key: Option<Vec<u8>>,
@@ -35,9 +35,9 @@ pub fn settings(now_ms: i64, delete_retention_ms: i64) -> CleanSettings {
     }
 }
 
-pub fn range(log: &Log, checkpoint: Option<i64>, now_ms: i64) -> CleanableRange {
-    let lags = Lags { min_ms: 0, max_ms: i64::MAX, now: WallMs(now_ms) };
-    CleanableRange::of(&log.view(), checkpoint.map(Offset), &lags).unwrap()
+pub fn cleanable_range(log: &Log, checkpoint: Option<i64>, now_ms: i64) -> CleanableRange {
+    let lags = CompactionLags { min_ms: 0, max_ms: i64::MAX, now: WallMs(now_ms) };
+    CleanableRange::compute(&log.view(), checkpoint.map(Offset), &lags).unwrap()
 }
 
 /// Cleans the entire cleanable range, and returns the new checkpoint and the statistics.
@@ -46,7 +46,7 @@ pub fn clean(
     checkpoint: Option<i64>,
     settings: CleanSettings,
 ) -> Result<(i64, CleanStats), LogError> {
-    let range = range(log, checkpoint, settings.now.0);
+    let range = cleanable_range(log, checkpoint, settings.now.0);
     let mut cleaning = log.begin_cleaning(range, settings)?;
     loop {
         match cleaning.step()? {
@@ -57,13 +57,13 @@ pub fn clean(
                     .remove()?;
             }
             Step::Done(end) => return Ok((end.0, cleaning.stats())),
-            Step::Overtaken => panic!("the log should not change during the cleaning"),
+            Step::Invalidated => panic!("the log should not change during the cleaning"),
         }
     }
 }
 
 /// Reads every batch header and every record through the log's read path.
-pub fn read_all(log: &Log) -> (Vec<BatchHeader>, Vec<Read>) {
+pub fn read_all(log: &Log) -> (Vec<BatchHeader>, Vec<DecodedRecord>) {
     let view = log.view();
     let limits = view.limits();
     let mut headers = Vec::new();
@@ -73,7 +73,7 @@ pub fn read_all(log: &Log) -> (Vec<BatchHeader>, Vec<Read>) {
         let bytes = region.read().unwrap();
         let mut next = from;
         for entry in scan_batches(&bytes) {
-            let Ok(Scanned::Batch(batch)) = entry else { break };
+            let Ok(ScannedEntry::Batch(batch)) = entry else { break };
             assert!(check_crc(batch.bytes), "at {}", batch.header.base_offset);
             assert!(batch.header.base_offset >= next || next == from, "offsets should increase");
             next = batch.header.next_offset();
@@ -86,9 +86,9 @@ pub fn read_all(log: &Log) -> (Vec<BatchHeader>, Vec<Read>) {
     (headers, records)
 }
 
-pub fn records_of(header: &BatchHeader, batch: &[u8]) -> Vec<Read> {
+pub fn records_of(header: &BatchHeader, batch: &[u8]) -> Vec<DecodedRecord> {
     let mut rewriter = BatchRewriter::new();
-    let of = |record: klamm_protocol::records::Record<'_>| Read {
+    let decode = |record: klamm_protocol::records::Record<'_>| DecodedRecord {
         offset: record.offset.0,
         timestamp: record.timestamp,
         key: record.key.map(<[u8]>::to_vec),
@@ -98,9 +98,9 @@ pub fn records_of(header: &BatchHeader, batch: &[u8]) -> Vec<Read> {
         is_transactional: header.attributes.is_transactional(),
     };
     if header.attributes.compression() == Ok(klamm_protocol::records::Codec::None) {
-        return RecordIter::new(header, &batch[BATCH_HEADER_BYTES..]).map(|r| of(r.unwrap())).collect();
+        return RecordIter::new(header, &batch[BATCH_HEADER_BYTES..]).map(|r| decode(r.unwrap())).collect();
     }
-    rewriter.records(header, batch, 1 << 20).unwrap().map(|r| of(r.unwrap())).collect()
+    rewriter.records(header, batch, 1 << 20).unwrap().map(|r| decode(r.unwrap())).collect()
 }
 
 /// Returns the latest value of each key, as seen by a `read_committed` consumer.
@@ -109,14 +109,14 @@ pub fn committed_view(log: &Log) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let limits = view.limits();
     let (headers, records) = read_all(log);
     let region = view.read(limits.log_start, limits.end, u32::MAX, true).unwrap();
-    let mut listed = Vec::new();
+    let mut aborted_transactions = Vec::new();
     // Kafka returns the aborted transactions with each fetch response. Collect them one segment at a time.
     let mut from = limits.log_start;
     while let Some(region) = view.read(from, limits.end, u32::MAX, true).unwrap() {
-        listed.extend(view.aborted_transactions(from, &region, limits.end).unwrap());
+        aborted_transactions.extend(view.aborted_transactions(from, &region, limits.end).unwrap());
         let bytes = region.read().unwrap();
         let last = scan_batches(&bytes).filter_map(|entry| match entry {
-            Ok(Scanned::Batch(batch)) => Some(batch.header.next_offset()),
+            Ok(ScannedEntry::Batch(batch)) => Some(batch.header.next_offset()),
             _ => None,
         });
         from = last.last().unwrap();
@@ -132,7 +132,7 @@ pub fn committed_view(log: &Log) -> BTreeMap<Vec<u8>, Vec<u8>> {
             .find(|h| h.base_offset.0 <= record.offset && record.offset <= h.last_offset().0)
             .unwrap();
         let is_aborted = record.is_transactional
-            && listed.iter().any(|aborted| {
+            && aborted_transactions.iter().any(|aborted| {
                 aborted.producer_id.0 == record.producer
                     && aborted.first_offset <= header.base_offset
                     && header.base_offset < aborted.last_offset

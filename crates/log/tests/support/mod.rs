@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use klamm_log::disk::MemoryDisk;
 use klamm_log::{
-    AppendContext, AppendError, AppendOrigin, BatchPlaced, JournaledBatches, Log, LogConfig, OpenLog,
+    AppendContext, AppendError, AppendOrigin, BatchAppendInfo, JournaledBatches, Log, LogConfig, OpenLog,
     RecoveryReport, trusted_batch,
 };
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicId, Uuid};
@@ -30,7 +30,7 @@ pub fn small_config() -> LogConfig {
     LogConfig { segment_bytes: 1500, index_interval_bytes: 250, ..config }
 }
 
-pub fn open_with(disk: &MemoryDisk, config: LogConfig) -> OpenLog {
+pub fn open_params(disk: &MemoryDisk, config: LogConfig) -> OpenLog {
     OpenLog {
         disk: Arc::new(disk.clone()),
         dir: dir(),
@@ -46,13 +46,13 @@ pub fn open_with(disk: &MemoryDisk, config: LogConfig) -> OpenLog {
 }
 
 pub fn create(disk: &MemoryDisk, config: LogConfig) -> Log {
-    let mut log = Log::create(open_with(disk, config)).unwrap();
+    let mut log = Log::create(open_params(disk, config)).unwrap();
     log.assign_leader_epoch(EPOCH).unwrap();
     log
 }
 
 pub fn reopen_unclean(disk: &MemoryDisk, config: LogConfig, recovery_point: Offset) -> (Log, RecoveryReport) {
-    let open = OpenLog { was_clean: false, recovery_point, ..open_with(disk, config) };
+    let open = OpenLog { was_clean: false, recovery_point, ..open_params(disk, config) };
     let (mut log, report) = Log::open(open).unwrap();
     log.assign_leader_epoch(EPOCH).unwrap();
     (log, report)
@@ -62,7 +62,7 @@ pub fn context(origin: AppendOrigin) -> AppendContext {
     AppendContext { now: NOW, leader_epoch: EPOCH, origin }
 }
 
-pub fn append(log: &mut Log, batches: &[ValidatedBatch]) -> Vec<Result<BatchPlaced, AppendError>> {
+pub fn append(log: &mut Log, batches: &[ValidatedBatch]) -> Vec<Result<BatchAppendInfo, AppendError>> {
     let plan = log.plan(&context(AppendOrigin::Client), batches);
     let results = log.write(plan);
     log.view().raise_high_watermark_to_end();
@@ -70,15 +70,15 @@ pub fn append(log: &mut Log, batches: &[ValidatedBatch]) -> Vec<Result<BatchPlac
 }
 
 /// Builds a batch with one record of about 100 bytes for each timestamp.
-pub fn plain(timestamps: &[i64]) -> ValidatedBatch {
-    build(BatchBuilder::new(), timestamps)
+pub fn plain_batch(timestamps: &[i64]) -> ValidatedBatch {
+    build_batch(BatchBuilder::new(), timestamps)
 }
 
-pub fn idempotent(id: i64, epoch: i16, sequence: i32, timestamps: &[i64]) -> ValidatedBatch {
-    build(BatchBuilder::new().producer(ProducerId(id), ProducerEpoch(epoch), sequence), timestamps)
+pub fn idempotent_batch(id: i64, epoch: i16, sequence: i32, timestamps: &[i64]) -> ValidatedBatch {
+    build_batch(BatchBuilder::new().producer(ProducerId(id), ProducerEpoch(epoch), sequence), timestamps)
 }
 
-pub fn build(mut builder: BatchBuilder, timestamps: &[i64]) -> ValidatedBatch {
+pub fn build_batch(mut builder: BatchBuilder, timestamps: &[i64]) -> ValidatedBatch {
     for timestamp in timestamps {
         builder.push(*timestamp, Some(b"k"), Some(&[b'v'; 88]), &[]);
     }
@@ -102,7 +102,7 @@ pub struct Model {
 
 /// A producer's epoch, and the first sequence, last sequence and base offset of each of its last five
 /// batches.
-pub type NaiveProducer = (i16, Vec<(i32, i32, i64)>);
+pub type ModelProducer = (i16, Vec<(i32, i32, i64)>);
 
 impl Model {
     /// Appends a batch according to the rules of KIP-98. Returns the expected base offset and whether the
@@ -149,8 +149,8 @@ impl Model {
         Ok((header.base_offset.0, false))
     }
 
-    pub fn producers(&self) -> BTreeMap<i64, NaiveProducer> {
-        let mut producers: BTreeMap<i64, NaiveProducer> = BTreeMap::new();
+    pub fn producers(&self) -> BTreeMap<i64, ModelProducer> {
+        let mut producers: BTreeMap<i64, ModelProducer> = BTreeMap::new();
         for ModelBatch { header, .. } in self.batches.iter().filter(|batch| batch.header.has_producer_id()) {
             let entry =
                 producers.entry(header.producer_id.0).or_insert((header.producer_epoch.0, Vec::new()));
@@ -183,11 +183,11 @@ impl Model {
     }
 
     fn records(&self) -> impl Iterator<Item = (i64, i64)> {
-        let of = |batch: &ModelBatch| {
+        let batch_records = |batch: &ModelBatch| {
             let base = batch.header.base_offset.0;
             batch.timestamps.clone().into_iter().enumerate().map(move |(n, at)| (base + n as i64, at))
         };
-        self.batches.iter().flat_map(of).filter(|(offset, _)| *offset >= self.log_start)
+        self.batches.iter().flat_map(batch_records).filter(|(offset, _)| *offset >= self.log_start)
     }
 }
 
@@ -211,15 +211,15 @@ pub fn check_reads(log: &Log, model: &Model, max_bytes: u32) {
     assert!(view.read(Offset(model.log_start - 1), limits.end, max_bytes, true).is_err());
 }
 
-pub fn check_timestamps(log: &Log, model: &Model, asked: i64) {
+pub fn check_timestamps(log: &Log, model: &Model, timestamp: i64) {
     let view = log.view();
     let end = view.limits().end;
-    let found = view.offset_for_timestamp(asked, end).unwrap().map(|f| (f.offset.0, f.timestamp));
-    assert_eq!(found, model.record_for_timestamp(asked), "timestamp {asked}");
+    let found = view.offset_for_timestamp(timestamp, end).unwrap().map(|f| (f.offset.0, f.timestamp));
+    assert_eq!(found, model.record_for_timestamp(timestamp), "timestamp {timestamp}");
 }
 
 pub fn check_producers(log: &Log, model: &Model) {
-    let known: BTreeMap<i64, NaiveProducer> = log
+    let actual: BTreeMap<i64, ModelProducer> = log
         .producers()
         .iter()
         .map(|(id, entry)| {
@@ -228,9 +228,9 @@ pub fn check_producers(log: &Log, model: &Model) {
             (id.0, (entry.producer_epoch.0, batches.collect()))
         })
         .collect();
-    assert_eq!(known, model.producers());
+    assert_eq!(actual, model.producers());
 }
 
-pub fn file(base: i64, suffix: &str) -> PathBuf {
+pub fn segment_path(base: i64, suffix: &str) -> PathBuf {
     Path::new(&dir()).join(format!("{base:020}{suffix}"))
 }

@@ -1,7 +1,7 @@
 //! Test helpers for appending transactional batches and markers, and for classifying the results.
 
 use klamm_log::{
-    AppendError, AppendOrigin, BatchPlaced, Log, LogConfig, TransactionClaim, VerificationTicket,
+    AppendError, AppendOrigin, BatchAppendInfo, Log, LogConfig, TransactionClaim, VerificationTicket,
     trusted_batch,
 };
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
@@ -13,9 +13,9 @@ pub fn config() -> LogConfig {
     LogConfig { verifies_transactions: true, ..small_config() }
 }
 
-pub fn data(id: i64, epoch: i16, sequence: i32, is_transactional: bool) -> ValidatedBatch {
+pub fn data_batch(id: i64, epoch: i16, sequence: i32, is_transactional: bool) -> ValidatedBatch {
     let builder = BatchBuilder::new().producer(ProducerId(id), ProducerEpoch(epoch), sequence);
-    build(if is_transactional { builder.transactional() } else { builder }, &[1])
+    build_batch(if is_transactional { builder.transactional() } else { builder }, &[1])
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +27,7 @@ pub struct Marker {
     pub is_commit: bool,
 }
 
-pub fn write_marker(log: &mut Log, marker: Marker) -> Result<BatchPlaced, AppendError> {
+pub fn write_marker(log: &mut Log, marker: Marker) -> Result<BatchAppendInfo, AppendError> {
     let Marker { id, epoch, coordinator_epoch, version, is_commit } = marker;
     let id = ProducerId(id);
     let epoch = ProducerEpoch(epoch);
@@ -39,11 +39,11 @@ pub fn write_marker(log: &mut Log, marker: Marker) -> Result<BatchPlaced, Append
     result
 }
 
-pub fn end(log: &mut Log, id: i64, epoch: i16, version: i16) -> Result<BatchPlaced, AppendError> {
+pub fn commit(log: &mut Log, id: i64, epoch: i16, version: i16) -> Result<BatchAppendInfo, AppendError> {
     write_marker(log, Marker { id, epoch, coordinator_epoch: 0, version, is_commit: true })
 }
 
-pub fn begin(log: &mut Log, id: i64, epoch: i16, sequence: i32) -> Option<VerificationTicket> {
+pub fn begin_verification(log: &mut Log, id: i64, epoch: i16, sequence: i32) -> Option<VerificationTicket> {
     log.begin_verification(&claim(id, epoch, sequence, false), NOW).unwrap()
 }
 
@@ -56,19 +56,24 @@ pub fn claim(id: i64, epoch: i16, base_sequence: i32, bumps_epoch: bool) -> Tran
     }
 }
 
-pub fn put(log: &mut Log, batch: ValidatedBatch) -> Result<BatchPlaced, AppendError> {
+pub fn append_one(log: &mut Log, batch: ValidatedBatch) -> Result<BatchAppendInfo, AppendError> {
     append(log, &[batch]).remove(0)
 }
 
 /// Verifies the producer's transaction if necessary, and then appends a transactional batch.
-pub fn put_verified(log: &mut Log, id: i64, epoch: i16, sequence: i32) -> Result<BatchPlaced, AppendError> {
-    if let Some(ticket) = begin(log, id, epoch, sequence) {
+pub fn append_verified(
+    log: &mut Log,
+    id: i64,
+    epoch: i16,
+    sequence: i32,
+) -> Result<BatchAppendInfo, AppendError> {
+    if let Some(ticket) = begin_verification(log, id, epoch, sequence) {
         log.confirm_verification(ProducerId(id), ProducerEpoch(epoch), ticket);
     }
-    put(log, data(id, epoch, sequence, true))
+    append_one(log, data_batch(id, epoch, sequence, true))
 }
 
-pub fn code(error: &AppendError) -> &'static str {
+pub fn error_kind(error: &AppendError) -> &'static str {
     match error {
         AppendError::InvalidProducerEpoch(_) => "epoch",
         AppendError::OutOfOrderSequence(_) => "sequence",

@@ -232,12 +232,12 @@ impl BatchBuilder {
             self.header.last_offset_delta = delta;
         }
         if self.codec == Codec::None || self.is_empty() {
-            return seal(self.header.attributes, self.header, self.buffer);
+            return finish_batch(self.header.attributes, self.header, self.buffer);
         }
         let mut out = vec![0; BATCH_HEADER_BYTES];
         let level = self.level.unwrap_or(self.codec.level_default());
         codec::compress(self.codec, level, &self.buffer[BATCH_HEADER_BYTES..], &mut out, scratch);
-        seal(self.header.attributes.with_compression(self.codec), self.header, out)
+        finish_batch(self.header.attributes.with_compression(self.codec), self.header, out)
     }
 
     /// Creates the marker that ends a transaction in a partition (KIP-98), which is a control batch with one
@@ -262,7 +262,7 @@ impl BatchBuilder {
 }
 
 /// Writes the header, including the size and CRC, into the space reserved before the records in `batch`.
-pub(super) fn seal(attributes: Attributes, header: BatchHeader, mut batch: Vec<u8>) -> Bytes {
+pub(super) fn finish_batch(attributes: Attributes, header: BatchHeader, mut batch: Vec<u8>) -> Bytes {
     let batch_bytes =
         i32::try_from(batch.len()).expect("a batch that Klamm builds is smaller than 2 GiB") as u32;
     let mut header = BatchHeader { attributes, batch_bytes, ..header };

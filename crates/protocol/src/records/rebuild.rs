@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::builder::seal;
+use super::builder::finish_batch;
 use super::codec::{self, Codec, CodecError};
 use super::header::{BATCH_HEADER_BYTES, BatchHeader};
 use super::record::{RecordError, SliceSource, Source, parse_record};
@@ -12,7 +12,7 @@ use super::varint;
 
 /// Describes how to rebuild a batch.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Plan {
+pub(super) struct RebuildPlan {
     pub source: Codec,
     pub target: Codec,
     pub level: i32,
@@ -24,7 +24,7 @@ pub(super) struct Plan {
 pub(super) fn rebuild(
     batch: &Bytes,
     header: &BatchHeader,
-    plan: Plan,
+    plan: RebuildPlan,
     payload_bytes: u64,
     scratch: &mut Scratch,
 ) -> Result<Bytes, CodecError> {
@@ -39,7 +39,7 @@ pub(super) fn rebuild(
     };
     let mut out = vec![0; BATCH_HEADER_BYTES];
     codec::compress(plan.target, plan.level, &dense, &mut out, scratch);
-    Ok(seal(header.attributes.with_compression(plan.target), *header, out))
+    Ok(finish_batch(header.attributes.with_compression(plan.target), *header, out))
 }
 
 fn with_dense_offsets(plain: &[u8], record_count: i32) -> Result<Vec<u8>, RecordError> {

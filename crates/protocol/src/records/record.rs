@@ -347,9 +347,9 @@ mod tests {
         header.record_count = 3;
         assert_eq!(RecordIter::new(&header, payload).last(), Some(Err(RecordError::Truncated)));
         header.record_count = 2;
-        for cut in 0..payload.len() {
-            let last = RecordIter::new(&header, &payload[..cut]).last().unwrap();
-            assert!(last.is_err(), "truncated at {cut}");
+        for end in 0..payload.len() {
+            let last = RecordIter::new(&header, &payload[..end]).last().unwrap();
+            assert!(last.is_err(), "truncated at {end}");
         }
     }
 

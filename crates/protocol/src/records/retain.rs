@@ -70,8 +70,8 @@ impl BatchRewriter {
         batch: &'a [u8],
         bytes_max: usize,
     ) -> Result<RecordIter<'a>, StoredBatchError> {
-        self.expand(header, batch, bytes_max)?;
-        Ok(RecordIter::new(header, self.plain(header, batch)))
+        self.decompress_payload(header, batch, bytes_max)?;
+        Ok(RecordIter::new(header, self.uncompressed_payload(header, batch)))
     }
 
     /// Calls `keep` for every record and stores the results for [`BatchRewriter::write`].
@@ -85,30 +85,30 @@ impl BatchRewriter {
         bytes_max: usize,
         mut keep: impl FnMut(&Record<'_>) -> bool,
     ) -> Result<Selection, StoredBatchError> {
-        self.expand(header, batch, bytes_max)?;
+        self.decompress_payload(header, batch, bytes_max)?;
         let mut kept = std::mem::take(&mut self.kept);
         kept.clear();
-        let mut found = Selection { max_timestamp: NO_TIMESTAMP, ..Selection::default() };
-        let mut records = RecordIter::new(header, self.plain(header, batch));
+        let mut selection = Selection { max_timestamp: NO_TIMESTAMP, ..Selection::default() };
+        let mut records = RecordIter::new(header, self.uncompressed_payload(header, batch));
         let mut start = 0;
         while let Some(record) = records.next() {
             let record = record?;
             let end = records.position();
             if keep(&record) {
-                found.kept_count += 1;
-                found.has_tombstone |= record.value.is_none();
-                found.max_timestamp = found.max_timestamp.max(record.timestamp);
+                selection.kept_count += 1;
+                selection.has_tombstone |= record.value.is_none();
+                selection.max_timestamp = selection.max_timestamp.max(record.timestamp);
                 match kept.last_mut() {
                     Some(run) if run.end == start => run.end = end,
                     _ => kept.push(start..end),
                 }
             } else {
-                found.removed_count += 1;
+                selection.removed_count += 1;
             }
             start = end;
         }
         self.kept = kept;
-        Ok(found)
+        Ok(selection)
     }
 
     /// Appends the batch from the last [`BatchRewriter::select`] call to `out`, with only the retained
@@ -143,13 +143,13 @@ impl BatchRewriter {
             header.attributes = header.attributes.with_delete_horizon(true);
             header.base_timestamp = horizon;
         }
-        seal_at(header, out, start);
+        finish_batch_at(header, out, start);
         self.scratch.trim();
     }
 
     /// Appends the retained records to `out`, uncompressed.
     fn copy_kept(&self, header: &BatchHeader, batch: &[u8], horizon_ms: Option<i64>, out: &mut Vec<u8>) {
-        let plain = self.plain(header, batch);
+        let plain = self.uncompressed_payload(header, batch);
         for run in &self.kept {
             match horizon_ms {
                 None => out.extend_from_slice(&plain[run.clone()]),
@@ -160,7 +160,7 @@ impl BatchRewriter {
         }
     }
 
-    fn expand(
+    fn decompress_payload(
         &mut self,
         header: &BatchHeader,
         batch: &[u8],
@@ -174,7 +174,7 @@ impl BatchRewriter {
         Ok(())
     }
 
-    fn plain<'a>(&'a self, header: &BatchHeader, batch: &'a [u8]) -> &'a [u8] {
+    fn uncompressed_payload<'a>(&'a self, header: &BatchHeader, batch: &'a [u8]) -> &'a [u8] {
         match header.attributes.compression() {
             Ok(Codec::None) => batch.get(BATCH_HEADER_BYTES..).unwrap_or_default(),
             _ => self.scratch.window.unread(),
@@ -188,11 +188,11 @@ pub fn write_empty_batch(header: &BatchHeader, out: &mut Vec<u8>) {
     out.resize(start + BATCH_HEADER_BYTES, 0);
     let attributes = header.attributes.with_compression(Codec::None).with_delete_horizon(false);
     let header = BatchHeader { attributes, base_timestamp: NO_TIMESTAMP, record_count: 0, ..*header };
-    seal_at(header, out, start);
+    finish_batch_at(header, out, start);
 }
 
 /// Writes the header, including the size and CRC, into the space reserved for it at `start`.
-fn seal_at(mut header: BatchHeader, out: &mut [u8], start: usize) {
+fn finish_batch_at(mut header: BatchHeader, out: &mut [u8], start: usize) {
     let (head, body) =
         out[start..].split_first_chunk_mut().expect("the buffer has space for the header at `start`");
     let batch_bytes = i32::try_from(BATCH_HEADER_BYTES + body.len()).expect("a batch is smaller than 2 GiB");
@@ -203,11 +203,11 @@ fn seal_at(mut header: BatchHeader, out: &mut [u8], start: usize) {
 
 /// Copies validated records to `out`, making their timestamp deltas relative to `to` instead of `from`.
 fn shift_timestamps(mut records: &[u8], from: i64, to: i64, out: &mut Vec<u8>) {
-    const READ: &str = "these records have already been validated";
+    const VALIDATED: &str = "these records have already been validated";
     while !records.is_empty() {
-        let (length, length_bytes) = varint::read_i32(records).expect(READ);
-        let (record, behind) = records[length_bytes..].split_at(length as usize);
-        let (delta, delta_bytes) = varint::read_i64(&record[1..]).expect(READ);
+        let (length, length_bytes) = varint::read_i32(records).expect(VALIDATED);
+        let (record, remaining) = records[length_bytes..].split_at(length as usize);
+        let (delta, delta_bytes) = varint::read_i64(&record[1..]).expect(VALIDATED);
         let delta = delta.wrapping_add(from).wrapping_sub(to);
         let rest = &record[1 + delta_bytes..];
         let length =
@@ -216,7 +216,7 @@ fn shift_timestamps(mut records: &[u8], from: i64, to: i64, out: &mut Vec<u8>) {
         out.push(record[0]);
         varint::write_i64(out, delta);
         out.extend_from_slice(rest);
-        records = behind;
+        records = remaining;
     }
 }
 
@@ -228,13 +228,13 @@ mod tests {
     use bytes::Bytes;
     use proptest::prelude::*;
 
-    type Plain = (i64, i64, Option<Vec<u8>>, Option<Vec<u8>>);
+    type RecordFields = (i64, i64, Option<Vec<u8>>, Option<Vec<u8>>);
 
-    fn records(batch: &[u8]) -> Vec<Plain> {
+    fn records(batch: &[u8]) -> Vec<RecordFields> {
         let header = BatchHeader::parse(batch).unwrap();
         let mut rewriter = BatchRewriter::new();
-        let read = rewriter.records(&header, batch, 1 << 20).unwrap();
-        read.map(|record| {
+        let iter = rewriter.records(&header, batch, 1 << 20).unwrap();
+        iter.map(|record| {
             let record = record.unwrap();
             let owned = |field: Option<&[u8]>| field.map(<[u8]>::to_vec);
             (record.offset.0, record.timestamp, owned(record.key), owned(record.value))
@@ -267,25 +267,25 @@ mod tests {
             let codec = Codec::from_id(codec).unwrap();
             let before = batch(codec, &timestamps);
             let header = BatchHeader::parse(&before).unwrap();
-            let stays = |offset: i64| seed >> ((offset - 100) % 64) & 1 == 1;
+            let is_retained = |offset: i64| seed >> ((offset - 100) % 64) & 1 == 1;
             let mut rewriter = BatchRewriter::new();
             let selection =
-                rewriter.select(&header, &before, 1 << 20, |record| stays(record.offset.0)).unwrap();
+                rewriter.select(&header, &before, 1 << 20, |record| is_retained(record.offset.0)).unwrap();
             let mut out = b"before".to_vec();
             rewriter.write(&header, &before, &selection, horizon, &mut out);
             let after = &out[6..];
             prop_assert!(check_crc(after));
-            let expected: Vec<Plain> = records(&before).into_iter().filter(|r| stays(r.0)).collect();
+            let expected: Vec<RecordFields> = records(&before).into_iter().filter(|r| is_retained(r.0)).collect();
             prop_assert_eq!(&records(after), &expected);
-            let now = BatchHeader::parse(after).unwrap();
-            prop_assert_eq!(now.batch_bytes as usize, after.len());
-            prop_assert_eq!(now.last_offset(), header.last_offset());
-            prop_assert_eq!(now.base_offset, header.base_offset);
-            prop_assert_eq!(now.last_sequence(), header.last_sequence());
-            prop_assert_eq!(now.attributes.compression(), Ok(codec));
-            prop_assert_eq!(now.attributes.has_delete_horizon(), horizon.is_some());
-            prop_assert_eq!(now.base_timestamp, horizon.unwrap_or(header.base_timestamp));
-            prop_assert_eq!(now.max_timestamp, expected.iter().map(|r| r.1).max().unwrap_or(-1));
+            let rewritten = BatchHeader::parse(after).unwrap();
+            prop_assert_eq!(rewritten.batch_bytes as usize, after.len());
+            prop_assert_eq!(rewritten.last_offset(), header.last_offset());
+            prop_assert_eq!(rewritten.base_offset, header.base_offset);
+            prop_assert_eq!(rewritten.last_sequence(), header.last_sequence());
+            prop_assert_eq!(rewritten.attributes.compression(), Ok(codec));
+            prop_assert_eq!(rewritten.attributes.has_delete_horizon(), horizon.is_some());
+            prop_assert_eq!(rewritten.base_timestamp, horizon.unwrap_or(header.base_timestamp));
+            prop_assert_eq!(rewritten.max_timestamp, expected.iter().map(|r| r.1).max().unwrap_or(-1));
             prop_assert_eq!(selection.kept_count as usize, expected.len());
             prop_assert_eq!(selection.has_tombstone, expected.iter().any(|r| r.3.is_none()));
         }
@@ -297,13 +297,13 @@ mod tests {
         let header = BatchHeader::parse(&before).unwrap();
         let mut out = Vec::new();
         write_empty_batch(&header, &mut out);
-        let now = BatchHeader::parse(&out).unwrap();
+        let rewritten = BatchHeader::parse(&out).unwrap();
         assert!(check_crc(&out));
-        assert_eq!((now.batch_bytes, now.record_count), (61, 0));
-        assert_eq!((now.base_offset, now.last_offset()), (Offset(100), Offset(102)));
-        assert_eq!((now.producer_id, now.base_sequence), (ProducerId(7), 40));
-        assert_eq!((now.base_timestamp, now.max_timestamp), (-1, 9));
-        assert_eq!(now.attributes.compression(), Ok(Codec::None));
+        assert_eq!((rewritten.batch_bytes, rewritten.record_count), (61, 0));
+        assert_eq!((rewritten.base_offset, rewritten.last_offset()), (Offset(100), Offset(102)));
+        assert_eq!((rewritten.producer_id, rewritten.base_sequence), (ProducerId(7), 40));
+        assert_eq!((rewritten.base_timestamp, rewritten.max_timestamp), (-1, 9));
+        assert_eq!(rewritten.attributes.compression(), Ok(Codec::None));
         assert!(records(&out).is_empty());
     }
 
@@ -312,11 +312,11 @@ mod tests {
         let mut bytes = batch(Codec::None, &[5, 9, 7]).to_vec();
         let header = BatchHeader::parse(&bytes).unwrap();
         bytes.truncate(bytes.len() - 1);
-        let found = BatchRewriter::new().select(&header, &bytes, 1 << 20, |_| true);
-        assert_eq!(found, Err(StoredBatchError::Records(RecordError::Truncated)));
+        let result = BatchRewriter::new().select(&header, &bytes, 1 << 20, |_| true);
+        assert_eq!(result, Err(StoredBatchError::Records(RecordError::Truncated)));
         let bytes = batch(Codec::Zstd, &[5; 30]);
         let header = BatchHeader::parse(&bytes).unwrap();
-        let found = BatchRewriter::new().select(&header, &bytes, 100, |_| true);
-        assert!(matches!(found, Err(StoredBatchError::Codec(CodecError::TooLarge { .. }))), "{found:?}");
+        let result = BatchRewriter::new().select(&header, &bytes, 100, |_| true);
+        assert!(matches!(result, Err(StoredBatchError::Codec(CodecError::TooLarge { .. }))), "{result:?}");
     }
 }

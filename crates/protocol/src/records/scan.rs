@@ -19,7 +19,7 @@ const LEGACY_V1_LENGTH_MIN: i32 = 22;
 
 /// One entry of a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Scanned<'a> {
+pub enum ScannedEntry<'a> {
     /// A magic 2 batch.
     Batch(BatchSlice<'a>),
     /// An entry with magic 0 or 1.
@@ -107,7 +107,7 @@ impl BatchIter<'_> {
 }
 
 impl<'a> Iterator for BatchIter<'a> {
-    type Item = Result<Scanned<'a>, ScanError>;
+    type Item = Result<ScannedEntry<'a>, ScanError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.is_done || self.position == self.region.len() {
@@ -115,15 +115,15 @@ impl<'a> Iterator for BatchIter<'a> {
         }
         let entry = entry_at(self.region, self.position);
         match &entry {
-            Ok(Scanned::Batch(batch)) => self.position = batch.range.end,
-            Ok(Scanned::Legacy(legacy)) => self.position = legacy.range.end,
+            Ok(ScannedEntry::Batch(batch)) => self.position = batch.range.end,
+            Ok(ScannedEntry::Legacy(legacy)) => self.position = legacy.range.end,
             Err(_) => self.is_done = true,
         }
         Some(entry)
     }
 }
 
-fn entry_at(region: &[u8], position: usize) -> Result<Scanned<'_>, ScanError> {
+fn entry_at(region: &[u8], position: usize) -> Result<ScannedEntry<'_>, ScanError> {
     let bytes = &region[position..];
     let torn = |needed_bytes| ScanError::Torn { position, needed_bytes, available_bytes: bytes.len() };
     let invalid = |error| ScanError::Invalid { position, error };
@@ -147,10 +147,10 @@ fn entry_at(region: &[u8], position: usize) -> Result<Scanned<'_>, ScanError> {
     }
     let range = position..position + entry_bytes;
     if magic < 2 {
-        return Ok(Scanned::Legacy(LegacyEntry { offset: Offset(i64_at(bytes, 0)), magic, range }));
+        return Ok(ScannedEntry::Legacy(LegacyEntry { offset: Offset(i64_at(bytes, 0)), magic, range }));
     }
     let header = BatchHeader::parse(bytes).map_err(invalid)?;
-    Ok(Scanned::Batch(BatchSlice { header, range, bytes: &bytes[..entry_bytes] }))
+    Ok(ScannedEntry::Batch(BatchSlice { header, range, bytes: &bytes[..entry_bytes] }))
 }
 
 #[cfg(test)]
@@ -183,14 +183,17 @@ mod tests {
         bytes.extend_from_slice(&v1);
         let v1_end = bytes.len();
         bytes.extend_from_slice(&region());
-        let found: Vec<_> = scan_batches(&bytes).map(Result::unwrap).collect();
-        assert_eq!(found.len(), 5);
-        assert_eq!(found[0], Scanned::Legacy(LegacyEntry { offset: Offset(3), magic: 0, range: 0..v0_end }));
+        let entries: Vec<_> = scan_batches(&bytes).map(Result::unwrap).collect();
+        assert_eq!(entries.len(), 5);
         assert_eq!(
-            found[1],
-            Scanned::Legacy(LegacyEntry { offset: Offset(4), magic: 1, range: v0_end..v1_end })
+            entries[0],
+            ScannedEntry::Legacy(LegacyEntry { offset: Offset(3), magic: 0, range: 0..v0_end })
         );
-        let Scanned::Batch(last) = &found[4] else { panic!("expected a magic 2 batch") };
+        assert_eq!(
+            entries[1],
+            ScannedEntry::Legacy(LegacyEntry { offset: Offset(4), magic: 1, range: v0_end..v1_end })
+        );
+        let ScannedEntry::Batch(last) = &entries[4] else { panic!("expected a magic 2 batch") };
         assert_eq!((last.header.base_offset, last.header.last_offset()), (Offset(11), Offset(12)));
         assert_eq!(last.range.end, bytes.len());
         assert!(check_crc(last.bytes));
@@ -201,21 +204,21 @@ mod tests {
         let region = region();
         let ends: Vec<usize> = scan_batches(&region)
             .map(|e| match e.unwrap() {
-                Scanned::Batch(b) => b.range.end,
+                ScannedEntry::Batch(b) => b.range.end,
                 _ => 0,
             })
             .collect();
-        for cut in 0..region.len() {
-            let whole = ends.iter().filter(|&&end| end <= cut).count();
-            let found: Vec<_> = scan_batches(&region[..cut]).collect();
-            assert_eq!(found.iter().filter(|e| e.is_ok()).count(), whole);
-            let start = if whole == 0 { 0 } else { ends[whole - 1] };
-            match found.last() {
+        for len in 0..region.len() {
+            let complete_count = ends.iter().filter(|&&end| end <= len).count();
+            let entries: Vec<_> = scan_batches(&region[..len]).collect();
+            assert_eq!(entries.iter().filter(|e| e.is_ok()).count(), complete_count);
+            let start = if complete_count == 0 { 0 } else { ends[complete_count - 1] };
+            match entries.last() {
                 Some(Err(error)) => {
                     assert!(matches!(error, ScanError::Torn { .. }), "{error}");
                     assert_eq!(error.position(), start);
                 }
-                _ => assert_eq!(cut, start),
+                _ => assert_eq!(len, start),
             }
         }
     }
@@ -236,8 +239,8 @@ mod tests {
             let mut position = 0;
             for entry in scan_batches(&bytes) {
                 match entry {
-                    Ok(Scanned::Batch(b)) => { prop_assert_eq!(b.range.start, position); position = b.range.end }
-                    Ok(Scanned::Legacy(l)) => { prop_assert_eq!(l.range.start, position); position = l.range.end }
+                    Ok(ScannedEntry::Batch(b)) => { prop_assert_eq!(b.range.start, position); position = b.range.end }
+                    Ok(ScannedEntry::Legacy(l)) => { prop_assert_eq!(l.range.start, position); position = l.range.end }
                     Err(e) => prop_assert_eq!(e.position(), position),
                 }
             }

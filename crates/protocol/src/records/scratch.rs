@@ -6,7 +6,7 @@
 use super::codec::Contexts;
 
 /// The memory that one buffer or codec context may retain between batches.
-pub(super) const KEPT_BYTES_MAX: usize = 1 << 20;
+pub(super) const RETAINED_BYTES_MAX: usize = 1 << 20;
 
 /// Reusable memory for compression and decompression. It starts empty.
 #[derive(Default)]
@@ -31,7 +31,7 @@ impl Scratch {
     /// Releases buffers and contexts that have grown too large.
     pub(super) fn trim(&mut self) {
         self.window.clear();
-        if self.window.buffer.len() > KEPT_BYTES_MAX {
+        if self.window.buffer.len() > RETAINED_BYTES_MAX {
             self.window.buffer = Vec::new();
         }
         self.contexts.trim();

@@ -91,23 +91,24 @@ pub fn validate_produce(
     rules: &ProduceRules,
     scratch: &mut Scratch,
 ) -> Result<ValidatedBatch, ProduceReject> {
-    let batch = only_batch(records, rules.api_version)?;
+    let batch = single_batch(records, rules.api_version)?;
     let header = check_batch(&batch, rules)?;
     let source = header
         .attributes
         .compression()
         .map_err(|e| reject(Kind::UnsupportedCompressionType, e.to_string()))?;
-    let facts = check_records(&header, source, &batch[BATCH_HEADER_BYTES..], rules, scratch)?;
+    let summary = check_records(&header, source, &batch[BATCH_HEADER_BYTES..], rules, scratch)?;
 
     let (target, level) = match rules.compression {
         TopicCompression::Producer => (source, source.level_default()),
         TopicCompression::To(codec, level) => (codec, level),
     };
-    let (bytes, mut header) = if target == source && facts.are_offsets_dense {
+    let (bytes, mut header) = if target == source && summary.are_offsets_dense {
         (batch, header)
     } else {
-        let plan = rebuild::Plan { source, target, level, are_offsets_dense: facts.are_offsets_dense };
-        let bytes = rebuild::rebuild(&batch, &header, plan, facts.payload_bytes, scratch)
+        let plan =
+            rebuild::RebuildPlan { source, target, level, are_offsets_dense: summary.are_offsets_dense };
+        let bytes = rebuild::rebuild(&batch, &header, plan, summary.payload_bytes, scratch)
             .map_err(|error| codec_reject(error, 0))?;
         let header = BatchHeader::parse(&bytes).expect("the rebuilt batch has a header");
         check_size(header.batch_bytes as usize, rules)?;
@@ -115,7 +116,7 @@ pub fn validate_produce(
     };
 
     let (max_timestamp, offset_delta_of_max_timestamp) = match rules.timestamp_type {
-        TimestampType::CreateTime => (facts.max_timestamp, facts.offset_delta_of_max_timestamp),
+        TimestampType::CreateTime => (summary.max_timestamp, summary.offset_delta_of_max_timestamp),
         TimestampType::LogAppendTime => (rules.now.0, header.last_offset_delta),
     };
     let attributes = header.attributes.with_timestamp_type(rules.timestamp_type);
@@ -132,10 +133,11 @@ fn reject(kind: Kind, message: impl Into<String>) -> ProduceReject {
 
 /// Step 1: checks that `records` is exactly one magic 2 batch. As in Kafka, trailing bytes that are too few
 /// for another batch are dropped.
-fn only_batch(records: &Bytes, api_version: i16) -> Result<Bytes, ProduceReject> {
-    let invalid =
-        |what: &str| Err(reject(Kind::InvalidRecord, format!("a Produce request must contain {what}")));
-    let Some((magic, batch_bytes)) = whole_entry(records)? else {
+fn single_batch(records: &Bytes, api_version: i16) -> Result<Bytes, ProduceReject> {
+    let invalid = |requirement: &str| {
+        Err(reject(Kind::InvalidRecord, format!("a Produce request must contain {requirement}")))
+    };
+    let Some((magic, batch_bytes)) = complete_entry(records)? else {
         return invalid("at least one record batch for each partition");
     };
     if magic != MAGIC_V2 {
@@ -151,14 +153,14 @@ fn only_batch(records: &Bytes, api_version: i16) -> Result<Bytes, ProduceReject>
             format!("zstd requires Produce version 7 or later, but the request uses version {api_version}"),
         ));
     }
-    if whole_entry(&records[batch_bytes..])?.is_some() {
+    if complete_entry(&records[batch_bytes..])?.is_some() {
         return invalid("exactly one record batch for each partition");
     }
     Ok(batch)
 }
 
 /// Returns the magic and size of the entry at the start of `bytes`, or `None` if the entry is incomplete.
-fn whole_entry(bytes: &[u8]) -> Result<Option<(i8, usize)>, ProduceReject> {
+fn complete_entry(bytes: &[u8]) -> Result<Option<(i8, usize)>, ProduceReject> {
     /// The smallest valid length field for any magic.
     const LENGTH_MIN: i32 = 14;
     if bytes.len() < LOG_OVERHEAD_BYTES {
@@ -229,7 +231,7 @@ fn check_size(batch_bytes: usize, rules: &ProduceRules) -> Result<(), ProduceRej
 }
 
 /// A summary of the records of a valid batch.
-struct RecordFacts {
+struct RecordSummary {
     max_timestamp: i64,
     offset_delta_of_max_timestamp: i32,
     are_offsets_dense: bool,
@@ -244,8 +246,8 @@ fn check_records(
     payload: &[u8],
     rules: &ProduceRules,
     scratch: &mut Scratch,
-) -> Result<RecordFacts, ProduceReject> {
-    let mut checker = Checker::new(header, rules);
+) -> Result<RecordSummary, ProduceReject> {
+    let mut checker = RecordChecker::new(header, rules);
     let mut index = 0;
     let outcome = if codec == Codec::None {
         let mut source = SliceSource::new(payload);
@@ -285,12 +287,12 @@ fn codec_reject(error: CodecError, index: i32) -> ProduceReject {
 }
 
 /// Builds the summary of one batch's records and collects their errors.
-struct Checker<'a> {
+struct RecordChecker<'a> {
     header: &'a BatchHeader,
     rules: &'a ProduceRules,
     timestamp_min: i64,
     timestamp_max: i64,
-    is_type_refused: bool,
+    has_log_append_time_flag: bool,
     max_timestamp: i64,
     offset_delta_of_max_timestamp: i32,
     are_offsets_dense: bool,
@@ -299,14 +301,14 @@ struct Checker<'a> {
     has_timestamp_error: bool,
 }
 
-impl<'a> Checker<'a> {
+impl<'a> RecordChecker<'a> {
     fn new(header: &'a BatchHeader, rules: &'a ProduceRules) -> Self {
         Self {
             header,
             rules,
             timestamp_min: rules.now.0.saturating_sub(rules.timestamp_before_max_ms),
             timestamp_max: rules.now.0.saturating_add(rules.timestamp_after_max_ms),
-            is_type_refused: header.attributes.timestamp_type() == TimestampType::LogAppendTime,
+            has_log_append_time_flag: header.attributes.timestamp_type() == TimestampType::LogAppendTime,
             max_timestamp: NO_TIMESTAMP,
             offset_delta_of_max_timestamp: 0,
             are_offsets_dense: true,
@@ -336,7 +338,10 @@ impl<'a> Checker<'a> {
         }
         self.are_offsets_dense &= record.offset_delta == index;
         if self.rules.is_compacted && record.key.is_none() {
-            self.refuse(index, "a compacted topic does not accept records without a key".to_owned());
+            self.add_record_error(
+                index,
+                "a compacted topic does not accept records without a key".to_owned(),
+            );
             return;
         }
         let is_checked = self.rules.timestamp_type == TimestampType::CreateTime && timestamp != NO_TIMESTAMP;
@@ -344,37 +349,40 @@ impl<'a> Checker<'a> {
             let min = self.timestamp_min;
             let max = self.timestamp_max;
             self.has_timestamp_error = true;
-            self.refuse(index, format!("the timestamp {timestamp} is not between {min} and {max}"));
-        } else if !is_checked && self.is_type_refused {
+            self.add_record_error(index, format!("the timestamp {timestamp} is not between {min} and {max}"));
+        } else if !is_checked && self.has_log_append_time_flag {
             self.has_timestamp_error = true;
-            self.refuse(index, "a producer may not set the timestamp type LogAppendTime".to_owned());
+            self.add_record_error(
+                index,
+                "a producer may not set the timestamp type LogAppendTime".to_owned(),
+            );
         }
     }
 
     #[cold]
-    fn refuse(&mut self, index: i32, message: String) {
+    fn add_record_error(&mut self, index: i32, message: String) {
         self.error_count += 1;
         if self.record_errors.len() < ProduceReject::RECORD_ERRORS_MAX {
             self.record_errors.push((index, message));
         }
     }
 
-    fn finish(self, payload_bytes: u64) -> Result<RecordFacts, ProduceReject> {
+    fn finish(self, payload_bytes: u64) -> Result<RecordSummary, ProduceReject> {
         let Some((index, first)) = self.record_errors.first() else {
-            return Ok(RecordFacts {
+            return Ok(RecordSummary {
                 max_timestamp: self.max_timestamp,
                 offset_delta_of_max_timestamp: self.offset_delta_of_max_timestamp,
                 are_offsets_dense: self.are_offsets_dense,
                 payload_bytes,
             });
         };
-        let (kind, what) = if self.has_timestamp_error {
+        let (kind, reason) = if self.has_timestamp_error {
             (Kind::InvalidTimestamp, "at least one has an invalid timestamp")
         } else {
             (Kind::InvalidRecord, "missing key")
         };
         let message = format!(
-            "{} of {} records are invalid ({what}); record {index}: {first}",
+            "{} of {} records are invalid ({reason}); record {index}: {first}",
             self.error_count, self.header.record_count
         );
         Err(ProduceReject { kind, message, record_errors: self.record_errors })

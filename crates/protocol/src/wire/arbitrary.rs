@@ -136,11 +136,11 @@ impl Source for Arbitrary {
 
     fn array<T: Value>(&mut self, flexible: bool, version: i16) -> Result<Vec<T>, DecodeError> {
         let count = self.below(self.elements_max + 1) as usize;
-        let outer = self.elements_max;
-        self.elements_max = (outer / 2).max(1);
-        let all = T::get_many(self, count, flexible, version);
-        self.elements_max = outer;
-        all
+        let outer_elements_max = self.elements_max;
+        self.elements_max = (outer_elements_max / 2).max(1);
+        let elements = T::get_many(self, count, flexible, version);
+        self.elements_max = outer_elements_max;
+        elements
     }
 
     fn presence(&mut self, _in_tag: bool) -> Result<bool, DecodeError> {

@@ -33,7 +33,7 @@ impl Part {
     }
 }
 
-pub(super) fn goes_beside(records: &Records) -> bool {
+pub(super) fn needs_separate_part(records: &Records) -> bool {
     match records {
         Records::Inline(bytes) => bytes.len() > INLINE_RECORDS_BYTES_MAX,
         Records::External { len_bytes, .. } => *len_bytes > 0,
@@ -54,8 +54,8 @@ pub struct Outcome {
 pub struct Encoder {
     buffer: Vec<u8>,
     /// The separate parts, each with the buffer position at which it is inserted.
-    beside: Vec<(usize, Part)>,
-    splits: bool,
+    separate_parts: Vec<(usize, Part)>,
+    allows_separate_parts: bool,
     pub(super) outcome: Outcome,
 }
 
@@ -66,8 +66,8 @@ impl Encoder {
         let buffer = Vec::with_capacity(header_bytes + size.inline_bytes);
         Self {
             buffer,
-            beside: Vec::with_capacity(size.beside_count),
-            splits: true,
+            separate_parts: Vec::with_capacity(size.beside_count),
+            allows_separate_parts: true,
             outcome: Outcome::default(),
         }
     }
@@ -81,16 +81,21 @@ impl Encoder {
             return Err(EncodeError::ExternalRecords);
         }
         let buffer = Vec::with_capacity(header_bytes + size.total_bytes());
-        Ok(Self { buffer, beside: Vec::new(), splits: false, outcome: Outcome::default() })
+        Ok(Self {
+            buffer,
+            separate_parts: Vec::new(),
+            allows_separate_parts: false,
+            outcome: Outcome::default(),
+        })
     }
 
     /// Returns the encoded parts in order. No part is empty.
     #[must_use]
     pub fn into_parts(self) -> Vec<Part> {
         let buffer = Bytes::from(self.buffer);
-        let mut parts = Vec::with_capacity(2 * self.beside.len() + 1);
+        let mut parts = Vec::with_capacity(2 * self.separate_parts.len() + 1);
         let mut start = 0;
-        for (end, part) in self.beside {
+        for (end, part) in self.separate_parts {
             if end > start {
                 parts.push(Part::Bytes(buffer.slice(start..end)));
             }
@@ -109,7 +114,7 @@ impl Encoder {
     /// Panics if the encoder was created with [`Encoder::with_parts`] and holds separate parts.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
-        assert!(self.beside.is_empty(), "`into_bytes` requires an encoder without separate parts");
+        assert!(self.separate_parts.is_empty(), "`into_bytes` requires an encoder without separate parts");
         Bytes::from(self.buffer)
     }
 }
@@ -125,8 +130,8 @@ impl Sink for Encoder {
 
     #[inline]
     fn throttle_time_ms(&mut self, value: i32) {
-        let least = self.outcome.throttle_time_ms;
-        self.outcome.throttle_time_ms = if least > 0 { least.max(value) } else { value };
+        let minimum = self.outcome.throttle_time_ms;
+        self.outcome.throttle_time_ms = if minimum > 0 { minimum.max(value) } else { value };
         self.i32(self.outcome.throttle_time_ms);
     }
 
@@ -150,13 +155,13 @@ impl Sink for Encoder {
     }
 
     #[inline(never)]
-    fn i32_many(&mut self, all: &[i32]) {
-        self.buffer.extend(all.iter().flat_map(|value| value.to_be_bytes()));
+    fn i32_many(&mut self, values: &[i32]) {
+        self.buffer.extend(values.iter().flat_map(|value| value.to_be_bytes()));
     }
 
     #[inline(never)]
     fn records_content(&mut self, records: &Records) {
-        if !(self.splits && goes_beside(records)) {
+        if !(self.allows_separate_parts && needs_separate_part(records)) {
             // External records are empty here, because `in_one_buffer` would have rejected them otherwise.
             self.buffer.extend_from_slice(records.as_inline().map_or(&[], |bytes| bytes));
             return;
@@ -165,7 +170,7 @@ impl Sink for Encoder {
             Records::Inline(bytes) => Part::Bytes(bytes.clone()),
             Records::External { len_bytes, tag } => Part::External { len_bytes: *len_bytes, tag: *tag },
         };
-        self.beside.push((self.buffer.len(), part));
+        self.separate_parts.push((self.buffer.len(), part));
     }
 
     #[inline]

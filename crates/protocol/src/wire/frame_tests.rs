@@ -100,13 +100,13 @@ fn the_api_versions_response_never_has_a_flexible_header() {
     }
 }
 
-fn fetched(records: Vec<Records>) -> FetchResponse {
-    let one = |(index, records)| PartitionData {
+fn fetch_response(records: Vec<Records>) -> FetchResponse {
+    let partition = |(index, records)| PartitionData {
         partition_index: index,
         records: Some(records),
         ..PartitionData::default()
     };
-    let partitions = (0..).zip(records).map(one).collect();
+    let partitions = (0..).zip(records).map(partition).collect();
     let topic_id = Uuid(9);
     FetchResponse {
         responses: vec![FetchableTopicResponse { topic_id, partitions, ..FetchableTopicResponse::default() }],
@@ -118,27 +118,27 @@ fn fetched(records: Vec<Records>) -> FetchResponse {
 fn large_records_are_separate_parts_and_are_not_copied() {
     let large = Bytes::from(vec![7; INLINE_RECORDS_BYTES_MAX + 1]);
     let small = Bytes::from(vec![8; INLINE_RECORDS_BYTES_MAX]);
-    let response = fetched(vec![large.clone().into(), small.into()]);
+    let response = fetch_response(vec![large.clone().into(), small.into()]);
     let parts = encode_response(&response, ApiKey::Fetch, 17, 3).unwrap();
-    let [Part::Bytes(_), Part::Bytes(beside), Part::Bytes(_)] = &parts[..] else { panic!("{parts:?}") };
-    assert_eq!(beside.as_ptr(), large.as_ptr());
+    let [Part::Bytes(_), Part::Bytes(separate), Part::Bytes(_)] = &parts[..] else { panic!("{parts:?}") };
+    assert_eq!(separate.as_ptr(), large.as_ptr());
 
-    let whole: Vec<u8> = parts
+    let frame: Vec<u8> = parts
         .iter()
         .flat_map(|part| match part {
             Part::Bytes(bytes) => bytes.to_vec(),
             Part::External { .. } => unreachable!("the response has no external records"),
         })
         .collect();
-    let whole = Bytes::from(whole);
-    assert_eq!(whole[..4], i32::try_from(whole.len() - 4).unwrap().to_be_bytes());
-    let (_, again) = decode_response::<FetchResponse>(whole.slice(4..), ApiKey::Fetch, 17).unwrap();
-    assert_eq!(again, response);
+    let frame = Bytes::from(frame);
+    assert_eq!(frame[..4], i32::try_from(frame.len() - 4).unwrap().to_be_bytes());
+    let (_, decoded) = decode_response::<FetchResponse>(frame.slice(4..), ApiKey::Fetch, 17).unwrap();
+    assert_eq!(decoded, response);
 }
 
 #[test]
 fn external_records_become_tagged_parts_and_cannot_be_encoded_into_one_buffer() {
-    let response = fetched(vec![
+    let response = fetch_response(vec![
         Records::External { len_bytes: 5, tag: 42 },
         Records::External { len_bytes: 0, tag: 43 },
     ]);
@@ -158,9 +158,10 @@ fn decoded_records_are_a_slice_of_the_frame() {
     let topic = TopicProduceData { partition_data: vec![partition], ..TopicProduceData::default() };
     let request = ProduceRequest { topic_data: vec![topic], ..ProduceRequest::default() };
     let frame = encode_data(&request, 9).unwrap();
-    let again: ProduceRequest = decode_data(frame.clone(), 9).unwrap();
-    let found = again.topic_data[0].partition_data[0].records.as_ref().unwrap().as_inline().unwrap();
-    assert!(frame.as_ptr_range().contains(&found.as_ptr()));
+    let decoded: ProduceRequest = decode_data(frame.clone(), 9).unwrap();
+    let decoded_records =
+        decoded.topic_data[0].partition_data[0].records.as_ref().unwrap().as_inline().unwrap();
+    assert!(frame.as_ptr_range().contains(&decoded_records.as_ptr()));
 }
 
 #[test]
@@ -226,8 +227,8 @@ fn a_known_tagged_field_must_match_its_declared_size() {
 #[test]
 fn a_field_missing_from_the_version_is_rejected_unless_ignorable() {
     let request = HeartbeatRequest { group_instance_id: Some("i".into()), ..HeartbeatRequest::default() };
-    let refused = EncodeError::FieldNotInVersion { field: "GroupInstanceId", version: 2 };
-    assert_eq!(request.size(2), Err(refused));
+    let expected = EncodeError::FieldNotInVersion { field: "GroupInstanceId", version: 2 };
+    assert_eq!(request.size(2), Err(expected));
     assert!(request.size(3).is_ok());
     let ignorable = FetchRequest { rack_id: "r".into(), ..FetchRequest::default() };
     assert_eq!(ignorable.size(4), FetchRequest::default().size(4));

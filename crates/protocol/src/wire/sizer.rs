@@ -1,6 +1,6 @@
 //! Measures a message before it is written, and rejects values that the version cannot represent.
 
-use super::encoder::goes_beside;
+use super::encoder::needs_separate_part;
 use super::{Message, Records, Sink, Value};
 
 /// An error from encoding a message.
@@ -135,14 +135,14 @@ impl Sink for Sizer {
     }
 
     #[inline]
-    fn i32_many(&mut self, all: &[i32]) {
-        self.size.inline_bytes += size_of_val(all);
+    fn i32_many(&mut self, values: &[i32]) {
+        self.size.inline_bytes += size_of_val(values);
     }
 
     #[inline]
     fn records_content(&mut self, records: &Records) {
         self.size.has_external |= records.as_inline().is_none();
-        if goes_beside(records) {
+        if needs_separate_part(records) {
             self.size.beside_bytes += records.len_bytes();
             self.size.beside_count += 1;
         } else {

@@ -27,8 +27,8 @@ fn subject<M: Message>() -> Subject {
             let message: M = arbitrary(seed, version);
             let bytes = encode_data(&message, version).unwrap();
             assert_eq!(message.size(version).unwrap().total_bytes(), bytes.len());
-            let again: M = decode_data(bytes.clone(), version).unwrap();
-            assert_eq!(again, message, "{} version {version}", M::NAME);
+            let decoded: M = decode_data(bytes.clone(), version).unwrap();
+            assert_eq!(decoded, message, "{} version {version}", M::NAME);
             bytes
         },
         decode: |bytes, version, budget_bytes| {
@@ -72,10 +72,10 @@ fn all_messages_are_covered() {
 #[test]
 fn a_truncated_message_is_rejected() {
     for_every_version(|subject, version| {
-        let whole = (subject.round_trip)(7, version);
-        for length in 0..whole.len() {
-            let is_message = (subject.decode)(whole.slice(..length), version, BUDGET_BYTES);
-            assert!(!is_message, "{} version {version} truncated to {length} bytes", subject.name);
+        let encoded = (subject.round_trip)(7, version);
+        for length in 0..encoded.len() {
+            let is_valid = (subject.decode)(encoded.slice(..length), version, BUDGET_BYTES);
+            assert!(!is_valid, "{} version {version} truncated to {length} bytes", subject.name);
         }
     });
 }

@@ -100,11 +100,11 @@ pub trait Value: Sized {
         flexible: bool,
         version: i16,
     ) -> Result<Vec<Self>, DecodeError> {
-        let mut all = Vec::with_capacity(count);
+        let mut values = Vec::with_capacity(count);
         for _ in 0..count {
-            all.push(Self::get(d, flexible, version)?);
+            values.push(Self::get(d, flexible, version)?);
         }
-        Ok(all)
+        Ok(values)
     }
 
     /// Writes the values consecutively.
@@ -112,8 +112,13 @@ pub trait Value: Sized {
     /// # Errors
     /// See [`Value::put`].
     #[inline]
-    fn put_many<S: Sink>(all: &[Self], s: &mut S, flexible: bool, version: i16) -> Result<(), EncodeError> {
-        all.iter().try_for_each(|one| one.put(s, flexible, version))
+    fn put_many<S: Sink>(
+        values: &[Self],
+        s: &mut S,
+        flexible: bool,
+        version: i16,
+    ) -> Result<(), EncodeError> {
+        values.iter().try_for_each(|value| value.put(s, flexible, version))
     }
 }
 
@@ -191,7 +196,7 @@ pub trait Sink: Sized {
     fn fixed<const N: usize>(&mut self, bytes: [u8; N]);
     fn raw(&mut self, bytes: &[u8]);
     fn uvarint(&mut self, value: u32);
-    fn i32_many(&mut self, all: &[i32]);
+    fn i32_many(&mut self, values: &[i32]);
     fn records_content(&mut self, records: &Records);
     /// Writes one tagged field: its tag, size and value.
     fn tagged<T: Value>(&mut self, tag: u32, value: &T, version: i16) -> Result<(), EncodeError>;
@@ -347,20 +352,20 @@ pub trait Sink: Sized {
     }
 
     #[inline]
-    fn array<T: Value>(&mut self, all: &[T], flexible: bool, version: i16) -> Result<(), EncodeError> {
-        self.length(Some(all.len()), flexible)?;
-        T::put_many(all, self, flexible, version)
+    fn array<T: Value>(&mut self, values: &[T], flexible: bool, version: i16) -> Result<(), EncodeError> {
+        self.length(Some(values.len()), flexible)?;
+        T::put_many(values, self, flexible, version)
     }
 
     #[inline]
     fn nullable_array<T: Value>(
         &mut self,
-        all: Option<&Vec<T>>,
+        values: Option<&Vec<T>>,
         flexible: bool,
         version: i16,
     ) -> Result<(), EncodeError> {
-        match all {
-            Some(all) => self.array(all, flexible, version),
+        match values {
+            Some(values) => self.array(values, flexible, version),
             None => self.length(None, flexible),
         }
     }
@@ -442,8 +447,13 @@ impl Value for i32 {
     }
 
     #[inline]
-    fn put_many<S: Sink>(all: &[Self], s: &mut S, _flexible: bool, _version: i16) -> Result<(), EncodeError> {
-        s.i32_many(all);
+    fn put_many<S: Sink>(
+        values: &[Self],
+        s: &mut S,
+        _flexible: bool,
+        _version: i16,
+    ) -> Result<(), EncodeError> {
+        s.i32_many(values);
         Ok(())
     }
 }

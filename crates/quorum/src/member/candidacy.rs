@@ -6,20 +6,20 @@ use klamm_protocol::ids::{DirectoryId, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
 
 use super::messages::{Reply, Vote};
-use super::{At, Member, Next, QuestionId, ReplicaKey, Request, Role};
-use crate::log_facts::LogFacts;
-use crate::observer::{Address, Told};
+use super::{EventContext, Member, Next, ReplicaKey, Request, RequestId, Role};
+use crate::log_summary::LogSummary;
+use crate::observer::{Address, LeaderHint};
 
 /// How long a node that was allowed to bootstrap a quorum keeps that permission without renewing it. The node
 /// repeats its request several times a second until it has bootstrapped the quorum.
-const FOUNDER_MS_MAX: u64 = 30_000;
+const BOOTSTRAP_GRANT_MS_MAX: u64 = 30_000;
 
 /// The state of an election in which this node is a candidate.
 #[derive(Clone, Debug)]
-pub(super) struct Poll {
+pub(super) struct CandidateState {
     /// Whether this is a pre-vote, which checks that the node could win before it starts a new epoch
     /// (KIP-996).
-    is_pre: bool,
+    is_pre_vote: bool,
     ballots: Vec<Ballot>,
 }
 
@@ -27,109 +27,113 @@ pub(super) struct Poll {
 #[derive(Clone, Debug)]
 struct Ballot {
     voter: Voter,
-    answer: Said,
+    state: VoteState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Said {
+enum VoteState {
     /// The vote request is to be sent at this time.
-    Nothing(MonoMs),
+    Unsent(MonoMs),
     /// The vote request is in flight.
-    NothingYet(QuestionId),
-    Yes,
-    No,
+    InFlight(RequestId),
+    Granted,
+    Rejected,
 }
 
-impl Poll {
-    fn count(&self, answer: Said) -> usize {
-        self.ballots.iter().filter(|ballot| ballot.answer == answer).count()
+impl CandidateState {
+    fn count(&self, state: VoteState) -> usize {
+        self.ballots.iter().filter(|ballot| ballot.state == state).count()
     }
 
     /// The voters that granted their vote, not including the candidate.
-    pub(super) fn granting(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.ballots.iter().filter(|ballot| ballot.answer == Said::Yes).map(|ballot| ballot.voter.node)
+    pub(super) fn granting_voters(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.ballots
+            .iter()
+            .filter(|ballot| ballot.state == VoteState::Granted)
+            .map(|ballot| ballot.voter.node)
     }
 }
 
 impl Member {
     /// Starts an election in a new epoch, or a pre-vote in the current epoch.
-    pub(super) fn poll(&mut self, at: At<'_>, is_pre: bool) {
-        if !is_pre {
+    pub(super) fn become_candidate(&mut self, cx: EventContext<'_>, is_pre_vote: bool) {
+        if !is_pre_vote {
             self.observer.begin_epoch();
             self.voted = Some((self.epoch(), self.key()));
         }
         // This node has given up on the leader, so it will also grant the pre-votes of other candidates.
-        self.observer.leader_goes();
-        let others = at.log.voters.all.iter().filter(|voter| !self.key().is(voter));
-        let ballots = others.map(|voter| Ballot { voter: voter.clone(), answer: Said::Nothing(at.now) });
-        self.role = Role::Polling(Poll { is_pre, ballots: ballots.collect() });
+        self.observer.mark_leader_lost();
+        let others = cx.log.voters.all.iter().filter(|voter| !self.key().matches(voter));
+        let ballots = others.map(|voter| Ballot { voter: voter.clone(), state: VoteState::Unsent(cx.now) });
+        self.role = Role::Candidate(CandidateState { is_pre_vote, ballots: ballots.collect() });
         self.role_epoch = self.epoch();
-        self.fetching = None;
-        self.election_at = self.election_timeout(at.now);
+        self.in_flight_fetch = None;
+        self.election_at = self.election_timeout(cx.now);
     }
 
     /// Advances the election: acts on its outcome or timeout, or sends the vote requests that are due.
-    pub(super) fn polling(&mut self, at: At<'_>) -> Next {
-        let Role::Polling(poll) = &self.role else { return Next::Again };
-        let is_pre = poll.is_pre;
-        let others = poll.ballots.len();
-        let voters = at.log.voters.all.len();
+    pub(super) fn poll_candidate(&mut self, cx: EventContext<'_>) -> Next {
+        let Role::Candidate(candidate) = &self.role else { return Next::Again };
+        let is_pre_vote = candidate.is_pre_vote;
+        let others = candidate.ballots.len();
+        let voters = cx.log.voters.all.len();
         let majority = voters / 2 + 1 - usize::from(others < voters);
         // A majority with empty disks may be the remains of a cluster whose last copy of the log is on a
         // voter that is down.
-        let needed = if is_pre && at.log.end == Offset(0) { others } else { majority };
-        if poll.count(Said::Yes) >= needed {
-            if is_pre {
-                self.poll(at, false);
+        let needed = if is_pre_vote && cx.log.end == Offset(0) { others } else { majority };
+        if candidate.count(VoteState::Granted) >= needed {
+            if is_pre_vote {
+                self.become_candidate(cx, false);
             } else {
-                self.lead(at);
+                self.become_leader(cx);
             }
             return Next::Again;
         }
-        let is_lost = others - poll.count(Said::No) < needed;
-        if self.is_stopping || at.now >= self.election_at || is_pre && is_lost {
-            if is_pre || self.is_stopping {
-                self.follow(at);
+        let is_lost = others - candidate.count(VoteState::Rejected) < needed;
+        if self.is_stopping || cx.now >= self.election_at || is_pre_vote && is_lost {
+            if is_pre_vote || self.is_stopping {
+                self.become_follower(cx);
             } else {
-                self.poll(at, true);
+                self.become_candidate(cx, true);
             }
             return Next::Again;
         }
-        self.ask_voters(at)
+        self.send_vote_requests(cx)
     }
 
-    fn ask_voters(&mut self, at: At<'_>) -> Next {
-        let Role::Polling(Poll { is_pre, mut ballots }) = std::mem::replace(&mut self.role, Role::Following)
+    fn send_vote_requests(&mut self, cx: EventContext<'_>) -> Next {
+        let Role::Candidate(CandidateState { is_pre_vote, mut ballots }) =
+            std::mem::replace(&mut self.role, Role::Follower)
         else {
             return Next::Again;
         };
         let mut next = self.election_at;
-        for Ballot { voter, answer } in &mut ballots {
-            match (*answer, self.address_to_try(voter.node, at.log)) {
-                (Said::Nothing(when), Some(address)) if when <= at.now => {
+        for Ballot { voter, state } in &mut ballots {
+            match (*state, self.address_to_try(voter.node, cx.log)) {
+                (VoteState::Unsent(when), Some(address)) if when <= cx.now => {
                     let vote = Vote {
                         candidate: self.key(),
                         voter: Some(ReplicaKey { node: voter.node, directory: voter.directory }),
                         epoch: self.epoch(),
-                        last_epoch: at.log.last_epoch(),
-                        end: at.log.end,
-                        is_pre,
+                        last_epoch: cx.log.last_epoch(),
+                        end: cx.log.end,
+                        is_pre_vote,
                     };
                     *self.addresses_tried.entry(voter.node).or_default() += 1;
-                    *answer = Said::NothingYet(self.ask(address, Request::Vote(vote)));
+                    *state = VoteState::InFlight(self.send_request(address, Request::Vote(vote)));
                 }
-                (Said::Nothing(when), Some(_)) => next = next.min(when),
+                (VoteState::Unsent(when), Some(_)) => next = next.min(when),
                 _ => {}
             }
         }
-        self.role = Role::Polling(Poll { is_pre, ballots });
-        Next::At(next)
+        self.role = Role::Candidate(CandidateState { is_pre_vote, ballots });
+        Next::WaitUntil(next)
     }
 
     /// Returns the address for the next vote request to `voter`. The voters of a dynamic quorum may have
     /// moved since the log recorded their addresses, so the bootstrap servers are tried in turn. That is safe
     /// because a node rejects a request that is addressed to another voter.
-    fn address_to_try(&self, voter: NodeId, log: &LogFacts) -> Option<Address> {
+    fn address_to_try(&self, voter: NodeId, log: &LogSummary) -> Option<Address> {
         let recorded = self.address_of(voter, log);
         if !log.voters.is_dynamic {
             return recorded;
@@ -146,88 +150,92 @@ impl Member {
     }
 
     /// Counts the response to a vote request. If the voter did not respond, the request is retried.
-    pub(super) fn count_vote(&mut self, at: At<'_>, question: QuestionId, reply: Option<&Reply>) {
-        let Role::Polling(poll) = &mut self.role else { return };
-        let Some(ballot) = poll.ballots.iter_mut().find(|ballot| ballot.answer == Said::NothingYet(question))
+    pub(super) fn count_vote(&mut self, cx: EventContext<'_>, request_id: RequestId, reply: Option<&Reply>) {
+        let Role::Candidate(candidate) = &mut self.role else { return };
+        let Some(ballot) =
+            candidate.ballots.iter_mut().find(|ballot| ballot.state == VoteState::InFlight(request_id))
         else {
             return;
         };
         let is_another_node =
-            |reply: &&Reply| at.log.voters.is_dynamic && reply.error == ErrorCode::InvalidVoterKey;
+            |reply: &&Reply| cx.log.voters.is_dynamic && reply.error == ErrorCode::InvalidVoterKey;
         let Some(reply) = reply.filter(|reply| !is_another_node(reply)) else {
-            ballot.answer = Said::Nothing(at.now.plus_ms(self.settings.observer.retry_backoff_ms));
+            ballot.state = VoteState::Unsent(cx.now.plus_ms(self.settings.observer.retry_backoff_ms));
             return;
         };
-        ballot.answer = if reply.is_granted { Said::Yes } else { Said::No };
+        ballot.state = if reply.is_granted { VoteState::Granted } else { VoteState::Rejected };
         // The next request goes to the same address.
         self.addresses_tried.entry(ballot.voter.node).and_modify(|tried| *tried = tried.saturating_sub(1));
     }
 
     /// Handles a vote request. Returns the error code and whether the vote is granted.
-    pub(super) fn judge_vote(&mut self, at: At<'_>, vote: &Vote) -> (ErrorCode, bool) {
-        let is_possible =
-            if vote.is_pre { vote.last_epoch <= vote.epoch } else { vote.last_epoch < vote.epoch };
-        if !is_possible || vote.last_epoch.0 < 0 || vote.end.0 < 0 || vote.candidate.node.0 < 0 {
+    pub(super) fn handle_vote_request(&mut self, cx: EventContext<'_>, vote: &Vote) -> (ErrorCode, bool) {
+        let is_consistent =
+            if vote.is_pre_vote { vote.last_epoch <= vote.epoch } else { vote.last_epoch < vote.epoch };
+        if !is_consistent || vote.last_epoch.0 < 0 || vote.end.0 < 0 || vote.candidate.node.0 < 0 {
             return (ErrorCode::InvalidRequest, false);
         }
         if vote.epoch < self.epoch() {
             return (ErrorCode::FencedLeaderEpoch, false);
         }
         // A vote request carries an epoch but names no leader.
-        if self.learn(at, Told { epoch: vote.epoch, leader: NodeId(-1), address: None }).is_err() {
+        if self
+            .update_leader(cx, LeaderHint { epoch: vote.epoch, leader: NodeId(-1), address: None })
+            .is_err()
+        {
             return (ErrorCode::InvalidRequest, false);
         }
-        if self.role_epoch < self.epoch() && !matches!(self.role, Role::Following) {
-            self.follow(at);
+        if self.role_epoch < self.epoch() && !matches!(self.role, Role::Follower) {
+            self.become_follower(cx);
         }
-        if !self.is_meant(vote.voter) {
+        if !self.is_addressee(vote.voter) {
             return (ErrorCode::InvalidVoterKey, false);
         }
-        let meant = vote.voter.map_or(DirectoryId::UNASSIGNED, |voter| voter.directory);
-        let is_granted = is_as_long(vote, at.log)
-            && (self.has_its_past(at, meant) || vote.end == Offset(0))
-            && if vote.is_pre { self.would_vote() } else { self.may_vote_for(vote.candidate) };
+        let addressed_directory = vote.voter.map_or(DirectoryId::UNASSIGNED, |voter| voter.directory);
+        let is_granted = is_up_to_date(vote, cx.log)
+            && (self.has_voter_history(cx, addressed_directory) || vote.end == Offset(0))
+            && if vote.is_pre_vote { self.may_grant_pre_vote() } else { self.may_vote_for(vote.candidate) };
         // A node that wants to bootstrap a quorum addresses no particular voter. Only one such node is
         // allowed at a time, because nodes with different controller lists might each consider themselves the
         // first.
-        let is_founding = is_granted && vote.is_pre && vote.voter.is_none() && vote.end == Offset(0);
-        if is_founding {
-            let is_taken = |(founder, since): (NodeId, MonoMs)| {
-                founder != vote.candidate.node && at.now.since_ms(since) < FOUNDER_MS_MAX
+        let is_bootstrap = is_granted && vote.is_pre_vote && vote.voter.is_none() && vote.end == Offset(0);
+        if is_bootstrap {
+            let is_taken = |(bootstrapper, since): (NodeId, MonoMs)| {
+                bootstrapper != vote.candidate.node && cx.now.since_ms(since) < BOOTSTRAP_GRANT_MS_MAX
             };
-            if self.founder.is_some_and(is_taken) {
+            if self.bootstrapper.is_some_and(is_taken) {
                 return (ErrorCode::None, false);
             }
-            self.founder = Some((vote.candidate.node, at.now));
+            self.bootstrapper = Some((vote.candidate.node, cx.now));
         }
-        if is_granted && !vote.is_pre && self.vote().is_none() {
+        if is_granted && !vote.is_pre_vote && self.vote().is_none() {
             self.voted = Some((self.epoch(), vote.candidate));
             // Standing for election in an epoch that another candidate may win would only disrupt it.
-            self.follow(at);
+            self.become_follower(cx);
         }
         (ErrorCode::None, is_granted)
     }
 
     /// Whether to grant a pre-vote, which this node does only if it has no live leader either.
-    fn would_vote(&self) -> bool {
+    fn may_grant_pre_vote(&self) -> bool {
         match self.role {
-            Role::Leading(_) => false,
-            Role::Following => !self.observer.has_leaders_answer(),
-            Role::Polling(_) | Role::Resigned => true,
+            Role::Leader(_) => false,
+            Role::Follower => !self.observer.has_live_leader(),
+            Role::Candidate(_) | Role::Resigned => true,
         }
     }
 
     fn may_vote_for(&self, candidate: ReplicaKey) -> bool {
         let is_open = match &self.role {
-            Role::Following => true,
-            Role::Polling(poll) => poll.is_pre,
-            Role::Leading(_) | Role::Resigned => false,
+            Role::Follower => true,
+            Role::Candidate(state) => state.is_pre_vote,
+            Role::Leader(_) | Role::Resigned => false,
         };
         is_open && self.observer.leader().1.is_none() && self.vote().is_none_or(|voted| voted == candidate)
     }
 }
 
 /// Whether the candidate's log is at least as up to date as this node's.
-fn is_as_long(vote: &Vote, log: &LogFacts) -> bool {
+fn is_up_to_date(vote: &Vote, log: &LogSummary) -> bool {
     (vote.last_epoch, vote.end) >= (log.last_epoch(), log.end)
 }

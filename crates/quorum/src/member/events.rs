@@ -7,7 +7,9 @@ use klamm_protocol::messages::fetch::FetchResponse;
 use klamm_protocol::messages::fetch_snapshot::FetchSnapshotResponse;
 
 use super::messages::{BeginEpoch, EndEpoch, Reply, Vote};
-use crate::observer::{Address, Answer, Change, ObserverSettings, Question, Unfit};
+use crate::observer::{
+    Address, FollowerRequest, FollowerResponse, InvalidResponse, LogChange, ObserverSettings,
+};
 
 /// A controller's identity and timeouts.
 #[derive(Clone, Debug)]
@@ -37,18 +39,18 @@ pub struct ReplicaKey {
 impl ReplicaKey {
     /// Whether this key identifies `voter`.
     #[must_use]
-    pub fn is(&self, voter: &Voter) -> bool {
-        self.is_meant(voter.node, voter.directory)
+    pub fn matches(&self, voter: &Voter) -> bool {
+        self.matches_ids(voter.node, voter.directory)
     }
 
-    pub(super) fn is_meant(&self, node: NodeId, directory: DirectoryId) -> bool {
+    pub(super) fn matches_ids(&self, node: NodeId, directory: DirectoryId) -> bool {
         self.node == node && (directory == DirectoryId::UNASSIGNED || self.directory == directory)
     }
 }
 
 /// The election state that must survive a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Election {
+pub struct ElectionState {
     /// The latest epoch.
     pub epoch: LeaderEpoch,
     /// The node that leads or led that epoch.
@@ -59,9 +61,9 @@ pub struct Election {
 
 /// The state that a controller starts with.
 #[derive(Clone, Copy, Debug)]
-pub struct Start {
+pub struct InitialState {
     /// The election state that was last persisted.
-    pub election: Election,
+    pub election: ElectionState,
     /// The offset below which all records are committed.
     pub committed: Offset,
     /// `false` for a disk that started empty, until [`Action::Joined`]. Such a disk may replace a lost one
@@ -75,11 +77,11 @@ pub enum Event {
     /// Time has passed, or the log has changed.
     Woken,
     /// Another node sent a request.
-    Asked(AskerId, Request),
+    RequestReceived(CallerId, Request),
     /// A request from this node received a response or failed.
-    Answered(QuestionId, Result<Response, Lost>),
+    RequestCompleted(RequestId, Result<Response, RequestFailure>),
     /// A caller requests a change to the voter set.
-    ChangeVoters(AskerId, VoterChange),
+    ChangeVoters(CallerId, VoterChange),
     /// This node is unable to lead and must resign.
     Resign,
     /// The node is stopping. It resigns and does not stand for election again.
@@ -94,7 +96,7 @@ pub enum VoterChange {
         /// The voter to add.
         voter: Voter,
         /// Whether the response waits until the change is committed.
-        waits: bool,
+        ack_when_committed: bool,
     },
     /// Removes a voter.
     Remove(ReplicaKey),
@@ -109,20 +111,20 @@ pub enum VoterChange {
 
 /// Why a request received no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lost {
+pub enum RequestFailure {
     /// The connection failed or the request timed out.
-    Silent,
+    NoResponse,
     /// The connection was refused, which means that the process is gone.
-    Refused,
+    ConnectionRefused,
 }
 
 /// Identifies a caller that is waiting for a response from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct AskerId(pub u64);
+pub struct CallerId(pub u64);
 
 /// Identifies a request that this node sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct QuestionId(pub u64);
+pub struct RequestId(pub u64);
 
 /// A request between the nodes of a quorum.
 #[derive(Clone, Debug, PartialEq)]
@@ -134,7 +136,7 @@ pub enum Request {
     /// Announces the leader's resignation, so that another node is elected.
     EndEpoch(EndEpoch),
     /// Fetches records or a snapshot.
-    Follow(Question),
+    Follow(FollowerRequest),
 }
 
 /// The response to a [`Request`].
@@ -143,36 +145,36 @@ pub enum Response {
     /// The response to any request other than [`Request::Follow`].
     Reply(Reply),
     /// The response to [`Request::Follow`].
-    Follow(Answer),
+    Follow(FollowerResponse),
 }
 
 /// An action that the caller must perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Store the election state durably.
-    Persist(Election),
+    Persist(ElectionState),
     /// Record durably that this disk has joined the quorum, meaning that it has everything that a lost disk
     /// may have held.
     Joined,
     /// Change the log durably.
-    Change(Change),
+    ChangeLog(LogChange),
     /// This node has become leader of the epoch. Write these records in one batch, before anything else that
     /// it writes as leader.
     Lead(LeaderEpoch, Vec<ControlRecord>),
     /// Write these records in one batch, in the epoch that this node leads.
     Write(LeaderEpoch, Vec<ControlRecord>),
     /// Respond to a request to change the voter set.
-    AnswerChange(AskerId, Result<(), ApiError>),
+    RespondToVoterChange(CallerId, Result<(), ApiError>),
     /// Send a request to another node.
-    Ask(QuestionId, Address, Request),
+    SendRequest(RequestId, Address, Request),
     /// Respond to another node.
-    Answer(AskerId, Response),
+    Respond(CallerId, Response),
     /// Respond with the records from the given offset on, up to the given number of bytes but with at least
     /// one batch.
-    AnswerRecords(AskerId, FetchResponse, Offset, i32),
+    RespondWithRecords(CallerId, FetchResponse, Offset, i32),
     /// Respond with the snapshot chunk that the response identifies, up to the given number of bytes.
-    AnswerSnapshot(AskerId, FetchSnapshotResponse, i32),
+    RespondWithSnapshot(CallerId, FetchSnapshotResponse, i32),
     /// Report the node that responded to this request with something that no controller of this cluster would
     /// send.
-    Tell(QuestionId, Unfit),
+    ReportInvalidResponse(RequestId, InvalidResponse),
 }

@@ -19,8 +19,8 @@ use klamm_protocol::messages::fetch_snapshot::{
 use klamm_protocol::messages::vote::{self, VoteRequest, VoteResponse};
 
 use super::ReplicaKey;
-use crate::log_facts::Continuation;
-use crate::observer::{Address, METADATA_TOPIC, Told};
+use crate::log_summary::Continuation;
+use crate::observer::{Address, LeaderHint, METADATA_TOPIC};
 
 /// A request for a vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct Vote {
     /// The candidate's log end offset.
     pub end: Offset,
     /// Whether this is a pre-vote (KIP-996).
-    pub is_pre: bool,
+    pub is_pre_vote: bool,
 }
 
 /// A leader's announcement of its epoch.
@@ -71,21 +71,21 @@ pub struct Reply {
     /// Whether the vote was granted.
     pub is_granted: bool,
     /// The leader, as far as the responding node knows.
-    pub leader: Told,
+    pub leader: LeaderHint,
 }
 
 /// The outcome of a fetch, from which the leader builds its response.
 #[derive(Clone, Copy)]
-pub(super) struct Fetched {
+pub(super) struct FetchOutcome {
     pub(super) error: ErrorCode,
     pub(super) watermark: Option<Offset>,
     /// The snapshot or diverging epoch to send instead of records.
-    pub(super) instead: Option<Continuation>,
+    pub(super) continuation: Option<Continuation>,
 }
 
 /// Rejects a request that is for another cluster. A request without a cluster id is accepted.
-fn check_cluster(named: Option<&str>, own: &str) -> Result<(), ErrorCode> {
-    match named {
+fn check_cluster(requested: Option<&str>, own: &str) -> Result<(), ErrorCode> {
+    match requested {
         Some(named) if named != own => Err(ErrorCode::InconsistentClusterId),
         _ => Ok(()),
     }
@@ -124,7 +124,7 @@ macro_rules! replies {
                 Self {
                     error: ErrorCode::from_code(code).unwrap_or(ErrorCode::UnknownServerError),
                     is_granted: false $(|| partition.is_some_and(|partition| partition.$granted))?,
-                    leader: Told { epoch: LeaderEpoch(epoch), leader: NodeId(node), address },
+                    leader: LeaderHint { epoch: LeaderEpoch(epoch), leader: NodeId(node), address },
                 }
             }
         }
@@ -174,13 +174,13 @@ impl Vote {
             epoch: LeaderEpoch(partition.replica_epoch),
             last_epoch: LeaderEpoch(partition.last_offset_epoch),
             end: Offset(partition.last_offset),
-            is_pre: partition.pre_vote,
+            is_pre_vote: partition.pre_vote,
         })
     }
 
     /// Builds the wire request.
     #[must_use]
-    pub fn request(&self, cluster_id: &str) -> VoteRequest {
+    pub fn to_request(&self, cluster_id: &str) -> VoteRequest {
         let partition = vote::RequestPartitionData {
             partition_index: 0,
             replica_epoch: self.epoch.0,
@@ -189,7 +189,7 @@ impl Vote {
             voter_directory_id: self.voter.map_or(Uuid::ZERO, |voter| voter.directory.0),
             last_offset_epoch: self.last_epoch.0,
             last_offset: self.end.0,
-            pre_vote: self.is_pre,
+            pre_vote: self.is_pre_vote,
         };
         VoteRequest {
             cluster_id: Some(cluster_id.to_owned().into()),
@@ -209,7 +209,9 @@ impl BeginEpoch {
     /// Fails if the request is for another cluster, or is not for the metadata partition alone.
     pub fn read(request: &BeginQuorumEpochRequest, cluster_id: &str) -> Result<Self, ErrorCode> {
         let partition = partition!(request, cluster_id);
-        let endpoint = |at: &begin::LeaderEndpoint| (at.name.to_string(), at.host.to_string(), at.port);
+        let endpoint = |endpoint: &begin::LeaderEndpoint| {
+            (endpoint.name.to_string(), endpoint.host.to_string(), endpoint.port)
+        };
         Ok(Self {
             voter: (request.voter_id >= 0).then(|| key(request.voter_id, partition.voter_directory_id)),
             leader: NodeId(partition.leader_id),
@@ -220,7 +222,7 @@ impl BeginEpoch {
 
     /// Builds the wire request.
     #[must_use]
-    pub fn request(&self, cluster_id: &str) -> BeginQuorumEpochRequest {
+    pub fn to_request(&self, cluster_id: &str) -> BeginQuorumEpochRequest {
         let partition = begin::RequestPartitionData {
             partition_index: 0,
             voter_directory_id: self.voter.map_or(Uuid::ZERO, |voter| voter.directory.0),
@@ -252,7 +254,8 @@ impl EndEpoch {
     pub fn read(request: &EndQuorumEpochRequest, cluster_id: &str) -> Result<Self, ErrorCode> {
         let partition = partition!(request, cluster_id);
         let by_id = partition.preferred_successors.iter().map(|node| key(*node, Uuid::ZERO));
-        let candidate = |named: &end::ReplicaInfo| key(named.candidate_id, named.candidate_directory_id);
+        let candidate =
+            |replica: &end::ReplicaInfo| key(replica.candidate_id, replica.candidate_directory_id);
         Ok(Self {
             leader: NodeId(partition.leader_id),
             epoch: LeaderEpoch(partition.leader_epoch),
@@ -262,7 +265,7 @@ impl EndEpoch {
 
     /// Builds the wire request.
     #[must_use]
-    pub fn request(&self, cluster_id: &str) -> EndQuorumEpochRequest {
+    pub fn to_request(&self, cluster_id: &str) -> EndQuorumEpochRequest {
         let candidate = |key: &ReplicaKey| end::ReplicaInfo {
             candidate_id: key.node.0,
             candidate_directory_id: key.directory.0,
@@ -307,12 +310,12 @@ pub(super) fn fetching_node(request: &FetchRequest) -> NodeId {
     NodeId(request.replica_id.max(request.replica_state.replica_id))
 }
 
-pub(super) fn fetch_refusal(error: ErrorCode) -> FetchResponse {
+pub(super) fn fetch_error_response(error: ErrorCode) -> FetchResponse {
     FetchResponse { error_code: error.code(), ..Default::default() }
 }
 
-pub(super) fn fetch_response(fetched: Fetched, leader: &Told) -> FetchResponse {
-    let Fetched { error, watermark, instead } = fetched;
+pub(super) fn fetch_response(outcome: FetchOutcome, leader: &LeaderHint) -> FetchResponse {
+    let FetchOutcome { error, watermark, continuation: instead } = outcome;
     let (snapshot_id, diverging_epoch) = match instead {
         Some(Continuation::Snapshot(id)) => {
             (fetch::SnapshotId { end_offset: id.end_offset.0, epoch: id.epoch.0 }, EpochEndOffset::default())
@@ -364,27 +367,27 @@ pub(super) fn snapshot_partition<'a>(
     }
 }
 
-pub(super) fn snapshot_refusal(error: ErrorCode) -> FetchSnapshotResponse {
+pub(super) fn snapshot_error_response(error: ErrorCode) -> FetchSnapshotResponse {
     FetchSnapshotResponse { error_code: error.code(), ..Default::default() }
 }
 
 pub(super) fn snapshot_response(
-    asked: &RequestPartitionSnapshot,
+    requested: &RequestPartitionSnapshot,
     error: ErrorCode,
-    leader: &Told,
+    leader: &LeaderHint,
 ) -> FetchSnapshotResponse {
     let partition = ResponsePartitionSnapshot {
         index: 0,
         error_code: error.code(),
         snapshot_id: snapshot::ResponseSnapshotId {
-            end_offset: asked.snapshot_id.end_offset,
-            epoch: asked.snapshot_id.epoch,
+            end_offset: requested.snapshot_id.end_offset,
+            epoch: requested.snapshot_id.epoch,
         },
         current_leader: snapshot::LeaderIdAndEpoch {
             leader_id: leader.leader.0,
             leader_epoch: leader.epoch.0,
         },
-        position: asked.position,
+        position: requested.position,
         ..Default::default()
     };
     let endpoint = |Address { host, port }: &Address| snapshot::NodeEndpoint {

@@ -9,101 +9,110 @@ use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::DirectoryId;
 
-use super::{Action, AskerId, At, Member, ReplicaKey, Role, VoterChange};
+use super::{Action, CallerId, EventContext, Member, ReplicaKey, Role, VoterChange};
 
 impl Member {
-    pub(super) fn change_voters(&mut self, at: At<'_>, asker: AskerId, change: VoterChange) {
-        let waits = !matches!(change, VoterChange::Add { waits: false, .. } | VoterChange::Update(..));
-        let voters = match self.next_voters(at, change) {
+    pub(super) fn change_voters(&mut self, cx: EventContext<'_>, caller: CallerId, change: VoterChange) {
+        let ack_when_committed =
+            !matches!(change, VoterChange::Add { ack_when_committed: false, .. } | VoterChange::Update(..));
+        let voters = match self.next_voters(cx, change) {
             Ok(Some(voters)) => voters,
-            unchanged => return self.actions.push(Action::AnswerChange(asker, unchanged.map(drop))),
+            unchanged => return self.actions.push(Action::RespondToVoterChange(caller, unchanged.map(drop))),
         };
-        let level = (!at.log.voters.is_dynamic).then_some(ControlRecord::KraftVersion(1));
-        let records = level.into_iter().chain([ControlRecord::KraftVoters(voters)]);
-        self.is_changing = true;
+        let version_record = (!cx.log.voters.is_dynamic).then_some(ControlRecord::KraftVersion(1));
+        let records = version_record.into_iter().chain([ControlRecord::KraftVoters(voters)]);
+        self.is_log_changing = true;
         self.actions.push(Action::Write(self.role_epoch, records.collect()));
         match &mut self.role {
-            Role::Leading(leading) if waits => leading.changer = Some(asker),
-            _ => self.actions.push(Action::AnswerChange(asker, Ok(()))),
+            Role::Leader(leading) if ack_when_committed => leading.voter_change_caller = Some(caller),
+            _ => self.actions.push(Action::RespondToVoterChange(caller, Ok(()))),
         }
     }
 
     /// Whether the latest voter set is committed, so that no truncation can restore an earlier one.
-    pub(super) fn are_voters_committed(&self, at: At<'_>) -> bool {
-        at.log.voters.end.is_none_or(|end| end <= self.committed())
+    pub(super) fn are_voters_committed(&self, cx: EventContext<'_>) -> bool {
+        cx.log.voters.end.is_none_or(|end| end <= self.committed())
     }
 
     /// Returns the voter set to write, or `None` if nothing needs to be written.
-    fn next_voters(&mut self, at: At<'_>, change: VoterChange) -> Result<Option<Vec<Voter>>, ApiError> {
-        if self.leads().is_none() {
+    fn next_voters(
+        &mut self,
+        cx: EventContext<'_>,
+        change: VoterChange,
+    ) -> Result<Option<Vec<Voter>>, ApiError> {
+        if self.leading_epoch().is_none() {
             return Err(ErrorCode::NotLeaderOrFollower.into());
         }
-        if self.watermark().is_none() || !self.are_voters_committed(at) {
+        if self.watermark().is_none() || !self.are_voters_committed(cx) {
             let message = "An election or another voter change has not been committed yet";
             return Err(ApiError::new(ErrorCode::RequestTimedOut, message));
         }
-        let is_dynamic = at.log.voters.is_dynamic;
+        let is_dynamic = cx.log.voters.is_dynamic;
         match change {
-            VoterChange::Update(voter, epoch) => match self.refusal(epoch) {
-                ErrorCode::None => self.with_update(at, voter),
+            VoterChange::Update(voter, epoch) => match self.leader_request_error(epoch) {
+                ErrorCode::None => self.with_update(cx, voter),
                 error => Err(error.into()),
             },
             VoterChange::Upgrade { .. } if is_dynamic => Ok(None),
             VoterChange::Upgrade { validate_only } => {
-                Ok(Some(self.announced(at)?).filter(|_| !validate_only))
+                Ok(Some(self.announced_voters(cx)?).filter(|_| !validate_only))
             }
             _ if !is_dynamic => Err(ApiError::new(
                 ErrorCode::UnsupportedVersion,
                 "The voter set is fixed by controller.quorum.voters; to allow changes, run \
                  kafka-features.sh upgrade --feature kraft.version=1",
             )),
-            VoterChange::Add { voter, .. } => self.with_voter(at, voter).map(Some),
-            VoterChange::Remove(key) => without(&at.log.voters.all, key).map(Some),
+            VoterChange::Add { voter, .. } => self.with_voter(cx, voter).map(Some),
+            VoterChange::Remove(key) => without_voter(&cx.log.voters.all, key).map(Some),
         }
     }
 
-    fn with_voter(&self, at: At<'_>, voter: Voter) -> Result<Vec<Voter>, ApiError> {
+    fn with_voter(&self, cx: EventContext<'_>, voter: Voter) -> Result<Vec<Voter>, ApiError> {
         let Voter { node, directory, .. } = voter;
-        self.check_new(&voter)?;
-        if let Some(known) = at.log.voters.all.iter().find(|known| known.node == node) {
+        self.validate_voter(&voter)?;
+        if let Some(known) = cx.log.voters.all.iter().find(|known| known.node == node) {
             let message = format!("Node {node} is already a voter, with directory id {}", known.directory);
             return Err(ApiError::new(ErrorCode::DuplicateVoter, message));
         }
         // A new voter counts immediately, so adding one that is down could leave the quorum without a
         // majority.
-        let patience_ms = self.settings.observer.fetch_timeout_ms;
-        let caught_up_at =
-            self.replicas().find(|(key, _)| key.is(&voter)).and_then(|(_, it)| it.caught_up_at);
-        if caught_up_at.is_none_or(|then| at.now.since_ms(then) > patience_ms) {
+        let timeout_ms = self.settings.observer.fetch_timeout_ms;
+        let caught_up_at = self
+            .replicas()
+            .find(|(key, _)| key.matches(&voter))
+            .and_then(|(_, replica)| replica.caught_up_at);
+        if caught_up_at.is_none_or(|then| cx.now.since_ms(then) > timeout_ms) {
             let message =
                 format!("Node {node} with directory id {directory} has not caught up with the leader");
             return Err(ApiError::new(ErrorCode::RequestTimedOut, message));
         }
-        Ok(at.log.voters.all.iter().cloned().chain([voter]).collect())
+        Ok(cx.log.voters.all.iter().cloned().chain([voter]).collect())
     }
 
     /// Applies a voter's update. A static quorum cannot store it in the log, so its leader only keeps it in
     /// memory.
-    fn with_update(&mut self, at: At<'_>, voter: Voter) -> Result<Option<Vec<Voter>>, ApiError> {
-        self.check_new(&voter)?;
+    fn with_update(&mut self, cx: EventContext<'_>, voter: Voter) -> Result<Option<Vec<Voter>>, ApiError> {
+        self.validate_voter(&voter)?;
         let key = ReplicaKey { node: voter.node, directory: voter.directory };
-        let mut voters = at.log.voters.all.clone();
-        let known = voters.iter_mut().find(|known| key.is(known)).ok_or(ErrorCode::VoterNotFound)?;
-        if let Role::Leading(leading) = &mut self.role
-            && !at.log.voters.is_dynamic
+        let mut voters = cx.log.voters.all.clone();
+        let known = voters.iter_mut().find(|known| key.matches(known)).ok_or(ErrorCode::VoterNotFound)?;
+        if let Role::Leader(leading) = &mut self.role
+            && !cx.log.voters.is_dynamic
         {
             leading.announced.insert(voter.node, voter);
             return Ok(None);
         }
         *known = voter;
-        Ok((voters != at.log.voters.all).then_some(voters))
+        Ok((voters != cx.log.voters.all).then_some(voters))
     }
 
     /// The voters of a static quorum, each with the directory id that it reported.
-    fn announced(&self, at: At<'_>) -> Result<Vec<Voter>, ApiError> {
-        let of = |voter: &Voter| match &self.role {
-            _ if self.key().is(voter) => Some(Voter { directory: self.key().directory, ..voter.clone() }),
-            Role::Leading(leading) => leading.announced.get(&voter.node).cloned(),
+    fn announced_voters(&self, cx: EventContext<'_>) -> Result<Vec<Voter>, ApiError> {
+        let with_directory = |voter: &Voter| match &self.role {
+            _ if self.key().matches(voter) => {
+                Some(Voter { directory: self.key().directory, ..voter.clone() })
+            }
+            Role::Leader(leading) => leading.announced.get(&voter.node).cloned(),
             _ => None,
         };
         let missing = |voter: &Voter| {
@@ -113,10 +122,10 @@ impl Member {
             );
             ApiError::new(ErrorCode::InvalidUpdateVersion, message)
         };
-        at.log.voters.all.iter().map(|voter| of(voter).ok_or_else(|| missing(voter))).collect()
+        cx.log.voters.all.iter().map(|voter| with_directory(voter).ok_or_else(|| missing(voter))).collect()
     }
 
-    fn check_new(&self, voter: &Voter) -> Result<(), ApiError> {
+    fn validate_voter(&self, voter: &Voter) -> Result<(), ApiError> {
         let listener = self.listener();
         if voter.node.0 < 0
             || voter.directory == DirectoryId::UNASSIGNED
@@ -129,13 +138,13 @@ impl Member {
     }
 }
 
-fn without(voters: &[Voter], key: ReplicaKey) -> Result<Vec<Voter>, ApiError> {
-    let left: Vec<Voter> = voters.iter().filter(|voter| !key.is(voter)).cloned().collect();
-    let why = match left.len() {
+fn without_voter(voters: &[Voter], key: ReplicaKey) -> Result<Vec<Voter>, ApiError> {
+    let remaining: Vec<Voter> = voters.iter().filter(|voter| !key.matches(voter)).cloned().collect();
+    let reason = match remaining.len() {
         0 => "is the last voter",
         count if count == voters.len() => "is not a voter",
-        _ => return Ok(left),
+        _ => return Ok(remaining),
     };
-    let message = format!("Node {} with directory id {} {why}", key.node, key.directory);
+    let message = format!("Node {} with directory id {} {reason}", key.node, key.directory);
     Err(ApiError::new(ErrorCode::VoterNotFound, message))
 }

@@ -4,18 +4,18 @@ use bytes::Bytes;
 use klamm_protocol::ids::LeaderEpoch;
 use klamm_replication::copying;
 
-use crate::log_facts::LogFacts;
+use crate::log_summary::LogSummary;
 
 /// Returns the complete batches at the start of `region`, each of which must directly follow the previous
 /// one.
-pub(super) fn whole_batches(
+pub(super) fn contiguous_batches(
     region: &Bytes,
-    log: &LogFacts,
-    asked_epoch: LeaderEpoch,
+    log: &LogSummary,
+    request_epoch: LeaderEpoch,
 ) -> Result<Bytes, String> {
     let mut next = log.end;
     let mut epoch = log.last_epoch();
-    copying::whole_batches(region, asked_epoch, |header| {
+    copying::complete_batches(region, request_epoch, |header| {
         if header.base_offset != next {
             return Err(format!(
                 "a batch starts at offset {} instead of the expected offset {next}",

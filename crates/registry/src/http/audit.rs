@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use klamm_client::admin::Operation;
 use serde_json::Value;
 
-use super::call::{Call, Route};
+use super::request::{ApiRequest, Route};
 use crate::error::{Code, Result};
 
 /// An audit log entry. It is written on drop, because a change still takes effect if the caller disconnects.
@@ -27,7 +27,7 @@ pub struct AuditLine {
 }
 
 impl AuditLine {
-    pub fn new(user: Option<&str>, host: IpAddr, request: String, call: &Call) -> Self {
+    pub fn new(user: Option<&str>, host: IpAddr, request: String, call: &ApiRequest) -> Self {
         Self {
             principal: format!("User:{}", user.unwrap_or("ANONYMOUS")),
             host,
@@ -40,7 +40,7 @@ impl AuditLine {
     }
 
     /// Records that the request is about to write to the topic.
-    pub fn note_write(&mut self, body: &Value) {
+    pub fn record_write(&mut self, body: &Value) {
         self.is_change = true;
         self.value = ["alias", "compatibility", "mode"]
             .iter()
@@ -48,7 +48,7 @@ impl AuditLine {
             .map(|value| format!("{value:.250}"));
     }
 
-    pub fn note_outcome<T>(&mut self, outcome: &Result<T>) {
+    pub fn record_outcome<T>(&mut self, outcome: &Result<T>) {
         self.outcome = Some(outcome.as_ref().map(drop).map_err(|error| error.code));
     }
 }
@@ -57,7 +57,7 @@ impl Drop for AuditLine {
     fn drop(&mut self) {
         let Self { principal, host, request, subject, value, .. } = &*self;
         let (event, outcome) = match self.outcome {
-            Some(Err(Code::NotAllowed)) => ("denied", None),
+            Some(Err(Code::Forbidden)) => ("denied", None),
             _ if !self.is_change => return,
             Some(Ok(())) => ("change", Some("ok".to_owned())),
             Some(Err(code)) => ("change", Some((code as u32).to_string())),

@@ -3,12 +3,12 @@
 //! A request is parsed into an `ApiRequest`, the cluster is queried for the caller's permissions, and the
 //! response is computed from a snapshot of the state.
 
-mod answers;
 mod audit;
-mod call;
-mod rehearsal;
-mod rights;
+mod handlers;
+mod in_memory;
+mod permissions;
+mod request;
 mod server;
 
-pub use self::rehearsal::Rehearsal;
+pub use self::in_memory::InMemoryRegistry;
 pub use self::server::Server;

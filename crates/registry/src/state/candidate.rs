@@ -9,8 +9,8 @@ use klamm_schema::{Schema, Validation};
 
 use super::content::{AVRO, Content, Reference};
 use super::contract;
-use super::desk::Desk;
-use super::subjects::{Shown, Version, Wanted};
+use super::resolver::SchemaResolver;
+use super::subjects::{DeletedFilter, Version, VersionSelector};
 use super::submission::Submission;
 use crate::error::{Code, Result, refuse};
 use crate::names::{context_of, qualified};
@@ -37,31 +37,31 @@ impl Candidate {
     }
 }
 
-impl<'a> Desk<'a> {
+impl<'a> SchemaResolver<'a> {
     /// Returns the submitted content with the submission's tag changes applied.
-    pub(super) fn tagged(
+    pub(super) fn apply_tags(
         self,
         subject: &str,
-        given: &Submission,
+        submitted: &Submission,
         latest: Option<&Version>,
     ) -> Result<Content> {
-        let mut changes = given.tag_changes.clone();
-        let invalid = |why| Code::InvalidSchema.because(format!("the tags cannot be applied: {why}"));
-        if let Some(latest) = latest.filter(|_| given.propagates_tags) {
+        let mut changes = submitted.tag_changes.clone();
+        let invalid = |error| Code::InvalidSchema.because(format!("the tags cannot be applied: {error}"));
+        if let Some(latest) = latest.filter(|_| submitted.propagates_tags) {
             for (entity, tags) in self.schema(latest)?.tags().map_err(invalid)? {
                 changes.entry(entity).or_default().added.splice(..0, tags);
             }
         }
         if changes.is_empty() {
-            return Ok(given.content.clone());
+            return Ok(submitted.content.clone());
         }
-        let schema = self.parse(context_of(subject), &given.content, Validation::Lenient)?;
-        Ok(Content { text: schema.with_tags(&changes).map_err(invalid)?.into(), ..given.content.clone() })
+        let schema = self.parse(context_of(subject), &submitted.content, Validation::Lenient)?;
+        Ok(Content { text: schema.with_tags(&changes).map_err(invalid)?.into(), ..submitted.content.clone() })
     }
 
     /// Returns whether this subject's schemas are normalized, either because the request says so or because
     /// of the subject's config.
-    pub(super) fn normalizes(self, subject: &str, is_requested: bool) -> bool {
+    pub(super) fn normalize(self, subject: &str, is_requested: bool) -> bool {
         is_requested || self.state.setting(subject, "normalize") == true
     }
 
@@ -71,7 +71,7 @@ impl<'a> Desk<'a> {
     /// the config's defaults, and the config's overrides take precedence over them. A producer that registers
     /// a new version does not know the subject's rules, and must not turn off its encryption by omitting
     /// them.
-    pub(super) fn completed(
+    pub(super) fn with_inherited_contract(
         self,
         subject: &str,
         mut candidate: Candidate,
@@ -98,21 +98,25 @@ impl<'a> Desk<'a> {
         candidate
     }
 
-    pub(super) fn candidate(self, subject: &str, given: &Content, normalizes: bool) -> Result<Candidate> {
-        if given.text.trim().is_empty() {
+    pub(super) fn candidate(self, subject: &str, submitted: &Content, normalize: bool) -> Result<Candidate> {
+        if submitted.text.trim().is_empty() {
             refuse!(InvalidSchema, "\"schema\" is missing or empty");
         }
         let context = context_of(subject);
-        let mut content = given.clone();
-        let mut schema = self.parse(context, given, Validation::Lenient)?;
+        let mut content = submitted.clone();
+        let mut schema = self.parse(context, submitted, Validation::Lenient)?;
         content.schema_type = schema.schema_type().name().to_owned();
         for reference in content.references.iter_mut().filter(|it| it.version == -1) {
             reference.version = self
                 .state
-                .version(&qualified(context, &reference.subject), Wanted::Latest, Shown::Live)?
+                .version(
+                    &qualified(context, &reference.subject),
+                    VersionSelector::Latest,
+                    DeletedFilter::Live,
+                )?
                 .number;
         }
-        if normalizes {
+        if normalize {
             content.text = schema.normalized().into();
             content
                 .references
@@ -180,17 +184,17 @@ impl<'a> Desk<'a> {
 }
 
 /// Returns whether everything except the schema text is the same.
-fn has_same_envelope(given: &Content, version: &Version) -> bool {
+fn has_same_envelope(submitted: &Content, version: &Version) -> bool {
     let stored = version.content();
-    let places = |content: &Content| {
-        let place = |it: &Reference| (it.name.clone(), qualified(version.context(), &it.subject), it.version);
-        content.references.iter().map(place).collect_ordered::<BTreeSet<_>>()
+    let reference_keys = |content: &Content| {
+        let key = |it: &Reference| (it.name.clone(), qualified(version.context(), &it.subject), it.version);
+        content.references.iter().map(key).collect_ordered::<BTreeSet<_>>()
     };
-    given.schema_type == stored.schema_type
-        && (given.rule_set == stored.rule_set || given.rule_set.is_null() && contract::is_empty(&stored.rule_set))
-        && contract::is_same_metadata(&given.metadata, &stored.metadata, version.number)
+    submitted.schema_type == stored.schema_type
+        && (submitted.rule_set == stored.rule_set || submitted.rule_set.is_null() && contract::is_empty(&stored.rule_set))
+        && contract::is_same_metadata(&submitted.metadata, &stored.metadata, version.number)
         // Java's generated classes have their references inlined.
-        && (given.references.is_empty() || places(given) == places(stored))
+        && (submitted.references.is_empty() || reference_keys(submitted) == reference_keys(stored))
 }
 
 /// Rules out most Avro texts by the name of their outermost type, without parsing them. A false negative only

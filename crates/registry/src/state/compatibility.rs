@@ -7,7 +7,7 @@ use klamm_protocol::ordered::CollectOrdered;
 use klamm_schema::{Policy, Schema};
 
 use super::content::Content;
-use super::desk::Desk;
+use super::resolver::SchemaResolver;
 use super::settings::{LEVEL, LEVELS};
 use super::subjects::Version;
 use crate::error::{Code, Result, refuse};
@@ -17,9 +17,9 @@ use crate::error::{Code, Result, refuse};
 const RESERVED: &str = "confluent:reserved";
 const MESSAGES_MAX: usize = 100;
 
-impl Desk<'_> {
+impl SchemaResolver<'_> {
     /// Returns the incompatibilities of the schema with the newest version in `earlier` that has any.
-    pub(super) fn objections(
+    pub(super) fn incompatibilities(
         self,
         subject: &str,
         content: &Content,
@@ -40,23 +40,23 @@ impl Desk<'_> {
         if let Some(group) = config["compatibilityGroup"].as_str() {
             earlier.retain(|version| version.content().property(group) == content.property(group));
         }
-        let mut all = match config["validateFields"] == true {
-            true => against_reserved(content, schema, earlier.last().copied()),
+        let mut problems = match config["validateFields"] == true {
+            true => reserved_field_violations(content, schema, earlier.last().copied()),
             false => Vec::new(),
         };
         let count = if level.ends_with("_TRANSITIVE") { earlier.len() } else { usize::from(level != "NONE") };
         for version in earlier.iter().rev().take(count) {
             let number = version.number;
-            let its_type = &version.content().schema_type;
-            if *its_type != content.schema_type {
-                all.push(format!(
-                    "{level}: version {number} is of the type {its_type}, not {}",
+            let old_type = &version.content().schema_type;
+            if *old_type != content.schema_type {
+                problems.push(format!(
+                    "{level}: version {number} is of the type {old_type}, not {}",
                     content.schema_type
                 ));
                 break;
             }
             let old = self.schema(version)?;
-            for (unless, reader, writer, who) in [
+            for (skipped_for, reader, writer, direction) in [
                 ("FORWARD", schema, &*old, format!("the new schema cannot read what version {number} wrote")),
                 (
                     "BACKWARD",
@@ -65,25 +65,31 @@ impl Desk<'_> {
                     format!("version {number} cannot read what the new schema writes"),
                 ),
             ] {
-                if !level.starts_with(unless) {
-                    let found =
-                        reader.reads(writer, policy).map_err(|why| Code::InvalidSchema.because(why))?;
-                    all.extend(found.iter().take(MESSAGES_MAX).map(|why| format!("{level}: {who}: {why}")));
+                if !level.starts_with(skipped_for) {
+                    let conflicts = reader
+                        .check_can_read(writer, policy)
+                        .map_err(|detail| Code::InvalidSchema.because(detail))?;
+                    problems.extend(
+                        conflicts
+                            .iter()
+                            .take(MESSAGES_MAX)
+                            .map(|detail| format!("{level}: {direction}: {detail}")),
+                    );
                 }
             }
-            if !all.is_empty() {
+            if !problems.is_empty() {
                 break;
             }
         }
-        Ok(all)
+        Ok(problems)
     }
 }
 
-fn against_reserved(content: &Content, schema: &Schema, latest: Option<&Version>) -> Vec<String> {
-    let now = reserved(content);
-    let before = latest.map(|it| reserved(it.content())).unwrap_or_default();
-    let used = schema.field_names().into_iter().filter(|name| now.contains(&name[..]));
-    let dropped = before.difference(&now).map(|name| format!("'{name}' must stay in {RESERVED}"));
+fn reserved_field_violations(content: &Content, schema: &Schema, latest: Option<&Version>) -> Vec<String> {
+    let current = reserved(content);
+    let previous = latest.map(|it| reserved(it.content())).unwrap_or_default();
+    let used = schema.field_names().into_iter().filter(|name| current.contains(&name[..]));
+    let dropped = previous.difference(&current).map(|name| format!("'{name}' must stay in {RESERVED}"));
     dropped
         .chain(used.map(|name| format!("the field '{name}' is reserved by {RESERVED}")))
         .take(MESSAGES_MAX)

@@ -34,7 +34,7 @@ pub struct Reference {
 
 /// Content that has been assigned an id. All versions with that id share it.
 #[derive(Debug)]
-pub struct Stored {
+pub struct StoredSchema {
     pub content: Content,
     pub guid: [u8; 16],
     /// Computed on first use.
@@ -43,7 +43,7 @@ pub struct Stored {
 
 impl Content {
     /// Parses content from JSON. Metadata and rules in an unknown shape are kept unchanged.
-    pub fn of(value: &Value) -> Result<Self> {
+    pub fn from_json(value: &Value) -> Result<Self> {
         let text = |name| match &value[name] {
             Value::Null => Ok(""),
             Value::String(text) => Ok(text.as_str()),
@@ -70,21 +70,21 @@ impl Content {
     /// Converts the content to JSON. Empty and default values are omitted, because older clients fail on
     /// properties that they do not know.
     pub fn to_json(&self) -> Value {
-        let mut all = json!({ "schema": &*self.text });
+        let mut object = json!({ "schema": &*self.text });
         if self.schema_type != AVRO {
-            all["schemaType"] = self.schema_type.as_str().into();
+            object["schemaType"] = self.schema_type.as_str().into();
         }
         if !self.references.is_empty() {
-            let one =
+            let reference_json =
                 |it: &Reference| json!({ "name": it.name, "subject": it.subject, "version": it.version });
-            all["references"] = self.references.iter().map(one).collect();
+            object["references"] = self.references.iter().map(reference_json).collect();
         }
         for (name, value) in [("metadata", &self.metadata), ("ruleSet", &self.rule_set)] {
             if !value.is_null() {
-                all[name] = value.clone();
+                object[name] = value.clone();
             }
         }
-        all
+        object
     }
 
     pub fn property(&self, name: &str) -> Option<&str> {
@@ -118,7 +118,7 @@ impl Content {
 
     /// Returns whether the texts are equal apart from whitespace and property order. Karapace's releases have
     /// stored such variants under one id.
-    pub fn has_text_of(&self, other: &Self) -> bool {
+    pub fn has_same_text(&self, other: &Self) -> bool {
         let json = |text| serde_json::from_str::<Value>(text).ok();
         self.text.split_whitespace().eq(other.text.split_whitespace())
             || json(&self.text).is_some_and(|own| Some(own) == json(&other.text))
@@ -138,7 +138,7 @@ mod tests {
             "ruleSet": { "domainRules": [{ "type": "CEL", "expr": "e", "name": "r", "disabled": true }] },
         });
         let expected = Md5::digest(b"Sns\0\0\x01\x02\x01fxya1b2z\x01rTRANSFORMWRITEREADCELe\x01");
-        let mut content = Content::of(&body).unwrap();
+        let mut content = Content::from_json(&body).unwrap();
         assert_eq!(content.guid(), expected[..]);
         content.rule_set["enableAt"] = "CLIENT".into();
         assert_eq!(content.implied_guid(), expected[..]);

@@ -107,17 +107,17 @@ fn rule_problem(list_name: &str, name: &str, rule: &Value) -> Option<&'static st
 
 /// Merges metadata. Properties and tags are merged by key, and `overlay` wins. The result has the union of
 /// the sensitive names.
-pub fn merge_metadata(weaker: &Value, stronger: &Value) -> Value {
-    let (Some(mut merged), Some(stronger)) = (weaker.as_object().cloned(), stronger.as_object()) else {
-        return if stronger.is_null() { weaker } else { stronger }.clone();
+pub fn merge_metadata(base: &Value, overlay: &Value) -> Value {
+    let (Some(mut merged), Some(overlay)) = (base.as_object().cloned(), overlay.as_object()) else {
+        return if overlay.is_null() { base } else { overlay }.clone();
     };
-    for (name, value) in stronger {
+    for (name, value) in overlay {
         match (merged.get_mut(name), value) {
-            (Some(Value::Object(own)), Value::Object(more)) => own.extend(more.clone()),
-            (Some(Value::Array(own)), Value::Array(more)) => {
+            (Some(Value::Object(existing)), Value::Object(added)) => existing.extend(added.clone()),
+            (Some(Value::Array(existing)), Value::Array(added)) => {
                 let united: BTreeSet<&str> =
-                    own.iter().chain(more).filter_map(Value::as_str).collect_ordered();
-                *own = united.into_iter().map(Value::from).collect();
+                    existing.iter().chain(added).filter_map(Value::as_str).collect_ordered();
+                *existing = united.into_iter().map(Value::from).collect();
             }
             _ => _ = merged.insert(name.clone(), value.clone()),
         }
@@ -126,17 +126,17 @@ pub fn merge_metadata(weaker: &Value, stronger: &Value) -> Value {
 }
 
 /// Merges rule sets. In each list, the rules of `overlay` replace those with the same name, and come last.
-pub fn merge_rule_sets(weaker: &Value, stronger: &Value) -> Value {
-    let (Some(mut merged), Some(stronger)) = (weaker.as_object().cloned(), stronger.as_object()) else {
-        return if stronger.is_null() { weaker } else { stronger }.clone();
+pub fn merge_rule_sets(base: &Value, overlay: &Value) -> Value {
+    let (Some(mut merged), Some(overlay)) = (base.as_object().cloned(), overlay.as_object()) else {
+        return if overlay.is_null() { base } else { overlay }.clone();
     };
-    for (name, value) in stronger {
+    for (name, value) in overlay {
         match (merged.get_mut(name), value) {
-            (Some(Value::Array(own)), Value::Array(more)) => {
+            (Some(Value::Array(existing)), Value::Array(added)) => {
                 let replaced: BTreeSet<Option<&str>> =
-                    more.iter().map(|rule| rule["name"].as_str()).collect_ordered();
-                own.retain(|rule| !replaced.contains(&rule["name"].as_str()));
-                own.extend(more.iter().cloned());
+                    added.iter().map(|rule| rule["name"].as_str()).collect_ordered();
+                existing.retain(|rule| !replaced.contains(&rule["name"].as_str()));
+                existing.extend(added.iter().cloned());
             }
             _ => _ = merged.insert(name.clone(), value.clone()),
         }
@@ -216,7 +216,7 @@ pub fn list(value: &Value) -> Option<&[Value]> {
 
 /// Validates metadata and returns its canonical form.
 pub fn metadata(given: &Value) -> Result<Value> {
-    if given.is_null() { Ok(Value::Null) } else { shaped("metadata", given, &METADATA) }
+    if given.is_null() { Ok(Value::Null) } else { canonicalize("metadata", given, &METADATA) }
 }
 
 /// Validates the shape of a rule set and returns its canonical form.
@@ -225,14 +225,14 @@ pub fn rule_set(given: &Value) -> Result<Value> {
         return Ok(Value::Null);
     }
     let invalid = |why| Code::InvalidRuleSet.because(why);
-    let mut all = shaped("ruleSet", given, &[]).map_err(invalid)?;
+    let mut all = canonicalize("ruleSet", given, &[]).map_err(invalid)?;
     for name in RULE_LISTS {
         let Some(rules) = list(&given[name]) else {
             refuse!(InvalidRuleSet, "ruleSet.{name} must be a list")
         };
         let rules = rules
             .iter()
-            .map(|rule| shaped(name, rule, &RULE))
+            .map(|rule| canonicalize(name, rule, &RULE))
             .collect::<Result<Vec<_>>>()
             .map_err(invalid)?;
         if !rules.is_empty() {
@@ -244,12 +244,12 @@ pub fn rule_set(given: &Value) -> Result<Value> {
 
 /// Converts the known properties of an object to their canonical form, and removes empty ones. Unknown
 /// properties are kept, for the sake of newer clients.
-fn shaped(what: &str, given: &Value, shapes: &[(&str, Shape)]) -> Result<Value> {
+fn canonicalize(what: &str, given: &Value, shapes: &[(&str, Shape)]) -> Result<Value> {
     let Some(mut all) = given.as_object().cloned() else {
         refuse!(InvalidSchema, "{what} must be an object")
     };
     for (name, shape) in shapes {
-        let Some(value) = shape.fit(&given[name]) else {
+        let Some(value) = shape.coerce(&given[name]) else {
             refuse!(InvalidSchema, "{what}.{name} must be {shape}")
         };
         all.insert((*name).to_owned(), value);
@@ -261,7 +261,7 @@ fn shaped(what: &str, given: &Value, shapes: &[(&str, Shape)]) -> Result<Value> 
 }
 
 impl Shape {
-    fn fit(&self, value: &Value) -> Option<Value> {
+    fn coerce(&self, value: &Value) -> Option<Value> {
         match (self, value) {
             (Self::OneOf(all), Value::Null) => Some(all[0].into()),
             (Self::Flag, Value::Null) => Some(false.into()),
@@ -275,7 +275,7 @@ impl Shape {
             }
             (Self::Map(inner), Value::Object(all)) => {
                 let given = all.iter().filter(|(_, value)| !value.is_null());
-                given.map(|(name, value)| Some((name, inner.fit(value)?))).collect()
+                given.map(|(name, value)| Some((name, inner.coerce(value)?))).collect()
             }
             _ => None,
         }

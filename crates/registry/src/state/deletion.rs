@@ -4,17 +4,17 @@
 
 use serde_json::{Value, json};
 
-use super::desk::Decision;
 use super::record::{Key, Record};
-use super::subjects::{Shown, State, Version, Wanted};
+use super::resolver::Decision;
+use super::subjects::{DeletedFilter, State, Version, VersionSelector};
 use crate::error::{Result, refuse};
 use crate::names::DEFAULT_CONTEXT;
 
 impl State {
     pub fn delete_subject(&self, subject: &str, is_permanent: bool) -> Result<Decision> {
-        let all = self.subject(subject, Shown::All)?;
-        let live = Vec::from_iter(self.versions(subject, Shown::Live));
-        let gone = match (is_permanent, live.is_empty()) {
+        let all = self.subject(subject, DeletedFilter::All)?;
+        let live = Vec::from_iter(self.versions(subject, DeletedFilter::Live));
+        let deleted = match (is_permanent, live.is_empty()) {
             (true, false) => {
                 refuse!(
                     SubjectNotSoftDeleted,
@@ -31,48 +31,59 @@ impl State {
             (false, false) => &live,
         };
         self.check_writable(subject)?;
-        gone.iter().try_for_each(|version| self.check_unused(version, |it| *it.subject != *subject))?;
-        let mut records = self.sweep(gone);
+        deleted
+            .iter()
+            .try_for_each(|version| self.check_unreferenced(version, |it| *it.subject != *subject))?;
+        let mut records = self.tombstones_for_ignored(deleted);
         if is_permanent {
-            records.extend(self.removal(subject, gone));
+            records.extend(self.permanent_deletion_records(subject, deleted));
         } else {
             // Cover the versions that are already deleted too, because this record replaces the one that
             // deleted them.
             let value = json!({ "subject": subject, "version": all.last().map(|it| it.number) });
             records.push(self.put(&Key::DeleteSubject(subject.to_owned()), &value));
         }
-        Ok(Decision { records, answer: gone.iter().map(|version| version.number).collect() })
+        Ok(Decision { records, response: deleted.iter().map(|version| version.number).collect() })
     }
 
-    pub fn delete_version(&self, subject: &str, wanted: Wanted, is_permanent: bool) -> Result<Decision> {
-        let shown = if wanted == Wanted::Latest && !is_permanent { Shown::Live } else { Shown::All };
-        let version = self.version(subject, wanted, shown)?;
-        let it = format!("version {} of '{subject}'", version.number);
+    pub fn delete_version(
+        &self,
+        subject: &str,
+        selector: VersionSelector,
+        is_permanent: bool,
+    ) -> Result<Decision> {
+        let filter = if selector == VersionSelector::Latest && !is_permanent {
+            DeletedFilter::Live
+        } else {
+            DeletedFilter::All
+        };
+        let version = self.version(subject, selector, filter)?;
+        let description = format!("version {} of '{subject}'", version.number);
         match (is_permanent, version.is_deleted) {
             (true, false) => refuse!(
                 VersionNotSoftDeleted,
-                "{it} must be soft-deleted first; repeat the request without permanent=true"
+                "{description} must be soft-deleted first; repeat the request without permanent=true"
             ),
             (false, true) => {
                 refuse!(
                     VersionSoftDeleted,
-                    "{it} is already soft-deleted; use permanent=true to delete it permanently"
+                    "{description} is already soft-deleted; use permanent=true to delete it permanently"
                 )
             }
             _ => self.check_writable(subject)?,
         }
-        self.check_unused(version, |_| true)?;
-        let mut records = self.sweep(&[version]);
+        self.check_unreferenced(version, |_| true)?;
+        let mut records = self.tombstones_for_ignored(&[version]);
         if is_permanent {
-            records.extend(self.removal(subject, &[version]));
+            records.extend(self.permanent_deletion_records(subject, &[version]));
         } else {
             let mut value: Value =
-                serde_json::from_str(&version.written).expect("`apply` serialized this JSON");
+                serde_json::from_str(&version.record_value).expect("`apply` serialized this JSON");
             value["schema"] = (*version.content().text).into();
             value["deleted"] = true.into();
             records.push(self.put(&version.key(), &value));
         }
-        Ok(Decision { records, answer: version.number.into() })
+        Ok(Decision { records, response: version.number.into() })
     }
 
     /// Removes a context from the list of contexts. Its config and mode are kept, as in Confluent's registry.
@@ -86,20 +97,20 @@ impl State {
                 "the context '{context}' still has subjects; delete them with permanent=true first"
             );
         }
-        Ok(Decision { records: self.tombstones(&Key::Context(context.to_owned())), answer: Value::Null })
+        Ok(Decision { records: self.tombstones(&Key::Context(context.to_owned())), response: Value::Null })
     }
 
     /// Returns tombstones for the ignored schemas that share a subject or an id with `versions`.
     ///
     /// A schema record is ignored only because of other records in the topic. If the records of these
     /// versions are replaced, compaction would make the ignored schema valid, so it must be deleted first.
-    pub(super) fn sweep(&self, versions: &[&Version]) -> Vec<Record> {
-        let near = self
-            .void
+    pub(super) fn tombstones_for_ignored(&self, versions: &[&Version]) -> Vec<Record> {
+        let related = self
+            .ignored
             .iter()
             .filter(|((subject, _), id)| versions.iter().any(|it| it.subject == *subject || it.id == **id));
         let mut records =
-            Vec::from_iter(near.flat_map(|((subject, number), _)| {
+            Vec::from_iter(related.flat_map(|((subject, number), _)| {
                 self.tombstones(&Key::Schema(subject.to_string(), *number))
             }));
         if !records.is_empty() {
@@ -112,28 +123,28 @@ impl State {
     ///
     /// A soft-deleted schema can still be read by id, so a version that it references may be soft-deleted but
     /// not permanently deleted.
-    fn check_unused(&self, version: &Version, stays: impl Fn(&Version) -> bool) -> Result<()> {
-        match self.referrers(version).find(|it| stays(it) && (version.is_deleted || !it.is_deleted)) {
+    fn check_unreferenced(&self, version: &Version, remains: impl Fn(&Version) -> bool) -> Result<()> {
+        match self.referrers(version).find(|it| remains(it) && (version.is_deleted || !it.is_deleted)) {
             None => Ok(()),
-            Some(user) => refuse!(
+            Some(referrer) => refuse!(
                 Referenced,
                 "the schema with id {} references version {} of '{}'",
-                user.id,
+                referrer.id,
                 version.number,
                 version.subject
             ),
         }
     }
 
-    fn removal(&self, subject: &str, gone: &[&Version]) -> Vec<Record> {
-        let mut keys = Vec::from_iter(gone.iter().map(|version| version.key()));
-        if self.versions(subject, Shown::All).count() == gone.len() {
+    fn permanent_deletion_records(&self, subject: &str, deleted: &[&Version]) -> Vec<Record> {
+        let mut keys = Vec::from_iter(deleted.iter().map(|version| version.key()));
+        if self.versions(subject, DeletedFilter::All).count() == deleted.len() {
             keys.extend([Key::Config(subject.to_owned()), Key::Mode(subject.to_owned())]);
         }
-        let takes_highest_id = gone.iter().any(|it| it.id == self.highest_id(it.context()));
+        let deletes_highest_id = deleted.iter().any(|it| it.id == self.highest_id(it.context()));
         keys.iter()
             .flat_map(|key| self.tombstones(key))
-            .chain(takes_highest_id.then(|| self.highest_ids_record()))
+            .chain(deletes_highest_id.then(|| self.highest_ids_record()))
             .collect()
     }
 

@@ -12,15 +12,15 @@ mod compatibility;
 mod content;
 mod contract;
 mod deletion;
-mod desk;
 mod record;
 mod registration;
+mod resolver;
 mod settings;
 mod subjects;
 mod submission;
 
 pub use self::contract::rules;
-pub use self::desk::{Decision, Desk, Parsed};
 pub use self::record::Record;
-pub use self::subjects::{Shown, State, Version, Wanted};
+pub use self::resolver::{Decision, SchemaCache, SchemaResolver};
+pub use self::subjects::{DeletedFilter, State, Version, VersionSelector};
 pub use self::submission::{Submission, tags_to_json};

@@ -30,21 +30,21 @@ pub enum Key {
 }
 
 /// The keys that this registry reads.
-pub enum Found {
-    Own(Key),
+pub enum ParsedKey {
+    Writable(Key),
     ClearSubject(String),
     Association,
     Noop,
 }
 
-impl Found {
-    pub fn of(bytes: &[u8]) -> Result<Self, &'static str> {
+impl ParsedKey {
+    pub fn parse(bytes: &[u8]) -> Result<Self, &'static str> {
         let key: Value = serde_json::from_slice(bytes).map_err(|_| "a key that is not JSON")?;
         let subject = match &key["subject"] {
             Value::Null => String::new(),
             given => qualified(DEFAULT_CONTEXT, given.as_str().ok_or("a subject that is not a string")?),
         };
-        Ok(Self::Own(match key["keytype"].as_str().unwrap_or_default() {
+        Ok(Self::Writable(match key["keytype"].as_str().unwrap_or_default() {
             "SCHEMA" => {
                 let version = number(&key["version"]).filter(|version| *version > 0);
                 Key::Schema(subject, version.ok_or("a schema without a version")?)
@@ -64,9 +64,9 @@ impl Found {
 
 impl Key {
     /// Serializes the key as Confluent's current release does.
-    pub fn spelled(&self) -> Bytes {
+    pub fn to_bytes(&self) -> Bytes {
         let quoted = |text: &str| Value::from(text);
-        let about = |keytype, subject: &str| match subject {
+        let subject_key = |keytype, subject: &str| match subject {
             "" => format!(r#"{{"keytype":"{keytype}","magic":0}}"#),
             _ => format!(r#"{{"keytype":"{keytype}","subject":{},"magic":0}}"#, quoted(subject)),
         };
@@ -77,9 +77,9 @@ impl Key {
                     quoted(subject)
                 )
             }
-            Self::Config(subject) => about("CONFIG", subject),
-            Self::Mode(subject) => about("MODE", subject),
-            Self::DeleteSubject(subject) => about("DELETE_SUBJECT", subject),
+            Self::Config(subject) => subject_key("CONFIG", subject),
+            Self::Mode(subject) => subject_key("MODE", subject),
+            Self::DeleteSubject(subject) => subject_key("DELETE_SUBJECT", subject),
             Self::Context(context) => {
                 format!(
                     r#"{{"keytype":"CONTEXT","tenant":"default","context":{},"magic":0}}"#,

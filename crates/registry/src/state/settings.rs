@@ -9,10 +9,10 @@ use klamm_protocol::ordered::CollectOrdered;
 use serde_json::{Map, Value, json};
 
 use super::contract;
-use super::desk::Decision;
 use super::record::{Key, Record};
-use super::subjects::{Shown, State};
-use super::submission::refuse_unknown_fields;
+use super::resolver::Decision;
+use super::subjects::{DeletedFilter, State};
+use super::submission::reject_unknown_fields;
 use crate::error::{Code, Result, refuse};
 use crate::names::{GLOBAL, SUBJECT_BYTES_MAX, context_of, is_context, is_within, qualified, split};
 
@@ -101,7 +101,7 @@ impl State {
 
     /// Like [`Self::config`], but fails if the scope has no config of its own.
     pub fn own_config(&self, scope: &str) -> Result<Value> {
-        if !is_top(scope) && !self.values.contains_key(&Key::Config(scope.to_owned())) {
+        if !is_top_level(scope) && !self.values.contains_key(&Key::Config(scope.to_owned())) {
             refuse!(NoConfig, "'{scope}' has no subject-level config");
         }
         Ok(self.config(scope))
@@ -110,7 +110,7 @@ impl State {
     /// Sets the fields that are in `body`, clears those that it sets to null, and leaves the rest unchanged.
     pub fn set_config(&self, scope: &str, body: &Value) -> Result<Decision> {
         check_name(scope)?;
-        refuse_unknown_fields(body, &[&["compatibility"][..], &FIELDS].concat(), Code::InvalidLevel)?;
+        reject_unknown_fields(body, &[&["compatibility"][..], &FIELDS].concat(), Code::InvalidLevel)?;
         let mut changes = Map::new();
         for name in FIELDS {
             let spellings = [body.get("compatibility").filter(|_| name == LEVEL), body.get(name)];
@@ -128,30 +128,30 @@ impl State {
         self.check_writable(scope)?;
         // Clients fetch references through aliases, so they would decode existing records with a different
         // schema.
-        let is_referred_to =
-            || self.versions(scope, Shown::All).any(|it| self.referrers(it).next().is_some());
-        if changes.get(ALIAS).is_some_and(Value::is_string) && is_referred_to() {
+        let is_referenced =
+            || self.versions(scope, DeletedFilter::All).any(|it| self.referrers(it).next().is_some());
+        if changes.get(ALIAS).is_some_and(Value::is_string) && is_referenced() {
             refuse!(
                 Referenced,
                 "'{scope}' cannot become an alias, because other schemas refer to its versions"
             );
         }
-        let records = self.changed(&Key::Config(scope.to_owned()), scope, changes.clone());
+        let records = self.update_records(&Key::Config(scope.to_owned()), scope, changes.clone());
         if let Some(level) = changes.remove(LEVEL) {
             changes.insert("compatibility".to_owned(), level);
         }
         changes.retain(|_, value| !value.is_null());
-        Ok(Decision { records, answer: changes.into() })
+        Ok(Decision { records, response: changes.into() })
     }
 
     pub fn delete_config(&self, scope: &str) -> Result<Decision> {
-        let answer = self.own_config(scope).map_err(|why| Code::UnknownSubject.because(why))?;
+        let response = self.own_config(scope).map_err(|error| Code::UnknownSubject.because(error))?;
         self.check_writable(scope)?;
-        Ok(Decision { records: self.tombstones(&Key::Config(scope.to_owned())), answer })
+        Ok(Decision { records: self.tombstones(&Key::Config(scope.to_owned())), response })
     }
 
     /// Returns the settings that are enabled in the topic but have no effect in this registry.
-    pub fn not_honoured(&self) -> BTreeSet<&'static str> {
+    pub fn unsupported_settings(&self) -> BTreeSet<&'static str> {
         let is_on = |value: &Value| !value.is_null() && *value != false;
         UNSUPPORTED
             .into_iter()
@@ -171,7 +171,7 @@ impl State {
 
     /// Like [`Self::mode`], but fails if the scope has no mode of its own.
     pub fn own_mode(&self, scope: &str) -> Result<&str> {
-        if !is_top(scope) && !self.values.contains_key(&Key::Mode(scope.to_owned())) {
+        if !is_top_level(scope) && !self.values.contains_key(&Key::Mode(scope.to_owned())) {
             refuse!(NoMode, "'{scope}' has no subject-level mode");
         }
         Ok(self.mode(scope))
@@ -179,11 +179,11 @@ impl State {
 
     pub fn set_mode(&self, scope: &str, body: &Value, is_forced: bool) -> Result<Decision> {
         check_name(scope)?;
-        refuse_unknown_fields(body, &["mode"], Code::InvalidMode)?;
+        reject_unknown_fields(body, &["mode"], Code::InvalidMode)?;
         if body.get("mode") == Some(&Value::Null) {
             return Ok(Decision {
                 records: self.tombstones(&Key::Mode(scope.to_owned())),
-                answer: json!({}),
+                response: json!({}),
             });
         }
         let mode = one_of("mode", &body["mode"], &MODES, Code::InvalidMode)?;
@@ -192,8 +192,8 @@ impl State {
             refuse!(NotPermitted, "schemas already exist; use force=true to enter IMPORT mode anyway");
         }
         let changes = Map::from_iter([("mode".to_owned(), mode)]);
-        let records = self.changed(&Key::Mode(scope.to_owned()), scope, changes.clone());
-        Ok(Decision { records, answer: changes.into() })
+        let records = self.update_records(&Key::Mode(scope.to_owned()), scope, changes.clone());
+        Ok(Decision { records, response: changes.into() })
     }
 
     pub fn is_importing(&self, scope: &str) -> bool {
@@ -202,16 +202,16 @@ impl State {
 
     /// Deletes the mode of a scope. With `is_recursive`, the modes of a context's subjects are deleted too.
     pub fn delete_mode(&self, scope: &str, is_recursive: bool) -> Result<Decision> {
-        let answer = match self.own_mode(scope) {
+        let response = match self.own_mode(scope) {
             Ok(mode) => json!({ "mode": mode }),
             Err(_) if is_recursive => json!({}),
-            Err(why) => return Err(Code::UnknownSubject.because(why)),
+            Err(error) => return Err(Code::UnknownSubject.because(error)),
         };
         let is_deleted = |subject: &str| {
             subject == scope || is_recursive && is_context(scope) && context_of(subject) == context_of(scope)
         };
         let keys = self.values.keys().filter(|key| matches!(key, Key::Mode(subject) if is_deleted(subject)));
-        Ok(Decision { records: keys.flat_map(|key| self.tombstones(key)).collect(), answer })
+        Ok(Decision { records: keys.flat_map(|key| self.tombstones(key)).collect(), response })
     }
 
     /// Fails unless the scope's mode allows changes. An unknown mode allows none.
@@ -222,17 +222,17 @@ impl State {
         }
     }
 
-    fn changed(&self, key: &Key, scope: &str, changes: Map<String, Value>) -> Vec<Record> {
-        let mut all = self.values.get(key).and_then(Value::as_object).cloned().unwrap_or_default();
-        all.extend(changes);
-        all.retain(|_, value| !value.is_null());
-        if all.keys().all(|name| name == "subject") {
+    fn update_records(&self, key: &Key, scope: &str, changes: Map<String, Value>) -> Vec<Record> {
+        let mut fields = self.values.get(key).and_then(Value::as_object).cloned().unwrap_or_default();
+        fields.extend(changes);
+        fields.retain(|_, value| !value.is_null());
+        if fields.keys().all(|name| name == "subject") {
             return self.tombstones(key);
         }
         if !scope.is_empty() {
-            all.insert("subject".to_owned(), scope.into());
+            fields.insert("subject".to_owned(), scope.into());
         }
-        vec![self.put(key, &all.into())]
+        vec![self.put(key, &fields.into())]
     }
 }
 
@@ -257,11 +257,11 @@ fn config_value(scope: &str, name: &str, given: &Value) -> Result<Value> {
             (one_of(name, given, &["true", "false"], Code::InvalidLevel)? == "true").into()
         }
         ("defaultMetadata" | "overrideMetadata", _) => {
-            refuse_unknown_fields(given, &contract::metadata_fields(), Code::InvalidLevel)?;
+            reject_unknown_fields(given, &contract::metadata_fields(), Code::InvalidLevel)?;
             contract::metadata(given)?
         }
         ("defaultRuleSet" | "overrideRuleSet", _) => {
-            refuse_unknown_fields(given, &contract::rule_set_fields(), Code::InvalidRuleSet)?;
+            reject_unknown_fields(given, &contract::rule_set_fields(), Code::InvalidRuleSet)?;
             contract::rule_set(given).and_then(|it| contract::check_rule_set(&it).map(|()| it))?
         }
         (_, Value::String(text)) if text.is_empty() => Value::Null,
@@ -291,14 +291,14 @@ fn layers(scope: &str) -> [String; 3] {
     [scope.to_owned(), qualified(context_of(scope), ""), GLOBAL.to_owned()]
 }
 
-fn is_top(scope: &str) -> bool {
+fn is_top_level(scope: &str) -> bool {
     scope.is_empty() || scope == GLOBAL
 }
 
-fn one_of(name: &str, given: &Value, all: &[&str], code: Code) -> Result<Value> {
+fn one_of(name: &str, given: &Value, allowed: &[&str], code: Code) -> Result<Value> {
     let text = given.as_str().map_or_else(|| given.to_string(), str::to_owned);
-    let found = all.iter().find(|it| it.eq_ignore_ascii_case(&text));
-    found
-        .map(|it| (*it).into())
-        .ok_or_else(|| code.because(format!("\"{name}\" must be one of {}, not {text:.100}", all.join(", "))))
+    let found = allowed.iter().find(|it| it.eq_ignore_ascii_case(&text));
+    found.map(|it| (*it).into()).ok_or_else(|| {
+        code.because(format!("\"{name}\" must be one of {}, not {text:.100}", allowed.join(", ")))
+    })
 }

@@ -14,32 +14,32 @@ use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
 use serde_json::Value;
 
-use super::content::{Content, Stored};
-use super::record::{Found, Key, Record, number};
+use super::content::{Content, StoredSchema};
+use super::record::{Key, ParsedKey, Record, number};
 use crate::error::{Result, refuse};
-use crate::names::{DEFAULT_CONTEXT, context_of, guid_of, is_within, qualified};
+use crate::names::{DEFAULT_CONTEXT, context_of, is_within, parse_guid, qualified};
 
 /// A subject and a version number.
-type Place = (Arc<str>, i32);
+type VersionKey = (Arc<str>, i32);
 
 #[derive(Clone, Default)]
 pub struct State {
-    versions: OrdMap<Place, Arc<Version>>,
-    by_id: OrdSet<(i32, Place)>,
-    by_guid: OrdSet<([u8; 16], Place)>,
+    versions: OrdMap<VersionKey, Arc<Version>>,
+    by_id: OrdSet<(i32, VersionKey)>,
+    by_guid: OrdSet<([u8; 16], VersionKey)>,
     /// Pairs of a referenced version and a version that references it.
-    referrers: OrdSet<(Place, Place)>,
+    referrers: OrdSet<(VersionKey, VersionKey)>,
     /// Schema records that are in the topic but are not in effect, with their ids.
-    pub(super) void: OrdMap<Place, i32>,
+    pub(super) ignored: OrdMap<VersionKey, i32>,
     pub(super) highest_ids: OrdMap<String, i32>,
     /// Configs, modes and contexts, as they were written.
     pub(super) values: OrdMap<Key, Value>,
     associations: OrdMap<Bytes, Value>,
     /// The serialized forms under which each key has a value in the topic, latest last. They matter because
     /// compaction compares key bytes.
-    spellings: OrdMap<Key, Vec<Bytes>>,
+    key_encodings: OrdMap<Key, Vec<Bytes>>,
     /// The records that were skipped, by reason: the first offset and the count.
-    pub passed_over: BTreeMap<&'static str, (i64, u64)>,
+    pub skipped: BTreeMap<&'static str, (i64, u64)>,
 }
 
 #[derive(Clone, Debug)]
@@ -47,30 +47,30 @@ pub struct Version {
     pub subject: Arc<str>,
     pub number: i32,
     pub id: i32,
-    pub stored: Arc<Stored>,
+    pub stored: Arc<StoredSchema>,
     pub is_deleted: bool,
     pub time_ms: i64,
     /// The value of the version's record without the schema text. A soft deletion rewrites it, so that no
     /// property is lost.
-    pub(super) written: Box<str>,
+    pub(super) record_value: Box<str>,
 }
 
 /// Selects versions by whether they are soft-deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shown {
+pub enum DeletedFilter {
     Live,
     Deleted,
     All,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum VersionSelector {
     Latest,
     Number(i32),
 }
 
-impl Shown {
-    pub fn has(self, version: &Version) -> bool {
+impl DeletedFilter {
+    pub fn includes(self, version: &Version) -> bool {
         self == Self::All || version.is_deleted == (self == Self::Deleted)
     }
 }
@@ -88,11 +88,11 @@ impl Version {
         Key::Schema(self.subject.to_string(), self.number)
     }
 
-    fn place(&self) -> Place {
+    fn version_key(&self) -> VersionKey {
         (self.subject.clone(), self.number)
     }
 
-    fn referred(&self) -> impl Iterator<Item = Place> {
+    fn references(&self) -> impl Iterator<Item = VersionKey> {
         self.content().references.iter().map(|it| (qualified(self.context(), &it.subject).into(), it.version))
     }
 }
@@ -107,27 +107,33 @@ impl State {
     pub fn versions(
         &self,
         subject: &str,
-        shown: Shown,
+        filter: DeletedFilter,
     ) -> impl DoubleEndedIterator<Item = &Version> + use<'_> {
         let subject: Arc<str> = subject.into();
         let all = self.versions.range((subject.clone(), 0)..=(subject, i32::MAX));
-        all.map(|(_, version)| &**version).filter(move |version| shown.has(version))
+        all.map(|(_, version)| &**version).filter(move |version| filter.includes(version))
     }
 
     /// Like [`Self::versions`], but fails if there are none.
-    pub fn subject(&self, subject: &str, shown: Shown) -> Result<Vec<&Version>> {
-        match Vec::from_iter(self.versions(subject, shown)) {
+    pub fn subject(&self, subject: &str, filter: DeletedFilter) -> Result<Vec<&Version>> {
+        match Vec::from_iter(self.versions(subject, filter)) {
             all if all.is_empty() => refuse!(UnknownSubject, "there is no subject '{subject}'"),
             all => Ok(all),
         }
     }
 
-    pub fn version(&self, subject: &str, wanted: Wanted, shown: Shown) -> Result<&Version> {
-        let Some(latest) = self.versions(subject, shown).next_back() else {
+    pub fn version(
+        &self,
+        subject: &str,
+        selector: VersionSelector,
+        filter: DeletedFilter,
+    ) -> Result<&Version> {
+        let Some(latest) = self.versions(subject, filter).next_back() else {
             refuse!(UnknownSubject, "there is no subject '{subject}'");
         };
-        let Wanted::Number(number) = wanted else { return Ok(latest) };
-        match self.versions.get(&(latest.subject.clone(), number)).filter(|version| shown.has(version)) {
+        let VersionSelector::Number(number) = selector else { return Ok(latest) };
+        match self.versions.get(&(latest.subject.clone(), number)).filter(|version| filter.includes(version))
+        {
             Some(version) => Ok(version),
             None => refuse!(UnknownVersion, "subject '{subject}' has no version {number}"),
         }
@@ -143,7 +149,7 @@ impl State {
     }
 
     pub fn referrers(&self, version: &Version) -> impl Iterator<Item = &Version> {
-        self.indexed(&self.referrers, version.place())
+        self.indexed(&self.referrers, version.version_key())
     }
 
     pub fn highest_id(&self, context: &str) -> i32 {
@@ -166,13 +172,13 @@ impl State {
     /// Returns a record that sets `key`, serialized in the form that the topic already has for it.
     pub(super) fn put(&self, key: &Key, value: &Value) -> Record {
         let key =
-            self.spellings.get(key).and_then(|all| all.last().cloned()).unwrap_or_else(|| key.spelled());
+            self.key_encodings.get(key).and_then(|all| all.last().cloned()).unwrap_or_else(|| key.to_bytes());
         Record { key, value: Some(value.to_string().into()) }
     }
 
     /// Returns one tombstone for each serialized form of `key`, or none if the key is not in the topic.
     pub(super) fn tombstones(&self, key: &Key) -> Vec<Record> {
-        self.spellings
+        self.key_encodings
             .get(key)
             .into_iter()
             .flatten()
@@ -181,32 +187,37 @@ impl State {
     }
 
     pub fn apply(&mut self, offset: i64, time_ms: i64, key: &[u8], value: Option<&[u8]>) {
-        if let Err(reason) = self.take(time_ms, key, value) {
-            self.passed_over.entry(reason).or_insert((offset, 0)).1 += 1;
+        if let Err(reason) = self.try_apply(time_ms, key, value) {
+            self.skipped.entry(reason).or_insert((offset, 0)).1 += 1;
         }
     }
 
-    fn take(&mut self, time_ms: i64, spelling: &[u8], value: Option<&[u8]>) -> Result<(), &'static str> {
+    fn try_apply(
+        &mut self,
+        time_ms: i64,
+        key_bytes: &[u8],
+        value: Option<&[u8]>,
+    ) -> Result<(), &'static str> {
         // Old releases of Karapace wrote their tombstones as empty values.
         let value = value.filter(|value| !value.is_empty());
         let object = |bytes| serde_json::from_slice(bytes).ok().filter(Value::is_object);
         let value = value.map(|bytes| object(bytes).ok_or("a value that is not a JSON object")).transpose();
-        match Found::of(spelling)? {
-            Found::Noop => {}
-            Found::ClearSubject(scope) => value?.iter().for_each(|_| self.clear(&scope)),
-            Found::Association => set(&mut self.associations, Bytes::copy_from_slice(spelling), value?),
-            Found::Own(key) => {
-                let mut all = self.spellings.remove(&key).unwrap_or_else(|| Vec::with_capacity(1));
-                all.retain(|known| known != spelling);
-                all.extend((value != Ok(None)).then(|| Bytes::copy_from_slice(spelling)));
-                set(&mut self.spellings, key.clone(), Some(all).filter(|all| !all.is_empty()));
-                self.change(time_ms, key, value?)?;
+        match ParsedKey::parse(key_bytes)? {
+            ParsedKey::Noop => {}
+            ParsedKey::ClearSubject(scope) => value?.iter().for_each(|_| self.clear(&scope)),
+            ParsedKey::Association => set(&mut self.associations, Bytes::copy_from_slice(key_bytes), value?),
+            ParsedKey::Writable(key) => {
+                let mut all = self.key_encodings.remove(&key).unwrap_or_else(|| Vec::with_capacity(1));
+                all.retain(|known| known != key_bytes);
+                all.extend((value != Ok(None)).then(|| Bytes::copy_from_slice(key_bytes)));
+                set(&mut self.key_encodings, key.clone(), Some(all).filter(|all| !all.is_empty()));
+                self.apply_change(time_ms, key, value?)?;
             }
         }
         Ok(())
     }
 
-    fn change(&mut self, time_ms: i64, key: Key, value: Option<Value>) -> Result<(), &'static str> {
+    fn apply_change(&mut self, time_ms: i64, key: Key, value: Option<Value>) -> Result<(), &'static str> {
         match (key, value) {
             (Key::Schema(subject, number), Some(value)) => {
                 self.add((subject.into(), number), time_ms, value)?
@@ -214,9 +225,11 @@ impl State {
             (Key::Schema(subject, number), None) => self.remove(&(subject.into(), number)),
             (Key::DeleteSubject(subject), Some(value)) => {
                 let last = number(&value["version"]).ok_or("a deletion without a version")?;
-                let covered = self.versions(&subject, Shown::Live).filter(|version| version.number <= last);
+                let covered =
+                    self.versions(&subject, DeletedFilter::Live).filter(|version| version.number <= last);
                 for version in Vec::from_iter(covered.cloned()) {
-                    self.versions.insert(version.place(), Arc::new(Version { is_deleted: true, ..version }));
+                    self.versions
+                        .insert(version.version_key(), Arc::new(Version { is_deleted: true, ..version }));
                 }
             }
             (Key::HighestIds, Some(value)) => {
@@ -232,60 +245,61 @@ impl State {
         Ok(())
     }
 
-    fn add(&mut self, place: Place, time_ms: i64, mut value: Value) -> Result<(), &'static str> {
+    fn add(&mut self, version_key: VersionKey, time_ms: i64, mut value: Value) -> Result<(), &'static str> {
         let id = number(&value["id"]).filter(|id| *id >= 0).ok_or("a schema without an id")?;
-        let context = context_of(&place.0);
+        let context = context_of(&version_key.0);
         // Records may carry this id even if the schema cannot be read here, so it must not be reused.
         self.raise_highest_id(context, id);
-        let content = Content::of(&value).ok().filter(|content| !content.text.is_empty());
+        let content = Content::from_json(&value).ok().filter(|content| !content.text.is_empty());
         let content = content.ok_or("a schema with no text or with invalid references")?;
         let owner = self.with_id(id).find(|it| it.context() == context).map(|it| it.stored.clone());
         let stored = match owner {
             Some(owner) if owner.content == content => owner,
-            Some(owner) if !owner.content.has_text_of(&content) => {
-                if !self.versions.contains_key(&place) {
-                    self.void.insert(place, id);
+            Some(owner) if !owner.content.has_same_text(&content) => {
+                if !self.versions.contains_key(&version_key) {
+                    self.ignored.insert(version_key, id);
                 }
                 return Err("a schema whose id belongs to another schema");
             }
             _ => {
-                let guid = value["guid"].as_str().and_then(guid_of).unwrap_or_else(|| content.implied_guid());
-                Arc::new(Stored { content, guid, structure_hash: Default::default() })
+                let guid =
+                    value["guid"].as_str().and_then(parse_guid).unwrap_or_else(|| content.implied_guid());
+                Arc::new(StoredSchema { content, guid, structure_hash: Default::default() })
             }
         };
         value["schema"] = Value::Null;
         let version = Version {
-            subject: place.0.clone(),
-            number: place.1,
+            subject: version_key.0.clone(),
+            number: version_key.1,
             id,
             stored,
             is_deleted: value["deleted"] == true,
             time_ms: value["ts"].as_i64().unwrap_or(time_ms),
-            written: value.to_string().into(),
+            record_value: value.to_string().into(),
         };
-        self.remove(&place);
-        self.by_id.insert((id, place.clone()));
-        self.by_guid.insert((version.stored.guid, place.clone()));
-        self.referrers.extend(version.referred().map(|referred| (referred, place.clone())));
-        self.versions.insert(place, Arc::new(version));
+        self.remove(&version_key);
+        self.by_id.insert((id, version_key.clone()));
+        self.by_guid.insert((version.stored.guid, version_key.clone()));
+        self.referrers.extend(version.references().map(|references| (references, version_key.clone())));
+        self.versions.insert(version_key, Arc::new(version));
         Ok(())
     }
 
-    fn remove(&mut self, place: &Place) {
-        self.void.remove(place);
-        let Some(version) = self.versions.remove(place) else { return };
-        self.by_id.remove(&(version.id, place.clone()));
-        self.by_guid.remove(&(version.stored.guid, place.clone()));
-        for referred in version.referred() {
-            self.referrers.remove(&(referred, place.clone()));
+    fn remove(&mut self, version_key: &VersionKey) {
+        self.ignored.remove(version_key);
+        let Some(version) = self.versions.remove(version_key) else { return };
+        self.by_id.remove(&(version.id, version_key.clone()));
+        self.by_guid.remove(&(version.stored.guid, version_key.clone()));
+        for references in version.references() {
+            self.referrers.remove(&(references, version_key.clone()));
         }
     }
 
     fn clear(&mut self, scope: &str) {
         let deleted = self.all().filter(|version| version.is_deleted && is_within(&version.subject, scope));
-        for (place, id) in Vec::from_iter(deleted.map(|version| (version.place(), version.id))) {
-            self.remove(&place);
-            self.void.insert(place, id);
+        for (version_key, id) in Vec::from_iter(deleted.map(|version| (version.version_key(), version.id))) {
+            self.remove(&version_key);
+            self.ignored.insert(version_key, id);
         }
     }
 
@@ -297,11 +311,11 @@ impl State {
 
     fn indexed<'a, K: Ord + Clone>(
         &'a self,
-        index: &'a OrdSet<(K, Place)>,
+        index: &'a OrdSet<(K, VersionKey)>,
         key: K,
     ) -> impl Iterator<Item = &'a Version> {
-        let from = index.range((key.clone(), Place::default())..);
-        from.take_while(move |entry| entry.0 == key).map(|(_, place)| &*self.versions[place])
+        let from = index.range((key.clone(), VersionKey::default())..);
+        from.take_while(move |entry| entry.0 == key).map(|(_, version_key)| &*self.versions[version_key])
     }
 }
 

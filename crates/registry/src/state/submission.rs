@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::content::Content;
 use super::contract::{self, list};
 use super::record::number;
-use super::subjects::{Shown, State, Version, Wanted};
+use super::subjects::{DeletedFilter, State, Version, VersionSelector};
 use crate::error::{Code, Result, refuse};
 
 const ENTITY_TYPES: [(EntityKind, &str); 2] =
@@ -38,11 +38,11 @@ pub enum NewVersion {
 }
 
 impl Submission {
-    pub fn of(body: &Value) -> Result<Self> {
+    pub fn from_json(body: &Value) -> Result<Self> {
         let content = Content {
             metadata: contract::metadata(&body["metadata"])?,
             rule_set: contract::rule_set(&body["ruleSet"])?,
-            ..Content::of(body)?
+            ..Content::from_json(body)?
         };
         let tag_changes = tag_changes(body, ["schemaTagsToAdd", "schemaTagsToRemove"])?;
         let version = match optional_number(body, "version", Code::InvalidVersion)? {
@@ -65,7 +65,7 @@ impl Submission {
     /// Returns the submission for `POST /subjects/{subject}/versions/{version}/tags`, which is `base` with
     /// different tags, metadata or rules.
     pub fn retagging(state: &State, base: &Version, body: &Value) -> Result<Self> {
-        refuse_unknown_fields(body, &TAGS_FIELDS, Code::InvalidSchema)?;
+        reject_unknown_fields(body, &TAGS_FIELDS, Code::InvalidSchema)?;
         let version = match optional_number(body, "newVersion", Code::InvalidVersion)? {
             Some(number @ 1..) => NewVersion::Number(number),
             Some(..-1) => refuse!(InvalidVersion, "\"newVersion\" must be positive"),
@@ -89,7 +89,7 @@ impl Submission {
                 );
             }
             contract::check_rule_set(&added)?;
-            let latest = state.version(&base.subject, Wanted::Latest, Shown::Live)?;
+            let latest = state.version(&base.subject, VersionSelector::Latest, DeletedFilter::Live)?;
             rule_set = contract::merge_rule_sets(&latest.content().rule_set, &added);
             contract::remove_rules(&mut rule_set, &removed);
         }
@@ -111,7 +111,7 @@ pub fn tags_to_json(entity: &Entity, tags: &[String]) -> Value {
 
 /// Rejects any field that is not in `known`, unless it is null. Some clients send every field that their type
 /// has.
-pub fn refuse_unknown_fields(body: &Value, known: &[&str], code: Code) -> Result<()> {
+pub fn reject_unknown_fields(body: &Value, known: &[&str], code: Code) -> Result<()> {
     let mut given = body.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
     match given.find(|(name, _)| !known.contains(&name.as_str())) {
         Some((name, _)) => {
@@ -134,7 +134,7 @@ fn tag_changes(body: &Value, [to_add, to_remove]: [&str; 2]) -> Result<BTreeMap<
     let mut changes = BTreeMap::<Entity, TagChange>::new();
     for name in [to_add, to_remove] {
         let Some::<Vec<_>>(entries) =
-            list(&body[name]).and_then(|all| all.iter().map(tags_of_json).collect())
+            list(&body[name]).and_then(|all| all.iter().map(tags_from_json).collect())
         else {
             refuse!(
                 InvalidSchema,
@@ -150,7 +150,7 @@ fn tag_changes(body: &Value, [to_add, to_remove]: [&str; 2]) -> Result<BTreeMap<
     Ok(changes)
 }
 
-fn tags_of_json(entry: &Value) -> Option<(Entity, Vec<String>)> {
+fn tags_from_json(entry: &Value) -> Option<(Entity, Vec<String>)> {
     let entity_type = entry["schemaEntity"]["entityType"].as_str()?;
     let kind = ENTITY_TYPES.iter().find(|it| it.1.eq_ignore_ascii_case(entity_type))?.0;
     let path = entry["schemaEntity"]["entityPath"].as_str()?.to_owned();

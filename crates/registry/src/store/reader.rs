@@ -14,12 +14,12 @@ use klamm_protocol::ordered::{CollectOrdered, singleton};
 use klamm_protocol::time::MonoMs;
 use tokio::sync::watch;
 
-use super::aside::Aside;
-use super::topic::{Fault, Topic};
+use super::blocking_pool::BlockingPool;
+use super::topic::{StoreError, Topic};
 use crate::state::State;
 
 /// How long a read waits for a fresh view before it falls back to the cached one.
-const PATIENCE_MS: u64 = 2_000;
+const FRESH_VIEW_WAIT_MS: u64 = 2_000;
 const RETRY_MS: u64 = 50;
 /// The retry interval while the cluster is failing and no caller is waiting.
 const IDLE_RETRY_MS: u64 = 2_000;
@@ -38,42 +38,42 @@ pub struct View {
 #[derive(Clone)]
 pub struct Reader {
     pub(super) topic: Topic,
-    asked: watch::Sender<u64>,
+    requests: watch::Sender<u64>,
     latest: watch::Receiver<Round>,
 }
 
 #[derive(Default)]
 struct Round {
     /// The number of requests that had been made when the round started.
-    asked_count: u64,
+    request_count: u64,
     /// The last successfully read view, and when its round started.
     view: Option<(Arc<View>, MonoMs)>,
-    fault: Option<Fault>,
+    error: Option<StoreError>,
 }
 
-struct Task {
+struct ReaderTask {
     topic: Topic,
-    aside: Aside,
+    pool: BlockingPool,
     admin: Option<Admin>,
     /// The warnings that have already been logged.
-    named: BTreeSet<&'static str>,
+    logged: BTreeSet<&'static str>,
 }
 
 impl Reader {
-    pub fn start(topic: Topic, aside: Aside) -> Self {
-        let (asked, request_receiver) = watch::channel(0);
+    pub fn start(topic: Topic, pool: BlockingPool) -> Self {
+        let (requests, request_receiver) = watch::channel(0);
         let (rounds, latest) = watch::channel(Round::default());
-        let task = Task { topic: topic.clone(), aside, admin: None, named: BTreeSet::new() };
+        let task = ReaderTask { topic: topic.clone(), pool, admin: None, logged: BTreeSet::new() };
         topic.runtime.spawn(Box::pin(task.run(request_receiver, rounds)));
-        Self { topic, asked, latest }
+        Self { topic, requests, latest }
     }
 
     /// Returns a view that includes everything that any registry had acknowledged before this call. It
     /// retries transient errors indefinitely, so the caller must apply a timeout.
-    pub async fn fresh(&self) -> Result<Arc<View>, Fault> {
+    pub async fn fresh(&self) -> Result<Arc<View>, StoreError> {
         loop {
             match self.round().await {
-                Err(fault) if fault.can_pass() => self.topic.pause(RETRY_MS).await,
+                Err(error) if error.is_transient() => self.topic.pause(RETRY_MS).await,
                 outcome => return outcome,
             }
         }
@@ -81,93 +81,99 @@ impl Reader {
 
     /// Returns a view and whether it is fresh. The view is younger than `age_ms_max`, unless the cluster is
     /// not responding.
-    pub async fn recent(&self, age_ms_max: u64) -> Result<(Arc<View>, bool), Fault> {
+    pub async fn recent(&self, age_ms_max: u64) -> Result<(Arc<View>, bool), StoreError> {
         let runtime = &self.topic.runtime;
         let now = self.topic.runtime.mono();
-        let (known, is_failing) = {
+        let (cached, is_failing) = {
             let latest = self.latest.borrow();
-            (latest.view.clone(), latest.fault.is_some())
+            (latest.view.clone(), latest.error.is_some())
         };
-        let Some((known, read_at)) = known else { return Ok((self.fresh().await?, true)) };
+        let Some((cached, read_at)) = cached else { return Ok((self.fresh().await?, true)) };
         if is_failing || now < read_at.plus_ms(age_ms_max) {
-            return Ok((known, false));
+            return Ok((cached, false));
         }
-        match runtime.until(now.plus_ms(PATIENCE_MS), self.fresh()).await {
+        match runtime.timeout_at(now.plus_ms(FRESH_VIEW_WAIT_MS), self.fresh()).await {
             Some(Ok(view)) => Ok((view, true)),
-            Some(Err(fault @ Fault::Unfit(_))) => Err(fault),
-            _ => Ok((known, false)),
+            Some(Err(error @ StoreError::Unsuitable(_))) => Err(error),
+            _ => Ok((cached, false)),
         }
     }
 
     /// Returns the error of the last round, if it failed.
-    pub fn fault(&self) -> Option<Fault> {
-        self.latest.borrow().fault.clone()
+    pub fn error(&self) -> Option<StoreError> {
+        self.latest.borrow().error.clone()
     }
 
     /// Makes one attempt to read up to the end of the topic.
-    pub async fn round(&self) -> Result<Arc<View>, Fault> {
-        self.asked.send_modify(|count| *count += 1);
-        let count = *self.asked.borrow();
+    pub async fn round(&self) -> Result<Arc<View>, StoreError> {
+        self.requests.send_modify(|count| *count += 1);
+        let count = *self.requests.borrow();
         let mut latest = self.latest.clone();
-        match latest.wait_for(|round| round.asked_count >= count).await.as_deref() {
-            Ok(Round { fault: Some(fault), .. }) => Err(fault.clone()),
+        match latest.wait_for(|round| round.request_count >= count).await.as_deref() {
+            Ok(Round { error: Some(error), .. }) => Err(error.clone()),
             Ok(Round { view: Some((view, _)), .. }) => Ok(view.clone()),
             _ => Err(klamm_client::Error::Closed.into()),
         }
     }
 }
 
-impl Task {
-    async fn run(mut self, mut questions: watch::Receiver<u64>, rounds: watch::Sender<Round>) {
+impl ReaderTask {
+    async fn run(mut self, mut requests: watch::Receiver<u64>, rounds: watch::Sender<Round>) {
         let runtime = self.topic.runtime.clone();
-        let mut known = None::<(Arc<View>, _)>;
+        let mut cached = None::<(Arc<View>, _)>;
         let mut is_failing = false;
         loop {
-            let question = match is_failing && known.is_some() {
-                true => runtime.until(runtime.mono().plus_ms(IDLE_RETRY_MS), questions.changed()).await,
-                false => Some(questions.changed().await),
+            let request = match is_failing && cached.is_some() {
+                true => runtime.timeout_at(runtime.mono().plus_ms(IDLE_RETRY_MS), requests.changed()).await,
+                false => Some(requests.changed().await),
             };
-            if let Some(Err(_)) = question {
+            if let Some(Err(_)) = request {
                 return;
             }
-            let asked_count = *questions.borrow_and_update();
-            let began = runtime.mono();
+            let request_count = *requests.borrow_and_update();
+            let started_at = runtime.mono();
             let outcome =
-                self.catch_up(known.as_ref().map(|(view, _)| view.clone()).unwrap_or_default()).await;
+                self.catch_up(cached.as_ref().map(|(view, _)| view.clone()).unwrap_or_default()).await;
             match &outcome {
-                Ok(view) => known = Some((view.clone(), began)),
-                Err(Fault::Unfit(_)) => known = None,
+                Ok(view) => cached = Some((view.clone(), started_at)),
+                Err(StoreError::Unsuitable(_)) => cached = None,
                 Err(_) => {}
             }
             is_failing = outcome.is_err();
-            rounds.send_replace(Round { asked_count, view: known.clone(), fault: outcome.err() });
+            rounds.send_replace(Round { request_count, view: cached.clone(), error: outcome.err() });
         }
     }
 
-    async fn catch_up(&mut self, known: Arc<View>) -> Result<Arc<View>, Fault> {
+    async fn catch_up(&mut self, cached: Arc<View>) -> Result<Arc<View>, StoreError> {
         let admin = self.topic.admin(&mut self.admin).await?;
         let at = self.topic.partition();
         let topic_id @ Some(_) = self.topic.id(&admin).await? else { return Ok(Arc::default()) };
         // Use ListOffsets, because a new leader does not return an end offset until it covers all committed
         // records (KIP-207). A fetch has no such guarantee.
-        let end = admin.offsets_for_times(singleton((at.clone(), -1))).await?.one()?.ok_or(Fault::Moved)?;
+        let end = admin
+            .offsets_for_times(singleton((at.clone(), -1)))
+            .await?
+            .one()?
+            .ok_or(StoreError::LeaderChanged)?;
         let leader_epoch = end.leader_epoch;
         let end = end.offset;
         let mut view = None;
-        if topic_id == known.topic_id {
+        if topic_id == cached.topic_id {
             // The response came from a former leader that does not yet know that it was replaced.
-            if leader_epoch < known.leader_epoch && leader_epoch.is_some() {
-                return Err(Fault::Moved);
+            if leader_epoch < cached.leader_epoch && leader_epoch.is_some() {
+                return Err(StoreError::LeaderChanged);
             }
-            if leader_epoch == known.leader_epoch && end == known.end {
-                return Ok(known);
+            if leader_epoch == cached.leader_epoch && end == cached.end {
+                return Ok(cached);
             }
-            if leader_epoch == known.leader_epoch && end > known.end {
-                view = match self.read(&admin, View::clone(&known), end).await {
-                    Err(Fault::Cluster(error)) if error.code() == Some(ErrorCode::OFFSET_OUT_OF_RANGE) => {
+            if leader_epoch == cached.leader_epoch && end > cached.end {
+                view = match self.read(&admin, View::clone(&cached), end).await {
+                    Err(StoreError::Cluster(error))
+                        if error.code() == Some(ErrorCode::OFFSET_OUT_OF_RANGE) =>
+                    {
                         None
                     }
-                    read => Some(read?).filter(|(view, count)| known.end + count == view.end),
+                    read => Some(read?).filter(|(view, count)| cached.end + count == view.end),
                 };
             }
         }
@@ -180,22 +186,22 @@ impl Task {
                     .await?
             }
         };
-        self.tell(&view.state, view.topic_id != known.topic_id);
+        self.log_findings(&view.state, view.topic_id != cached.topic_id);
         Ok(Arc::new(view))
     }
 
     /// Reads at least up to `end`, and always to the end of a batch. Returns the view and the number of
     /// records read.
-    async fn read(&self, admin: &Admin, mut view: View, end: i64) -> Result<(View, i64), Fault> {
+    async fn read(&self, admin: &Admin, mut view: View, end: i64) -> Result<(View, i64), StoreError> {
         let mut count = 0;
         while view.end < end {
             let (records, next) = admin.read_batches(&self.topic.partition(), view.end).await?;
             if next <= view.end {
-                return Err(Fault::Moved);
+                return Err(StoreError::LeaderChanged);
             }
             view.end = next;
             count += records.len() as i64;
-            let applying = self.aside.run(move |_| {
+            let applying = self.pool.run(move |_| {
                 for record in &records {
                     view.state.apply(
                         record.offset(),
@@ -211,7 +217,7 @@ impl Task {
         Ok((view, count))
     }
 
-    fn tell(&mut self, state: &State, is_first: bool) {
+    fn log_findings(&mut self, state: &State, is_first: bool) {
         let name = &self.topic.name;
         let ids = || state.all().map(|version| version.id);
         if is_first && let Some((lowest, highest)) = ids().min().zip(ids().max()) {
@@ -222,16 +228,16 @@ impl Task {
                 "{name} holds {count} versions of {subject_count} subjects in {context_count} contexts, ids {lowest} to {highest}"
             );
         }
-        for (reason, (offset, count)) in &state.passed_over {
-            if self.named.insert(reason) {
+        for (reason, (offset, count)) in &state.skipped {
+            if self.logged.insert(reason) {
                 tracing::warn!(
                     "{name} has {reason} at offset {offset} ({count} in total); such records are \
                      ignored and left in the topic"
                 );
             }
         }
-        for setting in state.not_honoured() {
-            if self.named.insert(setting) {
+        for setting in state.unsupported_settings() {
+            if self.logged.insert(setting) {
                 tracing::warn!(
                     "{name} has configs that set \"{setting}\"; the setting is preserved but has no \
                      effect in this registry"

@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use klamm_client::admin::{ConfigKind, ConfigResource, Each, TopicDescription};
+use klamm_client::admin::{AdminResults, ConfigKind, ConfigResource, TopicDescription};
 use klamm_client::wire::Runtime;
 use klamm_client::{Admin, Bootstrap, Class, ErrorCode, NewTopic, TopicPartition};
 
 use crate::error::{Code, Error};
 
-const COPIES_MAX: usize = 3;
+const REPLICATION_FACTOR_MAX: usize = 3;
 /// These timeouts abandon an unresponsive broker early enough to try its successor within the same request.
 const CALL_MS_MAX: u64 = 6_000;
 const REQUEST_MS_MAX: u64 = 5_000;
@@ -27,28 +27,29 @@ pub struct Topic {
 
 /// The reason why the topic could not be read or written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum StoreError {
     #[error("cannot access the schemas topic: {0}")]
     Cluster(#[from] klamm_client::Error),
     #[error("the leader of the schemas topic has changed")]
-    Moved,
+    LeaderChanged,
     /// The topic's configuration is unsuitable. Nothing is served until an operator fixes it.
     #[error("{0}")]
-    Unfit(String),
+    Unsuitable(String),
     #[error(transparent)]
-    Refused(#[from] Error),
+    Rejected(#[from] Error),
 }
 
-impl Fault {
-    pub fn can_pass(&self) -> bool {
-        matches!(self, Self::Cluster(error) if error.class() == Class::Retriable) || *self == Self::Moved
+impl StoreError {
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Cluster(error) if error.class() == Class::Retriable)
+            || *self == Self::LeaderChanged
     }
 }
 
-impl From<Fault> for Error {
-    fn from(fault: Fault) -> Self {
-        match fault {
-            Fault::Refused(error) => error,
+impl From<StoreError> for Error {
+    fn from(store_error: StoreError) -> Self {
+        match store_error {
+            StoreError::Rejected(error) => error,
             other => Code::StoreFailed.because(other),
         }
     }
@@ -60,20 +61,21 @@ impl Topic {
     }
 
     /// Returns the cached admin client, and connects on first use.
-    pub(super) async fn admin(&self, known: &mut Option<Admin>) -> Result<Admin, Fault> {
-        if let Some(admin) = known {
+    pub(super) async fn admin(&self, cached: &mut Option<Admin>) -> Result<Admin, StoreError> {
+        if let Some(admin) = cached {
             return Ok(admin.clone());
         }
-        let to = self
+        let bootstrap = self
             .cluster
             .clone()
             .set("client.id", "klamm-registry")
             .set("isolation.level", "read_uncommitted");
-        let to = to.set("default.api.timeout.ms", CALL_MS_MAX).set("request.timeout.ms", REQUEST_MS_MAX);
-        let to = to
+        let bootstrap =
+            bootstrap.set("default.api.timeout.ms", CALL_MS_MAX).set("request.timeout.ms", REQUEST_MS_MAX);
+        let bootstrap = bootstrap
             .set("socket.connection.setup.timeout.ms", REQUEST_MS_MAX / 2)
             .set("socket.connection.setup.timeout.max.ms", REQUEST_MS_MAX);
-        Ok(known.insert(Admin::connect(to).await?).clone())
+        Ok(cached.insert(Admin::connect(bootstrap).await?).clone())
     }
 
     pub(super) async fn pause(&self, ms: u64) {
@@ -81,10 +83,10 @@ impl Topic {
     }
 
     /// Returns the topic id, or `None` if the topic does not exist.
-    pub(super) async fn id(&self, admin: &Admin) -> Result<Option<String>, Fault> {
+    pub(super) async fn id(&self, admin: &Admin) -> Result<Option<String>, StoreError> {
         let name = &self.name;
-        match described(admin, name).await? {
-            Some(topic) if topic.partitions.len() > 1 => Err(Fault::Unfit(format!(
+        match describe_if_exists(admin, name).await? {
+            Some(topic) if topic.partitions.len() > 1 => Err(StoreError::Unsuitable(format!(
                 "{name} has {} partitions but must have exactly one. If it contains nothing that you \
                  need, run: klamm topic delete {name}; otherwise set klamm.registry.topic to another \
                  topic",
@@ -94,21 +96,22 @@ impl Topic {
         }
     }
 
-    pub(super) async fn check_policy(&self, admin: &Admin) -> Result<(), Fault> {
+    pub(super) async fn check_policy(&self, admin: &Admin) -> Result<(), StoreError> {
         let name = &self.name;
         let configs = admin.describe_configs([ConfigResource::new(ConfigKind::Topic, name)]).await?.one()?;
         match configs.get("cleanup.policy").and_then(|entry| entry.value.as_deref()).unwrap_or_default() {
             "compact" => Ok(()),
-            policy => Err(Fault::Unfit(format!(
+            policy => Err(StoreError::Unsuitable(format!(
                 "{name} has cleanup.policy={policy}, which would lose schemas. To fix it, run: klamm \
                  config set topic {name} cleanup.policy=compact"
             ))),
         }
     }
 
-    pub(super) async fn create(&self, admin: &Admin) -> Result<(), Fault> {
-        let copies = admin.describe_cluster().await?.brokers.len().clamp(1, COPIES_MAX);
-        let topic = NewTopic::new(&self.name).partitions(1).replication_factor(copies as i16);
+    pub(super) async fn create(&self, admin: &Admin) -> Result<(), StoreError> {
+        let replication_factor =
+            admin.describe_cluster().await?.brokers.len().clamp(1, REPLICATION_FACTOR_MAX);
+        let topic = NewTopic::new(&self.name).partitions(1).replication_factor(replication_factor as i16);
         let topic = topic.config("cleanup.policy", "compact").config("unclean.leader.election.enable", false);
         match admin.create_topics([topic]).await?.one() {
             Err(error) if error.code() != Some(ErrorCode::TOPIC_ALREADY_EXISTS) => Err(error.into()),
@@ -118,12 +121,12 @@ impl Topic {
 
     /// Fails if another registry implementation is active. Those append unconditionally, so this registry
     /// must not write alongside one.
-    pub(super) async fn check_alone(&self, admin: &Admin) -> Result<(), Fault> {
+    pub(super) async fn check_no_other_registry(&self, admin: &Admin) -> Result<(), StoreError> {
         // Describing a group would create the offsets topic, so check first that it exists.
-        if matches!(described(admin, OFFSETS_TOPIC).await, Ok(None)) {
+        if matches!(describe_if_exists(admin, OFFSETS_TOPIC).await, Ok(None)) {
             return Ok(());
         }
-        let members = match admin.describe_groups([&self.group]).await.and_then(Each::one) {
+        let members = match admin.describe_groups([&self.group]).await.and_then(AdminResults::one) {
             Err(error) if error.code() == Some(ErrorCode::GROUP_ID_NOT_FOUND) => return Ok(()),
             group => group?.members,
         };
@@ -133,7 +136,7 @@ impl Topic {
         {
             return Ok(());
         }
-        Err(Fault::Refused(Code::NotPermitted.because(format!(
+        Err(StoreError::Rejected(Code::NotPermitted.because(format!(
             "this registry is read-only while another registry is running: the group {} has a member \
              at {}",
             self.group,
@@ -142,7 +145,10 @@ impl Topic {
     }
 }
 
-async fn described(admin: &Admin, name: &str) -> Result<Option<TopicDescription>, klamm_client::Error> {
+async fn describe_if_exists(
+    admin: &Admin,
+    name: &str,
+) -> Result<Option<TopicDescription>, klamm_client::Error> {
     match admin.describe_topics([name]).await?.one() {
         Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => Ok(None),
         topic => topic.map(Some),

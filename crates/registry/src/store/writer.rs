@@ -17,7 +17,7 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 
 use super::reader::{Reader, View};
-use super::topic::Fault;
+use super::topic::StoreError;
 use crate::error::{Code, Result};
 use crate::state::{Decision, Record};
 
@@ -25,7 +25,7 @@ use crate::state::{Decision, Record};
 const FIRST_PRODUCER_ID: i64 = 1 << 62;
 /// Larger batches are compressed. The tombstones for a subject with very many versions would not fit in one
 /// batch otherwise.
-const PLAIN_RECORDS_MAX: usize = 500;
+const UNCOMPRESSED_RECORDS_MAX: usize = 500;
 const RETRY_MS: u64 = 20;
 
 pub struct Writer {
@@ -33,19 +33,19 @@ pub struct Writer {
     /// The lock is held for a whole change, because concurrent writes from one process would only conflict
     /// with each other. The writer has its own connections, because a broker does not respond to later
     /// requests on a connection while an append is waiting.
-    turn: Mutex<Option<Admin>>,
+    connection: Mutex<Option<Admin>>,
 }
 
 impl Writer {
     pub fn new(reader: Reader) -> Self {
-        Self { reader, turn: Mutex::default() }
+        Self { reader, connection: Mutex::default() }
     }
 
     /// Returns a message if another registry is currently preventing writes.
-    pub async fn rival(&self) -> Option<String> {
+    pub async fn other_registry_warning(&self) -> Option<String> {
         let topic = &self.reader.topic;
-        match topic.check_alone(&topic.admin(&mut None).await.ok()?).await {
-            Err(Fault::Refused(why)) => Some(why.message),
+        match topic.check_no_other_registry(&topic.admin(&mut None).await.ok()?).await {
+            Err(StoreError::Rejected(error)) => Some(error.message),
             _ => None,
         }
     }
@@ -62,32 +62,33 @@ impl Writer {
         decide: impl Fn(Arc<View>) -> F,
     ) -> Result<Value> {
         let topic = &self.reader.topic;
-        let mut turn = self.turn.lock().await;
+        let mut connection = self.connection.lock().await;
         let mut was_sent = false;
         let mut is_checked = false;
         loop {
             let attempt = async {
-                let admin = topic.admin(&mut turn).await?;
+                let admin = topic.admin(&mut connection).await?;
                 if !is_checked {
-                    topic.check_alone(&admin).await?;
+                    topic.check_no_other_registry(&admin).await?;
                     if topic.id(&admin).await?.is_none() {
                         topic.create(&admin).await?;
                     }
                     topic.check_policy(&admin).await?;
                     is_checked = true;
                 }
-                let now = self.reader.fresh().await?;
-                if now.topic_id.is_none() {
+                let current = self.reader.fresh().await?;
+                if current.topic_id.is_none() {
                     is_checked = false;
-                    return Err(Fault::Moved);
+                    return Err(StoreError::LeaderChanged);
                 }
-                if (&now.topic_id, now.end) != (&view.topic_id, view.end) {
-                    let may_be_there = was_sent && now.topic_id == view.topic_id && now.end > view.end;
-                    if may_be_there && self.is_at(&admin, view.end, &decision.records).await? {
+                if (&current.topic_id, current.end) != (&view.topic_id, view.end) {
+                    let may_be_written =
+                        was_sent && current.topic_id == view.topic_id && current.end > view.end;
+                    if may_be_written && self.is_written_at(&admin, view.end, &decision.records).await? {
                         return Ok(true);
                     }
-                    decision = decide(now.clone()).await?;
-                    view = now;
+                    decision = decide(current.clone()).await?;
+                    view = current;
                     was_sent = false;
                     if decision.records.is_empty() {
                         return Ok(true);
@@ -99,20 +100,20 @@ impl Writer {
                 self.append(&admin, view.end, &decision.records).await.map(|()| false)
             };
             match attempt.await {
-                Ok(true) => return Ok(decision.answer),
+                Ok(true) => return Ok(decision.response),
                 Ok(false) => {}
-                Err(fault) if fault.can_pass() => topic.pause(RETRY_MS).await,
-                Err(fault) => return Err(fault.into()),
+                Err(error) if error.is_transient() => topic.pause(RETRY_MS).await,
+                Err(error) => return Err(error.into()),
             }
         }
     }
 
     /// Sends the batch. Success does not mean that it was written, because a broker responds to an apparent
     /// duplicate as it did to the original.
-    async fn append(&self, admin: &Admin, end: i64, records: &[Record]) -> Result<(), Fault> {
+    async fn append(&self, admin: &Admin, end: i64, records: &[Record]) -> Result<(), StoreError> {
         let topic = &self.reader.topic;
         let Err(error) =
-            admin.append_batch(&topic.partition(), batch(end, topic.runtime.wall().0, records)).await
+            admin.append_batch(&topic.partition(), build_batch(end, topic.runtime.wall().0, records)).await
         else {
             return Ok(());
         };
@@ -125,19 +126,24 @@ impl Writer {
         }
     }
 
-    async fn is_at(&self, admin: &Admin, offset: i64, records: &[Record]) -> Result<bool, Fault> {
+    async fn is_written_at(
+        &self,
+        admin: &Admin,
+        offset: i64,
+        records: &[Record],
+    ) -> Result<bool, StoreError> {
         let (found, next) = admin.read_batches(&self.reader.topic.partition(), offset).await?;
         if next <= offset {
-            return Err(Fault::Moved);
+            return Err(StoreError::LeaderChanged);
         }
-        let own =
+        let expected =
             records.iter().zip(offset..).map(|(it, offset)| (offset, Some(&*it.key), it.value.as_deref()));
-        Ok(found.iter().take(records.len()).map(|it| (it.offset(), it.key(), it.value())).eq(own))
+        Ok(found.iter().take(records.len()).map(|it| (it.offset(), it.key(), it.value())).eq(expected))
     }
 }
 
-pub(super) fn batch(end: i64, time_ms: i64, records: &[Record]) -> Bytes {
-    let codec = if records.len() > PLAIN_RECORDS_MAX { Codec::Gzip } else { Codec::None };
+pub(super) fn build_batch(end: i64, time_ms: i64, records: &[Record]) -> Bytes {
+    let codec = if records.len() > UNCOMPRESSED_RECORDS_MAX { Codec::Gzip } else { Codec::None };
     let mut batch =
         BatchBuilder::new().codec(codec).producer(ProducerId(FIRST_PRODUCER_ID | end), ProducerEpoch(0), 0);
     for record in records {

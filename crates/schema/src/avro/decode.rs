@@ -3,11 +3,11 @@
 //! Every value adds to the output, and the output size is limited. That also bounds the work, even for values
 //! that occupy no input bytes.
 
-use super::logical::{ESCAPED_POINT, Logical, looks_like_number};
+use super::logical::{ESCAPED_POINT, LogicalType, looks_like_number};
 use super::types::{Avro, Kind, Record, Type, TypeIndex};
-use crate::error::{Below, Fault};
+use crate::error::{Fault, PathContext};
 use crate::json::{Quoted, java_float, push};
-use crate::limits::{NESTING_MAX, check_record_size, deeper, record_bytes_max};
+use crate::limits::{NESTING_MAX, check_record_size, next_depth, record_bytes_max};
 use crate::logical::JsonForm;
 use crate::wire::Reader;
 
@@ -52,9 +52,9 @@ impl Decoder<'_> {
                 let symbol = self.input.choice("symbol", &enumeration.symbols)?;
                 push(&mut self.out, Quoted(symbol));
             }
-            Kind::Array(items) => return self.blocks(*items, false, deeper(depth, NESTING_MAX)?),
-            Kind::Map(values) => return self.blocks(*values, true, deeper(depth, NESTING_MAX)?),
-            Kind::Record(record) => return self.record(record, deeper(depth, NESTING_MAX)?),
+            Kind::Array(items) => return self.array_or_map(*items, false, next_depth(depth, NESTING_MAX)?),
+            Kind::Map(values) => return self.array_or_map(*values, true, next_depth(depth, NESTING_MAX)?),
+            Kind::Record(record) => return self.record(record, next_depth(depth, NESTING_MAX)?),
             Kind::Union(branches) => return self.union(branches, depth),
         }
         Ok(())
@@ -67,7 +67,7 @@ impl Decoder<'_> {
                 &mut self.out,
                 format_args!("{}{}:", if position == 0 { "" } else { "," }, Quoted(&field.name)),
             );
-            self.value(field.type_index, depth).below(&field.name)?;
+            self.value(field.type_index, depth).within(&field.name)?;
         }
         self.out.push('}');
         Ok(())
@@ -81,15 +81,15 @@ impl Decoder<'_> {
             return self.value(index, depth);
         }
         push(&mut self.out, format_args!("{{{}:", Quoted(branch.label())));
-        self.value(index, deeper(depth, NESTING_MAX)?)?;
+        self.value(index, next_depth(depth, NESTING_MAX)?)?;
         self.out.push('}');
         Ok(())
     }
 
-    fn blocks(&mut self, inner: TypeIndex, is_map: bool, depth: usize) -> Result<(), Fault> {
+    fn array_or_map(&mut self, inner: TypeIndex, is_map: bool, depth: usize) -> Result<(), Fault> {
         self.out.push(if is_map { '{' } else { '[' });
         let mut position = 0_usize;
-        while let count @ 1.. = self.input.block()? {
+        while let count @ 1.. = self.input.block_count()? {
             for _ in 0..count {
                 if position > 0 {
                     self.out.push(',');
@@ -98,7 +98,7 @@ impl Decoder<'_> {
                     self.string()?;
                     self.out.push(':');
                 }
-                self.value(inner, depth).below(position)?;
+                self.value(inner, depth).within(position)?;
                 position += 1;
             }
         }
@@ -107,14 +107,14 @@ impl Decoder<'_> {
     }
 
     fn string(&mut self) -> Result<(), Fault> {
-        push(&mut self.out, Quoted(&String::from_utf8_lossy(self.input.with_length()?)));
+        push(&mut self.out, Quoted(&String::from_utf8_lossy(self.input.length_prefixed()?)));
         Ok(())
     }
 
     /// Writes an `int` or a `long`. A date or time outside the calendar's range is written as a number.
     fn integer(&mut self, expected: &Type) -> Result<(), Fault> {
         let number = self.input.integer(expected)?;
-        let logical = (self.form == JsonForm::Readable).then(|| expected.logical()).flatten();
+        let logical = (self.form == JsonForm::Readable).then(|| expected.logical_type()).flatten();
         match logical.and_then(|logical| logical.print_number(number)) {
             Some(text) => push(&mut self.out, Quoted(&text)),
             None => push(&mut self.out, number),
@@ -123,13 +123,13 @@ impl Decoder<'_> {
     }
 
     fn bytes(&mut self, expected: &Type, bytes: &[u8]) -> Result<(), Fault> {
-        let text = match (self.form == JsonForm::Readable).then(|| expected.logical()).flatten() {
+        let text = match (self.form == JsonForm::Readable).then(|| expected.logical_type()).flatten() {
             Some(logical) => logical.print_bytes(bytes)?,
             None => bytes.iter().copied().map(char::from).collect(),
         };
         if self.form == JsonForm::Standard
             && looks_like_number(&text)
-            && matches!(expected.logical(), Some(Logical::Decimal { .. }))
+            && matches!(expected.logical_type(), Some(LogicalType::Decimal { .. }))
         {
             push(&mut self.out, format_args!("\"{}\"", text.replace('.', ESCAPED_POINT)));
         } else {

@@ -2,10 +2,10 @@
 //!
 //! A logical type is presented as text, unless the target type requests a number or bytes.
 
-use super::logical::Logical;
+use super::logical::LogicalType;
 use super::types::{Avro, Field, Kind, Type, TypeIndex, split_name};
-use crate::error::{Below, Fault, fail};
-use crate::limits::{Budget, NESTING_MAX, deeper};
+use crate::error::{Fault, PathContext, fail};
+use crate::limits::{Budget, NESTING_MAX, next_depth};
 use crate::wire::Reader;
 use serde::de::value::SeqDeserializer;
 use serde::de::{
@@ -15,14 +15,14 @@ use serde::de::{
 impl Avro {
     pub(crate) fn deserialize<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, Fault> {
         let mut source =
-            Source { avro: self, input: Reader(payload), budget: Budget::for_input(payload.len()) };
+            DecodeState { avro: self, input: Reader(payload), budget: Budget::for_input(payload.len()) };
         let value = T::deserialize(source.value(self.root, 0)?)?;
         source.input.expect_end()?;
         Ok(value)
     }
 }
 
-struct Source<'a> {
+struct DecodeState<'a> {
     avro: &'a Avro,
     input: Reader<'a>,
     /// Bounds the work spent on values that occupy no input bytes.
@@ -30,49 +30,53 @@ struct Source<'a> {
 }
 
 /// The deserializer for one value. For a union, this is the value of the branch that was written.
-struct Value<'a, 's> {
-    source: &'s mut Source<'a>,
-    of: &'a Type,
+struct ValueDeserializer<'a, 's> {
+    source: &'s mut DecodeState<'a>,
+    value_type: &'a Type,
     /// The branches of the enclosing union. Empty if there is no union, or if it was deserialized as an
     /// `Option`.
     branches: &'a [TypeIndex],
     depth: usize,
 }
 
-impl<'a> Source<'a> {
-    fn value<'s>(&'s mut self, mut index: TypeIndex, depth: usize) -> Result<Value<'a, 's>, Fault> {
+impl<'a> DecodeState<'a> {
+    fn value<'s>(
+        &'s mut self,
+        mut index: TypeIndex,
+        depth: usize,
+    ) -> Result<ValueDeserializer<'a, 's>, Fault> {
         self.budget.spend(1)?;
         let mut branches: &[TypeIndex] = &[];
-        if let Kind::Union(all) = &self.avro.types[index].kind {
-            index = *self.input.choice("branch", all)?;
-            branches = all;
+        if let Kind::Union(union_branches) = &self.avro.types[index].kind {
+            index = *self.input.choice("branch", union_branches)?;
+            branches = union_branches;
         }
         // A derived `Deserialize` has large stack frames, so only half the usual depth is allowed.
-        Ok(Value {
-            of: &self.avro.types[index],
+        Ok(ValueDeserializer {
+            value_type: &self.avro.types[index],
             branches,
             source: self,
-            depth: deeper(depth, NESTING_MAX / 2)?,
+            depth: next_depth(depth, NESTING_MAX / 2)?,
         })
     }
 }
 
-impl<'a> Value<'a, '_> {
+impl<'a> ValueDeserializer<'a, '_> {
     fn content(&mut self) -> Result<&'a [u8], Fault> {
         if self.depth == 1 && self.source.avro.is_bare_bytes() {
             return Ok(std::mem::take(&mut self.source.input.0));
         }
-        self.source.input.content(self.of)
+        self.source.input.content(self.value_type)
     }
 
     fn is_binary(&self) -> bool {
-        matches!(self.of.kind, Kind::Bytes | Kind::Fixed(_))
+        matches!(self.value_type.kind, Kind::Bytes | Kind::Fixed(_))
     }
 
     fn number<'de, V: Visitor<'de>>(mut self, visitor: V, is_float: bool) -> Result<V::Value, Fault> {
-        match (&self.of.kind, self.of.logical()) {
-            (Kind::Int | Kind::Long, _) => visitor.visit_i64(self.source.input.integer(self.of)?),
-            (_, Some(decimal @ Logical::Decimal { .. })) => {
+        match (&self.value_type.kind, self.value_type.logical_type()) {
+            (Kind::Int | Kind::Long, _) => visitor.visit_i64(self.source.input.integer(self.value_type)?),
+            (_, Some(decimal @ LogicalType::Decimal { .. })) => {
                 let text = decimal.print_bytes(self.content()?)?;
                 match (text.parse(), text.parse()) {
                     (Ok(integer), _) if !is_float => visitor.visit_i64(integer),
@@ -93,34 +97,39 @@ macro_rules! numbers {
     )*};
 }
 
-impl<'de> Deserializer<'de> for Value<'_, '_> {
+impl<'de> Deserializer<'de> for ValueDeserializer<'_, '_> {
     type Error = Fault;
 
     fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Fault> {
         let input = &mut self.source.input;
-        match &self.of.kind {
+        match &self.value_type.kind {
             Kind::Null => visitor.visit_unit(),
             Kind::Boolean => visitor.visit_bool(input.boolean()?),
             Kind::Int | Kind::Long => {
-                let number = input.integer(self.of)?;
-                match self.of.logical().and_then(|logical| logical.print_number(number)) {
+                let number = input.integer(self.value_type)?;
+                match self.value_type.logical_type().and_then(|logical| logical.print_number(number)) {
                     Some(text) => visitor.visit_string(text),
                     None => visitor.visit_i64(number),
                 }
             }
             Kind::Float => visitor.visit_f32(f32::from_le_bytes(input.array()?)),
             Kind::Double => visitor.visit_f64(f64::from_le_bytes(input.array()?)),
-            Kind::String => visitor.visit_str(&String::from_utf8_lossy(input.with_length()?)),
-            Kind::Bytes | Kind::Fixed(_) => match self.of.logical() {
+            Kind::String => visitor.visit_str(&String::from_utf8_lossy(input.length_prefixed()?)),
+            Kind::Bytes | Kind::Fixed(_) => match self.value_type.logical_type() {
                 Some(logical) => visitor.visit_string(logical.print_bytes(self.content()?)?),
                 // Present bytes as a sequence, which `serde_json::Value` and `Vec<u8>` also accept.
                 None => self.deserialize_seq(visitor),
             },
             Kind::Enum(enumeration) => visitor.visit_str(input.choice("symbol", &enumeration.symbols)?),
             Kind::Array(inner) | Kind::Map(inner) => {
-                let is_map = matches!(self.of.kind, Kind::Map(_));
-                let mut items =
-                    Items { value: self, inner: *inner, left_count: 0, position: 0, has_ended: false };
+                let is_map = matches!(self.value_type.kind, Kind::Map(_));
+                let mut items = ItemAccess {
+                    value: self,
+                    inner: *inner,
+                    remaining_count: 0,
+                    position: 0,
+                    has_ended: false,
+                };
                 let result =
                     if is_map { visitor.visit_map(&mut items) } else { visitor.visit_seq(&mut items) }?;
                 if items.advance()? {
@@ -130,7 +139,7 @@ impl<'de> Deserializer<'de> for Value<'_, '_> {
                 }
             }
             Kind::Record(record) => {
-                let mut fields = Fields { value: self, rest: &record.fields };
+                let mut fields = FieldAccess { value: self, remaining: &record.fields };
                 let result = visitor.visit_map(&mut fields)?;
                 while de::MapAccess::next_entry::<IgnoredAny, IgnoredAny>(&mut fields)?.is_some() {}
                 Ok(result)
@@ -149,7 +158,11 @@ impl<'de> Deserializer<'de> for Value<'_, '_> {
         if self.source.avro.optional_branch(self.branches).is_some() {
             self.branches = &[];
         }
-        if matches!(self.of.kind, Kind::Null) { visitor.visit_none() } else { visitor.visit_some(self) }
+        if matches!(self.value_type.kind, Kind::Null) {
+            visitor.visit_none()
+        } else {
+            visitor.visit_some(self)
+        }
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Fault> {
@@ -183,14 +196,14 @@ impl<'de> Deserializer<'de> for Value<'_, '_> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Fault> {
-        let label = self.of.label();
+        let label = self.value_type.label();
         let variant =
             variants.iter().find(|it| **it == label || it.eq_ignore_ascii_case(split_name(label).1));
-        match (variant.filter(|_| !self.branches.is_empty()), &self.of.kind) {
+        match (variant.filter(|_| !self.branches.is_empty()), &self.value_type.kind) {
             (None, Kind::Enum(_) | Kind::String) => {
                 visitor.visit_enum(<String as de::Deserialize>::deserialize(self)?.into_deserializer())
             }
-            _ => visitor.visit_enum(Branch { name: variant.copied().unwrap_or(label), value: self }),
+            _ => visitor.visit_enum(BranchAccess { name: variant.copied().unwrap_or(label), value: self }),
         }
     }
 
@@ -200,24 +213,24 @@ impl<'de> Deserializer<'de> for Value<'_, '_> {
 }
 
 /// The items of an array, or the entries of a map.
-struct Items<'a, 's> {
-    value: Value<'a, 's>,
+struct ItemAccess<'a, 's> {
+    value: ValueDeserializer<'a, 's>,
     inner: TypeIndex,
     /// The number of items left in the current block.
-    left_count: u64,
+    remaining_count: u64,
     position: usize,
     has_ended: bool,
 }
 
-impl Items<'_, '_> {
+impl ItemAccess<'_, '_> {
     /// Moves to the next item, if there is one.
     fn advance(&mut self) -> Result<bool, Fault> {
-        if self.left_count == 0 && !self.has_ended {
-            self.left_count = self.value.source.input.block()?;
-            self.has_ended = self.left_count == 0;
+        if self.remaining_count == 0 && !self.has_ended {
+            self.remaining_count = self.value.source.input.block_count()?;
+            self.has_ended = self.remaining_count == 0;
         }
         if !self.has_ended {
-            self.left_count -= 1;
+            self.remaining_count -= 1;
             self.position += 1;
         }
         Ok(!self.has_ended)
@@ -225,11 +238,11 @@ impl Items<'_, '_> {
 
     fn item<'de, S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Fault> {
         let item = self.value.source.value(self.inner, self.value.depth);
-        item.and_then(|item| seed.deserialize(item)).map_err(|fault| fault.below(self.position - 1))
+        item.and_then(|item| seed.deserialize(item)).map_err(|fault| fault.within(self.position - 1))
     }
 }
 
-impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
+impl<'de> de::SeqAccess<'de> for ItemAccess<'_, '_> {
     type Error = Fault;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Fault> {
@@ -237,14 +250,14 @@ impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
     }
 }
 
-impl<'de> de::MapAccess<'de> for Items<'_, '_> {
+impl<'de> de::MapAccess<'de> for ItemAccess<'_, '_> {
     type Error = Fault;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Fault> {
         if !self.advance()? {
             return Ok(None);
         }
-        let key = String::from_utf8_lossy(self.value.source.input.with_length()?).into_owned();
+        let key = String::from_utf8_lossy(self.value.source.input.length_prefixed()?).into_owned();
         seed.deserialize(&crate::json::Json::String(key)).map(Some)
     }
 
@@ -254,46 +267,54 @@ impl<'de> de::MapAccess<'de> for Items<'_, '_> {
 }
 
 /// The fields of a record that are still to be read.
-struct Fields<'a, 's> {
-    value: Value<'a, 's>,
-    rest: &'a [Field],
+struct FieldAccess<'a, 's> {
+    value: ValueDeserializer<'a, 's>,
+    remaining: &'a [Field],
 }
 
-impl<'de> de::MapAccess<'de> for Fields<'_, '_> {
+impl<'de> de::MapAccess<'de> for FieldAccess<'_, '_> {
     type Error = Fault;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Fault> {
-        self.rest.first().map(|field| seed.deserialize(field.name.as_str().into_deserializer())).transpose()
+        self.remaining
+            .first()
+            .map(|field| seed.deserialize(field.name.as_str().into_deserializer()))
+            .transpose()
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Fault> {
-        let Some(field) = self.rest.split_off_first() else { return fail!("the record has no more fields") };
+        let Some(field) = self.remaining.split_off_first() else {
+            return fail!("the record has no more fields");
+        };
         let value = self.value.source.value(field.type_index, self.value.depth);
-        value.and_then(|value| seed.deserialize(value)).below(&field.name)
+        value.and_then(|value| seed.deserialize(value)).within(&field.name)
     }
 }
 
 /// A union branch, presented as an enum variant.
-struct Branch<'a, 's> {
+struct BranchAccess<'a, 's> {
     name: &'a str,
-    value: Value<'a, 's>,
+    value: ValueDeserializer<'a, 's>,
 }
 
-impl<'de, 'a, 's> de::EnumAccess<'de> for Branch<'a, 's> {
+impl<'de, 'a, 's> de::EnumAccess<'de> for BranchAccess<'a, 's> {
     type Error = Fault;
-    type Variant = Value<'a, 's>;
+    type Variant = ValueDeserializer<'a, 's>;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), Fault> {
         Ok((seed.deserialize(IntoDeserializer::<Fault>::into_deserializer(self.name))?, self.value))
     }
 }
 
-impl<'de> de::VariantAccess<'de> for Value<'_, '_> {
+impl<'de> de::VariantAccess<'de> for ValueDeserializer<'_, '_> {
     type Error = Fault;
 
     fn unit_variant(self) -> Result<(), Fault> {
-        if matches!(self.of.kind, Kind::Enum(_) | Kind::String) {
-            return fail!("the variant for the branch `{}` has no field for its value", self.of.label());
+        if matches!(self.value_type.kind, Kind::Enum(_) | Kind::String) {
+            return fail!(
+                "the variant for the branch `{}` has no field for its value",
+                self.value_type.label()
+            );
         }
         self.deserialize_any(IgnoredAny).map(drop)
     }

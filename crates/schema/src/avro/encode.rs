@@ -1,11 +1,11 @@
 //! Encodes JSON as Avro binary. Schema defaults are validated by encoding them.
 
-use super::logical::{Logical, looks_like_number};
+use super::logical::{LogicalType, looks_like_number};
 use super::types::{Avro, Kind, Record, Type, TypeIndex, split_name};
-use crate::error::{Below, Fault, fail};
+use crate::error::{Fault, PathContext, fail};
 use crate::json::{Json, Object};
 use crate::limits::{
-    BYTES_PER_STEP, Budget, RECORD_BYTES_MAX, WALK_DEPTH_MAX, check_record_size, deeper, record_bytes_max,
+    BYTES_PER_STEP, Budget, RECORD_BYTES_MAX, WALK_DEPTH_MAX, check_record_size, next_depth, record_bytes_max,
 };
 use crate::logical::{self, JsonForm};
 use crate::wire::put_zigzag;
@@ -18,13 +18,13 @@ impl Avro {
         value: &Json,
         input_bytes: usize,
         form: JsonForm,
-        is_printed: bool,
+        is_decoder_output: bool,
     ) -> Result<Vec<u8>, Fault> {
         let budget = &mut Budget::for_input(input_bytes);
         let mut encoder = Encoder {
             avro: self,
             form,
-            is_printed,
+            is_decoder_output,
             out: Vec::new(),
             bytes_max: record_bytes_max(input_bytes),
             budget,
@@ -45,12 +45,12 @@ impl Avro {
         let mut encoder = Encoder {
             avro: self,
             form: JsonForm::Standard,
-            is_printed: false,
+            is_decoder_output: false,
             out: Vec::new(),
             bytes_max: RECORD_BYTES_MAX,
             budget,
         };
-        encoder.value(index, default, Origin::DefaultToCheck, 0)
+        encoder.value(index, default, Origin::DefaultValidation, 0)
     }
 }
 
@@ -63,13 +63,13 @@ enum Origin {
     Default,
     /// A default value that is being validated. Any string is accepted for an enum, `bytes` or `fixed`,
     /// because Java accepts it and producers therefore use such schemas.
-    DefaultToCheck,
+    DefaultValidation,
 }
 
 struct Encoder<'a> {
     avro: &'a Avro,
     form: JsonForm,
-    is_printed: bool,
+    is_decoder_output: bool,
     out: Vec<u8>,
     bytes_max: usize,
     budget: &'a mut Budget,
@@ -77,7 +77,7 @@ struct Encoder<'a> {
 
 impl Encoder<'_> {
     fn value(&mut self, index: TypeIndex, value: &Json, origin: Origin, depth: usize) -> Result<(), Fault> {
-        let depth = deeper(depth, WALK_DEPTH_MAX)?;
+        let depth = next_depth(depth, WALK_DEPTH_MAX)?;
         self.budget.spend(1 + value.text_bytes() / BYTES_PER_STEP)?;
         let expected = &self.avro.types[index];
         match (&expected.kind, value) {
@@ -86,7 +86,7 @@ impl Encoder<'_> {
             (Kind::Array(inner), Json::Array(items)) => self.array(*inner, items, origin, depth),
             (Kind::Map(inner), Json::Object(object)) => self.map(*inner, object, origin, depth),
             (Kind::Enum(_) | Kind::Bytes | Kind::Fixed(_), Json::String(_))
-                if origin == Origin::DefaultToCheck =>
+                if origin == Origin::DefaultValidation =>
             {
                 Ok(())
             }
@@ -96,7 +96,7 @@ impl Encoder<'_> {
     }
 
     fn scalar(&mut self, expected: &Type, value: &Json, origin: Origin) -> Result<(), Fault> {
-        let misfit = || misfit(expected, value);
+        let type_mismatch = || type_mismatch(expected, value);
         match (&expected.kind, value) {
             (Kind::Null, Json::Null) => {}
             // A serde unit variant named `Null` is serialized in this form.
@@ -107,26 +107,31 @@ impl Encoder<'_> {
             }
             (Kind::Boolean, Json::Bool(value)) => self.out.push(u8::from(*value)),
             (Kind::Int | Kind::Long, Json::String(text)) if origin == Origin::Record => {
-                put_zigzag(&mut self.out, expected.logical().ok_or_else(misfit)?.parse_number(text)?);
+                put_zigzag(
+                    &mut self.out,
+                    expected.logical_type().ok_or_else(type_mismatch)?.parse_number(text)?,
+                );
             }
-            (Kind::Int, _) => put_zigzag(&mut self.out, value.as_number::<i32>().ok_or_else(misfit)?.into()),
-            (Kind::Long, _) => put_zigzag(&mut self.out, value.as_number().ok_or_else(misfit)?),
+            (Kind::Int, _) => {
+                put_zigzag(&mut self.out, value.as_number::<i32>().ok_or_else(type_mismatch)?.into())
+            }
+            (Kind::Long, _) => put_zigzag(&mut self.out, value.as_number().ok_or_else(type_mismatch)?),
             (Kind::Float, _) => self.out.extend(float::<f32>(expected, value, origin)?.to_le_bytes()),
             (Kind::Double, _) => self.out.extend(float::<f64>(expected, value, origin)?.to_le_bytes()),
-            (Kind::String, Json::String(text)) => self.with_length(text.as_bytes()),
+            (Kind::String, Json::String(text)) => self.put_length_prefixed(text.as_bytes()),
             (Kind::Bytes, _) => {
                 let bytes = self.bytes(expected, value, origin)?;
-                self.with_length(&bytes);
+                self.put_length_prefixed(&bytes);
             }
             (Kind::Fixed(size), _) => match self.bytes(expected, value, origin)? {
                 bytes if bytes.len() == *size as usize => self.out.extend(bytes),
                 bytes => return fail!("expected {size} bytes, found {}", bytes.len()),
             },
             (Kind::Enum(enumeration), Json::String(symbol)) => match enumeration.indexes.get(symbol) {
-                Some(index) => self.count(*index),
-                None => return fail!("{} is not one of {:?}", value.in_short(), enumeration.symbols),
+                Some(index) => self.put_count(*index),
+                None => return fail!("{} is not one of {:?}", value.summary(), enumeration.symbols),
             },
-            _ => return Err(misfit()),
+            _ => return Err(type_mismatch()),
         }
         Ok(())
     }
@@ -134,26 +139,27 @@ impl Encoder<'_> {
     /// Returns the content of a `bytes` or `fixed` value.
     fn bytes(&mut self, expected: &Type, value: &Json, origin: Origin) -> Result<Vec<u8>, Fault> {
         let is_readable = self.form == JsonForm::Readable;
-        match (expected.logical().filter(|_| origin == Origin::Record), value) {
-            (Some(Logical::Decimal { precision, scale }), Json::Number(text)) => {
+        match (expected.logical_type().filter(|_| origin == Origin::Record), value) {
+            (Some(LogicalType::Decimal { precision, scale }), Json::Number(text)) => {
                 self.decimal(expected, text, precision, scale)
             }
-            (Some(Logical::Decimal { precision, scale }), Json::String(text))
-                if is_readable || !self.is_printed && is_meant_as_decimal(expected, text, precision)? =>
+            (Some(LogicalType::Decimal { precision, scale }), Json::String(text))
+                if is_readable
+                    || !self.is_decoder_output && is_decimal_literal(expected, text, precision)? =>
             {
                 self.decimal(expected, text, precision, scale)
             }
-            (Some(Logical::Uuid), Json::String(text)) if is_readable || text.chars().count() != 16 => {
+            (Some(LogicalType::Uuid), Json::String(text)) if is_readable || text.chars().count() != 16 => {
                 logical::parse_uuid(text)
                     .map(Vec::from)
-                    .map_or_else(|| fail!("{} is not a UUID", value.in_short()), Ok)
+                    .map_or_else(|| fail!("{} is not a UUID", value.summary()), Ok)
             }
             (_, Json::String(text)) => latin1(text),
             (_, Json::Array(items)) if is_readable && origin == Origin::Record => {
                 self.budget.spend(items.len() / 8)?;
-                value.as_bytes().ok_or_else(|| misfit(expected, value))
+                value.as_bytes().ok_or_else(|| type_mismatch(expected, value))
             }
-            _ => Err(misfit(expected, value)),
+            _ => Err(type_mismatch(expected, value)),
         }
     }
 
@@ -178,7 +184,7 @@ impl Encoder<'_> {
         if origin == Origin::Record {
             self.budget.spend(object.len())?;
             if let Some((name, _)) = object.iter().find(|(name, _)| !record.indexes.contains_key(*name)) {
-                return fail!("the record has no such field").below(name);
+                return fail!("the record has no such field").within(name);
             }
         }
         let default_origin = if origin == Origin::Record { Origin::Default } else { origin };
@@ -188,26 +194,26 @@ impl Encoder<'_> {
                 (None, Some(default)) => self.value(field.type_index, default, default_origin, depth),
                 (None, None) => fail!("the field is missing and has no default"),
             }
-            .below(&field.name)?;
+            .within(&field.name)?;
         }
         Ok(())
     }
 
     fn array(&mut self, inner: TypeIndex, items: &[Json], origin: Origin, depth: usize) -> Result<(), Fault> {
-        self.count(items.len());
+        self.put_count(items.len());
         for (position, item) in items.iter().enumerate() {
-            self.value(inner, item, origin, depth).below(position)?;
+            self.value(inner, item, origin, depth).within(position)?;
         }
         self.end_blocks(items.len());
         Ok(())
     }
 
     fn map(&mut self, inner: TypeIndex, object: &Object, origin: Origin, depth: usize) -> Result<(), Fault> {
-        self.count(object.len());
+        self.put_count(object.len());
         for (key, value) in object.iter() {
             self.budget.spend(key.len() / BYTES_PER_STEP)?;
-            self.with_length(key.as_bytes());
-            self.value(inner, value, origin, depth).below(key)?;
+            self.put_length_prefixed(key.as_bytes());
+            self.value(inner, value, origin, depth).within(key)?;
         }
         self.end_blocks(object.len());
         Ok(())
@@ -228,23 +234,23 @@ impl Encoder<'_> {
         let is_bare = self.form == JsonForm::Readable && self.avro.optional_branch(branches).is_some();
         // Branches that accept the value as it is are tried before branches that would convert it.
         let avro = self.avro;
-        let bare = [false, true].into_iter().flat_map(|is_late| {
+        let bare = [false, true].into_iter().flat_map(|needs_conversion| {
             let positions = (0..branches.len())
-                .filter(move |it| would_convert(&avro.types[branches[*it]], value) == is_late);
+                .filter(move |it| would_convert(&avro.types[branches[*it]], value) == needs_conversion);
             positions.map(|position| (position, value))
         });
-        let mut nearest: Option<Fault> = None;
+        let mut closest_error: Option<Fault> = None;
         for (position, value) in
             named.filter(|_| !is_bare).into_iter().chain(bare).chain(named.filter(|_| is_bare))
         {
-            self.count(position);
+            self.put_count(position);
             match self.value(branches[position], value, origin, depth) {
-                Err(fault) if !fault.is_final() => {
-                    if nearest
+                Err(fault) if !fault.is_fatal() => {
+                    if closest_error
                         .as_ref()
-                        .is_none_or(|nearest| named.is_none() && fault.depth() > nearest.depth())
+                        .is_none_or(|closest_error| named.is_none() && fault.depth() > closest_error.depth())
                     {
-                        nearest = Some(fault);
+                        closest_error = Some(fault);
                     }
                 }
                 outcome => return outcome,
@@ -254,13 +260,13 @@ impl Encoder<'_> {
         // An optional logical type has only one candidate branch, and the error from that branch shows the
         // expected format.
         if let Some(position) = self.avro.optional_branch(branches).filter(|_| named.is_none())
-            && self.avro.types[branches[position]].logical().is_some()
+            && self.avro.types[branches[position]].logical_type().is_some()
         {
             return self.value(branches[position], value, origin, depth);
         }
-        Err(nearest.filter(|fault| named.is_some() || fault.depth() > 0).unwrap_or_else(|| {
+        Err(closest_error.filter(|fault| named.is_some() || fault.depth() > 0).unwrap_or_else(|| {
             let labels: Vec<&str> = branches.iter().map(|branch| self.avro.types[*branch].label()).collect();
-            Fault::new(format_args!("{} does not match any branch of the union {labels:?}", value.in_short()))
+            Fault::new(format_args!("{} does not match any branch of the union {labels:?}", value.summary()))
         }))
     }
 
@@ -269,28 +275,28 @@ impl Encoder<'_> {
     fn named_branch<'b>(&self, branches: &[TypeIndex], value: &'b Json) -> Option<(usize, &'b Json)> {
         let (name, inner) = value.as_object().filter(|object| object.len() == 1)?.iter().next()?;
         let labels = || branches.iter().map(|branch| self.avro.types[*branch].label());
-        let in_full = labels().position(|label| label == name);
-        let in_short = || labels().position(|label| split_name(label).1 == name);
+        let by_full_name = labels().position(|label| label == name);
+        let by_short_name = || labels().position(|label| split_name(label).1 == name);
         // Rust enum variants are capitalized, but Avro's primitive type names are not.
         let is_readable = self.form == JsonForm::Readable;
-        let in_any_case =
+        let ignoring_case =
             || labels().position(|label| is_readable && split_name(label).1.eq_ignore_ascii_case(name));
-        Some((in_full.or_else(in_short).or_else(in_any_case)?, inner))
+        Some((by_full_name.or_else(by_short_name).or_else(ignoring_case)?, inner))
     }
 
-    fn count(&mut self, count: usize) {
-        put_zigzag(&mut self.out, count as i64);
+    fn put_count(&mut self, put_count: usize) {
+        put_zigzag(&mut self.out, put_count as i64);
     }
 
     /// Writes the terminating block. For an empty collection, the count of zero is already the terminator.
     fn end_blocks(&mut self, item_count: usize) {
         if item_count > 0 {
-            self.count(0);
+            self.put_count(0);
         }
     }
 
-    fn with_length(&mut self, bytes: &[u8]) {
-        self.count(bytes.len());
+    fn put_length_prefixed(&mut self, bytes: &[u8]) {
+        self.put_count(bytes.len());
         self.out.extend(bytes);
     }
 }
@@ -304,8 +310,8 @@ fn would_convert(expected: &Type, value: &Json) -> bool {
     }
 }
 
-fn misfit(expected: &Type, value: &Json) -> Fault {
-    Fault::new(format_args!("expected {}, found {}", expected.label(), value.in_short()))
+fn type_mismatch(expected: &Type, value: &Json) -> Fault {
+    Fault::new(format_args!("expected {}, found {}", expected.label(), value.summary()))
 }
 
 /// Parses a `float` or a `double`. In a record, a number that is too large is an error instead of infinity.
@@ -318,12 +324,12 @@ fn float<Float: std::str::FromStr + Copy + Into<f64>>(
         Some(special @ ("NaN" | "Infinity" | "-Infinity")) => special.parse().ok(),
         _ => match value.as_number::<Float>() {
             Some(number) if origin == Origin::Record && !number.into().is_finite() => {
-                return fail!("{} is too large for a {}", value.in_short(), expected.label());
+                return fail!("{} is too large for a {}", value.summary(), expected.label());
             }
             number => number,
         },
     };
-    number.ok_or_else(|| misfit(expected, value))
+    number.ok_or_else(|| type_mismatch(expected, value))
 }
 
 /// Returns whether a string for a decimal should be parsed as a number instead of as raw bytes.
@@ -332,16 +338,16 @@ fn float<Float: std::str::FromStr + Copy + Into<f64>>(
 /// a number if its bytes cannot be a value of the type. If they can, a string with a decimal point is
 /// rejected as ambiguous. A string of only digits is still treated as bytes, because ordinary values such as
 /// 0.49 are printed that way.
-fn is_meant_as_decimal(expected: &Type, text: &str, precision: u32) -> Result<bool, Fault> {
-    let has_size = !matches!(expected.kind, Kind::Fixed(size) if size as usize != text.len());
+fn is_decimal_literal(expected: &Type, text: &str, precision: u32) -> Result<bool, Fault> {
+    let size_matches = !matches!(expected.kind, Kind::Fixed(size) if size as usize != text.len());
     let fits =
         logical::print_decimal(text.as_bytes(), 0).is_some_and(|digits| digits.len() <= precision as usize);
-    let is_typed =
+    let looks_typed =
         text.bytes().all(|byte| matches!(byte, b' '..=b'~')) && text.contains(|it: char| it.is_ascii_digit());
-    match (has_size && fits, text.contains('.') && looks_like_number(text)) {
-        (false, _) => Ok(is_typed),
+    match (size_matches && fits, text.contains('.') && looks_like_number(text)) {
+        (false, _) => Ok(looks_typed),
         (true, false) => Ok(false),
-        (true, true) => Err(Fault::giving_up(format_args!(
+        (true, true) => Err(Fault::fatal(format_args!(
             "\"{text:.60}\" could be a number or the bytes of a decimal; to write the number, omit \
              the quotes"
         ))),

@@ -13,26 +13,26 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads an `int` or a `long`.
-    pub(super) fn integer(&mut self, of: &Type) -> Result<i64, Fault> {
+    pub(super) fn integer(&mut self, value_type: &Type) -> Result<i64, Fault> {
         let number = self.zigzag()?;
-        if matches!(of.kind, Kind::Int) && i32::try_from(number).is_err() {
+        if matches!(value_type.kind, Kind::Int) && i32::try_from(number).is_err() {
             return fail!("the value is too large for an int");
         }
         Ok(number)
     }
 
     /// Reads the content of a `fixed`, `bytes` or `string` value.
-    pub(super) fn content(&mut self, of: &Type) -> Result<&'a [u8], Fault> {
-        if let Kind::Fixed(size) = of.kind { self.take(size.into()) } else { self.with_length() }
+    pub(super) fn content(&mut self, value_type: &Type) -> Result<&'a [u8], Fault> {
+        if let Kind::Fixed(size) = value_type.kind { self.take(size.into()) } else { self.length_prefixed() }
     }
 
-    pub(super) fn with_length(&mut self) -> Result<&'a [u8], Fault> {
+    pub(super) fn length_prefixed(&mut self) -> Result<&'a [u8], Fault> {
         let length = self.length()?;
         self.take(length)
     }
 
     /// Reads the number of items in the next block of an array or a map. Zero marks the end.
-    pub(super) fn block(&mut self) -> Result<u64, Fault> {
+    pub(super) fn block_count(&mut self) -> Result<u64, Fault> {
         let count = self.zigzag()?;
         if count < 0 {
             let _block_bytes = self.length()?;
@@ -41,11 +41,11 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads an index and returns the enum symbol or union branch that it selects.
-    pub(super) fn choice<'b, T>(&mut self, what: &str, choices: &'b [T]) -> Result<&'b T, Fault> {
+    pub(super) fn choice<'b, T>(&mut self, kind: &str, choices: &'b [T]) -> Result<&'b T, Fault> {
         let index = self.zigzag()?;
         let chosen = usize::try_from(index).ok().and_then(|index| choices.get(index));
         chosen.map_or_else(
-            || fail!("{what} index {index} is out of range; the schema has {}", choices.len()),
+            || fail!("{kind} index {index} is out of range; the schema has {}", choices.len()),
             Ok,
         )
     }
@@ -53,7 +53,7 @@ impl<'a> Reader<'a> {
     pub(super) fn expect_end(&self) -> Result<(), Fault> {
         match self.0.len() {
             0 => Ok(()),
-            left => fail!("{left} bytes are left after the record"),
+            remaining => fail!("{remaining} bytes are left after the record"),
         }
     }
 

@@ -14,7 +14,7 @@ use crate::logical::{self, PRECISION_MAX, Unit};
 pub(crate) const ESCAPED_POINT: &str = "\\u002e";
 
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Logical {
+pub(super) enum LogicalType {
     Decimal {
         precision: u32,
         scale: i32,
@@ -30,10 +30,10 @@ pub(super) enum Logical {
 }
 
 impl Type {
-    pub(super) fn logical(&self) -> Option<Logical> {
+    pub(super) fn logical_type(&self) -> Option<LogicalType> {
         let attribute =
             |wanted: &str| self.attributes.iter().find(|(name, _)| name == wanted).map(|it| &it.1);
-        let timestamp = |unit, is_local| Logical::Timestamp { unit, is_local };
+        let timestamp = |unit, is_local| LogicalType::Timestamp { unit, is_local };
         Some(match (attribute("logicalType")?.as_str()?, &self.kind) {
             ("decimal", Kind::Bytes | Kind::Fixed(_)) => {
                 let number = |value: &Json| value.as_number::<i32>().or_else(|| value.as_str()?.parse().ok());
@@ -46,12 +46,12 @@ impl Type {
                 let scale = attribute("scale")
                     .map_or(Some(0), number)
                     .filter(|it| it.unsigned_abs() <= PRECISION_MAX)?;
-                Logical::Decimal { precision, scale }
+                LogicalType::Decimal { precision, scale }
             }
-            ("uuid", Kind::Fixed(16)) => Logical::Uuid,
-            ("date", Kind::Int) => Logical::Date,
-            ("time-millis", Kind::Int) => Logical::Time(Unit::Millis),
-            ("time-micros", Kind::Long) => Logical::Time(Unit::Micros),
+            ("uuid", Kind::Fixed(16)) => LogicalType::Uuid,
+            ("date", Kind::Int) => LogicalType::Date,
+            ("time-millis", Kind::Int) => LogicalType::Time(Unit::Millis),
+            ("time-micros", Kind::Long) => LogicalType::Time(Unit::Micros),
             ("timestamp-millis", Kind::Long) => timestamp(Unit::Millis, false),
             ("timestamp-micros", Kind::Long) => timestamp(Unit::Micros, false),
             ("timestamp-nanos", Kind::Long) => timestamp(Unit::Nanos, false),
@@ -69,7 +69,7 @@ pub(super) fn looks_like_number(text: &str) -> bool {
     parts.all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-impl Logical {
+impl LogicalType {
     /// Formats a date or a time. Returns `None` if it is out of range.
     pub(super) fn print_number(self, number: i64) -> Option<String> {
         match self {

@@ -3,9 +3,9 @@
 //! A name may be used before it is defined, and may be defined again if the definitions match.
 
 use super::types::{
-    Attributes, Avro, Enum, Field, Kind, Naming, Record, Type, TypeIndex, qualify, split_name,
+    Attributes, Avro, Enum, Field, Kind, NameInfo, Record, Type, TypeIndex, qualify, split_name,
 };
-use crate::error::{Below, Fault, fail};
+use crate::error::{Fault, PathContext, fail};
 use crate::json::{self, Json, Object, java_float};
 use crate::limits::{Budget, check_name_size};
 use crate::source::{Dependency, Validation};
@@ -29,11 +29,11 @@ impl Avro {
         let referenced = parser.names.keys().filter(|name| parser.is_defined(name)).cloned().collect();
         parser.avro.referenced = referenced;
         parser.is_strict = validation == Validation::Strict;
-        let own_start = parser.avro.types.len();
+        let first_own_type = parser.avro.types.len();
         parser.avro.root = parser.document(text)?;
         parser.check_all_are_defined()?;
         if parser.is_strict {
-            parser.check_defaults(own_start, Budget::for_input(text.len()))?;
+            parser.check_defaults(first_own_type, Budget::for_input(text.len()))?;
         }
         Ok(parser.avro)
     }
@@ -52,10 +52,10 @@ struct Parser {
 impl Parser {
     fn document(&mut self, text: &str) -> Result<TypeIndex, Fault> {
         let mut document = json::parse_with_comments(text)?;
-        document.change_each(&|value| match value {
+        document.visit_mut(&|value| match value {
             Json::Number(text) if text == "-0" => *text = "0".to_owned(),
             Json::Number(text) if text.contains(['.', 'e', 'E']) => {
-                *value = double(text).unwrap_or(Json::Null)
+                *value = normalize_double(text).unwrap_or(Json::Null)
             }
             _ => {}
         });
@@ -67,9 +67,9 @@ impl Parser {
             Json::String(name) => return self.by_name(name, namespace),
             Json::Array(branches) => return self.union(branches, namespace),
             Json::Object(object) => object,
-            other => return fail!("expected a type, found {}", other.in_short()),
+            other => return fail!("expected a type, found {}", other.summary()),
         };
-        let kind = match text(object, "type")? {
+        let kind = match required_string(object, "type")? {
             keyword @ ("record" | "error" | "enum" | "fixed") => {
                 return self.definition(keyword, object, namespace);
             }
@@ -84,11 +84,11 @@ impl Parser {
     }
 
     fn inner_type(&mut self, object: &Object, keyword: &str, namespace: &str) -> Result<TypeIndex, Fault> {
-        self.any_type(member(object, keyword)?, namespace).below(keyword)
+        self.any_type(required_member(object, keyword)?, namespace).within(keyword)
     }
 
     fn add(&mut self, kind: Kind, attributes: Attributes) -> TypeIndex {
-        self.avro.types.push(Type { kind, naming: None, attributes });
+        self.avro.types.push(Type { kind, name_info: None, attributes });
         self.avro.types.len() - 1
     }
 
@@ -111,8 +111,8 @@ impl Parser {
             return Ok(*index);
         }
         let index = self.add(Kind::Null, Vec::new());
-        self.avro.types[index].naming =
-            Some(Box::new(Naming { full_name: full_name.to_owned(), ..Naming::default() }));
+        self.avro.types[index].name_info =
+            Some(Box::new(NameInfo { full_name: full_name.to_owned(), ..NameInfo::default() }));
         self.names.insert(full_name.to_owned(), index);
         self.undefined.insert(index, self.current_field.clone());
         Ok(index)
@@ -122,16 +122,16 @@ impl Parser {
         let mut branches = Vec::new();
         for (position, value) in values.iter().enumerate() {
             if value.as_array().is_some() {
-                return fail!("a union cannot directly contain another union").below(position);
+                return fail!("a union cannot directly contain another union").within(position);
             }
-            branches.push(self.any_type(value, namespace).below(position)?);
+            branches.push(self.any_type(value, namespace).within(position)?);
         }
-        indexes("branch", branches.iter().map(|branch| self.avro.types[*branch].label()))?;
+        index_by_name("branch", branches.iter().map(|branch| self.avro.types[*branch].label()))?;
         Ok(self.add(Kind::Union(branches), Vec::new()))
     }
 
     fn definition(&mut self, keyword: &str, object: &Object, namespace: &str) -> Result<TypeIndex, Fault> {
-        let naming = self.naming(object, namespace)?;
+        let naming = self.parse_name_info(object, namespace)?;
         let index = self.index_of(&naming.full_name)?;
         let is_first = self.undefined.remove(&index).is_some();
         let mut attributes = attributes(object, TYPE_KEYWORDS);
@@ -140,13 +140,13 @@ impl Parser {
                 attributes.retain(|(name, _)| name != "default");
                 Kind::Enum(self.enumeration(object)?)
             }
-            "fixed" => match member(object, "size")?.as_number::<i32>().map(u32::try_from) {
+            "fixed" => match required_member(object, "size")?.as_number::<i32>().map(u32::try_from) {
                 Some(Ok(size)) => Kind::Fixed(size),
-                _ => return fail!("expected a number of bytes").below("size"),
+                _ => return fail!("expected a number of bytes").within("size"),
             },
             _ => Kind::Record(self.record(index, object, split_name(&naming.full_name).0)?),
         };
-        let defined = Type { kind, naming: Some(naming), attributes };
+        let defined = Type { kind, name_info: Some(naming), attributes };
         if is_first {
             self.avro.types[index] = defined;
         } else if self.avro.outline(&defined) != self.avro.outline(&self.avro.types[index]) {
@@ -155,42 +155,44 @@ impl Parser {
         Ok(index)
     }
 
-    fn naming(&self, object: &Object, namespace: &str) -> Result<Box<Naming>, Fault> {
-        let full_name = qualify(text(object, "name")?, object.text("namespace").unwrap_or(namespace));
+    fn parse_name_info(&self, object: &Object, namespace: &str) -> Result<Box<NameInfo>, Fault> {
+        let full_name =
+            qualify(required_string(object, "name")?, object.get_str("namespace").unwrap_or(namespace));
         check_name_size(&full_name)?;
-        full_name.split('.').try_for_each(|part| self.check_name(part)).below("name")?;
+        full_name.split('.').try_for_each(|part| self.check_name(part)).within("name")?;
         if Kind::primitive(&full_name).is_some() {
-            return fail!("`{full_name}` is a primitive type").below("name");
+            return fail!("`{full_name}` is a primitive type").within("name");
         }
         let aliases = aliases(object, |alias| qualify(alias, split_name(&full_name).0))?;
-        Ok(Box::new(Naming { full_name, doc: object.text("doc").map(str::to_owned), aliases }))
+        Ok(Box::new(NameInfo { full_name, doc: object.get_str("doc").map(str::to_owned), aliases }))
     }
 
     fn record(&mut self, index: TypeIndex, object: &Object, namespace: &str) -> Result<Record, Fault> {
-        let Json::Array(values) = member(object, "fields")? else {
-            return fail!("expected an array").below("fields");
+        let Json::Array(values) = required_member(object, "fields")? else {
+            return fail!("expected an array").within("fields");
         };
         let mut fields = Vec::new();
         for (position, value) in values.iter().enumerate() {
-            fields.push(self.field(index, value, namespace).below(position).below("fields")?);
+            fields.push(self.field(index, value, namespace).within(position).within("fields")?);
         }
-        let indexes = indexes("field", fields.iter().map(|field| field.name.as_str())).below("fields")?;
-        Ok(Record { is_error: object.text("type") == Some("error"), fields, indexes })
+        let indexes =
+            index_by_name("field", fields.iter().map(|field| field.name.as_str())).within("fields")?;
+        Ok(Record { is_error: object.get_str("type") == Some("error"), fields, indexes })
     }
 
     fn field(&mut self, record: TypeIndex, value: &Json, namespace: &str) -> Result<Field, Fault> {
         let Some(object) = value.as_object() else {
-            return fail!("expected a field, found {}", value.in_short());
+            return fail!("expected a field, found {}", value.summary());
         };
-        let name = text(object, "name")?;
-        self.check_name(name).below("name")?;
+        let name = required_string(object, "name")?;
+        self.check_name(name).within("name")?;
         let outer_field = self.current_field.replace((record, name.to_owned()));
         let type_index = self.inner_type(object, "type", namespace)?;
         self.current_field = outer_field;
         let default =
             object.get("default").map(|default| match (default, &self.avro.types[type_index].kind) {
                 (Json::String(text), Kind::Float | Kind::Double) => {
-                    double(text).unwrap_or_else(|| default.clone())
+                    normalize_double(text).unwrap_or_else(|| default.clone())
                 }
                 _ => default.clone(),
             });
@@ -199,12 +201,12 @@ impl Parser {
             None | Some("ascending") => None,
             Some("descending") => Some("descending"),
             Some("ignore") => Some("ignore"),
-            Some(_) => return fail!("expected ascending, descending or ignore").below("order"),
+            Some(_) => return fail!("expected ascending, descending or ignore").within("order"),
         };
         Ok(Field {
             name: name.to_owned(),
             type_index,
-            doc: object.text("doc").map(str::to_owned),
+            doc: object.get_str("doc").map(str::to_owned),
             default,
             order,
             aliases: aliases(object, str::to_owned)?,
@@ -213,12 +215,12 @@ impl Parser {
     }
 
     fn enumeration(&self, object: &Object) -> Result<Enum, Fault> {
-        let symbols = strings(member(object, "symbols")?).below("symbols")?;
-        symbols.iter().try_for_each(|symbol| self.check_name(symbol)).below("symbols")?;
-        let indexes = indexes("symbol", symbols.iter().copied()).below("symbols")?;
-        let default = object.text("default");
+        let symbols = strings(required_member(object, "symbols")?).within("symbols")?;
+        symbols.iter().try_for_each(|symbol| self.check_name(symbol)).within("symbols")?;
+        let indexes = index_by_name("symbol", symbols.iter().copied()).within("symbols")?;
+        let default = object.get_str("default");
         if let Some(default) = default.filter(|default| self.is_strict && !indexes.contains_key(*default)) {
-            return fail!("`{default}` is not one of the symbols").below("default");
+            return fail!("`{default}` is not one of the symbols").within("default");
         }
         Ok(Enum {
             symbols: symbols.into_iter().map(str::to_owned).collect(),
@@ -242,24 +244,24 @@ impl Parser {
     }
 
     fn check_all_are_defined(&self) -> Result<(), Fault> {
-        let Some((index, user)) = self.undefined.first_key_value() else { return Ok(()) };
+        let Some((index, first_use)) = self.undefined.first_key_value() else { return Ok(()) };
         let failure = fail!(
             "the type `{}` is not defined in this schema or its references",
             self.avro.types[*index].label()
         );
-        match user {
-            Some((record, field)) => failure.below(field).below(self.avro.types[*record].label()),
+        match first_use {
+            Some((record, field)) => failure.within(field).within(self.avro.types[*record].label()),
             None => failure,
         }
     }
 
-    fn check_defaults(&self, own_start: TypeIndex, mut budget: Budget) -> Result<(), Fault> {
-        for own in &self.avro.types[own_start..] {
-            let Kind::Record(record) = &own.kind else { continue };
+    fn check_defaults(&self, first_own_type: TypeIndex, mut budget: Budget) -> Result<(), Fault> {
+        for own_type in &self.avro.types[first_own_type..] {
+            let Kind::Record(record) = &own_type.kind else { continue };
             for field in &record.fields {
                 let Some(default) = &field.default else { continue };
                 let checked = self.avro.check_default(field.type_index, default, &mut budget);
-                checked.below("default").below(&field.name).below(own.label())?;
+                checked.within("default").within(&field.name).within(own_type.label())?;
             }
         }
         Ok(())
@@ -267,17 +269,17 @@ impl Parser {
 }
 
 /// Normalizes a number with a fraction as Java does, which stores it as a double and prints that.
-fn double(text: &str) -> Option<Json> {
+fn normalize_double(text: &str) -> Option<Json> {
     json::parse(&java_float(text.trim().parse::<f64>().ok()?)).ok()
 }
 
-fn member<'a>(object: &'a Object, name: &str) -> Result<&'a Json, Fault> {
+fn required_member<'a>(object: &'a Object, name: &str) -> Result<&'a Json, Fault> {
     object.get(name).map_or_else(|| fail!("`{name}` is missing"), Ok)
 }
 
-fn text<'a>(object: &'a Object, name: &str) -> Result<&'a str, Fault> {
-    let value = member(object, name)?;
-    value.as_str().map_or_else(|| fail!("expected a string, found {}", value.in_short()).below(name), Ok)
+fn required_string<'a>(object: &'a Object, name: &str) -> Result<&'a str, Fault> {
+    let value = required_member(object, name)?;
+    value.as_str().map_or_else(|| fail!("expected a string, found {}", value.summary()).within(name), Ok)
 }
 
 fn strings(value: &Json) -> Result<Vec<&str>, Fault> {
@@ -285,13 +287,13 @@ fn strings(value: &Json) -> Result<Vec<&str>, Fault> {
     strings.ok_or_else(|| Fault::new("expected an array of strings"))
 }
 
-fn aliases(object: &Object, complete: impl Fn(&str) -> String) -> Result<Vec<String>, Fault> {
+fn aliases(object: &Object, qualify_alias: impl Fn(&str) -> String) -> Result<Vec<String>, Fault> {
     let Some(value) = object.get("aliases") else { return Ok(Vec::new()) };
     let mut seen = BTreeSet::new();
     Ok(strings(value)
-        .below("aliases")?
+        .within("aliases")?
         .into_iter()
-        .map(complete)
+        .map(qualify_alias)
         .filter(|alias| seen.insert(alias.clone()))
         .collect())
 }
@@ -301,11 +303,14 @@ fn attributes(object: &Object, keywords: &[&str]) -> Attributes {
     others.map(|(name, value)| (name.to_owned(), value.clone())).collect()
 }
 
-fn indexes<'a>(what: &str, names: impl Iterator<Item = &'a str>) -> Result<BTreeMap<String, usize>, Fault> {
+fn index_by_name<'a>(
+    kind: &str,
+    names: impl Iterator<Item = &'a str>,
+) -> Result<BTreeMap<String, usize>, Fault> {
     let mut indexes = BTreeMap::new();
     for (index, name) in names.enumerate() {
         if indexes.insert(name.to_owned(), index).is_some() {
-            return fail!("duplicate {what} `{name}`");
+            return fail!("duplicate {kind} `{name}`");
         }
     }
     Ok(indexes)

@@ -3,7 +3,7 @@
 //! The printer does not recurse, because a schema with its references inlined can nest as deeply as all of
 //! them combined.
 
-use super::types::{Attributes, Avro, Field, Kind, Naming, Type, qualify, split_name};
+use super::types::{Attributes, Avro, Field, Kind, NameInfo, Type, qualify, split_name};
 use crate::json::{Quoted, push};
 use std::collections::BTreeSet;
 
@@ -81,11 +81,11 @@ impl<'a> Printer<'a> {
 
     fn any_type(&mut self, printed: &'a Type, namespace: &'a str) {
         let types = &self.avro.types;
-        match (&printed.naming, &printed.kind) {
+        match (&printed.name_info, &printed.kind) {
             (Some(naming), _) if self.form == Form::Outline => push(&mut self.out, Quoted(&naming.full_name)),
             (Some(naming), _) if !self.defined.insert(&naming.full_name) => {
-                let is_hidden = self.defined.contains(qualify(&naming.full_name, namespace).as_str());
-                push(&mut self.out, Quoted(&relative(&naming.full_name, namespace, is_hidden)));
+                let is_shadowed = self.defined.contains(qualify(&naming.full_name, namespace).as_str());
+                push(&mut self.out, Quoted(&relative_name(&naming.full_name, namespace, is_shadowed)));
             }
             (Some(_), _) | (_, Kind::Array(_) | Kind::Map(_)) => self.object(printed, namespace),
             (_, Kind::Union(branches)) => {
@@ -98,8 +98,10 @@ impl<'a> Printer<'a> {
 
     fn object(&mut self, printed: &'a Type, outer_namespace: &'a str) {
         push(&mut self.out, format_args!("{{\"type\":\"{}\"", printed.kind.keyword()));
-        let namespace =
-            printed.naming.as_ref().map_or(outer_namespace, |naming| self.naming(naming, outer_namespace));
+        let namespace = printed
+            .name_info
+            .as_ref()
+            .map_or(outer_namespace, |naming| self.name_info(naming, outer_namespace));
         self.pending.push(Piece::TypeEnd(printed));
         match &printed.kind {
             Kind::Array(inner) | Kind::Map(inner) => {
@@ -120,18 +122,20 @@ impl<'a> Printer<'a> {
     }
 
     /// Writes the name, namespace and documentation, and returns the namespace for nested types.
-    fn naming(&mut self, naming: &'a Naming, outer_namespace: &str) -> &'a str {
-        let (namespace, name) = split_name(&naming.full_name);
+    fn name_info(&mut self, name_info: &'a NameInfo, outer_namespace: &str) -> &'a str {
+        let (namespace, name) = split_name(&name_info.full_name);
         self.member("name", Quoted(name));
         self.optional("namespace", (namespace != outer_namespace).then_some(namespace));
-        self.optional("doc", naming.doc.as_deref().filter(|_| self.form != Form::Outline));
+        self.optional("doc", name_info.doc.as_deref().filter(|_| self.form != Form::Outline));
         namespace
     }
 
     fn type_end(&mut self, printed: &Type) {
         self.attributes(&printed.attributes);
-        if let Some(naming) = &printed.naming {
-            self.aliases(&naming.aliases, |alias| relative(alias, split_name(&naming.full_name).0, true));
+        if let Some(naming) = &printed.name_info {
+            self.aliases(&naming.aliases, |alias| {
+                relative_name(alias, split_name(&naming.full_name).0, true)
+            });
         }
         self.out.push('}');
     }
@@ -139,7 +143,7 @@ impl<'a> Printer<'a> {
     fn field_end(&mut self, field: &Field) {
         self.optional("doc", field.doc.as_deref().filter(|_| self.form != Form::Outline));
         match &field.default {
-            Some(default) if self.sorts() => self.member("default", default.clone().sorted()),
+            Some(default) if self.is_sorted() => self.member("default", default.clone().sorted()),
             Some(default) => self.member("default", default),
             None => {}
         }
@@ -155,12 +159,12 @@ impl<'a> Printer<'a> {
         self.pending.extend(pieces.rev().flat_map(|piece| [Piece::Text(","), piece]).skip(1));
     }
 
-    fn sorts(&self) -> bool {
+    fn is_sorted(&self) -> bool {
         !matches!(self.form, Form::Canonical | Form::Resolved)
     }
 
     fn attributes(&mut self, attributes: &Attributes) {
-        if self.sorts() {
+        if self.is_sorted() {
             let mut sorted = attributes.clone();
             sorted.sort_by(|left, right| left.0.cmp(&right.0));
             sorted.into_iter().for_each(|(name, value)| self.member(&name, value.sorted()));
@@ -169,13 +173,13 @@ impl<'a> Printer<'a> {
         }
     }
 
-    fn aliases(&mut self, aliases: &[String], spell: impl Fn(&str) -> String) {
+    fn aliases(&mut self, aliases: &[String], format_alias: impl Fn(&str) -> String) {
         let mut aliases: Vec<&str> = aliases.iter().map(String::as_str).collect();
-        if self.sorts() {
+        if self.is_sorted() {
             aliases.sort_unstable();
         }
         if !aliases.is_empty() {
-            self.strings("aliases", &aliases.into_iter().map(spell).collect::<Vec<_>>());
+            self.strings("aliases", &aliases.into_iter().map(format_alias).collect::<Vec<_>>());
         }
     }
 
@@ -199,13 +203,13 @@ impl<'a> Printer<'a> {
 ///
 /// A name without a namespace gets a leading dot if it `is_shadowed`, that is, if it would otherwise resolve
 /// to another type. Java omits the dot, which changes the meaning of the schema.
-fn relative(full_name: &str, namespace: &str, is_hidden: bool) -> String {
+fn relative_name(full_name: &str, namespace: &str, is_shadowed: bool) -> String {
     let (own_namespace, name) = split_name(full_name);
     let is_keyword = Kind::primitive(name).is_some()
         || ["record", "enum", "array", "map", "union", "fixed"].contains(&name);
     if own_namespace == namespace {
         if is_keyword { full_name } else { name }.to_owned()
-    } else if own_namespace.is_empty() && is_hidden {
+    } else if own_namespace.is_empty() && is_shadowed {
         format!(".{name}")
     } else {
         full_name.to_owned()

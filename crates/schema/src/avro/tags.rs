@@ -19,12 +19,12 @@ pub(crate) fn visit_entities(
         Json::Object(object) => object,
         _ => return Ok(()),
     };
-    if !matches!(object.text("type"), Some("record" | "error")) {
+    if !matches!(object.get_str("type"), Some("record" | "error")) {
         let mut inner = object.iter_mut().filter(|(name, _)| matches!(*name, "items" | "values"));
         return inner.try_for_each(|(_, inner)| visit_entities(inner, namespace, visitor));
     }
     let full_name =
-        qualify(object.text("name").unwrap_or_default(), object.text("namespace").unwrap_or(namespace));
+        qualify(object.get_str("name").unwrap_or_default(), object.get_str("namespace").unwrap_or(namespace));
     let (namespace, short_name) = split_name(&full_name);
     let names = |kind: EntityKind, suffix: &str| -> Result<[Entity; 2], Fault> {
         Ok([
@@ -36,7 +36,7 @@ pub(crate) fn visit_entities(
     let Some(Json::Array(fields)) = object.get_mut("fields") else { return Ok(()) };
     for field in fields {
         let Json::Object(field) = field else { continue };
-        let suffix = format!(".{}", field.text("name").unwrap_or_default());
+        let suffix = format!(".{}", field.get_str("name").unwrap_or_default());
         visit_attribute(field, &names(EntityKind::Field, &suffix)?, visitor);
         field.get_mut("type").map_or(Ok(()), |inner| visit_entities(inner, namespace, visitor))?;
     }

@@ -21,7 +21,7 @@ pub(crate) struct Avro {
 pub(super) struct Type {
     pub(super) kind: Kind,
     /// Present for records, enums and fixed types.
-    pub(super) naming: Option<Box<Naming>>,
+    pub(super) name_info: Option<Box<NameInfo>>,
     pub(super) attributes: Attributes,
 }
 
@@ -43,7 +43,7 @@ pub(super) enum Kind {
 }
 
 #[derive(Default)]
-pub(super) struct Naming {
+pub(super) struct NameInfo {
     pub(super) full_name: String,
     pub(super) doc: Option<String>,
     /// The aliases, as full names.
@@ -83,7 +83,7 @@ impl Avro {
 
     /// Returns the full name of the root type, if it has one.
     pub(crate) fn name(&self) -> Option<&str> {
-        self.types[self.root].naming.as_ref().map(|naming| &*naming.full_name)
+        self.types[self.root].name_info.as_ref().map(|naming| &*naming.full_name)
     }
 
     pub(crate) fn has_decimals(&self) -> bool {
@@ -107,7 +107,7 @@ impl Avro {
 impl Type {
     /// Returns the name that distinguishes this type from the other branches of a union.
     pub(super) fn label(&self) -> &str {
-        self.naming.as_ref().map_or(self.kind.keyword(), |naming| &naming.full_name)
+        self.name_info.as_ref().map_or(self.kind.keyword(), |naming| &naming.full_name)
     }
 }
 

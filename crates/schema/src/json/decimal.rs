@@ -19,13 +19,14 @@ impl Decimal {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (sign, magnitude) = text.strip_prefix('-').map_or((1, text), |magnitude| (-1, magnitude));
         let (mantissa, exponent) = magnitude.split_once(['e', 'E']).unwrap_or((magnitude, "0"));
-        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let all = [whole, fraction].concat();
-        if whole.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
+        let (integer_part, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+        let all_digits = [integer_part, fraction].concat();
+        if integer_part.is_empty() || !all_digits.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
-        let leading = all.trim_end_matches('0');
-        let exponent = i64::from(exponent.parse::<i32>().ok()?) + whole.len() as i64 - leading.len() as i64;
+        let leading = all_digits.trim_end_matches('0');
+        let exponent =
+            i64::from(exponent.parse::<i32>().ok()?) + integer_part.len() as i64 - leading.len() as i64;
         let digits = leading.trim_start_matches('0').to_owned();
         Some(if digits.is_empty() { Self::default() } else { Self { sign, digits, exponent } })
     }
@@ -50,12 +51,12 @@ impl Decimal {
     }
 
     /// Returns whether the number is positive and short enough that ten times its digits fit in 128 bits.
-    pub(crate) fn can_divide(&self) -> bool {
+    pub(crate) fn is_valid_divisor(&self) -> bool {
         self.sign > 0 && self.digits.len() <= 37
     }
 
     pub(crate) fn is_multiple_of(&self, divisor: &Self) -> bool {
-        let modulus = divisor.digits.parse::<u128>().ok().filter(|_| divisor.can_divide());
+        let modulus = divisor.digits.parse::<u128>().ok().filter(|_| divisor.is_valid_divisor());
         let (Some(modulus), Ok(zero_count)) = (modulus, usize::try_from(self.exponent - divisor.exponent))
         else {
             return self.sign == 0;
@@ -63,7 +64,7 @@ impl Decimal {
         // Trailing zeros only contribute the factors two and five, and the modulus has fewer than 128 of
         // each.
         let digits = self.digits.bytes().chain(std::iter::repeat_n(b'0', zero_count.min(128)));
-        digits.fold(0, |rest, digit| (rest * 10 + u128::from(digit - b'0')) % modulus) == 0
+        digits.fold(0, |remainder, digit| (remainder * 10 + u128::from(digit - b'0')) % modulus) == 0
     }
 
     fn digits_before_point(&self) -> i64 {
@@ -92,8 +93,8 @@ impl fmt::Display for Decimal {
         match self.exponent {
             0..20 => write!(formatter, "{sign}{:0>1}{}", self.digits, "0".repeat(places)),
             -20..0 => {
-                let (whole, fraction) = self.digits.split_at(self.digits.len().saturating_sub(places));
-                write!(formatter, "{sign}{whole:0>1}.{fraction:0>places$}")
+                let (integer_part, fraction) = self.digits.split_at(self.digits.len().saturating_sub(places));
+                write!(formatter, "{sign}{integer_part:0>1}.{fraction:0>places$}")
             }
             exponent => write!(formatter, "{sign}{}e{exponent}", self.digits),
         }

@@ -4,7 +4,7 @@
 //! Protobuf's JSON mapping writes map keys, NaN, decimals and bytes as strings.
 
 use super::value::Json;
-use crate::error::{Below, Fault, fail};
+use crate::error::{Fault, PathContext, fail};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::value::{MapAccessDeserializer, SeqDeserializer};
 use serde::de::{self, DeserializeSeed, Deserializer, IntoDeserializer, Visitor};
@@ -21,7 +21,7 @@ fn visit_number<'de, V: Visitor<'de>>(text: &str, visitor: V) -> Result<V::Value
     }
 }
 
-fn base64(text: &str) -> Result<Vec<u8>, Fault> {
+fn decode_base64(text: &str) -> Result<Vec<u8>, Fault> {
     BASE64_STANDARD
         .decode(text)
         .map_or_else(|_| fail!("expected bytes or a list, found the string `{text:.60}`"), Ok)
@@ -48,7 +48,9 @@ impl<'de> Deserializer<'de> for &Json {
             Json::Number(text) => visit_number(text, visitor),
             Json::String(text) => visitor.visit_str(text),
             Json::Array(items) => SeqDeserializer::new(items.iter()).deserialize_any(visitor),
-            Json::Object(object) => visitor.visit_map(Members { rest: object.iter(), current: None }),
+            Json::Object(object) => {
+                visitor.visit_map(MemberAccess { remaining: object.iter(), current: None })
+            }
         }
     }
 
@@ -71,7 +73,7 @@ impl<'de> Deserializer<'de> for &Json {
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
         match self {
-            Json::String(text) => visitor.visit_byte_buf(base64(text)?),
+            Json::String(text) => visitor.visit_byte_buf(decode_base64(text)?),
             _ => self.deserialize_any(visitor),
         }
     }
@@ -82,7 +84,9 @@ impl<'de> Deserializer<'de> for &Json {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
         match self {
-            Json::String(text) => SeqDeserializer::new(base64(text)?.into_iter()).deserialize_any(visitor),
+            Json::String(text) => {
+                SeqDeserializer::new(decode_base64(text)?.into_iter()).deserialize_any(visitor)
+            }
             _ => self.deserialize_any(visitor),
         }
     }
@@ -101,7 +105,10 @@ impl<'de> Deserializer<'de> for &Json {
             // `#[serde(other)]` variant.
             Json::String(text) | Json::Number(text) => visitor.visit_enum(text.as_str().into_deserializer()),
             Json::Object(object) if object.len() == 1 => {
-                visitor.visit_enum(MapAccessDeserializer::new(Members { rest: object.iter(), current: None }))
+                visitor.visit_enum(MapAccessDeserializer::new(MemberAccess {
+                    remaining: object.iter(),
+                    current: None,
+                }))
             }
             _ => self.deserialize_any(visitor),
         }
@@ -120,21 +127,21 @@ impl IntoDeserializer<'_, Fault> for &Json {
     }
 }
 
-struct Members<'a, I> {
-    rest: I,
+struct MemberAccess<'a, I> {
+    remaining: I,
     current: Option<(&'a str, &'a Json)>,
 }
 
-impl<'de, 'a, I: Iterator<Item = (&'a str, &'a Json)>> de::MapAccess<'de> for Members<'a, I> {
+impl<'de, 'a, I: Iterator<Item = (&'a str, &'a Json)>> de::MapAccess<'de> for MemberAccess<'a, I> {
     type Error = Fault;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Fault> {
-        self.current = self.rest.next();
+        self.current = self.remaining.next();
         self.current.map(|(name, _)| seed.deserialize(&Json::String(name.to_owned()))).transpose()
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Fault> {
         let Some((name, value)) = self.current.take() else { return fail!("the object has no more members") };
-        seed.deserialize(value).below(name)
+        seed.deserialize(value).within(name)
     }
 }

@@ -2,24 +2,24 @@
 
 use super::value::Json;
 use crate::error::{Fault, fail};
-use crate::limits::{NESTING_MAX, deeper};
+use crate::limits::{NESTING_MAX, next_depth};
 
 pub(crate) fn parse(text: &str) -> Result<Json, Fault> {
-    Parser { rest: text, has_comments: false }.whole()
+    Parser { rest: text, allows_comments: false }.document()
 }
 
 /// Like `parse`, but also accepts `//` and `/* */` comments, as Avro's Java library does.
 pub(crate) fn parse_with_comments(text: &str) -> Result<Json, Fault> {
-    Parser { rest: text, has_comments: true }.whole()
+    Parser { rest: text, allows_comments: true }.document()
 }
 
 struct Parser<'a> {
     rest: &'a str,
-    has_comments: bool,
+    allows_comments: bool,
 }
 
 impl Parser<'_> {
-    fn whole(mut self) -> Result<Json, Fault> {
+    fn document(mut self) -> Result<Json, Fault> {
         let text = self.rest;
         let outcome = self.value(0).and_then(|value| {
             self.skip_space();
@@ -33,8 +33,8 @@ impl Parser<'_> {
         match self.rest.bytes().next() {
             Some(b'"') => self.string().map(Json::String),
             Some(b'-' | b'0'..=b'9') => self.number(),
-            _ if self.eat("[") => self.array(deeper(depth, NESTING_MAX)?),
-            _ if self.eat("{") => self.object(deeper(depth, NESTING_MAX)?),
+            _ if self.eat("[") => self.array(next_depth(depth, NESTING_MAX)?),
+            _ if self.eat("{") => self.object(next_depth(depth, NESTING_MAX)?),
             _ if self.eat("null") => Ok(Json::Null),
             _ if self.eat("true") => Ok(Json::Bool(true)),
             _ if self.eat("false") => Ok(Json::Bool(false)),
@@ -144,10 +144,10 @@ impl Parser<'_> {
         loop {
             self.rest = match self.rest.as_bytes() {
                 [b' ' | b'\t' | b'\n' | b'\r', ..] => &self.rest[1..],
-                [b'/', b'/', ..] if self.has_comments => {
+                [b'/', b'/', ..] if self.allows_comments => {
                     self.rest.split_once('\n').map_or("", |parts| parts.1)
                 }
-                [b'/', b'*', ..] if self.has_comments => match self.rest[2..].split_once("*/") {
+                [b'/', b'*', ..] if self.allows_comments => match self.rest[2..].split_once("*/") {
                     Some((_, rest)) => rest,
                     None => return,
                 },
@@ -189,8 +189,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(5_000))]
         #[test]
         fn agrees_with_serde_json(text in r#"(\[|\]|\{|\}|,|"a":|"|\\|\\ud83d|\\ude00|0|1|-|\.|e1 | |\n|null|//|ä){1,7}"#) {
-            let theirs = |text: &str| serde_json::from_str::<serde_json::Value>(text).ok();
-            prop_assert_eq!(parse(&text).ok().map(|ours| theirs(&ours.to_string()).unwrap()), theirs(&text));
+            let parse_with_serde = |text: &str| serde_json::from_str::<serde_json::Value>(text).ok();
+            prop_assert_eq!(parse(&text).ok().map(|parsed| parse_with_serde(&parsed.to_string()).unwrap()), parse_with_serde(&text));
         }
     }
 }

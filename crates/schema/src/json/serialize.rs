@@ -2,8 +2,8 @@
 //! that Avro and Protobuf use for them.
 
 use super::value::Json;
-use crate::error::{Below, Fault, fail};
-use crate::limits::{NESTING_MAX, deeper};
+use crate::error::{Fault, PathContext, fail};
+use crate::limits::{NESTING_MAX, next_depth};
 use serde::ser::{self, Serialize};
 
 impl Json {
@@ -28,7 +28,7 @@ struct Compound {
 
 impl Serializer {
     fn compound(self, variant: Option<&'static str>) -> Result<Compound, Fault> {
-        let inner = Self { depth: deeper(self.depth, NESTING_MAX / 2)? };
+        let inner = Self { depth: next_depth(self.depth, NESTING_MAX / 2)? };
         Ok(Compound { inner, variant, items: Vec::new(), members: Vec::new(), next_key: String::new() })
     }
 }
@@ -184,7 +184,7 @@ macro_rules! arrays {
             type Error = Fault;
 
             fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Fault> {
-                let item = value.serialize(self.inner).below(self.items.len())?;
+                let item = value.serialize(self.inner).within(self.items.len())?;
                 self.items.push(item);
                 Ok(())
             }
@@ -229,7 +229,7 @@ impl ser::SerializeMap for Compound {
             other => {
                 return fail!(
                     "the key of a map must be a string, a number or a boolean, not {}",
-                    other.in_short()
+                    other.summary()
                 );
             }
         };
@@ -237,7 +237,7 @@ impl ser::SerializeMap for Compound {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Fault> {
-        let value = value.serialize(self.inner).below(&self.next_key)?;
+        let value = value.serialize(self.inner).within(&self.next_key)?;
         self.members.push((std::mem::take(&mut self.next_key), value));
         Ok(())
     }

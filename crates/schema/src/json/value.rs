@@ -61,7 +61,7 @@ impl Json {
     }
 
     /// Returns a short description of the value for error messages.
-    pub(crate) fn in_short(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         match self {
             Self::Array(_) => "an array".to_owned(),
             Self::Object(_) => "an object".to_owned(),
@@ -73,7 +73,7 @@ impl Json {
 
     /// Sorts the members of every object by name.
     pub(crate) fn sorted(mut self) -> Self {
-        self.change_each(&|value| {
+        self.visit_mut(&|value| {
             if let Self::Object(object) = value {
                 object.members.sort_by(|left, right| left.0.cmp(&right.0));
                 object.indexes_by_name.sort_unstable();
@@ -83,8 +83,8 @@ impl Json {
     }
 
     /// Rewrites every number so that equal numbers have the same text.
-    pub(crate) fn with_plain_numbers(mut self) -> Self {
-        self.change_each(&|value| {
+    pub(crate) fn with_normalized_numbers(mut self) -> Self {
+        self.visit_mut(&|value| {
             if let Self::Number(text) = value
                 && let Some(number) = Decimal::parse(text)
             {
@@ -95,13 +95,13 @@ impl Json {
     }
 
     /// Calls `visit` for every value, children first.
-    pub(crate) fn change_each(&mut self, change: &dyn Fn(&mut Json)) {
+    pub(crate) fn visit_mut(&mut self, visit: &dyn Fn(&mut Json)) {
         match self {
-            Self::Array(items) => items.iter_mut().for_each(|item| item.change_each(change)),
-            Self::Object(object) => object.members.iter_mut().for_each(|member| member.1.change_each(change)),
+            Self::Array(items) => items.iter_mut().for_each(|item| item.visit_mut(visit)),
+            Self::Object(object) => object.members.iter_mut().for_each(|member| member.1.visit_mut(visit)),
             _ => {}
         }
-        change(self);
+        visit(self);
     }
 }
 
@@ -155,7 +155,7 @@ impl Object {
         *self = members.into_iter().collect();
     }
 
-    pub(crate) fn text(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get_str(&self, name: &str) -> Option<&str> {
         self.get(name)?.as_str()
     }
 
@@ -169,10 +169,10 @@ impl Object {
 }
 
 impl FromIterator<(String, Json)> for Object {
-    fn from_iter<Members: IntoIterator<Item = (String, Json)>>(written: Members) -> Self {
+    fn from_iter<Members: IntoIterator<Item = (String, Json)>>(entries: Members) -> Self {
         let mut members: Vec<(String, Json)> = Vec::new();
         let mut indexes = BTreeMap::new();
-        for (name, value) in written {
+        for (name, value) in entries {
             let index = *indexes.entry(name).or_insert(members.len());
             match members.get_mut(index) {
                 Some(earlier) => earlier.1 = value,

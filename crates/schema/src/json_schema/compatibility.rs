@@ -8,9 +8,9 @@
 //! property gets its default, and that a property declared by any branch counts as evaluated. A dynamic
 //! reference is treated as a reference to its static target.
 
-use super::demand::{Demand, Written};
-use super::graph::{ANYTHING, Counts, Graph, Node, NodeIndex, Types};
-use crate::comparison::{Comparison, Incompatibility, Policy, Walked};
+use super::constraint::{Constraint, WriterValues};
+use super::graph::{ANYTHING, CountRange, Graph, Node, NodeIndex, TypeSet};
+use crate::comparison::{Comparison, Incompatibility, Policy, WalkResult};
 use crate::error::TooComplex;
 use crate::json::Decimal;
 use std::collections::BTreeSet;
@@ -20,41 +20,49 @@ use std::collections::BTreeSet;
 const ALIASES_MAX: usize = 8;
 
 impl Graph {
-    pub(super) fn reads(&self, writer: &Self, policy: Policy) -> Result<Vec<Incompatibility>, TooComplex> {
-        Comparison::run(self, writer, policy, |comparison| comparison.schemas(self.root, writer.root))
+    pub(super) fn check_can_read(
+        &self,
+        writer: &Self,
+        policy: Policy,
+    ) -> Result<Vec<Incompatibility>, TooComplex> {
+        Comparison::run(self, writer, policy, |comparison| comparison.compare_schemas(self.root, writer.root))
     }
 }
 
 impl<'a> Comparison<'a, Graph> {
-    pub(super) fn schemas(&mut self, reader: NodeIndex, writer: NodeIndex) -> Walked {
-        self.covers(reader, Written { index: writer, types: Types::ALL })
+    pub(super) fn compare_schemas(&mut self, reader: NodeIndex, writer: NodeIndex) -> WalkResult {
+        self.check_covers(reader, WriterValues { index: writer, types: TypeSet::ALL })
     }
 
-    pub(super) fn covers(&mut self, reader: NodeIndex, written: Written) -> Walked {
-        let reader = self.behind_aliases(self.reader, reader)?;
-        let writer = self.behind_aliases(self.writer, written.index)?;
-        let written = written.at(writer).only(self.writer.nodes[writer].types);
-        if reader == ANYTHING || written.types == Types::NONE {
+    pub(super) fn check_covers(&mut self, reader: NodeIndex, written: WriterValues) -> WalkResult {
+        let reader = self.resolve_aliases(self.reader, reader)?;
+        let writer = self.resolve_aliases(self.writer, written.index)?;
+        let written = written.with_node(writer).restricted_to(self.writer.nodes[writer].types);
+        if reader == ANYTHING || written.types == TypeSet::NONE {
             return Ok(());
         }
         let key = (reader, writer << u8::BITS | usize::from(written.types.0));
-        self.pair(key, |this| this.compare(&this.reader.nodes[reader], written))
+        self.compare_pair(key, |this| this.compare_constraints(&this.reader.nodes[reader], written))
     }
 
-    pub(super) fn is_covered(&mut self, reader: NodeIndex, written: Written) -> Result<bool, TooComplex> {
-        self.holds(|this| this.covers(reader, written))
+    pub(super) fn is_covered(
+        &mut self,
+        reader: NodeIndex,
+        written: WriterValues,
+    ) -> Result<bool, TooComplex> {
+        self.probe(|this| this.check_covers(reader, written))
     }
 
     pub(super) fn accepts(&mut self, reader: NodeIndex, writer: NodeIndex) -> Result<bool, TooComplex> {
-        self.is_covered(reader, Written { index: writer, types: Types::ALL })
+        self.is_covered(reader, WriterValues { index: writer, types: TypeSet::ALL })
     }
 
     /// Returns whether the writer's node accepts every value that the reader's node accepts.
     pub(super) fn is_no_wider(&mut self, reader: NodeIndex, writer: NodeIndex) -> Result<bool, TooComplex> {
-        self.strictly(|this| this.swapped(|this| this.accepts(writer, reader)))
+        self.with_strict_policy(|this| this.with_roles_swapped(|this| this.accepts(writer, reader)))
     }
 
-    pub(super) fn behind_aliases(
+    pub(super) fn resolve_aliases(
         &mut self,
         graph: &Graph,
         mut index: NodeIndex,
@@ -62,9 +70,9 @@ impl<'a> Comparison<'a, Graph> {
         self.spend(1)?;
         for _ in 0..ALIASES_MAX {
             let [target] = graph.nodes[index].all_of[..] else { break };
-            let demand_count = graph.nodes[index].demands().len();
-            self.spend(1 + demand_count / 8)?;
-            if demand_count > 0 {
+            let constraint_count = graph.nodes[index].constraints().len();
+            self.spend(1 + constraint_count / 8)?;
+            if constraint_count > 0 {
                 break;
             }
             index = target;
@@ -72,27 +80,34 @@ impl<'a> Comparison<'a, Graph> {
         Ok(index)
     }
 
-    pub(super) fn in_place(&mut self, graph: &'a Graph, node: &'a Node) -> Result<Vec<&'a Node>, TooComplex> {
-        let nodes = graph.in_place(node);
-        self.spend(nodes.iter().map(|node| 1 + node.applied().count()).sum())?;
+    pub(super) fn in_place_nodes(
+        &mut self,
+        graph: &'a Graph,
+        node: &'a Node,
+    ) -> Result<Vec<&'a Node>, TooComplex> {
+        let nodes = graph.in_place_nodes(node);
+        self.spend(nodes.iter().map(|node| 1 + node.in_place_subschemas().count()).sum())?;
         Ok(nodes)
     }
 
-    fn compare(&mut self, reader: &'a Node, written: Written) -> Walked {
+    fn compare_constraints(&mut self, reader: &'a Node, written: WriterValues) -> WalkResult {
         let writer = &self.writer.nodes[written.index];
-        let demands = reader.demands();
-        self.spend(demands.len())?;
-        for (demand, types) in demands {
-            if !self.is_excused(demand, reader, writer)? {
-                self.meet(demand, reader, written.only(types), &mut Vec::new())?;
+        let constraints = reader.constraints();
+        self.spend(constraints.len())?;
+        for (constraint, types) in constraints {
+            if !self.is_exempt(constraint, reader, writer)? {
+                self.satisfy(constraint, reader, written.restricted_to(types), &mut Vec::new())?;
             }
         }
         for (position, part) in reader.all_of.iter().enumerate() {
             // Most parts keep their position, so try that first. Use the strict policy, because under the
             // lenient policy any part that lacks the changed properties would match.
             match writer.all_of.get(position) {
-                Some(same) if self.strictly(|this| this.is_covered(*part, written.at(*same)))? => {}
-                _ => self.covers(*part, written)?,
+                Some(writer_part)
+                    if self.with_strict_policy(|this| {
+                        this.is_covered(*part, written.with_node(*writer_part))
+                    })? => {}
+                _ => self.check_covers(*part, written)?,
             }
         }
         Ok(())
@@ -102,108 +117,126 @@ impl<'a> Comparison<'a, Graph> {
     ///
     /// `visited` holds the writer nodes on the path to this one. A node that includes itself cannot satisfy
     /// the constraint through that cycle.
-    pub(super) fn meet(
+    pub(super) fn satisfy(
         &mut self,
-        demand: Demand<'a>,
+        constraint: Constraint<'a>,
         reader: &'a Node,
-        written: Written,
-        trail: &mut Vec<NodeIndex>,
-    ) -> Walked {
-        self.spend(1 + trail.len() / 8)?;
+        written: WriterValues,
+        visited: &mut Vec<NodeIndex>,
+    ) -> WalkResult {
+        self.spend(1 + visited.len() / 8)?;
         let writer = &self.writer.nodes[written.index];
-        let written = written.only(writer.types);
-        if written.types == Types::NONE {
+        let written = written.restricted_to(writer.types);
+        if written.types == TypeSet::NONE {
             return Ok(());
         }
         let is_combined = writer.all_of.len() + writer.any_of.len() + writer.one_of.len() > 0;
-        if !is_combined || trail.contains(&written.index) {
+        if !is_combined || visited.contains(&written.index) {
             // Count this as an extra level, because the stack frames between two pairs are twice as large as
             // for Avro.
-            return self.deeper(|this| this.meet_directly(demand, reader, written));
+            return self.descend(|this| this.satisfy_directly(constraint, reader, written));
         }
-        trail.push(written.index);
-        self.deeper(|this| this.meet_in_combination(demand, reader, written, trail))?;
-        trail.pop();
+        visited.push(written.index);
+        self.descend(|this| this.satisfy_through_subschemas(constraint, reader, written, visited))?;
+        visited.pop();
         Ok(())
     }
 
     /// Checks a constraint against the writer node's own keywords, ignoring its `allOf`, `anyOf` and `oneOf`.
-    pub(super) fn meet_directly(&mut self, demand: Demand<'a>, reader: &'a Node, written: Written) -> Walked {
+    pub(super) fn satisfy_directly(
+        &mut self,
+        constraint: Constraint<'a>,
+        reader: &'a Node,
+        written: WriterValues,
+    ) -> WalkResult {
         let writer = &self.writer.nodes[written.index];
-        match demand {
-            Demand::Types => self.narrower("TYPE_CHANGED", reader.types, written.types),
-            Demand::Values(values) => self.compare_values(values, writer),
-            Demand::Bound(bound) if writer.bounds.iter().any(|other| bound.covers(other)) => Ok(()),
-            Demand::Bound(bound) => self.narrower("BOUND_NARROWED", bound, "other numbers"),
-            Demand::MultipleOf(divisor) => self.multiples(divisor, writer, written.types),
-            Demand::Length => self.counts("LENGTH_NARROWED", reader.length, writer.length),
-            Demand::Pattern(pattern) => self.compare_pattern(pattern, writer),
-            Demand::ItemCount => self.counts("ITEM_COUNT_NARROWED", reader.item_count, writer.item_count),
-            Demand::UniqueItems if writer.has_unique_items => Ok(()),
-            Demand::UniqueItems => self.narrower("UNIQUE_ITEMS_ADDED", "only unique items", "duplicates"),
-            Demand::Items => self.items(reader, writer),
-            Demand::UnevaluatedItems(schema) => self.unevaluated_items(schema, reader, writer),
-            Demand::Contains(schema) => self.contains(schema, reader, writer),
-            Demand::PropertyCount => {
-                self.counts("PROPERTY_COUNT_NARROWED", reader.property_count, writer.property_count)
+        match constraint {
+            Constraint::Types => self.report_narrower("TYPE_CHANGED", reader.types, written.types),
+            Constraint::Values(values) => self.compare_values(values, writer),
+            Constraint::Bound(bound) if writer.bounds.iter().any(|other| bound.covers(other)) => Ok(()),
+            Constraint::Bound(bound) => self.report_narrower("BOUND_NARROWED", bound, "other numbers"),
+            Constraint::MultipleOf(divisor) => self.compare_multiple_of(divisor, writer, written.types),
+            Constraint::Length => self.compare_counts("LENGTH_NARROWED", reader.length, writer.length),
+            Constraint::Pattern(pattern) => self.compare_pattern(pattern, writer),
+            Constraint::ItemCount => {
+                self.compare_counts("ITEM_COUNT_NARROWED", reader.item_count, writer.item_count)
             }
-            Demand::Property(name, schema) => self.below(name, |this| this.property(name, schema, writer)),
-            Demand::PatternProperty(pattern, schema) => {
-                self.below(pattern, |this| this.pattern_property(pattern, schema, writer))
+            Constraint::UniqueItems if writer.has_unique_items => Ok(()),
+            Constraint::UniqueItems => {
+                self.report_narrower("UNIQUE_ITEMS_ADDED", "only unique items", "duplicates")
             }
-            Demand::OtherProperties(schema) => self.other_properties(schema, reader, writer),
-            Demand::PropertyNames(schema) => self.property_names(schema, writer),
-            Demand::Required(name) => self.required(name, writer),
-            Demand::DependentRequired(name, others) => self.dependent_required(name, others, writer),
-            Demand::DependentSchema(name, schema) => self.dependent_schema(name, schema, writer),
-            Demand::AnyOf => self.any_branch(&reader.any_of, written),
-            Demand::OneOf => self.any_branch(&reader.one_of, written),
-            Demand::Not(excluded) => self.not(excluded, written),
-            Demand::Condition(condition) => self.condition(condition, written),
+            Constraint::Items => self.compare_items(reader, writer),
+            Constraint::UnevaluatedItems(schema) => self.compare_unevaluated_items(schema, reader, writer),
+            Constraint::Contains(schema) => self.compare_contains(schema, reader, writer),
+            Constraint::PropertyCount => {
+                self.compare_counts("PROPERTY_COUNT_NARROWED", reader.property_count, writer.property_count)
+            }
+            Constraint::Property(name, schema) => {
+                self.within(name, |this| this.compare_property(name, schema, writer))
+            }
+            Constraint::PatternProperty(pattern, schema) => {
+                self.within(pattern, |this| this.compare_pattern_property(pattern, schema, writer))
+            }
+            Constraint::OtherProperties(schema) => self.compare_other_properties(schema, reader, writer),
+            Constraint::PropertyNames(schema) => self.compare_property_names(schema, writer),
+            Constraint::Required(name) => self.compare_required(name, writer),
+            Constraint::DependentRequired(name, others) => {
+                self.compare_dependent_required(name, others, writer)
+            }
+            Constraint::DependentSchema(name, schema) => self.compare_dependent_schema(name, schema, writer),
+            Constraint::AnyOf => self.compare_with_any_branch(&reader.any_of, written),
+            Constraint::OneOf => self.compare_with_any_branch(&reader.one_of, written),
+            Constraint::Not(excluded) => self.compare_not(excluded, written),
+            Constraint::Condition(condition) => self.compare_condition(condition, written),
         }
     }
 
-    pub(super) fn counts(&mut self, rule: &'static str, reader: Counts, writer: Counts) -> Walked {
-        if reader.covers(writer) { Ok(()) } else { self.narrower(rule, reader, writer) }
+    pub(super) fn compare_counts(
+        &mut self,
+        rule: &'static str,
+        reader: CountRange,
+        writer: CountRange,
+    ) -> WalkResult {
+        if reader.covers(writer) { Ok(()) } else { self.report_narrower(rule, reader, writer) }
     }
 
-    pub(super) fn narrower(
+    pub(super) fn report_narrower(
         &mut self,
         rule: &'static str,
         read: impl std::fmt::Display,
         written: impl std::fmt::Display,
-    ) -> Walked {
+    ) -> WalkResult {
         self.report(rule, format_args!("the reader accepts {read}, but the writer may write {written}"));
         Ok(())
     }
 
-    fn compare_values(&mut self, values: &BTreeSet<String>, writer: &Node) -> Walked {
+    fn compare_values(&mut self, values: &BTreeSet<String>, writer: &Node) -> WalkResult {
         let Some(written) = &writer.values else {
-            return self.narrower("ENUM_NARROWED", "only the listed values", "other values");
+            return self.report_narrower("ENUM_NARROWED", "only the listed values", "other values");
         };
         for value in written {
             self.spend_on(value)?;
             if !values.contains(value) {
-                return self.narrower("ENUM_NARROWED", "only the listed values", value);
+                return self.report_narrower("ENUM_NARROWED", "only the listed values", value);
             }
         }
         Ok(())
     }
 
-    fn multiples(&mut self, divisor: &Decimal, writer: &Node, types: Types) -> Walked {
-        let of_integers = (types == Types::INTEGER).then(Decimal::one);
-        if writer.multiple_of.iter().chain(&of_integers).any(|written| written.is_multiple_of(divisor)) {
+    fn compare_multiple_of(&mut self, divisor: &Decimal, writer: &Node, types: TypeSet) -> WalkResult {
+        let implied_divisor = (types == TypeSet::INTEGER).then(Decimal::one);
+        if writer.multiple_of.iter().chain(&implied_divisor).any(|written| written.is_multiple_of(divisor)) {
             return Ok(());
         }
-        self.narrower("MULTIPLE_OF_CHANGED", format_args!("multiples of {divisor}"), "other numbers")
+        self.report_narrower("MULTIPLE_OF_CHANGED", format_args!("multiples of {divisor}"), "other numbers")
     }
 
-    fn compare_pattern(&mut self, pattern: &str, writer: &Node) -> Walked {
+    fn compare_pattern(&mut self, pattern: &str, writer: &Node) -> WalkResult {
         self.spend_on(pattern)?;
         if writer.pattern.as_deref() == Some(pattern) {
             return Ok(());
         }
-        self.narrower(
+        self.report_narrower(
             "PATTERN_CHANGED",
             format_args!("only strings that match `{pattern:.200}`"),
             "other strings",

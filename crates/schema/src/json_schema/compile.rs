@@ -3,8 +3,8 @@
 //!
 //! The compiler uses queues instead of recursion, so a chain of references can have any length.
 
-use super::graph::{ANYTHING, Graph, NOTHING, Node, NodeIndex, Types};
-use super::keywords::{Draft, Keywords};
+use super::graph::{ANYTHING, Graph, NOTHING, Node, NodeIndex, TypeSet};
+use super::keywords::{Draft, KeywordParser};
 use super::uri::resolve;
 use crate::error::Fault;
 use crate::json::{Json, Object};
@@ -19,34 +19,34 @@ impl Graph {
         validation: Validation,
     ) -> Result<Self, Fault> {
         let mut compiler = Compiler::default();
-        compiler.graph.nodes = vec![Node::default(), Node { types: Types::NONE, ..Node::default() }];
+        compiler.graph.nodes = vec![Node::default(), Node { types: TypeSet::NONE, ..Node::default() }];
         // Other registries assume draft 7 when a schema does not declare its draft.
-        let draft = stated_draft(document).unwrap_or(Draft::Seven);
+        let draft = declared_draft(document).unwrap_or(Draft::V7);
         let is_strict = validation == Validation::Strict;
-        compiler.graph.root = compiler.document("", document, draft, is_strict)?;
+        compiler.graph.root = compiler.add_document("", document, draft, is_strict)?;
         let mut reference_roots = Vec::new();
         for (name, document) in references {
-            let draft = stated_draft(document).unwrap_or(draft);
-            let root = compiler.document(name, document, draft, is_strict);
+            let draft = declared_draft(document).unwrap_or(draft);
+            let root = compiler.add_document(name, document, draft, is_strict);
             reference_roots.push(root.map_err(|fault| fault.in_reference(name))?);
         }
         while let Some((index, keyword, target)) = compiler.unresolved.pop_front() {
             compiler
-                .link(index, keyword, target)
-                .map_err(|fault| compiler.placed(fault.below(keyword), index))?;
-            compiler.read_all()?;
+                .resolve_reference(index, keyword, target)
+                .map_err(|fault| compiler.with_node_path(fault.within(keyword), index))?;
+            compiler.parse_pending()?;
         }
         // Discard errors in the parts that a referenced schema uses itself, because those were accepted when
         // it was registered. Its other definitions were never checked.
-        compiler.take_mistakes(reference_roots);
-        if let Some((index, mistake)) = compiler.take_mistakes(vec![compiler.graph.root]).into_iter().next() {
-            return Err(compiler.placed(mistake, index));
+        compiler.take_errors(reference_roots);
+        if let Some((index, error)) = compiler.take_errors(vec![compiler.graph.root]).into_iter().next() {
+            return Err(compiler.with_node_path(error, index));
         }
         let mut graph = compiler.graph;
-        for node in graph.nodes.iter_mut().filter(|node| node.applied().next().is_none()) {
+        for node in graph.nodes.iter_mut().filter(|node| node.in_place_subschemas().next().is_none()) {
             node.additional_properties = node.additional_properties.or(node.unevaluated_properties.take());
             if node.contains.is_none() {
-                node.further_items = node.further_items.or(node.unevaluated_items.take());
+                node.additional_items = node.additional_items.or(node.unevaluated_items.take());
             }
         }
         graph.nodes.shrink_to_fit();
@@ -64,11 +64,11 @@ struct Compiler<'a> {
     nodes_by_value: BTreeMap<*const Json, NodeIndex>,
     /// For each node, its parent and its path relative to that parent.
     parents: BTreeMap<NodeIndex, (NodeIndex, String)>,
-    unread: VecDeque<(NodeIndex, &'a Json, &'a Object)>,
+    unparsed: VecDeque<(NodeIndex, &'a Json, &'a Object)>,
     /// Nodes with an unresolved reference, each with the keyword and its target.
     unresolved: VecDeque<(NodeIndex, &'static str, &'a str)>,
     /// The first error of each node. An error is reported only if the schema uses the node.
-    mistakes: BTreeMap<NodeIndex, Fault>,
+    errors: BTreeMap<NodeIndex, Fault>,
 }
 
 struct Resource<'a> {
@@ -80,7 +80,7 @@ struct Resource<'a> {
 }
 
 impl<'a> Compiler<'a> {
-    fn document(
+    fn add_document(
         &mut self,
         name: &str,
         value: &'a Json,
@@ -90,8 +90,8 @@ impl<'a> Compiler<'a> {
         let uri = resolve("", split_fragment(name).0);
         let resource =
             self.add_resource(Resource { uri, value, draft, is_strict, anchors: BTreeMap::new() })?;
-        let root = self.node(value, resource, None).unwrap_or(ANYTHING);
-        self.read_all()?;
+        let root = self.node_for(value, resource, None).unwrap_or(ANYTHING);
+        self.parse_pending()?;
         Ok(root)
     }
 
@@ -102,7 +102,7 @@ impl<'a> Compiler<'a> {
         Ok(self.resources.len() - 1)
     }
 
-    fn node(
+    fn node_for(
         &mut self,
         value: &'a Json,
         resource: usize,
@@ -114,7 +114,7 @@ impl<'a> Compiler<'a> {
                     let index = self.graph.nodes.len();
                     self.graph.nodes.push(Node { resource, ..Node::default() });
                     self.parents.extend(parent.map(|parent| (index, parent)));
-                    self.unread.push_back((index, value, object));
+                    self.unparsed.push_back((index, value, object));
                     index
                 }))
             }
@@ -124,41 +124,46 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    fn read_all(&mut self) -> Result<(), Fault> {
-        while let Some((index, value, object)) = self.unread.pop_front() {
-            self.read(index, value, object).map_err(|fault| self.placed(fault, index))?;
+    fn parse_pending(&mut self) -> Result<(), Fault> {
+        while let Some((index, value, object)) = self.unparsed.pop_front() {
+            self.parse_node(index, value, object).map_err(|fault| self.with_node_path(fault, index))?;
         }
         Ok(())
     }
 
-    fn read(&mut self, index: NodeIndex, value: &'a Json, object: &'a Object) -> Result<(), Fault> {
-        let resource = self.identify(index, value, object)?;
+    fn parse_node(&mut self, index: NodeIndex, value: &'a Json, object: &'a Object) -> Result<(), Fault> {
+        let resource = self.register_identifiers(index, value, object)?;
         let Resource { draft, is_strict, .. } = self.resources[resource];
-        let subschema = &mut |value, path| self.node(value, resource, Some((index, path)));
-        let mut keywords = Keywords { object, draft, subschema, mistake: None };
+        let subschema = &mut |value, path| self.node_for(value, resource, Some((index, path)));
+        let mut keywords = KeywordParser { object, draft, subschema, error: None };
         let node = Node { resource, ..keywords.node() };
-        if let Some(mistake) = keywords.mistake.filter(|_| is_strict) {
-            self.mistakes.insert(index, mistake);
+        if let Some(error) = keywords.error.filter(|_| is_strict) {
+            self.errors.insert(index, error);
         }
         self.graph.nodes[index] = node;
         for keyword in
-            ["$ref", "$recursiveRef", "$dynamicRef"].into_iter().filter(|keyword| draft.has(keyword))
+            ["$ref", "$recursiveRef", "$dynamicRef"].into_iter().filter(|keyword| draft.supports(keyword))
         {
-            self.unresolved.extend(object.text(keyword).map(|target| (index, keyword, target)));
+            self.unresolved.extend(object.get_str(keyword).map(|target| (index, keyword, target)));
         }
         Ok(())
     }
 
     /// Records the node's ID and anchors, and returns the resource that the node belongs to.
-    fn identify(&mut self, index: NodeIndex, value: &'a Json, object: &'a Object) -> Result<usize, Fault> {
+    fn register_identifiers(
+        &mut self,
+        index: NodeIndex,
+        value: &'a Json,
+        object: &'a Object,
+    ) -> Result<usize, Fault> {
         let mut resource = self.graph.nodes[index].resource;
         let outer = &self.resources[resource];
-        let draft = stated_draft(value).unwrap_or(outer.draft);
+        let draft = declared_draft(value).unwrap_or(outer.draft);
         let is_strict = outer.is_strict;
         let is_document = std::ptr::eq(outer.value, value);
-        let id_counts = is_document || draft >= Draft::Of2019 || object.get("$ref").is_none();
-        let id = object.text(if draft == Draft::Four { "id" } else { "$id" }).filter(|_| id_counts);
-        let (relative, old_anchor) = split_fragment(id.unwrap_or_default());
+        let id_applies = is_document || draft >= Draft::V2019 || object.get("$ref").is_none();
+        let id = object.get_str(if draft == Draft::V4 { "id" } else { "$id" }).filter(|_| id_applies);
+        let (relative, legacy_anchor) = split_fragment(id.unwrap_or_default());
         if !relative.is_empty() {
             let uri = resolve(&outer.uri, relative);
             if is_document {
@@ -171,50 +176,51 @@ impl<'a> Compiler<'a> {
             }
         }
         let is_recursive =
-            draft.has("$recursiveAnchor") && object.get("$recursiveAnchor") == Some(&Json::Bool(true));
+            draft.supports("$recursiveAnchor") && object.get("$recursiveAnchor") == Some(&Json::Bool(true));
         let dynamic = object
-            .text("$dynamicAnchor")
-            .filter(|_| draft.has("$dynamicAnchor"))
+            .get_str("$dynamicAnchor")
+            .filter(|_| draft.supports("$dynamicAnchor"))
             .or(is_recursive.then_some(""));
         if let Some(name) = dynamic {
             self.graph.dynamic_anchors.entry(name.to_owned()).or_default().entry(resource).or_insert(index);
         }
-        for name in [Some(old_anchor), object.text("$anchor"), dynamic].into_iter().flatten() {
+        for name in [Some(legacy_anchor), object.get_str("$anchor"), dynamic].into_iter().flatten() {
             self.resources[resource].anchors.entry(name).or_insert(index);
         }
         Ok(resource)
     }
 
-    fn link(&mut self, index: NodeIndex, keyword: &str, target: &str) -> Result<(), Fault> {
+    fn resolve_reference(&mut self, index: NodeIndex, keyword: &str, target: &str) -> Result<(), Fault> {
         let from = self.graph.nodes[index].resource;
         let (uri, fragment) = split_fragment(target);
         let fragment = percent_encoding::percent_decode_str(fragment).decode_utf8_lossy();
-        let found = self
+        let target_node = self
             .candidates(from, uri)
             .into_iter()
             .flatten()
-            .find_map(|resource| self.find(resource, &fragment, index));
-        let Some(found) = found else {
+            .find_map(|resource| self.resolve_fragment(resource, &fragment, index));
+        let Some(target_node) = target_node else {
             // A meta-schema is well known and is never registered, so a reference to one is allowed. It adds
             // no constraints here.
-            if self.resources[from].is_strict && Draft::named(uri).is_none() {
+            if self.resources[from].is_strict && Draft::from_uri(uri).is_none() {
                 let reason = format_args!(
                     "`{target:.300}` was not found in this schema or its references, and remote \
                      schemas are not fetched"
                 );
-                self.mistakes.entry(index).or_insert_with(|| Fault::new(reason).below(keyword));
+                self.errors.entry(index).or_insert_with(|| Fault::new(reason).within(keyword));
             }
             return Ok(());
         };
         let anchors = self.graph.dynamic_anchors.get(&*fragment).filter(|_| keyword != "$ref");
-        let is_dynamic =
-            anchors.is_some_and(|anchors| anchors.get(&self.graph.nodes[found].resource) == Some(&found));
+        let is_dynamic = anchors.is_some_and(|anchors| {
+            anchors.get(&self.graph.nodes[target_node].resource) == Some(&target_node)
+        });
         let node = &mut self.graph.nodes[index];
         if is_dynamic {
             check_name_size(&fragment)?;
             node.dynamic_reference = Some((node.all_of.len(), fragment.into_owned()));
         }
-        node.all_of.push(found);
+        node.all_of.push(target_node);
         Ok(())
     }
 
@@ -227,7 +233,12 @@ impl<'a> Compiler<'a> {
         [if uri.is_empty() { Some(from) } else { with_base(&self.resources[from].uri) }, with_base("")]
     }
 
-    fn find(&mut self, mut resource: usize, fragment: &str, referrer: NodeIndex) -> Option<NodeIndex> {
+    fn resolve_fragment(
+        &mut self,
+        mut resource: usize,
+        fragment: &str,
+        referrer: NodeIndex,
+    ) -> Option<NodeIndex> {
         if !fragment.is_empty() && !fragment.starts_with('/') {
             return self.resources[resource].anchors.get(fragment).copied();
         }
@@ -237,36 +248,37 @@ impl<'a> Compiler<'a> {
                 Json::Array(items) => items.get(step.parse::<usize>().ok()?),
                 _ => value.as_object()?.get(&step.replace("~1", "/").replace("~0", "~")),
             }?;
-            if let Some(passed) = self.nodes_by_value.get(&std::ptr::from_ref(value)) {
-                resource = self.graph.nodes[*passed].resource;
+            if let Some(traversed) = self.nodes_by_value.get(&std::ptr::from_ref(value)) {
+                resource = self.graph.nodes[*traversed].resource;
             }
         }
-        self.node(value, resource, Some((referrer, "$ref".to_owned())))
+        self.node_for(value, resource, Some((referrer, "$ref".to_owned())))
     }
 
     /// Removes and returns the errors that are reachable from `roots`, nearest first. Unreachable errors are
     /// left out, because other registries accept an invalid definition that nothing uses.
-    fn take_mistakes(&mut self, roots: Vec<NodeIndex>) -> Vec<(NodeIndex, Fault)> {
+    fn take_errors(&mut self, roots: Vec<NodeIndex>) -> Vec<(NodeIndex, Fault)> {
         let mut pending = VecDeque::from(roots);
         let mut seen = BTreeSet::new();
-        let mut found = Vec::new();
-        while !self.mistakes.is_empty()
+        let mut reachable = Vec::new();
+        while !self.errors.is_empty()
             && let Some(index) = pending.pop_front()
         {
-            found.extend(self.mistakes.remove_entry(&index));
+            reachable.extend(self.errors.remove_entry(&index));
             pending.extend(self.graph.nodes[index].children().filter(|child| seen.insert(*child)));
         }
-        found
+        reachable
     }
 
-    fn placed(&self, fault: Fault, index: NodeIndex) -> Fault {
-        let upwards = std::iter::successors(self.parents.get(&index), |(parent, _)| self.parents.get(parent));
-        upwards.fold(fault, |fault, (_, path)| fault.below(path))
+    fn with_node_path(&self, fault: Fault, index: NodeIndex) -> Fault {
+        let ancestors =
+            std::iter::successors(self.parents.get(&index), |(parent, _)| self.parents.get(parent));
+        ancestors.fold(fault, |fault, (_, path)| fault.within(path))
     }
 }
 
-fn stated_draft(value: &Json) -> Option<Draft> {
-    Draft::named(value.as_object()?.text("$schema")?)
+fn declared_draft(value: &Json) -> Option<Draft> {
+    Draft::from_uri(value.as_object()?.get_str("$schema")?)
 }
 
 fn split_fragment(uri: &str) -> (&str, &str) {

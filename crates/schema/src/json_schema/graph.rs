@@ -28,24 +28,24 @@ pub(super) struct Node {
     /// The nearest enclosing schema that has an ID, or else the document.
     pub(super) resource: usize,
     pub(super) has_default: bool,
-    pub(super) types: Types,
+    pub(super) types: TypeSet,
     /// The values allowed by `enum` and `const`, as formatted by [`value_key`].
     pub(super) values: Option<BTreeSet<String>>,
 
     pub(super) bounds: Vec<Bound>,
     pub(super) multiple_of: Option<Decimal>,
 
-    pub(super) length: Counts,
+    pub(super) length: CountRange,
     pub(super) pattern: Option<String>,
 
-    pub(super) item_count: Counts,
+    pub(super) item_count: CountRange,
     pub(super) has_unique_items: bool,
-    pub(super) first_items: Vec<NodeIndex>,
-    pub(super) further_items: Option<NodeIndex>,
+    pub(super) prefix_items: Vec<NodeIndex>,
+    pub(super) additional_items: Option<NodeIndex>,
     pub(super) unevaluated_items: Option<NodeIndex>,
-    pub(super) contains: Option<(NodeIndex, Counts)>,
+    pub(super) contains: Option<(NodeIndex, CountRange)>,
 
-    pub(super) property_count: Counts,
+    pub(super) property_count: CountRange,
     pub(super) properties: BTreeMap<String, NodeIndex>,
     pub(super) pattern_properties: BTreeMap<String, NodeIndex>,
     pub(super) additional_properties: Option<NodeIndex>,
@@ -69,10 +69,10 @@ pub(super) struct Node {
 
 /// A set of JSON types. Numbers are split into integers and fractions.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) struct Types(pub(super) u8);
+pub(super) struct TypeSet(pub(super) u8);
 
 #[derive(Clone, Copy, PartialEq)]
-pub(super) struct Counts {
+pub(super) struct CountRange {
     pub(super) min: usize,
     pub(super) max: usize,
 }
@@ -86,21 +86,25 @@ pub(super) struct Bound {
 
 impl Graph {
     /// Returns `start`, followed by every node that may apply to the same value.
-    pub(super) fn in_place<'a>(&'a self, start: &'a Node) -> Vec<&'a Node> {
-        let mut found = vec![start];
+    pub(super) fn in_place_nodes<'a>(&'a self, start: &'a Node) -> Vec<&'a Node> {
+        let mut nodes = vec![start];
         let mut seen = BTreeSet::new();
         let mut next = 0;
-        while let Some(node) = found.get(next).copied() {
-            found.extend(node.applied().filter(|index| seen.insert(*index)).map(|index| &self.nodes[index]));
+        while let Some(node) = nodes.get(next).copied() {
+            nodes.extend(
+                node.in_place_subschemas()
+                    .filter(|index| seen.insert(*index))
+                    .map(|index| &self.nodes[index]),
+            );
             next += 1;
         }
-        found
+        nodes
     }
 }
 
 impl Node {
     /// Returns the subschemas that apply to the same value. Their properties and items count as evaluated.
-    pub(super) fn applied(&self) -> impl Iterator<Item = NodeIndex> {
+    pub(super) fn in_place_subschemas(&self) -> impl Iterator<Item = NodeIndex> {
         let combined = self.all_of.iter().chain(&self.any_of).chain(&self.one_of);
         combined.chain(self.condition.iter().flatten()).chain(self.dependent_schemas.values()).copied()
     }
@@ -108,7 +112,7 @@ impl Node {
     /// Returns all subschemas that take part in validating a value or its contents.
     pub(super) fn children(&self) -> impl Iterator<Item = NodeIndex> {
         let single = [
-            self.further_items,
+            self.additional_items,
             self.unevaluated_items,
             self.contains.map(|contains| contains.0),
             self.additional_properties,
@@ -117,16 +121,16 @@ impl Node {
             self.not,
         ];
         let inner =
-            self.first_items.iter().chain(self.properties.values()).chain(self.pattern_properties.values());
-        self.applied().chain(inner.copied()).chain(single.into_iter().flatten())
+            self.prefix_items.iter().chain(self.properties.values()).chain(self.pattern_properties.values());
+        self.in_place_subschemas().chain(inner.copied()).chain(single.into_iter().flatten())
     }
 
     pub(super) fn item(&self, position: usize) -> Option<NodeIndex> {
-        self.first_items.get(position).copied().or(self.further_items)
+        self.prefix_items.get(position).copied().or(self.additional_items)
     }
 }
 
-impl Types {
+impl TypeSet {
     pub(super) const NONE: Self = Self(0);
     pub(super) const NULL: Self = Self(1);
     pub(super) const BOOLEAN: Self = Self(2);
@@ -166,39 +170,39 @@ impl Types {
         }
     }
 
-    pub(super) fn and(self, other: Self) -> Self {
+    pub(super) fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
-    pub(super) fn or(self, other: Self) -> Self {
+    pub(super) fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    pub(super) fn others(self) -> Self {
+    pub(super) fn complement(self) -> Self {
         Self(Self::ALL.0 & !self.0)
     }
 
-    pub(super) fn meets(self, other: Self) -> bool {
-        self.and(other) != Self::NONE
+    pub(super) fn intersects(self, other: Self) -> bool {
+        self.intersection(other) != Self::NONE
     }
 
-    pub(super) fn each(self) -> impl Iterator<Item = Self> {
-        (0..u8::BITS).map(|bit| Self(1 << bit)).filter(move |single| self.meets(*single))
+    pub(super) fn iter(self) -> impl Iterator<Item = Self> {
+        (0..u8::BITS).map(|bit| Self(1 << bit)).filter(move |single| self.intersects(*single))
     }
 }
 
-impl Default for Types {
+impl Default for TypeSet {
     fn default() -> Self {
         Self::ALL
     }
 }
 
-impl fmt::Display for Types {
+impl fmt::Display for TypeSet {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let left_out = if self.meets(Self::FRACTION) { Self::INTEGER } else { Self::NUMBER };
+        let omitted = if self.intersects(Self::FRACTION) { Self::INTEGER } else { Self::NUMBER };
         let names: Vec<&str> = Self::NAMES
             .iter()
-            .filter(|known| self.meets(known.0) && known.0 != left_out)
+            .filter(|known| self.intersects(known.0) && known.0 != omitted)
             .map(|known| known.1)
             .collect();
         if names.is_empty() {
@@ -209,7 +213,7 @@ impl fmt::Display for Types {
     }
 }
 
-impl Counts {
+impl CountRange {
     pub(super) const ANY: Self = Self { min: 0, max: usize::MAX };
 
     pub(super) fn covers(self, other: Self) -> bool {
@@ -217,13 +221,13 @@ impl Counts {
     }
 }
 
-impl Default for Counts {
+impl Default for CountRange {
     fn default() -> Self {
         Self::ANY
     }
 }
 
-impl fmt::Display for Counts {
+impl fmt::Display for CountRange {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.max {
             usize::MAX => write!(formatter, "{} or more", self.min),
@@ -257,5 +261,5 @@ impl fmt::Display for Bound {
 
 /// Returns a key that is identical for values that JSON Schema considers equal.
 pub(super) fn value_key(value: &Json) -> String {
-    value.clone().sorted().with_plain_numbers().to_string()
+    value.clone().sorted().with_normalized_numbers().to_string()
 }

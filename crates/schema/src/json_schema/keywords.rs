@@ -4,7 +4,7 @@
 //! A keyword with an invalid value is recorded as an error and skipped. The caller decides whether the error
 //! is fatal.
 
-use super::graph::{ANYTHING, Bound, Counts, Node, NodeIndex, Types, value_key};
+use super::graph::{ANYTHING, Bound, CountRange, Node, NodeIndex, TypeSet, value_key};
 use super::patterns::syntax_error;
 use crate::error::Fault;
 use crate::json::{Decimal, Json, Object};
@@ -17,56 +17,56 @@ const NUMBER_BYTES_MAX: usize = 400;
 
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 pub(super) enum Draft {
-    Four,
-    Six,
-    Seven,
-    Of2019,
-    Of2020,
+    V4,
+    V6,
+    V7,
+    V2019,
+    V2020,
 }
 
 impl Draft {
     /// Returns the draft whose meta-schema has this URI.
-    pub(super) fn named(uri: &str) -> Option<Self> {
+    pub(super) fn from_uri(uri: &str) -> Option<Self> {
         match uri.split_once("://json-schema.org/")?.1.trim_end_matches('#') {
-            "draft-04/schema" => Some(Self::Four),
-            "draft-06/schema" => Some(Self::Six),
-            "draft-07/schema" => Some(Self::Seven),
-            "draft/2019-09/schema" => Some(Self::Of2019),
-            "draft/2020-12/schema" => Some(Self::Of2020),
+            "draft-04/schema" => Some(Self::V4),
+            "draft-06/schema" => Some(Self::V6),
+            "draft-07/schema" => Some(Self::V7),
+            "draft/2019-09/schema" => Some(Self::V2019),
+            "draft/2020-12/schema" => Some(Self::V2020),
             _ => None,
         }
     }
 
-    pub(super) fn has(self, keyword: &str) -> bool {
+    pub(super) fn supports(self, keyword: &str) -> bool {
         match keyword {
-            "const" | "contains" | "propertyNames" => self >= Self::Six,
-            "if" | "then" | "else" => self >= Self::Seven,
-            "dependentRequired" | "dependentSchemas" | "minContains" | "maxContains" => self >= Self::Of2019,
-            "unevaluatedItems" | "unevaluatedProperties" => self >= Self::Of2019,
-            "$recursiveRef" | "$recursiveAnchor" => self == Self::Of2019,
-            "prefixItems" | "$dynamicRef" | "$dynamicAnchor" => self == Self::Of2020,
+            "const" | "contains" | "propertyNames" => self >= Self::V6,
+            "if" | "then" | "else" => self >= Self::V7,
+            "dependentRequired" | "dependentSchemas" | "minContains" | "maxContains" => self >= Self::V2019,
+            "unevaluatedItems" | "unevaluatedProperties" => self >= Self::V2019,
+            "$recursiveRef" | "$recursiveAnchor" => self == Self::V2019,
+            "prefixItems" | "$dynamicRef" | "$dynamicAnchor" => self == Self::V2020,
             _ => true,
         }
     }
 }
 
-pub(super) struct Keywords<'a, 'b> {
+pub(super) struct KeywordParser<'a, 'b> {
     pub(super) object: &'a Object,
     pub(super) draft: Draft,
     /// Returns the node for the subschema at a path, or `None` if the value is not a schema.
     pub(super) subschema: &'b mut dyn FnMut(&'a Json, String) -> Option<NodeIndex>,
     /// The first error that was found.
-    pub(super) mistake: Option<Fault>,
+    pub(super) error: Option<Fault>,
 }
 
-impl<'a> Keywords<'a, '_> {
+impl<'a> KeywordParser<'a, '_> {
     pub(super) fn node(&mut self) -> Node {
         // Visit the definitions so that their IDs and anchors are registered.
-        self.named("definitions");
-        self.named("$defs");
+        self.schema_map("definitions");
+        self.schema_map("$defs");
         let mut node = Node { has_default: self.object.get("default").is_some(), ..Node::default() };
         let has_reference = self.read("$ref", "a string", Json::as_str).is_some();
-        if !has_reference || self.draft >= Draft::Of2019 {
+        if !has_reference || self.draft >= Draft::V2019 {
             self.types_and_values(&mut node);
             self.numbers(&mut node);
             node.length = self.counts("minLength", "maxLength", 0);
@@ -80,11 +80,13 @@ impl<'a> Keywords<'a, '_> {
     }
 
     fn check_patterns(&mut self, node: &Node) {
-        let of_names = node.pattern_properties.keys().map(|pattern| ("patternProperties", pattern));
-        for (keyword, pattern) in node.pattern.iter().map(|pattern| ("pattern", pattern)).chain(of_names) {
+        let property_patterns = node.pattern_properties.keys().map(|pattern| ("patternProperties", pattern));
+        for (keyword, pattern) in
+            node.pattern.iter().map(|pattern| ("pattern", pattern)).chain(property_patterns)
+        {
             if let Some(problem) = syntax_error(pattern) {
                 let reason = format_args!("`{pattern:.200}` is not a valid regular expression: {problem}");
-                self.mistake.get_or_insert_with(|| Fault::new(reason).below(keyword));
+                self.error.get_or_insert_with(|| Fault::new(reason).within(keyword));
             }
         }
     }
@@ -92,30 +94,34 @@ impl<'a> Keywords<'a, '_> {
     fn types_and_values(&mut self, node: &mut Node) {
         let types = self.read("type", "a JSON type name or an array of them", |value| {
             let names = value.as_array().unwrap_or(std::slice::from_ref(value));
-            names.iter().try_fold(Types::NONE, |types, name| Some(types.or(Types::by_name(name.as_str()?)?)))
+            names
+                .iter()
+                .try_fold(TypeSet::NONE, |types, name| Some(types.union(TypeSet::by_name(name.as_str()?)?)))
         });
         node.types = types.unwrap_or_default();
         let lists =
             [self.read("enum", "an array", Json::as_array), self.get("const").map(std::slice::from_ref)];
         for values in lists.into_iter().flatten() {
-            let fitting = values.iter().filter(|value| node.types.meets(Types::of(value)));
-            let keys = fitting
+            let of_allowed_type = values.iter().filter(|value| node.types.intersects(TypeSet::of(value)));
+            let keys = of_allowed_type
                 .map(value_key)
                 .filter(|key| node.values.as_ref().is_none_or(|earlier| earlier.contains(key)));
             node.values = Some(keys.collect());
-            node.types = node.types.and(values.iter().map(Types::of).fold(Types::NONE, Types::or));
+            node.types =
+                node.types.intersection(values.iter().map(TypeSet::of).fold(TypeSet::NONE, TypeSet::union));
         }
     }
 
     fn numbers(&mut self, node: &mut Node) {
-        node.multiple_of = self
-            .read("multipleOf", "a number greater than 0", |value| number(value).filter(Decimal::can_divide));
+        node.multiple_of = self.read("multipleOf", "a number greater than 0", |value| {
+            number(value).filter(Decimal::is_valid_divisor)
+        });
         for (side, inclusive, exclusive) in [
             (Ordering::Greater, "minimum", "exclusiveMinimum"),
             (Ordering::Less, "maximum", "exclusiveMaximum"),
         ] {
             // Draft 4 uses a boolean here, and so do some schemas that do not declare a draft.
-            let keywords = match self.get(exclusive).and_then(flag) {
+            let keywords = match self.get(exclusive).and_then(as_bool) {
                 Some(is_exclusive) => vec![(inclusive, is_exclusive)],
                 None => vec![(inclusive, false), (exclusive, true)],
             };
@@ -131,26 +137,26 @@ impl<'a> Keywords<'a, '_> {
 
     fn arrays(&mut self, node: &mut Node) {
         node.item_count = self.counts("minItems", "maxItems", 0);
-        node.has_unique_items = self.read("uniqueItems", "true or false", flag).unwrap_or(false);
-        let (first, further) = match self.get("items") {
+        node.has_unique_items = self.read("uniqueItems", "true or false", as_bool).unwrap_or(false);
+        let (prefix_keyword, additional_keyword) = match self.get("items") {
             Some(Json::Array(_)) => ("items", "additionalItems"),
             _ => ("prefixItems", "items"),
         };
-        node.first_items = self.list(first);
-        node.further_items = self.single(further);
-        node.unevaluated_items = self.single("unevaluatedItems").filter(|_| node.further_items.is_none());
+        node.prefix_items = self.schema_list(prefix_keyword);
+        node.additional_items = self.schema(additional_keyword);
+        node.unevaluated_items = self.schema("unevaluatedItems").filter(|_| node.additional_items.is_none());
         node.contains =
-            self.single("contains").map(|schema| (schema, self.counts("minContains", "maxContains", 1)));
+            self.schema("contains").map(|schema| (schema, self.counts("minContains", "maxContains", 1)));
     }
 
     fn objects(&mut self, node: &mut Node) {
         node.property_count = self.counts("minProperties", "maxProperties", 0);
-        node.properties = self.named("properties");
-        node.pattern_properties = self.named("patternProperties");
-        node.additional_properties = self.single("additionalProperties");
+        node.properties = self.schema_map("properties");
+        node.pattern_properties = self.schema_map("patternProperties");
+        node.additional_properties = self.schema("additionalProperties");
         node.unevaluated_properties =
-            self.single("unevaluatedProperties").filter(|_| node.additional_properties.is_none());
-        node.property_names = self.single("propertyNames");
+            self.schema("unevaluatedProperties").filter(|_| node.additional_properties.is_none());
+        node.property_names = self.schema("propertyNames");
         node.required = self.read("required", "an array of strings", names).unwrap_or_default();
         for keyword in ["dependencies", "dependentRequired", "dependentSchemas"] {
             for (name, value) in self.members(keyword) {
@@ -167,22 +173,22 @@ impl<'a> Keywords<'a, '_> {
     }
 
     fn combinations(&mut self, node: &mut Node) {
-        node.all_of = self.list("allOf");
+        node.all_of = self.schema_list("allOf");
         for (keyword, branches) in [("anyOf", &mut node.any_of), ("oneOf", &mut node.one_of)] {
-            *branches = self.list(keyword);
+            *branches = self.schema_list(keyword);
             if branches.len() == 1 {
                 node.all_of.append(branches);
             } else if self.get(keyword).and_then(Json::as_array) == Some(&[]) {
-                node.types = Types::NONE;
+                node.types = TypeSet::NONE;
             }
         }
-        node.not = self.single("not");
-        let then = self.single("then").unwrap_or(ANYTHING);
-        let otherwise = self.single("else").unwrap_or(ANYTHING);
-        node.condition = self.single("if").map(|condition| [condition, then, otherwise]);
+        node.not = self.schema("not");
+        let then = self.schema("then").unwrap_or(ANYTHING);
+        let otherwise = self.schema("else").unwrap_or(ANYTHING);
+        node.condition = self.schema("if").map(|condition| [condition, then, otherwise]);
     }
 
-    fn counts(&mut self, min_keyword: &str, max_keyword: &str, min_default: usize) -> Counts {
+    fn counts(&mut self, min_keyword: &str, max_keyword: &str, min_default: usize) -> CountRange {
         let [min, max] = [min_keyword, max_keyword].map(|keyword| {
             self.read(keyword, "a non-negative integer", |value| {
                 let count =
@@ -190,14 +196,14 @@ impl<'a> Keywords<'a, '_> {
                 Some(count.as_integer().and_then(|count| count.try_into().ok()).unwrap_or(usize::MAX))
             })
         });
-        Counts { min: min.unwrap_or(min_default), max: max.unwrap_or(usize::MAX) }
+        CountRange { min: min.unwrap_or(min_default), max: max.unwrap_or(usize::MAX) }
     }
 
-    fn single(&mut self, keyword: &str) -> Option<NodeIndex> {
+    fn schema(&mut self, keyword: &str) -> Option<NodeIndex> {
         self.get(keyword).map(|value| self.child(value, keyword.to_owned()))
     }
 
-    fn list(&mut self, keyword: &str) -> Vec<NodeIndex> {
+    fn schema_list(&mut self, keyword: &str) -> Vec<NodeIndex> {
         let values = self.read(keyword, "an array", Json::as_array).unwrap_or_default();
         values
             .iter()
@@ -206,7 +212,7 @@ impl<'a> Keywords<'a, '_> {
             .collect()
     }
 
-    fn named(&mut self, keyword: &str) -> BTreeMap<String, NodeIndex> {
+    fn schema_map(&mut self, keyword: &str) -> BTreeMap<String, NodeIndex> {
         self.members(keyword)
             .map(|(name, value)| (name.to_owned(), self.child(value, format!("{keyword}/{name}"))))
             .collect()
@@ -218,7 +224,7 @@ impl<'a> Keywords<'a, '_> {
 
     fn child(&mut self, value: &'a Json, path: String) -> NodeIndex {
         (self.subschema)(value, path.clone()).unwrap_or_else(|| {
-            self.note(&path, "a schema", value);
+            self.record_error(&path, "a schema", value);
             ANYTHING
         })
     }
@@ -232,23 +238,23 @@ impl<'a> Keywords<'a, '_> {
         let value = self.get(keyword)?;
         let outcome = read(value);
         if outcome.is_none() {
-            self.note(keyword, expected, value);
+            self.record_error(keyword, expected, value);
         }
         outcome
     }
 
     fn get(&self, keyword: &str) -> Option<&'a Json> {
-        self.object.get(keyword).filter(|_| self.draft.has(keyword))
+        self.object.get(keyword).filter(|_| self.draft.supports(keyword))
     }
 
-    fn note(&mut self, path: &str, expected: &str, found: &Json) {
-        self.mistake.get_or_insert_with(|| {
-            Fault::new(format_args!("expected {expected}, found {}", found.in_short())).below(path)
+    fn record_error(&mut self, path: &str, expected: &str, found: &Json) {
+        self.error.get_or_insert_with(|| {
+            Fault::new(format_args!("expected {expected}, found {}", found.summary())).within(path)
         });
     }
 }
 
-fn flag(value: &Json) -> Option<bool> {
+fn as_bool(value: &Json) -> Option<bool> {
     if let Json::Bool(flag) = value { Some(*flag) } else { None }
 }
 

@@ -13,7 +13,7 @@ mod objects;
 mod tags;
 mod validate;
 
-mod demand;
+mod constraint;
 mod keywords;
 
 mod graph;

@@ -26,13 +26,13 @@ const BACKTRACKED_TEXT_BYTES_MAX: usize = 10_000;
 
 /// The size of the process-wide cache of compiled programs. The cache helps because the versions of a schema
 /// usually share their patterns.
-const RECENT_BYTES_MAX: usize = 32 << 20;
+const CACHE_BYTES_MAX: usize = 32 << 20;
 
 const ASCII_WORD_BOUNDARY: &str = r"(?-u:\b)";
 
 /// Compiled programs by pattern, most recently used first. The cache only saves time and never affects a
 /// result.
-static RECENT: Mutex<VecDeque<(String, Program)>> = Mutex::new(VecDeque::new());
+static PROGRAM_CACHE: Mutex<VecDeque<(String, Program)>> = Mutex::new(VecDeque::new());
 
 /// A compiled pattern and the size limit, in bytes, that it fits within.
 type Program = (Arc<Regex>, usize);
@@ -62,12 +62,12 @@ impl Patterns {
 
     /// Returns whether `text` matches the pattern, or `None` if that cannot be determined. Calls `spend` with
     /// the cost in steps before matching.
-    pub(super) fn matches<Spent>(
+    pub(super) fn matches<E>(
         &self,
         source: &str,
         text: &str,
-        spend: impl FnOnce(usize) -> Result<(), Spent>,
-    ) -> Result<Option<bool>, Spent> {
+        spend: impl FnOnce(usize) -> Result<(), E>,
+    ) -> Result<Option<bool>, E> {
         let program = lock(&self.0).get(source);
         let weight = program.as_ref().map_or(0, |(_, size_bytes)| size_bytes / PROGRAM_SIZES_BYTES[0]);
         spend(1 + source.len() / BYTES_PER_STEP + text.len().saturating_mul(weight) / 2)?;
@@ -110,7 +110,7 @@ impl Programs {
         let is_backtracking = ["(?=", "(?!", "(?<=", "(?<!", r"\k<"].iter().any(|it| source.contains(it))
             || source.split('\\').skip(1).any(|rest| rest.starts_with(|it: char| matches!(it, '1'..='9')));
         PROGRAM_SIZES_BYTES.into_iter().take_while(|_| is_backtracking).find_map(|size_bytes| {
-            let cost_bytes = parsing_bytes(&translated) + part_count * size_bytes;
+            let cost_bytes = parse_cost_bytes(&translated) + part_count * size_bytes;
             self.spent_bytes =
                 Some(self.spent_bytes + cost_bytes).filter(|sum| *sum <= PROGRAMS_BYTES_MAX)?;
             // The backtracking engine has no ASCII-only word boundary.
@@ -128,22 +128,24 @@ impl Programs {
             return program.clone();
         }
         let program = self.compile(source);
-        program.iter().for_each(|program| keep_recent(source, program));
+        program.iter().for_each(|program| cache_program(source, program));
         self.by_source.insert(source.to_owned(), program.clone());
         program
     }
 
     fn compile(&mut self, source: &str) -> Option<Program> {
         let translated = (source.len() <= SOURCE_BYTES_MAX).then(|| translate(source))?;
-        let parsing_bytes = parsing_bytes(&translated);
-        let recent =
-            lock(&RECENT).iter().find(|(known, _)| known == source).map(|(_, program)| program.clone());
+        let parse_cost_bytes = parse_cost_bytes(&translated);
+        let cached = lock(&PROGRAM_CACHE)
+            .iter()
+            .find(|(known, _)| known == source)
+            .map(|(_, program)| program.clone());
         for size_bytes in PROGRAM_SIZES_BYTES {
-            self.spent_bytes = Some(self.spent_bytes + parsing_bytes + size_bytes)
+            self.spent_bytes = Some(self.spent_bytes + parse_cost_bytes + size_bytes)
                 .filter(|sum| *sum <= PROGRAMS_BYTES_MAX)?;
-            match &recent {
+            match &cached {
                 Some((_, needed_bytes)) if *needed_bytes > size_bytes => continue,
-                Some(_) => return recent,
+                Some(_) => return cached,
                 None => {}
             }
             // Limit the nesting, because the regex compiler recurses and may be called from deep inside a
@@ -194,20 +196,20 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn keep_recent(source: &str, program: &Program) {
-    let mut recent = lock(&RECENT);
-    recent.retain(|(known, _)| known != source);
-    recent.push_front((source.to_owned(), program.clone()));
+fn cache_program(source: &str, program: &Program) {
+    let mut cache = lock(&PROGRAM_CACHE);
+    cache.retain(|(known, _)| known != source);
+    cache.push_front((source.to_owned(), program.clone()));
     let mut total_bytes = 0;
-    recent.retain(|(_, (_, size_bytes))| {
+    cache.retain(|(_, (_, size_bytes))| {
         total_bytes += size_bytes;
-        total_bytes <= RECENT_BYTES_MAX
+        total_bytes <= CACHE_BYTES_MAX
     });
 }
 
 /// Estimates the cost of parsing a pattern, expressed as the size of a program that takes as long to build.
 /// The engine's size limits do not bound this work.
-fn parsing_bytes(pattern: &str) -> usize {
+fn parse_cost_bytes(pattern: &str) -> usize {
     const PROPERTY_BYTES: usize = 16 << 10;
     /// Case folding visits every character of a class, which takes ten milliseconds for all of Unicode.
     const WIDE_FOLD_BYTES: usize = 1 << 20;

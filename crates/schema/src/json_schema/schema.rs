@@ -21,10 +21,10 @@ impl JsonSchema {
         dependencies: &[Dependency],
         validation: Validation,
     ) -> Result<Self, Fault> {
-        let document = read(text)?;
+        let document = parse_document(text)?;
         let mut references = BTreeMap::new();
         for Dependency { name, text } in dependencies {
-            references.insert(name.clone(), read(text).map_err(|fault| fault.in_reference(name))?);
+            references.insert(name.clone(), parse_document(text).map_err(|fault| fault.in_reference(name))?);
         }
         Ok(Self { graph: Graph::compile(&document, &references, validation)?, document, references })
     }
@@ -40,28 +40,35 @@ impl JsonSchema {
     /// Returns the text by which schemas are compared for equality. Member order matters, as it does in other
     /// registries, but the notation of numbers does not.
     pub(crate) fn structure(&self) -> String {
-        let mut structure = self.document.clone().with_plain_numbers().to_string();
+        let mut structure = self.document.clone().with_normalized_numbers().to_string();
         for (name, document) in &self.references {
-            push(&mut structure, format_args!("{}{}", Quoted(name), document.clone().with_plain_numbers()));
+            push(
+                &mut structure,
+                format_args!("{}{}", Quoted(name), document.clone().with_normalized_numbers()),
+            );
         }
         structure
     }
 
     pub(crate) fn field_names(&self) -> Vec<String> {
-        let nodes = self.graph.in_place(&self.graph.nodes[self.graph.root]);
+        let nodes = self.graph.in_place_nodes(&self.graph.nodes[self.graph.root]);
         let mut names: Vec<String> = nodes.iter().flat_map(|node| node.properties.keys().cloned()).collect();
         names.sort_unstable();
         names.dedup();
         names
     }
 
-    pub(crate) fn reads(&self, writer: &Self, policy: Policy) -> Result<Vec<Incompatibility>, TooComplex> {
-        let found = self.graph.reads(&writer.graph, policy);
+    pub(crate) fn check_can_read(
+        &self,
+        writer: &Self,
+        policy: Policy,
+    ) -> Result<Vec<Incompatibility>, TooComplex> {
+        let result = self.graph.check_can_read(&writer.graph, policy);
         // Free the compiled patterns, because a registry accounts for cached schemas only by the size of
         // their text.
         self.release_patterns();
         writer.release_patterns();
-        found
+        result
     }
 
     pub(crate) fn release_patterns(&self) {
@@ -79,7 +86,7 @@ impl JsonSchema {
     }
 
     pub(crate) fn title(&self) -> Option<&str> {
-        self.document.as_object()?.text("title")
+        self.document.as_object()?.get_str("title")
     }
 
     pub(crate) fn visit_entities(&self, visitor: &mut EntityVisitor<'_>) -> Result<String, Fault> {
@@ -89,10 +96,10 @@ impl JsonSchema {
     }
 }
 
-fn read(text: &str) -> Result<Json, Fault> {
+fn parse_document(text: &str) -> Result<Json, Fault> {
     match json::parse(text)? {
         document @ (Json::Object(_) | Json::Bool(_)) => Ok(document),
-        other => fail!("expected an object, true or false, found {}", other.in_short()),
+        other => fail!("expected an object, true or false, found {}", other.summary()),
     }
 }
 
@@ -109,7 +116,7 @@ mod tests {
             reader.encode(&json::parse(r#"{"aa":1}"#).unwrap(), 0).is_err()
                 && reader.graph.patterns.spent_bytes() > 0
         );
-        assert!(!reader.reads(&writer, Policy::Strict).unwrap().is_empty());
+        assert!(!reader.check_can_read(&writer, Policy::Strict).unwrap().is_empty());
         assert_eq!(reader.graph.patterns.spent_bytes(), 0);
     }
 }

@@ -81,7 +81,7 @@ fn sort_key(branch: &Json) -> impl Ord + use<> {
         names.sort_unstable();
         (names.len(), names)
     });
-    (kind(branch, object), annotations, names, object.text("$ref").map(str::to_owned))
+    (kind(branch, object), annotations, names, object.get_str("$ref").map(str::to_owned))
 }
 
 fn kind(branch: &Json, object: &Object) -> &'static str {

@@ -5,9 +5,9 @@
 
 /// Resolves `reference` against `base`. Neither may have a fragment.
 pub(super) fn resolve(base: &str, reference: &str) -> String {
-    let [base_scheme, base_authority, base_path, _] = parts(base);
-    let [scheme, authority, path, query] = parts(reference);
-    let (scheme, authority, folder) = match (scheme, authority, path) {
+    let [base_scheme, base_authority, base_path, _] = split_uri(base);
+    let [scheme, authority, path, query] = split_uri(reference);
+    let (scheme, authority, directory) = match (scheme, authority, path) {
         _ if reference.is_empty() => return base.to_owned(),
         ("", "", "") => (base_scheme, base_authority, base_path),
         ("", "", _) if path.starts_with('/') => (base_scheme, base_authority, ""),
@@ -18,11 +18,11 @@ pub(super) fn resolve(base: &str, reference: &str) -> String {
         ("", _, _) => (base_scheme, authority, ""),
         _ => (scheme, authority, ""),
     };
-    format!("{scheme}{authority}{}{query}", without_dots(&format!("{folder}{path}")))
+    format!("{scheme}{authority}{}{query}", remove_dot_segments(&format!("{directory}{path}")))
 }
 
 /// Splits a URI into scheme, authority, path and query. Each part includes its delimiters.
-fn parts(uri: &str) -> [&str; 4] {
+fn split_uri(uri: &str) -> [&str; 4] {
     let (rest, query) = uri.split_at(uri.find('?').unwrap_or(uri.len()));
     let colon = rest.find(':').filter(|colon| !rest[..*colon].contains('/'));
     let (scheme, rest) = rest.split_at(colon.map_or(0, |colon| colon + 1));
@@ -31,7 +31,7 @@ fn parts(uri: &str) -> [&str; 4] {
     [scheme, authority, path, query]
 }
 
-fn without_dots(path: &str) -> String {
+fn remove_dot_segments(path: &str) -> String {
     let mut segments = Vec::new();
     for segment in path.split('/') {
         match (segment, &segments[..]) {

@@ -1,9 +1,9 @@
 //! Validates a value against a schema within a budget of steps, and reports the first violation.
 
-use super::graph::{Counts, Graph, Node, NodeIndex, Types, value_key};
-use crate::error::{Below, Fault, fail};
+use super::graph::{CountRange, Graph, Node, NodeIndex, TypeSet, value_key};
+use crate::error::{Fault, PathContext, fail};
 use crate::json::{Decimal, Json, Object};
-use crate::limits::{BYTES_PER_STEP, Budget, WALK_DEPTH_MAX, deeper};
+use crate::limits::{BYTES_PER_STEP, Budget, WALK_DEPTH_MAX, next_depth};
 use std::collections::BTreeSet;
 
 impl Graph {
@@ -29,7 +29,7 @@ impl Validator<'_> {
 
     /// Validates `value` against a node. Adds to `evaluated` only if the value is valid.
     fn apply(&mut self, index: NodeIndex, value: &Json, evaluated: &mut Evaluated) -> Result<(), Fault> {
-        deeper(self.resources.len(), WALK_DEPTH_MAX)?;
+        next_depth(self.resources.len(), WALK_DEPTH_MAX)?;
         let node = &self.graph.nodes[index];
         let start = evaluated.len();
         self.resources.push(node.resource);
@@ -39,14 +39,14 @@ impl Validator<'_> {
     }
 
     /// Like `apply`, but returns a violation as `Ok(Some(_))`. Only a fatal error is returned as `Err`.
-    fn attempt(
+    fn try_apply(
         &mut self,
         index: NodeIndex,
         value: &Json,
         evaluated: &mut Evaluated,
     ) -> Result<Option<Fault>, Fault> {
         match self.apply(index, value, evaluated) {
-            Err(fault) if fault.is_final() => Err(fault),
+            Err(fault) if fault.is_fatal() => Err(fault),
             outcome => Ok(outcome.err()),
         }
     }
@@ -71,34 +71,34 @@ impl Validator<'_> {
     /// Checks the keywords that have no subschema.
     fn assertions(&mut self, node: &Node, value: &Json) -> Result<(), Fault> {
         self.budget.spend(1 + value.text_bytes() / BYTES_PER_STEP)?;
-        if !node.types.meets(Types::of(value)) {
-            return fail!("expected {}, found {}", node.types, value.in_short());
+        if !node.types.intersects(TypeSet::of(value)) {
+            return fail!("expected {}, found {}", node.types, value.summary());
         }
         if let Some(values) = &node.values
             && !values.contains(&self.key(value)?)
         {
             let allowed =
                 std::fmt::from_fn(|out| values.iter().try_for_each(|value| write!(out, " {value}")));
-            return fail!("{} is not one of{allowed}", value.in_short());
+            return fail!("{} is not one of{allowed}", value.summary());
         }
         match value {
             Json::Null | Json::Bool(_) => Ok(()),
-            Json::Number(text) => number(node, text),
+            Json::Number(text) => check_number(node, text),
             Json::String(text) => match &node.pattern {
                 Some(pattern) if !self.matches(pattern, text)? => {
-                    fail!("{} does not match `{pattern}`", value.in_short())
+                    fail!("{} does not match `{pattern}`", value.summary())
                 }
-                _ => count(node.length, text.chars().count(), "characters"),
+                _ => check_count(node.length, text.chars().count(), "characters"),
             },
             Json::Array(items) => {
                 self.budget.spend(items.len())?;
                 let mut seen = BTreeSet::new();
                 for (position, item) in items.iter().enumerate().take_while(|_| node.has_unique_items) {
                     if !seen.insert(self.key(item)?) {
-                        return fail!("the item is a duplicate").below(position);
+                        return fail!("the item is a duplicate").within(position);
                     }
                 }
-                count(node.item_count, items.len(), "items")
+                check_count(node.item_count, items.len(), "items")
             }
             Json::Object(object) => {
                 self.budget.spend(object.iter().map(|(name, _)| 1 + name.len() / BYTES_PER_STEP).sum())?;
@@ -107,10 +107,10 @@ impl Validator<'_> {
                 for name in node.required.iter().chain(dependent) {
                     self.budget.spend(1)?;
                     if object.get(name).is_none() {
-                        return fail!("the required property is missing").below(name);
+                        return fail!("the required property is missing").within(name);
                     }
                 }
-                count(node.property_count, object.len(), "properties")
+                check_count(node.property_count, object.len(), "properties")
             }
         }
     }
@@ -119,18 +119,18 @@ impl Validator<'_> {
         for (position, part) in node.all_of.iter().enumerate() {
             self.apply(self.dynamic_target(node, position).unwrap_or(*part), value, evaluated)?;
         }
-        self.fitting_count(&node.any_of, value, evaluated)?;
-        if self.fitting_count(&node.one_of, value, evaluated)? > 1 {
+        self.count_matching_branches(&node.any_of, value, evaluated)?;
+        if self.count_matching_branches(&node.one_of, value, evaluated)? > 1 {
             return fail!("the value matches more than one branch of `oneOf`");
         }
         if let Some(excluded) = node.not
-            && self.attempt(excluded, value, evaluated)?.is_none()
+            && self.try_apply(excluded, value, evaluated)?.is_none()
         {
             return fail!("the value matches the schema in `not`");
         }
         let Some([condition, then, otherwise]) = node.condition else { return Ok(()) };
-        let holds = self.attempt(condition, value, evaluated)?.is_none();
-        self.apply(if holds { then } else { otherwise }, value, evaluated)
+        let condition_holds = self.try_apply(condition, value, evaluated)?.is_none();
+        self.apply(if condition_holds { then } else { otherwise }, value, evaluated)
     }
 
     fn dynamic_target(&self, node: &Node, position: usize) -> Option<NodeIndex> {
@@ -140,28 +140,28 @@ impl Validator<'_> {
     }
 
     /// Returns how many branches the value matches. Fails if there are branches and it matches none.
-    fn fitting_count(
+    fn count_matching_branches(
         &mut self,
         branches: &[NodeIndex],
         value: &Json,
         evaluated: &mut Evaluated,
     ) -> Result<usize, Fault> {
-        let mut fitting_count = 0;
-        let mut nearest = None;
+        let mut match_count = 0;
+        let mut closest_error = None;
         for branch in branches {
-            match self.attempt(*branch, value, evaluated)? {
-                None => fitting_count += 1,
-                Some(fault) if fault.depth() > nearest.as_ref().map_or(0, Fault::depth) => {
-                    nearest = Some(fault)
+            match self.try_apply(*branch, value, evaluated)? {
+                None => match_count += 1,
+                Some(fault) if fault.depth() > closest_error.as_ref().map_or(0, Fault::depth) => {
+                    closest_error = Some(fault)
                 }
                 Some(_) => {}
             }
         }
-        if fitting_count > 0 || branches.is_empty() {
-            return Ok(fitting_count);
+        if match_count > 0 || branches.is_empty() {
+            return Ok(match_count);
         }
-        nearest.map_or_else(
-            || fail!("{} does not match any of the {} branches", value.in_short(), branches.len()),
+        closest_error.map_or_else(
+            || fail!("{} does not match any of the {} branches", value.summary(), branches.len()),
             Err,
         )
     }
@@ -170,37 +170,37 @@ impl Validator<'_> {
         let mut contained_count = 0;
         for (position, item) in items.iter().enumerate() {
             if let Some(schema) = node.item(position) {
-                self.value(schema, item).below(position)?;
+                self.value(schema, item).within(position)?;
                 evaluated.push(position);
             }
             if let Some((schema, _)) = node.contains
-                && self.attempt(schema, item, &mut Evaluated::new())?.is_none()
+                && self.try_apply(schema, item, &mut Evaluated::new())?.is_none()
             {
                 contained_count += 1;
                 evaluated.push(position);
             }
         }
         node.contains
-            .map_or(Ok(()), |(_, counts)| count(counts, contained_count, "items that match `contains`"))
+            .map_or(Ok(()), |(_, counts)| check_count(counts, contained_count, "items that match `contains`"))
     }
 
     fn members(
         &mut self,
         node: &Node,
-        whole: &Json,
+        object_value: &Json,
         object: &Object,
         evaluated: &mut Evaluated,
     ) -> Result<(), Fault> {
         for (position, (name, value)) in object.iter().enumerate() {
             for schema in self.schemas_of_member(node, name)? {
-                self.value(schema, value).below(name)?;
+                self.value(schema, value).within(name)?;
                 evaluated.push(position);
             }
             if let Some(schema) = node.property_names {
-                self.value(schema, &Json::String(name.to_owned())).below(name)?;
+                self.value(schema, &Json::String(name.to_owned())).within(name)?;
             }
             if let Some(schema) = node.dependent_schemas.get(name) {
-                self.apply(*schema, whole, evaluated)?;
+                self.apply(*schema, object_value, evaluated)?;
             }
         }
         Ok(())
@@ -232,7 +232,7 @@ impl Validator<'_> {
         let seen: BTreeSet<usize> = evaluated.drain(start..).collect();
         for (position, (step, value)) in parts.enumerate() {
             if !seen.contains(&position) {
-                self.value(schema, value).below(step)?;
+                self.value(schema, value).within(step)?;
             }
             evaluated.push(position);
         }
@@ -246,7 +246,7 @@ impl Validator<'_> {
             verdict => verdict,
         };
         verdict.ok_or_else(|| {
-            Fault::giving_up(format_args!("the pattern `{pattern:.200}` cannot be checked: it is invalid, or too expensive for this text"))
+            Fault::fatal(format_args!("the pattern `{pattern:.200}` cannot be checked: it is invalid, or too expensive for this text"))
         })
     }
 
@@ -256,9 +256,9 @@ impl Validator<'_> {
     }
 }
 
-fn number(node: &Node, text: &str) -> Result<(), Fault> {
+fn check_number(node: &Node, text: &str) -> Result<(), Fault> {
     let Some(number) = Decimal::parse(text) else {
-        return Err(Fault::giving_up("the exponent is too large"));
+        return Err(Fault::fatal("the exponent is too large"));
     };
     match (node.bounds.iter().find(|bound| !bound.allows(&number)), &node.multiple_of) {
         (Some(bound), _) => fail!("expected {bound}, found {text}"),
@@ -269,7 +269,7 @@ fn number(node: &Node, text: &str) -> Result<(), Fault> {
     }
 }
 
-fn count(allowed: Counts, actual: usize, unit: &str) -> Result<(), Fault> {
+fn check_count(allowed: CountRange, actual: usize, unit: &str) -> Result<(), Fault> {
     if (allowed.min..=allowed.max).contains(&actual) {
         Ok(())
     } else {

@@ -30,7 +30,7 @@ pub(super) fn builtin(path: &str) -> Option<File> {
 }
 
 pub(super) fn is_builtin(path: &str) -> bool {
-    ["google/", "confluent/"].iter().any(|folder| path.starts_with(folder))
+    ["google/", "confluent/"].iter().any(|directory| path.starts_with(directory))
         && files(BUNDLES).any(|file| file.0 == path)
 }
 

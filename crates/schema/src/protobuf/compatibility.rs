@@ -4,19 +4,19 @@
 //! The check never has to choose among alternatives, so it uses a queue instead of recursion, and a chain of
 //! messages can have any length.
 
-use super::pool::{FieldType, Kind, MessageIndex, MessageType, OUTERMOST_SCOPE, Origin, Pool};
+use super::pool::{FieldType, Kind, MessageIndex, MessageType, Origin, Pool, ROOT_SCOPE};
 use super::scalar::Scalar;
 use super::syntax::Label;
-use crate::comparison::{Comparison, Incompatibility, Policy, Walked};
+use crate::comparison::{Comparison, Incompatibility, Policy, WalkResult};
 use crate::error::TooComplex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Pairs of reader and writer messages that remain to be compared.
-type Pending = VecDeque<(MessageIndex, MessageIndex)>;
+type PendingPairs = VecDeque<(MessageIndex, MessageIndex)>;
 
 impl Pool {
-    pub(super) fn reads(&self, writer: &Self) -> Result<Vec<Incompatibility>, TooComplex> {
-        Comparison::run(self, writer, Policy::Strict, Comparison::files)
+    pub(super) fn check_can_read(&self, writer: &Self) -> Result<Vec<Incompatibility>, TooComplex> {
+        Comparison::run(self, writer, Policy::Strict, Comparison::compare_files)
     }
 
     fn package_name(&self) -> &str {
@@ -36,7 +36,7 @@ impl Pool {
         let mut name = &*self.messages[index].full_name;
         let mut start = 0;
         while let Some((outer, _)) = name.rsplit_once('.') {
-            if self.message(OUTERMOST_SCOPE, &format!(".{outer}")).is_none() {
+            if self.message(ROOT_SCOPE, &format!(".{outer}")).is_none() {
                 start = outer.len() + 1;
                 break;
             }
@@ -47,28 +47,28 @@ impl Pool {
 
     /// Returns the messages that can be the type of a record.
     fn own_messages(&self) -> impl Iterator<Item = MessageIndex> {
-        let mut pending: Vec<MessageIndex> = self.outermost.iter().rev().copied().collect();
+        let mut pending: Vec<MessageIndex> = self.top_level_messages.iter().rev().copied().collect();
         let all = std::iter::from_fn(move || {
-            pending.pop().inspect(|index| pending.extend(self.messages[*index].inner.iter().rev()))
+            pending.pop().inspect(|index| pending.extend(self.messages[*index].nested_messages.iter().rev()))
         });
         all.filter(|index| !self.messages[*index].is_map_entry)
     }
 }
 
 impl<'a> Comparison<'a, Pool> {
-    fn files(&mut self) -> Walked {
+    fn compare_files(&mut self) -> WalkResult {
         let reader = self.reader;
         let writer = self.writer;
         if reader.package_name() != writer.package_name() {
-            self.differ("PACKAGE_CHANGED", reader.package_name(), writer.package_name());
+            self.report_difference("PACKAGE_CHANGED", reader.package_name(), writer.package_name());
         }
-        let kept: BTreeMap<&str, MessageIndex> =
+        let reader_messages: BTreeMap<&str, MessageIndex> =
             reader.own_messages().map(|index| (reader.local_name(index), index)).collect();
-        let mut pending = Pending::new();
+        let mut pending = PendingPairs::new();
         for written in writer.own_messages() {
-            match kept.get(writer.local_name(written)) {
+            match reader_messages.get(writer.local_name(written)) {
                 Some(read) => pending.push_back((*read, written)),
-                None => self.report_below(
+                None => self.report_within(
                     writer.local_name(written),
                     "MESSAGE_REMOVED",
                     "the reader has no such message",
@@ -78,48 +78,48 @@ impl<'a> Comparison<'a, Pool> {
         let mut seen = BTreeSet::new();
         while let Some((read, written)) = pending.pop_front() {
             if seen.insert((read, written)) {
-                self.below(writer.local_name(written), |this| {
-                    this.messages(&reader.messages[read], &writer.messages[written], &mut pending)
+                self.within(writer.local_name(written), |this| {
+                    this.compare_messages(&reader.messages[read], &writer.messages[written], &mut pending)
                 })?;
             }
         }
         Ok(())
     }
 
-    fn messages(
+    fn compare_messages(
         &mut self,
         reader: &'a MessageType,
         writer: &'a MessageType,
-        pending: &mut Pending,
-    ) -> Walked {
+        pending: &mut PendingPairs,
+    ) -> WalkResult {
         self.spend(reader.fields.len() + writer.fields.len() + reader.oneofs.len())?;
         for (number, read) in &reader.fields {
             let written = writer.fields.get(number);
             if read.label == Label::Required && written.is_none_or(|written| written.label != Label::Required)
             {
-                self.report_below(
+                self.report_within(
                     &read.name,
                     "REQUIRED_FIELD_ADDED",
                     format_args!("only the reader requires field {number}"),
                 );
             } else if let Some(written) = written {
-                self.below(&read.name, |this| this.fields(read, written, pending))?;
+                self.within(&read.name, |this| this.compare_fields(read, written, pending))?;
             }
         }
         for (number, written) in &writer.fields {
             if written.label == Label::Required && !reader.fields.contains_key(number) {
-                self.report_below(
+                self.report_within(
                     &written.name,
                     "REQUIRED_FIELD_REMOVED",
                     format_args!("the reader is missing the required field {number}"),
                 );
             }
         }
-        self.oneofs(reader, writer);
+        self.compare_oneofs(reader, writer);
         Ok(())
     }
 
-    fn oneofs(&mut self, reader: &'a MessageType, writer: &'a MessageType) {
+    fn compare_oneofs(&mut self, reader: &'a MessageType, writer: &'a MessageType) {
         // A oneof still exists if the reader has one with the same name, or if one of its fields is still in
         // a oneof.
         let renamed = reader
@@ -127,23 +127,23 @@ impl<'a> Comparison<'a, Pool> {
             .values()
             .filter(|read| read.oneof.is_some())
             .filter_map(|read| writer.fields.get(&read.number)?.oneof);
-        let kept: BTreeSet<&String> =
+        let surviving: BTreeSet<&String> =
             renamed.map(|index| &writer.oneofs[index]).chain(&reader.oneofs).collect();
         let mut first_fields = BTreeMap::new();
         for (number, written) in &writer.fields {
-            let read_in =
+            let reader_oneof =
                 reader.fields.get(number).and_then(|read| read.oneof).map(|index| &reader.oneofs[index]);
-            let written_in = written.oneof.map(|index| &writer.oneofs[index]);
+            let writer_oneof = written.oneof.map(|index| &writer.oneofs[index]);
             if let Some(oneof) =
-                written_in.filter(|oneof| kept.contains(oneof) && !reader.fields.contains_key(number))
+                writer_oneof.filter(|oneof| surviving.contains(oneof) && !reader.fields.contains_key(number))
             {
-                self.report_below(
+                self.report_within(
                     &written.name,
                     "ONEOF_FIELD_REMOVED",
                     format_args!("the reader is missing field {number} of the oneof `{oneof}`"),
                 );
             }
-            let Some(oneof) = read_in else { continue };
+            let Some(oneof) = reader_oneof else { continue };
             let first = *first_fields.entry(oneof).or_insert(written);
             if first.number != *number && (written.oneof.is_none() || first.oneof != written.oneof) {
                 let description = format_args!(
@@ -151,23 +151,30 @@ impl<'a> Comparison<'a, Pool> {
                      `{oneof}` keeps only one of them",
                     first.name
                 );
-                self.report_below(&written.name, "MULTIPLE_FIELDS_MOVED_TO_ONEOF", description);
+                self.report_within(&written.name, "MULTIPLE_FIELDS_MOVED_TO_ONEOF", description);
             }
         }
     }
 
-    fn fields(&mut self, reader: &FieldType, writer: &FieldType, pending: &mut Pending) -> Walked {
+    fn compare_fields(
+        &mut self,
+        reader: &FieldType,
+        writer: &FieldType,
+        pending: &mut PendingPairs,
+    ) -> WalkResult {
         let read_name = self.reader.name_of(reader.kind);
         let written_name = self.writer.name_of(writer.kind);
         self.spend_on(read_name)?;
         if let (Some(read), Some(written)) = (self.reader.as_map(reader), self.writer.as_map(writer)) {
-            self.below("key", |this| this.fields(read.0, written.0, pending))?;
-            return self.below("value", |this| this.fields(read.1, written.1, pending));
+            self.within("key", |this| this.compare_fields(read.0, written.0, pending))?;
+            return self.within("value", |this| this.compare_fields(read.1, written.1, pending));
         }
         let read_shape = shape(self.reader, reader);
         let written_shape = shape(self.writer, writer);
         match (reader.kind, writer.kind) {
-            _ if read_shape != written_shape => self.differ("FIELD_KIND_CHANGED", read_shape, written_shape),
+            _ if read_shape != written_shape => {
+                self.report_difference("FIELD_KIND_CHANGED", read_shape, written_shape)
+            }
             (Kind::Message(read), Kind::Message(written)) => {
                 // A message may move to another package, for example from `v1.Money` to `v2.Money`. Its
                 // fields then determine compatibility.
@@ -176,24 +183,28 @@ impl<'a> Comparison<'a, Pool> {
                 {
                     pending.push_back((read, written));
                 } else {
-                    self.differ("FIELD_NAMED_TYPE_CHANGED", read_name, written_name);
+                    self.report_difference("FIELD_NAMED_TYPE_CHANGED", read_name, written_name);
                 }
             }
-            (read, written) if family(read) != family(written) => {
-                self.differ("FIELD_SCALAR_KIND_CHANGED", read_name, written_name)
+            (read, written) if compatibility_group(read) != compatibility_group(written) => {
+                self.report_difference("FIELD_SCALAR_KIND_CHANGED", read_name, written_name)
             }
             // A repeated field can read a single number, but a singular field cannot read packed numbers.
             (read, _)
                 if read.is_number() && reader.label != writer.label && reader.label != Label::Repeated =>
             {
-                self.differ("FIELD_NUMERIC_LABEL_CHANGED", reader.label.keyword(), writer.label.keyword());
+                self.report_difference(
+                    "FIELD_NUMERIC_LABEL_CHANGED",
+                    reader.label.keyword(),
+                    writer.label.keyword(),
+                );
             }
             _ => {}
         }
         Ok(())
     }
 
-    fn differ(&mut self, rule: &'static str, read: &str, written: &str) {
+    fn report_difference(&mut self, rule: &'static str, read: &str, written: &str) {
         self.report(rule, format_args!("the reader has `{read}`, but the writer has `{written}`"));
     }
 }
@@ -208,13 +219,13 @@ fn shape(pool: &Pool, field: &FieldType) -> &'static str {
 }
 
 /// Returns a representative of the group of scalar types that are wire-compatible with `kind`.
-fn family(kind: Kind) -> Scalar {
-    match kind.on_wire() {
+fn compatibility_group(kind: Kind) -> Scalar {
+    match kind.wire_scalar() {
         Scalar::Int32 | Scalar::Int64 | Scalar::Uint32 | Scalar::Uint64 | Scalar::Bool => Scalar::Int64,
         Scalar::Sint32 | Scalar::Sint64 => Scalar::Sint64,
         Scalar::String | Scalar::Bytes => Scalar::Bytes,
         Scalar::Fixed32 | Scalar::Sfixed32 => Scalar::Fixed32,
         Scalar::Fixed64 | Scalar::Sfixed64 => Scalar::Fixed64,
-        alone @ (Scalar::Float | Scalar::Double) => alone,
+        float @ (Scalar::Float | Scalar::Double) => float,
     }
 }

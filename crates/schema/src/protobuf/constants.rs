@@ -7,12 +7,12 @@ use super::syntax::Constant;
 
 impl Pool {
     /// Returns the canonical form of `constant`, if it is a valid value of `kind`.
-    pub(super) fn respelled(&self, kind: Kind, constant: &Constant) -> Option<Constant> {
+    pub(super) fn normalized_constant(&self, kind: Kind, constant: &Constant) -> Option<Constant> {
         let bytes = self.constant_bytes(kind, constant)?;
         match (kind, constant) {
             // Keep the name, so that an enum alias is not replaced by the first name for its number.
             (Kind::Enum(_), Constant::Word(word)) => integer(word).is_none().then(|| constant.clone()),
-            _ => Some(self.constant(kind, kind.on_wire().read(&bytes).ok()?)),
+            _ => Some(self.constant(kind, kind.wire_scalar().read(&bytes).ok()?)),
         }
     }
 
@@ -38,7 +38,7 @@ impl Pool {
     }
 
     pub(super) fn constant(&self, kind: Kind, value: Value<'_>) -> Constant {
-        let short = |float: String| float.trim_end_matches(".0").to_ascii_lowercase();
+        let trim_float = |float: String| float.trim_end_matches(".0").to_ascii_lowercase();
         Constant::Word(match (kind, value) {
             (_, Value::Bytes(bytes)) => return Constant::Text(bytes.to_vec()),
             (Kind::Enum(index), Value::Integer(number)) => {
@@ -46,8 +46,8 @@ impl Pool {
             }
             (_, Value::Integer(number)) => number.to_string(),
             (_, Value::Bool(value)) => value.to_string(),
-            (_, Value::Float(number)) => short(format!("{number:?}")),
-            (_, Value::Double(number)) => short(format!("{number:?}")),
+            (_, Value::Float(number)) => trim_float(format!("{number:?}")),
+            (_, Value::Double(number)) => trim_float(format!("{number:?}")),
         })
     }
 }

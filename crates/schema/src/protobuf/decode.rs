@@ -3,15 +3,15 @@
 //! Fields are written in order of their numbers, including those that are absent because they are zero or
 //! empty. Unknown fields are omitted.
 
-use super::fields::{Fields, Raw, WITH_LENGTH};
-use super::logical::Logical;
+use super::fields::{Fields, LENGTH_DELIMITED, RawField};
+use super::logical::LogicalType;
 use super::pool::{FieldType, Kind, MESSAGE_DEPTH_MAX, MessageIndex, MessageType, Pool, WellKnown};
 use super::scalar::{Scalar, Value};
 use super::syntax::{Label, camel_case};
 use super::time::{print_duration, print_timestamp};
-use crate::error::{Below, Fault, fail};
+use crate::error::{Fault, PathContext, fail};
 use crate::json::{Quoted, java_float, push};
-use crate::limits::{check_record_size, deeper, record_bytes_max};
+use crate::limits::{check_record_size, next_depth, record_bytes_max};
 use crate::wire::Reader;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use std::collections::BTreeMap;
@@ -51,29 +51,32 @@ impl Pool {
         if count < 0 {
             return fail!("the number of message indexes is negative");
         }
-        let mut levels: Vec<&[MessageIndex]> = vec![&self.outermost];
-        let mut found = Vec::new();
+        let mut levels: Vec<&[MessageIndex]> = vec![&self.top_level_messages];
+        let mut candidates = Vec::new();
         for _ in 0..count.max(1) {
             let position = if count == 0 { 0 } else { input.zigzag()? };
-            found.clear();
+            candidates.clear();
             for choices in &levels {
                 let entry_count =
                     choices.iter().rev().take_while(|index| self.messages[**index].is_map_entry).count();
                 let Some(last) = usize::try_from(position).ok().filter(|last| *last < choices.len()) else {
                     continue;
                 };
-                found.extend(choices[last.saturating_sub(entry_count)..=last].iter().rev());
+                candidates.extend(choices[last.saturating_sub(entry_count)..=last].iter().rev());
             }
-            if found.is_empty() {
+            if candidates.is_empty() {
                 return fail!(
                     "the record has message index {position}, but the schema has {} messages at that \
                      level",
                     levels[0].len()
                 );
             }
-            levels = found.iter().map(|index: &MessageIndex| &self.messages[*index].inner[..]).collect();
+            levels = candidates
+                .iter()
+                .map(|index: &MessageIndex| &self.messages[*index].nested_messages[..])
+                .collect();
         }
-        Ok(found)
+        Ok(candidates)
     }
 
     /// Picks the first candidate, unless it is a map entry or the record's fields match only another
@@ -84,20 +87,20 @@ impl Pool {
         fields: &Fields<'_>,
     ) -> Result<&MessageType, Fault> {
         let first = &self.messages[candidates[0]];
-        let fits = |message: &&MessageType| {
+        let matches_fields = |message: &&MessageType| {
             fields.by_number().all(|occurrences| {
                 message.fields.get(&occurrences[0].number).is_some_and(|field| {
                     let wire_type = occurrences[0].wire_type;
                     wire_type == field.wire_type()
-                        || field.label == Label::Repeated && wire_type == WITH_LENGTH
+                        || field.label == Label::Repeated && wire_type == LENGTH_DELIMITED
                 })
             })
         };
-        if !first.is_map_entry && (candidates.len() == 1 || fits(&first)) {
+        if !first.is_map_entry && (candidates.len() == 1 || matches_fields(&first)) {
             return Ok(first);
         }
         let others = candidates[1..].iter().map(|index| &self.messages[*index]).filter(|it| !it.is_map_entry);
-        match others.filter(fits).take(2).collect::<Vec<_>>()[..] {
+        match others.filter(matches_fields).take(2).collect::<Vec<_>>()[..] {
             [only] => Ok(only),
             [] if !first.is_map_entry => Ok(first),
             _ => fail!(
@@ -117,19 +120,19 @@ struct Decoder<'a> {
 
 impl Decoder<'_> {
     fn message(&mut self, message: &MessageType, fields: &Fields<'_>, depth: usize) -> Result<(), Fault> {
-        let depth = deeper(depth, MESSAGE_DEPTH_MAX)?;
+        let depth = next_depth(depth, MESSAGE_DEPTH_MAX)?;
         if self.style != Style::Standard
-            && let Some(text) = Logical::of(message).and_then(|logical| logical.print(fields))
+            && let Some(text) = LogicalType::of(message).and_then(|logical| logical.print(fields))
         {
             push(&mut self.out, Quoted(&text));
             return Ok(());
         }
         match message.well_known() {
-            None => self.within(['{', '}'], |this| this.members(message, fields, depth)),
-            Some(WellKnown::Any) => self.within(['{', '}'], |this| this.any(fields, depth)),
+            None => self.delimited(['{', '}'], |this| this.members(message, fields, depth)),
+            Some(WellKnown::Any) => self.delimited(['{', '}'], |this| this.any(fields, depth)),
             Some(WellKnown::Wrapper) => self.field(&message.fields[&1], fields.get(1), depth),
             Some(WellKnown::Value) => {
-                let (number, occurrences) = present(message, fields).pop_first().unwrap_or((1, &[]));
+                let (number, occurrences) = present_fields(message, fields).pop_first().unwrap_or((1, &[]));
                 self.field(&message.fields[&number], occurrences, depth)
             }
             Some(WellKnown::Timestamp) => self.time(fields, print_timestamp),
@@ -143,49 +146,49 @@ impl Decoder<'_> {
     }
 
     fn members(&mut self, message: &MessageType, fields: &Fields<'_>, depth: usize) -> Result<(), Fault> {
-        let mut shown = present(message, fields);
+        let mut output_fields = present_fields(message, fields);
         for number in &message.expected {
-            shown.entry(*number).or_default();
+            output_fields.entry(*number).or_default();
         }
-        for (number, occurrences) in shown {
+        for (number, occurrences) in output_fields {
             let field = &message.fields[&number];
             if occurrences.is_empty() && field.label == Label::Required {
-                return fail!("the required field is missing").below(&field.name);
+                return fail!("the required field is missing").within(&field.name);
             }
             self.name(if self.style == Style::Serde { &field.name } else { &field.json_name })?;
-            self.field(field, occurrences, depth).below(&field.name)?;
+            self.field(field, occurrences, depth).within(&field.name)?;
         }
         Ok(())
     }
 
-    fn field(&mut self, field: &FieldType, occurrences: &[Raw<'_>], depth: usize) -> Result<(), Fault> {
+    fn field(&mut self, field: &FieldType, occurrences: &[RawField<'_>], depth: usize) -> Result<(), Fault> {
         if let Some((key, value)) = self.pool.as_map(field) {
-            self.within(['{', '}'], |this| this.entries(key.kind, value.kind, occurrences, depth))
+            self.delimited(['{', '}'], |this| this.entries(key.kind, value.kind, occurrences, depth))
         } else if field.label == Label::Repeated {
-            self.within(['[', ']'], |this| this.items(field.kind, occurrences, depth))
+            self.delimited(['[', ']'], |this| this.items(field.kind, occurrences, depth))
         } else {
             self.single(field.kind, occurrences, depth)
         }
     }
 
-    fn single(&mut self, kind: Kind, occurrences: &[Raw<'_>], depth: usize) -> Result<(), Fault> {
+    fn single(&mut self, kind: Kind, occurrences: &[RawField<'_>], depth: usize) -> Result<(), Fault> {
         match kind {
             Kind::Message(index) => {
-                self.message(&self.pool.messages[index], &Fields::inside(occurrences)?, depth)
+                self.message(&self.pool.messages[index], &Fields::nested(occurrences)?, depth)
             }
-            _ => kind.on_wire().last(occurrences).map(|value| self.scalar(kind, value)),
+            _ => kind.wire_scalar().read_singular(occurrences).map(|value| self.scalar(kind, value)),
         }
     }
 
-    fn items(&mut self, kind: Kind, occurrences: &[Raw<'_>], depth: usize) -> Result<(), Fault> {
+    fn items(&mut self, kind: Kind, occurrences: &[RawField<'_>], depth: usize) -> Result<(), Fault> {
         if kind.is_number() {
             return kind
-                .on_wire()
-                .each(occurrences, |value| self.separate().map(|()| self.scalar(kind, value)));
+                .wire_scalar()
+                .read_repeated(occurrences, |value| self.separator().map(|()| self.scalar(kind, value)));
         }
         for (position, item) in occurrences.chunks(1).enumerate() {
-            self.separate()?;
-            self.single(kind, item, depth).below(position)?;
+            self.separator()?;
+            self.single(kind, item, depth).within(position)?;
         }
         Ok(())
     }
@@ -195,12 +198,12 @@ impl Decoder<'_> {
         &mut self,
         key: Kind,
         value: Kind,
-        occurrences: &[Raw<'_>],
+        occurrences: &[RawField<'_>],
         depth: usize,
     ) -> Result<(), Fault> {
         let mut positions = BTreeMap::new();
         for (position, entry) in occurrences.chunks(1).enumerate() {
-            let name = match key.on_wire().last(Fields::inside(entry)?.get(1))? {
+            let name = match key.wire_scalar().read_singular(Fields::nested(entry)?.get(1))? {
                 Value::Bytes(bytes) => String::from_utf8_lossy(bytes).into_owned(),
                 Value::Integer(number) => number.to_string(),
                 Value::Bool(value) => value.to_string(),
@@ -214,8 +217,8 @@ impl Decoder<'_> {
         entries.sort_unstable_by_key(|entry| entry.1);
         for (name, position) in entries {
             self.name(&name)?;
-            self.single(value, Fields::inside(&occurrences[position..=position])?.get(2), depth)
-                .below(name)?;
+            self.single(value, Fields::nested(&occurrences[position..=position])?.get(2), depth)
+                .within(name)?;
         }
         Ok(())
     }
@@ -228,7 +231,9 @@ impl Decoder<'_> {
                 Some(name) => push(out, Quoted(name)),
                 None => push(out, number),
             },
-            (_, Value::Integer(number)) if kind.on_wire().is_wide_integer() && self.style != Style::Serde => {
+            (_, Value::Integer(number))
+                if kind.wire_scalar().is_64_bit_integer() && self.style != Style::Serde =>
+            {
                 push(out, format_args!("\"{number}\""))
             }
             (_, Value::Integer(number)) => push(out, number),
@@ -274,7 +279,7 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    fn within(
+    fn delimited(
         &mut self,
         [start, end]: [char; 2],
         write: impl FnOnce(&mut Self) -> Result<(), Fault>,
@@ -286,12 +291,12 @@ impl Decoder<'_> {
     }
 
     fn name(&mut self, name: &str) -> Result<(), Fault> {
-        self.separate()?;
+        self.separator()?;
         push(&mut self.out, format_args!("{}:", Quoted(name)));
         Ok(())
     }
 
-    fn separate(&mut self) -> Result<(), Fault> {
+    fn separator(&mut self) -> Result<(), Fault> {
         if !self.out.ends_with(['{', '[']) {
             self.out.push(',');
         }
@@ -301,23 +306,26 @@ impl Decoder<'_> {
 
 /// Returns the known fields that are present. For each `oneof`, keeps only the occurrences that follow all
 /// occurrences of its other fields.
-fn present<'a, 'b>(message: &MessageType, fields: &'b Fields<'a>) -> BTreeMap<i32, &'b [Raw<'a>]> {
-    let last_position = |occurrences: &[Raw<'_>]| occurrences.last().map(|raw| raw.position);
+fn present_fields<'a, 'b>(
+    message: &MessageType,
+    fields: &'b Fields<'a>,
+) -> BTreeMap<i32, &'b [RawField<'a>]> {
+    let last_position = |occurrences: &[RawField<'_>]| occurrences.last().map(|raw| raw.position);
     let mut present = BTreeMap::new();
-    let mut chosen: BTreeMap<usize, &[Raw<'_>]> = BTreeMap::new();
+    let mut chosen: BTreeMap<usize, &[RawField<'_>]> = BTreeMap::new();
     for occurrences in fields.by_number() {
         let Some(field) = message.fields.get(&occurrences[0].number) else { continue };
         let Some(oneof) = field.oneof else {
             present.insert(field.number, occurrences);
             continue;
         };
-        let so_far = chosen.entry(oneof).or_default();
-        let (earlier, later) = if last_position(so_far) < last_position(occurrences) {
-            (*so_far, occurrences)
+        let current = chosen.entry(oneof).or_default();
+        let (earlier, later) = if last_position(current) < last_position(occurrences) {
+            (*current, occurrences)
         } else {
-            (occurrences, *so_far)
+            (occurrences, *current)
         };
-        *so_far = &later[later.partition_point(|raw| Some(raw.position) < last_position(earlier))..];
+        *current = &later[later.partition_point(|raw| Some(raw.position) < last_position(earlier))..];
     }
     present.extend(chosen.into_values().map(|occurrences| (occurrences[0].number, occurrences)));
     present

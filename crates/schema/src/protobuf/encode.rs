@@ -2,22 +2,22 @@
 //! order of their numbers.
 
 use super::fields::Writer;
-use super::logical::Logical;
+use super::logical::LogicalType;
 use super::pool::{FieldType, Kind, MESSAGE_DEPTH_MAX, MessageIndex, MessageType, Pool, WellKnown};
 use super::scalar::Scalar;
 use super::syntax::Label;
 use super::time::{parse_duration, parse_timestamp};
-use crate::error::{Below, Fault, fail};
+use crate::error::{Fault, PathContext, fail};
 use crate::json::{Decimal, Json, Object};
-use crate::limits::{Budget, RECORD_BYTES_MAX, check_record_size, deeper};
+use crate::limits::{Budget, RECORD_BYTES_MAX, check_record_size, next_depth};
 use crate::wire::put_zigzag;
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine};
 use std::collections::BTreeMap;
 
 impl Pool {
     /// Returns the message with that name, or the first message if `name` is `None`.
-    pub(super) fn written_message(&self, name: Option<&str>) -> Option<MessageIndex> {
-        name.map_or(self.outermost.first().copied(), |name| self.message(self.package, name))
+    pub(super) fn message_or_first(&self, name: Option<&str>) -> Option<MessageIndex> {
+        name.map_or(self.top_level_messages.first().copied(), |name| self.message(self.package, name))
     }
 
     pub(super) fn encode(
@@ -26,9 +26,9 @@ impl Pool {
         input_bytes: usize,
         message_name: Option<&str>,
     ) -> Result<Vec<u8>, Fault> {
-        let index = self.written_message(message_name);
+        let index = self.message_or_first(message_name);
         let Some((index, path)) =
-            index.and_then(|index| Some((index, self.path_to(index, &self.outermost)?)))
+            index.and_then(|index| Some((index, self.path_to(index, &self.top_level_messages)?)))
         else {
             return fail!(
                 "the schema defines no message{}",
@@ -44,14 +44,14 @@ impl Pool {
         Ok(out)
     }
 
-    fn path_to(&self, wanted: MessageIndex, among: &[MessageIndex]) -> Option<Vec<usize>> {
-        among.iter().enumerate().find_map(|(position, index)| {
-            let below = if *index == wanted {
+    fn path_to(&self, target: MessageIndex, siblings: &[MessageIndex]) -> Option<Vec<usize>> {
+        siblings.iter().enumerate().find_map(|(position, index)| {
+            let nested_path = if *index == target {
                 Vec::new()
             } else {
-                self.path_to(wanted, &self.messages[*index].inner)?
+                self.path_to(target, &self.messages[*index].nested_messages)?
             };
-            Some([vec![position], below].concat())
+            Some([vec![position], nested_path].concat())
         })
     }
 }
@@ -63,29 +63,31 @@ struct Encoder<'a> {
 
 impl Encoder<'_> {
     fn message(&mut self, message: &MessageType, value: &Json, depth: usize) -> Result<Vec<u8>, Fault> {
-        let depth = deeper(depth, MESSAGE_DEPTH_MAX)?;
-        let misfit = || misfit(&message.full_name, value);
+        let depth = next_depth(depth, MESSAGE_DEPTH_MAX)?;
+        let type_mismatch = || type_mismatch(&message.full_name, value);
         let mut out = Writer::default();
         match (message.well_known(), value) {
             (None, Json::Object(object)) => return self.members(message, object, None, depth),
             (None, Json::String(text) | Json::Number(text)) => {
-                return Logical::of(message).and_then(|logical| logical.parse(text)).ok_or_else(misfit);
+                return LogicalType::of(message)
+                    .and_then(|logical| logical.parse(text))
+                    .ok_or_else(type_mismatch);
             }
             (Some(WellKnown::Any), Json::Object(object)) => self.any(&mut out, object, depth)?,
             (Some(WellKnown::Wrapper), _) => self.field(&mut out, &message.fields[&1], value, depth)?,
             (Some(WellKnown::Value), _) => {
-                self.field(&mut out, &message.fields[&number_in_value(value)], value, depth)?
+                self.field(&mut out, &message.fields[&value_field_number(value)], value, depth)?
             }
             (Some(WellKnown::Timestamp), Json::String(text)) => {
-                time(&mut out, parse_timestamp(text).ok_or_else(misfit)?)
+                write_time(&mut out, parse_timestamp(text).ok_or_else(type_mismatch)?)
             }
             (Some(WellKnown::Duration), Json::String(text)) => {
-                time(&mut out, parse_duration(text).ok_or_else(misfit)?)
+                write_time(&mut out, parse_duration(text).ok_or_else(type_mismatch)?)
             }
             (Some(WellKnown::FieldMask), Json::String(text)) => {
-                text.split(',').for_each(|path| out.unless_empty(1, snake_case(path)))
+                text.split(',').for_each(|path| out.bytes_unless_empty(1, snake_case(path)))
             }
-            _ => return Err(misfit()),
+            _ => return Err(type_mismatch()),
         }
         Ok(out.0)
     }
@@ -98,46 +100,46 @@ impl Encoder<'_> {
         depth: usize,
     ) -> Result<Vec<u8>, Fault> {
         let mut out = Writer::default();
-        for (number, (name, value)) in self.given(message, object, skipped)? {
-            self.field(&mut out, &message.fields[&number], value, depth).below(name)?;
+        for (number, (name, value)) in self.members_by_number(message, object, skipped)? {
+            self.field(&mut out, &message.fields[&number], value, depth).within(name)?;
         }
         Ok(out.0)
     }
 
     /// Returns the members that set a field, keyed by field number.
-    fn given<'b>(
+    fn members_by_number<'b>(
         &mut self,
         message: &MessageType,
         object: &'b Object,
         skipped: Option<&str>,
     ) -> Result<BTreeMap<i32, (&'b str, &'b Json)>, Fault> {
-        let mut given = BTreeMap::new();
+        let mut members = BTreeMap::new();
         let mut oneofs = BTreeMap::new();
         for (name, value) in object.iter().filter(|member| Some(member.0) != skipped) {
             let Some(field) = message.field(name) else {
-                return fail!("`{}` has no such field", message.full_name).below(name);
+                return fail!("`{}` has no such field", message.full_name).within(name);
             };
             let holds_null =
                 self.pool.is_null(field.kind) || self.pool.name_of(field.kind) == "google.protobuf.Value";
             if *value == Json::Null && (!holds_null || field.label == Label::Repeated) {
                 continue;
             }
-            if let Some((other, _)) = given.insert(field.number, (name, value)) {
-                return fail!("this field is already set as `{other}`").below(name);
+            if let Some((other, _)) = members.insert(field.number, (name, value)) {
+                return fail!("this field is already set as `{other}`").within(name);
             }
             if let Some(other) = field.oneof.and_then(|oneof| oneofs.insert(oneof, name)) {
-                return fail!("`{other}` is already set in the same oneof").below(name);
+                return fail!("`{other}` is already set in the same oneof").within(name);
             }
         }
         self.budget.spend(message.expected.len() / 8)?;
         let mut absent = message
             .expected
             .iter()
-            .filter(|number| !given.contains_key(number))
+            .filter(|number| !members.contains_key(number))
             .map(|number| &message.fields[number]);
         match absent.find(|field| field.label == Label::Required) {
-            Some(field) => fail!("the required field is missing").below(&field.name),
-            None => Ok(given),
+            Some(field) => fail!("the required field is missing").within(&field.name),
+            None => Ok(members),
         }
     }
 
@@ -149,22 +151,22 @@ impl Encoder<'_> {
         depth: usize,
     ) -> Result<(), Fault> {
         if let Some((key, entry_value)) = self.pool.as_map(field) {
-            for (name, value) in value.as_object().ok_or_else(|| misfit("an object", value))?.iter() {
-                out.bytes(field.number, self.entry(key, entry_value, name, value, depth).below(name)?);
+            for (name, value) in value.as_object().ok_or_else(|| type_mismatch("an object", value))?.iter() {
+                out.bytes(field.number, self.entry(key, entry_value, name, value, depth).within(name)?);
             }
         } else if field.label == Label::Repeated {
             let mut packed = Vec::new();
             for (position, item) in
-                value.as_array().ok_or_else(|| misfit("an array", value))?.iter().enumerate()
+                value.as_array().ok_or_else(|| type_mismatch("an array", value))?.iter().enumerate()
             {
-                let bytes = self.single(field.kind, item, depth).below(position)?;
+                let bytes = self.single(field.kind, item, depth).within(position)?;
                 if field.is_packed {
                     packed.extend(bytes)
                 } else {
                     out.field(field.number, field.wire_type(), &bytes)
                 }
             }
-            out.unless_empty(field.number, packed);
+            out.bytes_unless_empty(field.number, packed);
         } else {
             let bytes = self.single(field.kind, value, depth)?;
             let is_zero =
@@ -203,29 +205,29 @@ impl Encoder<'_> {
                 .numbers
                 .get(name)
                 .and_then(|number| Scalar::Int32.write_integer((*number).into())),
-            _ => scalar(kind.on_wire(), value),
+            _ => scalar(kind.wire_scalar(), value),
         };
-        bytes.ok_or_else(|| misfit(self.pool.name_of(kind), value))
+        bytes.ok_or_else(|| type_mismatch(self.pool.name_of(kind), value))
     }
 
     fn any(&mut self, out: &mut Writer, object: &Object, depth: usize) -> Result<(), Fault> {
         if object.len() == 0 {
             return Ok(());
         }
-        let Some(url) = object.text("@type") else { return fail!("`@type` is missing") };
+        let Some(url) = object.get_str("@type") else { return fail!("`@type` is missing") };
         let bytes = match (self.pool.message_at_url(url), object.get("value").filter(|_| object.len() == 2)) {
             (Some(message), _) if message.well_known().is_none() => {
                 self.members(message, object, Some("@type"), depth)
             }
-            (Some(message), Some(value)) => self.message(message, value, depth).below("value"),
+            (Some(message), Some(value)) => self.message(message, value, depth).within("value"),
             (Some(_), None) => fail!("expected `@type` and `value`"),
-            (None, Some(value)) => self.single(Kind::Scalar(Scalar::Bytes), value, depth).below("value"),
+            (None, Some(value)) => self.single(Kind::Scalar(Scalar::Bytes), value, depth).within("value"),
             (None, None) => {
                 fail!("the schema does not define `{url}`; provide its bytes in base64 as `value`")
             }
         }?;
-        out.unless_empty(1, url);
-        out.unless_empty(2, bytes);
+        out.bytes_unless_empty(1, url);
+        out.bytes_unless_empty(2, bytes);
         Ok(())
     }
 }
@@ -258,7 +260,7 @@ fn float<Float: std::str::FromStr + Copy + Into<f64>>(text: &str) -> Option<Floa
 }
 
 /// Returns the number of the `google.protobuf.Value` field that holds `value`.
-fn number_in_value(value: &Json) -> i32 {
+fn value_field_number(value: &Json) -> i32 {
     match value {
         Json::Null => 1,
         Json::Number(_) => 2,
@@ -269,7 +271,7 @@ fn number_in_value(value: &Json) -> i32 {
     }
 }
 
-fn time(out: &mut Writer, (seconds, nanoseconds): (i64, i64)) {
+fn write_time(out: &mut Writer, (seconds, nanoseconds): (i64, i64)) {
     for (number, value) in [(1, seconds), (2, nanoseconds)] {
         if value != 0 {
             out.integer(number, value);
@@ -284,6 +286,6 @@ fn snake_case(name: &str) -> String {
     letters.flatten().flatten().collect()
 }
 
-fn misfit(expected: &str, value: &Json) -> Fault {
-    Fault::new(format_args!("expected {expected}, found {}", value.in_short()))
+fn type_mismatch(expected: &str, value: &Json) -> Fault {
+    Fault::new(format_args!("expected {expected}, found {}", value.summary()))
 }

@@ -5,14 +5,14 @@ use crate::wire::{Reader, put_varint};
 
 pub(super) const VARINT: u8 = 0;
 pub(super) const FIXED_64: u8 = 1;
-pub(super) const WITH_LENGTH: u8 = 2;
+pub(super) const LENGTH_DELIMITED: u8 = 2;
 pub(super) const GROUP_START: u8 = 3;
 const GROUP_END: u8 = 4;
 pub(super) const FIXED_32: u8 = 5;
 
 /// One occurrence of a field.
 #[derive(Clone, Copy)]
-pub(super) struct Raw<'a> {
+pub(super) struct RawField<'a> {
     pub(super) number: i32,
     pub(super) wire_type: u8,
     /// The position among all fields of the message. Within a `oneof`, the last field wins.
@@ -22,7 +22,7 @@ pub(super) struct Raw<'a> {
 }
 
 /// The fields of one message, sorted by number and then by position.
-pub(super) struct Fields<'a>(Vec<Raw<'a>>);
+pub(super) struct Fields<'a>(Vec<RawField<'a>>);
 
 impl<'a> Fields<'a> {
     /// Reads a message. If it occurs several times, its `parts` are merged.
@@ -30,13 +30,13 @@ impl<'a> Fields<'a> {
         let mut fields = Vec::new();
         for mut input in parts.into_iter().map(Reader) {
             while !input.0.is_empty() {
-                let (number, wire_type) = tag(&mut input)?;
+                let (number, wire_type) = read_tag(&mut input)?;
                 let bytes = if wire_type == GROUP_START {
-                    group(&mut input, number)
+                    read_group(&mut input, number)
                 } else {
-                    value(&mut input, wire_type)
+                    read_value(&mut input, wire_type)
                 }?;
-                fields.push(Raw { number, wire_type, position: fields.len(), bytes });
+                fields.push(RawField { number, wire_type, position: fields.len(), bytes });
             }
         }
         fields.sort_by_key(|field| field.number);
@@ -44,19 +44,19 @@ impl<'a> Fields<'a> {
     }
 
     /// Reads the nested message from the occurrences of a field.
-    pub(super) fn inside(occurrences: &[Raw<'a>]) -> Result<Self, Fault> {
-        if occurrences.iter().any(|raw| !matches!(raw.wire_type, WITH_LENGTH | GROUP_START)) {
+    pub(super) fn nested(occurrences: &[RawField<'a>]) -> Result<Self, Fault> {
+        if occurrences.iter().any(|raw| !matches!(raw.wire_type, LENGTH_DELIMITED | GROUP_START)) {
             return fail!("expected a message, found a number");
         }
         Self::read(occurrences.iter().map(|raw| raw.bytes))
     }
 
     /// Returns the occurrences of each field number. No slice is empty.
-    pub(super) fn by_number(&self) -> impl Iterator<Item = &[Raw<'a>]> {
+    pub(super) fn by_number(&self) -> impl Iterator<Item = &[RawField<'a>]> {
         self.0.chunk_by(|left, right| left.number == right.number)
     }
 
-    pub(super) fn get(&self, number: i32) -> &[Raw<'a>] {
+    pub(super) fn get(&self, number: i32) -> &[RawField<'a>] {
         let rest = &self.0[self.0.partition_point(|field| field.number < number)..];
         &rest[..rest.partition_point(|field| field.number == number)]
     }
@@ -67,7 +67,7 @@ impl<'a> Fields<'a> {
     }
 
     pub(super) fn bytes(&self, number: i32) -> Option<&'a [u8]> {
-        self.get(number).iter().rfind(|raw| raw.wire_type == WITH_LENGTH).map(|raw| raw.bytes)
+        self.get(number).iter().rfind(|raw| raw.wire_type == LENGTH_DELIMITED).map(|raw| raw.bytes)
     }
 
     /// Returns a string field, or an empty string if it is absent.
@@ -76,44 +76,44 @@ impl<'a> Fields<'a> {
     }
 
     /// Applies `read` to each message of a repeated field, and collects the results.
-    pub(super) fn each<T>(
+    pub(super) fn map_messages<T>(
         &self,
         number: i32,
         mut read: impl FnMut(&Self) -> Result<T, Fault>,
     ) -> Result<Vec<T>, Fault> {
-        self.get(number).chunks(1).map(|raw| read(&Self::inside(raw)?)).collect()
+        self.get(number).chunks(1).map(|raw| read(&Self::nested(raw)?)).collect()
     }
 }
 
 /// Reads the bytes of a value of any wire type except a group.
-pub(super) fn value<'a>(input: &mut Reader<'a>, wire_type: u8) -> Result<&'a [u8], Fault> {
+pub(super) fn read_value<'a>(input: &mut Reader<'a>, wire_type: u8) -> Result<&'a [u8], Fault> {
     let start = input.0;
     match wire_type {
         VARINT => input.varint().map(|_| &start[..start.len() - input.0.len()]),
         FIXED_64 => input.take(8),
         FIXED_32 => input.take(4),
-        WITH_LENGTH => input.varint().and_then(|length| input.take(length)),
+        LENGTH_DELIMITED => input.varint().and_then(|length| input.take(length)),
         other => fail!("wire type {other} is not valid for a value"),
     }
 }
 
-fn tag(input: &mut Reader<'_>) -> Result<(i32, u8), Fault> {
+fn read_tag(input: &mut Reader<'_>) -> Result<(i32, u8), Fault> {
     match u32::try_from(input.varint()?) {
         Ok(tag @ 8..) => Ok(((tag >> 3).cast_signed(), tag as u8 & 7)),
         _ => fail!("a field number is out of range"),
     }
 }
 
-fn group<'a>(input: &mut Reader<'a>, number: i32) -> Result<&'a [u8], Fault> {
+fn read_group<'a>(input: &mut Reader<'a>, number: i32) -> Result<&'a [u8], Fault> {
     let start = input.0;
-    let mut inner_count = 0_usize;
+    let mut nesting_depth = 0_usize;
     loop {
         let content = &start[..start.len() - input.0.len()];
-        match tag(input)? {
-            (_, GROUP_START) => inner_count += 1,
-            (_, GROUP_END) if inner_count > 0 => inner_count -= 1,
+        match read_tag(input)? {
+            (_, GROUP_START) => nesting_depth += 1,
+            (_, GROUP_END) if nesting_depth > 0 => nesting_depth -= 1,
             (ended, GROUP_END) if ended == number => return Ok(content),
-            (_, wire_type) => _ = value(input, wire_type)?,
+            (_, wire_type) => _ = read_value(input, wire_type)?,
         }
     }
 }
@@ -125,7 +125,7 @@ pub(super) struct Writer(pub(super) Vec<u8>);
 impl Writer {
     pub(super) fn field(&mut self, number: i32, wire_type: u8, bytes: &[u8]) {
         self.tag(number, wire_type);
-        if wire_type == WITH_LENGTH {
+        if wire_type == LENGTH_DELIMITED {
             put_varint(&mut self.0, bytes.len() as u64);
         }
         self.0.extend(bytes);
@@ -140,10 +140,10 @@ impl Writer {
     }
 
     pub(super) fn bytes(&mut self, number: i32, bytes: impl AsRef<[u8]>) {
-        self.field(number, WITH_LENGTH, bytes.as_ref());
+        self.field(number, LENGTH_DELIMITED, bytes.as_ref());
     }
 
-    pub(super) fn unless_empty(&mut self, number: i32, bytes: impl AsRef<[u8]>) {
+    pub(super) fn bytes_unless_empty(&mut self, number: i32, bytes: impl AsRef<[u8]>) {
         if !bytes.as_ref().is_empty() {
             self.bytes(number, bytes);
         }

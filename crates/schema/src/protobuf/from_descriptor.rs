@@ -8,15 +8,15 @@ use super::fields::Fields;
 use super::lexer::{float, unescape};
 use super::maps;
 use super::parse::parse;
-use super::pool::{OUTERMOST_SCOPE, Pool};
+use super::pool::{Pool, ROOT_SCOPE};
 use super::print::print;
 use super::scalar::{Scalar, TYPE_GROUP, Value};
 use super::syntax::{
     Constant, EDITIONS, Enum, EnumValue, Extend, Field, File, Import, Label, Message, Method, Oneof, Options,
     Parameter, Range, Reserved, SYNTAX_DEPTH_MAX, Service, Syntax, VISIBILITIES, camel_case, is_identifier,
 };
-use crate::error::{Below, Fault, fail};
-use crate::limits::{TEXT_BYTES_MAX, check_name_size, deeper};
+use crate::error::{Fault, PathContext, fail};
+use crate::limits::{TEXT_BYTES_MAX, check_name_size, next_depth};
 use std::collections::BTreeSet;
 
 /// Converts a descriptor. `pool` provides the names of options.
@@ -29,19 +29,19 @@ pub(super) fn from_descriptor(bytes: &[u8], pool: &Pool) -> Result<File, Fault> 
         ("editions", Some(edition)) => Syntax::Edition(edition),
         _ => return fail!("unknown syntax or edition"),
     };
-    let mut converter = Converter { pool, syntax, room_bytes: TEXT_BYTES_MAX };
+    let mut converter = Converter { pool, syntax, remaining_bytes: TEXT_BYTES_MAX };
     let package = if fields.text(2).is_empty() { String::new() } else { dotted_name(&fields, 2)? };
     let mut body = Message { options: converter.options(&fields, 8, "File")?, ..Message::default() };
     converter.definitions(&fields, [4, 5, 7], &mut body, 0)?;
-    maps::shorten(&mut body, format!(".{package}").trim_end_matches('.'), false);
-    let services = fields.each(6, |service| converter.service(service))?;
+    maps::collapse(&mut body, format!(".{package}").trim_end_matches('.'), false);
+    let services = fields.map_messages(6, |service| converter.service(service))?;
     parse(&print(&File { syntax, package, imports: imports(&fields)?, body, services }))
 }
 
 struct Converter<'a> {
     pool: &'a Pool,
     syntax: Syntax,
-    room_bytes: usize,
+    remaining_bytes: usize,
 }
 
 impl Converter<'_> {
@@ -53,22 +53,22 @@ impl Converter<'_> {
         depth: usize,
     ) -> Result<(), Fault> {
         body.messages =
-            fields.each(messages, |message| self.message(message, depth).below(message.text(1)))?;
-        body.enums = fields.each(enums, |inner| self.enumeration(inner).below(inner.text(1)))?;
+            fields.map_messages(messages, |message| self.message(message, depth).within(message.text(1)))?;
+        body.enums = fields.map_messages(enums, |inner| self.enumeration(inner).within(inner.text(1)))?;
         for (extendee, field) in
-            fields.each(extensions, |field| Ok((dotted_name(field, 2)?, self.field(field)?)))?
+            fields.map_messages(extensions, |field| Ok((dotted_name(field, 2)?, self.field(field)?)))?
         {
             match body.extends.last_mut().filter(|extend| extend.extendee == extendee) {
                 Some(extend) => extend.fields.push(field),
                 None => body.extends.push(Extend { extendee, fields: vec![field] }),
             }
         }
-        let all = body
+        let all_fields = body
             .all_fields()
             .map(|(field, _)| field)
             .chain(body.extends.iter().flat_map(|extend| &extend.fields));
         let groups: BTreeSet<String> =
-            all.filter(|field| field.is_group).map(|field| field.type_name.clone()).collect();
+            all_fields.filter(|field| field.is_group).map(|field| field.type_name.clone()).collect();
         body.messages.iter_mut().for_each(|inner| inner.is_group = groups.contains(&inner.name));
         Ok(())
     }
@@ -79,33 +79,33 @@ impl Converter<'_> {
             visibility: visibility(fields, 11),
             reserved: reserved(fields, [9, 10], 1)?,
             options: self.options(fields, 7, "Message")?,
-            oneofs: fields.each(8, |oneof| {
+            oneofs: fields.map_messages(8, |oneof| {
                 Ok(Oneof {
                     name: name(oneof)?,
                     options: self.options(oneof, 2, "Oneof")?,
                     fields: Vec::new(),
                 })
             })?,
-            extension_ranges: fields.each(5, |numbers| {
+            extension_ranges: fields.map_messages(5, |numbers| {
                 Ok((vec![range(numbers, 1)], self.options(numbers, 3, "ExtensionRange")?))
             })?,
             ..Message::default()
         };
-        fields.each(2, |descriptor| {
-            let field = self.field(descriptor).below(descriptor.text(1))?;
+        fields.map_messages(2, |descriptor| {
+            let field = self.field(descriptor).within(descriptor.text(1))?;
             match descriptor.integer(9).filter(|_| !is_proto3_optional(descriptor)) {
                 None => message.fields.push(field),
                 Some(index) => {
                     match usize::try_from(index).ok().and_then(|index| message.oneofs.get_mut(index)) {
                         Some(oneof) => oneof.fields.push(Field { label: None, ..field }),
-                        None => return fail!("the oneof index {index} is out of range").below(field.name),
+                        None => return fail!("the oneof index {index} is out of range").within(field.name),
                     }
                 }
             }
             Ok(())
         })?;
         message.oneofs.retain(|oneof| !oneof.fields.is_empty());
-        self.definitions(fields, [3, 4, 6], &mut message, deeper(depth, SYNTAX_DEPTH_MAX)?)?;
+        self.definitions(fields, [3, 4, 6], &mut message, next_depth(depth, SYNTAX_DEPTH_MAX)?)?;
         Ok(message)
     }
 
@@ -148,7 +148,7 @@ impl Converter<'_> {
             visibility: visibility(fields, 6),
             reserved: reserved(fields, [4, 5], 0)?,
             options: self.options(fields, 3, "Enum")?,
-            values: fields.each(2, |value| {
+            values: fields.map_messages(2, |value| {
                 Ok(EnumValue {
                     name: name(value)?,
                     number: number(value, 2),
@@ -159,7 +159,7 @@ impl Converter<'_> {
     }
 
     fn service(&mut self, fields: &Fields<'_>) -> Result<Service, Fault> {
-        let methods = fields.each(2, |method| {
+        let methods = fields.map_messages(2, |method| {
             let parameter = |type_name, streaming| {
                 dotted_name(method, type_name)
                     .map(|type_name| Parameter { is_stream: number(method, streaming) != 0, type_name })
@@ -175,8 +175,8 @@ impl Converter<'_> {
             [] => Ok(Options::new()),
             parts => self
                 .pool
-                .options_of(element, OUTERMOST_SCOPE)
-                .decode(&Fields::inside(parts)?, &mut self.room_bytes),
+                .options_codec(element, ROOT_SCOPE)
+                .decode(&Fields::nested(parts)?, &mut self.remaining_bytes),
         }
     }
 }
@@ -184,7 +184,7 @@ impl Converter<'_> {
 fn imports(fields: &Fields<'_>) -> Result<Vec<(Import, String)>, Fault> {
     let mut imports: Vec<_> = texts(fields, 3).map(|path| (Import::Plain, path)).collect();
     for (number, kind) in [(10, Import::Public), (11, Import::Weak)] {
-        Scalar::Uint32.each(fields.get(number), |index| match index {
+        Scalar::Uint32.read_repeated(fields.get(number), |index| match index {
             Value::Integer(index) if index < imports.len() as i128 => {
                 imports[index as usize].0 = kind;
                 Ok(())
@@ -196,15 +196,15 @@ fn imports(fields: &Fields<'_>) -> Result<Vec<(Import, String)>, Fault> {
     Ok(imports)
 }
 
-fn reserved(fields: &Fields<'_>, [ranges, names]: [i32; 2], past_last: i32) -> Result<Vec<Reserved>, Fault> {
+fn reserved(fields: &Fields<'_>, [ranges, names]: [i32; 2], end_offset: i32) -> Result<Vec<Reserved>, Fault> {
     let mut reserved =
-        fields.each(ranges, |numbers| Ok(Reserved::Numbers(vec![range(numbers, past_last)])))?;
+        fields.map_messages(ranges, |numbers| Ok(Reserved::Numbers(vec![range(numbers, end_offset)])))?;
     reserved.extend(texts(fields, names).map(|name| Reserved::Names(vec![name])));
     Ok(reserved)
 }
 
-fn range(fields: &Fields<'_>, past_last: i32) -> Range {
-    (number(fields, 1), number(fields, 2).saturating_sub(past_last))
+fn range(fields: &Fields<'_>, end_offset: i32) -> Range {
+    (number(fields, 1), number(fields, 2).saturating_sub(end_offset))
 }
 
 fn is_proto3_optional(field: &Fields<'_>) -> bool {

@@ -29,20 +29,20 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    pub(super) fn ahead(self) -> Self {
+    pub(super) fn lookahead(self) -> Self {
         Self::new(&self.rest[self.token.len()..])
     }
 
     pub(super) fn advance(&mut self) -> &'a str {
-        std::mem::replace(self, self.ahead()).token
+        std::mem::replace(self, self.lookahead()).token
     }
 
     pub(super) fn eat(&mut self, token: &str) -> bool {
-        let is_there = self.token == token;
-        if is_there {
+        let is_match = self.token == token;
+        if is_match {
             self.advance();
         }
-        is_there
+        is_match
     }
 
     pub(super) fn expect(&mut self, token: &str) -> Result<(), Fault> {
@@ -95,12 +95,12 @@ impl<'a> Lexer<'a> {
 fn token_length(text: &str) -> usize {
     let bytes = text.as_bytes();
     let is_number = matches!(bytes, [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..]);
-    let belongs = |index: &usize| match bytes[*index] {
+    let is_in_token = |index: &usize| match bytes[*index] {
         b'.' => is_number,
         b'+' | b'-' => is_number && matches!(bytes[index - 1], b'e' | b'E'),
         byte => byte.is_ascii_alphanumeric() || byte == b'_',
     };
-    text.ceil_char_boundary((0..bytes.len()).take_while(belongs).count().max(1))
+    text.ceil_char_boundary((0..bytes.len()).take_while(is_in_token).count().max(1))
 }
 
 /// Parses a decimal, octal or hexadecimal integer.
@@ -116,8 +116,8 @@ pub(super) fn integer(word: &str) -> Option<i128> {
 
 /// Parses a floating-point literal, including `inf`, `nan` and `1.5f`.
 pub(super) fn float(word: &str) -> Option<f64> {
-    let whole = integer(word).filter(|whole| *whole != 0).map(|whole| whole as f64);
-    whole.or_else(|| word.parse().ok()).or_else(|| word.strip_suffix(['f', 'F'])?.parse().ok())
+    let as_integer = integer(word).filter(|as_integer| *as_integer != 0).map(|as_integer| as_integer as f64);
+    as_integer.or_else(|| word.parse().ok()).or_else(|| word.strip_suffix(['f', 'F'])?.parse().ok())
 }
 
 /// Decodes the escapes in a string literal. An unknown escape stands for its own character, as it does in

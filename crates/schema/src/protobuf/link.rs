@@ -5,12 +5,13 @@
 use super::check::check;
 use super::maps;
 use super::pool::{
-    EnumType, FieldType, Kind, MessageIndex, MessageType, OUTERMOST_SCOPE, Origin, Pool, Scope, ScopeIndex,
-    Symbol,
+    EnumType, FieldType, Kind, MessageIndex, MessageType, Origin, Pool, ROOT_SCOPE, Scope, ScopeIndex, Symbol,
 };
-use super::syntax::{Constant, Field, File, Label, Message, Options, SYNTAX_DEPTH_MAX, Syntax, option, word};
-use crate::error::{Below, Fault, fail};
-use crate::limits::{check_name_size, deeper};
+use super::syntax::{
+    Constant, Field, File, Label, Message, Options, SYNTAX_DEPTH_MAX, Syntax, find_option, find_word_option,
+};
+use crate::error::{Fault, PathContext, fail};
+use crate::limits::{check_name_size, next_depth};
 use crate::source::Validation;
 
 impl Pool {
@@ -29,29 +30,32 @@ impl Pool {
     ) -> Result<(), Fault> {
         let is_strict = validation == Validation::Strict;
         let mut body = file.body.clone();
-        maps::write_out(&mut body, file.syntax);
+        maps::expand(&mut body, file.syntax);
         if is_strict {
             check(&body, file.syntax)?;
         }
-        let features = Features::of(file.syntax).with(&file.body.options);
+        let features = Features::defaults_for(file.syntax).with_overrides(&file.body.options);
         let mut linker = Linker { pool: self, origin, is_strict, features, missing_import };
-        let mut package = OUTERMOST_SCOPE;
+        let mut package = ROOT_SCOPE;
         for (depth, part) in file.package.split_terminator('.').enumerate() {
-            deeper(depth, SYNTAX_DEPTH_MAX)?;
+            next_depth(depth, SYNTAX_DEPTH_MAX)?;
             package = linker.declare(package, part, Symbol::Package)?;
         }
-        let outermost = linker.declare_inside(package, &body)?;
+        let top_level_messages = linker.declare_types(package, &body)?;
         linker.add_fields(package, &body)?;
         linker.add_extensions(package, &body)?;
         for service in &file.services {
             for method in &service.methods {
                 for parameter in [&method.input, &method.output] {
-                    linker.message(package, &parameter.type_name).below(&method.name).below(&service.name)?;
+                    linker
+                        .message(package, &parameter.type_name)
+                        .within(&method.name)
+                        .within(&service.name)?;
                 }
             }
         }
         self.package = package;
-        self.outermost = outermost;
+        self.top_level_messages = top_level_messages;
         Ok(())
     }
 }
@@ -73,20 +77,22 @@ struct Features<'a> {
 }
 
 impl<'a> Features<'a> {
-    fn of(syntax: Syntax) -> Self {
+    fn defaults_for(syntax: Syntax) -> Self {
         let (field_presence, repeated_field_encoding) = match syntax {
-            Syntax::Unstated | Syntax::Proto2 => ("EXPLICIT", "EXPANDED"),
+            Syntax::Unspecified | Syntax::Proto2 => ("EXPLICIT", "EXPANDED"),
             Syntax::Proto3 => ("IMPLICIT", "PACKED"),
             Syntax::Edition(_) => ("EXPLICIT", "PACKED"),
         };
         Self { field_presence, repeated_field_encoding, message_encoding: "LENGTH_PREFIXED" }
     }
 
-    fn with(self, options: &'a Options) -> Self {
+    fn with_overrides(self, options: &'a Options) -> Self {
         let feature = |name: &str| {
-            word(options, &format!("features.{name}")).or_else(|| match option(options, "features")? {
-                Constant::Message(features) => word(features, name),
-                _ => None,
+            find_word_option(options, &format!("features.{name}")).or_else(|| {
+                match find_option(options, "features")? {
+                    Constant::Message(features) => find_word_option(features, name),
+                    _ => None,
+                }
             })
         };
         Self {
@@ -101,7 +107,7 @@ impl<'a> Features<'a> {
 impl Linker<'_> {
     fn declare(&mut self, parent: ScopeIndex, name: &str, symbol: Symbol) -> Result<ScopeIndex, Fault> {
         let scopes = &mut self.pool.scopes;
-        let full_name = if parent == OUTERMOST_SCOPE {
+        let full_name = if parent == ROOT_SCOPE {
             name.to_owned()
         } else {
             format!("{}.{name}", scopes[parent].full_name)
@@ -117,7 +123,7 @@ impl Linker<'_> {
         Ok(index)
     }
 
-    fn declare_inside(&mut self, scope: ScopeIndex, body: &Message) -> Result<Vec<MessageIndex>, Fault> {
+    fn declare_types(&mut self, scope: ScopeIndex, body: &Message) -> Result<Vec<MessageIndex>, Fault> {
         for enumeration in &body.enums {
             let own_scope =
                 self.declare(scope, &enumeration.name, Symbol::Type(Kind::Enum(self.pool.enums.len())))?;
@@ -139,7 +145,8 @@ impl Linker<'_> {
                 oneofs: message.oneofs.iter().map(|oneof| oneof.name.clone()).collect(),
                 ..MessageType::default()
             });
-            self.pool.messages[index].inner = self.declare_inside(own_scope, message).below(&message.name)?;
+            self.pool.messages[index].nested_messages =
+                self.declare_types(own_scope, message).within(&message.name)?;
             declared.push(index);
         }
         Ok(declared)
@@ -148,12 +155,12 @@ impl Linker<'_> {
     fn add_fields(&mut self, scope: ScopeIndex, body: &Message) -> Result<(), Fault> {
         if let Symbol::Type(Kind::Message(owner)) = self.pool.scopes[scope].symbol {
             for (field, oneof) in body.all_fields() {
-                let field_type = self.field(scope, owner, field, oneof).below(&field.name)?;
-                self.insert(owner, field_type).below(&field.name)?;
+                let field_type = self.field(scope, owner, field, oneof).within(&field.name)?;
+                self.insert(owner, field_type).within(&field.name)?;
             }
         }
         body.messages.iter().try_for_each(|inner| {
-            self.add_fields(self.pool.inside(scope, &inner.name), inner).below(&inner.name)
+            self.add_fields(self.pool.child_scope(scope, &inner.name), inner).within(&inner.name)
         })
     }
 
@@ -163,13 +170,13 @@ impl Linker<'_> {
             for field in &extend.fields {
                 let own_scope = self.declare(scope, &field.name, Symbol::Extension)?;
                 let name = format!("[{}]", self.pool.scopes[own_scope].full_name);
-                let plain = self.field(scope, owner, field, None).below(&field.name)?;
+                let plain = self.field(scope, owner, field, None).within(&field.name)?;
                 let extension = FieldType { json_name: name.clone(), name, has_presence: true, ..plain };
-                self.insert(owner, extension).below(&field.name)?;
+                self.insert(owner, extension).within(&field.name)?;
             }
         }
         body.messages.iter().try_for_each(|inner| {
-            self.add_extensions(self.pool.inside(scope, &inner.name), inner).below(&inner.name)
+            self.add_extensions(self.pool.child_scope(scope, &inner.name), inner).within(&inner.name)
         })
     }
 
@@ -182,16 +189,16 @@ impl Linker<'_> {
     ) -> Result<FieldType, Fault> {
         let kind = self.kind(scope, &field.type_name)?;
         if self.is_strict
-            && option(&field.options, "default")
-                .is_some_and(|default| self.pool.respelled(kind, default).is_none())
+            && find_option(&field.options, "default")
+                .is_some_and(|default| self.pool.normalized_constant(kind, default).is_none())
         {
             return fail!("the default is not a valid value of type `{}`", field.type_name);
         }
-        let features = self.features.with(&field.options);
+        let features = self.features.with_overrides(&field.options);
         let is_required = features.field_presence == "LEGACY_REQUIRED";
         let label = field.label.unwrap_or(if is_required { Label::Required } else { Label::Optional });
         let is_implicit = features.field_presence == "IMPLICIT" && field.label.is_none() && oneof.is_none();
-        let packs = word(&field.options, "packed")
+        let uses_packed_encoding = find_word_option(&field.options, "packed")
             .map_or(features.repeated_field_encoding == "PACKED", |word| word == "true");
         let is_entry = |index: MessageIndex| self.pool.messages[index].is_map_entry;
         let can_be_group = matches!(kind, Kind::Message(index) if !is_entry(index) && !is_entry(owner));
@@ -205,7 +212,7 @@ impl Linker<'_> {
             label,
             oneof,
             has_presence: label != Label::Repeated && (!is_implicit || matches!(kind, Kind::Message(_))),
-            is_packed: label == Label::Repeated && kind.is_number() && packs,
+            is_packed: label == Label::Repeated && kind.is_number() && uses_packed_encoding,
             is_group: can_be_group && (field.is_group || features.message_encoding == "DELIMITED"),
         })
     }

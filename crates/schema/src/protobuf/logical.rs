@@ -6,7 +6,7 @@ use crate::logical::{PRECISION_MAX, parse_decimal, print_decimal, strict_date, s
 use jiff::civil::{Date, Time};
 
 #[derive(Clone, Copy)]
-pub(super) enum Logical {
+pub(super) enum LogicalType {
     /// `confluent.type.Decimal`: the unscaled value, a precision and a scale.
     BinaryDecimal,
     /// `google.type.Decimal`, which holds text.
@@ -15,7 +15,7 @@ pub(super) enum Logical {
     TimeOfDay,
 }
 
-impl Logical {
+impl LogicalType {
     pub(super) fn of(message: &MessageType) -> Option<Self> {
         match &*message.full_name {
             "confluent.type.Decimal" => Some(Self::BinaryDecimal),

@@ -8,10 +8,10 @@
 use super::syntax::{Constant, Field, Label, Message, Syntax, camel_case};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(super) fn write_out(message: &mut Message, syntax: Syntax) {
-    message.messages.iter_mut().for_each(|inner| write_out(inner, syntax));
-    let label = matches!(syntax, Syntax::Unstated | Syntax::Proto2).then_some(Label::Optional);
-    let part = |name: &str, number, type_name| Field {
+pub(super) fn expand(message: &mut Message, syntax: Syntax) {
+    message.messages.iter_mut().for_each(|inner| expand(inner, syntax));
+    let label = matches!(syntax, Syntax::Unspecified | Syntax::Proto2).then_some(Label::Optional);
+    let entry_field = |name: &str, number, type_name| Field {
         label,
         type_name,
         name: name.to_owned(),
@@ -26,7 +26,7 @@ pub(super) fn write_out(message: &mut Message, syntax: Syntax) {
         message.messages.push(Message {
             name,
             options: vec![("map_entry".to_owned(), Constant::Word("true".to_owned()))],
-            fields: vec![part("key", 1, key), part("value", 2, value)],
+            fields: vec![entry_field("key", 1, key), entry_field("value", 2, value)],
             ..Message::default()
         });
     }
@@ -34,9 +34,9 @@ pub(super) fn write_out(message: &mut Message, syntax: Syntax) {
 
 /// Collapses the maps of `message` and its nested messages to the shorthand. `scope` and all type names must
 /// be fully qualified, with a leading dot.
-pub(super) fn shorten(message: &mut Message, scope: &str, may_move_messages: bool) {
+pub(super) fn collapse(message: &mut Message, scope: &str, may_move_messages: bool) {
     for inner in &mut message.messages {
-        shorten(inner, &format!("{scope}.{}", inner.name), may_move_messages);
+        collapse(inner, &format!("{scope}.{}", inner.name), may_move_messages);
     }
     let entries: BTreeMap<&str, _> = message
         .messages
@@ -47,19 +47,19 @@ pub(super) fn shorten(message: &mut Message, scope: &str, may_move_messages: boo
     if !may_move_messages && !counted.is_sorted_by_key(|inner| entries.contains_key(inner.name.as_str())) {
         return;
     }
-    let mut shortened = BTreeSet::new();
+    let mut collapsed = BTreeSet::new();
     for field in message.fields.iter_mut().filter(|field| field.label == Some(Label::Repeated)) {
         let name = entry_name(&field.name);
         if let Some((key, value)) = entries.get(name.as_str())
             && field.type_name == format!("{scope}.{name}")
-            && shortened.insert(name)
+            && collapsed.insert(name)
         {
             field.label = None;
             field.map_key = Some(key.type_name.clone());
             field.type_name = value.type_name.clone();
         }
     }
-    message.messages.retain(|inner| !shortened.contains(&inner.name));
+    message.messages.retain(|inner| !collapsed.contains(&inner.name));
 }
 
 fn entry_name(field_name: &str) -> String {

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Order {
     /// Fields and enum values keep their order.
-    Kept,
+    Preserved,
     /// Fields and enum values are sorted, and every map uses the shorthand. A serializer that normalizes
     /// schemas counts messages this way.
     ByNumber,
@@ -24,16 +24,16 @@ pub(super) enum Order {
 /// Returns the normalized text. `file` must be in `pool`, with its package at `scope`.
 pub(super) fn normalize(file: &File, pool: &Pool, scope: ScopeIndex, order: Order) -> String {
     let mut file = file.clone();
-    let mut normalizer = Normalizer { pool, order, room_bytes: TEXT_BYTES_MAX };
+    let mut normalizer = Normalizer { pool, order, remaining_bytes: TEXT_BYTES_MAX };
     if file.syntax == Syntax::Proto2 {
-        file.syntax = Syntax::Unstated;
+        file.syntax = Syntax::Unspecified;
     }
     file.imports.sort();
     file.imports.dedup();
-    maps::write_out(&mut file.body, file.syntax);
+    maps::expand(&mut file.body, file.syntax);
     normalizer.options(scope, "File", &mut file.body.options);
     normalizer.body(scope, &mut file.body);
-    maps::shorten(
+    maps::collapse(
         &mut file.body,
         format!(".{}", file.package).trim_end_matches('.'),
         order == Order::ByNumber,
@@ -43,7 +43,7 @@ pub(super) fn normalize(file: &File, pool: &Pool, scope: ScopeIndex, order: Orde
         for method in &mut service.methods {
             normalizer.options(scope, "Method", &mut method.options);
             for parameter in [&mut method.input, &mut method.output] {
-                parameter.type_name = pool.absolute(scope, &parameter.type_name);
+                parameter.type_name = pool.qualified_name(scope, &parameter.type_name);
             }
         }
     }
@@ -53,7 +53,7 @@ pub(super) fn normalize(file: &File, pool: &Pool, scope: ScopeIndex, order: Orde
 struct Normalizer<'a> {
     pool: &'a Pool,
     order: Order,
-    room_bytes: usize,
+    remaining_bytes: usize,
 }
 
 impl Normalizer<'_> {
@@ -74,18 +74,18 @@ impl Normalizer<'_> {
                 inner.extension_ranges.extend(ranges.into_iter().map(|range| (vec![range], options.clone())));
             }
             inner.extension_ranges.sort();
-            self.body(self.pool.inside(scope, &inner.name), inner);
+            self.body(self.pool.child_scope(scope, &inner.name), inner);
         }
         body.enums.iter_mut().for_each(|inner| self.enumeration(scope, inner));
         let mut positions = BTreeMap::new();
         for extend in std::mem::take(&mut body.extends).into_iter().filter(|extend| !extend.fields.is_empty())
         {
-            let position = *positions.entry(self.pool.absolute(scope, &extend.extendee)).or_insert_with_key(
-                |extendee| {
+            let position = *positions
+                .entry(self.pool.qualified_name(scope, &extend.extendee))
+                .or_insert_with_key(|extendee| {
                     body.extends.push(Extend { extendee: extendee.clone(), fields: Vec::new() });
                     body.extends.len() - 1
-                },
-            );
+                });
             body.extends[position].fields.extend(extend.fields);
         }
         body.extends.iter_mut().for_each(|extend| self.fields(scope, &mut extend.fields));
@@ -95,14 +95,14 @@ impl Normalizer<'_> {
         for field in fields.iter_mut() {
             let kind = self.pool.kind(scope, &field.type_name);
             if !field.is_group {
-                field.type_name = self.pool.absolute(scope, &field.type_name);
+                field.type_name = self.pool.qualified_name(scope, &field.type_name);
             }
-            if self.order == Order::Kept && field.json_name() == camel_case(&field.name) {
+            if self.order == Order::Preserved && field.json_name() == camel_case(&field.name) {
                 field.options.retain(|option| option.0 != "json_name");
             }
             for (_, default) in field.options.iter_mut().filter(|option| option.0 == "default") {
-                if let Some(respelled) = kind.and_then(|kind| self.pool.respelled(kind, default)) {
-                    *default = respelled;
+                if let Some(normalized) = kind.and_then(|kind| self.pool.normalized_constant(kind, default)) {
+                    *default = normalized;
                 }
             }
             self.options(scope, "Field", &mut field.options);
@@ -128,10 +128,10 @@ impl Normalizer<'_> {
         if options.is_empty() {
             return;
         }
-        let definition = self.pool.options_of(element, scope);
+        let definition = self.pool.options_codec(element, scope);
         let (bytes, unknown) = definition.encode(options);
-        if let Ok(known) =
-            Fields::read([&bytes[..]]).and_then(|fields| definition.decode(&fields, &mut self.room_bytes))
+        if let Ok(known) = Fields::read([&bytes[..]])
+            .and_then(|fields| definition.decode(&fields, &mut self.remaining_bytes))
         {
             *options = [known, unknown].concat();
         }

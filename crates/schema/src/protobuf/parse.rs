@@ -7,7 +7,7 @@ use super::syntax::{
     is_map_key,
 };
 use crate::error::{Fault, fail};
-use crate::limits::{check_name_size, deeper};
+use crate::limits::{check_name_size, next_depth};
 
 pub(super) fn parse(text: &str) -> Result<File, Fault> {
     let mut lexer = Lexer::new(text);
@@ -43,7 +43,7 @@ impl Lexer<'_> {
 
     fn syntax(&mut self) -> Result<Syntax, Fault> {
         if !matches!(self.token, "syntax" | "edition") {
-            return Ok(Syntax::Unstated);
+            return Ok(Syntax::Unspecified);
         }
         let keyword = self.advance();
         self.expect("=")?;
@@ -63,8 +63,8 @@ impl Lexer<'_> {
     fn definition(&mut self, parent: &mut Message, depth: usize) -> Result<bool, Fault> {
         let visibility = VISIBILITIES.iter().copied().find(|keyword| {
             self.token == *keyword
-                && matches!(self.ahead().token, "message" | "enum")
-                && self.ahead().ahead().is_at_name()
+                && matches!(self.lookahead().token, "message" | "enum")
+                && self.lookahead().lookahead().is_at_name()
         });
         if visibility.is_some() {
             self.advance();
@@ -76,7 +76,7 @@ impl Lexer<'_> {
             parent.enums.push(Enum { visibility, ..self.enumeration()? });
         } else if self.eat("extend") {
             let mut extend = Extend { extendee: self.type_name()?, fields: Vec::new() };
-            self.block(|this| this.field_but_no_map(parent, depth).map(|field| extend.fields.push(field)))?;
+            self.block(|this| this.non_map_field(parent, depth).map(|field| extend.fields.push(field)))?;
             parent.extends.push(extend);
         } else {
             return self.option_statement(&mut parent.options);
@@ -85,7 +85,7 @@ impl Lexer<'_> {
     }
 
     fn message_body(&mut self, depth: usize) -> Result<Message, Fault> {
-        let depth = deeper(depth, SYNTAX_DEPTH_MAX)?;
+        let depth = next_depth(depth, SYNTAX_DEPTH_MAX)?;
         let mut message = Message::default();
         self.block(|this| {
             if this.eat("reserved") {
@@ -119,27 +119,27 @@ impl Lexer<'_> {
                 return fail!("a field in a oneof cannot have a label");
             }
             if !this.option_statement(&mut oneof.options)? {
-                oneof.fields.push(this.field_but_no_map(parent, depth)?);
+                oneof.fields.push(this.non_map_field(parent, depth)?);
             }
             Ok(())
         })?;
         Ok(oneof)
     }
 
-    fn field_but_no_map(&mut self, parent: &mut Message, depth: usize) -> Result<Field, Fault> {
+    fn non_map_field(&mut self, parent: &mut Message, depth: usize) -> Result<Field, Fault> {
         if self.is_at_map() { fail!("a map field is not allowed here") } else { self.field(parent, depth) }
     }
 
     fn is_at_map(&self) -> bool {
-        self.token == "map" && self.ahead().token == "<"
+        self.token == "map" && self.lookahead().token == "<"
     }
 
     fn field(&mut self, parent: &mut Message, depth: usize) -> Result<Field, Fault> {
         let mut field = Field::default();
         if self.is_at_map() {
             // The map's entry is a nested message, so it needs one more level.
-            deeper(depth, SYNTAX_DEPTH_MAX)?;
-            *self = self.ahead().ahead();
+            next_depth(depth, SYNTAX_DEPTH_MAX)?;
+            *self = self.lookahead().lookahead();
             if !is_map_key(self.token) {
                 return self.expected("an integer type, bool or string as the key");
             }
@@ -257,12 +257,12 @@ impl Lexer<'_> {
     }
 
     fn option_statement(&mut self, options: &mut Options) -> Result<bool, Fault> {
-        let is_there = self.eat("option");
-        if is_there {
+        let is_option = self.eat("option");
+        if is_option {
             options.push(self.option()?);
             self.expect(";")?;
         }
-        Ok(is_there)
+        Ok(is_option)
     }
 
     fn options_in_brackets(&mut self) -> Result<Options, Fault> {
@@ -282,7 +282,7 @@ impl Lexer<'_> {
             let name = this.type_name()?;
             this.expect(")").map(|()| format!("({name})"))
         })?;
-        let depth = deeper(parts.len() - 1, SYNTAX_DEPTH_MAX)?;
+        let depth = next_depth(parts.len() - 1, SYNTAX_DEPTH_MAX)?;
         self.expect("=")?;
         Ok((parts.join("."), self.constant_or_list(depth)?))
     }
@@ -302,7 +302,7 @@ impl Lexer<'_> {
             return self.string().map(Constant::Text);
         }
         if let Some((_, end)) = [("{", "}"), ("<", ">")].into_iter().find(|brackets| self.eat(brackets.0)) {
-            return self.message_constant(end, deeper(depth, SYNTAX_DEPTH_MAX)?);
+            return self.message_constant(end, next_depth(depth, SYNTAX_DEPTH_MAX)?);
         }
         let sign = if !self.eat("+") && self.eat("-") { "-" } else { "" };
         if !self.is_at_name() && integer(self.token).is_none() && float(self.token).is_none() {

@@ -1,6 +1,6 @@
 //! The types of a file and all its imports, with names resolved. Types refer to each other by index.
 
-use super::fields::{GROUP_START, WITH_LENGTH};
+use super::fields::{GROUP_START, LENGTH_DELIMITED};
 use super::scalar::Scalar;
 use super::syntax::Label;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ pub(super) type ScopeIndex = usize;
 pub(super) type MessageIndex = usize;
 
 /// The scope that contains the top-level packages.
-pub(super) const OUTERMOST_SCOPE: ScopeIndex = 0;
+pub(super) const ROOT_SCOPE: ScopeIndex = 0;
 
 #[derive(Default)]
 pub(super) struct Pool {
@@ -23,7 +23,7 @@ pub(super) struct Pool {
     /// The package of the schema's own file.
     pub(super) package: ScopeIndex,
     /// The top-level messages of the schema's own file.
-    pub(super) outermost: Vec<MessageIndex>,
+    pub(super) top_level_messages: Vec<MessageIndex>,
 }
 
 /// A named symbol and the names declared inside it.
@@ -72,7 +72,7 @@ pub(super) struct MessageType {
     /// absent.
     pub(super) expected: Vec<i32>,
     pub(super) oneofs: Vec<String>,
-    pub(super) inner: Vec<MessageIndex>,
+    pub(super) nested_messages: Vec<MessageIndex>,
 }
 
 pub(super) struct FieldType {
@@ -111,14 +111,19 @@ pub(super) enum WellKnown {
 
 impl Pool {
     /// Resolves `name` as it is used in `scope`. Returns the innermost symbol for which `accepts` is true.
-    pub(super) fn resolve(&self, scope: ScopeIndex, name: &str, fits: fn(Symbol) -> bool) -> Option<&Scope> {
-        let (scope, name) = name.strip_prefix('.').map_or((scope, name), |name| (OUTERMOST_SCOPE, name));
+    pub(super) fn resolve(
+        &self,
+        scope: ScopeIndex,
+        name: &str,
+        accepts: fn(Symbol) -> bool,
+    ) -> Option<&Scope> {
+        let (scope, name) = name.strip_prefix('.').map_or((scope, name), |name| (ROOT_SCOPE, name));
         std::iter::successors(Some(scope), |scope| self.scopes[*scope].parent)
             .filter_map(|start| {
                 name.split('.').try_fold(start, |scope, part| self.scopes[scope].children.get(part).copied())
             })
             .map(|found| &self.scopes[found])
-            .find(|found| fits(found.symbol))
+            .find(|found| accepts(found.symbol))
     }
 
     pub(super) fn kind(&self, scope: ScopeIndex, type_name: &str) -> Option<Kind> {
@@ -134,11 +139,11 @@ impl Pool {
 
     /// Returns the message named by the last segment of an `Any`'s type URL.
     pub(super) fn message_at_url(&self, url: &str) -> Option<&MessageType> {
-        Some(&self.messages[self.message(OUTERMOST_SCOPE, url.rsplit('/').next()?)?])
+        Some(&self.messages[self.message(ROOT_SCOPE, url.rsplit('/').next()?)?])
     }
 
     /// Returns the scope of a message that is declared in `scope`.
-    pub(super) fn inside(&self, scope: ScopeIndex, name: &str) -> ScopeIndex {
+    pub(super) fn child_scope(&self, scope: ScopeIndex, name: &str) -> ScopeIndex {
         self.scopes[scope].children[name]
     }
 
@@ -152,7 +157,7 @@ impl Pool {
 
     /// Returns the fully qualified `type_name`, with a leading dot. A scalar or unknown name is returned
     /// unchanged.
-    pub(super) fn absolute(&self, scope: ScopeIndex, type_name: &str) -> String {
+    pub(super) fn qualified_name(&self, scope: ScopeIndex, type_name: &str) -> String {
         match self.kind(scope, type_name) {
             None | Some(Kind::Scalar(_)) => type_name.to_owned(),
             Some(kind) => format!(".{}", self.name_of(kind)),
@@ -175,7 +180,7 @@ impl Pool {
 
 impl Kind {
     /// Returns the scalar type that has the same wire encoding.
-    pub(super) fn on_wire(self) -> Scalar {
+    pub(super) fn wire_scalar(self) -> Scalar {
         match self {
             Self::Scalar(scalar) => scalar,
             Self::Enum(_) => Scalar::Int32,
@@ -185,7 +190,7 @@ impl Kind {
 
     /// Returns whether this is a numeric type. Only those can be packed.
     pub(super) fn is_number(self) -> bool {
-        self.on_wire().wire_type() != WITH_LENGTH
+        self.wire_scalar().wire_type() != LENGTH_DELIMITED
     }
 }
 
@@ -211,6 +216,6 @@ impl MessageType {
 
 impl FieldType {
     pub(super) fn wire_type(&self) -> u8 {
-        if self.is_group { GROUP_START } else { self.kind.on_wire().wire_type() }
+        if self.is_group { GROUP_START } else { self.kind.wire_scalar().wire_type() }
     }
 }

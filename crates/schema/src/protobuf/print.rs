@@ -26,7 +26,7 @@ type Groups<'a> = BTreeMap<&'a str, &'a Message>;
 impl Printer {
     fn file(&mut self, file: &File) {
         match file.syntax {
-            Syntax::Unstated => {}
+            Syntax::Unspecified => {}
             Syntax::Proto2 => self.put("syntax = \"proto2\";\n"),
             Syntax::Proto3 => self.put("syntax = \"proto3\";\n"),
             Syntax::Edition((name, _)) => self.put(&format!("edition = \"{name}\";\n")),
@@ -151,13 +151,13 @@ impl Printer {
     }
 
     fn reserved(&mut self, reserved: &Reserved, max: i32) {
-        let spell = |name: &String| match self.syntax {
+        let format_name = |name: &String| match self.syntax {
             Syntax::Edition(_) if is_identifier(name) => name.clone(),
             _ => quoted(name.as_bytes()),
         };
         let list = match reserved {
             Reserved::Numbers(numbers) => ranges(numbers, max),
-            Reserved::Names(names) => names.iter().map(spell).collect::<Vec<_>>().join(", "),
+            Reserved::Names(names) => names.iter().map(format_name).collect::<Vec<_>>().join(", "),
         };
         self.put(&format!("reserved {list};\n"));
     }
@@ -251,10 +251,10 @@ fn quoted(bytes: &[u8]) -> String {
 }
 
 fn ranges(ranges: &[Range], max: i32) -> String {
-    let spelled = ranges.iter().map(|&(first, last)| match last {
+    let formatted = ranges.iter().map(|&(first, last)| match last {
         _ if last == first => first.to_string(),
         _ if last == max => format!("{first} to max"),
         _ => format!("{first} to {last}"),
     });
-    spelled.collect::<Vec<_>>().join(", ")
+    formatted.collect::<Vec<_>>().join(", ")
 }

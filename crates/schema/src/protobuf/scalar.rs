@@ -1,6 +1,6 @@
 //! Protobuf's fifteen scalar types and their wire encodings.
 
-use super::fields::{self, FIXED_32, FIXED_64, Raw, VARINT, WITH_LENGTH};
+use super::fields::{self, FIXED_32, FIXED_64, LENGTH_DELIMITED, RawField, VARINT};
 use crate::error::{Fault, fail};
 use crate::wire::{Reader, from_zigzag, put_varint, put_zigzag};
 
@@ -73,38 +73,38 @@ impl Scalar {
         match self {
             Self::Double | Self::Fixed64 | Self::Sfixed64 => FIXED_64,
             Self::Float | Self::Fixed32 | Self::Sfixed32 => FIXED_32,
-            Self::String | Self::Bytes => WITH_LENGTH,
+            Self::String | Self::Bytes => LENGTH_DELIMITED,
             _ => VARINT,
         }
     }
 
-    pub(super) fn is_wide_integer(self) -> bool {
+    pub(super) fn is_64_bit_integer(self) -> bool {
         matches!(self, Self::Int64 | Self::Uint64 | Self::Sint64 | Self::Fixed64 | Self::Sfixed64)
     }
 
     /// Reads a singular field: its last occurrence, or the zero value if there is none.
-    pub(super) fn last<'a>(self, occurrences: &[Raw<'a>]) -> Result<Value<'a>, Fault> {
+    pub(super) fn read_singular<'a>(self, occurrences: &[RawField<'a>]) -> Result<Value<'a>, Fault> {
         match occurrences.last() {
-            None => self.read(if self.wire_type() == WITH_LENGTH { &[] } else { &[0; 8] }),
+            None => self.read(if self.wire_type() == LENGTH_DELIMITED { &[] } else { &[0; 8] }),
             Some(raw) if raw.wire_type == self.wire_type() => self.read(raw.bytes),
             Some(raw) => fail!("expected {}, found wire type {}", self.keyword(), raw.wire_type),
         }
     }
 
     /// Calls `visit` for each value of a repeated field, whether or not it is packed.
-    pub(super) fn each<'a>(
+    pub(super) fn read_repeated<'a>(
         self,
-        occurrences: &[Raw<'a>],
-        mut take: impl FnMut(Value<'a>) -> Result<(), Fault>,
+        occurrences: &[RawField<'a>],
+        mut visit: impl FnMut(Value<'a>) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
         for raw in occurrences {
-            if raw.wire_type == WITH_LENGTH && self.wire_type() != WITH_LENGTH {
+            if raw.wire_type == LENGTH_DELIMITED && self.wire_type() != LENGTH_DELIMITED {
                 let mut packed = Reader(raw.bytes);
                 while !packed.0.is_empty() {
-                    take(self.read(fields::value(&mut packed, self.wire_type())?)?)?;
+                    visit(self.read(fields::read_value(&mut packed, self.wire_type())?)?)?;
                 }
             } else {
-                take(self.last(&[*raw])?)?;
+                visit(self.read_singular(&[*raw])?)?;
             }
         }
         Ok(())

@@ -13,7 +13,7 @@ use super::to_descriptor::to_descriptor;
 use crate::comparison::Incompatibility;
 use crate::error::{Fault, TooComplex, fail};
 use crate::json::{self, Json, Quoted, push};
-use crate::limits::{NESTING_MAX, deeper};
+use crate::limits::{NESTING_MAX, next_depth};
 use crate::logical::JsonForm;
 use crate::source::{Dependency, Validation};
 use crate::tags::EntityVisitor;
@@ -38,7 +38,7 @@ impl Protobuf {
         dependencies: &[Dependency],
         validation: Validation,
     ) -> Result<Self, Fault> {
-        let schema = Self::link(read(text)?, dependencies, validation)?;
+        let schema = Self::link(parse_text_or_descriptor(text)?, dependencies, validation)?;
         match as_descriptor(text) {
             // Convert the descriptor again, because the options that the file and its imports define are
             // known only after linking.
@@ -89,11 +89,15 @@ impl Protobuf {
     }
 
     pub(crate) fn structure(&self) -> String {
-        let mut structure = normalize(&self.file, &self.pool, self.pool.package, Order::Kept);
+        let mut structure = normalize(&self.file, &self.pool, self.pool.package, Order::Preserved);
         for (path, (file, scope)) in &self.references {
             push(
                 &mut structure,
-                format_args!("// {}\n{}", Quoted(path), normalize(file, &self.pool, *scope, Order::Kept)),
+                format_args!(
+                    "// {}\n{}",
+                    Quoted(path),
+                    normalize(file, &self.pool, *scope, Order::Preserved)
+                ),
             );
         }
         structure
@@ -110,7 +114,7 @@ impl Protobuf {
     }
 
     pub(crate) fn reads(&self, writer: &Self) -> Result<Vec<Incompatibility>, TooComplex> {
-        self.pool.reads(&writer.pool)
+        self.pool.check_can_read(&writer.pool)
     }
 
     pub(crate) fn decode(&self, payload: &[u8], form: JsonForm) -> Result<String, Fault> {
@@ -131,7 +135,7 @@ impl Protobuf {
     }
 
     pub(crate) fn message_name(&self, message: Option<&str>) -> Option<&str> {
-        Some(&self.pool.messages[self.pool.written_message(message)?].full_name)
+        Some(&self.pool.messages[self.pool.message_or_first(message)?].full_name)
     }
 
     pub(crate) fn visit_entities(&self, visitor: &mut EntityVisitor<'_>) -> Result<String, Fault> {
@@ -154,10 +158,10 @@ impl Protobuf {
         let Loader { mut pool, references, .. } = loader;
         // A file that has no messages and a single public import stands for the imported file. This lets one
         // message have several subjects.
-        if let ([], [(Import::Public, path)]) = (&pool.outermost[..], &file.imports[..])
+        if let ([], [(Import::Public, path)]) = (&pool.top_level_messages[..], &file.imports[..])
             && let Some((imported, scope)) = references.get(path)
         {
-            pool.outermost = imported
+            pool.top_level_messages = imported
                 .body
                 .messages
                 .iter()
@@ -183,7 +187,7 @@ impl Loader<'_> {
         validation: Validation,
         depth: usize,
     ) -> Result<(), Fault> {
-        let depth = deeper(depth, NESTING_MAX)?;
+        let depth = next_depth(depth, NESTING_MAX)?;
         let mut missing = None;
         for (_, path) in &file.imports {
             match self.is_finished.get(path) {
@@ -214,13 +218,13 @@ impl Loader<'_> {
     /// Loads an imported file. It is boxed because it stays on the stack while its own imports are loaded.
     fn find(&self, path: &str) -> Result<(Box<File>, Origin), Fault> {
         Ok(match self.texts.get(path).filter(|_| !is_well_known(path)) {
-            Some(text) => (Box::new(read(text)?), Origin::Reference),
+            Some(text) => (Box::new(parse_text_or_descriptor(text)?), Origin::Reference),
             None => (Box::new(builtin(path).unwrap_or_default()), Origin::Builtin),
         })
     }
 }
 
-fn read(text: &str) -> Result<File, Fault> {
+fn parse_text_or_descriptor(text: &str) -> Result<File, Fault> {
     as_descriptor(text).map_or_else(|| parse(text), |bytes| from_descriptor(&bytes, &STANDARD_OPTIONS))
 }
 

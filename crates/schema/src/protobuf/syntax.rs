@@ -24,7 +24,7 @@ pub(super) struct File {
 pub(super) enum Syntax {
     /// The file has no `syntax` statement, which means proto2.
     #[default]
-    Unstated,
+    Unspecified,
     Proto2,
     Proto3,
     Edition(&'static (&'static str, i32)),
@@ -167,18 +167,21 @@ impl Message {
             && self.messages.is_empty()
             && self.enums.is_empty()
             && self.extends.is_empty();
-        let fits = (key.number, value.number) == (1, 2)
+        let has_entry_fields = (key.number, value.number) == (1, 2)
             && is_plain(key)
             && is_plain(value)
             && is_map_key(&key.type_name);
-        (fits && is_bare && !self.is_group && word(&self.options, "map_entry") == Some("true"))
-            .then_some((key, value))
+        (has_entry_fields
+            && is_bare
+            && !self.is_group
+            && find_word_option(&self.options, "map_entry") == Some("true"))
+        .then_some((key, value))
     }
 }
 
 impl Field {
     pub(super) fn json_name(&self) -> String {
-        match option(&self.options, "json_name") {
+        match find_option(&self.options, "json_name") {
             Some(Constant::Text(name)) => String::from_utf8_lossy(name).into_owned(),
             _ => camel_case(&self.name),
         }
@@ -207,12 +210,12 @@ impl Reserved {
     }
 }
 
-pub(super) fn option<'a>(options: &'a Options, name: &str) -> Option<&'a Constant> {
+pub(super) fn find_option<'a>(options: &'a Options, name: &str) -> Option<&'a Constant> {
     options.iter().find(|option| option.0 == name).map(|option| &option.1)
 }
 
-pub(super) fn word<'a>(options: &'a Options, name: &str) -> Option<&'a str> {
-    if let Constant::Word(word) = option(options, name)? { Some(word) } else { None }
+pub(super) fn find_word_option<'a>(options: &'a Options, name: &str) -> Option<&'a str> {
+    if let Constant::Word(word) = find_option(options, name)? { Some(word) } else { None }
 }
 
 pub(super) fn is_map_key(type_name: &str) -> bool {

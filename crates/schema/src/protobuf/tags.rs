@@ -16,8 +16,8 @@ pub(super) fn visit_entities(
     for message in &mut outer.messages {
         let path = format!("{path}{}", message.name);
         let mut visit = |options: &mut Options, kind: EntityKind, paths: &[String]| {
-            let spellings = paths.iter().flat_map(|path| [path.clone(), format!(".{path}")]);
-            let names = spellings.map(|path| Entity::new(kind, path)).collect::<Result<Vec<_>, Fault>>()?;
+            let variants = paths.iter().flat_map(|path| [path.clone(), format!(".{path}")]);
+            let names = variants.map(|path| Entity::new(kind, path)).collect::<Result<Vec<_>, Fault>>()?;
             visit_option(options, &names, visitor);
             Ok(())
         };

@@ -26,9 +26,9 @@ pub(super) fn parse_timestamp(text: &str) -> Option<(i64, i64)> {
             (local, if offset.starts_with('-') { -seconds } else { seconds })
         }
     };
-    let (whole, nanoseconds) =
+    let (whole_seconds, nanoseconds) =
         split_fraction(local).filter(|parts| parts.0.len() == "1970-01-01T00:00:00".len())?;
-    let seconds = whole.parse::<DateTime>().ok()?.duration_since(EPOCH).as_secs() - offset_seconds;
+    let seconds = whole_seconds.parse::<DateTime>().ok()?.duration_since(EPOCH).as_secs() - offset_seconds;
     TIMESTAMP_SECONDS.contains(&seconds).then_some((seconds, nanoseconds))
 }
 
@@ -42,8 +42,8 @@ pub(super) fn print_duration(seconds: i64, nanoseconds: i64) -> Option<String> {
 
 pub(super) fn parse_duration(text: &str) -> Option<(i64, i64)> {
     let (sign, magnitude) = text.strip_prefix('-').map_or((1, text), |magnitude| (-1, magnitude));
-    let (whole, nanoseconds) = split_fraction(magnitude.strip_suffix('s')?)?;
-    let seconds = digits(whole).filter(|seconds| seconds.unsigned_abs() <= DURATION_SECONDS_MAX)?;
+    let (whole_seconds, nanoseconds) = split_fraction(magnitude.strip_suffix('s')?)?;
+    let seconds = digits(whole_seconds).filter(|seconds| seconds.unsigned_abs() <= DURATION_SECONDS_MAX)?;
     Some((sign * seconds, sign * nanoseconds))
 }
 
@@ -54,9 +54,9 @@ fn fraction(nanoseconds: u64) -> Option<String> {
 }
 
 fn split_fraction(text: &str) -> Option<(&str, i64)> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    let (whole_seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let missing_count = 9_usize.checked_sub(fraction.len())?;
-    Some((whole, digits(fraction)? * 10_i64.pow(missing_count as u32)))
+    Some((whole_seconds, digits(fraction)? * 10_i64.pow(missing_count as u32)))
 }
 
 fn digits(text: &str) -> Option<i64> {

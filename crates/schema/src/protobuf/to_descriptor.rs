@@ -8,7 +8,7 @@ use super::pool::{Kind, Pool, ScopeIndex};
 use super::scalar::{Scalar, TYPE_ENUM, TYPE_GROUP, TYPE_MESSAGE};
 use super::syntax::{
     Constant, Enum, Field, File, Import, Label, Message, Options, Reserved, Service, Syntax, VISIBILITIES,
-    option,
+    find_option,
 };
 use std::collections::BTreeSet;
 
@@ -16,12 +16,12 @@ use std::collections::BTreeSet;
 const FILE_NAME: &str = "default";
 
 pub(super) fn to_descriptor(file: &File, pool: &Pool) -> Vec<u8> {
-    let place = Place { pool, scope: pool.package, syntax: file.syntax };
+    let builder = DescriptorBuilder { pool, scope: pool.package, syntax: file.syntax };
     let mut body = file.body.clone();
-    maps::write_out(&mut body, file.syntax);
+    maps::expand(&mut body, file.syntax);
     let mut out = Writer::default();
     out.bytes(1, FILE_NAME);
-    out.unless_empty(2, &file.package);
+    out.bytes_unless_empty(2, &file.package);
     // Option imports come last, so they do not shift the index of any other import.
     for (index, (kind, path)) in (0..).zip(&file.imports) {
         out.bytes(if *kind == Import::ForOptions { 15 } else { 3 }, path);
@@ -31,11 +31,11 @@ pub(super) fn to_descriptor(file: &File, pool: &Pool) -> Vec<u8> {
             Import::Plain | Import::ForOptions => {}
         }
     }
-    place.definitions(&mut out, [4, 5, 7], &body);
-    file.services.iter().for_each(|service| out.message(6, |out| place.service(out, service)));
-    place.options(&mut out, 8, "File", &body.options);
+    builder.definitions(&mut out, [4, 5, 7], &body);
+    file.services.iter().for_each(|service| out.message(6, |out| builder.service(out, service)));
+    builder.options(&mut out, 8, "File", &body.options);
     match file.syntax {
-        Syntax::Unstated | Syntax::Proto2 => {}
+        Syntax::Unspecified | Syntax::Proto2 => {}
         Syntax::Proto3 => out.bytes(12, "proto3"),
         Syntax::Edition((_, number)) => {
             out.bytes(12, "editions");
@@ -46,13 +46,13 @@ pub(super) fn to_descriptor(file: &File, pool: &Pool) -> Vec<u8> {
 }
 
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct DescriptorBuilder<'a> {
     pool: &'a Pool,
     scope: ScopeIndex,
     syntax: Syntax,
 }
 
-impl Place<'_> {
+impl DescriptorBuilder<'_> {
     fn definitions(self, out: &mut Writer, [messages, enums, extensions]: [i32; 3], body: &Message) {
         body.messages.iter().for_each(|message| out.message(messages, |out| self.message(out, message)));
         body.enums
@@ -61,7 +61,7 @@ impl Place<'_> {
         for extend in &body.extends {
             for field in &extend.fields {
                 out.message(extensions, |out| {
-                    out.bytes(2, self.pool.absolute(self.scope, &extend.extendee));
+                    out.bytes(2, self.pool.qualified_name(self.scope, &extend.extendee));
                     self.field(out, field, None);
                 });
             }
@@ -69,12 +69,12 @@ impl Place<'_> {
     }
 
     fn message(self, out: &mut Writer, message: &Message) {
-        let inside = Self { scope: self.pool.inside(self.scope, &message.name), ..self };
+        let nested = Self { scope: self.pool.child_scope(self.scope, &message.name), ..self };
         out.bytes(1, &message.name);
         for oneof in &message.oneofs {
             out.message(8, |out| {
                 out.bytes(1, &oneof.name);
-                inside.options(out, 2, "Oneof", &oneof.options);
+                nested.options(out, 2, "Oneof", &oneof.options);
             });
         }
         let names = message
@@ -82,15 +82,15 @@ impl Place<'_> {
             .map(|(field, _)| &field.name)
             .chain(message.oneofs.iter().map(|oneof| &oneof.name));
         let mut names: BTreeSet<String> = names.cloned().collect();
-        let mut further_oneofs = message.oneofs.len()..;
+        let mut synthetic_indexes = message.oneofs.len()..;
         for (field, mut oneof) in message.all_fields() {
             if self.is_proto3_optional(field) {
-                out.message(8, |out| out.bytes(1, own_oneof_name(field, &mut names)));
-                oneof = further_oneofs.next();
+                out.message(8, |out| out.bytes(1, synthetic_oneof_name(field, &mut names)));
+                oneof = synthetic_indexes.next();
             }
-            out.message(2, |out| inside.field(out, field, oneof));
+            out.message(2, |out| nested.field(out, field, oneof));
         }
-        inside.definitions(out, [3, 4, 6], message);
+        nested.definitions(out, [3, 4, 6], message);
         for (ranges, options) in &message.extension_ranges {
             for (first, last) in ranges {
                 out.message(5, |out| {
@@ -118,9 +118,11 @@ impl Place<'_> {
         };
         out.integer(5, type_number);
         if !matches!(kind, Some(Kind::Scalar(_))) {
-            out.bytes(6, self.pool.absolute(self.scope, &field.type_name));
+            out.bytes(6, self.pool.qualified_name(self.scope, &field.type_name));
         }
-        match option(&field.options, "default").and_then(|default| self.pool.respelled(kind?, default)) {
+        match find_option(&field.options, "default")
+            .and_then(|default| self.pool.normalized_constant(kind?, default))
+        {
             Some(Constant::Text(bytes)) if kind == Some(Kind::Scalar(Scalar::Bytes)) => {
                 out.bytes(7, escape(&bytes, |_| false))
             }
@@ -132,7 +134,7 @@ impl Place<'_> {
         if let Some(index) = oneof {
             out.integer(9, index as i64);
         }
-        if option(&field.options, "json_name").is_some() {
+        if find_option(&field.options, "json_name").is_some() {
             out.bytes(10, field.json_name());
         }
         if self.is_proto3_optional(field) {
@@ -164,7 +166,7 @@ impl Place<'_> {
             out.message(2, |out| {
                 out.bytes(1, &method.name);
                 for (parameter, type_name, streaming) in [(&method.input, 2, 5), (&method.output, 3, 6)] {
-                    out.bytes(type_name, self.pool.absolute(self.scope, &parameter.type_name));
+                    out.bytes(type_name, self.pool.qualified_name(self.scope, &parameter.type_name));
                     if parameter.is_stream {
                         out.integer(streaming, true);
                     }
@@ -177,14 +179,14 @@ impl Place<'_> {
 
     fn options(self, out: &mut Writer, number: i32, element: &str, options: &Options) {
         if !options.is_empty() {
-            out.unless_empty(number, self.pool.options_of(element, self.scope).encode(options).0);
+            out.bytes_unless_empty(number, self.pool.options_codec(element, self.scope).encode(options).0);
         }
     }
 }
 
 /// Returns the name of the synthetic `oneof` that holds an optional proto3 field. It is the name that protoc
 /// uses, if that name is free.
-fn own_oneof_name(field: &Field, taken: &mut BTreeSet<String>) -> String {
+fn synthetic_oneof_name(field: &Field, taken: &mut BTreeSet<String>) -> String {
     let name = format!("_{}", field.name.strip_prefix('_').unwrap_or(&field.name));
     let free = [name.clone(), format!("X{name}")].into_iter().find(|name| taken.insert(name.clone()));
     free.unwrap_or_else(|| format!("X{}{name}", field.number))
@@ -192,11 +194,11 @@ fn own_oneof_name(field: &Field, taken: &mut BTreeSet<String>) -> String {
 
 /// Writes reserved ranges and names. The end of a range is exclusive for messages (`end_offset` is 1) and
 /// inclusive for enums (`end_offset` is 0).
-fn reserved(out: &mut Writer, [ranges, names]: [i32; 2], reserved: &[Reserved], past_last: i32) {
+fn reserved(out: &mut Writer, [ranges, names]: [i32; 2], reserved: &[Reserved], end_offset: i32) {
     for (first, last) in reserved.iter().flat_map(Reserved::ranges) {
         out.message(ranges, |out| {
             out.integer(1, *first);
-            out.integer(2, last + past_last);
+            out.integer(2, last + end_offset);
         });
     }
     reserved.iter().flat_map(Reserved::names).for_each(|name| out.bytes(names, name));

@@ -1,6 +1,8 @@
 //! Tests for each Avro parsing, compatibility and encoding rule.
 
-use crate::{check_changes, check_mistakes, from_hex, parse, parse_with, quotes, rows, verdict};
+use crate::{
+    check_changes, check_invalid_schemas, double_quoted, from_hex, parse, parse_with, rows, verdict,
+};
 use klamm_schema::SchemaType::Avro;
 use klamm_schema::{Policy, Schema};
 
@@ -21,20 +23,20 @@ fn the_canonical_text_matches_java() {
         {'size':1,'name':'a.F','namespace':'b','type':'fixed'} | {'type':'fixed','name':'F','namespace':'a','size':1}
         {'aliases':['G'],'x':1,'size':1,'name':'F','type':'fixed'} | {'type':'fixed','name':'F','size':1,'x':1,'aliases':['G']}";
     for [text, expected] in rows(table) {
-        assert_eq!(avro(text).canonical(), quotes(expected));
+        assert_eq!(avro(text).canonical(), double_quoted(expected));
     }
     let used_first = "{'type':'record','name':'a.R','fields':[{'type':'a.E','name':'x','order':'ascending'},
         {'name':'y','type':{'type':'enum','name':'a.E','symbols':['A']}}]}";
     let expected = "{'type':'record','name':'R','namespace':'a','fields':[\
         {'name':'x','type':{'type':'enum','name':'E','symbols':['A']}},{'name':'y','type':'E'}]}";
-    assert_eq!(avro(used_first).canonical(), quotes(expected));
+    assert_eq!(avro(used_first).canonical(), double_quoted(expected));
     assert_eq!(avro(used_first).field_names(), ["x", "y"]);
 }
 
 #[test]
 fn attributes_and_docs_affect_equivalence_but_their_order_does_not() {
     let schema = avro("{'type':'int','b':{'y':1,'x':2},'a':1}");
-    assert_eq!(schema.normalized(), quotes("{'type':'int','a':1,'b':{'x':2,'y':1}}"));
+    assert_eq!(schema.normalized(), double_quoted("{'type':'int','a':1,'b':{'x':2,'y':1}}"));
     assert!(schema.is_same_as(&avro(&schema.normalized())));
     assert!(!schema.is_same_as(&avro("'int'")));
     assert!(!record("{'name':'a','type':'int','doc':'x'}").is_same_as(&record("{'name':'a','type':'int'}")));
@@ -44,18 +46,16 @@ fn attributes_and_docs_affect_equivalence_but_their_order_does_not() {
 fn a_reference_is_printed_by_name_and_is_equivalent_to_its_inlined_definition() {
     let fixed = "{'type':'fixed','name':'F','namespace':'a','size':1}";
     let schema = parse_with(Avro, "['null', 'a.F']", &[("a.F", fixed)]).unwrap();
-    let written_out = format!("['null',{fixed}]");
-    assert_eq!(schema.canonical(), quotes("['null','a.F']"));
-    assert_eq!(schema.formatted("resolved"), Some(quotes(&written_out)));
-    assert!(schema.is_same_as(&avro(&written_out)));
-    assert_eq!(parse_with(Avro, &written_out, &[("a.F", fixed)]).unwrap().canonical(), schema.canonical());
+    let inlined = format!("['null',{fixed}]");
+    assert_eq!(schema.canonical(), double_quoted("['null','a.F']"));
+    assert_eq!(schema.formatted("resolved"), Some(double_quoted(&inlined)));
+    assert!(schema.is_same_as(&avro(&inlined)));
+    assert_eq!(parse_with(Avro, &inlined, &[("a.F", fixed)]).unwrap().canonical(), schema.canonical());
     let larger = fixed.replace('1', "2");
     assert!(!schema.is_same_as(&parse_with(Avro, "['null', 'a.F']", &[("a.F", &larger)]).unwrap()));
-    assert!(
-        parse_with(Avro, &written_out, &[("a.F", &larger)]).unwrap_err().reason.contains("already defined")
-    );
+    assert!(parse_with(Avro, &inlined, &[("a.F", &larger)]).unwrap_err().reason.contains("already defined"));
     assert_eq!(
-        parse_with(Avro, "'int'", &[("b", "\n {")]).unwrap_err().place,
+        parse_with(Avro, "'int'", &[("b", "\n {")]).unwrap_err().location,
         "line 2, column 3 of the reference `b`"
     );
 }
@@ -75,7 +75,7 @@ fn schema_errors_report_their_location() {
         {'type':'record','name':'R','fields':[{'name':'1','type':'int'}]} | at /fields/0/name | read
         {'type':'record','name':'R','fields':[{'name':'a','type':'int','default':null}]} | at /R/a/default | read
         {'type':'record','name':'R','fields':[{'name':'a','type':'R','default':{}}]} | nested deeper | read";
-    check_mistakes(Avro, table);
+    check_invalid_schemas(Avro, table);
 }
 
 #[test]
@@ -84,10 +84,10 @@ fn primitive_types_are_promoted() {
     let promotions =
         "int>long int>float int>double long>float long>double float>double bytes>string string>bytes";
     for (writer, reader) in names.iter().flat_map(|writer| names.map(|reader| (*writer, reader))) {
-        let is_fine =
+        let is_compatible =
             verdict(&avro(&format!("'{reader}'")), &avro(&format!("'{writer}'")), Policy::Strict) == "fine";
         assert_eq!(
-            is_fine,
+            is_compatible,
             writer == reader || promotions.contains(&format!("{writer}>{reader}")),
             "{writer}>{reader}"
         );
@@ -138,9 +138,9 @@ fn verdicts_that_depend_on_a_disproved_assumption_are_discarded() {
              {{'name':'second','type':'B'}}"
         ))
     };
-    let found = schema("int").reads(&schema("string"), Policy::Strict).unwrap();
+    let incompatibilities = schema("int").check_can_read(&schema("string"), Policy::Strict).unwrap();
     let expected = "TYPE_MISMATCH at /second/a/last: the reader's `int` cannot read the writer's `string`";
-    assert_eq!(found.last().unwrap().to_string(), expected);
+    assert_eq!(incompatibilities.last().unwrap().to_string(), expected);
 }
 
 #[test]
@@ -156,9 +156,9 @@ fn records_are_encoded_and_decoded() {
         ['int',{'type':'map','values':'boolean'}] | {'int':true} | 02 02 06696e74 01 00 | {'map':{'int':true}}
         [{'type':'enum','name':'a.E','symbols':['A','B']}] | {'E':'B'} | 00 02 | {'a.E':'B'}
         {'type':'record','name':'R','fields':[{'name':'a','type':['int'],'default':1}]} | {} | 00 02 | {'a':{'int':1}}";
-    for [schema, given, bytes, printed] in rows(table) {
-        assert_eq!(avro(schema).encode(&quotes(given), None), Ok(from_hex(bytes)), "{given}");
-        assert_eq!(avro(schema).decode(&from_hex(bytes)), Ok(quotes(printed)));
+    for [schema, input, bytes, output] in rows(table) {
+        assert_eq!(avro(schema).encode(&double_quoted(input), None), Ok(from_hex(bytes)), "{input}");
+        assert_eq!(avro(schema).decode(&from_hex(bytes)), Ok(double_quoted(output)));
     }
     assert_eq!(
         avro("{'type':'array','items':'int'}").decode(&from_hex("03 04 0204 02 06 00")).unwrap(),
@@ -175,7 +175,10 @@ fn invalid_records_are_rejected_with_their_location() {
         {'a':[1,1.5]} | at /a/1: expected int, found 1.5
         {'a':true} | at /a: true does not match any branch";
     for [text, expected] in rows(texts) {
-        assert!(schema.encode(&quotes(text), None).unwrap_err().to_string().starts_with(expected), "{text}");
+        assert!(
+            schema.encode(&double_quoted(text), None).unwrap_err().to_string().starts_with(expected),
+            "{text}"
+        );
     }
     let payloads = "
         04 | at /a: branch index 2 is out of range

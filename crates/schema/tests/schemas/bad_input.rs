@@ -1,7 +1,7 @@
 //! Deep, wide and cyclic schemas and records produce a result or an error instead of a hang or a crash. Tests
 //! run on threads with 2 MiB stacks, as the limits assume.
 
-use crate::{from_hex, parse, parse_with, quotes, verdict};
+use crate::{double_quoted, from_hex, parse, parse_with, verdict};
 use klamm_schema::SchemaType::{Avro, Json, Protobuf};
 use klamm_schema::limits::{INCOMPATIBILITIES_MAX, NESTING_MAX};
 use klamm_schema::{Policy, Schema};
@@ -69,7 +69,7 @@ fn nesting_is_accepted_up_to_the_limit_and_rejected_beyond_it() {
 #[test]
 fn long_chains_of_definitions_terminate() {
     let arrays = nested("[@]", "1", NESTING_MAX);
-    let objects = quotes(&nested("{'a':@}", "1", NESTING_MAX));
+    let objects = double_quoted(&nested("{'a':@}", "1", NESTING_MAX));
     for link in [
         "@",
         "{'allOf':[@,@]}",
@@ -120,11 +120,11 @@ fn long_chains_and_cycles_of_references_terminate() {
         let references: Vec<_> = files.lines().filter_map(|file| file.split_once(':')).collect();
         assert_eq!(parse_with(Protobuf, "import '0';", &references).is_ok(), count < NESTING_MAX);
     }
-    let circle = parse_with(Protobuf, "import 'a';", &[("a", "import 'b';"), ("b", "import 'a';")]);
-    assert!(circle.unwrap_err().reason.contains("imports itself"));
-    let circle = parse_with(Json, "{'$ref':'a'}", &[("a", "{'$ref':'b'}"), ("b", "{'$ref':'a'}")]).unwrap();
-    assert!(circle.encode("1", None).unwrap_err().reason.contains("nested deeper"));
-    assert_eq!(verdict(&parse(Json, "{'type':'null'}"), &circle, Policy::Strict), "TYPE_CHANGED");
+    let cycle = parse_with(Protobuf, "import 'a';", &[("a", "import 'b';"), ("b", "import 'a';")]);
+    assert!(cycle.unwrap_err().reason.contains("imports itself"));
+    let cycle = parse_with(Json, "{'$ref':'a'}", &[("a", "{'$ref':'b'}"), ("b", "{'$ref':'a'}")]).unwrap();
+    assert!(cycle.encode("1", None).unwrap_err().reason.contains("nested deeper"));
+    assert_eq!(verdict(&parse(Json, "{'type':'null'}"), &cycle, Policy::Strict), "TYPE_CHANGED");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn a_megabyte_of_messages_is_compared_and_incompatibilities_are_capped() {
     );
     let [old, new] = ["bool", "bytes"]
         .map(|name| parse(Protobuf, &(messages.replace("bool", name) + "message M12000 {}")));
-    assert_eq!(new.reads(&old, Policy::Strict).unwrap().len(), INCOMPATIBILITIES_MAX);
+    assert_eq!(new.check_can_read(&old, Policy::Strict).unwrap().len(), INCOMPATIBILITIES_MAX);
 }
 
 #[test]
@@ -158,8 +158,9 @@ fn an_exponential_search_is_aborted() {
         "too complex to check"
     );
     let twins = numbered("{'type':'record','name':'R#','fields':[{'name':'a','type':['R0','R1']}]}", 2, ",");
-    let error =
-        parse(Avro, &format!("[{twins}]")).encode(&quotes(&nested("{'a':@}", "1", 60)), None).unwrap_err();
+    let error = parse(Avro, &format!("[{twins}]"))
+        .encode(&double_quoted(&nested("{'a':@}", "1", 60)), None)
+        .unwrap_err();
     assert_eq!(error.reason, "too complex to check");
 }
 
@@ -193,10 +194,10 @@ fn deep_records_round_trip_or_are_rejected() {
     let anys = |count| {
         format!("{{'a':{{}},'b':{}}}", nested("{'@type':'google.protobuf.Any','value':@}", "{}", count))
     };
-    for text in [nested("{'a':{'true':@}}", "{'a':{}}", 99), anys(98)].map(|text| quotes(&text)) {
+    for text in [nested("{'a':{'true':@}}", "{'a':{}}", 99), anys(98)].map(|text| double_quoted(&text)) {
         assert_eq!(tree.decode(&tree.encode(&text, None).unwrap()), Ok(text));
     }
-    assert!(tree.encode(&quotes(&anys(99)), None).unwrap_err().reason.contains("nested deeper"));
+    assert!(tree.encode(&double_quoted(&anys(99)), None).unwrap_err().reason.contains("nested deeper"));
     let groups = [vec![0], vec![0x0b; 5_000], vec![0x0c; 5_000]].concat();
     assert!(
         parse(Protobuf, "message M { optional M a = 1; }")

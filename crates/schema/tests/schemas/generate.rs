@@ -6,12 +6,12 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// A forkable random number generator. Each part of a schema gets its own fork, so that a different choice in
 /// one part leaves the other parts unchanged.
-pub struct Dice {
+pub struct Rng {
     state: u64,
     variant: u64,
 }
 
-impl Dice {
+impl Rng {
     pub fn new(seed: u64, variant: u64) -> Self {
         Self { state: seed, variant }
     }
@@ -23,8 +23,8 @@ impl Dice {
 
     fn below(&mut self, count: usize) -> usize {
         let common = self.fork().state;
-        let own = xxh3_64_with_seed(&self.variant.to_le_bytes(), common);
-        (if own.is_multiple_of(24) { own >> 8 } else { common }) as usize % count
+        let variant_specific = xxh3_64_with_seed(&self.variant.to_le_bytes(), common);
+        (if variant_specific.is_multiple_of(24) { variant_specific >> 8 } else { common }) as usize % count
     }
 
     /// Picks one of `choices`, which are separated by `|`.
@@ -33,101 +33,104 @@ impl Dice {
     }
 
     /// Calls `generate` for a random subset of `names` (about two thirds), and joins the results with commas.
-    fn some(&mut self, names: &str, mut make: impl FnMut(&str, Self) -> String) -> String {
+    fn join_subset(&mut self, names: &str, mut generate: impl FnMut(&str, Self) -> String) -> String {
         let kept =
             names.split('|').map(|name| (name, self.fork(), self.below(3))).filter(|entry| entry.2 > 0);
-        kept.map(|(name, dice, _)| make(name, dice)).collect::<Vec<_>>().join(",")
+        kept.map(|(name, rng, _)| generate(name, rng)).collect::<Vec<_>>().join(",")
     }
 }
 
 /// Returns a valid schema and a record. The record may be invalid only for JSON Schema.
 pub fn schema_and_record(language: SchemaType, seed: u64, variant: u64) -> (String, String) {
-    let mut dice = Dice::new(seed, variant);
+    let mut rng = Rng::new(seed, variant);
     let (schema, record) = match language {
-        SchemaType::Avro => avro_record(dice, "T", 2),
+        SchemaType::Avro => avro_record(rng, "T", 2),
         SchemaType::Json => {
-            let shared = json_keywords(dice.fork(), 1, false);
-            let own = json_keywords(dice.fork(), 2, true);
+            let shared = json_keywords(rng.fork(), 1, false);
+            let own = json_keywords(rng.fork(), 2, true);
             let draft = "'$schema':'https://json-schema.org/draft/2020-12/schema'";
-            (format!("{{{draft},'$defs':{{'d':{{{shared}}}}},{own}}}"), json_value(dice, 2))
+            (format!("{{{draft},'$defs':{{'d':{{{shared}}}}},{own}}}"), json_value(rng, 2))
         }
-        SchemaType::Protobuf => protobuf(dice),
+        SchemaType::Protobuf => protobuf(rng),
     };
-    (crate::quotes(&schema), crate::quotes(&record))
+    (crate::double_quoted(&schema), crate::double_quoted(&record))
 }
 
 const ATTRIBUTES: &str = r"||,'z':1.50,'a':{'y':[1e9,null],'x':-0}|,'doc':'ä\n\u001f/'|,'connect.name':'n'";
 
 /// Returns a full name and the attributes that declare it.
-fn avro_name(dice: &mut Dice, path: &str) -> (String, String) {
-    let namespace = dice.pick("n|n|m.k");
-    let suffix = dice.pick("||X");
-    let aliases = dice.pick("|,'aliases':['@X','n.@']|,'aliases':['@']").replace('@', path);
-    let name = dice
+fn avro_name(rng: &mut Rng, path: &str) -> (String, String) {
+    let namespace = rng.pick("n|n|m.k");
+    let suffix = rng.pick("||X");
+    let aliases = rng.pick("|,'aliases':['@X','n.@']|,'aliases':['@']").replace('@', path);
+    let name = rng
         .pick("'name':'#.@'|'namespace':'#','name':'@'")
         .replace('#', namespace)
         .replace('@', &format!("{path}{suffix}"));
-    (format!("{namespace}.{path}{suffix}"), format!("{name}{aliases}{}", dice.pick(ATTRIBUTES)))
+    (format!("{namespace}.{path}{suffix}"), format!("{name}{aliases}{}", rng.pick(ATTRIBUTES)))
 }
 
-fn avro_record(mut dice: Dice, path: &str, depth: usize) -> (String, String) {
-    let (full_name, naming) = avro_name(&mut dice, path);
+fn avro_record(mut rng: Rng, path: &str, depth: usize) -> (String, String) {
+    let (full_name, name_attributes) = avro_name(&mut rng, path);
     let mut members = Vec::new();
-    let fields = dice.some("a|b|c", |name, mut dice| {
-        let (schema, value) = avro_type(dice.fork(), &format!("{path}{name}"), depth);
-        let (schema, value) = match dice.below(6) {
+    let fields = rng.join_subset("a|b|c", |name, mut rng| {
+        let (schema, value) = avro_type(rng.fork(), &format!("{path}{name}"), depth);
+        let (schema, value) = match rng.below(6) {
             0 => (format!("['null','{full_name}']"), "null".to_owned()),
             1 => (format!("['null',{schema}]"), value),
             2 if !schema.contains("'boolean'") => (format!("[{schema},'boolean','null']"), value),
             _ => (schema, value),
         };
-        let default = dice.pick("|,'default':@").replace('@', &value);
-        let (suffix, rest) = dice.pick(";|;,'order':'IGNORE'|2;|2;,'aliases':['@']").split_once(';').unwrap();
+        let default = rng.pick("|,'default':@").replace('@', &value);
+        let (suffix, rest) = rng.pick(";|;,'order':'IGNORE'|2;|2;,'aliases':['@']").split_once(';').unwrap();
         members.push(format!("'{name}{suffix}':{value}"));
         format!(
             "{{'type':{schema}{}{}{default},'name':'{name}{suffix}'}}",
-            dice.pick(ATTRIBUTES),
+            rng.pick(ATTRIBUTES),
             rest.replace('@', name)
         )
     });
     // Java's JSON encoder prints nothing for a record without fields.
     let fields = if fields.is_empty() { "{'name':'z','type':'null','default':null}" } else { &fields };
-    (format!("{{'fields':[{fields}],{naming},'type':'record'}}"), format!("{{{}}}", members.join(",")))
+    (
+        format!("{{'fields':[{fields}],{name_attributes},'type':'record'}}"),
+        format!("{{{}}}", members.join(",")),
+    )
 }
 
-fn avro_type(mut dice: Dice, path: &str, depth: usize) -> (String, String) {
-    let (schema, values) = match dice.below(if depth == 0 { 5 } else { 8 }) {
+fn avro_type(mut rng: Rng, path: &str, depth: usize) -> (String, String) {
+    let (schema, values) = match rng.below(if depth == 0 { 5 } else { 8 }) {
         0..3 => {
             // Java prints a float with the digits of a double, so use values that are exact in both types.
             let primitives = "boolean true|int 0 -2147483648|long 64 9223372036854775807|float 0.125 3e7 -2|\
                               double 1e-5 12.25 4.9e-324|string '' 'ä\\t€'|bytes 'ÿ\\u0000'";
-            let (name, values) = dice.pick(primitives).split_once(' ').unwrap();
-            (format!("{{'type':'{name}'{}}}", dice.pick(ATTRIBUTES)), values.replace(' ', "|"))
+            let (name, values) = rng.pick(primitives).split_once(' ').unwrap();
+            (format!("{{'type':'{name}'{}}}", rng.pick(ATTRIBUTES)), values.replace(' ', "|"))
         }
         3 => {
-            let symbols = dice.pick("'A'|'B','A'|'A','B','C'");
-            let default = dice.pick("|'default':'A',");
+            let symbols = rng.pick("'A'|'B','A'|'A','B','C'");
+            let default = rng.pick("|'default':'A',");
             (
-                format!("{{{default}'type':'enum','symbols':[{symbols}],{}}}", avro_name(&mut dice, path).1),
+                format!("{{{default}'type':'enum','symbols':[{symbols}],{}}}", avro_name(&mut rng, path).1),
                 "'A'".to_owned(),
             )
         }
         4 => {
-            let size = dice.below(3);
+            let size = rng.below(3);
             (
-                format!("{{'size':{size},'type':'fixed',{}}}", avro_name(&mut dice, path).1),
+                format!("{{'size':{size},'type':'fixed',{}}}", avro_name(&mut rng, path).1),
                 format!("'{}'", "é".repeat(size)),
             )
         }
-        5 => avro_record(dice.fork(), path, depth - 1),
+        5 => avro_record(rng.fork(), path, depth - 1),
         kind => {
             let (schema, values) =
                 if kind == 6 { ("'array','items'", "[]|[@,@]") } else { ("'map','values'", "{}|{'k':@}") };
-            let (inner, value) = avro_type(dice.fork(), path, depth - 1);
-            (format!("{{'type':{schema}:{inner}{}}}", dice.pick(ATTRIBUTES)), values.replace('@', &value))
+            let (inner, value) = avro_type(rng.fork(), path, depth - 1);
+            (format!("{{'type':{schema}:{inner}{}}}", rng.pick(ATTRIBUTES)), values.replace('@', &value))
         }
     };
-    (schema, dice.pick(&values).to_owned())
+    (schema, rng.pick(&values).to_owned())
 }
 
 /// Generates the keywords of a JSON Schema. In the templates, `#` is a small number, `%` a value and `@` a
@@ -135,7 +138,7 @@ fn avro_type(mut dice: Dice, path: &str, depth: usize) -> (String, String) {
 ///
 /// Cases in which the compatibility check relies on an assumption are not generated: defaults, overlapping
 /// `oneOf` branches, and `unevaluated` keywords next to branches.
-fn json_keywords(mut dice: Dice, depth: usize, may_refer: bool) -> String {
+fn json_keywords(mut rng: Rng, depth: usize, may_refer: bool) -> String {
     const SIMPLE: &str = "'type':'integer'|'type':'number'|'type':['string','null']|'type':'object'|'type':'array'|\
         'enum':[%,%,%]|'const':%|'minimum':#|'exclusiveMinimum':#|'maximum':#|'exclusiveMaximum':#|'multipleOf':#.5|\
         'minLength':#|'maxLength':#|'pattern':'#'|'minItems':#|'maxItems':#|'uniqueItems':true|'required':['p#']|\
@@ -147,16 +150,16 @@ fn json_keywords(mut dice: Dice, depth: usize, may_refer: bool) -> String {
         'oneOf':[{'type':'number','allOf':[@]},{'type':'object','allOf':[@]}]|\
         'allOf':[{'allOf':[{'properties':{'p#':@}}],'unevaluatedProperties':@}]|\
         'allOf':[{'allOf':[{'prefixItems':[@]}],'unevaluatedItems':@}]";
-    let keywords = dice.some("1|2|3", |_, mut dice| {
-        let choices = if depth == 0 || dice.below(3) == 0 { SIMPLE } else { NESTED };
-        let template = dice.pick(choices);
-        let fill = |character| match (character, dice.fork(), dice.below(12)) {
+    let keywords = rng.join_subset("1|2|3", |_, mut rng| {
+        let choices = if depth == 0 || rng.below(3) == 0 { SIMPLE } else { NESTED };
+        let template = rng.pick(choices);
+        let fill = |character| match (character, rng.fork(), rng.below(12)) {
             ('#', _, number) => (number % 3).to_string(),
-            ('%', dice, _) => json_value(dice, 1),
+            ('%', rng, _) => json_value(rng, 1),
             ('@', _, number @ 0..3) => (number == 0).to_string(),
             ('@', _, 3) if may_refer => "{'$ref':'#/$defs/d'}".to_owned(),
             ('@', _, 4) => "{'items':{'$ref':'#'}}".to_owned(),
-            ('@', dice, _) => format!("{{{}}}", json_keywords(dice, depth - 1, may_refer)),
+            ('@', rng, _) => format!("{{{}}}", json_keywords(rng, depth - 1, may_refer)),
             _ => String::from(character),
         };
         template.chars().map(fill).collect()
@@ -164,15 +167,15 @@ fn json_keywords(mut dice: Dice, depth: usize, may_refer: bool) -> String {
     if keywords.is_empty() { "'title':'t'".to_owned() } else { keywords }
 }
 
-pub fn json_value(mut dice: Dice, depth: usize) -> String {
-    match dice.below(if depth == 0 { 1 } else { 3 }) {
-        0 => crate::quotes(dice.pick("null|true|0|1|2|3|-1|0.5|1.5|''|'0'|'12'|'p1'|[]|{}")),
-        1 => format!("[{}]", dice.some("1|2|3", |_, dice| json_value(dice, depth - 1))),
+pub fn json_value(mut rng: Rng, depth: usize) -> String {
+    match rng.below(if depth == 0 { 1 } else { 3 }) {
+        0 => crate::double_quoted(rng.pick("null|true|0|1|2|3|-1|0.5|1.5|''|'0'|'12'|'p1'|[]|{}")),
+        1 => format!("[{}]", rng.join_subset("1|2|3", |_, rng| json_value(rng, depth - 1))),
         _ => {
-            let names = dice.pick("p0|p1|p2|q|p0,p1|p1,p2,q").replace(',', "|");
+            let names = rng.pick("p0|p1|p2|q|p0,p1|p1,p2,q").replace(',', "|");
             format!(
                 "{{{}}}",
-                dice.some(&names, |name, dice| format!("\"{name}\":{}", json_value(dice, depth - 1)))
+                rng.join_subset(&names, |name, rng| format!("\"{name}\":{}", json_value(rng, depth - 1)))
             )
         }
     }
@@ -185,7 +188,7 @@ const PROTOBUF_TYPES: &str = "int32 0 -1|int64 '-9223372036854775808'|uint32 429
     $Timestamp '0001-01-01T00:00:00Z' '9999-12-31T23:59:59.120Z'|$Duration '-0.500s' '3s'|$FieldMask 'aB.c,d'|\
     $Struct {'k':[null,1.5,'s',{},true]}|$Int64Value '0' '5'|$Any {'@type':'a/$Duration','value':'1s'}";
 
-fn protobuf(mut dice: Dice) -> (String, String) {
+fn protobuf(mut rng: Rng) -> (String, String) {
     let (syntax, labels) = [
         ("syntax = 'proto3'", "||optional|repeated|map|oneof"),
         ("syntax = 'proto2'", "optional|required|optional|repeated|map|oneof"),
@@ -194,21 +197,21 @@ fn protobuf(mut dice: Dice) -> (String, String) {
             "edition = '2023'; option features.message_encoding = DELIMITED; option features.field_presence = IMPLICIT",
             "|||repeated|map|oneof",
         ),
-    ][dice.state as usize % 4];
-    let package = format!("p{}", dice.state);
+    ][rng.state as usize % 4];
+    let package = format!("p{}", rng.state);
     let mut fields = String::new();
     let mut oneof = String::new();
     let mut members = Vec::new();
-    dice.some("3|1|2|16|2048", |number, mut dice| {
-        let (type_name, values) = dice.pick(PROTOBUF_TYPES).split_once(' ').unwrap();
-        let name = format!("{}{number}", dice.pick("a|b_c"));
+    rng.join_subset("3|1|2|16|2048", |number, mut rng| {
+        let (type_name, values) = rng.pick(PROTOBUF_TYPES).split_once(' ').unwrap();
+        let name = format!("{}{number}", rng.pick("a|b_c"));
         let rest = format!(
             "{name} = {number}{};",
-            dice.pick("|| [deprecated = true]| [json_name = 'j@']").replace('@', number)
+            rng.pick("|| [deprecated = true]| [json_name = 'j@']").replace('@', number)
         );
-        let label = dice.pick(labels);
-        let key = dice.pick("string|int32|sint64");
-        let value = dice.pick(&values.replace(' ', "|")).to_owned();
+        let label = rng.pick(labels);
+        let key = rng.pick("string|int32|sint64");
+        let value = rng.pick(&values.replace(' ', "|")).to_owned();
         match label {
             "oneof" if !oneof.is_empty() => {}
             "map" => members.push(format!("'{name}':{{'-1':{value}}}")),
@@ -228,7 +231,7 @@ fn protobuf(mut dice: Dice) -> (String, String) {
     let schema = format!(
         "{syntax}; package {package}; {imports} message M {{ enum E {{ Z = 0; O = -1; }} {fields} {oneof} reserved 9, 5 to 7; }}
          message N {{ repeated {} x = 1; }}",
-        dice.pick("int32|uint32|sint32")
+        rng.pick("int32|uint32|sint32")
     );
     [schema, format!("{{{}}}", members.join(","))].map(|text| text.replace('$', "google.protobuf.")).into()
 }

@@ -1,12 +1,12 @@
 //! Tests for each JSON Schema parsing, compatibility and validation rule.
 
-use crate::{check_changes, check_mistakes, parse, parse_with, quotes, rows, verdict};
+use crate::{check_changes, check_invalid_schemas, double_quoted, parse, parse_with, rows, verdict};
 use klamm_schema::SchemaType::Json;
 use klamm_schema::{Policy, Schema};
 
 /// Parses a schema after expanding the abbreviations that the tables use.
 fn json(text: &str) -> Schema {
-    let words = [
+    let abbreviations = [
         ("INT", "{'type':'integer'}"),
         ("NUM", "{'type':'number'}"),
         ("STR", "{'type':'string'}"),
@@ -16,18 +16,18 @@ fn json(text: &str) -> Schema {
         ("HAS", "'properties'"),
         ("NEW", "'$schema':'https://json-schema.org/draft/2020-12/schema'"),
     ];
-    parse(Json, &words.iter().fold(text.to_owned(), |text, (short, long)| text.replace(short, long)))
+    parse(Json, &abbreviations.iter().fold(text.to_owned(), |text, (short, long)| text.replace(short, long)))
 }
 
 #[test]
 fn the_canonical_text_keeps_member_order_and_the_normalized_text_is_sorted() {
     let schema = json("{ HAS: {'b': true, 'a': {}}, 'maximum': 1.50 }");
-    assert_eq!(schema.canonical(), quotes("{'properties':{'b':true,'a':{}},'maximum':1.50}"));
-    assert_eq!(schema.normalized(), quotes("{'maximum':1.50,'properties':{'a':{},'b':true}}"));
+    assert_eq!(schema.canonical(), double_quoted("{'properties':{'b':true,'a':{}},'maximum':1.50}"));
+    assert_eq!(schema.normalized(), double_quoted("{'maximum':1.50,'properties':{'a':{},'b':true}}"));
     assert_eq!(schema.field_names(), ["a", "b"]);
     assert!(schema.is_same_as(&json("{HAS:{'b':true,'a':{}},'maximum':15e-1}")));
     assert!(!schema.is_same_as(&json(&schema.normalized())));
-    assert_eq!(json("false").decode(br#"{ "b": 1.0, "a": 2 }"#), Ok(quotes("{'b':1.0,'a':2}")));
+    assert_eq!(json("false").decode(br#"{ "b": 1.0, "a": 2 }"#), Ok(double_quoted("{'b':1.0,'a':2}")));
     assert!(schema.decode(b"\"\xff\"").is_err());
 }
 
@@ -42,7 +42,7 @@ fn schema_errors_report_their_location() {
         {'multipleOf':0} | at /multipleOf | read
         {'items':{'$ref':'#/nowhere'}} | at /items/$ref | read
         {'$ref':'https://schemas.invalid/a.json'} | remote schemas are not fetched | read";
-    check_mistakes(Json, table);
+    check_invalid_schemas(Json, table);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn adding_and_removing_properties_and_items_follows_the_content_model() {
         {'items':[STR],'additionalItems':INT} | {'items':[STR,NUM],'additionalItems':INT} | fine | TYPE
         {NEW,'unevaluatedItems':false} | {NEW,'unevaluatedItems':false,'allOf':[{'prefixItems':[INT]}]} | fine | ITEM";
     check_changes(json, Policy::Strict, table);
-    let message = json("{HAS:{'a':INT}}").reads(&json("{}"), Policy::Strict).unwrap()[0].to_string();
+    let message = json("{HAS:{'a':INT}}").check_can_read(&json("{}"), Policy::Strict).unwrap()[0].to_string();
     assert!(
         ["at /a:", "additionalProperties", "LENIENT"].iter().all(|part| message.contains(part)),
         "{message}"
@@ -177,8 +177,12 @@ fn a_record_is_validated() {
         {NEW,'$ref':'#/a','a':INT,'maximum':0} | 0 | 1 | at most
         {NEW,'$dynamicAnchor':'n','maxItems':1,'allOf':[{'$id':'b','$dynamicAnchor':'n','items':{'$dynamicRef':'#n'}}]} | [[1]] | [[1,2]] | at /0";
     for [schema, valid, invalid, expected] in rows(table) {
-        assert_eq!(json(schema).encode(&quotes(valid), None), Ok(quotes(valid).into_bytes()), "{schema}");
-        let error = json(schema).encode(&quotes(invalid), None).expect_err(schema).to_string();
+        assert_eq!(
+            json(schema).encode(&double_quoted(valid), None),
+            Ok(double_quoted(valid).into_bytes()),
+            "{schema}"
+        );
+        let error = json(schema).encode(&double_quoted(invalid), None).expect_err(schema).to_string();
         assert!(error.contains(expected), "{schema}: {error}");
     }
 }

@@ -1,6 +1,6 @@
 //! Tests for reading and writing decimals, dates, times and UUIDs as text.
 
-use crate::{from_hex, parse, quotes, rows};
+use crate::{double_quoted, from_hex, parse, rows};
 use klamm_schema::JsonForm::{Readable, Standard};
 use klamm_schema::Schema;
 use klamm_schema::SchemaType::{Avro, Protobuf};
@@ -23,7 +23,7 @@ fn avro(name: &str) -> Schema {
 }
 
 fn record(value: &str) -> String {
-    quotes(&format!("{{'a':{value}}}"))
+    double_quoted(&format!("{{'a':{value}}}"))
 }
 
 #[test]
@@ -47,14 +47,14 @@ fn avro_logical_types_are_encoded_from_text_in_both_forms_and_decoded_to_text_in
         timestamp-nanos | '1970-01-01T00:00:00.000001Z' | d00f | '1970-01-01T00:00:00.000001Z'
         local-timestamp-micros | '1970-01-01 00:00:00.001' | d00f | '1970-01-01T00:00:00.001'
     ";
-    for [name, given, hex, shown] in rows(table) {
+    for [name, input, hex, readable] in rows(table) {
         let schema = avro(name);
         for form in [Standard, Readable] {
-            assert_eq!(schema.encode_as(&record(given), None, form), Ok(from_hex(hex)), "{name} {given}");
+            assert_eq!(schema.encode_as(&record(input), None, form), Ok(from_hex(hex)), "{name} {input}");
             let text = schema.decode_as(&from_hex(hex), form).unwrap();
             assert_eq!(schema.encode_as(&text, None, form), Ok(from_hex(hex)), "{name} {text}");
         }
-        assert_eq!(schema.decode_as(&from_hex(hex), Readable), Ok(record(shown)));
+        assert_eq!(schema.decode_as(&from_hex(hex), Readable), Ok(record(readable)));
     }
     assert_eq!(avro("price").decode(&from_hex("04 07cf")), Ok(record("'\\u0007Ï'")));
 }
@@ -74,9 +74,9 @@ fn a_value_that_cannot_be_stored_faithfully_is_rejected() {
         local-timestamp-millis | '2026-01-31T12:00:00Z' | without a zone
         uuid | '0011' | not a UUID
     ";
-    for [name, given, words] in rows(table) {
-        let error = avro(name).encode(&record(given), None).expect_err(given).to_string();
-        assert!(error.contains(words), "{name} {given}: {error}");
+    for [name, input, expected] in rows(table) {
+        let error = avro(name).encode(&record(input), None).expect_err(input).to_string();
+        assert!(error.contains(expected), "{name} {input}: {error}");
     }
 }
 
@@ -110,7 +110,7 @@ fn a_branch_that_needs_no_conversion_is_preferred() {
     ";
     for [branches, value, expected] in rows(table) {
         let schema = parse(Avro, &format!("['null',{branches}]"));
-        let payload = schema.encode_as(&quotes(value), None, Readable).unwrap();
-        assert_eq!(schema.decode(&payload), Ok(quotes(&format!("{{'{expected}':{value}}}"))));
+        let payload = schema.encode_as(&double_quoted(value), None, Readable).unwrap();
+        assert_eq!(schema.decode(&payload), Ok(double_quoted(&format!("{{'{expected}':{value}}}"))));
     }
 }

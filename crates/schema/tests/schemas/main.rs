@@ -16,7 +16,7 @@ mod tags;
 
 use klamm_schema::{Dependency, InvalidSchema, Policy, Schema, SchemaType, Validation};
 
-fn quotes(text: &str) -> String {
+fn double_quoted(text: &str) -> String {
     text.replace('\'', "\"")
 }
 
@@ -27,8 +27,8 @@ fn parse_with(
 ) -> Result<Schema, InvalidSchema> {
     let dependencies = references
         .iter()
-        .map(|(name, text)| Dependency { name: (*name).to_owned(), text: quotes(text).into() });
-    Schema::parse(language, &quotes(text), &dependencies.collect::<Vec<_>>(), Validation::Strict)
+        .map(|(name, text)| Dependency { name: (*name).to_owned(), text: double_quoted(text).into() });
+    Schema::parse(language, &double_quoted(text), &dependencies.collect::<Vec<_>>(), Validation::Strict)
 }
 
 fn parse(language: SchemaType, text: &str) -> Schema {
@@ -43,31 +43,31 @@ fn rows<const COLUMNS: usize>(table: &str) -> impl Iterator<Item = [&str; COLUMN
 
 /// Returns the first violated rule, or `fine` if there is none.
 fn verdict(reader: &Schema, writer: &Schema, policy: Policy) -> &'static str {
-    reader
-        .reads(writer, policy)
-        .map_or("too complex", |found| found.first().map_or("fine", |first| first.rule))
+    reader.check_can_read(writer, policy).map_or("too complex", |incompatibilities| {
+        incompatibilities.first().map_or("fine", |first| first.rule)
+    })
 }
 
 /// Checks a table whose rows are the old schema, the new schema, and prefixes of the backward and forward
 /// verdicts.
 fn check_changes(parse: impl Fn(&str) -> Schema, policy: Policy, table: &str) {
-    let wrong = rows(table).filter_map(|[old, new, backward, forward]| {
-        let found =
+    let failures = rows(table).filter_map(|[old, new, backward, forward]| {
+        let verdicts =
             [(new, old), (old, new)].map(|(reader, writer)| verdict(&parse(reader), &parse(writer), policy));
-        (!found[0].starts_with(backward) || !found[1].starts_with(forward))
-            .then(|| format!("{old} to {new}: {found:?}"))
+        (!verdicts[0].starts_with(backward) || !verdicts[1].starts_with(forward))
+            .then(|| format!("{old} to {new}: {verdicts:?}"))
     });
-    assert_eq!(wrong.collect::<Vec<_>>(), [""; 0]);
+    assert_eq!(failures.collect::<Vec<_>>(), [""; 0]);
 }
 
 /// Checks a table whose rows are an invalid schema, a substring of its error, and whether lenient parsing
 /// accepts it (`read` or `refused`).
-fn check_mistakes(language: SchemaType, table: &str) {
+fn check_invalid_schemas(language: SchemaType, table: &str) {
     for [text, expected, stored] in rows(table) {
         let error = parse_with(language, text, &[]).expect_err(text).to_string();
         assert!(error.contains(expected), "{text}: {error}");
         assert_eq!(
-            Schema::parse(language, &quotes(text), &[], Validation::Lenient).is_ok(),
+            Schema::parse(language, &double_quoted(text), &[], Validation::Lenient).is_ok(),
             stored == "read",
             "{text}"
         );

@@ -1,7 +1,7 @@
 //! Compares results on generated schemas with other implementations. Those have to be downloaded, so these
 //! tests are in the interop tier: `cargo xtask test --interop -p schema --nocapture`.
 
-use crate::generate::{Dice, json_value, schema_and_record};
+use crate::generate::{Rng, json_value, schema_and_record};
 use crate::protobuf::EVERYTHING;
 use crate::{parse, verdict};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -11,9 +11,9 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// A temporary directory in which an oracle is installed and run.
-struct Folder(tempfile::TempDir);
+struct OracleDir(tempfile::TempDir);
 
-impl Folder {
+impl OracleDir {
     fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
@@ -40,11 +40,11 @@ impl Folder {
     }
 
     fn with_buf() -> Self {
-        let folder = Self::new();
-        folder.run(
+        let dir = Self::new();
+        dir.run(
             "npm install --prefix . @bufbuild/buf@1.76.0 && ln -s node_modules/@bufbuild/buf-*/bin/buf buf",
         );
-        folder
+        dir
     }
 }
 
@@ -52,15 +52,15 @@ impl Folder {
 #[ignore = "interop: needs Java and Maven"]
 fn avro_agrees_with_java() {
     const PAIR_COUNT: u64 = 10_000;
-    let folder = Folder::new();
-    folder.write(
+    let dir = OracleDir::new();
+    dir.write(
         "pom.xml",
         "<project><modelVersion>4.0.0</modelVersion><groupId>test</groupId><artifactId>oracle</artifactId>\
          <version>1</version><dependencies><dependency><groupId>org.apache.avro</groupId>\
          <artifactId>avro</artifactId><version>1.12.1</version></dependency></dependencies></project>",
     );
-    folder.run("mvn -q -B dependency:copy-dependencies -DoutputDirectory=libs");
-    let mut questions = Vec::new();
+    dir.run("mvn -q -B dependency:copy-dependencies -DoutputDirectory=libs");
+    let mut cases = Vec::new();
     let mut ours = Vec::new();
     for seed in 0..PAIR_COUNT {
         let [(new, _), (old, record)] = [0, 1].map(|variant| schema_and_record(Avro, seed, variant));
@@ -69,17 +69,17 @@ fn avro_agrees_with_java() {
         let bytes = writer.encode(&record, None).unwrap();
         let verdict =
             if verdict(&reader, &writer, Policy::Strict) == "fine" { "COMPATIBLE" } else { "INCOMPATIBLE" };
-        questions.push(format!(
+        cases.push(format!(
             "{new}\t{old}\t{}",
             bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         ));
         ours.push(format!("{}\t{verdict}\t{}", reader.canonical(), writer.decode(&bytes).unwrap()));
     }
-    folder.write("questions", questions.join("\n"));
-    folder.write("AvroOracle.java", include_str!("AvroOracle.java"));
-    let theirs = folder.lines("java -cp 'libs/*' AvroOracle.java questions");
-    (0..ours.len()).for_each(|index| assert_eq!(ours[index], theirs[index], "{}", questions[index]));
-    let incompatible_count = ours.iter().filter(|answer| answer.contains("INCOMPATIBLE")).count();
+    dir.write("questions", cases.join("\n"));
+    dir.write("AvroOracle.java", include_str!("AvroOracle.java"));
+    let theirs = dir.lines("java -cp 'libs/*' AvroOracle.java questions");
+    (0..ours.len()).for_each(|index| assert_eq!(ours[index], theirs[index], "{}", cases[index]));
+    let incompatible_count = ours.iter().filter(|result| result.contains("INCOMPATIBLE")).count();
     println!(
         "Avro: canonical text, verdict and record match Java's for {PAIR_COUNT} pairs, of which \
          {incompatible_count} are incompatible"
@@ -90,9 +90,9 @@ fn avro_agrees_with_java() {
 #[ignore = "interop: needs npm"]
 fn descriptors_and_records_agree_with_buf() {
     const SCHEMA_COUNT: u64 = 200;
-    let folder = Folder::with_buf();
+    let dir = OracleDir::with_buf();
     let meta = include_str!("../../src/protobuf/builtin/confluent.txt").split("\n\n").next().unwrap();
-    folder.write("module/confluent/meta.proto", meta);
+    dir.write("module/confluent/meta.proto", meta);
     // A descriptor set is an ordinary message, so a schema for it is the simplest way to read and write one.
     let set = parse(Protobuf, "message Set { repeated bytes file = 1; }");
     let files =
@@ -103,8 +103,8 @@ fn descriptors_and_records_agree_with_buf() {
         (EVERYTHING.to_owned(), r#"{"id":1,"lines":{"a":{"part":[{"state":"LOST"}]}}}"#.to_owned());
     for ((text, record), message) in generated.chain([(everything, "shop.orders.Order".to_owned())]) {
         let schema = parse(Protobuf, &text);
-        folder.write("module/a.proto", schema.canonical());
-        let mut built = files(&folder.run("./buf build module --path module/a.proto --as-file-descriptor-set --exclude-source-info -o - | tee theirs.binpb"));
+        dir.write("module/a.proto", schema.canonical());
+        let mut built = files(&dir.run("./buf build module --path module/a.proto --as-file-descriptor-set --exclude-source-info -o - | tee theirs.binpb"));
         let own_file = built["file"].as_array_mut().unwrap().last_mut().unwrap();
         assert!(parse(Protobuf, own_file.as_str().unwrap()).is_same_as(&schema), "{text}");
         let renamed = [
@@ -113,10 +113,10 @@ fn descriptors_and_records_agree_with_buf() {
         ]
         .concat();
         *own_file = BASE64_STANDARD.encode(renamed).into();
-        folder.write("ours.binpb", &set.encode(&built.to_string(), None).unwrap()[1..]);
+        dir.write("ours.binpb", &set.encode(&built.to_string(), None).unwrap()[1..]);
         let as_json =
             |name| {
-                serde_json::from_slice::<Value>(&folder.run(&format!(
+                serde_json::from_slice::<Value>(&dir.run(&format!(
                     "./buf build {name}.binpb --path a.proto --exclude-imports -o -#format=json"
                 )))
                 .unwrap()
@@ -125,8 +125,8 @@ fn descriptors_and_records_agree_with_buf() {
 
         let bytes = schema.encode(&record, None).unwrap();
         let convert = |name: &str, content: &[u8], format: &str| {
-            folder.write(name, content);
-            folder.run(&format!(
+            dir.write(name, content);
+            dir.run(&format!(
                 "./buf convert theirs.binpb --type {message} --from {name} --to -#format={format}"
             ))
         };
@@ -151,23 +151,23 @@ fn descriptors_and_records_agree_with_buf() {
 #[ignore = "interop: needs npm"]
 fn compatibility_differs_from_buf_only_in_known_cases() {
     const PAIR_COUNT: u64 = 2_000;
-    let folder = Folder::with_buf();
+    let dir = OracleDir::with_buf();
     let mut ours = Vec::new();
     for seed in 0..PAIR_COUNT {
         let [old, new] = [(0, "old"), (1, "new")].map(|(variant, side)| {
             let text = schema_and_record(Protobuf, seed, variant).0;
-            folder.write(&format!("{side}/{seed}.proto"), &text);
+            dir.write(&format!("{side}/{seed}.proto"), &text);
             parse(Protobuf, &text)
         });
         ours.push(verdict(&new, &old, Policy::Strict));
     }
     // A registry allows a field to be deleted without reserving its number.
-    folder.write(
+    dir.write(
         "new/buf.yaml",
         "{version: v2, breaking: {use: [WIRE], except: [FIELD_NO_DELETE_UNLESS_NUMBER_RESERVED]}}",
     );
     let mut theirs: BTreeMap<usize, Vec<String>> = BTreeMap::new();
-    for line in folder.lines("./buf breaking new --against old --error-format json; test $? = 100") {
+    for line in dir.lines("./buf breaking new --against old --error-format json; test $? = 100") {
         let finding: Value = serde_json::from_str(&line).unwrap();
         let seed = finding["path"].as_str().unwrap().trim_matches(|letter: char| !letter.is_ascii_digit());
         theirs.entry(seed.parse().unwrap()).or_default().push(format!(
@@ -213,25 +213,25 @@ fn allowed_by_registries(finding: &str) -> &'static str {
 fn json_schema_agrees_with_python() {
     const PAIR_COUNT: u64 = 3_000;
     const VALUE_COUNT: u64 = 80;
-    let folder = Folder::new();
-    folder.run("python3 -m venv python && python/bin/pip -q install jsonschema==4.25.1");
-    folder.write(
+    let dir = OracleDir::new();
+    dir.run("python3 -m venv python && python/bin/pip -q install jsonschema==4.25.1");
+    dir.write(
         "oracle.py",
         "import json, jsonschema\nfor schema, values in map(json.loads, open('questions')):\n    \
          print(*map(int, map(jsonschema.Draft202012Validator(schema).is_valid, values)), sep='')",
     );
-    let mut questions = Vec::new();
+    let mut cases = Vec::new();
     let mut ours = Vec::new();
     let mut compatible = Vec::new();
     for seed in 0..PAIR_COUNT {
         let values: Vec<String> =
-            (0..VALUE_COUNT).map(|index| json_value(Dice::new(seed + index, 0), 2)).collect();
+            (0..VALUE_COUNT).map(|index| json_value(Rng::new(seed + index, 0), 2)).collect();
         let [old, new] = [0, 1].map(|variant| parse(Json, &schema_and_record(Json, seed, variant).0));
         if !new.is_same_as(&old) && verdict(&new, &old, Policy::Strict) == "fine" {
             compatible.push(ours.len());
         }
         for schema in [old, new] {
-            questions.push(format!("[{},[{}]]", schema.canonical(), values.join(",")));
+            cases.push(format!("[{},[{}]]", schema.canonical(), values.join(",")));
             ours.push(
                 values
                     .iter()
@@ -240,20 +240,20 @@ fn json_schema_agrees_with_python() {
             );
         }
     }
-    folder.write("questions", questions.join("\n"));
-    let theirs = folder.lines("python/bin/python oracle.py");
-    (0..ours.len()).for_each(|index| assert_eq!(ours[index], theirs[index], "{}", questions[index]));
-    let mut kept_count = 0;
+    dir.write("questions", cases.join("\n"));
+    let theirs = dir.lines("python/bin/python oracle.py");
+    (0..ours.len()).for_each(|index| assert_eq!(ours[index], theirs[index], "{}", cases[index]));
+    let mut still_valid_count = 0;
     for &old in &compatible {
         assert!(
             theirs[old].bytes().zip(theirs[old + 1].bytes()).all(|(was, is)| was <= is),
             "{:?}",
-            &questions[old..old + 2]
+            &cases[old..old + 2]
         );
-        kept_count += theirs[old].matches('1').count();
+        still_valid_count += theirs[old].matches('1').count();
     }
     println!(
-        "JSON Schema: {} validations match Python's; across {} compatible changes, all {kept_count} \
+        "JSON Schema: {} validations match Python's; across {} compatible changes, all {still_valid_count} \
          valid values stayed valid",
         2 * PAIR_COUNT * VALUE_COUNT,
         compatible.len()

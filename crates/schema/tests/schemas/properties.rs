@@ -1,6 +1,6 @@
 //! Properties that hold for every generated schema.
 
-use crate::generate::{Dice, json_value, schema_and_record};
+use crate::generate::{Rng, json_value, schema_and_record};
 use crate::{parse, verdict};
 use klamm_schema::SchemaType::{Avro, Json, Protobuf};
 use klamm_schema::{Policy, Schema, Validation};
@@ -57,7 +57,7 @@ proptest! {
     #[test]
     fn a_compatible_json_schema_accepts_every_value_that_the_old_one_accepted(seed: u64) {
         let versions = [0, 1, 2, 3].map(|variant| parse(Json, &schema_and_record(Json, seed, variant).0));
-        let values: Vec<String> = (0..60).map(|index| json_value(Dice::new(seed ^ index, 0), 2)).collect();
+        let values: Vec<String> = (0..60).map(|index| json_value(Rng::new(seed ^ index, 0), 2)).collect();
         for old in &versions {
             let valid: Vec<&String> = values.iter().filter(|value| old.encode(value, None).is_ok()).collect();
             for new in versions.iter().filter(|new| !new.is_same_as(old) && verdict(new, old, Policy::Strict) == "fine") {

@@ -1,6 +1,8 @@
 //! Tests for each Protobuf parsing, compatibility and encoding rule.
 
-use crate::{check_changes, check_mistakes, from_hex, parse, parse_with, quotes, rows, verdict};
+use crate::{
+    check_changes, check_invalid_schemas, double_quoted, from_hex, parse, parse_with, rows, verdict,
+};
 use klamm_schema::SchemaType::Protobuf;
 use klamm_schema::{Policy, Schema};
 
@@ -38,7 +40,7 @@ fn normalization_sorts_everything_except_messages() {
         proto3("package p; message B { A y = 2 [lazy = true, deprecated = true]; bool x = 1; } message A {}");
     let expected = "syntax = 'proto3';\npackage p;\n\nmessage B {\n  bool x = 1;\n  .p.A y = 2 [\n    \
                     deprecated = true,\n    lazy = true\n  ];\n}\nmessage A {}\n";
-    assert_eq!(schema.normalized(), quotes(expected));
+    assert_eq!(schema.normalized(), double_quoted(expected));
     assert_eq!(schema.field_names(), ["y", "x"]);
     assert!(!proto3("message A {} message B {}").is_same_as(&proto3("message B {} message A {}")));
 }
@@ -52,7 +54,7 @@ fn a_nested_message_keeps_its_index_next_to_maps() {
         let schema = message(&format!("{map} message Inner {{ bool b = 1; }}"));
         let stored = parse(Protobuf, parse(Protobuf, &schema.formatted("serialized").unwrap()).canonical());
         assert_eq!(stored.encode("{}", Some("M.Inner")), Ok(from_hex(path)));
-        assert_eq!(stored.decode(&from_hex(path)), Ok(quotes("{'b':false}")));
+        assert_eq!(stored.decode(&from_hex(path)), Ok(double_quoted("{'b':false}")));
     }
     assert!(message("").encode("{}", Some("google.protobuf.Any")).is_err());
 }
@@ -71,7 +73,7 @@ fn imports_are_references_or_built_in() {
         });
         let expected =
             "FIELD_SCALAR_KIND_CHANGED at /p.A/a: the reader has `string`, but the writer has `bool`";
-        assert_eq!(new.reads(&old, Policy::Strict).unwrap()[0].to_string(), expected);
+        assert_eq!(new.check_can_read(&old, Policy::Strict).unwrap()[0].to_string(), expected);
         assert_eq!(new.encode("{}", None), Ok(vec![0]));
     }
 }
@@ -96,7 +98,7 @@ fn schema_errors_report_their_location() {
         syntax = 'proto3'; enum E { A = 1; } | first enum value | read
         syntax = 'proto3'; message M { bool a_b = 1; bool aB = 2; } | same JSON name | read
         syntax = 'proto3'; message M { required M a = 1; } | required fields are not allowed | read";
-    check_mistakes(Protobuf, table);
+    check_invalid_schemas(Protobuf, table);
 }
 
 #[test]
@@ -158,15 +160,15 @@ fn records_are_encoded_and_decoded() {
         $Value a = 1; | {'a':null} | 00 0a02 0800 | {'a':null}
         $Any a = 1; | {'a':{'x':1,'@type':'/N'}} | 00 0a08 0a022f4e 12020801 | {'a':{'@type':'/N','x':1,'y':0}}
         $Any a = 1; | {'a':{'@type':'X','value':'AA'}} | 00 0a06 0a0158 120100 | {'a':{'@type':'X','value':'AA=='}}";
-    for [fields, given, bytes, printed] in rows(table) {
-        assert_eq!(message(fields).encode(&quotes(given), None), Ok(from_hex(bytes)), "{given}");
-        assert_eq!(message(fields).decode(&from_hex(bytes)), Ok(quotes(printed)));
+    for [fields, input, bytes, output] in rows(table) {
+        assert_eq!(message(fields).encode(&double_quoted(input), None), Ok(from_hex(bytes)), "{input}");
+        assert_eq!(message(fields).decode(&from_hex(bytes)), Ok(double_quoted(output)));
     }
     let schema = parse(Protobuf, EVERYTHING);
-    let text = quotes("{'id':'1','states':[],'lines':{},'[shop.orders.Line.extra]':{'part':[{}]}}");
+    let text = double_quoted("{'id':'1','states':[],'lines':{},'[shop.orders.Line.extra]':{'part':[{}]}}");
     assert_eq!(schema.encode(&text, None), Ok(from_hex("00 0801 a20602 0b0c")));
     assert_eq!(schema.decode(&from_hex("00 0801 a20602 0b0c")), Ok(text));
-    assert_eq!(schema.encode("{}", Some("shop.orders.Order")).unwrap_err().place, "/id");
+    assert_eq!(schema.encode("{}", Some("shop.orders.Order")).unwrap_err().location, "/id");
 }
 
 #[test]
@@ -177,8 +179,8 @@ fn every_valid_wire_encoding_is_decoded() {
         N a = 1; | 00 0a020801 0a021002 | {'a':{'x':1,'y':2}}
         oneof o { N a = 1; bool b = 2; } | 00 0a020801 1001 0a021002 | {'a':{'x':0,'y':2}}
         map<int32, int32> a = 1; | 00 0a021001 0a021002 | {'a':{'0':2}}";
-    for [fields, bytes, printed] in rows(table) {
-        assert_eq!(message(fields).decode(&from_hex(bytes)), Ok(quotes(printed)));
+    for [fields, bytes, output] in rows(table) {
+        assert_eq!(message(fields).decode(&from_hex(bytes)), Ok(double_quoted(output)));
     }
 }
 
@@ -192,8 +194,8 @@ fn invalid_records_are_rejected_with_their_location() {
         {'b':4294967296} | /b
         {'c':'2023-02-29T00:00:00Z'} | /c
         {'d':[1,1e39]} | /d/1";
-    for [text, place] in rows(texts) {
-        assert_eq!(schema.encode(&quotes(text), None).expect_err(text).place, place);
+    for [text, location] in rows(texts) {
+        assert_eq!(schema.encode(&double_quoted(text), None).expect_err(text).location, location);
     }
     for bytes in ["", "01", "0204", "00 0801", "00 1200", "00 0a05", "00 00", "00 0b", "00 220100"] {
         assert!(schema.decode(&from_hex(bytes)).is_err(), "{bytes}");
@@ -203,12 +205,12 @@ fn invalid_records_are_rejected_with_their_location() {
 #[test]
 fn message_indexes_that_count_map_entries_resolve_to_the_nested_message() {
     let outer = "message Outer { map<string, string> labels = 1; message Note { string text = 1; } }";
-    assert_eq!(proto3(outer).decode(&from_hex("04 00 02 0a 02 6869")), Ok(quotes("{'text':'hi'}")));
+    assert_eq!(proto3(outer).decode(&from_hex("04 00 02 0a 02 6869")), Ok(double_quoted("{'text':'hi'}")));
     // With two nested messages, the index is valid under both ways of counting, so the record's fields
     // decide.
     let two = proto3(&outer.replace("} }", "} message Count { int32 n = 1; } }"));
-    assert_eq!(two.decode(&from_hex("04 00 02 0a 02 6869")), Ok(quotes("{'text':'hi'}")));
-    assert_eq!(two.decode(&from_hex("04 00 02 08 07")), Ok(quotes("{'n':7}")));
+    assert_eq!(two.decode(&from_hex("04 00 02 0a 02 6869")), Ok(double_quoted("{'text':'hi'}")));
+    assert_eq!(two.decode(&from_hex("04 00 02 08 07")), Ok(double_quoted("{'n':7}")));
 }
 
 #[test]
@@ -216,19 +218,22 @@ fn an_import_used_only_for_options_needs_no_reference() {
     let schema = proto3(
         "import 'validate/validate.proto'; message M { string a = 1 [(validate.rules).string.min_len = 1]; }",
     );
-    assert_eq!(schema.encode(&quotes("{'a':'x'}"), None), Ok(from_hex("00 0a 01 78")));
+    assert_eq!(schema.encode(&double_quoted("{'a':'x'}"), None), Ok(from_hex("00 0a 01 78")));
 }
 
 #[test]
 fn a_message_may_move_to_another_package_if_its_fields_are_compatible() {
-    let user = |package: &str, field: &str| {
+    let importing_schema = |package: &str, field: &str| {
         let money = format!("syntax = 'proto3'; package {package}; message Money {{ {field} units = 1; }}");
         let text = format!("syntax = 'proto3'; import 'money.proto'; message M {{ {package}.Money a = 1; }}");
         parse_with(Protobuf, &text, &[("money.proto", &money)]).unwrap()
     };
-    assert_eq!(verdict(&user("v2", "int64"), &user("v1", "int64"), Policy::Strict), "fine");
     assert_eq!(
-        verdict(&user("v2", "string"), &user("v1", "int64"), Policy::Strict),
+        verdict(&importing_schema("v2", "int64"), &importing_schema("v1", "int64"), Policy::Strict),
+        "fine"
+    );
+    assert_eq!(
+        verdict(&importing_schema("v2", "string"), &importing_schema("v1", "int64"), Policy::Strict),
         "FIELD_SCALAR_KIND_CHANGED"
     );
 }
@@ -244,12 +249,15 @@ fn a_descriptor_has_a_json_name_only_if_the_text_sets_one() {
 
 #[test]
 fn a_message_with_the_same_short_name_in_another_parent_is_a_different_type() {
-    let with = |name| {
+    let schema_using = |name| {
         proto3(&format!(
             "message M {{ {name}.Id a = 1; }} message Cat {{ message Id {{}} }} message Dog {{ message Id {{}} }}"
         ))
     };
-    assert_eq!(verdict(&with("Dog"), &with("Cat"), Policy::Strict), "FIELD_NAMED_TYPE_CHANGED");
+    assert_eq!(
+        verdict(&schema_using("Dog"), &schema_using("Cat"), Policy::Strict),
+        "FIELD_NAMED_TYPE_CHANGED"
+    );
 }
 
 #[test]

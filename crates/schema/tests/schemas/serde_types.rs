@@ -1,6 +1,6 @@
 //! Tests for converting records to and from serde types.
 
-use crate::{parse, quotes};
+use crate::{double_quoted, parse};
 use klamm_schema::SchemaType::{Avro, Json, Protobuf};
 use klamm_schema::{JsonForm, Schema};
 use serde::{Deserialize, Serialize};
@@ -95,7 +95,7 @@ fn an_enum_variant_selects_the_branch_of_an_avro_union() {
         (Event::String("a".to_owned()), "{'string':'a'}"),
     ] {
         let payload = schema.serialize(&event, None).unwrap();
-        assert_eq!(schema.decode_as(&payload, JsonForm::Standard), Ok(quotes(json)));
+        assert_eq!(schema.decode_as(&payload, JsonForm::Standard), Ok(double_quoted(json)));
         assert_eq!(schema.deserialize(&payload), Ok(event));
     }
 }

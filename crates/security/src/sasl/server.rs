@@ -10,13 +10,13 @@ use klamm_protocol::time::WallMs;
 
 use super::Mechanism;
 use crate::delegation::TokenKey;
-use crate::jwt::{Expected, KeySet, Rejection};
+use crate::jwt::{ExpectedClaims, KeySet, Rejection};
 use crate::scram::Hash;
 use crate::scram::server::{Challenge, Decoys};
 
 /// The users that may authenticate.
 #[derive(Clone, Copy)]
-pub struct Users<'a> {
+pub struct KnownUsers<'a> {
     /// The passwords by user name, for PLAIN.
     pub plain: &'a BTreeMap<String, String>,
     /// The image that holds the SCRAM credentials.
@@ -27,9 +27,9 @@ pub struct Users<'a> {
 
 /// The result of handling one token from the client.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum SaslStep {
     /// Send this challenge and pass in the client's next token.
-    More(String),
+    Continue(String),
     /// Authentication succeeded. The fields are the user name and the final message to send.
     Done(String, String),
     /// Authentication failed.
@@ -38,9 +38,9 @@ pub enum Step {
 
 /// The settings for authenticating with tokens. By default, no tokens are accepted.
 #[derive(Clone, Default)]
-pub struct Tokens {
+pub struct TokenSettings {
     /// The keys and expected claims for OAUTHBEARER tokens.
-    pub signed: Option<(Arc<KeySet>, Arc<Expected>)>,
+    pub signed: Option<(Arc<KeySet>, Arc<ExpectedClaims>)>,
     /// The key for delegation tokens.
     pub delegated: Option<Arc<TokenKey>>,
     /// The current time, against which token expiry is checked.
@@ -48,47 +48,53 @@ pub struct Tokens {
 }
 
 /// The server's state in one SASL exchange.
-pub struct Server {
+pub struct SaslServer {
     mechanism: Mechanism,
     challenge: Option<Challenge>,
     /// The token settings for the next step.
-    pub tokens: Tokens,
+    pub tokens: TokenSettings,
     /// The expiry time of the token that the client authenticated with.
-    pub end: Option<WallMs>,
+    pub token_expiry: Option<WallMs>,
     /// The id of that token, if it is a delegation token.
     pub token_id: Option<Arc<str>>,
     /// The reason that an OAUTHBEARER token was rejected.
     pub rejection: Option<Rejection>,
 }
 
-impl Server {
+impl SaslServer {
     /// Creates a server that waits for the client's first token.
     #[must_use]
     pub fn new(mechanism: Mechanism) -> Self {
         Self {
             mechanism,
             challenge: None,
-            tokens: Tokens::default(),
-            end: None,
+            tokens: TokenSettings::default(),
+            token_expiry: None,
             token_id: None,
             rejection: None,
         }
     }
 
     /// Handles the client's next token. `random` must be unpredictable.
-    pub fn step(&mut self, token: &[u8], users: Users<'_>, random: u128) -> Step {
+    pub fn step(&mut self, token: &[u8], users: KnownUsers<'_>, random: u128) -> SaslStep {
         let step = match (self.mechanism, self.challenge.take()) {
             (Mechanism::Plain, _) => {
-                plain_user(token, users.plain).map(|user| Step::Done(user, String::new()))
+                plain_user(token, users.plain).map(|user| SaslStep::Done(user, String::new()))
             }
             (Mechanism::OAuthBearer, _) => self.bearer(token),
             (Mechanism::Scram(hash), None) => self.challenge(hash, token, users, random),
             (Mechanism::Scram(_), Some(challenge)) => self.verify(challenge, token, users.image),
         };
-        step.unwrap_or(Step::Failed)
+        step.unwrap_or(SaslStep::Failed)
     }
 
-    fn challenge(&mut self, hash: Hash, first: &[u8], users: Users<'_>, random: u128) -> Option<Step> {
+    fn challenge(
+        &mut self,
+        hash: Hash,
+        first: &[u8],
+        users: KnownUsers<'_>,
+        random: u128,
+    ) -> Option<SaslStep> {
         let find = |user: &str, token_salt: Option<&[u8]>| match (token_salt, users.extra) {
             (Some(salt), _) => {
                 let (id, _) = users.image.tokens().get_key_value(user)?;
@@ -97,40 +103,42 @@ impl Server {
             (_, Some((name, credential))) if name == user => Some(credential.clone()),
             _ => users.image.scram().get(&(hash as i8, user.into())).map(|it| ScramCredential::clone(it)),
         };
-        let (challenge, answer) = Challenge::new(hash, first, random, find, Decoys::of(hash, users.image))?;
+        let (challenge, server_first) =
+            Challenge::new(hash, first, random, find, Decoys::from_image(hash, users.image))?;
         self.challenge = Some(challenge);
-        Some(Step::More(answer))
+        Some(SaslStep::Continue(server_first))
     }
 
-    fn verify(&mut self, challenge: Challenge, proof: &[u8], image: &MetadataImage) -> Option<Step> {
-        let last = challenge.verify(proof)?;
+    fn verify(&mut self, challenge: Challenge, proof: &[u8], image: &MetadataImage) -> Option<SaslStep> {
+        let server_final = challenge.verify(proof)?;
         if !challenge.is_token {
-            return Some(Step::Done(challenge.user, last));
+            return Some(SaslStep::Done(challenge.user, server_final));
         }
         let token = image.tokens().get(&*challenge.user).filter(|it| !it.has_expired(self.tokens.now))?;
-        self.end = Some(WallMs(token.expiration_timestamp_ms));
+        self.token_expiry = Some(WallMs(token.expiration_timestamp_ms));
         self.token_id = Some(challenge.user.into());
-        Some(Step::Done(token.owner.strip_prefix("User:")?.to_owned(), last))
+        Some(SaslStep::Done(token.owner.strip_prefix("User:")?.to_owned(), server_final))
     }
 
     /// Handles an OAUTHBEARER message. An invalid token is first reported in a challenge without an error
     /// code, and authentication fails in the next round. Clients hang if it fails in the first round.
-    fn bearer(&mut self, message: &[u8]) -> Option<Step> {
+    fn bearer(&mut self, message: &[u8]) -> Option<SaslStep> {
         let (keys, expected) = self.tokens.signed.as_ref().filter(|_| self.rejection.is_none())?;
-        let (acting_as, pairs) =
+        let (authorization_id, pairs) =
             std::str::from_utf8(message).ok()?.strip_prefix("n,")?.split_once(",\x01")?;
         let (scheme, token) =
             pairs.split('\x01').find_map(|pair| pair.strip_prefix("auth="))?.split_once(' ')?;
         scheme.eq_ignore_ascii_case("bearer").then_some(())?;
         match expected.check(keys, token.trim(), self.tokens.now) {
-            Ok((user, end)) => {
-                self.end = Some(end);
-                let is_itself = acting_as.is_empty() || acting_as.strip_prefix("a=") == Some(&user);
-                is_itself.then(|| Step::Done(user, String::new()))
+            Ok((user, expiry)) => {
+                self.token_expiry = Some(expiry);
+                let is_same_user =
+                    authorization_id.is_empty() || authorization_id.strip_prefix("a=") == Some(&user);
+                is_same_user.then(|| SaslStep::Done(user, String::new()))
             }
             Err(rejection) => {
                 self.rejection = Some(rejection);
-                Some(Step::More(self.mechanism.failure()))
+                Some(SaslStep::Continue(self.mechanism.failure_message()))
             }
         }
     }
@@ -138,17 +146,17 @@ impl Server {
 
 fn plain_user(token: &[u8], users: &BTreeMap<String, String>) -> Option<String> {
     let fields: Vec<&str> = std::str::from_utf8(token).ok()?.splitn(4, '\0').collect();
-    let [acting_as, user, password] = fields[..] else { return None };
+    let [authorization_id, user, password] = fields[..] else { return None };
     // Compare digests so that the timing does not even reveal the password's length (CVE-2021-38153).
     let supplied = digest(&SHA256, password.as_bytes());
     let expected = digest(&SHA256, users.get(user).map_or("", String::as_str).as_bytes());
     verify_slices_are_equal(supplied.as_ref(), expected.as_ref()).ok()?;
-    (!password.is_empty() && ["", user].contains(&acting_as)).then(|| user.to_owned())
+    (!password.is_empty() && ["", user].contains(&authorization_id)).then(|| user.to_owned())
 }
 
 #[cfg(test)]
 mod tests {
-    use klamm_cluster::controller::with_first_users;
+    use klamm_cluster::controller::bootstrap_records_with_users;
     use klamm_protocol::ids::{Offset, Uuid};
     use klamm_protocol::messages::metadata_records::RegisterBrokerRecord;
 
@@ -156,8 +164,9 @@ mod tests {
 
     #[test]
     fn an_unknown_users_salt_survives_a_restart_and_is_independent_of_passwords() {
-        let answer = |password, process, directory| {
-            let mut records = with_first_users(None, &[Hash::Sha256.user("admin", password, 1)]);
+        let server_first = |password, process, directory| {
+            let mut records =
+                bootstrap_records_with_users(None, &[Hash::Sha256.user_change("admin", password, 1)]);
             records.push(
                 RegisterBrokerRecord {
                     incarnation_id: Uuid(process),
@@ -167,14 +176,14 @@ mod tests {
                 .into(),
             );
             let image = &klamm_cluster::snapshot::image_of(Offset(0), &records);
-            Server::new(Mechanism::Scram(Hash::Sha256)).step(
+            SaslServer::new(Mechanism::Scram(Hash::Sha256)).step(
                 b"n,,n=nobody,r=1",
-                Users { plain: &BTreeMap::new(), image, extra: None },
+                KnownUsers { plain: &BTreeMap::new(), image, extra: None },
                 1,
             )
         };
-        assert_eq!(answer("one", 1, 1_000), answer("another", 2, 1_000));
-        assert_ne!(answer("one", 1, 1_000), answer("one", 1, 2_000));
+        assert_eq!(server_first("one", 1, 1_000), server_first("another", 2, 1_000));
+        assert_ne!(server_first("one", 1, 1_000), server_first("one", 1, 2_000));
     }
 
     #[test]

@@ -32,27 +32,31 @@ impl Hash {
     /// Derives a credential from a password, with a salt generated from `random` and the minimum iteration
     /// count.
     #[must_use]
-    pub fn credential_of(self, password: &str, random: u128) -> ScramCredential {
+    pub fn credential_from_password(self, password: &str, random: u128) -> ScramCredential {
         let salt = base_36(0, random);
         let iterations = *SCRAM_ITERATIONS.start();
-        self.credential(salt.as_bytes(), &self.salted(password, salt.as_bytes(), iterations), iterations)
+        self.credential(
+            salt.as_bytes(),
+            &self.salted_password(password, salt.as_bytes(), iterations),
+            iterations,
+        )
     }
 
     /// Returns the change that gives the user `name` a credential derived from `password`.
     #[must_use]
-    pub fn user(self, name: &str, password: &str, random: u128) -> ScramChange {
+    pub fn user_change(self, name: &str, password: &str, random: u128) -> ScramChange {
         ScramChange {
             user: name.to_owned(),
             mechanism: self as i8,
-            credential: Some(self.credential_of(password, random)),
+            credential: Some(self.credential_from_password(password, random)),
         }
     }
 
     /// Returns a decoy credential for an unknown user. No password matches it.
     fn decoy(self, name: &str, Decoys { key, iterations }: Decoys) -> ScramCredential {
-        let drawn = self.mac(&key.to_be_bytes(), name.as_bytes());
-        let salt = base_36(drawn[16] & 3, drawn.first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes)));
-        let zeros = Secret(vec![0; drawn.len()].into());
+        let seed = self.mac(&key.to_be_bytes(), name.as_bytes());
+        let salt = base_36(seed[16] & 3, seed.first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes)));
+        let zeros = Secret(vec![0; seed.len()].into());
 
         ScramCredential {
             salt: Secret(salt.into()),
@@ -75,7 +79,7 @@ pub(crate) struct Decoys {
 impl Decoys {
     /// Derives the key from a log directory id. That id is random, is the same on all nodes and across
     /// restarts, and is not revealed to unauthenticated clients.
-    pub(crate) fn of(hash: Hash, image: &MetadataImage) -> Self {
+    pub(crate) fn from_image(hash: Hash, image: &MetadataImage) -> Self {
         let first = image.brokers().values().next();
         let id =
             first.map(|it| it.directories.iter().min().map_or(it.incarnation_id, |directory| directory.0));
@@ -99,7 +103,7 @@ pub(crate) struct Challenge {
     client_nonce: String,
     nonce: String,
     /// The client-first and server-first messages, which form the start of the AuthMessage.
-    said: String,
+    first_messages: String,
 }
 
 impl Challenge {
@@ -113,12 +117,12 @@ impl Challenge {
         decoys: Decoys,
     ) -> Option<(Self, String)> {
         let first = std::str::from_utf8(first).ok().filter(|first| first.len() <= FIRST_BYTES_MAX)?;
-        let (acting_as, bare) = first.strip_prefix("n,")?.split_once(',')?;
+        let (authorization_id, bare) = first.strip_prefix("n,")?.split_once(',')?;
         let mut fields = bare.split(',');
         let name = fields.next()?.strip_prefix("n=")?;
         let client_nonce = fields.next()?.strip_prefix("r=")?;
         // A user must not assume another identity (CVE-2017-12610).
-        if !acting_as.is_empty() && acting_as.strip_prefix("a=") != Some(name) {
+        if !authorization_id.is_empty() && authorization_id.strip_prefix("a=") != Some(name) {
             return None;
         }
         let user = name.replace("=2C", ",").replace("=3D", "=");
@@ -127,28 +131,32 @@ impl Challenge {
         let is_token = fields.any(|field| field.eq_ignore_ascii_case("tokenauth=true"));
         let credential = find(&user, is_token.then_some(&decoy.salt.0)).unwrap_or(decoy);
         let nonce = format!("{client_nonce}{}", base_36(0, random));
-        let answer = format!("r={nonce},s={},i={}", BASE64.encode(&credential.salt.0), credential.iterations);
-        let binding = format!("c={},r=", BASE64.encode(format!("n,{acting_as},")));
+        let server_first =
+            format!("r={nonce},s={},i={}", BASE64.encode(&credential.salt.0), credential.iterations);
+        let binding = format!("c={},r=", BASE64.encode(format!("n,{authorization_id},")));
         let client_nonce = client_nonce.to_owned();
-        let said = format!("{bare},{answer}");
-        Some((Self { hash, user, is_token, credential, binding, client_nonce, nonce, said }, answer))
+        let first_messages = format!("{bare},{server_first}");
+        Some((
+            Self { hash, user, is_token, credential, binding, client_nonce, nonce, first_messages },
+            server_first,
+        ))
     }
 
     /// Verifies the proof in the client-final message and returns the server-final message if it is valid.
-    pub(crate) fn verify(&self, last: &[u8]) -> Option<String> {
+    pub(crate) fn verify(&self, client_final: &[u8]) -> Option<String> {
         let Self { hash, credential, .. } = self;
-        let (unproven, proof) = std::str::from_utf8(last).ok()?.rsplit_once(",p=")?;
-        let nonce = unproven.strip_prefix(&self.binding)?.split(',').next()?;
+        let (without_proof, proof) = std::str::from_utf8(client_final).ok()?.rsplit_once(",p=")?;
+        let nonce = without_proof.strip_prefix(&self.binding)?.split(',').next()?;
         // The client must return the server's entire nonce (CVE-2024-56128). librdkafka before 2.6.1 prepends
         // its own nonce a second time.
         if nonce != self.nonce && nonce.strip_prefix(&self.client_nonce) != Some(&self.nonce) {
             return None;
         }
-        let said = format!("{},{unproven}", self.said);
+        let auth_message = format!("{},{without_proof}", self.first_messages);
         let client_key =
-            xor(&BASE64.decode(proof).ok()?, &hash.mac(&credential.stored_key.0, said.as_bytes()));
+            xor(&BASE64.decode(proof).ok()?, &hash.mac(&credential.stored_key.0, auth_message.as_bytes()));
         verify_slices_are_equal(&hash.digest(&client_key), &credential.stored_key.0).ok()?;
-        Some(format!("v={}", BASE64.encode(hash.mac(&credential.server_key.0, said.as_bytes()))))
+        Some(format!("v={}", BASE64.encode(hash.mac(&credential.server_key.0, auth_message.as_bytes()))))
     }
 }
 
@@ -158,12 +166,13 @@ impl Challenge {
 /// # Errors
 /// Returns a description of the problem. It never includes the input, which contains a password.
 pub fn parse_user(text: &str, random: u128) -> Result<ScramChange, &'static str> {
-    const FORM: &str = "expected SCRAM-SHA-512=[name=NAME,password=PASSWORD], or the same with SCRAM-SHA-256";
+    const USAGE: &str =
+        "expected SCRAM-SHA-512=[name=NAME,password=PASSWORD], or the same with SCRAM-SHA-256";
     let (mechanism, fields) =
-        text.trim().strip_suffix(']').and_then(|text| text.split_once("=[")).ok_or(FORM)?;
-    let hash = Hash::ALL.into_iter().find(|hash| hash.name() == mechanism).ok_or(FORM)?;
+        text.trim().strip_suffix(']').and_then(|text| text.split_once("=[")).ok_or(USAGE)?;
+    let hash = Hash::ALL.into_iter().find(|hash| hash.name() == mechanism).ok_or(USAGE)?;
     let fields: Vec<_> =
-        fields.split(',').map(|field| field.split_once('=')).collect::<Option<_>>().ok_or(FORM)?;
+        fields.split(',').map(|field| field.split_once('=')).collect::<Option<_>>().ok_or(USAGE)?;
     if fields
         .iter()
         .any(|(key, _)| !["name", "password", "salt", "saltedpassword", "iterations"].contains(&key.trim()))
@@ -186,12 +195,12 @@ pub fn parse_user(text: &str, random: u128) -> Result<ScramChange, &'static str>
         .ok_or("iterations must be between 4096 and 16384")?;
     let salt = decoded("salt")?.unwrap_or_else(|| base_36(0, random).into_bytes());
     let salted = match (field("password"), decoded("saltedpassword")?) {
-        (Some(password), None) => hash.salted(password, &salt, iterations),
+        (Some(password), None) => hash.salted_password(password, &salt, iterations),
         (None, Some(salted)) if field("salt").is_some() => salted,
         _ => return Err("specify either a password, or a saltedpassword together with its salt"),
     };
     let credential = Some(hash.credential(&salt, &salted, iterations));
-    Ok(ScramChange { user: field("name").ok_or(FORM)?.to_owned(), mechanism: hash as i8, credential })
+    Ok(ScramChange { user: field("name").ok_or(USAGE)?.to_owned(), mechanism: hash as i8, credential })
 }
 
 #[cfg(test)]
@@ -216,38 +225,39 @@ mod tests {
 
     #[test]
     fn matches_the_example_exchange_in_rfc_7677() {
-        let answer =
+        let server_first =
             b"r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096";
-        let (last, expected) =
-            final_message(HASH, "pencil", "n,,n=user,r=rOprNGfwEbeRWgbNEkqO", answer).unwrap();
-        assert!(last.ends_with(",p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="));
+        let (client_final, expected) =
+            final_message(HASH, "pencil", "n,,n=user,r=rOprNGfwEbeRWgbNEkqO", server_first).unwrap();
+        assert!(client_final.ends_with(",p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="));
         assert_eq!(expected, "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
     }
 
     #[test]
     fn only_the_correct_password_succeeds_and_unknown_users_get_a_similar_challenge() {
-        for (user, password, opens) in
+        for (user, password, succeeds) in
             [("a,=", "pencil", true), ("a,=", "pen", false), ("b", "pencil", false)]
         {
             let first = first_message(user, 1);
-            let (server, answer) = challenge(&first, 2).unwrap();
+            let (server, server_first) = challenge(&first, 2).unwrap();
             assert!(
-                answer.ends_with(",i=5000") && (24..=26).contains(&server.credential.salt.0.len()),
-                "{answer}"
+                server_first.ends_with(",i=5000") && (24..=26).contains(&server.credential.salt.0.len()),
+                "{server_first}"
             );
             assert_eq!(challenge(&first, 3).unwrap().0.credential.salt, server.credential.salt);
-            let (last, expected) = final_message(HASH, password, &first, answer.as_bytes()).unwrap();
-            assert_eq!(server.verify(last.as_bytes()), opens.then_some(expected));
+            let (client_final, expected) =
+                final_message(HASH, password, &first, server_first.as_bytes()).unwrap();
+            assert_eq!(server.verify(client_final.as_bytes()), succeeds.then_some(expected));
         }
     }
 
     #[test]
     fn a_proof_is_valid_only_for_its_own_nonce_cve_2024_56128() {
         let first = first_message("a,=", 1);
-        let (mut server, answer) = challenge(&first, 2).unwrap();
-        let (last, _) = final_message(HASH, "pencil", &first, answer.as_bytes()).unwrap();
+        let (mut server, server_first) = challenge(&first, 2).unwrap();
+        let (client_final, _) = final_message(HASH, "pencil", &first, server_first.as_bytes()).unwrap();
         server.nonce.push('x');
-        assert_eq!(server.verify(last.as_bytes()), None);
+        assert_eq!(server.verify(client_final.as_bytes()), None);
     }
 
     #[test]

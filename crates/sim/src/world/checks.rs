@@ -5,43 +5,43 @@ use std::collections::BTreeMap;
 use klamm_log::{Log, ReadError};
 use klamm_protocol::ids::Offset;
 
-use super::{Outcome, TIMESTAMP_MAX, World, text};
-use crate::compacted::{self, Missing};
-use crate::history::{Batch, Contents, Producer};
+use super::{Outcome, TIMESTAMP_MAX, World, error_text};
+use crate::compacted::{self, AllowedGaps};
+use crate::model::{Batch, Contents, Producer};
 
 impl World {
     /// Checks the log's offsets against the model, and records its flushed offset as guaranteed to survive.
-    pub(super) fn note_promise(&mut self) -> Outcome {
+    pub(super) fn record_durable_end(&mut self) -> Outcome {
         let Some(log) = &self.log else { return Ok(()) };
         let limits = log.view().limits();
         let end = limits.end.offset.0;
         let start = limits.log_start.0;
-        let live = &self.history.live;
+        let live = &self.model.live;
         if (end, start) != (live.end, live.log_start) {
             return Err(format!(
                 "the log covers {start}..{end}, but the model covers {}..{}",
                 live.log_start, live.end
             ));
         }
-        self.history.durable_end = limits.flushed.offset.0;
+        self.model.durable_end = limits.flushed.offset.0;
         Ok(())
     }
 
     /// Checks that every query of the log agrees with the model.
     pub(super) fn check(&self) -> Outcome {
         let log = self.log.as_ref().expect("there is a log to check");
-        let live = &self.history.live;
+        let live = &self.model.live;
         let found = self.read(log)?;
         let readable: Vec<&Batch> = live.readable().collect();
-        let missing = Missing { below: self.history.cleaned_to, from: i64::MAX };
-        compacted::fits(&found.batches, &readable, missing)
+        let gaps = AllowedGaps { below: self.model.cleaned_to, from: i64::MAX };
+        compacted::check_matches(&found.batches, &readable, gaps)
             .map_err(|reason| format!("reads return {found:?} instead of {live:?}: {reason}"))?;
         let view = log.view();
         let end = view.limits().end;
         for batch in live.readable() {
             let epoch = view.epoch_for_offset(Offset(batch.base().max(live.log_start)));
             // The epoch may be unknown for deleted records that reappeared, but it must never be wrong.
-            let is_forgotten = epoch.is_none() && batch.base() < self.log_start_asked;
+            let is_forgotten = epoch.is_none() && batch.base() < self.max_requested_log_start;
             if epoch != Some(batch.header.leader_epoch) && !is_forgotten {
                 return Err(format!("the leader epoch checkpoint has {epoch:?} for {batch:?}"));
             }
@@ -51,13 +51,13 @@ impl World {
             // Corrupt bytes may hide a timestamp.
             return Ok(());
         }
-        for asked in [0, 1, 77, 120, TIMESTAMP_MAX as i64 - 1, TIMESTAMP_MAX as i64] {
-            let answer = view.offset_for_timestamp(asked, end).map_err(text)?;
-            let answer = answer.map(|at| (at.offset.0, at.timestamp));
-            let expected = found.record_for_timestamp(asked);
-            if answer != expected {
+        for target in [0, 1, 77, 120, TIMESTAMP_MAX as i64 - 1, TIMESTAMP_MAX as i64] {
+            let actual = view.offset_for_timestamp(target, end).map_err(error_text)?;
+            let actual = actual.map(|at| (at.offset.0, at.timestamp));
+            let expected = found.record_for_timestamp(target);
+            if actual != expected {
                 return Err(format!(
-                    "looking up timestamp {asked} returned {answer:?} instead of {expected:?}"
+                    "looking up timestamp {target} returned {actual:?} instead of {expected:?}"
                 ));
             }
         }
@@ -81,16 +81,16 @@ impl World {
                 false => view.read_checked(Offset(from), limits.end, 1, true, &mut Vec::new()),
             };
             let batch = match region {
-                Ok(Some(region)) => Batch::read(&region.read().map_err(text)?)?,
+                Ok(Some(region)) => Batch::read(&region.read().map_err(error_text)?)?,
                 Ok(None) if self.config.is_compacted => break,
                 Ok(None) => return Err(format!("nothing to read at {from}")),
-                Err(ReadError::Quarantined { path, range }) => self.refused(&path, &range)?,
+                Err(ReadError::Quarantined { path, range }) => self.quarantined_batch(&path, &range)?,
                 Err(error) => return Err(error.to_string()),
             };
-            if batch.next() <= from {
+            if batch.next_offset() <= from {
                 return Err(format!("a read from {from} returned {batch:?}"));
             }
-            from = batch.next();
+            from = batch.next_offset();
             contents.batches.push(batch);
         }
         Ok(contents)
@@ -105,12 +105,12 @@ impl World {
             .map(|(id, entry)| {
                 let last = entry.batches().iter();
                 let last = last.map(|b| (b.first_sequence(), b.last_sequence, b.first_offset().0)).collect();
-                (id.0, last_of((entry.producer_epoch.0, last), count))
+                (id.0, keep_last_batches((entry.producer_epoch.0, last), count))
             })
             .collect();
-        let expected = self.history.live.producers();
+        let expected = self.model.live.producers();
         let expected: BTreeMap<i64, Producer> =
-            expected.into_iter().map(|(id, producer)| (id, last_of(producer, count))).collect();
+            expected.into_iter().map(|(id, producer)| (id, keep_last_batches(producer, count))).collect();
         if expected != known {
             return Err(format!("the producer state is {known:?} instead of {expected:?}"));
         }
@@ -119,16 +119,22 @@ impl World {
 
     /// Checks what a `read_committed` consumer sees.
     fn check_transactions(&self, log: &Log, found: &Contents) -> Outcome {
-        let live = &self.history.live;
+        let live = &self.model.live;
         let view = log.view();
         let limits = view.limits();
         let Some(last) = found.batches.last() else { return Ok(()) };
-        let region = view.read(Offset(last.base().max(live.log_start)), limits.end, 1, true).map_err(text)?;
+        let region =
+            view.read(Offset(last.base().max(live.log_start)), limits.end, 1, true).map_err(error_text)?;
         let region = region.ok_or("nothing to read in the last batch")?;
-        let listed = view.aborted_transactions(Offset(live.log_start), &region, limits.end).map_err(text)?;
-        let mut listed: Vec<_> =
-            listed.iter().map(|one| (one.producer_id.0, one.first_offset.0, one.last_offset.0)).collect();
-        listed.sort_unstable_by_key(|one| one.2);
+        let listed =
+            view.aborted_transactions(Offset(live.log_start), &region, limits.end).map_err(error_text)?;
+        let mut listed: Vec<_> = listed
+            .iter()
+            .map(|transaction| {
+                (transaction.producer_id.0, transaction.first_offset.0, transaction.last_offset.0)
+            })
+            .collect();
+        listed.sort_unstable_by_key(|transaction| transaction.2);
         // Aborted transactions that compaction has removed need not be listed.
         if !self.config.is_compacted && listed != live.aborted() {
             return Err(format!("the aborted transactions are {listed:?} instead of {:?}", live.aborted()));
@@ -141,17 +147,17 @@ impl World {
             ));
         }
         let is_below = |batch: &&Batch| batch.base() < stable;
-        let is = compacted::last_values(found.batches.iter().filter(is_below), live.log_start, &listed);
-        let of_all =
+        let actual = compacted::last_values(found.batches.iter().filter(is_below), live.log_start, &listed);
+        let expected =
             compacted::last_values(live.readable().filter(is_below), live.log_start, &live.aborted());
-        if is != of_all {
-            return Err(format!("the last values are {is:?} instead of {of_all:?}"));
+        if actual != expected {
+            return Err(format!("the last values are {actual:?} instead of {expected:?}"));
         }
         Ok(())
     }
 }
 
-fn last_of((epoch, mut batches): Producer, count: usize) -> Producer {
+fn keep_last_batches((epoch, mut batches): Producer, count: usize) -> Producer {
     batches.drain(..batches.len().saturating_sub(count));
     (epoch, batches)
 }

@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use klamm_log::Quarantined;
-use klamm_log::disk::{Disk, Draw};
+use klamm_log::QuarantinedRange;
+use klamm_log::disk::{Disk, SeededRng};
 use klamm_protocol::ids::{Offset, PartitionIndex};
 
-use super::{Outcome, World, text};
-use crate::history::Batch;
+use super::{Outcome, World, error_text};
+use crate::model::Batch;
 
 /// The position in a batch at which the bytes covered by its CRC begin.
 const CRC_START: u64 = 21;
@@ -24,16 +24,16 @@ const FILE_BYTES_MAX: u64 = 1 << 24;
 pub(super) struct Damage {
     /// The batches whose reads may be rejected, by base offset, each with its original and its corrupted
     /// form.
-    refused: BTreeMap<i64, (Batch, Vec<u8>)>,
+    quarantined: BTreeMap<i64, (Batch, Vec<u8>)>,
     /// The offset at which the next startup must truncate the log.
-    pub(super) cuts_at: Option<i64>,
+    pub(super) truncates_at: Option<i64>,
     /// The on-disk bytes of the batches that this truncation removes.
     set_aside: Vec<Vec<u8>>,
 }
 
 impl Damage {
     pub(super) fn is_none(&self) -> bool {
-        self.refused.is_empty()
+        self.quarantined.is_empty()
     }
 }
 
@@ -43,71 +43,71 @@ impl World {
         if is_below_point {
             self.checkpoint()?;
         }
-        let points = self.directory().recovery_points().map_err(text)?;
+        let points = self.directory().recovery_points().map_err(error_text)?;
         let point = points.get(&("t".to_owned(), PartitionIndex(0))).map_or(0, |point| point.0);
-        let live = &self.history.live;
+        let live = &self.model.live;
         let durable: Vec<&Batch> =
-            live.readable().filter(|batch| batch.next() <= self.history.durable_end).collect();
+            live.readable().filter(|batch| batch.next_offset() <= self.model.durable_end).collect();
         let last = durable.last().map_or(0, |batch| batch.base());
         let is_candidate = |batch: &&&Batch| match is_below_point {
-            true => batch.next() <= point && !self.damage.refused.contains_key(&batch.base()),
+            true => batch.next_offset() <= point && !self.damage.quarantined.contains_key(&batch.base()),
             false => batch.base() >= point && batch.base() < last,
         };
         let candidates: Vec<&Batch> = durable.iter().filter(is_candidate).copied().collect();
-        let mut draw = Draw::new(seed);
+        let mut rng = SeededRng::new(seed);
         if candidates.is_empty() {
             return Ok(());
         }
-        let batch = candidates[draw.below(candidates.len() as u64) as usize].clone();
+        let batch = candidates[rng.below(candidates.len() as u64) as usize].clone();
         let mut damaged = batch.bytes.clone();
-        let at = CRC_START + draw.below(damaged.len() as u64 - CRC_START);
-        let bit = 1 << draw.below(8);
+        let at = CRC_START + rng.below(damaged.len() as u64 - CRC_START);
+        let bit = 1 << rng.below(8);
         damaged[at as usize] ^= bit;
-        let durable_behind = durable.iter().filter(|other| other.base() > batch.base());
-        let durable_behind: Vec<Vec<u8>> = durable_behind.map(|other| other.bytes.clone()).collect();
+        let durable_after = durable.iter().filter(|other| other.base() > batch.base());
+        let durable_after: Vec<Vec<u8>> = durable_after.map(|other| other.bytes.clone()).collect();
         let view = self.log().view();
-        let region = view.read(Offset(batch.base()), view.limits().end, 1, true).map_err(text)?;
+        let region = view.read(Offset(batch.base()), view.limits().end, 1, true).map_err(error_text)?;
         let region = region.ok_or("the batch to corrupt cannot be read")?;
         self.disk
             .tamper(region.file.path(), |bytes| bytes[(region.position + at) as usize] ^= bit)
-            .map_err(text)?;
+            .map_err(error_text)?;
         if is_below_point {
-            self.damage.refused.insert(batch.base(), (batch, damaged));
+            self.damage.quarantined.insert(batch.base(), (batch, damaged));
         } else {
-            self.damage.cuts_at = Some(batch.base());
-            self.damage.set_aside = [vec![damaged], durable_behind].concat();
+            self.damage.truncates_at = Some(batch.base());
+            self.damage.set_aside = [vec![damaged], durable_after].concat();
         }
         Ok(())
     }
 
     /// Returns the original batch for a quarantined range, after checking that its corrupted bytes are still
     /// there.
-    pub(super) fn refused(&self, path: &Path, range: &Quarantined) -> Result<Batch, String> {
+    pub(super) fn quarantined_batch(&self, path: &Path, range: &QuarantinedRange) -> Result<Batch, String> {
         let unknown = || format!("{range:?} is unexpectedly quarantined");
-        let (batch, damaged) = self.damage.refused.get(&range.offset.0).ok_or_else(unknown)?;
-        if batch.next() != range.end_offset.0 {
+        let (batch, damaged) = self.damage.quarantined.get(&range.offset.0).ok_or_else(unknown)?;
+        if batch.next_offset() != range.end_offset.0 {
             return Err(unknown());
         }
-        let bytes = self.disk.read_file(path, FILE_BYTES_MAX).map_err(text)?;
+        let bytes = self.disk.read_file(path, FILE_BYTES_MAX).map_err(error_text)?;
         match bytes.get(range.position as usize..range.end_position as usize) {
-            Some(there) if there == damaged => Ok(batch.clone()),
+            Some(on_disk) if on_disk == damaged => Ok(batch.clone()),
             _ => Err(format!("the bytes of {range:?} are no longer on disk")),
         }
     }
 
     /// Checks that the batches that recovery set aside still exist.
     pub(super) fn check_set_aside(&self) -> Outcome {
-        if self.damage.set_aside.is_empty() || self.damage.cuts_at.is_some() {
+        if self.damage.set_aside.is_empty() || self.damage.truncates_at.is_some() {
             return Ok(());
         }
         let dir = self.log_path();
         let mut files = Vec::new();
-        let entries = self.disk.list_dir(&dir).map_err(text)?;
+        let entries = self.disk.list_dir(&dir).map_err(error_text)?;
         for entry in entries.iter().filter(|entry| entry.name.contains(".log")) {
-            files.push(self.disk.read_file(&dir.join(&entry.name), FILE_BYTES_MAX).map_err(text)?);
+            files.push(self.disk.read_file(&dir.join(&entry.name), FILE_BYTES_MAX).map_err(error_text)?);
         }
-        let there: BTreeSet<&[u8]> = files.iter().flat_map(|file| batches_in(file)).collect();
-        match self.damage.set_aside.iter().position(|bytes| !there.contains(&bytes[..])) {
+        let on_disk: BTreeSet<&[u8]> = files.iter().flat_map(|file| batches_in(file)).collect();
+        match self.damage.set_aside.iter().position(|bytes| !on_disk.contains(&bytes[..])) {
             None => Ok(()),
             Some(lost) => Err(format!("batch {lost} of those that were set aside is missing")),
         }
@@ -119,8 +119,8 @@ fn batches_in(file: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = file;
     std::iter::from_fn(move || {
         let length = u32::from_be_bytes(*rest.get(8..)?.first_chunk()?);
-        let (batch, behind) = rest.split_at_checked(length as usize + 12)?;
-        rest = behind;
+        let (batch, remainder) = rest.split_at_checked(length as usize + 12)?;
+        rest = remainder;
         Some(batch)
     })
 }

@@ -3,8 +3,8 @@
 use klamm_log::{CommitJournal, JournalRound};
 use klamm_protocol::ids::PartitionIndex;
 
-use super::starts::TOPIC_ID;
-use super::{Outcome, World, text};
+use super::restarts::TOPIC_ID;
+use super::{Outcome, World, error_text};
 use crate::sabotage::sabotaged;
 
 /// The size of each half of the journal. It is small, so that a half occasionally fills up.
@@ -18,53 +18,53 @@ impl World {
             // If the journal cannot be created, a commit falls back to a flush.
             self.journal = CommitJournal::create(&*disk, self.directory().path(), HALF_BYTES).ok();
         }
-        let job = self.log().begin_flush().map_err(text)?;
+        let job = self.log().begin_flush().map_err(error_text)?;
         let mut round = JournalRound::new();
-        let is_copy_enough = round.add(TOPIC_ID, PartitionIndex(0), &job).map_err(text)?;
+        let can_journal = round.add(TOPIC_ID, PartitionIndex(0), &job).map_err(error_text)?;
         let written = match &self.journal {
-            Some(journal) if is_copy_enough => journal.write(round),
+            Some(journal) if can_journal => journal.write(round),
             _ => Ok(false),
         };
         match written {
-            Ok(true) => job.journaled().map_err(text)?,
-            Ok(false) => job.run().map_err(text)?,
+            Ok(true) => job.finish_journaled().map_err(error_text)?,
+            Ok(false) => job.run().map_err(error_text)?,
             Err(error) => {
                 // The directory goes offline.
                 self.log = None;
                 return Err(error.to_string());
             }
         };
-        self.stats.journaled += u64::from(is_copy_enough);
+        self.stats.journaled += u64::from(can_journal);
         self.flushed()
     }
 
     /// Flushes the log while more records are appended and committed, and then clears the journal.
     pub(super) fn write_back(&mut self, seed: u64) -> Outcome {
-        let full = self.journal.as_ref().map(CommitJournal::turn);
-        let job = self.log().begin_flush().map_err(text)?;
+        let full = self.journal.as_ref().map(CommitJournal::switch_half);
+        let job = self.log().begin_flush().map_err(error_text)?;
         self.append(1, seed)?;
         self.commit()?;
-        job.run().map_err(text)?;
+        job.run().map_err(error_text)?;
         self.flushed()?;
-        self.empty(full)
+        self.clear_half(full)
     }
 
     /// Clears the journal before a truncation, because journaled batches would restore the truncated records.
-    pub(super) fn empty_journal(&mut self) -> Outcome {
+    pub(super) fn clear_journal(&mut self) -> Outcome {
         if self.journal.is_some() {
-            let full = self.journal.as_ref().map(CommitJournal::turn);
-            self.log().flush().map_err(text)?;
+            let full = self.journal.as_ref().map(CommitJournal::switch_half);
+            self.log().flush().map_err(error_text)?;
             self.flushed()?;
-            self.empty(full)?;
+            self.clear_half(full)?;
         }
         Ok(())
     }
 
-    fn empty(&mut self, full: Option<klamm_log::FullHalf>) -> Outcome {
-        let emptied = match (&self.journal, full) {
-            (Some(journal), Some(full)) => journal.empty(full),
+    fn clear_half(&mut self, full: Option<klamm_log::FullHalf>) -> Outcome {
+        let cleared = match (&self.journal, full) {
+            (Some(journal), Some(full)) => journal.clear(full),
             _ => Ok(()),
         };
-        emptied.inspect_err(|_| self.log = None).map_err(text)
+        cleared.inspect_err(|_| self.log = None).map_err(error_text)
     }
 }

@@ -13,13 +13,15 @@ pub(super) struct Candidate {
 
 /// Returns the index of the next candidate to clean.
 pub(super) fn filthiest(candidates: &[Candidate]) -> Option<usize> {
-    let due = candidates.iter().enumerate().filter(|(_, one)| one.range.is_due(one.ratio_min));
-    due.max_by(|(_, a), (_, b)| a.range.dirty_ratio().total_cmp(&b.range.dirty_ratio())).map(|(at, _)| at)
+    let due =
+        candidates.iter().enumerate().filter(|(_, candidate)| candidate.range.is_due(candidate.ratio_min));
+    due.max_by(|(_, a), (_, b)| a.range.dirty_ratio().total_cmp(&b.range.dirty_ratio()))
+        .map(|(index, _)| index)
 }
 
 /// Returns the highest dirty ratio among the candidates, as a percentage.
 pub(super) fn max_dirty_percent(candidates: &[Candidate]) -> i64 {
-    candidates.iter().map(|one| (one.range.dirty_ratio() * 100.0) as i64).max().unwrap_or(0)
+    candidates.iter().map(|candidate| (candidate.range.dirty_ratio() * 100.0) as i64).max().unwrap_or(0)
 }
 
 #[cfg(test)]

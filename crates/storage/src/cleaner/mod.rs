@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use klamm_log::LogError;
-use klamm_log::cleaner::{CleanSettings, CleanStats, CleanableRange, Cleaning, Lags, Step};
+use klamm_log::cleaner::{CleanSettings, CleanStats, CleanableRange, Cleaning, CompactionLags, Step};
 use klamm_protocol::ids::{Offset, PartitionIndex, TopicId};
 use klamm_protocol::time::MonoMs;
 use tokio::sync::{mpsc, watch};
@@ -32,14 +32,14 @@ use klamm_host::{Host, Pool};
 const RETRY_MS: u64 = 60_000;
 /// The bytes read and written in one job on the blocking pool. The round trip to the pool takes about 40 µs,
 /// and the work itself a few milliseconds.
-const TURN_BYTES: u64 = 4 << 20;
+const JOB_BYTES_MAX: u64 = 4 << 20;
 /// With a rate limit, jobs are made smaller so that this many run per second.
-const TURNS_PER_SECOND: f64 = 20.0;
+const JOBS_PER_SECOND: f64 = 20.0;
 
-type Key = (TopicId, PartitionIndex);
+type PartitionKey = (TopicId, PartitionIndex);
 
 /// A log that was selected for cleaning.
-struct Chosen {
+struct SelectedLog {
     topic: Arc<Topic>,
     partition: Arc<Partition>,
     range: CleanableRange,
@@ -56,10 +56,10 @@ enum Outcome {
 
 /// The state of the task that selects logs.
 #[derive(Default)]
-struct State {
-    under_way: BTreeSet<Key>,
+struct SchedulerState {
+    in_progress: BTreeSet<PartitionKey>,
     /// When each failed log may be selected again. `None` means not until a restart.
-    set_aside: BTreeMap<Key, Option<MonoMs>>,
+    skipped_until: BTreeMap<PartitionKey, Option<MonoMs>>,
 }
 
 /// Runs the cleaner until the broker stops.
@@ -67,75 +67,78 @@ pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bo
     if !Settings::is_enabled(&storage.layers.load()) {
         return;
     }
-    let (sender, mut ended) = mpsc::unbounded_channel::<(Key, Outcome)>();
+    let (sender, mut completions) = mpsc::unbounded_channel::<(PartitionKey, Outcome)>();
     let throttle = Arc::new(Mutex::new(Throttle::default()));
-    let mut state = State::default();
+    let mut state = SchedulerState::default();
     loop {
-        let settings = Settings::of(&storage.layers.load());
-        while state.under_way.len() < settings.threads && !*stop.borrow() {
-            let Some(chosen) = choose(&storage, &mut state).await else { break };
-            let key = (chosen.partition.topic_id, chosen.partition.index);
-            state.under_way.insert(key);
-            let storage_of_task = storage.clone();
+        let settings = Settings::from_layers(&storage.layers.load());
+        while state.in_progress.len() < settings.threads && !*stop.borrow() {
+            let Some(selected) = choose(&storage, &mut state).await else { break };
+            let key = (selected.partition.topic_id, selected.partition.index);
+            state.in_progress.insert(key);
+            let task_storage = storage.clone();
             let stop = stop.clone();
             let throttle = throttle.clone();
             let sender = sender.clone();
             storage.host.spawn("cleaner", async move {
-                let outcome = clean(&storage_of_task, &chosen, settings, &throttle, stop).await;
-                let outcome = finish(&storage_of_task, &chosen, outcome).await;
+                let outcome = clean(&task_storage, &selected, settings, &throttle, stop).await;
+                let outcome = finish(&task_storage, &selected, outcome).await;
                 let _ = sender.send((key, outcome));
             });
         }
         let next = storage.host.mono().plus_ms(settings.backoff_ms);
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
-            Some((key, outcome)) = ended.recv() => {
-                state.under_way.remove(&key);
+            Some((key, outcome)) = completions.recv() => {
+                state.in_progress.remove(&key);
                 if let Outcome::Failed(error) = outcome {
-                    let until = is_for_want_of_space(&error).then(|| storage.host.mono().plus_ms(RETRY_MS));
-                    state.set_aside.insert(key, until);
+                    let until = is_transient(&error).then(|| storage.host.mono().plus_ms(RETRY_MS));
+                    state.skipped_until.insert(key, until);
                 }
             }
             () = storage.host.sleep_until(next) => {}
         }
-        let uncleanable = state.set_aside.values().filter(|until| until.is_none()).count();
+        let uncleanable = state.skipped_until.values().filter(|until| until.is_none()).count();
         storage.metrics.cleaner.uncleanable_partitions.set(i64::try_from(uncleanable).unwrap_or(i64::MAX));
     }
 }
 
 /// Returns the next log to clean, if any is due.
-async fn choose<H: Host>(storage: &Arc<Storage<H>>, state: &mut State) -> Option<Chosen> {
+async fn choose<H: Host>(storage: &Arc<Storage<H>>, state: &mut SchedulerState) -> Option<SelectedLog> {
     let mono = storage.host.mono();
     let now = storage.host.wall();
-    storage.metrics.cleaner.note_run(mono);
-    state.set_aside.retain(|_, until| until.is_none_or(|until| until > mono));
-    let mut looked_at: Vec<(Arc<Topic>, Arc<Partition>)> = Vec::new();
-    let mut known = BTreeSet::new();
+    storage.metrics.cleaner.record_run(mono);
+    state.skipped_until.retain(|_, until| until.is_none_or(|until| until > mono));
+    let mut eligible: Vec<(Arc<Topic>, Arc<Partition>)> = Vec::new();
+    let mut compacted = BTreeSet::new();
     for topic in storage.topics.load().topics().filter(|topic| topic.config.load().cleanup_policy.compact) {
         for partition in topic.partitions.load().iter().flatten().filter(|partition| !partition.is_offline())
         {
             let key = (partition.topic_id, partition.index);
-            known.insert(key);
-            if !state.under_way.contains(&key) && !state.set_aside.contains_key(&key) {
-                looked_at.push((topic.clone(), partition.clone()));
+            compacted.insert(key);
+            if !state.in_progress.contains(&key) && !state.skipped_until.contains_key(&key) {
+                eligible.push((topic.clone(), partition.clone()));
             }
         }
     }
-    state.set_aside.retain(|key, _| known.contains(key));
+    state.skipped_until.retain(|key, _| compacted.contains(key));
     let dirs = storage.dirs.clone();
     let ranges = storage.host.offload(Pool::ColdRead, move || {
-        let mut found = Vec::with_capacity(looked_at.len());
-        for (topic, partition) in looked_at {
+        let mut results = Vec::with_capacity(eligible.len());
+        for (topic, partition) in eligible {
             let config = topic.config.load();
-            let lags =
-                Lags { min_ms: config.min_compaction_lag_ms, max_ms: config.max_compaction_lag_ms, now };
+            let lags = CompactionLags {
+                min_ms: config.min_compaction_lag_ms,
+                max_ms: config.max_compaction_lag_ms,
+                now,
+            };
             let checkpoint = dirs.cleaned_up_to(&partition);
-            let range = CleanableRange::of(&partition.view, checkpoint, &lags);
+            let range = CleanableRange::compute(&partition.view, checkpoint, &lags);
             let ratio_min = config.min_cleanable_dirty_ratio;
             drop(config);
-            found.push((topic, partition, range.map(|range| Candidate { range, ratio_min })));
+            results.push((topic, partition, range.map(|range| Candidate { range, ratio_min })));
         }
-        found
+        results
     });
     let mut candidates = Vec::new();
     let mut owners = Vec::new();
@@ -152,65 +155,65 @@ async fn choose<H: Host>(storage: &Arc<Storage<H>>, state: &mut State) -> Option
                     topic = %partition.topic, partition = %partition.index, %error,
                     "this log cannot be compacted and is skipped until the broker restarts"
                 );
-                state.set_aside.insert((partition.topic_id, partition.index), None);
+                state.skipped_until.insert((partition.topic_id, partition.index), None);
             }
         }
     }
     storage.metrics.cleaner.max_dirty_percent.set(max_dirty_percent(&candidates));
-    let overdue_ms = candidates.iter().map(|one| one.range.overdue_ms).max().unwrap_or(0);
+    let overdue_ms = candidates.iter().map(|candidate| candidate.range.overdue_ms).max().unwrap_or(0);
     storage.metrics.cleaner.max_compaction_delay_ms.set(overdue_ms);
-    let at = filthiest(&candidates)?;
-    let (topic, partition) = owners.swap_remove(at);
-    if candidates[at].range.is_checkpoint_invalid {
+    let index = filthiest(&candidates)?;
+    let (topic, partition) = owners.swap_remove(index);
+    if candidates[index].range.is_checkpoint_invalid {
         tracing::warn!(
             topic = %partition.topic, partition = %partition.index,
             "the cleaner checkpoint is outside the log's offset range; treating the entire log as dirty"
         );
     }
-    Some(Chosen { topic, partition, range: candidates[at].range })
+    Some(SelectedLog { topic, partition, range: candidates[index].range })
 }
 
 /// Cleans one log.
 async fn clean<H: Host>(
     storage: &Arc<Storage<H>>,
-    chosen: &Chosen,
+    selected: &SelectedLog,
     settings: Settings,
     throttle: &Mutex<Throttle>,
     mut stop: watch::Receiver<bool>,
 ) -> Outcome {
     let host = &storage.host;
-    let partition = &chosen.partition;
+    let partition = &selected.partition;
     let clean_settings = CleanSettings {
         map_bytes: settings.map_bytes,
         load_factor: settings.load_factor,
         buffer_bytes: settings.buffer_bytes,
-        delete_retention_ms: chosen.topic.config.load().delete_retention_ms,
+        delete_retention_ms: selected.topic.config.load().delete_retention_ms,
         now: host.wall(),
         hash_key: host.random(),
     };
-    let range = chosen.range;
-    let begun = partition.with_log(host, move |log| log.begin_cleaning(range, clean_settings)).await;
-    let mut cleaning = match begun {
+    let range = selected.range;
+    let started = partition.with_log(host, move |log| log.begin_cleaning(range, clean_settings)).await;
+    let mut cleaning = match started {
         None => return Outcome::Abandoned,
         Some(Err(error)) => return Outcome::Failed(error),
         Some(Ok(cleaning)) => cleaning,
     };
     let outcome = loop {
-        let is_compacted = chosen.topic.config.load().cleanup_policy.compact;
+        let is_compacted = selected.topic.config.load().cleanup_policy.compact;
         if *stop.borrow() || partition.is_offline() || !is_compacted {
             break Outcome::Abandoned;
         }
-        let rate = Settings::of(&storage.layers.load()).bytes_per_second;
+        let rate = Settings::from_layers(&storage.layers.load()).bytes_per_second;
         let (returned, io_bytes, step) = host
             .offload(Pool::Flush, move || {
-                let bytes = TURN_BYTES.min((rate / TURNS_PER_SECOND) as u64);
-                let (io_bytes, step) = turn(&mut cleaning, bytes);
+                let bytes = JOB_BYTES_MAX.min((rate / JOBS_PER_SECOND) as u64);
+                let (io_bytes, step) = run_steps(&mut cleaning, bytes);
                 (cleaning, io_bytes, step)
             })
             .await;
         cleaning = returned;
         let now = host.mono();
-        let until = throttle.lock().expect("mutex poisoned").note(io_bytes, rate, now);
+        let until = throttle.lock().expect("mutex poisoned").record(io_bytes, rate, now);
         if until > now {
             tokio::select! { biased;
                 _ = stop.wait_for(|stop| *stop) => {}
@@ -221,13 +224,14 @@ async fn clean<H: Host>(
             Ok(Step::Working { .. }) => {}
             Ok(Step::Swap(group)) => {
                 let dirs = storage.dirs.clone();
-                let of = partition.clone();
-                let noted = host.offload(Pool::Flush, move || dirs.checkpoint_before_cleaning(&of)).await;
-                if let Err(error) = noted {
+                let job_partition = partition.clone();
+                let checkpointed =
+                    host.offload(Pool::Flush, move || dirs.checkpoint_before_cleaning(&job_partition)).await;
+                if let Err(error) = checkpointed {
                     break Outcome::Failed(error);
                 }
                 let swap = move |log: &mut klamm_log::Log| log.replace_segments(&group);
-                match partition.with_log_aside(host, swap).await {
+                match partition.with_log_blocking(host, swap).await {
                     // The partition was deleted, or retention removed the segments first.
                     None | Some(Ok(None)) => break Outcome::Abandoned,
                     Some(Ok(Some(replaced))) => {
@@ -248,7 +252,7 @@ async fn clean<H: Host>(
                 }
                 return Outcome::Cleaned(end, cleaning.stats());
             }
-            Ok(Step::Overtaken) => break Outcome::Abandoned,
+            Ok(Step::Invalidated) => break Outcome::Abandoned,
             Err(error) => break Outcome::Failed(error),
         }
     };
@@ -260,27 +264,27 @@ async fn clean<H: Host>(
 
 /// Runs steps until `bytes` bytes have been read and written, or a step needs the caller's action. Returns
 /// the number of bytes and the last step.
-fn turn(cleaning: &mut Cleaning, bytes: u64) -> (u64, Result<Step, LogError>) {
-    let mut done = 0;
+fn run_steps(cleaning: &mut Cleaning, bytes: u64) -> (u64, Result<Step, LogError>) {
+    let mut total_bytes = 0;
     loop {
         match cleaning.step() {
             Ok(Step::Working { io_bytes }) => {
-                done += io_bytes;
-                if done >= bytes {
-                    return (done, Ok(Step::Working { io_bytes }));
+                total_bytes += io_bytes;
+                if total_bytes >= bytes {
+                    return (total_bytes, Ok(Step::Working { io_bytes }));
                 }
             }
-            other => return (done, other),
+            other => return (total_bytes, other),
         }
     }
 }
 
 /// Logs the outcome of a cleaning, and updates the metrics and the checkpoint.
-async fn finish<H: Host>(storage: &Arc<Storage<H>>, chosen: &Chosen, outcome: Outcome) -> Outcome {
-    let Chosen { partition, range, .. } = chosen;
+async fn finish<H: Host>(storage: &Arc<Storage<H>>, selected: &SelectedLog, outcome: Outcome) -> Outcome {
+    let SelectedLog { partition, range, .. } = selected;
     match outcome {
         Outcome::Cleaned(end, stats) => {
-            storage.metrics.cleaner.note_cleaning(&stats);
+            storage.metrics.cleaner.record_cleaning(&stats);
             tracing::info!(
                 topic = %partition.topic, partition = %partition.index,
                 from = %range.first_dirty, to = %end, keys = stats.key_count,
@@ -289,12 +293,13 @@ async fn finish<H: Host>(storage: &Arc<Storage<H>>, chosen: &Chosen, outcome: Ou
                 "compacted"
             );
             let dirs = storage.dirs.clone();
-            let of = partition.clone();
-            let noted = storage.host.offload(Pool::Flush, move || dirs.note_cleaned(&of, end)).await;
-            match noted {
+            let job_partition = partition.clone();
+            let checkpointed =
+                storage.host.offload(Pool::Flush, move || dirs.checkpoint_cleaned(&job_partition, end)).await;
+            match checkpointed {
                 Ok(()) => Outcome::Cleaned(end, stats),
                 Err(error) => {
-                    partition.dir().note(&error);
+                    partition.dir().record_error(&error);
                     tracing::error!(%error, "cannot write the cleaner's checkpoint");
                     Outcome::Failed(error)
                 }
@@ -303,12 +308,12 @@ async fn finish<H: Host>(storage: &Arc<Storage<H>>, chosen: &Chosen, outcome: Ou
         Outcome::Failed(error) => {
             // The error is expected if the partition was deleted or moved, because its files are no longer at
             // their old paths.
-            let is_here = partition.with_log(&storage.host, |_| ()).await.is_some();
-            if !is_here || partition.is_offline() {
+            let is_open = partition.with_log(&storage.host, |_| ()).await.is_some();
+            if !is_open || partition.is_offline() {
                 return Outcome::Abandoned;
             }
-            partition.dir().note(&error);
-            if is_for_want_of_space(&error) {
+            partition.dir().record_error(&error);
+            if is_transient(&error) {
                 tracing::warn!(
                     topic = %partition.topic, partition = %partition.index, %error,
                     "not enough disk space or other resources to compact this log; retrying in one \
@@ -327,6 +332,6 @@ async fn finish<H: Host>(storage: &Arc<Storage<H>>, chosen: &Chosen, outcome: Ou
 }
 
 /// Returns whether `error` may clear without any repair to this log, as a full disk may.
-fn is_for_want_of_space(error: &LogError) -> bool {
+fn is_transient(error: &LogError) -> bool {
     matches!(error, LogError::Io { .. }) && !error.is_disk_failure()
 }

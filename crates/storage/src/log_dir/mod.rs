@@ -2,7 +2,7 @@
 //!
 //! Code that encounters a disk error reports it here: [`DirState::record_error`] for a failed write, and
 //! [`DirState::fail`] for a failed flush. A failure wakes the broker, which closes the partitions and
-//! notifies the controller (see `broker/src/directories/watching.rs`).
+//! notifies the controller (see `broker/src/node/directories/watching.rs`).
 //!
 //! **Invariants:** a directory goes offline at most once and stays offline until a restart. The first cause
 //! is kept and logged once. A transient error that leaves no torn data, such as a full disk or too many open
@@ -37,7 +37,7 @@ pub struct DirState {
     pub reserve: Arc<Reserve>,
     failure: OnceLock<Arc<LogError>>,
     /// Whether a write has failed for lack of space since the last [`DirState::check_space`].
-    was_refused: AtomicBool,
+    has_space_error: AtomicBool,
     is_full: AtomicBool,
     /// Whether the high watermark of a replicated partition has moved since the checkpoints were last
     /// written.
@@ -64,7 +64,7 @@ impl DirState {
             flusher,
             reserve,
             failure,
-            was_refused: AtomicBool::new(false),
+            has_space_error: AtomicBool::new(false),
             is_full: AtomicBool::new(false),
             has_watermark_moved: AtomicBool::new(false),
             watch,
@@ -96,11 +96,11 @@ impl DirState {
 
     /// Takes the directory offline if `error` indicates a broken disk or files in an unknown state. A full
     /// disk is only recorded for [`DirState::check_space`].
-    pub fn note(&self, error: &LogError) {
+    pub fn record_error(&self, error: &LogError) {
         if error.is_disk_failure() {
             self.fail(error);
         } else if error.is_full() {
-            self.was_refused.store(true, Ordering::Relaxed);
+            self.has_space_error.store(true, Ordering::Relaxed);
         }
     }
 
@@ -111,17 +111,17 @@ impl DirState {
 
     /// Returns whether [`DirState::check_space`] needs to run.
     pub fn may_be_full(&self) -> bool {
-        !self.is_offline() && (self.is_full() || self.was_refused.load(Ordering::Relaxed))
+        !self.is_offline() && (self.is_full() || self.has_space_error.load(Ordering::Relaxed))
     }
 
     /// Updates [`DirState::is_full`], and returns `true` if it changed. This call blocks.
     pub fn check_space(&self) -> bool {
-        self.was_refused.store(false, Ordering::Relaxed);
+        self.has_space_error.store(false, Ordering::Relaxed);
         let is_full = !self.reserve.has_spare_space();
         self.is_full.swap(is_full, Ordering::Relaxed) != is_full
     }
 
-    pub(crate) fn note_watermark_moved(&self) {
+    pub(crate) fn mark_watermark_moved(&self) {
         // Read first, so that the partitions of a directory do not contend for one cache line.
         if !self.has_watermark_moved.load(Ordering::Relaxed) {
             self.has_watermark_moved.store(true, Ordering::Release);

@@ -40,12 +40,12 @@ struct Queue {
 }
 
 impl WorkQueue {
-    fn locked(&self) -> MutexGuard<'_, Queue> {
+    fn lock_queue(&self) -> MutexGuard<'_, Queue> {
         self.0.lock().expect("mutex poisoned")
     }
 
     fn take<H: Host>(&self, host: &H) -> Option<Job> {
-        let mut queue = self.locked();
+        let mut queue = self.lock_queue();
         let job = queue.jobs.pop_front();
         match job {
             Some(_) => queue.taken_at = host.mono(),
@@ -57,15 +57,15 @@ impl WorkQueue {
 
 impl Queue {
     /// Returns whether another thread is needed, and if so adds it to the count. The caller must start it.
-    fn wants_thread(&mut self, now: MonoMs) -> bool {
+    fn try_add_thread(&mut self, now: MonoMs) -> bool {
         let are_stuck = now.since_ms(self.taken_at) >= DirPressure::SLOW_WRITE_MS;
-        let is_wanted =
+        let is_needed =
             !self.jobs.is_empty() && (self.threads == 0 || are_stuck && self.threads < THREADS_MAX);
-        if is_wanted {
+        if is_needed {
             self.threads += 1;
             self.taken_at = now;
         }
-        is_wanted
+        is_needed
     }
 }
 
@@ -76,25 +76,25 @@ impl DirState {
     }
 
     /// Queues `job` to run on a thread that may block.
-    pub fn aside<H: Host>(self: &Arc<Self>, host: &H, job: impl FnOnce() + Send + 'static) {
-        let wants_thread = {
-            let mut queue = self.work_queue.locked();
+    pub fn spawn_blocking<H: Host>(self: &Arc<Self>, host: &H, job: impl FnOnce() + Send + 'static) {
+        let needs_thread = {
+            let mut queue = self.work_queue.lock_queue();
             queue.jobs.push_back(Box::new(job));
-            queue.wants_thread(host.mono())
+            queue.try_add_thread(host.mono())
         };
-        if wants_thread {
+        if needs_thread {
             self.start_thread(host);
         }
     }
 
     fn start_thread<H: Host>(self: &Arc<Self>, host: &H) {
         let dir = self.clone();
-        let of_task = host.clone();
+        let task_host = host.clone();
         host.spawn("slow writes", async move {
-            let of_queue = dir.clone();
-            let of_thread = of_task.clone();
-            let work = of_task.offload(Pool::Flush, move || {
-                while let Some(job) = of_queue.work_queue.take(&of_thread) {
+            let thread_dir = dir.clone();
+            let thread_host = task_host.clone();
+            let work = task_host.offload(Pool::Flush, move || {
+                while let Some(job) = thread_dir.work_queue.take(&thread_host) {
                     // After a panic, the job's log or state machine has already handled the failure and the
                     // panic has been printed. Continue with the other jobs.
                     let _ = std::panic::catch_unwind(AssertUnwindSafe(job));
@@ -102,12 +102,12 @@ impl DirState {
             });
             let mut work = std::pin::pin!(work);
             loop {
-                let patience = of_task.mono().plus_ms(DirPressure::SLOW_WRITE_MS);
+                let next_check = task_host.mono().plus_ms(DirPressure::SLOW_WRITE_MS);
                 tokio::select! { biased;
                     () = &mut work => return,
-                    () = of_task.sleep_until(patience) => {
-                        if dir.work_queue.locked().wants_thread(of_task.mono()) {
-                            dir.start_thread(&of_task);
+                    () = task_host.sleep_until(next_check) => {
+                        if dir.work_queue.lock_queue().try_add_thread(task_host.mono()) {
+                            dir.start_thread(&task_host);
                         }
                     }
                 }
@@ -133,43 +133,43 @@ mod tests {
     async fn hanging_jobs_do_not_block_others_and_threads_stay_within_the_limit() {
         let dir = directory_on(&MemoryDisk::new());
         let host = RealHost::new();
-        let (disk_answers, disk) = mpsc::channel::<()>();
+        let (unblock_disk, disk) = mpsc::channel::<()>();
         let disk = Arc::new(Mutex::new(disk));
         for hanging in 1..THREADS_MAX {
             let disk = disk.clone();
             // This job blocks until the sender is dropped.
-            dir.aside(&host, move || assert!(disk.lock().expect("mutex poisoned").recv().is_err()));
+            dir.spawn_blocking(&host, move || assert!(disk.lock().expect("mutex poisoned").recv().is_err()));
             let (sender, ran) = tokio::sync::oneshot::channel();
-            dir.aside(&host, move || sender.send(()).expect("the receiver should be waiting"));
+            dir.spawn_blocking(&host, move || sender.send(()).expect("the receiver should be waiting"));
             tokio::time::timeout(Duration::from_secs(30), ran)
                 .await
                 .expect("another thread should start")
                 .expect("the job should run");
-            assert!((hanging..=THREADS_MAX).contains(&dir.work_queue.locked().threads));
+            assert!((hanging..=THREADS_MAX).contains(&dir.work_queue.lock_queue().threads));
         }
-        drop(disk_answers);
+        drop(unblock_disk);
         let emptied = async {
-            while dir.work_queue.locked().threads > 0 {
+            while dir.work_queue.lock_queue().threads > 0 {
                 tokio::task::yield_now().await;
             }
         };
         tokio::time::timeout(Duration::from_secs(30), emptied).await.expect("all threads should exit");
-        assert!(dir.work_queue.locked().jobs.is_empty());
+        assert!(dir.work_queue.lock_queue().jobs.is_empty());
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn panicking_job_does_not_strand_later_jobs() {
         let dir = directory_on(&MemoryDisk::new());
         let host = RealHost::new();
-        let (go_on, all_are_there) = mpsc::channel::<()>();
-        dir.aside(&host, move || {
-            all_are_there.recv().expect("the test should signal the job to proceed");
+        let (proceed, all_queued) = mpsc::channel::<()>();
+        dir.spawn_blocking(&host, move || {
+            all_queued.recv().expect("the test should signal the job to proceed");
             panic!("intentional panic for this test");
         });
-        dir.work_queue.locked().threads = THREADS_MAX;
+        dir.work_queue.lock_queue().threads = THREADS_MAX;
         let (sender, ran) = tokio::sync::oneshot::channel();
-        dir.aside(&host, move || sender.send(()).expect("the receiver should be waiting"));
-        go_on.send(()).expect("the first job should be waiting");
+        dir.spawn_blocking(&host, move || sender.send(()).expect("the receiver should be waiting"));
+        proceed.send(()).expect("the first job should be waiting");
         tokio::time::timeout(Duration::from_secs(30), ran)
             .await
             .expect("the thread should continue after the panic")

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use klamm_cluster::config::{ConfigLayers, ConfigValue};
-use klamm_cluster::controller::ReplicaPlace;
+use klamm_cluster::controller::DirectoryAssignment;
 use klamm_log::LogError;
 use klamm_protocol::ids::{DirectoryId, PartitionIndex, TopicId};
 use klamm_protocol::ordered::CollectOrdered;
@@ -32,17 +32,18 @@ impl LogDirs {
     /// Returns the failed directories that have not been reported to the controller yet, and marks them as
     /// reported.
     pub fn newly_failed(&self) -> Vec<DirectoryId> {
-        let is_news = |dir: &&Dir| dir.state.is_offline() && !dir.is_told.swap(true, Ordering::Relaxed);
-        self.dirs.iter().filter(is_news).map(|dir| dir.state.id).collect()
+        let is_unreported =
+            |dir: &&Dir| dir.state.is_offline() && !dir.is_failure_reported.swap(true, Ordering::Relaxed);
+        self.dirs.iter().filter(is_unreported).map(|dir| dir.state.id).collect()
     }
 
     /// Returns the reason why the broker cannot keep running, if there is one.
-    pub fn lost(&self) -> Option<String> {
+    pub fn fatal_failure(&self) -> Option<String> {
         if self.dirs.iter().all(|dir| dir.state.is_offline()) {
             return Some("all log directories have failed".to_owned());
         }
-        let of_metadata = self.dirs.iter().find(|dir| dir.state.path == self.metadata.path)?;
-        of_metadata.state.is_offline().then(|| {
+        let metadata_dir = self.dirs.iter().find(|dir| dir.state.path == self.metadata.path)?;
+        metadata_dir.state.is_offline().then(|| {
             format!(
                 "the log directory {}, which holds the metadata log, has failed",
                 self.metadata.path.display()
@@ -53,47 +54,47 @@ impl LogDirs {
     /// Reports a failed write to the metadata log to the log directory that holds it.
     pub fn note_metadata_error(&self, error: &LogError) {
         if let Some(dir) = self.dirs.iter().find(|dir| dir.state.path == self.metadata.path) {
-            dir.state.note(error);
+            dir.state.record_error(error);
         }
     }
 
     /// Takes the replica locations that differ from the cluster metadata. Each is returned only once.
-    pub fn take_unrecorded(&self) -> Vec<ReplicaPlace> {
-        let mut places = std::mem::take(&mut *self.unrecorded.lock().expect("the lock is not poisoned"));
+    pub fn take_unrecorded(&self) -> Vec<DirectoryAssignment> {
+        let mut locations = std::mem::take(&mut *self.unrecorded.lock().expect("the lock is not poisoned"));
         // If a partition moved more than once, keep only its latest location.
         let mut seen = BTreeSet::new();
-        places.reverse();
-        places.retain(|place| seen.insert((place.topic, place.partition)));
-        places.reverse();
-        places
+        locations.reverse();
+        locations.retain(|location| seen.insert((location.topic, location.partition)));
+        locations.reverse();
+        locations
     }
 
     /// Requeues locations that the controller has not confirmed, unless their partitions have moved again
     /// since.
-    pub fn return_unrecorded(&self, mut places: Vec<ReplicaPlace>) {
+    pub fn requeue_unrecorded(&self, mut locations: Vec<DirectoryAssignment>) {
         let mut unrecorded = self.unrecorded.lock().expect("the lock is not poisoned");
-        let key = |place: &ReplicaPlace| (place.topic, place.partition);
+        let key = |location: &DirectoryAssignment| (location.topic, location.partition);
         let newer: BTreeSet<(TopicId, PartitionIndex)> = unrecorded.iter().map(key).collect_ordered();
-        places.retain(|place| !newer.contains(&key(place)));
-        unrecorded.append(&mut places);
+        locations.retain(|location| !newer.contains(&key(location)));
+        unrecorded.append(&mut locations);
     }
 
     /// Queues a replica's location to be reported to the controller.
-    pub(super) fn record_later(&self, place: ReplicaPlace) {
-        self.unrecorded.lock().expect("the lock is not poisoned").push(place);
+    pub(super) fn record_later(&self, location: DirectoryAssignment) {
+        self.unrecorded.lock().expect("the lock is not poisoned").push(location);
         self.watch.notify_one();
     }
 
     /// Applies `cordoned.log.dirs`, which lists paths as they appear in `log.dirs`, or `*` for all
     /// directories.
-    pub fn follow_cordons(&self, layers: &ConfigLayers) {
+    pub fn update_cordons(&self, layers: &ConfigLayers) {
         let cordoned = match layers.value("cordoned.log.dirs") {
             Some(ConfigValue::List(cordoned)) => cordoned,
             _ => Vec::new(),
         };
         for dir in &self.dirs {
-            let is_meant = |path: &String| path == "*" || Path::new(path) == dir.state.path;
-            dir.is_cordoned.store(cordoned.iter().any(is_meant), Ordering::Relaxed);
+            let matches_dir = |path: &String| path == "*" || Path::new(path) == dir.state.path;
+            dir.is_cordoned.store(cordoned.iter().any(matches_dir), Ordering::Relaxed);
         }
         self.watch.notify_one();
     }

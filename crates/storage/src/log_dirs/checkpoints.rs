@@ -45,20 +45,20 @@ pub(super) struct Checkpoints {
 struct Checkpoint {
     offsets: OffsetCheckpoint,
     /// True while the file on disk may differ from `offsets`.
-    is_unwritten: bool,
+    is_dirty: bool,
 }
 
 impl Checkpoint {
     /// Creates a checkpoint from the result of reading its file. An unreadable file is treated as empty until
     /// it is rewritten, and `consequence` is logged.
-    fn read(found: Result<OffsetCheckpoint, LogError>, without_it: &str) -> Self {
-        match found {
+    fn read(loaded: Result<OffsetCheckpoint, LogError>, consequence: &str) -> Self {
+        match loaded {
             // An empty checkpoint may mean that the file is missing. Write it, because Kafka's tools expect
             // it.
-            Ok(offsets) => Self { is_unwritten: offsets.is_empty(), offsets },
+            Ok(offsets) => Self { is_dirty: offsets.is_empty(), offsets },
             Err(error) => {
-                tracing::warn!(%error, "{without_it}");
-                Self { offsets: OffsetCheckpoint::new(), is_unwritten: true }
+                tracing::warn!(%error, "{consequence}");
+                Self { offsets: OffsetCheckpoint::new(), is_dirty: true }
             }
         }
     }
@@ -67,19 +67,19 @@ impl Checkpoint {
         self.offsets.get(key).copied()
     }
 
-    fn note(&mut self, key: Key, offset: Offset) {
-        self.is_unwritten |= self.offsets.insert(key, offset) != Some(offset);
+    fn set(&mut self, key: Key, offset: Offset) {
+        self.is_dirty |= self.offsets.insert(key, offset) != Some(offset);
     }
 
-    fn forget(&mut self, key: &Key) {
-        self.is_unwritten |= self.offsets.remove(key).is_some();
+    fn remove(&mut self, key: &Key) {
+        self.is_dirty |= self.offsets.remove(key).is_some();
     }
 
     /// Lowers the entry to `offset`. Returns true if it was higher.
     fn lower(&mut self, key: &Key, offset: Offset) -> bool {
-        let is_above = self.get(key).is_some_and(|known| known > offset);
+        let is_above = self.get(key).is_some_and(|current| current > offset);
         if is_above {
-            self.note(key.clone(), offset);
+            self.set(key.clone(), offset);
         }
         is_above
     }
@@ -88,9 +88,9 @@ impl Checkpoint {
         &mut self,
         write: impl FnOnce(&OffsetCheckpoint) -> Result<(), LogError>,
     ) -> Result<(), LogError> {
-        if self.is_unwritten {
+        if self.is_dirty {
             write(&self.offsets)?;
-            self.is_unwritten = false;
+            self.is_dirty = false;
         }
         Ok(())
     }
@@ -117,7 +117,7 @@ impl Checkpoints {
             ),
             high_watermarks: Checkpoint {
                 // The file does not exist unless the directory has replicated logs.
-                is_unwritten: false,
+                is_dirty: false,
                 ..Checkpoint::read(
                     directory.high_watermarks(),
                     "cannot read the high watermark checkpoint; high watermarks will be learned from \
@@ -130,17 +130,17 @@ impl Checkpoints {
     }
 
     /// Records a higher log start offset. Only a truncation lowers one, and an offset of 0 needs no entry.
-    fn note_log_start(&mut self, key: Key, log_start: Offset) {
+    fn advance_log_start(&mut self, key: Key, log_start: Offset) {
         if self.log_starts.get(&key).unwrap_or_default() < log_start {
-            self.log_starts.note(key, log_start);
+            self.log_starts.set(key, log_start);
         }
     }
 
-    fn forget(&mut self, key: &Key) {
-        self.recovery_points.forget(key);
-        self.log_starts.forget(key);
-        self.cleaned.forget(key);
-        self.high_watermarks.forget(key);
+    fn remove(&mut self, key: &Key) {
+        self.recovery_points.remove(key);
+        self.log_starts.remove(key);
+        self.cleaned.remove(key);
+        self.high_watermarks.remove(key);
     }
 
     /// Durably lowers a partition's entries to `end`. A stale recovery point would make the next startup
@@ -155,14 +155,14 @@ impl Checkpoints {
         if !self.has_unwritten_truncation {
             return Ok(());
         }
-        dir.state.reserve.with_room(LogError::is_full, || self.write(&dir.directory))
+        dir.state.reserve.with_space(LogError::is_full, || self.write(&dir.directory))
     }
 
-    fn has_unwritten(&self) -> bool {
-        self.recovery_points.is_unwritten
-            || self.log_starts.is_unwritten
-            || self.cleaned.is_unwritten
-            || self.high_watermarks.is_unwritten
+    fn is_dirty(&self) -> bool {
+        self.recovery_points.is_dirty
+            || self.log_starts.is_dirty
+            || self.cleaned.is_dirty
+            || self.high_watermarks.is_dirty
     }
 
     /// Durably writes every checkpoint that has changed.
@@ -183,17 +183,17 @@ impl LogDirs {
         // A partition that is not found in any directory was either deleted or moved concurrently, and a move
         // checkpoints the log start offset itself.
         let mut is_durable = vec![true; moved.len()];
-        for (place, dir) in self.dirs.iter().enumerate() {
+        for (dir_index, dir) in self.dirs.iter().enumerate() {
             let mut checkpoints = dir.checkpoints();
             let is_here: Vec<bool> =
-                moved.iter().map(|partition| self.place_of(partition) == Some(place)).collect();
+                moved.iter().map(|partition| self.dir_index_of(partition) == Some(dir_index)).collect();
             for (partition, _) in moved.iter().zip(&is_here).filter(|(_, is_here)| **is_here) {
-                checkpoints.note_log_start(key_of(partition), partition.view.limits().log_start);
+                checkpoints.advance_log_start(key_of(partition), partition.view.limits().log_start);
             }
             let write = || checkpoints.log_starts.write(|starts| dir.directory.write_log_starts(starts));
-            if let Err(error) = dir.state.reserve.with_room(LogError::is_full, write) {
+            if let Err(error) = dir.state.reserve.with_space(LogError::is_full, write) {
                 is_durable.iter_mut().zip(is_here).for_each(|(is_durable, is_here)| *is_durable &= !is_here);
-                dir.state.note(&error);
+                dir.state.record_error(&error);
                 tracing::error!(%error, "cannot checkpoint log start offsets");
             }
         }
@@ -204,13 +204,13 @@ impl LogDirs {
     /// removed since the last call.
     pub(crate) fn checkpoint_flushed(&self, topics: &TopicIndex) -> Result<(), LogError> {
         let mut open = Vec::new();
-        for (place, dir) in self.dirs.iter().enumerate().filter(|(_, dir)| !dir.state.is_offline()) {
+        for (dir_index, dir) in self.dirs.iter().enumerate().filter(|(_, dir)| !dir.state.is_offline()) {
             // Read the count first, so that a concurrent flush is picked up by the next call.
             let rounds = dir.state.round_count();
             let mut checkpoints = dir.checkpoints();
             let has_flushed = std::mem::replace(&mut checkpoints.rounds, rounds) != rounds;
             let has_committed = dir.state.take_watermark_moved();
-            if !has_flushed && !has_committed && !checkpoints.has_unwritten() {
+            if !has_flushed && !has_committed && !checkpoints.is_dirty() {
                 continue;
             }
             drop(checkpoints);
@@ -218,7 +218,7 @@ impl LogDirs {
                 let partitions = topics.topics().map(|topic| topic.partitions.load_full());
                 open.extend(partitions.flat_map(|partitions| partitions.to_vec()).flatten());
             }
-            self.write_checkpoints(place, &open, false)?;
+            self.write_checkpoints(dir_index, &open, false)?;
         }
         Ok(())
     }
@@ -228,7 +228,7 @@ impl LogDirs {
     /// has removed.
     pub(crate) fn checkpoint_before_cleaning(&self, partition: &Partition) -> Result<(), LogError> {
         let Some((dir, mut checkpoints)) = self.checkpoints_of(partition) else { return Ok(()) };
-        checkpoints.recovery_points.note(key_of(partition), partition.view.limits().flushed.offset);
+        checkpoints.recovery_points.set(key_of(partition), partition.view.limits().flushed.offset);
         checkpoints.recovery_points.write(|points| dir.directory.write_recovery_points(points))
     }
 
@@ -253,20 +253,20 @@ impl LogDirs {
     }
 
     /// Checkpoints the offset up to which a partition's log has been cleaned.
-    pub(crate) fn note_cleaned(&self, partition: &Partition, end: Offset) -> Result<(), LogError> {
+    pub(crate) fn checkpoint_cleaned(&self, partition: &Partition, end: Offset) -> Result<(), LogError> {
         let Some((dir, mut checkpoints)) = self.checkpoints_of(partition) else { return Ok(()) };
-        checkpoints.cleaned.note(key_of(partition), end);
+        checkpoints.cleaned.set(key_of(partition), end);
         checkpoints.cleaned.write(|cleaned| dir.directory.write_cleaner_offsets(cleaned))
     }
 
     /// Returns a partition's directory and its locked checkpoints, or `None` if the partition was deleted.
     fn checkpoints_of(&self, partition: &Partition) -> Option<(&Dir, MutexGuard<'_, Checkpoints>)> {
         loop {
-            let place = self.place_of(partition)?;
-            let checkpoints = self.dirs[place].checkpoints();
+            let dir_index = self.dir_index_of(partition)?;
+            let checkpoints = self.dirs[dir_index].checkpoints();
             // Check again, because the partition may have been deleted or moved before the lock was acquired.
-            if self.place_of(partition) == Some(place) {
-                return Some((&self.dirs[place], checkpoints));
+            if self.dir_index_of(partition) == Some(dir_index) {
+                return Some((&self.dirs[dir_index], checkpoints));
             }
         }
     }
@@ -275,30 +275,30 @@ impl LogDirs {
     /// their logs are closed.
     pub(super) fn write_checkpoints(
         &self,
-        place: usize,
+        dir_index: usize,
         open: &[Arc<Partition>],
         is_final: bool,
     ) -> Result<(), LogError> {
-        let dir = &self.dirs[place];
+        let dir = &self.dirs[dir_index];
         let mut checkpoints = dir.checkpoints();
         // After a clean shutdown the file exists even if it is empty, as in Kafka.
-        checkpoints.high_watermarks.is_unwritten |= is_final;
+        checkpoints.high_watermarks.is_dirty |= is_final;
         for partition in open {
             // Since `open` was collected, the topic may have been deleted, or even recreated with the same
             // name.
-            if self.place_of(partition) != Some(place) {
+            if self.dir_index_of(partition) != Some(dir_index) {
                 continue;
             }
             let key = key_of(partition);
             let limits = partition.view.limits();
-            checkpoints.recovery_points.note(key.clone(), limits.flushed.offset);
-            if !partition.is_alone() {
-                checkpoints.high_watermarks.note(key.clone(), limits.high_watermark.offset);
+            checkpoints.recovery_points.set(key.clone(), limits.flushed.offset);
+            if !partition.is_sole_replica() {
+                checkpoints.high_watermarks.set(key.clone(), limits.high_watermark.offset);
             } else if is_final {
                 // Everything that the only replica has flushed is committed.
-                checkpoints.high_watermarks.note(key.clone(), limits.flushed.offset);
+                checkpoints.high_watermarks.set(key.clone(), limits.flushed.offset);
             }
-            checkpoints.note_log_start(key, limits.log_start);
+            checkpoints.advance_log_start(key, limits.log_start);
         }
         checkpoints.write(&dir.directory)
     }
@@ -310,15 +310,15 @@ impl Dir {
     }
 
     /// Returns a partition's checkpointed recovery point and log start offset.
-    pub(super) fn known_offsets(&self, topic: &str, index: PartitionIndex) -> (Offset, Offset) {
+    pub(super) fn checkpointed_offsets(&self, topic: &str, index: PartitionIndex) -> (Offset, Offset) {
         let key = (topic.to_owned(), index);
         let checkpoints = self.checkpoints();
-        let of = |checkpoint: &Checkpoint| checkpoint.get(&key).unwrap_or_default();
-        (of(&checkpoints.recovery_points), of(&checkpoints.log_starts))
+        let offset_in = |checkpoint: &Checkpoint| checkpoint.get(&key).unwrap_or_default();
+        (offset_in(&checkpoints.recovery_points), offset_in(&checkpoints.log_starts))
     }
 
     /// Returns a partition's last checkpointed high watermark.
-    pub(super) fn known_high_watermark(&self, topic: &str, index: PartitionIndex) -> Offset {
+    pub(super) fn checkpointed_high_watermark(&self, topic: &str, index: PartitionIndex) -> Offset {
         self.checkpoints().high_watermarks.get(&(topic.to_owned(), index)).unwrap_or_default()
     }
 
@@ -341,31 +341,31 @@ impl Dir {
     }
 
     /// Records the offsets of a closed log that was moved here from another directory.
-    pub(super) fn note_arrival(&self, partition: &Partition) -> Result<(), LogError> {
+    pub(super) fn checkpoint_moved_partition(&self, partition: &Partition) -> Result<(), LogError> {
         let key = key_of(partition);
         let Limits { log_start, high_watermark, end, .. } = partition.view.limits();
         let mut checkpoints = self.checkpoints();
-        checkpoints.forget(&key);
-        checkpoints.recovery_points.note(key.clone(), end.offset);
-        if !partition.is_alone() {
-            checkpoints.high_watermarks.note(key.clone(), high_watermark.offset);
+        checkpoints.remove(&key);
+        checkpoints.recovery_points.set(key.clone(), end.offset);
+        if !partition.is_sole_replica() {
+            checkpoints.high_watermarks.set(key.clone(), high_watermark.offset);
         }
-        checkpoints.note_log_start(key, log_start);
+        checkpoints.advance_log_start(key, log_start);
         checkpoints.write(&self.directory)
     }
 
     /// Removes the entries of a partition whose directory was renamed away. They stay on disk until the next
     /// checkpoint, because a full disk has no space for the write and the deletion must still be able to free
     /// space.
-    pub(super) fn forget_offsets(&self, topic: &str, index: PartitionIndex) {
-        self.checkpoints().forget(&(topic.to_owned(), index));
+    pub(super) fn remove_offsets(&self, topic: &str, index: PartitionIndex) {
+        self.checkpoints().remove(&(topic.to_owned(), index));
     }
 
     /// Durably removes the entries for a name before a new partition uses it, because they belong to an
     /// earlier topic.
-    pub(super) fn forget_offsets_durably(&self, topic: &str, index: PartitionIndex) -> Result<(), LogError> {
+    pub(super) fn remove_offsets_durably(&self, topic: &str, index: PartitionIndex) -> Result<(), LogError> {
         let mut checkpoints = self.checkpoints();
-        checkpoints.forget(&(topic.to_owned(), index));
+        checkpoints.remove(&(topic.to_owned(), index));
         checkpoints.write(&self.directory)
     }
 }

@@ -12,10 +12,10 @@ use super::{LogDirs, io_error};
 use crate::partition::Partition;
 
 /// A directory with more logs than this closes them with a single file system sync.
-const SINGLY_CLOSED_MAX: usize = 16;
+const CLOSE_INDIVIDUALLY_MAX: usize = 16;
 
 /// The result of closing a partition's log, or `None` if the log was not available to be closed.
-type Closed = (Arc<Partition>, Option<Result<(), LogError>>);
+type CloseResult = (Arc<Partition>, Option<Result<(), LogError>>);
 
 impl LogDirs {
     /// Closes every log, and writes the clean-shutdown marker in each directory that had no failure.
@@ -29,17 +29,18 @@ impl LogDirs {
         for (partition, result) in self.close_logs(logs) {
             match result {
                 Some(Ok(())) => closed.push(partition),
-                lost => {
+                not_closed => {
                     // A partition that was deleted in the meantime has no location.
                     let key = (partition.topic.clone(), partition.index);
-                    if let Some(place) = self.places.lock().expect("the lock is not poisoned").get(&key) {
-                        self.dirs[place.dir].has_failed.store(true, Ordering::Relaxed);
+                    if let Some(location) = self.locations.lock().expect("the lock is not poisoned").get(&key)
+                    {
+                        self.dirs[location.dir].has_failed.store(true, Ordering::Relaxed);
                     }
-                    failure = lost.and_then(Result::err).or(failure);
+                    failure = not_closed.and_then(Result::err).or(failure);
                 }
             }
         }
-        for (place, dir) in self.dirs.iter().enumerate() {
+        for (dir_index, dir) in self.dirs.iter().enumerate() {
             if dir.state.is_offline() {
                 let path = dir.directory.path().to_owned();
                 let reason = "the log directory is offline".to_owned();
@@ -47,7 +48,7 @@ impl LogDirs {
                 continue;
             }
             // A full directory must not prevent the others from shutting down cleanly.
-            if let Err(error) = self.mark_clean(place, &closed, epoch) {
+            if let Err(error) = self.mark_clean(dir_index, &closed, epoch) {
                 failure.get_or_insert(error);
             }
         }
@@ -56,7 +57,7 @@ impl LogDirs {
 
     /// Closes the logs. Closing a log on its own takes five syncs, so a directory with many logs syncs its
     /// file system once instead.
-    fn close_logs(&self, logs: Vec<(Arc<Partition>, Option<Box<Log>>)>) -> Vec<Closed> {
+    fn close_logs(&self, logs: Vec<(Arc<Partition>, Option<Box<Log>>)>) -> Vec<CloseResult> {
         let mut closed = Vec::with_capacity(logs.len());
         let mut by_dir: BTreeMap<DirectoryId, Vec<_>> = BTreeMap::new();
         for (partition, log) in logs {
@@ -67,7 +68,7 @@ impl LogDirs {
         }
         for dir in &self.dirs {
             let logs = by_dir.remove(&dir.state.id).unwrap_or_default();
-            let Some(file_system) = dir.file_system.as_ref().filter(|_| logs.len() > SINGLY_CLOSED_MAX)
+            let Some(file_system) = dir.file_system.as_ref().filter(|_| logs.len() > CLOSE_INDIVIDUALLY_MAX)
             else {
                 closed.extend(logs.into_iter().map(|(partition, log)| (partition, Some(log.close()))));
                 continue;
@@ -76,7 +77,7 @@ impl LogDirs {
                 logs.into_iter().map(|(partition, log)| (partition, log.close_unsynced())).collect();
             let synced = file_system.sync().map_err(io_error("sync the file system of", &dir.state.path));
             closed.extend(written.into_iter().map(|(partition, written)| {
-                (partition, Some(written.and_then(|flush| flush.covered(&synced).map(drop))))
+                (partition, Some(written.and_then(|flush| flush.finish_after_syncfs(&synced).map(drop))))
             }));
         }
         closed
@@ -84,12 +85,12 @@ impl LogDirs {
 
     fn mark_clean(
         &self,
-        place: usize,
+        dir_index: usize,
         closed: &[Arc<Partition>],
         epoch: BrokerEpoch,
     ) -> Result<(), LogError> {
-        let dir = &self.dirs[place];
-        self.write_checkpoints(place, closed, true)?;
+        let dir = &self.dirs[dir_index];
+        self.write_checkpoints(dir_index, closed, true)?;
         if dir.has_failed.load(Ordering::Relaxed) {
             let path = dir.directory.path().to_owned();
             let reason = "a log in this directory could not be opened or closed".to_owned();

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use super::LogDirs;
 
 /// The description of one log directory.
-pub struct Described {
+pub struct LogDirDescription {
     /// The directory's path.
     pub path: PathBuf,
     /// The directory's file system, or `None` if the directory is offline.
@@ -26,18 +26,19 @@ pub struct Volume {
 impl LogDirs {
     /// Describes every log directory in the order of `log.dirs`, except that directories that were unreadable
     /// at startup come last. This queries the file systems and may block.
-    pub fn describe(&self) -> Vec<Described> {
-        let read = self.dirs.iter().map(|dir| {
+    pub fn describe(&self) -> Vec<LogDirDescription> {
+        let readable = self.dirs.iter().map(|dir| {
             let path = dir.state.path.clone();
-            let of_disk = || {
+            let query_volume = || {
                 let usable_bytes = self.disk.available_bytes(&path).ok()?;
                 Some(Volume { total_bytes: self.disk.total_bytes(&path).ok()?, usable_bytes })
             };
-            let volume = if dir.state.is_offline() { None } else { of_disk() };
-            Described { volume, path, is_cordoned: dir.is_cordoned.load(Ordering::Relaxed) }
+            let volume = if dir.state.is_offline() { None } else { query_volume() };
+            LogDirDescription { volume, path, is_cordoned: dir.is_cordoned.load(Ordering::Relaxed) }
         });
-        let unread = self.unusable.iter();
-        let unread = unread.map(|path| Described { path: path.clone(), volume: None, is_cordoned: false });
-        read.chain(unread).collect()
+        let unreadable = self.unusable.iter();
+        let unreadable =
+            unreadable.map(|path| LogDirDescription { path: path.clone(), volume: None, is_cordoned: false });
+        readable.chain(unreadable).collect()
     }
 }

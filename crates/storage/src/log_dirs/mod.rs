@@ -5,7 +5,7 @@
 //! directories, `opening` opens or creates partitions, and `journal_recovery` holds their batches from the
 //! commit journals. `checkpoints` maintains the offset files, `strays` sets partitions aside and deletes
 //! them, and `moves` moves a partition between directories. Notifying the controller is left to
-//! `broker/src/directories/watching.rs`.
+//! `broker/src/node/directories/watching.rs`.
 //!
 //! **Invariants:** every directory is locked for the lifetime of [`LogDirs`], and has this cluster's ID and
 //! this node's ID. The clean shutdown marker is durably removed before the first write. It is written last,
@@ -15,12 +15,12 @@
 mod availability;
 mod checkpoints;
 mod closing;
-mod copies;
 mod describe;
 mod error;
+mod journal_recovery;
+mod locations;
 mod moves;
 mod opening;
-mod places;
 mod reserves;
 mod start;
 mod strays;
@@ -32,7 +32,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 
-use klamm_cluster::controller::ReplicaPlace;
+use klamm_cluster::controller::DirectoryAssignment;
 use klamm_cluster::metadata_log::METADATA_DIRECTORY;
 use klamm_log::directory::{LogDirectory, MetaProperties};
 use klamm_log::disk::{Disk, DiskMutex, FileSystem};
@@ -43,13 +43,13 @@ use tokio::sync::Notify;
 use crate::log_dir::DirState;
 
 use checkpoints::Checkpoints;
-use copies::Copies;
-pub use describe::Described;
+pub use describe::LogDirDescription;
 pub use error::LogDirsError;
-pub use moves::{Future, Move, MoveRefused, PartitionKey};
-pub use opening::{Wanted, log_report};
-use places::Places;
-pub use strays::Marked;
+use journal_recovery::JournalRecovery;
+use locations::Locations;
+pub use moves::{FutureReplica, Move, MoveRejection, PartitionKey};
+pub use opening::{PartitionSpec, log_report};
+pub use strays::PendingDeletion;
 pub use truncation::Truncation;
 
 struct Dir {
@@ -64,10 +64,10 @@ struct Dir {
     /// Whether the directory is cordoned and accepts no new partitions (KIP-1066).
     is_cordoned: AtomicBool,
     /// Whether the controller knows that the directory is offline.
-    is_told: AtomicBool,
+    is_failure_reported: AtomicBool,
     partition_count: AtomicUsize,
     /// The batches in the commit journal for logs that have not been opened yet.
-    copies: DiskMutex<Copies>,
+    journal_recovery: DiskMutex<JournalRecovery>,
     /// Opened in advance, so that renames can be made durable even if the process runs out of file
     /// descriptors.
     file_system: Option<Arc<dyn FileSystem>>,
@@ -80,7 +80,7 @@ struct MetadataDir {
     was_clean: bool,
     reserve: Arc<Reserve>,
     /// The locked directory, or `None` if it is also one of the log directories.
-    own: Option<LogDirectory>,
+    separate: Option<LogDirectory>,
 }
 
 /// All log directories of this broker.
@@ -97,14 +97,14 @@ pub struct LogDirs {
     /// Notified when a directory fails, or when there is something else to report to the controller.
     watch: Arc<Notify>,
     /// The location of each partition, including those left by an earlier process.
-    places: Mutex<Places>,
+    locations: Mutex<Locations>,
     /// Deleted partitions whose removal was interrupted by a shutdown.
-    marked: Mutex<Vec<Marked>>,
+    pending_deletions: Mutex<Vec<PendingDeletion>>,
     /// Held while a move completes or a partition directory is marked for deletion, because both rename that
     /// directory.
     renaming: DiskMutex<()>,
     /// Replicas whose directory differs from the one in the cluster metadata.
-    unrecorded: Mutex<Vec<ReplicaPlace>>,
+    unrecorded: Mutex<Vec<DirectoryAssignment>>,
     /// The requested moves between directories.
     moves: Mutex<BTreeMap<PartitionKey, Arc<Move>>>,
     move_requested: Notify,
@@ -146,9 +146,13 @@ impl LogDirs {
     }
 
     /// Releases directories that were locked but will not be used.
-    pub fn leave(self) {
-        let own = self.metadata.own.into_iter();
-        self.dirs.into_iter().map(|dir| dir.directory).chain(own).for_each(LogDirectory::leave);
+    pub fn release_unused(self) {
+        let metadata_dir = self.metadata.separate.into_iter();
+        self.dirs
+            .into_iter()
+            .map(|dir| dir.directory)
+            .chain(metadata_dir)
+            .for_each(LogDirectory::release_unused);
     }
 }
 
@@ -159,8 +163,10 @@ impl Dir {
         let Err(error) = &renamed else { return Ok(()) };
         let to = self.directory.path().join(to);
         match &self.file_system {
-            Some(all) if !error.is_disk_failure() && self.directory.disk().exists(&to).unwrap_or(false) => {
-                all.sync().map_err(io_error("sync the file system of", &to))
+            Some(file_system)
+                if !error.is_disk_failure() && self.directory.disk().exists(&to).unwrap_or(false) =>
+            {
+                file_system.sync().map_err(io_error("sync the file system of", &to))
             }
             _ => renamed,
         }

@@ -19,16 +19,16 @@ use klamm_log::directory::{DirectoryKind, PartitionDirectory};
 use klamm_log::{Log, LogCopy, LogError};
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
 
-use super::{LogDirs, Marked, io_error};
+use super::{LogDirs, PendingDeletion, io_error};
 use crate::log_dir::DirState;
 use crate::partition::Partition;
 
 /// A marker file in a partition directory that is a copy. The source is authoritative as long as it exists.
-const COPY_MARK: &str = "klamm-copy";
+const COPY_MARKER: &str = "klamm-copy";
 /// A marker file in a partition directory that is authoritative even though its source may still exist on a
 /// failed disk. The file contains the number of times this has happened; an empty file means once.
-const MOVED_MARK: &str = "klamm-moved-here";
-const MARK_BYTES_MAX: u64 = 20;
+const MOVED_MARKER: &str = "klamm-moved-here";
+const MARKER_BYTES_MAX: u64 = 20;
 
 /// A topic name and a partition index.
 pub type PartitionKey = (Arc<str>, PartitionIndex);
@@ -54,7 +54,7 @@ impl Move {
 
 /// The reason why a move request is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MoveRefused {
+pub enum MoveRejection {
     /// The path is not in `log.dirs`.
     NoSuchDirectory,
     /// The directory accepts no new partitions.
@@ -67,7 +67,7 @@ pub enum MoveRefused {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Precedence {
     /// The number of directories that the partition was moved from and that may still hold it.
-    left_behind: u32,
+    stale_source_count: u32,
     is_original: bool,
 }
 
@@ -79,24 +79,24 @@ impl Precedence {
 }
 
 /// The location of a copy in progress: its log directory and the name of its `-future` directory.
-pub struct Future {
-    place: usize,
+pub struct FutureReplica {
+    dir_index: usize,
     name: String,
 }
 
 impl LogDirs {
     /// Resolves the path in a client's request to the index of the target log directory.
-    pub fn move_target(&self, path: &str) -> Result<usize, MoveRefused> {
+    pub fn move_target(&self, path: &str) -> Result<usize, MoveRejection> {
         let path = Path::new(path);
         let Some(to) = self.dirs.iter().position(|dir| dir.state.path == path) else {
             let is_unusable = self.unusable.iter().any(|unusable| unusable == path);
-            return Err(if is_unusable { MoveRefused::Offline } else { MoveRefused::NoSuchDirectory });
+            return Err(if is_unusable { MoveRejection::Offline } else { MoveRejection::NoSuchDirectory });
         };
         let dir = &self.dirs[to];
         if dir.is_cordoned.load(Ordering::Relaxed) {
-            Err(MoveRefused::Cordoned)
+            Err(MoveRejection::Cordoned)
         } else if dir.state.is_offline() {
-            Err(MoveRefused::Offline)
+            Err(MoveRejection::Offline)
         } else {
             Ok(to)
         }
@@ -127,13 +127,13 @@ impl LogDirs {
     /// Returns one of the pending moves.
     pub fn next_move(&self) -> Option<(PartitionKey, Arc<Move>)> {
         let moves = self.moves.lock().expect("the lock is not poisoned");
-        moves.iter().next().map(|(key, wanted)| (key.clone(), wanted.clone()))
+        moves.iter().next().map(|(key, requested)| (key.clone(), requested.clone()))
     }
 
     /// Removes a move that has ended, whether or not it succeeded.
     pub fn end_move(&self, key: &PartitionKey, ended: &Arc<Move>) {
         let mut moves = self.moves.lock().expect("the lock is not poisoned");
-        if moves.get(key).is_some_and(|one| Arc::ptr_eq(one, ended)) {
+        if moves.get(key).is_some_and(|current| Arc::ptr_eq(current, ended)) {
             moves.remove(key);
         }
     }
@@ -147,29 +147,33 @@ impl LogDirs {
 
     /// Returns the target directory of a partition's pending move, and the number of bytes copied so far.
     pub fn moving_to(&self, topic: &Arc<str>, index: PartitionIndex) -> Option<(&Path, u64)> {
-        let wanted =
+        let requested =
             self.moves.lock().expect("the lock is not poisoned").get(&(topic.clone(), index)).cloned()?;
-        Some((&self.dirs[wanted.to].state.path, wanted.copied_bytes.load(Ordering::Relaxed)))
+        Some((&self.dirs[requested.to].state.path, requested.copied_bytes.load(Ordering::Relaxed)))
     }
 
     /// Returns the target directory of a move.
-    pub fn target_of(&self, wanted: &Move) -> &Arc<DirState> {
-        &self.dirs[wanted.to].state
+    pub fn target_of(&self, requested: &Move) -> &Arc<DirState> {
+        &self.dirs[requested.to].state
     }
 
     /// Starts the copy. `unique_id` distinguishes its directory from those of other moves.
     pub fn begin_copy(
         &self,
         partition: &Partition,
-        wanted: &Move,
-        mark: Uuid,
-    ) -> Result<(LogCopy, Future), LogError> {
-        let name =
-            PartitionDirectory::marked_name(&partition.topic, partition.index, DirectoryKind::Future, mark);
+        requested: &Move,
+        unique_id: Uuid,
+    ) -> Result<(LogCopy, FutureReplica), LogError> {
+        let name = PartitionDirectory::marked_name(
+            &partition.topic,
+            partition.index,
+            DirectoryKind::Future,
+            unique_id,
+        );
         let from =
             partition.dir().path.join(PartitionDirectory::live_name(&partition.topic, partition.index));
-        let to = self.dirs[wanted.to].directory.path().join(&name);
-        let future = Future { place: wanted.to, name };
+        let to = self.dirs[requested.to].directory.path().join(&name);
+        let future = FutureReplica { dir_index: requested.to, name };
         match LogCopy::begin(self.disk.clone(), &from, &to, partition.topic_id) {
             Ok(copy) => Ok((copy, future)),
             Err(error) => {
@@ -180,8 +184,8 @@ impl LogDirs {
     }
 
     /// Removes a copy that is no longer needed.
-    pub fn drop_copy(&self, future: &Future) {
-        if let Err(error) = self.dirs[future.place].directory.remove_partition(&future.name) {
+    pub fn drop_copy(&self, future: &FutureReplica) {
+        if let Err(error) = self.dirs[future.dir_index].directory.remove_partition(&future.name) {
             tracing::warn!(%error, "cannot remove an unfinished partition copy; the next startup will try again");
         }
     }
@@ -195,16 +199,16 @@ impl LogDirs {
         partition: &Partition,
         log: Box<Log>,
         copy: LogCopy,
-        future: &Future,
-        mark: Uuid,
-    ) -> Result<Option<Marked>, LogError> {
-        let _turn = self.renaming.lock().expect("the lock is not poisoned");
-        let Some(from) = self.place_of(partition) else {
+        future: &FutureReplica,
+        unique_id: Uuid,
+    ) -> Result<Option<PendingDeletion>, LogError> {
+        let _guard = self.renaming.lock().expect("the lock is not poisoned");
+        let Some(from) = self.dir_index_of(partition) else {
             self.drop_copy(future);
             return Ok(None);
         };
         let source = &self.dirs[from];
-        let target = &self.dirs[future.place];
+        let target = &self.dirs[future.dir_index];
         log.close()?;
         copy.finish(&partition.view)?;
         let live = PartitionDirectory::live_name(&partition.topic, partition.index);
@@ -214,55 +218,59 @@ impl LogDirs {
             // This is a leftover from an earlier topic or from a failed move.
             self.set_aside(target, &partition.topic, partition.index)?;
         }
-        target.note_arrival(partition)?;
-        self.remove_copy_mark(&old)?;
-        let left_behind = self.precedence(&old)?.left_behind;
-        self.mark_copy(&target.directory.path().join(&future.name), left_behind)?;
+        target.checkpoint_moved_partition(partition)?;
+        self.remove_copy_marker(&old)?;
+        let stale_source_count = self.precedence(&old)?.stale_source_count;
+        self.mark_copy(&target.directory.path().join(&future.name), stale_source_count)?;
         if let Err(error) = target.rename(&future.name, &live) {
-            target.state.note(&error);
-            self.take_back(future, &live);
+            target.state.record_error(&error);
+            self.revert_rename(future, &live);
             return Err(error);
         }
-        let name =
-            PartitionDirectory::marked_name(&partition.topic, partition.index, DirectoryKind::Delete, mark);
-        let left = source.rename(&live, &name);
-        if let Err(error) = &left {
+        let name = PartitionDirectory::marked_name(
+            &partition.topic,
+            partition.index,
+            DirectoryKind::Delete,
+            unique_id,
+        );
+        let source_renamed = source.rename(&live, &name);
+        if let Err(error) = &source_renamed {
             if !error.is_disk_failure() && self.disk.exists(&old).map_err(io_error("stat", &old))? {
-                self.take_back(future, &live);
-                return left.map(|()| None);
+                self.revert_rename(future, &live);
+                return source_renamed.map(|()| None);
             }
             // The source's name is unknown until its disk is readable again, so the copy is authoritative
             // from here on.
             source.state.fail(error);
-            self.write_mark(&new, MOVED_MARK, &(left_behind + 1).to_string())?;
+            self.write_marker(&new, MOVED_MARKER, &(stale_source_count + 1).to_string())?;
         }
-        self.settle(partition, future.place);
+        self.set_location(partition, future.dir_index);
         target.partition_count.fetch_add(1, Ordering::Relaxed);
         source.partition_count.fetch_sub(1, Ordering::Relaxed);
-        source.forget_offsets(&partition.topic, partition.index);
-        if let Err(error) = self.remove_copy_mark(&new) {
-            target.state.note(&error);
+        source.remove_offsets(&partition.topic, partition.index);
+        if let Err(error) = self.remove_copy_marker(&new) {
+            target.state.record_error(&error);
         }
-        Ok(left.is_ok().then_some(Marked { place: from, name }))
+        Ok(source_renamed.is_ok().then_some(PendingDeletion { dir_index: from, name }))
     }
 
     /// Reverts the renaming of the copy. If that fails, the copy still has lower precedence than the source.
-    fn take_back(&self, future: &Future, live: &str) {
-        let target = &self.dirs[future.place];
+    fn revert_rename(&self, future: &FutureReplica, live: &str) {
+        let target = &self.dirs[future.dir_index];
         let is_named = self.disk.exists(&target.directory.path().join(live)).unwrap_or(false);
         if is_named
             && !target.state.is_offline()
             && let Err(error) = target.rename(live, &future.name)
         {
-            target.state.note(&error);
+            target.state.record_error(&error);
             tracing::warn!(%error, "cannot rename an unfinished partition copy back; the next startup will remove it");
         }
     }
 
-    fn settle(&self, partition: &Partition, place: usize) {
-        let mut places = self.places.lock().expect("the lock is not poisoned");
-        if let Some(known) = places.get_mut(&(partition.topic.clone(), partition.index)) {
-            known.dir = place;
+    fn set_location(&self, partition: &Partition, dir_index: usize) {
+        let mut locations = self.locations.lock().expect("the lock is not poisoned");
+        if let Some(location) = locations.get_mut(&(partition.topic.clone(), partition.index)) {
+            location.dir = dir_index;
         }
     }
 
@@ -278,32 +286,32 @@ impl LogDirs {
 
     /// Reads the precedence from the marker files in a partition's directory.
     pub(super) fn precedence(&self, dir: &Path) -> Result<Precedence, LogError> {
-        let copy = dir.join(COPY_MARK);
-        let moved = dir.join(MOVED_MARK);
+        let copy = dir.join(COPY_MARKER);
+        let moved = dir.join(MOVED_MARKER);
         let is_original = !self.disk.exists(&copy).map_err(io_error("stat", &copy))?;
-        let left_behind = match self.disk.read_file(&moved, MARK_BYTES_MAX) {
+        let stale_source_count = match self.disk.read_file(&moved, MARKER_BYTES_MAX) {
             Ok(text) => String::from_utf8_lossy(&text).trim().parse().unwrap_or(1),
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
             Err(error) => return Err(io_error("read", &moved)(error)),
         };
-        Ok(Precedence { left_behind, is_original })
+        Ok(Precedence { stale_source_count, is_original })
     }
 
-    fn mark_copy(&self, dir: &Path, left_behind: u32) -> Result<(), LogError> {
-        if left_behind > 0 {
-            self.write_mark(dir, MOVED_MARK, &left_behind.to_string())?;
+    fn mark_copy(&self, dir: &Path, stale_source_count: u32) -> Result<(), LogError> {
+        if stale_source_count > 0 {
+            self.write_marker(dir, MOVED_MARKER, &stale_source_count.to_string())?;
         }
-        self.write_mark(dir, COPY_MARK, "")
+        self.write_marker(dir, COPY_MARKER, "")
     }
 
-    fn write_mark(&self, dir: &Path, mark: &str, text: &str) -> Result<(), LogError> {
-        let path = dir.join(mark);
+    fn write_marker(&self, dir: &Path, marker: &str, text: &str) -> Result<(), LogError> {
+        let path = dir.join(marker);
         self.disk.write_file_atomically(&path, text.as_bytes()).map_err(io_error("write", &path))
     }
 
     /// Removes the copy marker once the source is gone.
-    pub(super) fn remove_copy_mark(&self, dir: &Path) -> Result<(), LogError> {
-        let path = dir.join(COPY_MARK);
+    pub(super) fn remove_copy_marker(&self, dir: &Path) -> Result<(), LogError> {
+        let path = dir.join(COPY_MARKER);
         match self.disk.remove_file(&path) {
             Ok(()) => self.disk.sync_dir(dir).map_err(io_error("sync", dir)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -313,19 +321,19 @@ impl LogDirs {
 
     /// Returns true if the error concerns the files of a deleted partition. Such an error is not a disk
     /// failure.
-    pub fn is_of_deleted(&self, partition: &Partition, error: &LogError) -> bool {
-        let of_files =
+    pub fn is_caused_by_deletion(&self, partition: &Partition, error: &LogError) -> bool {
+        let partition_path =
             partition.dir().path.join(PartitionDirectory::live_name(&partition.topic, partition.index));
-        self.place_of(partition).is_none()
-            && matches!(error, LogError::Io { path, .. } if path.starts_with(of_files))
+        self.dir_index_of(partition).is_none()
+            && matches!(error, LogError::Io { path, .. } if path.starts_with(partition_path))
     }
 
     /// Reports an error to the directory that contains the affected file, which goes offline on a disk
     /// failure.
-    pub fn note_error(&self, error: &LogError) {
+    pub fn record_error(&self, error: &LogError) {
         let (LogError::Io { path, .. } | LogError::Poisoned { path, .. }) = error else { return };
         if let Some(dir) = self.dirs.iter().find(|dir| path.starts_with(&dir.state.path)) {
-            dir.state.note(error);
+            dir.state.record_error(error);
         }
     }
 }

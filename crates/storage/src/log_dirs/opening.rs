@@ -18,7 +18,7 @@ const OPEN_THREADS_MAX: usize = 4;
 const OPEN_PARALLEL_MIN: usize = 8;
 
 /// A partition to open or to create.
-pub struct Wanted {
+pub struct PartitionSpec {
     /// The topic's name.
     pub topic: Arc<str>,
     /// The topic's id.
@@ -44,62 +44,65 @@ impl LogDirs {
     /// Opens or creates partitions. A failure is logged and yields `None` for that partition.
     pub fn open_all(
         &self,
-        wanted: Vec<Wanted>,
+        specs: Vec<PartitionSpec>,
         now: WallMs,
         run_parallel: impl FnOnce(&(dyn Fn() + Sync), usize),
     ) -> Vec<OpenedPartition> {
-        let threads = if wanted.len() < OPEN_PARALLEL_MIN { 1 } else { OPEN_THREADS_MAX };
+        let threads = if specs.len() < OPEN_PARALLEL_MIN { 1 } else { OPEN_THREADS_MAX };
         let next = AtomicUsize::new(0);
-        let opened = Mutex::new(Vec::with_capacity(wanted.len()));
+        let opened = Mutex::new(Vec::with_capacity(specs.len()));
         let work = || {
-            while let Some(one) = wanted.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let partition = self.open_one(one, now);
-                opened.lock().expect("the lock is not poisoned").push(((one.topic_id, one.index), partition));
+            while let Some(spec) = specs.get(next.fetch_add(1, Ordering::Relaxed)) {
+                let partition = self.open_one(spec, now);
+                opened
+                    .lock()
+                    .expect("the lock is not poisoned")
+                    .push(((spec.topic_id, spec.index), partition));
             }
         };
         run_parallel(&work, threads);
         opened.into_inner().expect("the lock is not poisoned")
     }
 
-    fn open_one(&self, wanted: &Wanted, now: WallMs) -> Option<Arc<Partition>> {
-        let place = self.place(wanted)?;
-        let dir = &self.dirs[place];
+    fn open_one(&self, spec: &PartitionSpec, now: WallMs) -> Option<Arc<Partition>> {
+        let dir_index = self.choose_dir(spec)?;
+        let dir = &self.dirs[dir_index];
         if dir.state.is_offline() {
             return None;
         }
-        let key = (wanted.topic_id, wanted.index);
-        let was_known = self.unopened().remove(&key);
-        let opened = self.open_log(dir, wanted, now);
-        dir.note_opened(&*self.disk, wanted.topic_id, wanted.index, opened.is_ok());
+        let key = (spec.topic_id, spec.index);
+        let is_retry = self.unopened().remove(&key);
+        let opened = self.open_log(dir, spec, now);
+        dir.record_open_attempt(&*self.disk, spec.topic_id, spec.index, opened.is_ok());
         match opened {
             Ok(mut log) => {
                 // Record the epoch before its first append, so that (offset, epoch) pairs never repeat.
-                if wanted.role.is_leader()
-                    && let Err(error) = log.assign_leader_epoch(wanted.role.assignment.leader_epoch)
+                if spec.role.is_leader()
+                    && let Err(error) = log.assign_leader_epoch(spec.role.assignment.leader_epoch)
                 {
                     dir.has_failed.store(true, Ordering::Relaxed);
-                    dir.state.note(&error);
-                    tracing::error!(topic = %wanted.topic, partition = %wanted.index, %error, "cannot become leader of the partition");
+                    dir.state.record_error(&error);
+                    tracing::error!(topic = %spec.topic, partition = %spec.index, %error, "cannot become leader of the partition");
                     return None;
                 }
                 Some(Partition::new(
-                    wanted.topic.clone(),
-                    wanted.topic_id,
-                    wanted.index,
-                    &wanted.role,
+                    spec.topic.clone(),
+                    spec.topic_id,
+                    spec.index,
+                    &spec.role,
                     log,
-                    wanted.flush_policy,
+                    spec.flush_policy,
                     dir.state.clone(),
                 ))
             }
             Err(error) => {
                 dir.has_failed.store(true, Ordering::Relaxed);
-                dir.state.note(&error);
-                if may_pass(&error) {
+                dir.state.record_error(&error);
+                if is_transient(&error) {
                     self.unopened().insert(key);
                 }
-                if !was_known {
-                    tracing::error!(topic = %wanted.topic, partition = %wanted.index, %error, "cannot open a partition");
+                if !is_retry {
+                    tracing::error!(topic = %spec.topic, partition = %spec.index, %error, "cannot open a partition");
                 }
                 None
             }
@@ -123,50 +126,50 @@ impl LogDirs {
         self.unopened.lock().expect("the lock is not poisoned")
     }
 
-    fn open_log(&self, dir: &Dir, wanted: &Wanted, now: WallMs) -> Result<Log, LogError> {
-        let path = dir.directory.partition_path(&wanted.topic, wanted.index);
-        let mut is_there = self.disk.exists(&path).map_err(io_error("stat", &path))?;
-        if is_there
+    fn open_log(&self, dir: &Dir, spec: &PartitionSpec, now: WallMs) -> Result<Log, LogError> {
+        let path = dir.directory.partition_path(&spec.topic, spec.index);
+        let mut exists = self.disk.exists(&path).map_err(io_error("stat", &path))?;
+        if exists
             && partition_metadata::read_intact(&*self.disk, &path)?
-                .is_some_and(|found| found != wanted.topic_id)
+                .is_some_and(|found| found != spec.topic_id)
         {
-            self.set_aside(dir, &wanted.topic, wanted.index)?;
-            is_there = false;
+            self.set_aside(dir, &spec.topic, spec.index)?;
+            exists = false;
         }
-        if !is_there {
-            dir.forget_offsets_durably(&wanted.topic, wanted.index)?;
+        if !exists {
+            dir.remove_offsets_durably(&spec.topic, spec.index)?;
         }
-        let (recovery_point, log_start) = dir.known_offsets(&wanted.topic, wanted.index);
+        let (recovery_point, log_start) = dir.checkpointed_offsets(&spec.topic, spec.index);
         let open = OpenLog {
             disk: self.disk.clone(),
             dir: path,
-            topic_id: wanted.topic_id,
+            topic_id: spec.topic_id,
             config: LogConfig {
-                is_compacted: wanted.config.is_compacted || dir.may_have_compacted(),
-                ..wanted.config.clone()
+                is_compacted: spec.config.is_compacted || dir.may_have_compacted(),
+                ..spec.config.clone()
             },
             recovery_point,
             log_start,
             // With other replicas, the high watermark cannot be derived from the local log.
-            high_watermark: (!wanted.role.is_alone())
-                .then(|| dir.known_high_watermark(&wanted.topic, wanted.index)),
+            high_watermark: (!spec.role.is_sole_replica())
+                .then(|| dir.checkpointed_high_watermark(&spec.topic, spec.index)),
             was_clean: dir.was_clean,
-            journaled: dir.copies_of(wanted.topic_id, wanted.index),
+            journaled: dir.journaled_batches(spec.topic_id, spec.index),
             now,
         };
-        if !is_there {
+        if !exists {
             return Log::create(open);
         }
         let (mut log, report) = Log::open(open)?;
-        log.set_config(wanted.config.clone());
+        log.set_config(spec.config.clone());
         log_report(&report);
-        dir.lower_offsets(&wanted.topic, wanted.index, log.view().limits().end.offset)?;
+        dir.lower_offsets(&spec.topic, spec.index, log.view().limits().end.offset)?;
         Ok(log)
     }
 }
 
 /// Returns true for errors that leave the files intact, such as a full disk or too many open files.
-fn may_pass(error: &LogError) -> bool {
+fn is_transient(error: &LogError) -> bool {
     matches!(error, LogError::Io { .. }) && !error.is_disk_failure()
 }
 
@@ -180,9 +183,9 @@ pub fn log_report(report: &RecoveryReport) {
             tracing::warn!(path = %path.display(), "cleaned up a file left over from an earlier shutdown");
         }
     }
-    if report.put_back > 0 {
+    if report.restored_batches > 0 {
         tracing::info!(
-            batches = report.put_back,
+            batches = report.restored_batches,
             "restored batches missing from a segment from the commit journal"
         );
     }
@@ -192,23 +195,23 @@ pub fn log_report(report: &RecoveryReport) {
     for path in &report.ignored {
         tracing::warn!(path = %path.display(), "ignored a file with invalid contents");
     }
-    for place in &report.corrupt {
+    for corruption in &report.corrupt {
         tracing::error!(
-            path = %place.path.display(), position = place.position, reason = place.reason,
+            path = %corruption.path.display(), position = corruption.position, reason = corruption.reason,
             "found corruption below the recovery point; the data is kept, and reading it returns \
              CORRUPT_MESSAGE"
         );
     }
-    for cut in &report.truncations {
-        let path = cut.path.display();
-        match &cut.tail {
+    for truncation in &report.truncations {
+        let path = truncation.path.display();
+        match &truncation.tail {
             Tail::Zeros => {}
             Tail::Torn(reason) => {
-                tracing::warn!(%path, position = cut.position, removed_bytes = cut.removed_bytes, reason, "truncated a torn write at the end of the log");
+                tracing::warn!(%path, position = truncation.position, removed_bytes = truncation.removed_bytes, reason, "truncated a torn write at the end of the log");
             }
-            Tail::Corrupt { reason, kept } => {
+            Tail::Corrupt { reason, saved_path: kept } => {
                 tracing::error!(
-                    %path, position = cut.position, removed_bytes = cut.removed_bytes, reason,
+                    %path, position = truncation.position, removed_bytes = truncation.removed_bytes, reason,
                     kept = %kept.display(),
                     "found a corrupt batch followed by valid batches; the log was truncated and its \
                      tail saved to a separate file"

@@ -16,8 +16,8 @@ impl LogDirs {
     }
 
     /// Releases the reserves on full disks, so that startup or shutdown has space to work with.
-    pub fn open_reserves(&self) {
-        self.reserves().for_each(Reserve::open);
+    pub fn release_reserves_if_low(&self) {
+        self.reserves().for_each(Reserve::release_if_low);
     }
 
     /// Refills the reserves as far as disk space allows.
@@ -26,13 +26,13 @@ impl LogDirs {
     }
 
     /// Returns true if every reserve is at its full size.
-    pub fn has_whole_reserves(&self) -> bool {
-        self.reserves().all(Reserve::is_whole)
+    pub fn are_reserves_filled(&self) -> bool {
+        self.reserves().all(Reserve::is_filled)
     }
 
     fn reserves(&self) -> impl Iterator<Item = &Reserve> {
         let online = self.dirs.iter().filter(|dir| !dir.state.is_offline());
-        let own = self.metadata.own.iter().map(|_| &*self.metadata.reserve);
+        let own = self.metadata.separate.iter().map(|_| &*self.metadata.reserve);
         online.map(|dir| &*dir.state.reserve).chain(own)
     }
 }

@@ -25,8 +25,8 @@ use klamm_protocol::ordered::CollectOrdered;
 use tokio::sync::Notify;
 
 use super::checkpoints::Checkpoints;
-use super::places::{Place, Places};
-use super::strays::Marked;
+use super::locations::{Location, Locations};
+use super::strays::PendingDeletion;
 use super::{Dir, LogDirs, LogDirsError, MetadataDir, Move, PartitionKey, io_error};
 use crate::log_dir::DirState;
 use crate::log_dir::flusher::DirFlusher;
@@ -39,28 +39,30 @@ impl LogDirs {
         paths: &[PathBuf],
         metadata_path: &Path,
         node: NodeId,
-        wanted: Option<&str>,
-        mut draw: impl FnMut() -> Uuid,
+        configured_id: Option<&str>,
+        mut new_uuid: impl FnMut() -> Uuid,
     ) -> Result<Self, LogDirsError> {
-        let is_own = !paths.iter().any(|path| path == metadata_path);
+        let is_metadata_separate = !paths.iter().any(|path| path == metadata_path);
         let mut opened = Vec::with_capacity(paths.len() + 1);
         let mut unusable = Vec::new();
-        let own = is_own.then_some(metadata_path);
-        let cluster_id = lock_all(&disk, paths, own, metadata_path, &mut opened, &mut unusable)
+        let separate_metadata = is_metadata_separate.then_some(metadata_path);
+        let cluster_id = lock_all(&disk, paths, separate_metadata, metadata_path, &mut opened, &mut unusable)
             .and_then(|()| cluster_of(&*disk, &opened, metadata_path, node));
         let cluster_id = match cluster_id {
             Ok(Some(cluster_id)) => {
-                if let Some(wanted) = wanted.filter(|wanted| *wanted != cluster_id) {
+                if let Some(configured_id) =
+                    configured_id.filter(|configured_id| *configured_id != cluster_id)
+                {
                     tracing::warn!(
-                        "CLUSTER_ID is {wanted}, but the data directory belongs to cluster \
+                        "CLUSTER_ID is {configured_id}, but the data directory belongs to cluster \
                          {cluster_id}; keeping the stored cluster id"
                     );
                 }
                 cluster_id
             }
-            Ok(None) => wanted.map_or_else(|| draw().to_string(), str::to_owned),
+            Ok(None) => configured_id.map_or_else(|| new_uuid().to_string(), str::to_owned),
             Err(error) => {
-                opened.into_iter().for_each(|(directory, _)| directory.leave());
+                opened.into_iter().for_each(|(directory, _)| directory.release_unused());
                 return Err(error);
             }
         };
@@ -75,7 +77,7 @@ impl LogDirs {
             let id = match properties.as_ref().and_then(|properties| properties.directory_id) {
                 Some(id) => id,
                 None => {
-                    let id = DirectoryId(draw());
+                    let id = DirectoryId(new_uuid());
                     let others = properties.map(|properties| properties.others).unwrap_or_default();
                     let cluster_id = cluster_id.clone();
                     let properties =
@@ -84,17 +86,18 @@ impl LogDirs {
                     id
                 }
             };
-            let reserve = Arc::new(Reserve::find(disk.clone(), &path));
-            if is_own && path == metadata_path {
+            let reserve = Arc::new(Reserve::load(disk.clone(), &path));
+            if is_metadata_separate && path == metadata_path {
                 // Kafka writes no clean-shutdown marker here, so the whole log is always checked.
-                metadata = Some(MetadataDir { path, id, was_clean: false, reserve, own: Some(directory) });
+                metadata =
+                    Some(MetadataDir { path, id, was_clean: false, reserve, separate: Some(directory) });
                 continue;
             }
             let clean = directory.clean_shutdown()?;
             if path == metadata_path {
                 let was_clean = clean.is_some();
                 let reserve = reserve.clone();
-                metadata = Some(MetadataDir { path, id, was_clean, reserve, own: None });
+                metadata = Some(MetadataDir { path, id, was_clean, reserve, separate: None });
             }
             previous_epochs.push(clean.map(|clean| clean.broker_epoch));
             dirs.push(Dir {
@@ -109,9 +112,9 @@ impl LogDirs {
                 checkpoints: DiskMutex::new(Checkpoints::read(&directory)),
                 has_failed: AtomicBool::new(false),
                 is_cordoned: AtomicBool::new(false),
-                is_told: AtomicBool::new(false),
+                is_failure_reported: AtomicBool::new(false),
                 partition_count: AtomicUsize::new(0),
-                copies: DiskMutex::default(),
+                journal_recovery: DiskMutex::default(),
                 file_system: disk.file_system(directory.path()).ok(),
                 directory,
             });
@@ -127,8 +130,8 @@ impl LogDirs {
             cluster_id,
             previous_epoch,
             watch,
-            places: Mutex::default(),
-            marked: Mutex::default(),
+            locations: Mutex::default(),
+            pending_deletions: Mutex::default(),
             renaming: DiskMutex::default(),
             unrecorded: Mutex::default(),
             moves: Mutex::default(),
@@ -151,66 +154,71 @@ impl LogDirs {
     /// and finds the partitions. `owner_of` returns the topic id that the metadata has for a topic name.
     pub fn begin(&self, owner_of: impl Fn(&str) -> Option<TopicId>) -> Result<(), LogDirsError> {
         self.write_properties()?;
-        let mut found = Found::default();
-        for (place, dir) in self.dirs.iter().enumerate() {
-            let copies = dir.find_copies(&*self.disk).map_err(LogDirsError::from);
-            match copies.and_then(|()| self.find_partitions(place, &owner_of, &mut found)) {
+        let mut scan = DirScan::default();
+        for (dir_index, dir) in self.dirs.iter().enumerate() {
+            let journal_loaded = dir.load_journal(&*self.disk).map_err(LogDirsError::from);
+            match journal_loaded.and_then(|()| self.find_partitions(dir_index, &owner_of, &mut scan)) {
                 Err(LogDirsError::Log(error @ LogError::Io { .. }))
                     if dir.state.path != self.metadata.path =>
                 {
                     dir.state.fail(&error);
                 }
-                done => done?,
+                result => result?,
             }
         }
         // Restart the moves that a shutdown or crash interrupted.
-        let unfinished = found.futures.into_iter().filter(|(key, _)| found.places.contains_key(key));
+        let unfinished = scan.futures.into_iter().filter(|(key, _)| scan.locations.contains_key(key));
         *self.moves.lock().expect("the lock is not poisoned") =
             unfinished.map(|(key, to)| (key, Move::to(to))).collect_ordered();
-        *self.places.lock().expect("the lock is not poisoned") = found.places;
+        *self.locations.lock().expect("the lock is not poisoned") = scan.locations;
         // Remove deleted partitions from nearly full disks now, because the logs opened next may need the
         // space.
-        let short_of_room = self.short_of_room();
-        let (in_the_way, marked): (Vec<_>, Vec<_>) =
-            found.marked.into_iter().partition(|one| short_of_room.contains(&one.place));
-        in_the_way.iter().try_for_each(|one| self.remove_marked(one))?;
-        *self.marked.lock().expect("the lock is not poisoned") = marked;
+        let low_on_space = self.dirs_low_on_space();
+        let (urgent, marked): (Vec<_>, Vec<_>) =
+            scan.marked.into_iter().partition(|pending| low_on_space.contains(&pending.dir_index));
+        urgent.iter().try_for_each(|one| self.remove_marked(one))?;
+        *self.pending_deletions.lock().expect("the lock is not poisoned") = marked;
         Ok(())
     }
 
     fn find_partitions(
         &self,
-        place: usize,
+        dir_index: usize,
         owner_of: &impl Fn(&str) -> Option<TopicId>,
-        all: &mut Found,
+        scan: &mut DirScan,
     ) -> Result<(), LogDirsError> {
-        let dir = &self.dirs[place];
+        let dir = &self.dirs[dir_index];
         dir.directory.remove_clean_shutdown()?;
         let mut live_count = 0;
-        for found in dir.directory.partitions()? {
-            let key = (Arc::from(found.topic.as_str()), found.partition);
-            match found.kind {
-                _ if found.name == METADATA_DIRECTORY => {}
+        for entry in dir.directory.partitions()? {
+            let key = (Arc::from(entry.topic.as_str()), entry.partition);
+            match entry.kind {
+                _ if entry.name == METADATA_DIRECTORY => {}
                 DirectoryKind::Live => {
-                    let place = match all.places.get(&key) {
-                        None => place,
+                    let dir_index = match scan.locations.get(&key) {
+                        None => dir_index,
                         Some(earlier) => {
-                            let chosen = self.choose(earlier.dir, place, &found, owner_of(&found.topic))?;
+                            let chosen = self.resolve_duplicate(
+                                earlier.dir,
+                                dir_index,
+                                &entry,
+                                owner_of(&entry.topic),
+                            )?;
                             if let Some(unfinished) = chosen.unfinished {
-                                all.futures.insert(key.clone(), unfinished);
+                                scan.futures.insert(key.clone(), unfinished);
                             }
                             chosen.kept
                         }
                     };
-                    all.places.insert(key, Place { dir: place, topic_id: None });
+                    scan.locations.insert(key, Location { dir: dir_index, topic_id: None });
                     live_count += 1;
                 }
-                DirectoryKind::Delete => all.marked.push(Marked { place, name: found.name }),
+                DirectoryKind::Delete => scan.marked.push(PendingDeletion { dir_index, name: entry.name }),
                 DirectoryKind::Future => {
-                    let of = self.topic_in(dir, &found.name)?;
-                    dir.directory.remove_partition(&found.name)?;
-                    if of.is_some() && of == owner_of(&found.topic) {
-                        all.futures.insert(key, place);
+                    let topic_id = self.topic_in(dir, &entry.name)?;
+                    dir.directory.remove_partition(&entry.name)?;
+                    if topic_id.is_some() && topic_id == owner_of(&entry.topic) {
+                        scan.futures.insert(key, dir_index);
                     }
                 }
                 DirectoryKind::Stray => {}
@@ -227,26 +235,27 @@ impl LogDirs {
 
     /// Resolves a partition name that exists in two directories. The cause is either an earlier topic's files
     /// on a disk that was unavailable, an unfinished move, or a mistake that only an operator can fix.
-    fn choose(
+    fn resolve_duplicate(
         &self,
         first: usize,
         second: usize,
-        found: &PartitionDirectory,
+        entry: &PartitionDirectory,
         owner: Option<TopicId>,
-    ) -> Result<Chosen, LogDirsError> {
-        let PartitionDirectory { topic, partition, name, .. } = found;
-        let path = |place: usize| self.dirs[place].directory.path().join(name);
+    ) -> Result<DuplicateResolution, LogDirsError> {
+        let PartitionDirectory { topic, partition, name, .. } = entry;
+        let path = |dir_index: usize| self.dirs[dir_index].directory.path().join(name);
         let topics = (self.topic_in(&self.dirs[first], name)?, self.topic_in(&self.dirs[second], name)?);
-        let is_anothers = |of: Option<TopicId>| owner.is_none() || of.is_some() && of != owner;
-        if is_anothers(topics.0) || is_anothers(topics.1) {
-            let (kept, gone) = if is_anothers(topics.0) { (second, first) } else { (first, second) };
-            self.set_aside(&self.dirs[gone], topic, *partition)?;
-            return Ok(Chosen { kept, unfinished: None });
+        let is_other_topic =
+            |topic_id: Option<TopicId>| owner.is_none() || topic_id.is_some() && topic_id != owner;
+        if is_other_topic(topics.0) || is_other_topic(topics.1) {
+            let (kept, discarded) = if is_other_topic(topics.0) { (second, first) } else { (first, second) };
+            self.set_aside(&self.dirs[discarded], topic, *partition)?;
+            return Ok(DuplicateResolution { kept, unfinished: None });
         }
-        let found = (self.precedence(&path(first))?, self.precedence(&path(second))?);
-        let (kept, gone, is_unfinished) = match found.0.cmp(&found.1) {
-            Ordering::Greater => (first, second, found.1.is_copy()),
-            Ordering::Less => (second, first, found.0.is_copy()),
+        let precedences = (self.precedence(&path(first))?, self.precedence(&path(second))?);
+        let (kept, discarded, is_unfinished) = match precedences.0.cmp(&precedences.1) {
+            Ordering::Greater => (first, second, precedences.1.is_copy()),
+            Ordering::Less => (second, first, precedences.0.is_copy()),
             // A failed creation can leave a directory without segments.
             Ordering::Equal if self.has_no_segment(&path(second))? => (first, second, false),
             Ordering::Equal if self.has_no_segment(&path(first))? => (second, first, false),
@@ -254,19 +263,19 @@ impl LogDirs {
                 return Err(LogDirsError::Duplicate { first: path(first), second: path(second) });
             }
         };
-        tracing::warn!(path = %path(gone).display(), kept = %path(kept).display(), "discarding a partition directory left over from a move");
-        let dir = &self.dirs[gone];
+        tracing::warn!(path = %path(discarded).display(), kept = %path(kept).display(), "discarding a partition directory left over from a move");
+        let dir = &self.dirs[discarded];
         match topics {
             (Some(TopicId(id)), Some(_)) => {
                 // Rename first, so that a partly removed directory is never found under the partition's name.
                 let marked = PartitionDirectory::marked_name(topic, *partition, DirectoryKind::Delete, id);
                 dir.rename(name, &marked)?;
-                dir.forget_offsets(topic, *partition);
+                dir.remove_offsets(topic, *partition);
                 dir.directory.remove_partition(&marked)?;
             }
             _ => self.set_aside(dir, topic, *partition)?,
         }
-        Ok(Chosen { kept, unfinished: is_unfinished.then_some(gone) })
+        Ok(DuplicateResolution { kept, unfinished: is_unfinished.then_some(discarded) })
     }
 
     fn has_no_segment(&self, dir: &Path) -> Result<bool, LogError> {
@@ -281,7 +290,7 @@ impl LogDirs {
 }
 
 /// The choice between two directories that hold the same partition.
-struct Chosen {
+struct DuplicateResolution {
     kept: usize,
     /// The target directory of the unfinished move, if that caused the duplicate.
     unfinished: Option<usize>,
@@ -289,30 +298,30 @@ struct Chosen {
 
 /// The results of the directory scan in [`LogDirs::begin`].
 #[derive(Default)]
-struct Found {
-    places: Places,
+struct DirScan {
+    locations: Locations,
     /// The unfinished moves, with the index of their target directory.
     futures: BTreeMap<PartitionKey, usize>,
     /// The partition directories that are marked for deletion.
-    marked: Vec<Marked>,
+    marked: Vec<PendingDeletion>,
 }
 
-type Opened = (LogDirectory, Option<MetaProperties>);
+type OpenedDir = (LogDirectory, Option<MetaProperties>);
 
 /// Locks every directory. As in Kafka, an unreadable one is offline from the start, unless the node cannot
 /// run without it.
 fn lock_all(
     disk: &Arc<dyn Disk>,
     paths: &[PathBuf],
-    own: Option<&Path>,
+    separate_metadata: Option<&Path>,
     metadata_path: &Path,
-    opened: &mut Vec<Opened>,
+    opened: &mut Vec<OpenedDir>,
     unusable: &mut Vec<PathBuf>,
 ) -> Result<(), LogDirsError> {
     let mut failure = None;
-    for path in paths.iter().map(PathBuf::as_path).chain(own) {
+    for path in paths.iter().map(PathBuf::as_path).chain(separate_metadata) {
         match lock_one(disk, path) {
-            Ok(one) => opened.push(one),
+            Ok(dir) => opened.push(dir),
             Err(LogDirsError::Log(error @ LogError::Io { .. })) if path != metadata_path => {
                 tracing::error!(
                     directory = %path.display(), %error,
@@ -332,7 +341,7 @@ fn lock_all(
     }
 }
 
-fn lock_one(disk: &Arc<dyn Disk>, path: &Path) -> Result<Opened, LogDirsError> {
+fn lock_one(disk: &Arc<dyn Disk>, path: &Path) -> Result<OpenedDir, LogDirsError> {
     let is_new = is_absent_or_empty(&**disk, path)?;
     // Check before creating the lock file, so that an unrelated directory is left untouched.
     if !is_new && !disk.exists(&path.join("meta.properties")).map_err(io_error("read", path))? {
@@ -342,7 +351,7 @@ fn lock_one(disk: &Arc<dyn Disk>, path: &Path) -> Result<Opened, LogDirsError> {
     match directory.meta_properties() {
         Ok(properties) => Ok((directory, properties)),
         Err(error) => {
-            directory.leave();
+            directory.release_unused();
             Err(error.into())
         }
     }
@@ -351,11 +360,11 @@ fn lock_one(disk: &Arc<dyn Disk>, path: &Path) -> Result<Opened, LogDirsError> {
 /// Returns the id of the cluster that all directories belong to, or `None` if all of them are new.
 fn cluster_of(
     disk: &dyn Disk,
-    opened: &[Opened],
+    opened: &[OpenedDir],
     metadata_path: &Path,
     node: NodeId,
 ) -> Result<Option<String>, LogDirsError> {
-    let decided = opened.iter().find_map(|(directory, properties)| {
+    let first_cluster = opened.iter().find_map(|(directory, properties)| {
         Some((directory.path().to_owned(), properties.as_ref()?.cluster_id.clone()))
     });
     for (directory, properties) in opened {
@@ -364,18 +373,19 @@ fn cluster_of(
         if properties.node_id != node {
             return Err(LogDirsError::OtherNode { path, found: properties.node_id, expected: node });
         }
-        if let Some((first, expected)) = decided.clone().filter(|(_, id)| *id != properties.cluster_id) {
+        if let Some((first, expected)) = first_cluster.clone().filter(|(_, id)| *id != properties.cluster_id)
+        {
             let found = properties.cluster_id.clone();
             return Err(LogDirsError::OtherCluster { path, found, first, expected });
         }
     }
-    refuse_lost_metadata(disk, metadata_path, opened.iter().map(|(directory, _)| directory))?;
-    Ok(decided.map(|(_, id)| id))
+    check_metadata_exists(disk, metadata_path, opened.iter().map(|(directory, _)| directory))?;
+    Ok(first_cluster.map(|(_, id)| id))
 }
 
 /// Fails if partitions exist but the metadata log does not. Their topics would be unknown, and a new cluster
 /// must not be bootstrapped on top of them.
-fn refuse_lost_metadata<'a>(
+fn check_metadata_exists<'a>(
     disk: &dyn Disk,
     metadata_path: &Path,
     mut dirs: impl Iterator<Item = &'a LogDirectory>,
@@ -385,8 +395,8 @@ fn refuse_lost_metadata<'a>(
         return Ok(());
     }
     dirs.try_for_each(|dir| {
-        let found = dir.partitions()?;
-        match found.iter().find(|found| found.kind == DirectoryKind::Live) {
+        let entries = dir.partitions()?;
+        match entries.iter().find(|entry| entry.kind == DirectoryKind::Live) {
             None => Ok(()),
             Some(orphan) => {
                 let orphan = dir.path().join(&orphan.name);
@@ -401,8 +411,8 @@ fn is_absent_or_empty(disk: &dyn Disk, path: &Path) -> Result<bool, LogDirsError
         // `lost+found` exists at the root of a file system. The other names are left by an earlier startup
         // that failed or was killed.
         Ok(entries) => {
-            let is_nothing = |name: &str| matches!(name, "lost+found" | ".lock" | "meta.properties.tmp");
-            Ok(entries.iter().all(|entry| is_nothing(&entry.name)))
+            let is_ignorable = |name: &str| matches!(name, "lost+found" | ".lock" | "meta.properties.tmp");
+            Ok(entries.iter().all(|entry| is_ignorable(&entry.name)))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
         Err(error) => Err(io_error("read", path)(error).into()),

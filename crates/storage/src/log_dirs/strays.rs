@@ -9,24 +9,24 @@ use klamm_log::{Log, LogError};
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::places::Place;
+use super::locations::Location;
 use super::{Dir, LogDirs, io_error};
 use crate::partition::registry::Topic;
 
 /// If a disk has less free space than this, deleted partitions are removed without delay.
-const ROOM_BYTES_MIN: u64 = 256 << 20;
+const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// A partition directory that is marked for deletion and waiting to be removed.
 #[derive(Debug)]
-pub struct Marked {
-    pub(super) place: usize,
+pub struct PendingDeletion {
+    pub(super) dir_index: usize,
     pub(super) name: String,
 }
 
-impl Marked {
+impl PendingDeletion {
     /// The index of the log directory that contains it.
-    pub fn place(&self) -> usize {
-        self.place
+    pub fn dir_index(&self) -> usize {
+        self.dir_index
     }
 }
 
@@ -34,13 +34,14 @@ impl LogDirs {
     /// Renames the partition directories that no topic has claimed, which result from a crash during a topic
     /// deletion. As in Kafka, their data is kept, because it might still be needed.
     pub fn set_strays_aside(&self) {
-        let is_stray = |place: &Place| place.topic_id.is_none() && !self.dirs[place.dir].state.is_offline();
+        let is_stray =
+            |location: &Location| location.topic_id.is_none() && !self.dirs[location.dir].state.is_offline();
         let strays: Vec<_> = {
-            let mut places = self.places.lock().expect("the lock is not poisoned");
-            places.extract_if(.., |_, place| is_stray(place)).collect()
+            let mut locations = self.locations.lock().expect("the lock is not poisoned");
+            locations.extract_if(.., |_, location| is_stray(location)).collect()
         };
-        for (key, place) in strays {
-            if let Err(error) = self.set_aside(&self.dirs[place.dir], &key.0, key.1) {
+        for (key, location) in strays {
+            if let Err(error) = self.set_aside(&self.dirs[location.dir], &key.0, key.1) {
                 tracing::error!(topic = %key.0, partition = %key.1, %error, "cannot set a stray partition aside");
             }
         }
@@ -62,7 +63,7 @@ impl LogDirs {
         };
         tracing::warn!(path = %path.display(), %marked, "no topic in the metadata owns this partition; renaming it as a stray");
         dir.rename(&live, &marked)?;
-        dir.forget_offsets(topic, index);
+        dir.remove_offsets(topic, index);
         Ok(())
     }
 
@@ -73,55 +74,55 @@ impl LogDirs {
         topic: &Topic,
         index: PartitionIndex,
         log: Option<Box<Log>>,
-        mark: Uuid,
-    ) -> Result<Option<Marked>, LogError> {
+        unique_id: Uuid,
+    ) -> Result<Option<PendingDeletion>, LogError> {
         drop(log);
         let key = (topic.name.clone(), index);
         self.cancel_move(&key);
-        let _turn = self.renaming.lock().expect("the lock is not poisoned");
-        let place = self.places.lock().expect("the lock is not poisoned").remove(&key);
-        let Some(place) = place.map(|place| place.dir) else { return Ok(None) };
+        let _guard = self.renaming.lock().expect("the lock is not poisoned");
+        let location = self.locations.lock().expect("the lock is not poisoned").remove(&key);
+        let Some(place) = location.map(|place| place.dir) else { return Ok(None) };
         let dir = &self.dirs[place];
         dir.partition_count.fetch_sub(1, Ordering::Relaxed);
         // If an offline directory is ever read again, these files are treated as a stray.
-        if dir.state.is_offline() || !self.is_of(dir, topic, index)? {
+        if dir.state.is_offline() || !self.belongs_to(dir, topic, index)? {
             return Ok(None);
         }
         let live = PartitionDirectory::live_name(&topic.name, index);
-        let name = PartitionDirectory::marked_name(&topic.name, index, DirectoryKind::Delete, mark);
+        let name = PartitionDirectory::marked_name(&topic.name, index, DirectoryKind::Delete, unique_id);
         dir.rename(&live, &name)?;
-        dir.forget_offsets(&topic.name, index);
-        Ok(Some(Marked { place, name }))
+        dir.remove_offsets(&topic.name, index);
+        Ok(Some(PendingDeletion { dir_index: place, name }))
     }
 
     /// Returns true if a partition's directory belongs to `topic`. If the partition could not be opened, its
     /// directory may be missing or belong to an earlier topic.
-    fn is_of(&self, dir: &Dir, topic: &Topic, index: PartitionIndex) -> Result<bool, LogError> {
+    fn belongs_to(&self, dir: &Dir, topic: &Topic, index: PartitionIndex) -> Result<bool, LogError> {
         if topic.replica(index).is_ok() {
             return Ok(true);
         }
         let path = dir.directory.partition_path(&topic.name, index);
-        let is_there = self.disk.exists(&path).map_err(io_error("stat", &path))?;
-        Ok(is_there
+        let exists = self.disk.exists(&path).map_err(io_error("stat", &path))?;
+        Ok(exists
             && partition_metadata::read_intact(&*self.disk, &path)?.is_none_or(|found| found == topic.id))
     }
 
     /// Takes the directories that an earlier process marked for deletion.
-    pub fn take_marked(&self) -> Vec<Marked> {
-        std::mem::take(&mut *self.marked.lock().expect("the lock is not poisoned"))
+    pub fn take_marked(&self) -> Vec<PendingDeletion> {
+        std::mem::take(&mut *self.pending_deletions.lock().expect("the lock is not poisoned"))
     }
 
     /// Returns the indexes of the log directories that are so low on disk space that deletions should not
     /// wait.
-    pub fn short_of_room(&self) -> BTreeSet<usize> {
-        let has_no_room = |dir: &Dir| {
-            self.disk.available_bytes(dir.directory.path()).is_ok_and(|free| free < ROOM_BYTES_MIN)
+    pub fn dirs_low_on_space(&self) -> BTreeSet<usize> {
+        let is_low_on_space = |dir: &Dir| {
+            self.disk.available_bytes(dir.directory.path()).is_ok_and(|free| free < FREE_BYTES_MIN)
         };
-        (0..self.dirs.len()).filter(|place| has_no_room(&self.dirs[*place])).collect_ordered()
+        (0..self.dirs.len()).filter(|dir_index| is_low_on_space(&self.dirs[*dir_index])).collect_ordered()
     }
 
     /// Removes the files of a partition that was marked for deletion.
-    pub fn remove_marked(&self, marked: &Marked) -> Result<(), LogError> {
-        self.dirs[marked.place].directory.remove_partition(&marked.name)
+    pub fn remove_marked(&self, marked: &PendingDeletion) -> Result<(), LogError> {
+        self.dirs[marked.dir_index].directory.remove_partition(&marked.name)
     }
 }

@@ -36,7 +36,7 @@ impl LogDirs {
         let now = host.wall();
         let truncate = move |log: &mut Log| dirs.truncate_now(&follower, log, truncation, now);
         let result = partition.truncate_as_follower(host, leader_epoch, truncate).await;
-        result.inspect_err(|error| partition.dir().note(error))
+        result.inspect_err(|error| partition.dir().record_error(error))
     }
 
     fn truncate_now(

@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use klamm_log::BatchPlaced;
+use klamm_log::BatchAppendInfo;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 
@@ -23,7 +23,7 @@ use crate::partition::waker::ProduceWaker;
 /// thread.
 pub trait AppendOwner: Send + Sync {
     /// Delivers a result. A call to [`AppendOwner::wake`] follows.
-    fn leave(&self, completion: Completion);
+    fn complete(&self, completion: Completion);
     /// Signals that results have been delivered.
     fn wake(&self);
     /// Records that `bytes` of records are queued for the thread that holds the log.
@@ -33,8 +33,8 @@ pub trait AppendOwner: Send + Sync {
 }
 
 impl AppendOwner for ProduceWaker {
-    fn leave(&self, completion: Completion) {
-        ProduceWaker::leave(self, completion);
+    fn complete(&self, completion: Completion) {
+        ProduceWaker::complete(self, completion);
     }
 
     fn wake(&self) {
@@ -52,24 +52,24 @@ impl AppendOwner for ProduceWaker {
 
 /// A log's high watermark and the offset up to which it is durable.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reached {
+pub(crate) struct LogProgress {
     pub(crate) watermark: Offset,
     pub(crate) durable: Offset,
 }
 
 /// The conditions that a batch must meet before it is acknowledged.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Until {
+pub(crate) struct AckCondition {
     /// The high watermark must pass the batch (`acks=all`).
     pub(crate) watermark: bool,
     /// The batch must be flushed, regardless of the high watermark.
     pub(crate) flush: bool,
 }
 
-impl Until {
-    pub(crate) fn is_reached(self, placed: &BatchPlaced, reached: Reached) -> bool {
-        (!self.watermark || placed.last_offset < reached.watermark)
-            && (!self.flush || placed.last_offset < reached.durable)
+impl AckCondition {
+    pub(crate) fn is_met(self, append_info: &BatchAppendInfo, progress: LogProgress) -> bool {
+        (!self.watermark || append_info.last_offset < progress.watermark)
+            && (!self.flush || append_info.last_offset < progress.durable)
     }
 }
 
@@ -77,13 +77,13 @@ impl Until {
 pub(crate) struct ParkedAck {
     pub(crate) owner: Arc<dyn AppendOwner>,
     pub(crate) ticket: Ticket,
-    pub(crate) placed: BatchPlaced,
-    pub(crate) until: Until,
+    pub(crate) append_info: BatchAppendInfo,
+    pub(crate) condition: AckCondition,
 }
 
 impl ParkedAck {
-    fn is_due(&self, reached: Reached) -> bool {
-        self.until.is_reached(&self.placed, reached)
+    fn is_due(&self, progress: LogProgress) -> bool {
+        self.condition.is_met(&self.append_info, progress)
     }
 }
 
@@ -96,56 +96,57 @@ pub(crate) struct ParkedAcks {
 impl ParkedAcks {
     /// Parks an acknowledgement. The caller must check the limits again afterwards.
     pub(crate) fn park(&self, ack: ParkedAck) {
-        self.locked().push_back(ack);
+        self.lock_queue().push_back(ack);
     }
 
     /// Completes the acknowledgements that are due. This always takes the lock, so that a thread that
     /// publishes and then releases cannot miss a thread that parks and then checks the limits.
-    pub(crate) fn release(&self, reached: Reached) {
+    pub(crate) fn release(&self, progress: LogProgress) {
         let mut due = Vec::new();
         {
-            let mut queue = self.locked();
+            let mut queue = self.lock_queue();
             // The queue is in offset order, except for duplicates, which refer to earlier batches.
-            while queue.front().is_some_and(|ack| ack.is_due(reached)) {
+            while queue.front().is_some_and(|ack| ack.is_due(progress)) {
                 due.extend(queue.pop_front());
             }
-            if queue.iter().any(|ack| ack.is_due(reached)) {
-                let (now, later): (Vec<_>, Vec<_>) = queue.drain(..).partition(|ack| ack.is_due(reached));
+            if queue.iter().any(|ack| ack.is_due(progress)) {
+                let (now, later): (Vec<_>, Vec<_>) = queue.drain(..).partition(|ack| ack.is_due(progress));
                 due.extend(now);
                 queue.extend(later);
             }
         }
-        answer(due, |ack| Ok(ack.placed));
+        complete_all(due, |ack| Ok(ack.append_info));
     }
 
     /// Fails the acknowledgements whose deadline has passed.
     pub(crate) fn time_out(&self, now: MonoMs) {
-        let late = {
-            let mut queue = self.locked();
-            let (late, rest): (Vec<_>, Vec<_>) = queue.drain(..).partition(|ack| ack.ticket.deadline <= now);
+        let expired = {
+            let mut queue = self.lock_queue();
+            let (expired, rest): (Vec<_>, Vec<_>) =
+                queue.drain(..).partition(|ack| ack.ticket.deadline <= now);
             queue.extend(rest);
-            late
+            expired
         };
-        answer(late, |_| Err(AppendFailure::TimedOut));
+        complete_all(expired, |_| Err(AppendFailure::TimedOut));
     }
 
     /// Completes every acknowledgement with the given failure.
     pub fn fail(&self, result: &AppendResult) {
-        let all: Vec<ParkedAck> = self.locked().drain(..).collect();
-        answer(all, |_| result.clone());
+        let all: Vec<ParkedAck> = self.lock_queue().drain(..).collect();
+        complete_all(all, |_| result.clone());
     }
 
-    fn locked(&self) -> MutexGuard<'_, VecDeque<ParkedAck>> {
+    fn lock_queue(&self) -> MutexGuard<'_, VecDeque<ParkedAck>> {
         self.queue.lock().expect("the lock is not poisoned")
     }
 }
 
 /// Delivers the results. A connection's acknowledgements are adjacent, so it is woken once for all of them.
-fn answer(acks: Vec<ParkedAck>, result: impl Fn(&ParkedAck) -> AppendResult) {
+fn complete_all(acks: Vec<ParkedAck>, result: impl Fn(&ParkedAck) -> AppendResult) {
     let mut rest = acks.into_iter().peekable();
     while let Some(ack) = rest.next() {
-        let Ticket { slot, place, .. } = ack.ticket;
-        ack.owner.leave(Completion { slot, place, result: result(&ack) });
+        let Ticket { slot, response_index: place, .. } = ack.ticket;
+        ack.owner.complete(Completion { slot, response_index: place, result: result(&ack) });
         if rest.peek().is_none_or(|next| !Arc::ptr_eq(&next.owner, &ack.owner)) {
             ack.owner.wake();
         }
@@ -157,7 +158,7 @@ mod tests {
     use super::*;
 
     fn ack(waker: &Arc<ProduceWaker>, slot: u64, last_offset: i64, is_duplicate: bool) -> ParkedAck {
-        let placed = BatchPlaced {
+        let append_info = BatchAppendInfo {
             base_offset: Offset(last_offset),
             last_offset: Offset(last_offset),
             log_append_time_ms: -1,
@@ -167,18 +168,23 @@ mod tests {
         };
         ParkedAck {
             owner: waker.clone(),
-            ticket: Ticket { slot, place: (0, 0), waits_for_commit: true, deadline: Ticket::NO_DEADLINE },
-            placed,
-            until: Until { watermark: true, flush: true },
+            ticket: Ticket {
+                slot,
+                response_index: (0, 0),
+                waits_for_commit: true,
+                deadline: Ticket::NO_DEADLINE,
+            },
+            append_info,
+            condition: AckCondition { watermark: true, flush: true },
         }
     }
 
-    fn reached(offset: i64) -> Reached {
-        Reached { watermark: Offset(offset), durable: Offset(offset) }
+    fn progress_at(offset: i64) -> LogProgress {
+        LogProgress { watermark: Offset(offset), durable: Offset(offset) }
     }
 
     fn slots(waker: &ProduceWaker) -> Vec<(u64, bool)> {
-        waker.take().into_iter().map(|done| (done.slot, done.result.is_ok())).collect()
+        waker.take().into_iter().map(|completion| (completion.slot, completion.result.is_ok())).collect()
     }
 
     #[test]
@@ -188,23 +194,23 @@ mod tests {
         for (slot, last_offset, is_duplicate) in [(1, 9, false), (2, 19, false), (3, 4, true), (4, 9, true)] {
             acks.park(ack(&waker, slot, last_offset, is_duplicate));
         }
-        acks.release(reached(5));
+        acks.release(progress_at(5));
         assert_eq!(slots(&waker), [(3, true)]);
-        acks.release(reached(19));
+        acks.release(progress_at(19));
         assert_eq!(slots(&waker), [(1, true), (4, true)]);
-        assert!(!acks.locked().is_empty());
-        acks.release(reached(20));
+        assert!(!acks.lock_queue().is_empty());
+        acks.release(progress_at(20));
         assert_eq!(slots(&waker), [(2, true)]);
-        assert!(acks.locked().is_empty());
+        assert!(acks.lock_queue().is_empty());
     }
 
     #[test]
     fn an_ack_waits_for_the_high_watermark_and_flush_that_it_requires() {
         let waker = Arc::<ProduceWaker>::default();
-        let placed = ack(&waker, 1, 9, false).placed;
+        let append_info = ack(&waker, 1, 9, false).append_info;
         let is_due = |watermark, flush, reached: (i64, i64)| {
-            let reached = Reached { watermark: Offset(reached.0), durable: Offset(reached.1) };
-            Until { watermark, flush }.is_reached(&placed, reached)
+            let reached = LogProgress { watermark: Offset(reached.0), durable: Offset(reached.1) };
+            AckCondition { watermark, flush }.is_met(&append_info, reached)
         };
         assert!(!is_due(true, true, (9, 10)) && !is_due(true, true, (10, 9)) && is_due(true, true, (10, 10)));
         assert!(!is_due(true, false, (9, 10)) && is_due(true, false, (10, 0)));
@@ -223,7 +229,7 @@ mod tests {
         }
         acks.time_out(MonoMs(20));
         assert_eq!(slots(&waker), [(1, false), (3, false)]);
-        acks.release(reached(100));
+        acks.release(progress_at(100));
         assert_eq!(slots(&waker), [(2, true)]);
     }
 
@@ -235,7 +241,7 @@ mod tests {
         acks.park(ack(&waker, 2, 1, false));
         acks.fail(&Err(AppendFailure::Closed));
         assert_eq!(slots(&waker), [(1, false), (2, false)]);
-        acks.release(reached(100));
+        acks.release(progress_at(100));
         assert!(slots(&waker).is_empty());
     }
 }

@@ -10,7 +10,7 @@ use klamm_protocol::time::MonoMs;
 use tokio::sync::oneshot;
 
 use super::acks::AppendOwner;
-use super::{Append, AppendFailure, AppendGroup, AppendResult, Partition, Ticket};
+use super::{AppendFailure, AppendGroup, AppendOutcome, AppendResult, Partition, Ticket};
 use crate::partition::waker::Completion;
 use klamm_host::Host;
 
@@ -25,10 +25,10 @@ impl Partition {
         waits_for_commit: bool,
         deadline: MonoMs,
     ) -> AppendResult {
-        let ticket = Ticket { slot: 0, place: (0, 0), waits_for_commit, deadline };
+        let ticket = Ticket { slot: 0, response_index: (0, 0), waits_for_commit, deadline };
         let group = AppendGroup { batches: vec![batch], tickets: vec![ticket], origin };
-        let (owner, committed) = Waiting::begin(None);
-        if let Append::Done(mut results) = self.append(host, group, &owner) {
+        let (owner, committed) = OneshotOwner::channel(None);
+        if let AppendOutcome::Done(mut results) = self.append(host, group, &owner) {
             match results.pop().flatten() {
                 Some(result) => return result,
                 // Use the directory's flusher, so that concurrent writes to several partitions share its
@@ -41,14 +41,14 @@ impl Partition {
 }
 
 /// An [`AppendOwner`] that sends one batch's result to a waiting task, and then to an optional second owner.
-pub struct Waiting {
+pub struct OneshotOwner {
     sender: Mutex<Option<oneshot::Sender<AppendResult>>>,
     next: Option<Arc<dyn AppendOwner>>,
 }
 
-impl Waiting {
+impl OneshotOwner {
     /// Creates an owner and the receiver for its result. The result is also forwarded to `next`.
-    pub fn begin(
+    pub fn channel(
         next: Option<Arc<dyn AppendOwner>>,
     ) -> (Arc<dyn AppendOwner>, oneshot::Receiver<AppendResult>) {
         let (sender, result) = oneshot::channel();
@@ -56,15 +56,15 @@ impl Waiting {
     }
 }
 
-impl AppendOwner for Waiting {
-    fn leave(&self, completion: Completion) {
+impl AppendOwner for OneshotOwner {
+    fn complete(&self, completion: Completion) {
         let sender = self.sender.lock().expect("the lock is not poisoned").take();
         if let Some(sender) = sender {
             // The receiver may have been dropped.
             let _ = sender.send(completion.result.clone());
         }
         if let Some(next) = &self.next {
-            next.leave(completion);
+            next.complete(completion);
         }
     }
 

@@ -21,13 +21,13 @@ use klamm_host::Host;
 const ROUNDS_MAX: usize = 4;
 
 /// The batches that are collected for one write.
-struct Gathered {
+struct PendingWrite {
     batches: Vec<ValidatedBatch>,
     owners: Vec<(Arc<dyn AppendOwner>, Ticket)>,
     origin: AppendOrigin,
 }
 
-impl Gathered {
+impl PendingWrite {
     fn new() -> Self {
         Self { batches: Vec::new(), owners: Vec::new(), origin: AppendOrigin::Client }
     }
@@ -35,95 +35,99 @@ impl Gathered {
 
 impl Partition {
     /// Processes the work that was queued in the meantime, then releases the log.
-    pub(super) fn hand_over<H: Host>(self: &Arc<Self>, host: &H, mut log: Box<Log>) {
+    pub(super) fn drain_and_release<H: Host>(self: &Arc<Self>, host: &H, mut log: Box<Log>) {
         let _guard = PanicGuard(self);
         for _ in 0..ROUNDS_MAX {
-            let Some((back, round)) = self.log.give_back(log) else { return };
-            log = back;
-            self.do_round(host, &mut log, round);
+            let Some((still_held, round)) = self.log.release(log) else { return };
+            log = still_held;
+            self.process_round(host, &mut log, round);
         }
         // Work arrives faster than this thread can write it. Hand the log off, so that the thread can return
         // to its own connection or to other partitions.
         if self.is_slow(host) {
-            return self.hand_over_aside(host, log);
+            return self.drain_offloaded(host, log);
         }
         let partition = self.clone();
-        let host_of_task = host.clone();
+        let task_host = host.clone();
         host.spawn("appender", async move {
             tokio::task::yield_now().await;
-            partition.hand_over(&host_of_task, log);
+            partition.drain_and_release(&task_host, log);
         });
     }
 
     /// Like [`Partition::drain_and_release`], but on a thread that may block.
-    pub(super) fn hand_over_aside<H: Host>(self: &Arc<Self>, host: &H, log: Box<Log>) {
+    pub(super) fn drain_offloaded<H: Host>(self: &Arc<Self>, host: &H, log: Box<Log>) {
         let partition = self.clone();
-        let of_job = host.clone();
-        self.dir.load().aside(host, move || partition.hand_over(&of_job, log));
+        let job_host = host.clone();
+        self.dir.load().spawn_blocking(host, move || partition.drain_and_release(&job_host, log));
     }
 
     /// Processes one round of queued work, combining all batches between two jobs into one write.
-    fn do_round<H: Host>(self: &Arc<Self>, host: &H, log: &mut Log, round: VecDeque<Work>) {
-        let mut gathered = Gathered::new();
+    fn process_round<H: Host>(self: &Arc<Self>, host: &H, log: &mut Log, round: VecDeque<Work>) {
+        let mut pending = PendingWrite::new();
         for work in round {
             match work {
                 Work::Append { group, owner } => {
-                    if group.origin != gathered.origin {
-                        self.write_for(host, log, &mut gathered);
+                    if group.origin != pending.origin {
+                        self.write_pending(host, log, &mut pending);
                     }
-                    gathered.origin = group.origin;
-                    gathered.batches.extend(group.batches);
-                    gathered.owners.extend(group.tickets.into_iter().map(|ticket| (owner.clone(), ticket)));
+                    pending.origin = group.origin;
+                    pending.batches.extend(group.batches);
+                    pending.owners.extend(group.tickets.into_iter().map(|ticket| (owner.clone(), ticket)));
                 }
                 Work::Job(job) => {
-                    self.write_for(host, log, &mut gathered);
+                    self.write_pending(host, log, &mut pending);
                     job(Some(log));
                     self.after_job();
                 }
             }
         }
-        self.write_for(host, log, &mut gathered);
+        self.write_pending(host, log, &mut pending);
     }
 
-    fn write_for<H: Host>(self: &Arc<Self>, host: &H, log: &mut Log, gathered: &mut Gathered) {
-        let Gathered { batches, owners, origin } = gathered;
+    fn write_pending<H: Host>(self: &Arc<Self>, host: &H, log: &mut Log, pending: &mut PendingWrite) {
+        let PendingWrite { batches, owners, origin } = pending;
         if batches.is_empty() {
             return;
         }
         let results = self.write(host, log, batches, *origin);
         let bytes = batches.drain(..).map(|batch| batch.bytes.len());
         let mut rest = owners.drain(..).zip(results).zip(bytes).peekable();
-        let mut waits = false;
+        let mut has_parked = false;
         while let Some((((owner, ticket), result), bytes)) = rest.next() {
             owner.subtract_queued(bytes);
             let result = self.park(&[ticket], vec![result], &owner).pop().flatten();
-            waits |= result.is_none();
+            has_parked |= result.is_none();
             if let Some(result) = result {
-                owner.leave(Completion { slot: ticket.slot, place: ticket.place, result });
+                owner.complete(Completion {
+                    slot: ticket.slot,
+                    response_index: ticket.response_index,
+                    result,
+                });
             }
             // A connection's batches are adjacent, so it is woken once for all of them.
             if rest.peek().is_none_or(|(((next, _), _), _)| !Arc::ptr_eq(next, &owner)) {
                 owner.wake();
             }
         }
-        if waits {
+        if has_parked {
             self.commit_soon(host);
         }
     }
 
     /// Returns the error that [`Partition::append`] would currently give for a batch, or `None` if it would
     /// be accepted.
-    pub async fn refusal<H: Host>(
+    pub async fn check_append<H: Host>(
         self: &Arc<Self>,
         host: &H,
         batch: ValidatedBatch,
         origin: AppendOrigin,
     ) -> Option<AppendFailure> {
         let context = self.context(host, origin);
-        let planned = self.with_log(host, move |log| log.plan(&context, &[batch]).refusal().cloned());
+        let planned = self.with_log(host, move |log| log.plan(&context, &[batch]).first_error().cloned());
         match planned.await {
             None => Some(AppendFailure::Closed),
-            Some(refused) => refused.map(AppendFailure::from),
+            Some(error) => error.map(AppendFailure::from),
         }
     }
 
@@ -140,12 +144,12 @@ impl Partition {
         batches: &[ValidatedBatch],
         origin: AppendOrigin,
     ) -> Vec<AppendResult> {
-        if !self.is_led() && origin != AppendOrigin::Replication {
+        if !self.is_leader() && origin != AppendOrigin::Replication {
             return batches.iter().map(|_| Err(AppendFailure::Closed)).collect();
         }
         if let Some(error) = self.dir.load().failure() {
-            let refused = || Err(AppendError::Storage(error.clone()).into());
-            return batches.iter().map(|_| refused()).collect();
+            let rejected = || Err(AppendError::Storage(error.clone()).into());
+            return batches.iter().map(|_| rejected()).collect();
         }
         let plan = log.plan(&self.context(host, origin), batches);
         let results: Vec<AppendResult> = host
@@ -153,15 +157,15 @@ impl Partition {
             .into_iter()
             .map(|result| result.map_err(AppendFailure::from))
             .collect();
-        let placed_bytes: u64 = results
+        let appended_bytes: u64 = results
             .iter()
             .flatten()
-            .filter(|placed| !placed.is_duplicate)
-            .map(|placed| u64::from(placed.bytes))
+            .filter(|append_info| !append_info.is_duplicate)
+            .map(|append_info| u64::from(append_info.bytes))
             .sum();
-        if placed_bytes > 0 {
-            self.appended(host, placed_bytes);
-            if self.complaints.is_over(|| host.mono()) {
+        if appended_bytes > 0 {
+            self.on_appended(host, appended_bytes);
+            if self.error_throttle.should_log_recovery(|| host.mono()) {
                 tracing::warn!(topic = %self.topic, partition = %self.index, "appends are succeeding again");
             }
         }
@@ -174,16 +178,16 @@ impl Partition {
             match log.is_poisoned() {
                 // The failed write could not be truncated, so the directory fails whatever the error was.
                 true => self.dir.load().fail(error),
-                false => self.dir.load().note(error),
+                false => self.dir.load().record_error(error),
             }
-            if self.complaints.refused(host.mono()) {
+            if self.error_throttle.should_log_error(host.mono()) {
                 let advice = if error.is_full() {
                     "delete topics or records, lower their retention, or move partitions to another \
                      log directory; all of these work on a full disk"
                 } else {
                     "check the disk"
                 };
-                let effect = if self.is_led() {
+                let effect = if self.is_leader() {
                     "producers get KAFKA_STORAGE_ERROR"
                 } else {
                     "this replica falls behind"

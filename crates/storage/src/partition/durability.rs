@@ -17,7 +17,7 @@ use super::acks::AppendOwner;
 use super::waiters::FetchWait;
 use super::{AppendFailure, AppendResult, Partition, Ticket};
 use crate::log_dir::DirState;
-use crate::log_dir::flusher::{Flushable, IsDirty};
+use crate::log_dir::flusher::{DirtyFlags, Flushable};
 use klamm_host::Host;
 
 /// The topic settings that determine when records are flushed and committed.
@@ -80,9 +80,9 @@ impl Partition {
     }
 
     /// Records that `bytes` were appended to the log.
-    pub(super) fn appended<H: Host>(self: &Arc<Self>, host: &H, bytes: u64) {
+    pub(super) fn on_appended<H: Host>(self: &Arc<Self>, host: &H, bytes: u64) {
         self.unflushed_bytes.fetch_add(bytes, Ordering::SeqCst);
-        if !self.is_alone() {
+        if !self.is_sole_replica() {
             self.replica_waiters.advanced(bytes);
         }
         if self.watermark.follows_flushes() {
@@ -104,25 +104,25 @@ impl Partition {
         results: Vec<AppendResult>,
         owner: &Arc<dyn AppendOwner>,
     ) -> Vec<Option<AppendResult>> {
-        let kept = self.watermark.park(tickets, results, owner, self.is_flush_due());
-        if kept.iter().any(Option::is_none) {
+        let immediate = self.watermark.park(tickets, results, owner, self.is_flush_due());
+        if immediate.iter().any(Option::is_none) {
             // A flush may have completed or failed before these acknowledgements were parked.
             self.release_acks();
         }
-        kept
+        immediate
     }
 
     /// Has the directory's flusher commit the appended records, for a caller that cannot flush them itself.
     pub(crate) fn commit_soon<H: Host>(self: &Arc<Self>, host: &H) {
-        self.want_commit(host).want_round();
+        self.request_commit(host).request_round();
     }
 
     /// Registers the partition for the next commit round and returns its directory. The caller must start the
     /// round.
-    pub fn want_commit<H: Host>(self: &Arc<Self>, host: &H) -> Arc<DirState> {
+    pub fn request_commit<H: Host>(self: &Arc<Self>, host: &H) -> Arc<DirState> {
         let dir = self.dir();
         // Otherwise the commit depends only on the other replicas, and no flush is needed.
-        if self.is_alone() || self.watermark.follows_flushes() || self.is_flush_due() {
+        if self.is_sole_replica() || self.watermark.follows_flushes() || self.is_flush_due() {
             dir.add_for_commit(host, self);
         }
         dir
@@ -146,19 +146,19 @@ impl Partition {
             self.waiters.register(&wait);
             // Read before the role: a follower's high watermark may pass `end` with other records.
             let is_committed = self.view.limits().high_watermark.offset >= end;
-            if !self.is_led_since(epoch) || self.is_offline() || self.is_closed() {
+            if !self.is_leader_since(epoch) || self.is_offline() || self.is_closed() {
                 return false;
             }
             if is_committed {
                 return true;
             }
             self.commit_soon(host);
-            wait.enough().await;
+            wait.ready().await;
         }
     }
 
     /// Returns true if the partition has unflushed records that must be flushed before they can be committed.
-    pub fn owes_flush(&self) -> bool {
+    pub fn needs_flush(&self) -> bool {
         let limits = self.view.limits();
         self.watermark.follows_flushes() && limits.durable.offset < limits.end.offset
     }
@@ -173,17 +173,17 @@ impl Partition {
             if self.view.limits().durable.offset >= end
                 || self.dir.load().failure().is_some()
                 || self.is_closed()
-                || self.is_led()
+                || self.is_leader()
             {
                 return;
             }
             self.commit_soon(host);
-            wait.enough().await;
+            wait.ready().await;
         }
     }
 
     /// Commits written records that are not yet visible as soon as possible, because readers are waiting.
-    pub fn hurry_commit<H: Host>(self: &Arc<Self>, host: &H) {
+    pub fn expedite_commit<H: Host>(self: &Arc<Self>, host: &H) {
         if !self.watermark.is_at_end() {
             self.commit_soon(host);
         }
@@ -203,7 +203,7 @@ impl Partition {
     }
 
     pub(super) fn release_acks(&self) {
-        if self.is_closed() || self.is_offline() || !self.is_led() {
+        if self.is_closed() || self.is_offline() || !self.is_leader() {
             self.fail_acks();
         } else {
             self.watermark.release();
@@ -212,7 +212,7 @@ impl Partition {
 }
 
 impl Flushable for Partition {
-    fn is_dirty(&self) -> &IsDirty {
+    fn dirty_flags(&self) -> &DirtyFlags {
         &self.is_dirty
     }
 
@@ -225,7 +225,7 @@ impl Flushable for Partition {
     }
 
     fn may_be_journaled(&self) -> bool {
-        self.is_alone()
+        self.is_sole_replica()
     }
 
     fn is_closed(&self) -> bool {
@@ -245,15 +245,15 @@ impl Flushable for Partition {
         if self.watermark.follows_flushes() { (0, self.view.begin_flush()) } else { self.begin_commit() }
     }
 
-    fn write_out(&self, job: &FlushJob, piece_bytes: u32) -> Result<(), LogError> {
-        if self.watermark.follows_flushes() { Ok(()) } else { job.write_out(piece_bytes) }
+    fn write_out(&self, job: &FlushJob, chunk_bytes: u32) -> Result<(), LogError> {
+        if self.watermark.follows_flushes() { Ok(()) } else { job.write_out(chunk_bytes) }
     }
 
     fn flushed(&self, bytes: u64) {
         if self.watermark.follows_flushes() && self.raise_watermark() {
             self.waiters.advanced(bytes);
         }
-        if !self.is_led() {
+        if !self.is_leader() {
             self.replica_waiters.changed();
         }
         self.release_acks();
@@ -261,7 +261,7 @@ impl Flushable for Partition {
 
     fn flush_postponed(&self, now: MonoMs, bytes: u64, error: &LogError) {
         self.unflushed_bytes.fetch_add(bytes, Ordering::SeqCst);
-        if self.complaints.refused(now) {
+        if self.error_throttle.should_log_error(now) {
             tracing::error!(
                 topic = %self.topic, partition = %self.index, %error,
                 "cannot flush yet and will retry while producers wait; raise the open file limit \

@@ -1,6 +1,6 @@
 //! A partition replica on this node: its log, the view that readers see, and the requests that wait on it.
 //!
-//! The log has a single writer, the thread that currently holds it (see [`Turn`]). A producer that finds the
+//! The log has a single writer, the thread that currently holds it (see [`CombiningLock`]). A producer that finds the
 //! log free appends on its own thread. Producers that arrive in the meantime queue their work and return, so
 //! a network worker never blocks on a partition.
 //!
@@ -13,12 +13,12 @@
 //!   leader.
 
 pub mod acks;
+mod append_ends;
 pub mod append_one;
 mod appender;
-mod complaints;
-pub mod copy;
 mod durability;
-mod ends;
+mod error_throttle;
+pub mod follower;
 pub mod registry;
 mod replicated;
 mod role;
@@ -33,27 +33,27 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
-use klamm_log::{AppendError, AppendOrigin, BatchPlaced, Log, PartitionView};
+use klamm_log::{AppendError, AppendOrigin, BatchAppendInfo, Log, PartitionView};
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::records::ValidatedBatch;
 use klamm_protocol::time::MonoMs;
 
 use crate::log_dir::DirState;
-use crate::log_dir::flusher::IsDirty;
-use crate::turn::{Found, Turn};
+use crate::log_dir::flusher::DirtyFlags;
+use crate::turn::{CombiningLock, TakeResult};
 use acks::AppendOwner;
-pub use complaints::Complaints;
 use durability::AtomicFlushPolicy;
 pub use durability::FlushPolicy;
+pub use error_throttle::ErrorThrottle;
 use klamm_host::{Host, Pool};
-use role::Others;
-pub use role::{Part, Role};
+use role::ReplicationState;
+pub use role::{ReplicationRole, Role};
 use waiters::Waiters;
 use waker::Completion;
 use watermark::Watermark;
 
 /// The result of appending one batch.
-pub type AppendResult = Result<BatchPlaced, AppendFailure>;
+pub type AppendResult = Result<BatchAppendInfo, AppendFailure>;
 
 /// The reason why an append failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -75,7 +75,7 @@ pub struct Ticket {
     /// The request's slot among the in-flight requests of its connection.
     pub slot: u64,
     /// The indexes of the topic and the partition in the response.
-    pub place: (u32, u32),
+    pub response_index: (u32, u32),
     /// True for `acks=all`: the batch is acknowledged when it is committed rather than when it is written.
     pub waits_for_commit: bool,
     /// When waiting for the commit times out.
@@ -98,7 +98,7 @@ pub struct AppendGroup {
 }
 
 /// The outcome of [`Partition::append`].
-pub enum Append {
+pub enum AppendOutcome {
     /// Each batch was appended or rejected. An entry is `None` if its batch is waiting for a flush, in which
     /// case the owner receives a completion later.
     Done(Vec<Option<AppendResult>>),
@@ -122,13 +122,17 @@ impl Work {
     }
 
     /// Fails the work because the log is closed.
-    fn refuse(self) {
+    fn reject(self) {
         match self {
             Self::Job(job) => job(None),
             Self::Append { group, owner } => {
                 owner.subtract_queued(group.batches.iter().map(|batch| batch.bytes.len()).sum());
-                for Ticket { slot, place, .. } in group.tickets {
-                    owner.leave(Completion { slot, place, result: Err(AppendFailure::Closed) });
+                for Ticket { slot, response_index: place, .. } in group.tickets {
+                    owner.complete(Completion {
+                        slot,
+                        response_index: place,
+                        result: Err(AppendFailure::Closed),
+                    });
                 }
                 owner.wake();
             }
@@ -136,7 +140,7 @@ impl Work {
     }
 }
 
-fn closed(group: &AppendGroup) -> Vec<Option<AppendResult>> {
+fn closed_results(group: &AppendGroup) -> Vec<Option<AppendResult>> {
     group.tickets.iter().map(|_| Some(Err(AppendFailure::Closed))).collect()
 }
 
@@ -149,7 +153,7 @@ impl Drop for PanicGuard<'_> {
         if std::thread::panicking() {
             let Partition { topic, index, .. } = self.0;
             tracing::error!(%topic, partition = %index, "an append panicked; closing the partition");
-            self.0.refuse_all();
+            self.0.reject_all();
         }
     }
 }
@@ -166,7 +170,7 @@ pub struct Partition {
     pub view: Arc<PartitionView>,
     /// The fetches that are waiting for more data.
     pub waiters: Waiters,
-    pub(crate) is_dirty: IsDirty,
+    pub(crate) is_dirty: DirtyFlags,
     flush_policy: AtomicFlushPolicy,
     /// The bytes appended since the last flush began.
     unflushed_bytes: AtomicU64,
@@ -178,14 +182,14 @@ pub struct Partition {
     last_led_epoch: AtomicI32,
     /// The first epoch of the unbroken run, ending at `last_led_epoch`, in which this node was the leader.
     first_led_epoch: AtomicI32,
-    is_led: AtomicBool,
+    is_leader: AtomicBool,
     /// True if there is no other replica, so that callers need not lock `replication`.
-    is_alone: AtomicBool,
-    others: Mutex<Others>,
-    log: Turn<Box<Log>, Work>,
+    is_sole_replica: AtomicBool,
+    replication: Mutex<ReplicationState>,
+    log: CombiningLock<Box<Log>, Work>,
     /// The log directory, which changes when the partition is moved.
     dir: ArcSwap<DirState>,
-    complaints: Complaints,
+    error_throttle: ErrorThrottle,
     /// The log end offset at the time when the log was last prepared for recovery.
     prepared_end: AtomicI64,
 }
@@ -202,7 +206,7 @@ impl Partition {
         dir: Arc<DirState>,
     ) -> Arc<Self> {
         let view = log.view();
-        let is_sole_leader = role.is_leader() && role.is_alone();
+        let is_sole_leader = role.is_leader() && role.is_sole_replica();
         let watermark = Watermark::new(view.clone(), flush_policy.durability, is_sole_leader);
         let end = view.limits().end.offset.0;
         let partition = Self {
@@ -211,7 +215,7 @@ impl Partition {
             index,
             view,
             waiters: Waiters::default(),
-            is_dirty: IsDirty::default(),
+            is_dirty: DirtyFlags::default(),
             flush_policy: AtomicFlushPolicy::new(flush_policy),
             unflushed_bytes: AtomicU64::new(0),
             replica_waiters: Waiters::default(),
@@ -219,15 +223,15 @@ impl Partition {
             leader_epoch: AtomicI32::new(role.assignment.leader_epoch.0),
             last_led_epoch: AtomicI32::new(-1),
             first_led_epoch: AtomicI32::new(-1),
-            is_led: AtomicBool::new(false),
-            is_alone: AtomicBool::new(true),
-            others: Mutex::default(),
-            log: Turn::new(Box::new(log)),
+            is_leader: AtomicBool::new(false),
+            is_sole_replica: AtomicBool::new(true),
+            replication: Mutex::default(),
+            log: CombiningLock::new(Box::new(log)),
             dir: ArcSwap::new(dir),
-            complaints: Complaints::default(),
+            error_throttle: ErrorThrottle::default(),
             prepared_end: AtomicI64::new(end),
         };
-        partition.take_role(role);
+        partition.set_role(role);
         Arc::new(partition)
     }
 
@@ -260,47 +264,47 @@ impl Partition {
         host: &H,
         group: AppendGroup,
         owner: &Arc<dyn AppendOwner>,
-    ) -> Append {
+    ) -> AppendOutcome {
         match self.log.take() {
-            Found::Free(log) if self.is_slow(host) => {
-                self.log.put_back(VecDeque::from([Work::append(group, owner)]));
-                self.hand_over_aside(host, log);
-                Append::Queued
+            TakeResult::Free(log) if self.is_slow(host) => {
+                self.log.requeue(VecDeque::from([Work::append(group, owner)]));
+                self.drain_offloaded(host, log);
+                AppendOutcome::Queued
             }
-            found => self.append_or_leave(found, host, group, owner),
+            acquired => self.append_or_enqueue(acquired, host, group, owner),
         }
     }
 
     /// Like [`Partition::append`], for a caller that is already on a thread that may block.
-    pub fn append_here<H: Host>(
+    pub fn append_blocking<H: Host>(
         self: &Arc<Self>,
         host: &H,
         group: AppendGroup,
         owner: &Arc<dyn AppendOwner>,
-    ) -> Append {
-        self.append_or_leave(self.log.take(), host, group, owner)
+    ) -> AppendOutcome {
+        self.append_or_enqueue(self.log.take(), host, group, owner)
     }
 
-    fn append_or_leave<H: Host>(
+    fn append_or_enqueue<H: Host>(
         self: &Arc<Self>,
-        found: Found<'_, Box<Log>, Work>,
+        acquired: TakeResult<'_, Box<Log>, Work>,
         host: &H,
         group: AppendGroup,
         owner: &Arc<dyn AppendOwner>,
-    ) -> Append {
-        match found {
-            Found::Free(log) => Append::Done(self.append_with(host, log, group, owner)),
-            Found::Taken(left) => {
-                left.push(Work::append(group, owner));
-                Append::Queued
+    ) -> AppendOutcome {
+        match acquired {
+            TakeResult::Free(log) => AppendOutcome::Done(self.append_with(host, log, group, owner)),
+            TakeResult::Taken(queue) => {
+                queue.push(Work::append(group, owner));
+                AppendOutcome::Queued
             }
-            Found::Closed => Append::Done(closed(&group)),
+            TakeResult::Closed => AppendOutcome::Done(closed_results(&group)),
         }
     }
 
     /// Like [`Partition::append`], but waits until the log is free, so that the result of the write is known
     /// on return.
-    pub async fn append_in_turn<H: Host>(
+    pub async fn append_when_free<H: Host>(
         self: &Arc<Self>,
         host: &H,
         group: AppendGroup,
@@ -308,7 +312,7 @@ impl Partition {
     ) -> Vec<Option<AppendResult>> {
         match self.take_log(host).await {
             Some(log) => self.append_with(host, log, group, owner),
-            None => closed(&group),
+            None => closed_results(&group),
         }
     }
 
@@ -322,7 +326,7 @@ impl Partition {
         let guard = PanicGuard(self);
         let results = self.write(host, &mut log, &group.batches, group.origin);
         drop(guard);
-        self.hand_over(host, log);
+        self.drain_and_release(host, log);
         self.park(&group.tickets, results, owner)
     }
 
@@ -335,9 +339,9 @@ impl Partition {
     async fn take_log<H: Host>(self: &Arc<Self>, host: &H) -> Option<Box<Log>> {
         loop {
             match self.log.take() {
-                Found::Free(log) => return Some(log),
-                Found::Taken(_) => {}
-                Found::Closed => return None,
+                TakeResult::Free(log) => return Some(log),
+                TakeResult::Taken(_) => {}
+                TakeResult::Closed => return None,
             }
             // Once this empty job has run, the log is about to become free.
             self.with_log(host, |_| ()).await?;
@@ -364,7 +368,7 @@ impl Partition {
 
     /// Submits `job` to run with the log, in order with other queued work, without waiting for it. The job
     /// does not run if the partition is closed.
-    pub(crate) fn in_turn<H: Host>(self: &Arc<Self>, host: &H, job: impl FnOnce(&mut Log) + Send + 'static) {
+    pub(crate) fn submit<H: Host>(self: &Arc<Self>, host: &H, job: impl FnOnce(&mut Log) + Send + 'static) {
         let job = |log: Option<&mut Log>| {
             if let Some(log) = log {
                 job(log);
@@ -382,17 +386,17 @@ impl Partition {
     ) -> Option<T> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let partition = self.clone();
-        let of_job = host.clone();
+        let job_host = host.clone();
         let job: Job = Box::new(move |log| {
             let _ = sender.send(log.map(job));
         });
-        host.offload(Pool::Flush, move || partition.enqueue(&of_job, job)).await;
+        host.offload(Pool::Flush, move || partition.enqueue(&job_host, job)).await;
         receiver.await.ok().flatten()
     }
 
     /// Like [`Partition::with_log`], for a job that waits for the disk. The job always runs on a thread that
     /// may block, and work that arrives in the meantime waits in the queue without occupying a thread.
-    pub async fn with_log_aside<H: Host, T: Send + 'static>(
+    pub async fn with_log_blocking<H: Host, T: Send + 'static>(
         self: &Arc<Self>,
         host: &H,
         job: impl FnOnce(&mut Log) -> T + Send + 'static,
@@ -407,36 +411,36 @@ impl Partition {
             .await;
         self.after_job();
         drop(guard);
-        self.hand_over(host, log);
+        self.drain_and_release(host, log);
         Some(result)
     }
 
     /// Closes the partition and returns its log, or `None` if it was already closed. Pending work fails.
     pub async fn close<H: Host>(self: &Arc<Self>, host: &H) -> Option<Box<Log>> {
         let log = self.take_log(host).await?;
-        self.refuse_all();
+        self.reject_all();
         Some(log)
     }
 
     /// Marks the log as closed, and fails all queued work and pending acknowledgements.
-    fn refuse_all(&self) {
-        let left = self.log.close();
+    fn reject_all(&self) {
+        let queued = self.log.close();
         self.fail_acks();
         self.replica_waiters.changed();
-        left.into_iter().for_each(Work::refuse);
+        queued.into_iter().for_each(Work::reject);
     }
 
     fn enqueue<H: Host>(self: &Arc<Self>, host: &H, job: Job) {
         match self.log.take() {
-            Found::Free(mut log) => {
+            TakeResult::Free(mut log) => {
                 let guard = PanicGuard(self);
                 job(Some(&mut log));
                 self.after_job();
                 drop(guard);
-                self.hand_over(host, log);
+                self.drain_and_release(host, log);
             }
-            Found::Taken(left) => left.push(Work::Job(job)),
-            Found::Closed => job(None),
+            TakeResult::Taken(queue) => queue.push(Work::Job(job)),
+            TakeResult::Closed => job(None),
         }
     }
 
@@ -455,14 +459,14 @@ impl Partition {
     #[cfg(any(test, feature = "sim"))]
     pub fn take_free_log(&self) -> Box<Log> {
         match self.log.take() {
-            Found::Free(log) => log,
-            Found::Taken(_) | Found::Closed => panic!("the log is not free"),
+            TakeResult::Free(log) => log,
+            TakeResult::Taken(_) | TakeResult::Closed => panic!("the log is not free"),
         }
     }
 
     /// Returns the log that [`Partition::take_free_log`] took.
     #[cfg(any(test, feature = "sim"))]
     pub fn give_log_back<H: Host>(self: &Arc<Self>, host: &H, log: Box<Log>) {
-        self.hand_over(host, log);
+        self.drain_and_release(host, log);
     }
 }

@@ -42,7 +42,7 @@ pub enum LocalReplica {
     Unopened,
     /// Only other nodes have replicas of the partition.
     #[default]
-    Elsewhere,
+    NotHosted,
 }
 
 impl LocalReplica {
@@ -50,7 +50,7 @@ impl LocalReplica {
     pub fn open(&self) -> Option<&Arc<Partition>> {
         match self {
             Self::Open(partition) => Some(partition),
-            Self::Unopened | Self::Elsewhere => None,
+            Self::Unopened | Self::NotHosted => None,
         }
     }
 }
@@ -75,7 +75,7 @@ impl IntoIterator for LocalReplica {
 
 /// The reason why a partition is not available on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Missing {
+pub enum PartitionUnavailable {
     /// The topic has no partition with that index.
     Unknown,
     /// The partition's log directory is offline.
@@ -84,7 +84,7 @@ pub enum Missing {
     NotLeader,
 }
 
-impl Missing {
+impl PartitionUnavailable {
     /// The error code that is returned to clients.
     pub fn error_code(self) -> ErrorCode {
         match self {
@@ -97,19 +97,19 @@ impl Missing {
 
 impl Topic {
     /// Returns a partition that this node leads, and can therefore serve reads and writes for.
-    pub fn partition(&self, index: PartitionIndex) -> Result<Arc<Partition>, Missing> {
+    pub fn partition(&self, index: PartitionIndex) -> Result<Arc<Partition>, PartitionUnavailable> {
         let partition = self.replica(index)?;
-        if partition.is_led() { Ok(partition) } else { Err(Missing::NotLeader) }
+        if partition.is_leader() { Ok(partition) } else { Err(PartitionUnavailable::NotLeader) }
     }
 
     /// Returns this node's replica of a partition, whether it is the leader or a follower.
-    pub fn replica(&self, index: PartitionIndex) -> Result<Arc<Partition>, Missing> {
+    pub fn replica(&self, index: PartitionIndex) -> Result<Arc<Partition>, PartitionUnavailable> {
         let partitions = self.partitions.load();
-        let place = usize::try_from(index.0).map_err(|_| Missing::Unknown)?;
-        match partitions.get(place).ok_or(Missing::Unknown)? {
+        let position = usize::try_from(index.0).map_err(|_| PartitionUnavailable::Unknown)?;
+        match partitions.get(position).ok_or(PartitionUnavailable::Unknown)? {
             LocalReplica::Open(partition) if !partition.is_offline() => Ok(partition.clone()),
-            LocalReplica::Open(_) | LocalReplica::Unopened => Err(Missing::Offline),
-            LocalReplica::Elsewhere => Err(Missing::NotLeader),
+            LocalReplica::Open(_) | LocalReplica::Unopened => Err(PartitionUnavailable::Offline),
+            LocalReplica::NotHosted => Err(PartitionUnavailable::NotLeader),
         }
     }
 }

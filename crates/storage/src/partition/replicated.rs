@@ -13,15 +13,15 @@ use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
 use klamm_replication::leader::{Assignment, IsrChange, Leader, ReplicaFetch};
 
-use super::ends::Ends;
-use super::role::{Followers, Others, Role};
+use super::append_ends::AppendEnds;
+use super::role::{LeaderState, ReplicationState, Role};
 use super::waiters::FetchWait;
 use super::{AppendFailure, Partition};
 use klamm_host::Host;
 
 /// The state of a partition's ISR.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct IsrStatus {
     /// True if some replicas are not in the ISR.
     pub is_under_replicated: bool,
     /// True if the ISR is so small that `acks=all` is rejected.
@@ -30,13 +30,13 @@ pub struct Standing {
 
 impl Partition {
     /// Returns true if this node is the leader.
-    pub fn is_led(&self) -> bool {
-        self.is_led.load(Ordering::Acquire)
+    pub fn is_leader(&self) -> bool {
+        self.is_leader.load(Ordering::Acquire)
     }
 
     /// Returns true if there is no other replica.
-    pub fn is_alone(&self) -> bool {
-        self.is_alone.load(Ordering::Acquire)
+    pub fn is_sole_replica(&self) -> bool {
+        self.is_sole_replica.load(Ordering::Acquire)
     }
 
     /// The current leader epoch.
@@ -52,65 +52,67 @@ impl Partition {
 
     /// Returns true if this node is the leader and no other node has been since `epoch`. A reassignment
     /// raises the epoch without changing the leader.
-    pub fn is_led_since(&self, epoch: LeaderEpoch) -> bool {
-        self.is_led() && self.first_led_epoch.load(Ordering::Acquire) <= epoch.0
+    pub fn is_leader_since(&self, epoch: LeaderEpoch) -> bool {
+        self.is_leader() && self.first_led_epoch.load(Ordering::Acquire) <= epoch.0
     }
 
     /// The latest time at which some follower is known to have been following this node.
     pub fn followed_at(&self) -> Option<MonoMs> {
-        match &*self.others() {
-            Others::Followers(followers) => followers.leader.followed_at(),
-            Others::None | Others::Leader(_) => None,
+        match &*self.replication() {
+            ReplicationState::Leading(followers) => followers.leader.followed_at(),
+            ReplicationState::Unreplicated | ReplicationState::Following(_) => None,
         }
     }
 
     /// True if every replica that could succeed this node as the leader still followed it at `since`.
     pub fn is_leadership_confirmed_since(&self, since: MonoMs) -> bool {
-        match &*self.others() {
-            Others::Followers(followers) => {
+        match &*self.replication() {
+            ReplicationState::Leading(followers) => {
                 followers.leader.is_confirmed_since(since, self.flush_policy.min_isr())
             }
-            Others::None => true,
-            Others::Leader(_) => false,
+            ReplicationState::Unreplicated => true,
+            ReplicationState::Following(_) => false,
         }
     }
 
     /// Takes over what `previous`, the same partition before it was closed and reopened, knew about its followers.
     pub fn continue_from(&self, previous: &Self, now: MonoMs) {
-        let Others::Followers(previous) = std::mem::take(&mut *previous.others()) else { return };
-        if let Others::Followers(followers) = &mut *self.others() {
+        let ReplicationState::Leading(previous) = std::mem::take(&mut *previous.replication()) else {
+            return;
+        };
+        if let ReplicationState::Leading(followers) = &mut *self.replication() {
             followers.leader.continue_from(previous.leader, now);
         }
-        self.raise_by_others();
+        self.raise_watermark_from_isr();
     }
 
     /// Applies a role from new cluster metadata. A new leader epoch is recorded in the log before the first
     /// append in that epoch. If this node is no longer the leader, acknowledgements that wait for the high
     /// watermark fail.
-    pub async fn follow_role<H: Host>(self: &Arc<Self>, host: &H, role: Role) {
+    pub async fn update_role<H: Host>(self: &Arc<Self>, host: &H, role: Role) {
         let epoch = role.assignment.leader_epoch;
         if epoch < self.leader_epoch() {
             return;
         }
-        let is_same = epoch == self.leader_epoch() && role.is_leader() == self.is_led();
+        let is_same = epoch == self.leader_epoch() && role.is_leader() == self.is_leader();
         if is_same {
-            if !(role.is_alone() && self.is_alone()) {
-                self.take_role(&role);
+            if !(role.is_sole_replica() && self.is_sole_replica()) {
+                self.set_role(&role);
                 self.raise_watermark();
                 self.wake_after_role_change();
             }
             return;
         }
         let partition = self.clone();
-        let followed = self.with_log_offloaded(host, move |log| {
-            let noted = if role.is_leader() { log.assign_leader_epoch(epoch) } else { Ok(()) };
-            partition.take_role(&role);
+        let applied = self.with_log_offloaded(host, move |log| {
+            let assigned = if role.is_leader() { log.assign_leader_epoch(epoch) } else { Ok(()) };
+            partition.set_role(&role);
             if !role.is_leader() {
                 partition.watermark.fail(&Err(AppendFailure::Closed));
             }
-            noted
+            assigned
         });
-        if let Some(Err(error)) = followed.await {
+        if let Some(Err(error)) = applied.await {
             tracing::error!(topic = %self.topic, partition = %self.index, %error, "cannot record the leader epoch");
         }
         self.wake_after_role_change();
@@ -125,50 +127,50 @@ impl Partition {
     }
 
     /// Sets the role. The caller must hold the log, or the partition must not be shared yet.
-    pub(super) fn take_role(&self, role: &Role) {
+    pub(super) fn set_role(&self, role: &Role) {
         let epoch = role.assignment.leader_epoch;
-        let mut others = self.others();
-        let is_new_epoch = epoch != self.leader_epoch() || !self.is_led();
-        *others = match std::mem::take(&mut *others) {
-            _ if role.is_alone() => Others::None,
-            Others::Followers(mut followers) if role.is_leader() && !is_new_epoch => {
-                followers.leader.follow(role.assignment.clone(), role.since);
-                Others::Followers(followers)
+        let mut replication = self.replication();
+        let is_new_epoch = epoch != self.leader_epoch() || !self.is_leader();
+        *replication = match std::mem::take(&mut *replication) {
+            _ if role.is_sole_replica() => ReplicationState::Unreplicated,
+            ReplicationState::Leading(mut followers) if role.is_leader() && !is_new_epoch => {
+                followers.leader.update_assignment(role.assignment.clone(), role.since);
+                ReplicationState::Leading(followers)
             }
-            _ if role.is_leader() => Others::Followers(Box::new(self.followers_of(role))),
-            Others::Leader(ends) => Others::Leader(ends),
+            _ if role.is_leader() => ReplicationState::Leading(Box::new(self.new_leader_state(role))),
+            ReplicationState::Following(ends) => ReplicationState::Following(ends),
             _ => {
-                let mut ends = Ends::default();
-                ends.note(self.view.limits().end);
-                Others::Leader(ends)
+                let mut ends = AppendEnds::default();
+                ends.push(self.view.limits().end);
+                ReplicationState::Following(ends)
             }
         };
         if role.is_leader() {
-            let is_consecutive = self.is_led() && epoch.0 <= self.leader_epoch().0.saturating_add(1);
+            let is_consecutive = self.is_leader() && epoch.0 <= self.leader_epoch().0.saturating_add(1);
             if !is_consecutive {
                 self.first_led_epoch.store(epoch.0, Ordering::Release);
             }
             self.last_led_epoch.store(epoch.0, Ordering::Release);
         }
-        if !role.is_alone() {
+        if !role.is_sole_replica() {
             // The high watermark is not checkpointed while a partition has one replica.
-            self.dir.load().note_watermark_moved();
+            self.dir.load().mark_watermark_moved();
         }
         self.leader_epoch.store(epoch.0, Ordering::Release);
-        self.is_alone.store(role.is_alone(), Ordering::Release);
-        self.is_led.store(role.is_leader(), Ordering::Release);
+        self.is_sole_replica.store(role.is_sole_replica(), Ordering::Release);
+        self.is_leader.store(role.is_leader(), Ordering::Release);
     }
 
-    fn followers_of(&self, role: &Role) -> Followers {
+    fn new_leader_state(&self, role: &Role) -> LeaderState {
         let limits = self.view.limits();
         let epoch = role.assignment.leader_epoch;
         let epochs = self.view.leader_epochs();
-        let of_log = epochs.latest().filter(|latest| latest.leader_epoch == epoch);
-        let epoch_start = of_log.map_or(limits.end.offset, |latest| latest.start_offset);
+        let current_epoch_entry = epochs.latest().filter(|latest| latest.leader_epoch == epoch);
+        let epoch_start = current_epoch_entry.map_or(limits.end.offset, |latest| latest.start_offset);
         let watermark = limits.high_watermark.offset;
-        let mut ends = Ends::default();
-        ends.note(limits.end);
-        Followers {
+        let mut ends = AppendEnds::default();
+        ends.push(limits.end);
+        LeaderState {
             leader: Leader::new(role.node, role.assignment.clone(), epoch_start, watermark, role.since),
             ends,
             lag_ms_max: role.lag_ms_max,
@@ -179,59 +181,61 @@ impl Partition {
     /// On the leader, advances the high watermark after the log has grown or been flushed. Returns true if
     /// the caller must notify the waiting readers and producers.
     pub(super) fn raise_watermark(&self) -> bool {
-        if !self.is_led() {
+        if !self.is_leader() {
             return false;
         }
-        if self.is_alone() {
+        if self.is_sole_replica() {
             self.watermark.follow_log();
             return true;
         }
-        self.raise_by_others();
+        self.raise_watermark_from_isr();
         false
     }
 
     /// Advances the high watermark to the offset that every replica in the ISR has reached.
-    fn raise_by_others(&self) {
+    fn raise_watermark_from_isr(&self) {
         let limits = self.view.limits();
-        let counted = if self.watermark.follows_flushes() { limits.durable } else { limits.end };
-        let to = match &mut *self.others() {
-            Others::Followers(followers) => {
-                followers.advance(limits.end, counted.offset, self.flush_policy.min_isr())
+        let local_end = if self.watermark.follows_flushes() { limits.durable } else { limits.end };
+        let to = match &mut *self.replication() {
+            ReplicationState::Leading(followers) => {
+                followers.advance(limits.end, local_end.offset, self.flush_policy.min_isr())
             }
-            Others::None | Others::Leader(_) => None,
+            ReplicationState::Unreplicated | ReplicationState::Following(_) => None,
         };
         if to.and_then(|to| self.view.raise_high_watermark(to)).is_some() {
-            self.dir.load().note_watermark_moved();
+            self.dir.load().mark_watermark_moved();
             self.waiters.changed();
             self.watermark.release();
         }
     }
 
     /// Records a follower's fetch. Returns true if the ISR should change.
-    pub fn replica_fetched(&self, now: MonoMs, fetch: ReplicaFetch) -> Result<bool, ErrorCode> {
+    pub fn on_follower_fetch(&self, now: MonoMs, fetch: ReplicaFetch) -> Result<bool, ErrorCode> {
         let end = self.view.limits().end.offset;
-        let (is_change_due, has_new_start) = match &mut *self.others() {
-            Others::Followers(followers) => {
+        let (is_change_due, has_new_start) = match &mut *self.replication() {
+            ReplicationState::Leading(followers) => {
                 let before = followers.lowest_start();
                 followers.now = now;
-                if !followers.leader.fetched(now, fetch, end) {
+                if !followers.leader.record_fetch(now, fetch, end) {
                     return Err(ErrorCode::UnknownLeaderEpoch);
                 }
                 (followers.leader.is_change_due(), followers.lowest_start() != before)
             }
             // The follower knows about a reassignment that this node has not applied yet.
-            Others::None | Others::Leader(_) => return Err(ErrorCode::UnknownLeaderEpoch),
+            ReplicationState::Unreplicated | ReplicationState::Following(_) => {
+                return Err(ErrorCode::UnknownLeaderEpoch);
+            }
         };
         if has_new_start {
             self.replica_waiters.changed();
         }
-        self.raise_by_others();
+        self.raise_watermark_from_isr();
         Ok(is_change_due)
     }
 
     /// Returns the ISR change to request from the controller, if one is due.
     pub fn isr_change(&self, now: MonoMs, may_shrink: bool) -> Option<IsrChange> {
-        let Others::Followers(followers) = &mut *self.others() else { return None };
+        let ReplicationState::Leading(followers) = &mut *self.replication() else { return None };
         followers.now = now;
         let lag_ms_max = followers.lag_ms_max;
         followers.leader.isr_change(now, lag_ms_max, may_shrink)
@@ -239,89 +243,91 @@ impl Partition {
 
     /// Handles the controller's response to an ISR change. Returns true if the request should be retried
     /// soon.
-    pub fn isr_answered(
+    pub fn on_isr_response(
         &self,
         now: MonoMs,
-        asked: &IsrChange,
-        answer: Result<Assignment, ErrorCode>,
+        change: &IsrChange,
+        response: Result<Assignment, ErrorCode>,
     ) -> bool {
-        let is_again = match &mut *self.others() {
-            Others::Followers(followers) => {
-                let asked = (asked.leader_epoch, asked.partition_epoch);
-                followers.leader.isr_answered(asked, answer, now)
+        let should_retry = match &mut *self.replication() {
+            ReplicationState::Leading(followers) => {
+                let epochs = (change.leader_epoch, change.partition_epoch);
+                followers.leader.handle_isr_response(epochs, response, now)
             }
-            Others::None | Others::Leader(_) => false,
+            ReplicationState::Unreplicated | ReplicationState::Following(_) => false,
         };
-        self.raise_by_others();
-        is_again
+        self.raise_watermark_from_isr();
+        should_retry
     }
 
-    /// Updates whether a broker is eligible for the ISR. `may_join` decides from the metadata, given the
+    /// Updates whether a broker is eligible for the ISR. `is_isr_eligible` decides from the metadata, given the
     /// broker epoch.
     pub fn set_may_join(
         &self,
         node: NodeId,
         may_join: impl FnOnce(Option<klamm_protocol::ids::BrokerEpoch>) -> bool,
     ) {
-        if let Others::Followers(followers) = &mut *self.others() {
-            followers.leader.set_may_join(node, may_join);
+        if let ReplicationState::Leading(followers) = &mut *self.replication() {
+            followers.leader.set_isr_eligible(node, may_join);
         }
-        self.raise_by_others();
+        self.raise_watermark_from_isr();
     }
 
     /// Returns the state of the ISR, if this node is the leader.
-    pub fn standing(&self) -> Standing {
-        match &*self.others() {
-            Others::Followers(followers) => Standing {
+    pub fn isr_status(&self) -> IsrStatus {
+        match &*self.replication() {
+            ReplicationState::Leading(followers) => IsrStatus {
                 is_under_replicated: followers.leader.isr().len() < followers.leader.replica_count(),
                 is_under_min_isr: !followers.leader.has_enough_in_sync(self.flush_policy.min_isr()),
             },
-            Others::None | Others::Leader(_) => Standing::default(),
+            ReplicationState::Unreplicated | ReplicationState::Following(_) => IsrStatus::default(),
         }
     }
 
     /// Waits until the log start offset is at least `start` on every live replica. The caller applies any
     /// timeout.
-    pub async fn started_everywhere(&self, start: Offset) {
+    pub async fn wait_for_low_watermark(&self, start: Offset) {
         loop {
             let wait = FetchWait::new(i64::MAX);
             self.replica_waiters.register(&wait);
-            let lowest = match &*self.others() {
-                Others::Followers(followers) => followers.lowest_start(),
-                Others::None | Others::Leader(_) => None,
+            let lowest = match &*self.replication() {
+                ReplicationState::Leading(followers) => followers.lowest_start(),
+                ReplicationState::Unreplicated | ReplicationState::Following(_) => None,
             };
             if lowest.is_none_or(|lowest| lowest >= start) {
                 return;
             }
-            wait.enough().await;
+            wait.ready().await;
         }
     }
 
     /// Fails the acknowledgements that were not replicated before their deadline.
     pub fn time_out(&self, now: MonoMs) {
-        if !self.is_alone() {
+        if !self.is_sole_replica() {
             self.watermark.time_out(now);
         }
     }
 
     /// Returns true if the ISR is large enough to accept `acks=all`.
     pub fn has_enough_in_sync(&self) -> bool {
-        if self.is_alone() {
+        if self.is_sole_replica() {
             return true;
         }
-        match &*self.others() {
-            Others::Followers(followers) => followers.leader.has_enough_in_sync(self.flush_policy.min_isr()),
-            Others::None | Others::Leader(_) => true,
+        match &*self.replication() {
+            ReplicationState::Leading(followers) => {
+                followers.leader.has_enough_in_sync(self.flush_policy.min_isr())
+            }
+            ReplicationState::Unreplicated | ReplicationState::Following(_) => true,
         }
     }
 
     /// Returns true if the high watermark is at least as high as any that an earlier leader may have
     /// reported.
     pub fn is_watermark_current(&self) -> bool {
-        self.is_alone()
-            || match &*self.others() {
-                Others::Followers(followers) => followers.leader.is_watermark_current(),
-                Others::None | Others::Leader(_) => true,
+        self.is_sole_replica()
+            || match &*self.replication() {
+                ReplicationState::Leading(followers) => followers.leader.is_watermark_current(),
+                ReplicationState::Unreplicated | ReplicationState::Following(_) => true,
             }
     }
 
@@ -329,20 +335,20 @@ impl Partition {
     /// watermark.
     pub(super) fn raise_as_follower(&self, offset: Offset) {
         let end = self.view.limits().end;
-        let to = match &mut *self.others() {
-            Others::Leader(ends) => {
-                ends.note(end);
+        let to = match &mut *self.replication() {
+            ReplicationState::Following(ends) => {
+                ends.push(end);
                 ends.take_up_to(offset)
             }
-            Others::None | Others::Followers(_) => None,
+            ReplicationState::Unreplicated | ReplicationState::Leading(_) => None,
         };
         if to.and_then(|to| self.view.raise_high_watermark(to)).is_some() {
-            self.dir.load().note_watermark_moved();
+            self.dir.load().mark_watermark_moved();
         }
     }
 
-    pub(super) fn others(&self) -> MutexGuard<'_, Others> {
-        self.others.lock().expect("the lock is not poisoned")
+    pub(super) fn replication(&self) -> MutexGuard<'_, ReplicationState> {
+        self.replication.lock().expect("the lock is not poisoned")
     }
 }
 
@@ -365,9 +371,9 @@ mod tests {
             let disk = MemoryDisk::new();
             let host = RealHost::new();
             let partition = partition_in(&directory_on(&disk), &disk, 0, Durability::Flushed);
-            let mut role = Role::alone(partition.leader_epoch());
+            let mut role = Role::sole_replica(partition.leader_epoch());
             role.assignment.replicas.push(NodeId(2));
-            partition.follow_role(&host, role).await;
+            partition.update_role(&host, role).await;
             assert!(append_one(&host, &partition, &Arc::default()), "the batch is not durable yet");
             tokio::select! { biased;
                 () = partition.flushed(&host) => {}

@@ -6,7 +6,7 @@ use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::time::MonoMs;
 use klamm_replication::leader::{Assignment, Leader};
 
-use super::ends::Ends;
+use super::append_ends::AppendEnds;
 
 /// This node's role for a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct Role {
 
 /// The part that a node plays in replicating a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum ReplicationRole {
     /// There are no other replicas, or there is no leader.
     None,
     /// Other replicas fetch from this node.
@@ -36,7 +36,7 @@ pub enum Part {
 
 impl Role {
     /// Returns the role of a leader that is the only replica.
-    pub fn alone(leader_epoch: LeaderEpoch) -> Self {
+    pub fn sole_replica(leader_epoch: LeaderEpoch) -> Self {
         let node = NodeId(1);
         let assignment =
             Assignment { leader_epoch, partition_epoch: 0, replicas: vec![node], isr: vec![node] };
@@ -49,58 +49,58 @@ impl Role {
     }
 
     /// Returns the part that this node plays in replication.
-    pub fn part(&self) -> Part {
+    pub fn replication_role(&self) -> ReplicationRole {
         match self.is_leader() {
-            true if self.is_alone() => Part::None,
-            true => Part::Leader,
-            false if self.leader.0 >= 0 => Part::Follower(self.leader),
-            false => Part::None,
+            true if self.is_sole_replica() => ReplicationRole::None,
+            true => ReplicationRole::Leader,
+            false if self.leader.0 >= 0 => ReplicationRole::Follower(self.leader),
+            false => ReplicationRole::None,
         }
     }
 
     /// Returns true if there is no other replica.
-    pub fn is_alone(&self) -> bool {
+    pub fn is_sole_replica(&self) -> bool {
         self.assignment.replicas.len() <= 1
     }
 }
 
 /// The replication state that this node keeps for its role.
 #[derive(Default)]
-pub(super) enum Others {
+pub(super) enum ReplicationState {
     /// There are no other replicas.
     #[default]
-    None,
+    Unreplicated,
     /// This node is the leader.
-    Followers(Box<Followers>),
+    Leading(Box<LeaderState>),
     /// This node is a follower.
-    Leader(Ends),
+    Following(AppendEnds),
 }
 
 /// The state that a leader keeps about its followers.
-pub(super) struct Followers {
+pub(super) struct LeaderState {
     pub(super) leader: Leader,
-    pub(super) ends: Ends,
+    pub(super) ends: AppendEnds,
     pub(super) lag_ms_max: u64,
     /// The most recent time that a caller passed in.
     pub(super) now: MonoMs,
 }
 
-impl Followers {
+impl LeaderState {
     /// Returns the new high watermark if it advanced. `local_end` is the offset up to which the local log may
     /// be committed.
     pub(super) fn advance(
         &mut self,
         end: LogPosition,
-        counted: Offset,
+        local_end: Offset,
         min_isr: usize,
     ) -> Option<LogPosition> {
-        self.ends.note(end);
-        self.leader.advance(self.now, end.offset, counted, min_isr, self.lag_ms_max);
+        self.ends.push(end);
+        self.leader.advance_watermark(self.now, end.offset, local_end, min_isr, self.lag_ms_max);
         self.ends.take_up_to(self.leader.watermark())
     }
 
     /// The lowest log start offset among the live followers.
     pub(super) fn lowest_start(&self) -> Option<Offset> {
-        self.leader.lowest_start(self.now, self.lag_ms_max)
+        self.leader.lowest_follower_start(self.now, self.lag_ms_max)
     }
 }

@@ -14,11 +14,11 @@ use klamm_cluster::config::Durability;
 use klamm_log::disk::MemoryDisk;
 use klamm_log::{AppendOrigin, trusted_batch};
 use klamm_protocol::ids::Offset;
-use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchBuilder, RecordIter, Scanned, scan_batches};
+use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchBuilder, RecordIter, ScannedEntry, scan_batches};
 
 use super::acks::AppendOwner;
 use super::waker::ProduceWaker;
-use super::{Append, AppendGroup, Partition, Ticket};
+use super::{AppendGroup, AppendOutcome, Partition, Ticket};
 use crate::testing::{directory_on, partition_in, slow_down};
 use klamm_host::RealHost;
 
@@ -39,15 +39,15 @@ async fn connection(host: RealHost, partition: Arc<Partition>, number: u64) -> V
     let owner: Arc<dyn AppendOwner> = waker.clone();
     let mut offsets = vec![None; (GROUPS * BATCHES) as usize];
     for group in 0..GROUPS {
-        let of = |index: u64| group * BATCHES + index;
+        let slot_of = |index: u64| group * BATCHES + index;
         let group = AppendGroup {
             batches: (0..BATCHES)
-                .map(|index| trusted_batch(batch(&format!("{number} {}", of(index)))).expect("a batch"))
+                .map(|index| trusted_batch(batch(&format!("{number} {}", slot_of(index)))).expect("a batch"))
                 .collect(),
             tickets: (0..BATCHES)
                 .map(|index| Ticket {
-                    slot: of(index),
-                    place: (0, 0),
+                    slot: slot_of(index),
+                    response_index: (0, 0),
                     waits_for_commit: true,
                     deadline: Ticket::NO_DEADLINE,
                 })
@@ -56,19 +56,19 @@ async fn connection(host: RealHost, partition: Arc<Partition>, number: u64) -> V
         };
         let tickets = group.tickets.clone();
         match partition.append(&host, group, &owner) {
-            Append::Queued => {}
-            Append::Done(results) => {
-                let mut waits = false;
+            AppendOutcome::Queued => {}
+            AppendOutcome::Done(results) => {
+                let mut has_parked = false;
                 for (ticket, result) in tickets.into_iter().zip(results) {
                     let Some(result) = result else {
-                        waits = true;
+                        has_parked = true;
                         continue;
                     };
-                    let placed = result.expect("the append succeeds");
-                    assert_eq!(offsets[ticket.slot as usize].replace(placed.base_offset), None);
+                    let append_info = result.expect("the append succeeds");
+                    assert_eq!(offsets[ticket.slot as usize].replace(append_info.base_offset), None);
                 }
-                if waits {
-                    partition.want_commit(&host).commit(&host).await;
+                if has_parked {
+                    partition.request_commit(&host).commit(&host).await;
                 }
             }
         }
@@ -78,8 +78,8 @@ async fn connection(host: RealHost, partition: Arc<Partition>, number: u64) -> V
     }
     loop {
         for completion in waker.take() {
-            let placed = completion.result.expect("the append succeeds");
-            assert_eq!(offsets[completion.slot as usize].replace(placed.base_offset), None);
+            let append_info = completion.result.expect("the append succeeds");
+            assert_eq!(offsets[completion.slot as usize].replace(append_info.base_offset), None);
         }
         if offsets.iter().all(Option::is_some) {
             return offsets.into_iter().flatten().collect();
@@ -121,14 +121,14 @@ fn an_append_to_a_slow_directory_runs_on_its_work_queue() {
             batches: vec![trusted_batch(batch("one")).expect("a batch")],
             tickets: vec![Ticket {
                 slot: 0,
-                place: (0, 0),
+                response_index: (0, 0),
                 waits_for_commit: true,
                 deadline: Ticket::NO_DEADLINE,
             }],
             origin: AppendOrigin::Client,
         };
         let owner: Arc<dyn AppendOwner> = waker.clone();
-        assert!(matches!(partition.append(&host, group, &owner), Append::Queued));
+        assert!(matches!(partition.append(&host, group, &owner), AppendOutcome::Queued));
         tokio::time::timeout(Duration::from_secs(30), waker.woken())
             .await
             .expect("the work queue appends the batch");
@@ -175,7 +175,7 @@ fn contend(durability: Durability, is_slow: bool) {
         let bytes = region.read().expect("readable");
         let mut next = [0u64; CONNECTIONS as usize];
         for scanned in scan_batches(&bytes) {
-            let Ok(Scanned::Batch(batch)) = scanned else { panic!("expected a complete batch") };
+            let Ok(ScannedEntry::Batch(batch)) = scanned else { panic!("expected a complete batch") };
             let record = RecordIter::new(&batch.header, &batch.bytes[BATCH_HEADER_BYTES..])
                 .next()
                 .expect("one record");

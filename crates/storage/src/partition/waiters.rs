@@ -18,34 +18,34 @@ const CLEANUP_LENGTH_MIN: usize = 16;
 #[derive(Debug)]
 pub struct FetchWait {
     missing_bytes: AtomicI64,
-    enough: Notify,
+    ready: Notify,
 }
 
 impl FetchWait {
     /// Creates a wait that ends once `missing_bytes` more bytes have arrived.
     pub fn new(missing_bytes: i64) -> Arc<Self> {
-        Arc::new(Self { missing_bytes: AtomicI64::new(missing_bytes), enough: Notify::new() })
+        Arc::new(Self { missing_bytes: AtomicI64::new(missing_bytes), ready: Notify::new() })
     }
 
     /// Resolves when the fetch should check its partitions again.
-    pub async fn enough(&self) {
-        self.enough.notified().await;
+    pub async fn ready(&self) {
+        self.ready.notified().await;
     }
 
     /// Accounts for bytes that arrived before the wait was registered.
-    pub fn found(&self, bytes: u64) {
+    pub fn add_available(&self, bytes: u64) {
         self.subtract(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
     /// Wakes the fetch regardless of how many bytes are missing.
     pub fn wake(&self) {
-        self.enough.notify_one();
+        self.ready.notify_one();
     }
 
     fn subtract(&self, bytes: i64) -> bool {
         let is_enough = self.missing_bytes.fetch_sub(bytes, Ordering::AcqRel) <= bytes;
         if is_enough {
-            self.enough.notify_one();
+            self.ready.notify_one();
         }
         is_enough
     }
@@ -54,7 +54,7 @@ impl FetchWait {
 /// The fetches that are waiting on one partition.
 #[derive(Debug, Default)]
 pub struct Waiters {
-    is_any: AtomicBool,
+    has_waiters: AtomicBool,
     list: Mutex<Vec<Weak<FetchWait>>>,
 }
 
@@ -66,7 +66,7 @@ impl Waiters {
             list.retain(|waiter| waiter.strong_count() > 0);
         }
         list.push(Arc::downgrade(wait));
-        self.is_any.store(true, Ordering::SeqCst);
+        self.has_waiters.store(true, Ordering::SeqCst);
         // This pairs with the fence in `notify`: either the caller's next read sees the new limits, or the
         // thread that published them sees this waiter.
         fence(Ordering::SeqCst);
@@ -81,20 +81,20 @@ impl Waiters {
     /// Wakes every waiter, because something other than the size has changed.
     pub fn changed(&self) {
         self.notify(|wait| {
-            wait.enough.notify_one();
+            wait.ready.notify_one();
             true
         });
     }
 
     fn notify(&self, is_done: impl Fn(&FetchWait) -> bool) {
         fence(Ordering::SeqCst);
-        if !self.is_any.load(Ordering::SeqCst) {
+        if !self.has_waiters.load(Ordering::SeqCst) {
             return;
         }
         let mut list = self.list.lock().expect("the lock is not poisoned");
         list.retain(|waiter| waiter.upgrade().is_some_and(|wait| !is_done(&wait)));
         if list.is_empty() {
-            self.is_any.store(false, Ordering::SeqCst);
+            self.has_waiters.store(false, Ordering::SeqCst);
         }
     }
 }
@@ -106,7 +106,7 @@ mod tests {
     fn is_woken(wait: &FetchWait) -> bool {
         use std::future::Future;
         use std::task::{Context, Poll, Waker};
-        let future = std::pin::pin!(wait.enough());
+        let future = std::pin::pin!(wait.ready());
         matches!(future.poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(()))
     }
 
@@ -127,7 +127,7 @@ mod tests {
         let waiters = Waiters::default();
         let wait = FetchWait::new(100);
         waiters.register(&wait);
-        wait.found(60);
+        wait.add_available(60);
         assert!(!is_woken(&wait));
         waiters.advanced(40);
         assert!(is_woken(&wait));

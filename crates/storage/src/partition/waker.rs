@@ -15,7 +15,7 @@ pub struct Completion {
     /// The slot of the request that is waiting for the result.
     pub slot: u64,
     /// The indexes of the topic and the partition in the response.
-    pub place: (u32, u32),
+    pub response_index: (u32, u32),
     /// The result of the append.
     pub result: AppendResult,
 }
@@ -44,7 +44,7 @@ impl Default for ProduceWaker {
 
 impl ProduceWaker {
     /// Queues a completion. The caller must call [`ProduceWaker::wake`] afterwards.
-    pub fn leave(&self, completion: Completion) {
+    pub fn complete(&self, completion: Completion) {
         self.completions.lock().expect("the lock is not poisoned").push(completion);
         self.has_completions.store(true, Ordering::Release);
     }

@@ -13,7 +13,7 @@ use klamm_cluster::config::Durability;
 use klamm_log::PartitionView;
 use klamm_protocol::time::MonoMs;
 
-use super::acks::{AppendOwner, ParkedAck, ParkedAcks, Reached, Until};
+use super::acks::{AckCondition, AppendOwner, LogProgress, ParkedAck, ParkedAcks};
 use super::{AppendResult, Ticket};
 
 /// The high watermark of a partition that this node leads, and the acknowledgements that are waiting for it.
@@ -69,27 +69,30 @@ impl Watermark {
         owner: &Arc<dyn AppendOwner>,
         is_flush_due: bool,
     ) -> Vec<Option<AppendResult>> {
-        let reached = self.reached();
+        let progress = self.progress();
         let follows_flushes = self.follows_flushes();
-        let keep = |(ticket, result): (&Ticket, AppendResult)| {
-            let placed = match result {
-                Ok(placed) => placed,
-                refused => return Some(refused),
+        let park_if_needed = |(ticket, result): (&Ticket, AppendResult)| {
+            let append_info = match result {
+                Ok(append_info) => append_info,
+                rejected => return Some(rejected),
             };
-            let is_for_all = ticket.waits_for_commit;
-            let until = Until { watermark: is_for_all, flush: is_flush_due || follows_flushes && is_for_all };
-            if until.is_reached(&placed, reached) {
-                return Some(Ok(placed));
+            let is_acks_all = ticket.waits_for_commit;
+            let condition = AckCondition {
+                watermark: is_acks_all,
+                flush: is_flush_due || follows_flushes && is_acks_all,
+            };
+            if condition.is_met(&append_info, progress) {
+                return Some(Ok(append_info));
             }
-            self.acks.park(ParkedAck { owner: owner.clone(), ticket: *ticket, placed, until });
+            self.acks.park(ParkedAck { owner: owner.clone(), ticket: *ticket, append_info, condition });
             None
         };
-        tickets.iter().zip(results).map(keep).collect()
+        tickets.iter().zip(results).map(park_if_needed).collect()
     }
 
     /// Completes the acknowledgements whose batches now meet their condition.
     pub(super) fn release(&self) {
-        self.acks.release(self.reached());
+        self.acks.release(self.progress());
     }
 
     /// Fails the acknowledgements whose deadline has passed.
@@ -97,9 +100,9 @@ impl Watermark {
         self.acks.time_out(now);
     }
 
-    fn reached(&self) -> Reached {
+    fn progress(&self) -> LogProgress {
         let limits = self.view.limits();
-        Reached { watermark: limits.high_watermark.offset, durable: limits.durable.offset }
+        LogProgress { watermark: limits.high_watermark.offset, durable: limits.durable.offset }
     }
 
     /// Completes every pending acknowledgement with the given failure.

@@ -23,10 +23,10 @@ pub const BUFFERS_PER_REQUEST_MAX: usize = 4;
 
 /// A broker's pool of read buffers.
 #[derive(Default)]
-pub struct ReadBuffers(Mutex<Pooled>);
+pub struct ReadBuffers(Mutex<PoolState>);
 
 #[derive(Default)]
-struct Pooled {
+struct PoolState {
     idle: Vec<ReadBuffer>,
     in_use_count: usize,
 }
@@ -38,8 +38,8 @@ pub(crate) struct PooledBuffer {
 }
 
 /// A range of a pooled buffer.
-struct Part {
-    lent: PooledBuffer,
+struct BufferSlice {
+    pooled: PooledBuffer,
     range: Range<usize>,
 }
 
@@ -68,13 +68,13 @@ impl PooledBuffer {
     /// Converts a range of the buffer to `Bytes`. The buffer returns to the pool when the last reference is
     /// dropped.
     pub(crate) fn into_bytes(self, range: Range<usize>) -> Bytes {
-        Bytes::from_owner(Part { lent: self, range })
+        Bytes::from_owner(BufferSlice { pooled: self, range })
     }
 }
 
-impl AsRef<[u8]> for Part {
+impl AsRef<[u8]> for BufferSlice {
     fn as_ref(&self) -> &[u8] {
-        self.lent.buffer.as_ref().map_or(&[], |buffer| buffer.bytes(self.range.clone()))
+        self.pooled.buffer.as_ref().map_or(&[], |buffer| buffer.bytes(self.range.clone()))
     }
 }
 
@@ -95,15 +95,15 @@ mod tests {
     #[test]
     fn the_pool_is_bounded_and_reuses_returned_buffers() {
         let buffers = Arc::new(ReadBuffers::default());
-        let mut lent: Vec<PooledBuffer> = std::iter::from_fn(|| buffers.take()).collect();
-        assert_eq!(lent.len(), BUFFERS_MAX);
-        let bytes = lent.pop().expect("a buffer").into_bytes(0..3);
+        let mut taken: Vec<PooledBuffer> = std::iter::from_fn(|| buffers.take()).collect();
+        assert_eq!(taken.len(), BUFFERS_MAX);
+        let bytes = taken.pop().expect("a buffer").into_bytes(0..3);
         let half = bytes.slice(1..2);
         drop(bytes);
         assert!(buffers.take().is_none(), "a slice still references the buffer");
         drop(half);
         assert!(buffers.take().is_some());
-        lent.clear();
+        taken.clear();
         let pool = buffers.0.lock().unwrap();
         assert_eq!((pool.in_use_count, pool.idle.len()), (0, IDLE_BUFFERS_MAX));
     }

@@ -16,21 +16,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use klamm_log::disk::{Patience, Residency};
+use klamm_log::disk::{BlockingMode, Residency};
 use klamm_log::{CheckedRead, Corruption, EpochEnd, FileRegion, Limits, LogPosition, ReadError};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 
 use super::buffers::{BUFFERS_PER_REQUEST_MAX, ReadBuffers};
 use crate::partition::Partition;
-use crate::partition::registry::{Missing, TopicIndex};
+use crate::partition::registry::{PartitionUnavailable, TopicIndex};
 
 /// Regions up to this size are copied into the response, which takes one system call less than `sendfile`. In
 /// measurements, `sendfile` pays off from about 16 KiB.
 pub const COPY_BYTES_MAX: u32 = 16 * 1024;
 /// The most cached but unverified data per request that is verified on the calling thread. Verifying 1 MiB
 /// takes about as long as sending it (0.1 ms).
-const CHECK_HERE_BYTES_MAX: u64 = 1024 * 1024;
+const INLINE_CHECK_BYTES_MAX: u64 = 1024 * 1024;
 /// A region this close to the end of the log was written recently and is assumed to be in the page cache.
 const RECENT_BYTES: u64 = 8 * 1024 * 1024;
 
@@ -47,7 +47,7 @@ pub struct FetchKey {
 
 /// A client's fetch parameters for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FetchWanted {
+pub struct FetchParams {
     /// The offset to read from.
     pub fetch_offset: i64,
     /// The maximum number of bytes to return for this partition.
@@ -115,42 +115,42 @@ pub struct ReadResult {
     /// consumer with a deleted topic in its assignment would then fetch in a tight loop.
     pub unknown_count: usize,
     /// The partitions that must be read from disk or verified before the response is sent.
-    pub from_disk: Vec<FromDisk>,
+    pub from_disk: Vec<DeferredRead>,
     /// The request's remaining byte budget.
     pub bytes_left: u64,
 }
 
 /// A partition read that is deferred to a thread that may block.
 #[derive(Clone)]
-pub struct FromDisk {
+pub struct DeferredRead {
     /// The partition's position in the request.
-    place: usize,
+    position: usize,
     partition: Arc<Partition>,
-    want: FetchWanted,
+    params: FetchParams,
 }
 
 impl ReadResult {
     /// Replaces the result of the partition at `position` with an error, and makes the response urgent.
-    pub fn refuse(&mut self, place: usize, error: ErrorCode) {
-        self.from_disk.retain(|one| one.place != place);
-        let read = std::mem::replace(&mut self.partitions[place], failed(error, None));
+    pub fn reject(&mut self, position: usize, error: ErrorCode) {
+        self.from_disk.retain(|deferred| deferred.position != position);
+        let read = std::mem::replace(&mut self.partitions[position], failed(error, None));
         self.bytes -= read.region.map_or(0, |region| u64::from(region.len_bytes));
         self.is_urgent = true;
     }
 
     /// Adds one partition's result to the totals.
-    fn note(&mut self, read: &PartitionRead, isolation: Isolation) {
+    fn account_for(&mut self, read: &PartitionRead, isolation: Isolation) {
         let len = read.region.as_ref().map_or(0, |region| u64::from(region.len_bytes));
         self.bytes += len;
         self.bytes_left = self.bytes_left.saturating_sub(len);
         let is_unknown = matches!(read.error, ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId);
         self.unknown_count += usize::from(is_unknown);
-        let is_followed = match (&read.region, &read.limits) {
+        let has_newer_segment = match (&read.region, &read.limits) {
             (Some(region), Some(limits)) => region.segment_base < isolation.limit(limits).segment_base,
             _ => false,
         };
-        let is_special = read.error != ErrorCode::None && !is_unknown || read.diverging.is_some();
-        self.is_urgent |= is_special || is_followed;
+        let needs_client_action = read.error != ErrorCode::None && !is_unknown || read.diverging.is_some();
+        self.is_urgent |= needs_client_action || has_newer_segment;
     }
 }
 
@@ -172,63 +172,65 @@ pub fn find(index: &TopicIndex, key: &FetchKey, uses_topic_ids: bool) -> Result<
     } else {
         index.by_name(&key.topic).ok_or(ErrorCode::UnknownTopicOrPartition)?
     };
-    topic.partition(key.partition).map_err(Missing::error_code)
+    topic.partition(key.partition).map_err(PartitionUnavailable::error_code)
 }
 
 /// Reads all partitions as far as that is possible without blocking.
-pub fn read_all(index: &TopicIndex, wanted: &[(FetchKey, FetchWanted)], limits: ReadLimits) -> ReadResult {
+pub fn read_all(index: &TopicIndex, requested: &[(FetchKey, FetchParams)], limits: ReadLimits) -> ReadResult {
     let mut result = ReadResult {
-        partitions: Vec::with_capacity(wanted.len()),
+        partitions: Vec::with_capacity(requested.len()),
         bytes_left: limits.bytes_max,
         ..Default::default()
     };
-    let mut check_bytes_left = CHECK_HERE_BYTES_MAX;
-    for (place, (key, want)) in wanted.iter().enumerate() {
+    let mut check_bytes_left = INLINE_CHECK_BYTES_MAX;
+    for (position, (key, params)) in requested.iter().enumerate() {
         let partition = match find(index, key, limits.uses_topic_ids) {
             Ok(partition) => partition,
             Err(error) => {
                 let read = failed(error, None);
-                result.note(&read, limits.isolation);
+                result.account_for(&read, limits.isolation);
                 result.partitions.push(read);
                 continue;
             }
         };
         let at_least_one = result.bytes == 0;
         let read = if result.from_disk.is_empty() {
-            read_one(&partition, want, limits.isolation, result.bytes_left, at_least_one, look, None)
+            read_one(&partition, params, limits.isolation, result.bytes_left, at_least_one, read_cached, None)
         } else {
-            Err(MustLook { is_urgent: false })
+            Err(NeedsDiskRead { is_urgent: false })
         };
         let read = match read {
             Ok(read) => {
                 let is_ready = read.region.as_ref().is_none_or(|region| {
-                    let knows_aborted = read.aborted.is_none() || partition.view.knows_aborted(region);
-                    let of_partition = read.limits.as_ref();
+                    let has_checked_aborted =
+                        read.aborted.is_none() || partition.view.has_checked_aborted(region);
+                    let partition_limits = read.limits.as_ref();
                     let always = limits.checks_always;
-                    knows_aborted && is_ready(&partition, region, of_partition, always, &mut check_bytes_left)
+                    has_checked_aborted
+                        && is_ready(&partition, region, partition_limits, always, &mut check_bytes_left)
                 });
                 if is_ready { Some(read) } else { None }
             }
             // Nothing more fits into the response, so there is no need to read from disk.
-            Err(MustLook { is_urgent: false })
+            Err(NeedsDiskRead { is_urgent: false })
                 if result.from_disk.is_empty() && result.bytes_left == 0 && !at_least_one =>
             {
                 let aborted = (limits.isolation == Isolation::ReadCommitted).then(Vec::new);
-                let of_partition = Some(partition.view.limits());
-                Some(PartitionRead { aborted, ..failed(ErrorCode::None, of_partition) })
+                let partition_limits = Some(partition.view.limits());
+                Some(PartitionRead { aborted, ..failed(ErrorCode::None, partition_limits) })
             }
-            Err(MustLook { is_urgent }) => {
+            Err(NeedsDiskRead { is_urgent }) => {
                 result.is_urgent |= is_urgent;
                 None
             }
         };
         match read {
             Some(read) => {
-                result.note(&read, limits.isolation);
+                result.account_for(&read, limits.isolation);
                 result.partitions.push(read);
             }
             None => {
-                result.from_disk.push(FromDisk { place, partition, want: want.clone() });
+                result.from_disk.push(DeferredRead { position, partition, params: params.clone() });
                 result.partitions.push(failed(ErrorCode::None, None));
             }
         }
@@ -244,29 +246,29 @@ pub fn read_from_disk(
     isolation: Isolation,
 ) -> ReadResult {
     let mut buffers_left = BUFFERS_PER_REQUEST_MAX;
-    for FromDisk { place, partition, want } in std::mem::take(&mut result.from_disk) {
-        let mut found = Vec::new();
+    for DeferredRead { position, partition, params } in std::mem::take(&mut result.from_disk) {
+        let mut corruptions = Vec::new();
         let mut repaired = Vec::new();
         let read = read_one(
             &partition,
-            &want,
+            &params,
             isolation,
             result.bytes_left,
             result.bytes == 0,
             |Partition { view, .. }, from, up_to, bytes_max, at_least_one| {
                 let pooled = if buffers_left > 0 { buffers.take() } else { None };
                 let Some(mut pooled) = pooled else {
-                    let region = view.read_checked(from, up_to, bytes_max, at_least_one, &mut found)?;
+                    let region = view.read_checked(from, up_to, bytes_max, at_least_one, &mut corruptions)?;
                     return Ok(region.map(|region| (region, None)));
                 };
                 let read =
-                    view.read_into(from, up_to, bytes_max, at_least_one, pooled.buffer(), &mut found)?;
-                Ok(read.map(|CheckedRead { region, place }| {
-                    let bytes = place.map(|place| match region.len_bytes {
-                        ..=COPY_BYTES_MAX => Bytes::copy_from_slice(pooled.buffer().bytes(place)),
+                    view.read_into(from, up_to, bytes_max, at_least_one, pooled.buffer(), &mut corruptions)?;
+                Ok(read.map(|CheckedRead { region, buffer_range: place }| {
+                    let bytes = place.map(|buffer_range| match region.len_bytes {
+                        ..=COPY_BYTES_MAX => Bytes::copy_from_slice(pooled.buffer().bytes(buffer_range)),
                         _ => {
                             buffers_left -= 1;
-                            pooled.into_bytes(place)
+                            pooled.into_bytes(buffer_range)
                         }
                     });
                     (region, bytes)
@@ -274,19 +276,19 @@ pub fn read_from_disk(
             },
             Some(&mut repaired),
         );
-        found.iter().for_each(|corruption| report(&partition, corruption));
+        corruptions.iter().for_each(|corruption| log_corruption(&partition, corruption));
         for path in repaired {
             tracing::warn!(path = %path.display(), "rebuilt a transaction index that was missing aborted transactions");
         }
         // If even the blocking read did not find the batches, report a storage error.
-        let read = read.unwrap_or_else(|MustLook { .. }| failed(ErrorCode::KafkaStorageError, None));
-        result.note(&read, isolation);
-        result.partitions[place] = read;
+        let read = read.unwrap_or_else(|NeedsDiskRead { .. }| failed(ErrorCode::KafkaStorageError, None));
+        result.account_for(&read, isolation);
+        result.partitions[position] = read;
     }
     result
 }
 
-fn report(partition: &Partition, Corruption { path, range }: &Corruption) {
+fn log_corruption(partition: &Partition, Corruption { path, range }: &Corruption) {
     tracing::error!(
         topic = %partition.topic, partition = %partition.index, path = %path.display(),
         position = range.position, len_bytes = range.len_bytes(), offset = %range.offset,
@@ -297,36 +299,37 @@ fn report(partition: &Partition, Corruption { path, range }: &Corruption) {
 }
 
 /// Indicates that the read must be repeated on a thread that may block.
-struct MustLook {
+struct NeedsDiskRead {
     /// True if batches are not where they should be. Locating them may take a while, so the fetch stops
     /// waiting.
     is_urgent: bool,
 }
 
-fn look(
+fn read_cached(
     partition: &Partition,
     from: Offset,
     up_to: LogPosition,
     bytes_max: u32,
     at_least_one: bool,
-) -> Result<Option<Found>, ReadError> {
-    let region = partition.view.read_as(Patience::OnlyMemory, from, up_to, bytes_max, at_least_one)?;
+) -> Result<Option<RegionData>, ReadError> {
+    let region =
+        partition.view.read_with_mode(BlockingMode::NonBlocking, from, up_to, bytes_max, at_least_one)?;
     Ok(region.map(|region| (region, None)))
 }
 
 /// A region, and its contents if it was read with direct I/O.
-type Found = (FileRegion, Option<Bytes>);
+type RegionData = (FileRegion, Option<Bytes>);
 
 fn read_one(
     partition: &Partition,
-    want: &FetchWanted,
+    params: &FetchParams,
     isolation: Isolation,
     bytes_left: u64,
     at_least_one: bool,
-    by: impl FnOnce(&Partition, Offset, LogPosition, u32, bool) -> Result<Option<Found>, ReadError>,
+    read_region: impl FnOnce(&Partition, Offset, LogPosition, u32, bool) -> Result<Option<RegionData>, ReadError>,
     repaired: Option<&mut Vec<PathBuf>>,
-) -> Result<PartitionRead, MustLook> {
-    if let Err(error) = check_leader_epoch(partition, want.current_leader_epoch) {
+) -> Result<PartitionRead, NeedsDiskRead> {
+    if let Err(error) = check_leader_epoch(partition, params.current_leader_epoch) {
         return Ok(failed(error, None));
     }
     let limits = partition.view.limits();
@@ -338,25 +341,27 @@ fn read_one(
         aborted: (isolation == Isolation::ReadCommitted).then(Vec::new),
         diverging: None,
     };
-    if want.last_fetched_epoch >= 0 {
-        let known = partition.view.end_offset_for_epoch(LeaderEpoch(want.last_fetched_epoch));
-        if known.leader_epoch.0 < 0 || known.end_offset.0 < 0 {
+    if params.last_fetched_epoch >= 0 {
+        let epoch_end = partition.view.end_offset_for_epoch(LeaderEpoch(params.last_fetched_epoch));
+        if epoch_end.leader_epoch.0 < 0 || epoch_end.end_offset.0 < 0 {
             return Ok(failed(ErrorCode::OffsetOutOfRange, None));
         }
-        if known.leader_epoch.0 < want.last_fetched_epoch || known.end_offset.0 < want.fetch_offset {
-            read.diverging = Some(known);
+        if epoch_end.leader_epoch.0 < params.last_fetched_epoch
+            || epoch_end.end_offset.0 < params.fetch_offset
+        {
+            read.diverging = Some(epoch_end);
             return Ok(read);
         }
     }
     let up_to = isolation.limit(&limits);
     // A negative limit from the client is treated as 0.
-    let bytes_max = u64::try_from(want.bytes_max).unwrap_or(0).min(bytes_left);
+    let bytes_max = u64::try_from(params.bytes_max).unwrap_or(0).min(bytes_left);
     let bytes_max = u32::try_from(bytes_max).unwrap_or(u32::MAX);
-    if want.fetch_offset < 0 {
+    if params.fetch_offset < 0 {
         return Ok(failed(ErrorCode::OffsetOutOfRange, None));
     }
-    let from = Offset(want.fetch_offset);
-    match by(partition, from, up_to, bytes_max, at_least_one) {
+    let from = Offset(params.fetch_offset);
+    match read_region(partition, from, up_to, bytes_max, at_least_one) {
         // An empty region means that the first batch exceeds the remaining budget and that an earlier
         // partition already returned records.
         Ok(found) => {
@@ -364,8 +369,8 @@ fn read_one(
                 .filter(|(region, _)| region.len_bytes > 0)
                 .map_or((None, None), |(region, bytes)| (Some(region), bytes));
         }
-        Err(ReadError::Corrupt { .. }) => return Err(MustLook { is_urgent: true }),
-        Err(error) if error.is_wait() => return Err(MustLook { is_urgent: false }),
+        Err(ReadError::Corrupt { .. }) => return Err(NeedsDiskRead { is_urgent: true }),
+        Err(error) if error.would_block() => return Err(NeedsDiskRead { is_urgent: false }),
         Err(error) => {
             let code = error_code(&error);
             if code == ErrorCode::KafkaStorageError {
@@ -375,13 +380,18 @@ fn read_one(
         }
     }
     if let (Some(aborted), Some(region)) = (&mut read.aborted, &read.region) {
-        let patience = if repaired.is_some() { Patience::Waits } else { Patience::OnlyMemory };
+        let blocking_mode =
+            if repaired.is_some() { BlockingMode::Blocking } else { BlockingMode::NonBlocking };
         let checked = repaired
             .map_or(Ok(()), |repaired| partition.view.check_aborted(region, read.bytes.as_deref(), repaired));
-        match checked.and_then(|()| partition.view.aborted_transactions_as(patience, from, region, up_to)) {
-            Ok(found) => *aborted = found.iter().map(|txn| (txn.producer_id.0, txn.first_offset.0)).collect(),
-            Err(ReadError::Corrupt { .. }) => return Err(MustLook { is_urgent: true }),
-            Err(error) if error.is_wait() => return Err(MustLook { is_urgent: false }),
+        match checked
+            .and_then(|()| partition.view.aborted_transactions_with_mode(blocking_mode, from, region, up_to))
+        {
+            Ok(transactions) => {
+                *aborted = transactions.iter().map(|txn| (txn.producer_id.0, txn.first_offset.0)).collect()
+            }
+            Err(ReadError::Corrupt { .. }) => return Err(NeedsDiskRead { is_urgent: true }),
+            Err(error) if error.would_block() => return Err(NeedsDiskRead { is_urgent: false }),
             Err(error) => return Ok(failed(error_code(&error), Some(limits))),
         }
     }
@@ -426,9 +436,9 @@ fn is_ready(
         Residency::Hot if len <= *check_bytes_left => {
             *check_bytes_left -= len;
             if checks_always {
-                region.forget_checked();
+                region.mark_unchecked();
             }
-            partition.view.check(region)
+            partition.view.check_in_memory(region)
         }
         Residency::Hot | Residency::Unknown => false,
     }
@@ -477,16 +487,16 @@ mod tests {
             config: ArcSwap::default(),
             partitions: ArcSwap::from_pointee(partitions.map(LocalReplica::Open).to_vec()),
         }));
-        let wanted = [0, 1].map(|partition| {
+        let requested = [0, 1].map(|partition| {
             let key = FetchKey { topic_id: id, topic: "t".into(), partition: PartitionIndex(partition) };
-            let want = FetchWanted {
+            let params = FetchParams {
                 fetch_offset: 0,
                 bytes_max: 1 << 20,
                 current_leader_epoch: -1,
                 last_fetched_epoch: -1,
                 log_start_offset: 0,
             };
-            (key, want)
+            (key, params)
         });
         let limits = ReadLimits {
             isolation: Isolation::LogEnd,
@@ -494,12 +504,12 @@ mod tests {
             uses_topic_ids: true,
             checks_always: false,
         };
-        let mut result = read_all(&index, &wanted, limits);
+        let mut result = read_all(&index, &requested, limits);
         let bytes = result.bytes;
-        result.refuse(0, ErrorCode::UnknownLeaderEpoch);
-        let [refused, other] = &result.partitions[..] else { panic!("expected two partitions") };
-        assert_eq!(refused.error, ErrorCode::UnknownLeaderEpoch);
-        assert!(refused.region.is_none() && result.is_urgent);
+        result.reject(0, ErrorCode::UnknownLeaderEpoch);
+        let [rejected, other] = &result.partitions[..] else { panic!("expected two partitions") };
+        assert_eq!(rejected.error, ErrorCode::UnknownLeaderEpoch);
+        assert!(rejected.region.is_none() && result.is_urgent);
         assert!(
             other.region.is_some() && other.limits.is_some_and(|limits| limits.high_watermark.offset.0 == 1)
         );

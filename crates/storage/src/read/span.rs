@@ -13,13 +13,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use klamm_host::OutPart;
 use klamm_log::FileRegion;
-use klamm_log::disk::Patience;
+use klamm_log::disk::BlockingMode;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchHeader, LOG_OVERHEAD_BYTES, MAGIC_V2};
 
 use super::buffers::ReadBuffers;
-use super::plan::{self, COPY_BYTES_MAX, FetchKey, FetchWanted, Isolation, ReadLimits, ReadResult};
+use super::plan::{self, COPY_BYTES_MAX, FetchKey, FetchParams, Isolation, ReadLimits, ReadResult};
 use crate::partition::Partition;
 use crate::partition::registry::TopicIndex;
 
@@ -28,13 +28,13 @@ use crate::partition::registry::TopicIndex;
 const SMALL_BATCH_BYTES: u32 = 2 * 1024;
 const READ_AHEAD_BYTES: u32 = 32 * 1024;
 /// The number of bytes to read when the index cannot determine how many are needed.
-const BLIND_BYTES: u64 = 1024 * 1024;
+const FALLBACK_READ_BYTES: u64 = 1024 * 1024;
 /// The position of the magic byte, which is the same in every message format.
 const MAGIC_AT: usize = 16;
 
 /// A request for a range of offsets from a partition that this node leads.
 #[derive(Clone)]
-pub struct SpanWanted {
+pub struct SpanRequest {
     /// The partition to read.
     pub partition: Arc<Partition>,
     /// The offsets to read. The range must not be empty.
@@ -57,7 +57,7 @@ pub struct SpanBatch {
     /// The batch's offsets, from its base offset to one past its last offset.
     pub offsets: Range<Offset>,
     /// The batch's byte range within the span.
-    pub place: Range<u32>,
+    pub byte_range: Range<u32>,
     /// True if the batch is a transaction marker.
     pub is_control: bool,
     /// True if the batch's transaction was aborted. This is known only for `read_committed`.
@@ -67,27 +67,28 @@ pub struct SpanBatch {
 /// The result of reading a span. It is `None` if the log has no records at or after the first offset.
 pub type SpanRead = Result<Option<Span>, ErrorCode>;
 
-impl SpanWanted {
+impl SpanRequest {
     /// Reads the span from memory. Returns `None` if [`SpanRequest::read_from_disk`] is needed.
     pub fn read(&self, index: &TopicIndex) -> Option<SpanRead> {
-        let result = self.plan(index, self.needed_bytes(Patience::OnlyMemory)?);
+        let result = self.plan(index, self.needed_bytes(BlockingMode::NonBlocking)?);
         result.from_disk.is_empty().then(|| self.scan(result))
     }
 
     /// Reads the span, from disk if necessary. This blocks.
     pub fn read_from_disk(&self, index: &TopicIndex, buffers: &Arc<ReadBuffers>) -> SpanRead {
-        let result = self.plan(index, self.needed_bytes(Patience::Waits).unwrap_or(BLIND_BYTES));
+        let result =
+            self.plan(index, self.needed_bytes(BlockingMode::Blocking).unwrap_or(FALLBACK_READ_BYTES));
         self.scan(plan::read_from_disk(buffers, result, self.limits.isolation))
     }
 
     /// Returns the number of bytes that cover the offsets, or `None` if the index lookup fails.
-    fn needed_bytes(&self, patience: Patience) -> Option<u64> {
+    fn needed_bytes(&self, blocking_mode: BlockingMode) -> Option<u64> {
         let view = &self.partition.view;
         let up_to = self.limits.isolation.limit(&view.limits());
         if self.offsets.end >= up_to.offset {
             return Some(u64::MAX);
         }
-        let batch_at = |offset| view.read_as(patience, offset, up_to, 0, true).ok();
+        let batch_at = |offset| view.read_with_mode(blocking_mode, offset, up_to, 0, true).ok();
         Some(match (batch_at(self.offsets.start)?, batch_at(self.offsets.end.plus(-1))?) {
             (Some(first), Some(last)) if first.segment_base == last.segment_base => {
                 (last.position + u64::from(last.len_bytes)).saturating_sub(first.position)
@@ -97,16 +98,20 @@ impl SpanWanted {
     }
 
     fn plan(&self, index: &TopicIndex, needed_bytes: u64) -> ReadResult {
-        let of = &self.partition;
-        let key = FetchKey { topic_id: of.topic_id, topic: of.topic.clone(), partition: of.index };
-        let want = FetchWanted {
+        let partition = &self.partition;
+        let key = FetchKey {
+            topic_id: partition.topic_id,
+            topic: partition.topic.clone(),
+            partition: partition.index,
+        };
+        let params = FetchParams {
             fetch_offset: self.offsets.start.0,
             bytes_max: i32::try_from(needed_bytes).unwrap_or(i32::MAX),
             current_leader_epoch: -1,
             last_fetched_epoch: -1,
             log_start_offset: -1,
         };
-        plan::read_all(index, &[(key, want)], self.limits)
+        plan::read_all(index, &[(key, params)], self.limits)
     }
 
     fn scan(&self, mut result: ReadResult) -> SpanRead {
@@ -126,7 +131,7 @@ impl SpanWanted {
 /// point in waiting for more.
 pub fn bytes_from(partition: &Partition, from: Offset, isolation: Isolation) -> u64 {
     let up_to = isolation.limit(&partition.view.limits());
-    match partition.view.read_as(Patience::OnlyMemory, from, up_to, u32::MAX, true) {
+    match partition.view.read_with_mode(BlockingMode::NonBlocking, from, up_to, u32::MAX, true) {
         Ok(None) => 0,
         Ok(Some(region)) if region.segment_base == up_to.segment_base => region.len_bytes.into(),
         Ok(Some(_)) | Err(_) => u64::MAX,
@@ -135,48 +140,48 @@ pub fn bytes_from(partition: &Partition, from: Offset, isolation: Isolation) -> 
 
 impl Span {
     /// Returns the batches that overlap `offsets`, ready to be sent, and their size in bytes.
-    pub fn cut_to(self, offsets: &Range<Offset>) -> (OutPart, u32) {
+    pub fn slice_to(self, offsets: &Range<Offset>) -> (OutPart, u32) {
         let mut kept =
             self.batches.iter().filter(|it| it.offsets.start < offsets.end && offsets.start < it.offsets.end);
-        let first = kept.next().map_or(0..0, |batch| batch.place.clone());
-        let place = first.start..kept.next_back().map_or(first.end, |batch| batch.place.end);
+        let first = kept.next().map_or(0..0, |batch| batch.byte_range.clone());
+        let byte_range = first.start..kept.next_back().map_or(first.end, |batch| batch.byte_range.end);
         let part = match &self.bytes {
-            Some(bytes) => OutPart::Bytes(bytes.slice(place.start as usize..place.end as usize)),
-            None => OutPart::File(self.part(&place)),
+            Some(bytes) => OutPart::Bytes(bytes.slice(byte_range.start as usize..byte_range.end as usize)),
+            None => OutPart::File(self.subregion(&byte_range)),
         };
-        (part, place.end - place.start)
+        (part, byte_range.end - byte_range.start)
     }
 
-    fn part(&self, place: &Range<u32>) -> FileRegion {
+    fn subregion(&self, byte_range: &Range<u32>) -> FileRegion {
         let mut part = self.region.clone();
-        part.position += u64::from(place.start);
-        part.len_bytes = place.end - place.start;
+        part.position += u64::from(byte_range.start);
+        part.len_bytes = byte_range.end - byte_range.start;
         part
     }
 
     /// Parses the batch headers. `aborted` lists aborted transactions as (producer id, first offset).
-    fn find_batches(&mut self, wanted: &Range<Offset>, mut aborted: Vec<(i64, i64)>) -> io::Result<()> {
+    fn find_batches(&mut self, offsets: &Range<Offset>, mut aborted: Vec<(i64, i64)>) -> io::Result<()> {
         let len_bytes = self.region.len_bytes;
         if self.bytes.is_none() && len_bytes <= COPY_BYTES_MAX {
             self.bytes = Some(self.region.read()?.into());
         }
-        let mut held_at = 0;
-        let mut held = self.bytes.clone().unwrap_or_default();
+        let mut buffer_start = 0;
+        let mut buffer = self.bytes.clone().unwrap_or_default();
         let mut at = 0;
-        let mut next = wanted.start;
+        let mut next = offsets.start;
         let mut is_small = false;
-        while at < len_bytes && next < wanted.end {
+        while at < len_bytes && next < offsets.end {
             let header_end = len_bytes.min(at + BATCH_HEADER_BYTES as u32);
-            if (header_end - held_at) as usize > held.len() {
+            if (header_end - buffer_start) as usize > buffer.len() {
                 let end = if is_small { len_bytes.min(at + READ_AHEAD_BYTES) } else { header_end };
-                held = self.part(&(at..end)).read()?.into();
-                held_at = at;
+                buffer = self.subregion(&(at..end)).read()?.into();
+                buffer_start = at;
             }
-            let batch = batch_of(&held[(at - held_at) as usize..], at, next, &mut aborted);
+            let batch = parse_batch(&buffer[(at - buffer_start) as usize..], at, next, &mut aborted);
             // The last batch may be incomplete.
-            let Some(batch) = batch.filter(|batch| batch.place.end <= len_bytes) else { break };
-            is_small = batch.place.end - at < SMALL_BATCH_BYTES;
-            at = batch.place.end;
+            let Some(batch) = batch.filter(|batch| batch.byte_range.end <= len_bytes) else { break };
+            is_small = batch.byte_range.end - at < SMALL_BATCH_BYTES;
+            at = batch.byte_range.end;
             next = batch.offsets.end;
             self.batches.push(batch);
         }
@@ -186,22 +191,23 @@ impl Span {
 
 /// Parses the batch at the start of `head`. It is `at` bytes into its span, and `next` is the offset after
 /// the previous batch.
-fn batch_of(head: &[u8], at: u32, next: Offset, aborted: &mut Vec<(i64, i64)>) -> Option<SpanBatch> {
+fn parse_batch(head: &[u8], at: u32, next: Offset, aborted: &mut Vec<(i64, i64)>) -> Option<SpanBatch> {
     let (offset, rest) = head.split_first_chunk()?;
-    let place = at..(at + LOG_OVERHEAD_BYTES as u32).checked_add(u32::from_be_bytes(*rest.first_chunk()?))?;
+    let byte_range =
+        at..(at + LOG_OVERHEAD_BYTES as u32).checked_add(u32::from_be_bytes(*rest.first_chunk()?))?;
     if head.get(MAGIC_AT)?.cast_signed() < MAGIC_V2 {
         // A message from before Kafka 0.11 stores only its last offset.
         let offsets = next..Offset(i64::from_be_bytes(*offset).checked_add(1)?);
-        return Some(SpanBatch { offsets, place, is_control: false, is_aborted: false });
+        return Some(SpanBatch { offsets, byte_range, is_control: false, is_aborted: false });
     }
     let header = BatchHeader::parse(head).ok()?;
-    let is_its = |(producer, first): &(i64, i64)| {
+    let matches_batch = |(producer, first): &(i64, i64)| {
         *producer == header.producer_id.0 && *first <= header.last_offset().0
     };
     let is_control = header.attributes.is_control();
     if is_control {
-        aborted.retain(|transaction| !is_its(transaction));
+        aborted.retain(|transaction| !matches_batch(transaction));
     }
-    let is_aborted = header.attributes.is_transactional() && aborted.iter().any(is_its);
-    Some(SpanBatch { offsets: header.base_offset..header.next_offset(), place, is_control, is_aborted })
+    let is_aborted = header.attributes.is_transactional() && aborted.iter().any(matches_batch);
+    Some(SpanBatch { offsets: header.base_offset..header.next_offset(), byte_range, is_control, is_aborted })
 }

@@ -2,12 +2,12 @@
 
 use std::fmt::Write as _;
 
-use super::module::head;
+use super::module::file_header;
 use super::schema::Api;
 
 /// Generates `api_key/mod.rs`, with the keys and names.
 pub fn keys(apis: &[&Api]) -> String {
-    let mut text = head("Kafka's APIs: keys and names.", "");
+    let mut text = file_header("Kafka's APIs: keys and names.", "");
     text.push_str(
         "mod listeners;\nmod versions;\n\
          \n\
@@ -28,20 +28,27 @@ pub fn keys(apis: &[&Api]) -> String {
         write!(text, "Self::{},", api.name).expect("writing to a string cannot fail");
     }
     text.push_str("];\n");
-    table(&mut text, apis, "The API with that key.", "from_code(code: i16) -> Option<Self>", "code", |api| {
-        (api.key.to_string(), format!("Some(Self::{})", api.name))
-    });
+    write_match(
+        &mut text,
+        apis,
+        "The API with that key.",
+        "from_code(code: i16) -> Option<Self>",
+        "code",
+        |api| (api.key.to_string(), format!("Some(Self::{})", api.name)),
+    );
     text.push_str("/// The key on the wire.\n#[must_use]\npub const fn code(self) -> i16 { self as i16 }\n");
-    by_key(&mut text, apis, "Kafka's name.", "name(self) -> &'static str", |api| format!("{:?}", api.name));
+    write_match_on_self(&mut text, apis, "Kafka's name.", "name(self) -> &'static str", |api| {
+        format!("{:?}", api.name)
+    });
     text + "}\n" + DISPLAY
 }
 
 /// Generates `api_key/versions.rs`, with the supported versions, the advertised versions and the header
 /// versions.
 pub fn versions(apis: &[&Api]) -> String {
-    let mut text = head("The versions of each API, and those of the headers.", "");
+    let mut text = file_header("The versions of each API, and those of the headers.", "");
     text.push_str("use std::ops::RangeInclusive;\n\nuse super::ApiKey;\n\nimpl ApiKey {\n");
-    by_key(
+    write_match_on_self(
         &mut text,
         apis,
         "The stable versions: those that are served.",
@@ -64,7 +71,7 @@ pub fn versions(apis: &[&Api]) -> String {
         }
     }
     text.push_str("_ => self.versions(),\n}\n}\n");
-    by_key(
+    write_match_on_self(
         &mut text,
         apis,
         "The first version with tagged fields and compact lengths (KIP-482).",
@@ -79,7 +86,7 @@ pub fn versions(apis: &[&Api]) -> String {
 
 /// Generates `api_key/listeners.rs`, which says whether brokers and controllers serve each API.
 pub fn listeners(apis: &[&Api]) -> String {
-    let mut text = head("The listeners that answer each API.", "");
+    let mut text = file_header("The listeners that answer each API.", "");
     text.push_str("use super::ApiKey;\n\nimpl ApiKey {\n");
     for listener in ["broker", "controller"] {
         let names: Vec<_> = apis
@@ -98,12 +105,18 @@ pub fn listeners(apis: &[&Api]) -> String {
     text + "}\n"
 }
 
-fn by_key(text: &mut String, apis: &[&Api], doc: &str, signature: &str, value: impl Fn(&Api) -> String) {
-    table(text, apis, doc, signature, "self", |api| (format!("Self::{}", api.name), value(api)));
+fn write_match_on_self(
+    text: &mut String,
+    apis: &[&Api],
+    doc: &str,
+    signature: &str,
+    value: impl Fn(&Api) -> String,
+) {
+    write_match(text, apis, doc, signature, "self", |api| (format!("Self::{}", api.name), value(api)));
 }
 
 /// Writes a function whose body is a single `match`. APIs with the same value share an arm.
-fn table(
+fn write_match(
     text: &mut String,
     apis: &[&Api],
     doc: &str,

@@ -35,10 +35,10 @@ const FILE_LINES_MAX: usize = 500;
 /// date.
 pub fn run(root: &Path, check: bool) -> Result<()> {
     let protocol = root.join("crates/protocol");
-    let wanted = generate(&protocol.join("schema"), root)?;
+    let generated = generate(&protocol.join("schema"), root)?;
     let directory = protocol.join("src");
     let mut changed = Vec::new();
-    for (path, text) in &wanted {
+    for (path, text) in &generated {
         let path = directory.join(path);
         if fs::read_to_string(&path).ok().as_deref() != Some(text) {
             changed.push(path);
@@ -46,7 +46,7 @@ pub fn run(root: &Path, check: bool) -> Result<()> {
     }
     let mut stale = Vec::new();
     for owned in DIRECTORIES {
-        find_stale(&directory.join(owned), &directory, &wanted, &mut stale)?;
+        find_stale(&directory.join(owned), &directory, &generated, &mut stale)?;
     }
     if check {
         let names: Vec<_> = changed.iter().chain(&stale).map(|path| path.display().to_string()).collect();
@@ -62,7 +62,7 @@ pub fn run(root: &Path, check: bool) -> Result<()> {
         removed.with_context(|| format!("remove {}", path.display()))?;
     }
     for path in &changed {
-        let text = &wanted[path.strip_prefix(&directory)?];
+        let text = &generated[path.strip_prefix(&directory)?];
         fs::create_dir_all(path.parent().context("the path has no parent directory")?)?;
         fs::write(path, text).with_context(|| format!("write {}", path.display()))?;
     }
@@ -81,7 +81,7 @@ fn generate(schema_directory: &Path, root: &Path) -> Result<BTreeMap<PathBuf, St
         let file = path.file_name().context("the path has no file name")?.to_string_lossy().into_owned();
         let text = fs::read_to_string(&path)?;
         match schema::parse(&text).with_context(|| format!("schema/{file}"))? {
-            Schema::Apis(found) => apis.extend(found.into_iter().map(|api| (api, file.clone()))),
+            Schema::Apis(parsed) => apis.extend(parsed.into_iter().map(|api| (api, file.clone()))),
             Schema::Module { name, messages } => modules.push((name, messages, file)),
         }
     }
@@ -91,11 +91,11 @@ fn generate(schema_directory: &Path, root: &Path) -> Result<BTreeMap<PathBuf, St
 
     let mut files = BTreeMap::new();
     for (api, file) in &apis {
-        let module = Module::of_api(api, file).with_context(|| api.name.clone())?;
+        let module = Module::for_api(api, file).with_context(|| api.name.clone())?;
         add_module(&mut files, &module, root)?;
     }
     for (name, messages, file) in &modules {
-        let module = Module::of_records(name, messages, file).with_context(|| name.clone())?;
+        let module = Module::for_records(name, messages, file).with_context(|| name.clone())?;
         add_module(&mut files, &module, root)?;
     }
     let apis: Vec<&Api> = apis.iter().map(|(api, _)| api).collect();
@@ -112,12 +112,12 @@ fn generate(schema_directory: &Path, root: &Path) -> Result<BTreeMap<PathBuf, St
 
 fn add_module(files: &mut BTreeMap<PathBuf, String>, module: &Module, root: &Path) -> Result<()> {
     let messages = Path::new("messages");
-    let whole = rustfmt(&module.in_one_file()?, root)?;
-    if whole.lines().count() <= FILE_LINES_MAX {
-        files.insert(messages.join(format!("{}.rs", module.name)), whole);
+    let single_file = rustfmt(&module.render_file()?, root)?;
+    if single_file.lines().count() <= FILE_LINES_MAX {
+        files.insert(messages.join(format!("{}.rs", module.name)), single_file);
         return Ok(());
     }
-    for (file, text) in module.in_a_directory()? {
+    for (file, text) in module.render_directory()? {
         let path = messages.join(&module.name).join(file);
         let is_new = files.insert(path.clone(), rustfmt(&text, root)?).is_none();
         ensure!(is_new, "two records map to the same file {}", path.display());
@@ -130,20 +130,20 @@ fn add_module(files: &mut BTreeMap<PathBuf, String>, module: &Module, root: &Pat
 fn find_stale(
     directory: &Path,
     source: &Path,
-    wanted: &BTreeMap<PathBuf, String>,
+    generated: &BTreeMap<PathBuf, String>,
     stale: &mut Vec<PathBuf>,
 ) -> Result<()> {
     let Ok(entries) = fs::read_dir(directory) else { return Ok(()) };
     for entry in entries {
         let path = entry?.path();
         if path.is_dir() {
-            find_stale(&path, source, wanted, stale)?;
-        } else if !wanted.contains_key(path.strip_prefix(source)?) {
+            find_stale(&path, source, generated, stale)?;
+        } else if !generated.contains_key(path.strip_prefix(source)?) {
             stale.push(path);
         }
     }
     let directory_path = directory.strip_prefix(source)?;
-    if !wanted.keys().any(|path| path.starts_with(directory_path)) {
+    if !generated.keys().any(|path| path.starts_with(directory_path)) {
         stale.push(directory.to_owned());
     }
     Ok(())
@@ -223,9 +223,9 @@ mod tests {
         write_schema(root.path(), 2);
         fs::write(messages.join("../api_key/old.rs"), "").unwrap();
         fs::write(messages.join("old.rs"), "").unwrap();
-        let complaint = run(root.path(), true).unwrap_err().to_string();
+        let error = run(root.path(), true).unwrap_err().to_string();
         for stale in long.into_iter().chain(["old.rs", "api_key/old.rs", "some_records.rs"]) {
-            assert!(complaint.contains(stale.trim_end_matches('/')), "{stale} is not in {complaint}");
+            assert!(error.contains(stale.trim_end_matches('/')), "{stale} is not in {error}");
         }
         run(root.path(), false).unwrap();
         assert_eq!(files_below(&messages), ["ask.rs", "mod.rs", "some_records.rs"]);

@@ -28,7 +28,7 @@ pub struct Versions {
 
 /// A type without its array brackets.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Base {
+pub enum BaseType {
     Bool,
     Int8,
     Int16,
@@ -47,7 +47,7 @@ pub enum Base {
 #[derive(Clone, Debug)]
 pub struct Field {
     pub name: String,
-    pub base: Base,
+    pub base: BaseType,
     pub is_array: bool,
     pub versions: Versions,
     pub nullable: Option<Versions>,
@@ -100,7 +100,7 @@ impl Versions {
     }
 
     /// The versions that are in both ranges.
-    pub fn and(self, other: Self) -> Self {
+    pub fn intersect(self, other: Self) -> Self {
         Self { first: self.first.max(other.first), last: self.last.min(other.last) }
     }
 
@@ -144,30 +144,30 @@ pub fn parse(text: &str) -> Result<Schema> {
             lines.push(Line::parse(text, index + 1).with_context(|| format!("line {}", index + 1))?);
         }
     }
-    let mut reader = Reader { lines, next: 0 };
-    let first = reader.peek().context("the schema is empty")?;
+    let mut parser = Parser { lines, next: 0 };
+    let first = parser.peek().context("the schema is empty")?;
     if first.words[0] != "module" {
-        return Ok(Schema::Apis(reader.all(Reader::api)?));
+        return Ok(Schema::Apis(parser.all(Parser::api)?));
     }
-    let name = reader.take().word(1)?.to_owned();
-    Ok(Schema::Module { name, messages: reader.all(|reader| reader.message("data", None))? })
+    let name = parser.take().word(1)?.to_owned();
+    Ok(Schema::Module { name, messages: parser.all(|parser| parser.message("data", None))? })
 }
 
 struct Line {
     number: usize,
     level: usize,
     words: Vec<String>,
-    facts: Vec<(String, String)>,
+    attributes: Vec<(String, String)>,
 }
 
 impl Line {
     fn parse(text: &str, number: usize) -> Result<Self> {
         let spaces = text.len() - text.trim_start().len();
         ensure!(spaces.is_multiple_of(2), "the indentation of {spaces} spaces is not a multiple of two");
-        let mut line = Self { number, level: spaces / 2, words: Vec::new(), facts: Vec::new() };
+        let mut line = Self { number, level: spaces / 2, words: Vec::new(), attributes: Vec::new() };
         for word in text.split_whitespace() {
             match word.split_once('=') {
-                Some((name, value)) => line.facts.push((name.to_owned(), value.to_owned())),
+                Some((name, value)) => line.attributes.push((name.to_owned(), value.to_owned())),
                 None => line.words.push(word.to_owned()),
             }
         }
@@ -180,13 +180,13 @@ impl Line {
         word.with_context(|| format!("line {}: a word is missing", self.number))
     }
 
-    fn fact(&self, name: &str) -> Option<&str> {
-        self.facts.iter().find(|(fact, _)| fact == name).map(|(_, value)| value.as_str())
+    fn attribute(&self, name: &str) -> Option<&str> {
+        self.attributes.iter().find(|(attribute, _)| attribute == name).map(|(_, value)| value.as_str())
     }
 
-    fn check(&self, facts: &[&str], flags: &[&str], word_count: usize) -> Result<()> {
-        for (name, _) in &self.facts {
-            ensure!(facts.contains(&name.as_str()), "line {}: unknown attribute {name}=", self.number);
+    fn check(&self, attributes: &[&str], flags: &[&str], word_count: usize) -> Result<()> {
+        for (name, _) in &self.attributes {
+            ensure!(attributes.contains(&name.as_str()), "line {}: unknown attribute {name}=", self.number);
         }
         for word in self.words.iter().skip(word_count) {
             ensure!(flags.contains(&word.as_str()), "line {}: unknown flag {word}", self.number);
@@ -195,12 +195,12 @@ impl Line {
     }
 }
 
-struct Reader {
+struct Parser {
     lines: Vec<Line>,
     next: usize,
 }
 
-impl Reader {
+impl Parser {
     fn peek(&self) -> Option<&Line> {
         self.lines.get(self.next)
     }
@@ -210,11 +210,11 @@ impl Reader {
         &self.lines[self.next - 1]
     }
 
-    fn all<T>(&mut self, mut one: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
+    fn all<T>(&mut self, mut parse_one: impl FnMut(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         let mut all = Vec::new();
         while let Some(line) = self.peek() {
             let number = line.number;
-            all.push(one(self).with_context(|| format!("at line {number}"))?);
+            all.push(parse_one(self).with_context(|| format!("at line {number}"))?);
         }
         Ok(all)
     }
@@ -224,10 +224,10 @@ impl Reader {
         ensure!(line.words[0] == "api", "expected `api`, found {:?}", line.words[0]);
         line.check(&["key", "listeners", "advertised"], &[], 2)?;
         let name = line.word(1)?.to_owned();
-        let key = line.fact("key").context("the api has no key=")?.parse()?;
-        let listeners = line.fact("listeners").context("the api has no listeners=")?;
+        let key = line.attribute("key").context("the api has no key=")?.parse()?;
+        let listeners = line.attribute("listeners").context("the api has no listeners=")?;
         let listeners = listeners.split(',').map(str::to_owned).collect();
-        let advertised = line.fact("advertised").map(|text| Versions::parse(text, ANY)).transpose()?;
+        let advertised = line.attribute("advertised").map(|text| Versions::parse(text, ANY)).transpose()?;
         let request = self.message("request", Some(format!("{name}Request")))?;
         let response = self.message("response", Some(format!("{name}Response")))?;
         ensure!(
@@ -245,10 +245,10 @@ impl Reader {
             Some(name) => name,
             None => line.word(1)?.to_owned(),
         };
-        let versions = Versions::parse(line.fact("versions").context("versions are missing")?, ANY)?;
-        let key = line.fact("key").map(str::parse).transpose()?;
-        let unstable = line.fact("unstable").map(str::parse).transpose()?;
-        let flexible = line.fact("flexible").map(|text| Versions::parse(text, versions)).transpose()?;
+        let versions = Versions::parse(line.attribute("versions").context("versions are missing")?, ANY)?;
+        let key = line.attribute("key").map(str::parse).transpose()?;
+        let unstable = line.attribute("unstable").map(str::parse).transpose()?;
+        let flexible = line.attribute("flexible").map(|text| Versions::parse(text, versions)).transpose()?;
         let mut structs = Vec::new();
         while self.peek().is_some_and(|line| line.level == 1 && line.words[0] == "struct") {
             let line = self.take();
@@ -270,7 +270,7 @@ impl Reader {
             let field = field(line, within).with_context(|| format!("line {number}"))?;
             let children = self.fields(level + 1, field.versions, structs)?;
             if !children.is_empty() {
-                let Base::Struct(name) = &field.base else {
+                let BaseType::Struct(name) = &field.base else {
                     bail!("line {number}: type {:?} cannot have fields", field.base)
                 };
                 structs.push(Struct { name: name.clone(), versions: field.versions, fields: children });
@@ -297,30 +297,30 @@ fn field(line: &Line, within: Versions) -> Result<Field> {
         None => (type_name, false),
     };
     let base = match type_name {
-        "bool" => Base::Bool,
-        "int8" => Base::Int8,
-        "int16" => Base::Int16,
-        "uint16" => Base::Uint16,
-        "int32" => Base::Int32,
-        "uint32" => Base::Uint32,
-        "int64" => Base::Int64,
-        "float64" => Base::Float64,
-        "uuid" => Base::Uuid,
-        "string" => Base::String,
-        "bytes" => Base::Bytes,
-        "records" => Base::Records,
-        name if name.starts_with(|c: char| c.is_ascii_uppercase()) => Base::Struct(name.to_owned()),
+        "bool" => BaseType::Bool,
+        "int8" => BaseType::Int8,
+        "int16" => BaseType::Int16,
+        "uint16" => BaseType::Uint16,
+        "int32" => BaseType::Int32,
+        "uint32" => BaseType::Uint32,
+        "int64" => BaseType::Int64,
+        "float64" => BaseType::Float64,
+        "uuid" => BaseType::Uuid,
+        "string" => BaseType::String,
+        "bytes" => BaseType::Bytes,
+        "records" => BaseType::Records,
+        name if name.starts_with(|c: char| c.is_ascii_uppercase()) => BaseType::Struct(name.to_owned()),
         name => bail!("unknown type {name}"),
     };
-    let versions = match line.fact("versions") {
+    let versions = match line.attribute("versions") {
         Some(text) => Versions::parse(text, within)?,
         None => within,
     };
-    let nullable = match line.fact("null") {
+    let nullable = match line.attribute("null") {
         Some(text) => Some(Versions::parse(text, versions)?),
         None => always_nullable.then_some(versions),
     };
-    let tag = line.fact("tag").map(str::parse).transpose()?;
+    let tag = line.attribute("tag").map(str::parse).transpose()?;
     let partly_nullable = nullable.is_some_and(|nullable| nullable != versions);
     ensure!(
         tag.is_none() || !partly_nullable,
@@ -332,11 +332,11 @@ fn field(line: &Line, within: Versions) -> Result<Field> {
         is_array,
         versions,
         nullable,
-        default: line.fact("default").map(str::to_owned),
+        default: line.attribute("default").map(str::to_owned),
         tag,
         is_map_key: line.words.iter().any(|word| word == "map_key"),
         is_ignorable: line.words.iter().any(|word| word == "ignorable"),
-        entity: line.fact("entity").map(str::to_owned),
+        entity: line.attribute("entity").map(str::to_owned),
     })
 }
 
@@ -366,7 +366,7 @@ mod tests {
 
     #[test]
     fn errors_report_the_line_and_cause() {
-        for (text, complaint) in [
+        for (text, expected) in [
             ("versions=0\n  A int7\n", "line 3"),
             ("versions=0\n  A int8 versions=1\n", "versions 1 are not within 0"),
             ("versions=0\n  A int8 taged=1\n", "unknown attribute taged="),
@@ -375,7 +375,7 @@ mod tests {
             ("flexible=0+\n", "versions are missing"),
         ] {
             let error = format!("{:#}", message(text).unwrap_err());
-            assert!(error.contains(complaint), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

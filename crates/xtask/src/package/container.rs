@@ -22,10 +22,10 @@ const USER: u64 = 1000;
 /// Builds the image archive.
 pub fn write(release: &Release) -> Result<Vec<u8>> {
     let layer = layer(release)?.tar("", release.epoch)?;
-    let created = Date::of_epoch(release.epoch).rfc3339();
+    let created = Date::from_epoch(release.epoch).rfc3339();
     let config = json!({
         "created": created,
-        "architecture": release.machine.debian,
+        "architecture": release.arch.debian,
         "os": "linux",
         "config": {
             "User": format!("{USER}:{USER}"),
@@ -57,7 +57,7 @@ pub fn write(release: &Release) -> Result<Vec<u8>> {
     let manifest =
         json!({ "schemaVersion": 2, "mediaType": manifest_type, "config": config, "layers": [layer] });
     let mut manifest = add_json(&mut archive, manifest_type, &manifest)?;
-    manifest["platform"] = json!({ "architecture": release.machine.debian, "os": "linux" });
+    manifest["platform"] = json!({ "architecture": release.arch.debian, "os": "linux" });
     manifest["annotations"] = json!({
         "org.opencontainers.image.ref.name": release.version,
         // Podman and containerd read the full image name from this annotation.
@@ -78,10 +78,10 @@ pub fn write(release: &Release) -> Result<Vec<u8>> {
 fn layer(release: &Release) -> Result<Tree> {
     let mut tree = Tree::default();
     tree.file("usr/bin/klamm", 0o755, release.binary.clone());
-    tree.file(CONFIGURATION, 0o644, release.text("packaging/container/server.properties")?);
+    tree.file(CONFIGURATION, 0o644, release.read_text("packaging/container/server.properties")?);
     tree.file("etc/passwd", 0o644, format!("root:x:0:0::/:\nklamm:x:{USER}:{USER}::/{DATA}:\n"));
     tree.file("etc/group", 0o644, format!("root:x:0:\nklamm:x:{USER}:\n"));
-    tree.file("usr/share/doc/klamm/LICENSE", 0o644, release.text("LICENSE")?);
+    tree.file("usr/share/doc/klamm/LICENSE", 0o644, release.read_text("LICENSE")?);
     tree.file("usr/share/doc/klamm/THIRD-PARTY-LICENSES", 0o644, release.licences.clone());
     tree.folder("tmp", 0o1777, 0);
     // A new volume inherits its owner from this directory.

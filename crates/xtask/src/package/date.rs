@@ -19,7 +19,7 @@ pub struct Date {
 
 impl Date {
     /// Converts a number of seconds since the Unix epoch.
-    pub fn of_epoch(epoch: u64) -> Self {
+    pub fn from_epoch(epoch: u64) -> Self {
         let is_leap =
             |year: usize| year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
         let days = usize::try_from(epoch / 86_400).expect("`usize` has 64 bits");
@@ -65,8 +65,8 @@ mod tests {
             (1_798_761_599, "2026-12-31T23:59:59Z"),
             (4_107_542_400, "2100-03-01T00:00:00Z"),
         ] {
-            assert_eq!(Date::of_epoch(epoch).rfc3339(), text);
+            assert_eq!(Date::from_epoch(epoch).rfc3339(), text);
         }
-        assert_eq!(Date::of_epoch(1_798_761_599).rfc2822(), "Thu, 31 Dec 2026 23:59:59 +0000");
+        assert_eq!(Date::from_epoch(1_798_761_599).rfc2822(), "Thu, 31 Dec 2026 23:59:59 +0000");
     }
 }

@@ -18,37 +18,45 @@ pub fn write(release: &Release) -> Result<Vec<u8>> {
     let mut data = Tree::default();
     data.file("usr/bin/klamm", 0o755, release.binary.clone());
     data.file(CONFIGURATION, 0o644, release.server_properties("/var/lib/klamm")?);
-    data.file("usr/lib/systemd/system/klamm.service", 0o644, release.text("packaging/deb/klamm.service")?);
+    data.file(
+        "usr/lib/systemd/system/klamm.service",
+        0o644,
+        release.read_text("packaging/deb/klamm.service")?,
+    );
     release.add_documents(&mut data, DOCUMENTS)?;
-    data.file(&format!("{DOCUMENTS}copyright"), 0o644, release.text("packaging/deb/copyright")?);
-    let changes = release
-        .text("packaging/deb/changelog")?
+    data.file(&format!("{DOCUMENTS}copyright"), 0o644, release.read_text("packaging/deb/copyright")?);
+    let changelog = release
+        .read_text("packaging/deb/changelog")?
         .replace("@VERSION@", release.version)
-        .replace("@DATE@", &Date::of_epoch(release.epoch).rfc2822());
-    data.file(&format!("{DOCUMENTS}changelog.gz"), 0o644, gzip(changes.as_bytes())?);
-    data.file("usr/share/lintian/overrides/klamm", 0o644, release.text("packaging/deb/lintian-overrides")?);
+        .replace("@DATE@", &Date::from_epoch(release.epoch).rfc2822());
+    data.file(&format!("{DOCUMENTS}changelog.gz"), 0o644, gzip(changelog.as_bytes())?);
+    data.file(
+        "usr/share/lintian/overrides/klamm",
+        0o644,
+        release.read_text("packaging/deb/lintian-overrides")?,
+    );
 
     let mut control = Tree::default();
-    let about = release
-        .text("packaging/deb/control")?
+    let control_file = release
+        .read_text("packaging/deb/control")?
         .replace("@VERSION@", release.version)
-        .replace("@ARCHITECTURE@", release.machine.debian)
+        .replace("@ARCHITECTURE@", release.arch.debian)
         .replace("@INSTALLED_KIB@", &data.size().div_ceil(1024).to_string());
-    control.file("control", 0o644, about);
+    control.file("control", 0o644, control_file);
     control.file("conffiles", 0o644, format!("/{CONFIGURATION}\n"));
     for script in ["postinst", "prerm", "postrm"] {
-        control.file(script, 0o755, release.text(&format!("packaging/deb/{script}"))?);
+        control.file(script, 0o755, release.read_text(&format!("packaging/deb/{script}"))?);
     }
 
     let mut archive = b"!<arch>\n".to_vec();
-    add(&mut archive, "debian-binary", b"2.0\n", release.epoch)?;
-    add(&mut archive, "control.tar.gz", &gzip(&control.tar("./", release.epoch)?)?, release.epoch)?;
-    add(&mut archive, "data.tar.gz", &gzip(&data.tar("./", release.epoch)?)?, release.epoch)?;
+    add_member(&mut archive, "debian-binary", b"2.0\n", release.epoch)?;
+    add_member(&mut archive, "control.tar.gz", &gzip(&control.tar("./", release.epoch)?)?, release.epoch)?;
+    add_member(&mut archive, "data.tar.gz", &gzip(&data.tar("./", release.epoch)?)?, release.epoch)?;
     Ok(archive)
 }
 
 /// Appends a member to an `ar` archive: a 60-byte header, then the contents, padded to an even length.
-fn add(archive: &mut Vec<u8>, name: &str, bytes: &[u8], epoch: u64) -> Result<()> {
+fn add_member(archive: &mut Vec<u8>, name: &str, bytes: &[u8], epoch: u64) -> Result<()> {
     writeln!(archive, "{name:<16}{epoch:<12}{:<6}{:<6}{:<8}{:<10}`", 0, 0, "100644", bytes.len())?;
     archive.extend_from_slice(bytes);
     if bytes.len() % 2 == 1 {
@@ -64,8 +72,8 @@ mod tests {
     #[test]
     fn members_start_at_even_offsets() {
         let mut archive = Vec::new();
-        add(&mut archive, "odd", b"123", 7).unwrap();
-        add(&mut archive, "even", b"12", 7).unwrap();
+        add_member(&mut archive, "odd", b"123", 7).unwrap();
+        add_member(&mut archive, "even", b"12", 7).unwrap();
         assert_eq!(archive.len(), 60 + 4 + 60 + 2);
         assert!(archive.starts_with(b"odd             7           0     0     100644  3         `\n123\n"));
     }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 
-const BEGINNING: &str = "\
+const PREAMBLE: &str = "\
 The klamm binary holds the libraries below. Each text is preceded by the names of those that it goes with.
 
 The standard library of Rust is in it, too, under Apache-2.0 or MIT: the Apache License is in LICENSE. So is the GNU C
@@ -22,10 +22,10 @@ another version of it, build Klamm from its sources by `cargo xtask package`.
 const NOT_LINKED: &[&str] = &["contrib", "examples", "programs", "tests"];
 
 /// Returns one document with the notices of all linked libraries.
-pub fn of_binary(root: &Path) -> Result<String> {
+pub fn notices_for_binary(root: &Path) -> Result<String> {
     let metadata = metadata(root)?;
     let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for package in linked(&metadata) {
+    for package in linked_packages(&metadata) {
         let text = |key: &str| package[key].as_str().unwrap_or_default();
         let folder = Path::new(text("manifest_path")).parent().unwrap_or(Path::new(""));
         let mut notices = Vec::new();
@@ -46,7 +46,7 @@ pub fn of_binary(root: &Path) -> Result<String> {
     groups.push(("GNU C Library".to_owned(), gnu.trim_matches('\n').to_owned()));
     let line = "=".repeat(100);
     let parts = groups.iter().map(|(names, notice)| format!("\n{line}\n{names}\n{line}\n\n{notice}\n"));
-    Ok(BEGINNING.to_owned() + &parts.collect::<String>())
+    Ok(PREAMBLE.to_owned() + &parts.collect::<String>())
 }
 
 fn metadata(root: &Path) -> Result<Value> {
@@ -60,17 +60,17 @@ fn metadata(root: &Path) -> Result<Value> {
 
 /// The third-party packages that are linked into `klamm`. Build dependencies, dev-dependencies and procedural
 /// macros are excluded.
-fn linked(metadata: &Value) -> Vec<&Value> {
+fn linked_packages(metadata: &Value) -> Vec<&Value> {
     let packages = list(&metadata["packages"]);
     let nodes = list(&metadata["resolve"]["nodes"]);
-    let mut next: Vec<&Value> =
+    let mut pending: Vec<&Value> =
         packages.iter().filter(|package| package["name"] == "klamm").map(|package| &package["id"]).collect();
     let mut seen = Vec::new();
     let mut linked = Vec::new();
-    while let Some(id) = next.pop() {
+    while let Some(id) = pending.pop() {
         let Some(package) = packages.iter().find(|package| package["id"] == *id) else { continue };
-        let generates = list(&package["targets"]).iter().any(|target| target["kind"][0] == "proc-macro");
-        if generates || seen.contains(&id) {
+        let is_proc_macro = list(&package["targets"]).iter().any(|target| target["kind"][0] == "proc-macro");
+        if is_proc_macro || seen.contains(&id) {
             continue;
         }
         seen.push(id);
@@ -78,9 +78,10 @@ fn linked(metadata: &Value) -> Vec<&Value> {
             linked.push(package);
         }
         let dependencies = nodes.iter().filter(|node| node["id"] == *id).flat_map(|node| list(&node["deps"]));
-        let is_linked =
-            |dependency: &&Value| list(&dependency["dep_kinds"]).iter().any(|of| of["kind"].is_null());
-        next.extend(dependencies.filter(is_linked).map(|dependency| &dependency["pkg"]));
+        let is_linked = |dependency: &&Value| {
+            list(&dependency["dep_kinds"]).iter().any(|dep_kind| dep_kind["kind"].is_null())
+        };
+        pending.extend(dependencies.filter(is_linked).map(|dependency| &dependency["pkg"]));
     }
     linked
 }

@@ -23,7 +23,7 @@ use tree::Tree;
 struct Release {
     root: PathBuf,
     version: &'static str,
-    machine: Machine,
+    arch: Architecture,
     /// The timestamp of every file, in seconds since the Unix epoch.
     epoch: u64,
     binary: Vec<u8>,
@@ -32,7 +32,7 @@ struct Release {
 }
 
 /// The names of the host's CPU architecture.
-struct Machine {
+struct Architecture {
     /// The name that Rust and Linux use.
     rust: &'static str,
     /// The name that Debian and container images use.
@@ -42,26 +42,26 @@ struct Machine {
 /// Writes all packages to `folder`, which defaults to `target/package`. Packages `binary` if it is given, and
 /// builds a static binary otherwise.
 pub fn run(root: &Path, binary: Option<&Path>, folder: Option<&Path>) -> Result<()> {
-    let machine = Machine::of_this()?;
+    let arch = Architecture::host()?;
     let binary = match binary {
         Some(binary) => binary.to_owned(),
-        None => static_binary::build(root, machine.rust)?,
+        None => static_binary::build(root, arch.rust)?,
     };
     let release = Release {
         version: env!("CARGO_PKG_VERSION"),
-        epoch: epoch(root)?,
+        epoch: source_date_epoch(root)?,
         binary: std::fs::read(&binary).with_context(|| format!("read {}", binary.display()))?,
-        licences: licences::of_binary(root)?,
+        licences: licences::notices_for_binary(root)?,
         root: root.to_owned(),
-        machine,
+        arch,
     };
     let folder = folder.map_or_else(|| root.join("target/package"), Path::to_owned);
     std::fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
     let version = release.version;
-    let machine = &release.machine;
+    let arch = &release.arch;
     for (name, bytes) in [
-        (format!("klamm-{version}-{}-linux.tar.gz", machine.rust), archive(&release)?),
-        (format!("klamm_{version}_{}.deb", machine.debian), deb::write(&release)?),
+        (format!("klamm-{version}-{}-linux.tar.gz", arch.rust), archive(&release)?),
+        (format!("klamm_{version}_{}.deb", arch.debian), deb::write(&release)?),
         (format!("klamm-{version}-oci.tar"), container::write(&release)?),
     ] {
         let path = folder.join(name);
@@ -77,38 +77,38 @@ fn archive(release: &Release) -> Result<Vec<u8>> {
     tree.file("klamm", 0o755, release.binary.clone());
     tree.file("server.properties", 0o644, release.server_properties("klamm-data")?);
     release.add_documents(&mut tree, "")?;
-    tree.file("LICENSE", 0o644, release.text("LICENSE")?);
-    let folder = format!("klamm-{}-{}-linux/", release.version, release.machine.rust);
+    tree.file("LICENSE", 0o644, release.read_text("LICENSE")?);
+    let folder = format!("klamm-{}-{}-linux/", release.version, release.arch.rust);
     tree::gzip(&tree.tar(&folder, release.epoch)?)
 }
 
 impl Release {
-    fn text(&self, path: &str) -> Result<String> {
+    fn read_text(&self, path: &str) -> Result<String> {
         std::fs::read_to_string(self.root.join(path)).with_context(|| format!("read {path}"))
     }
 
     fn server_properties(&self, log_dirs: &str) -> Result<String> {
-        Ok(self.text("packaging/server.properties")?.replace("@LOG_DIRS@", log_dirs))
+        Ok(self.read_text("packaging/server.properties")?.replace("@LOG_DIRS@", log_dirs))
     }
 
     /// Adds the documentation and the licence notices under `folder`.
     fn add_documents(&self, tree: &mut Tree, folder: &str) -> Result<()> {
         for name in ["CHANGELOG.md", "README.md"] {
-            tree.file(&format!("{folder}{name}"), 0o644, self.text(name)?);
+            tree.file(&format!("{folder}{name}"), 0o644, self.read_text(name)?);
         }
         tree.file(&format!("{folder}THIRD-PARTY-LICENSES"), 0o644, self.licences.clone());
         for page in std::fs::read_dir(self.root.join("docs")).context("list docs")? {
             let name = page.context("list docs")?.file_name().to_string_lossy().into_owned();
             if name.ends_with(".md") {
-                tree.file(&format!("{folder}docs/{name}"), 0o644, self.text(&format!("docs/{name}"))?);
+                tree.file(&format!("{folder}docs/{name}"), 0o644, self.read_text(&format!("docs/{name}"))?);
             }
         }
         Ok(())
     }
 }
 
-impl Machine {
-    fn of_this() -> Result<Self> {
+impl Architecture {
+    fn host() -> Result<Self> {
         ensure!(cfg!(target_os = "linux"), "packages can only be built on Linux");
         match std::env::consts::ARCH {
             rust @ "x86_64" => Ok(Self { rust, debian: "amd64" }),
@@ -121,7 +121,7 @@ impl Machine {
 }
 
 /// Returns `SOURCE_DATE_EPOCH` as defined by reproducible-builds.org, or the commit date if it is not set.
-fn epoch(root: &Path) -> Result<u64> {
+fn source_date_epoch(root: &Path) -> Result<u64> {
     let text = match std::env::var("SOURCE_DATE_EPOCH") {
         Ok(text) => text,
         Err(_) => {

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Builds the binary and returns its path. `arch` is Rust's name for the architecture.
-pub fn build(root: &Path, machine: &str) -> Result<PathBuf> {
-    let target = format!("{machine}-unknown-linux-gnu");
+pub fn build(root: &Path, arch: &str) -> Result<PathBuf> {
+    let target = format!("{arch}-unknown-linux-gnu");
     let names = root.join("target/package-names.o");
     std::fs::create_dir_all(root.join("target")).context("create the target directory")?;
     let mut cc = Command::new("cc");

@@ -39,8 +39,8 @@ impl Tree {
 
     fn add(&mut self, path: &str, entry: Entry) {
         for (slash, _) in path.match_indices('/') {
-            let above = Entry { mode: 0o755, owner: 0, bytes: None };
-            self.entries.entry(path[..slash].to_owned()).or_insert(above);
+            let parent = Entry { mode: 0o755, owner: 0, bytes: None };
+            self.entries.entry(path[..slash].to_owned()).or_insert(parent);
         }
         self.entries.insert(path.to_owned(), entry);
     }
@@ -53,8 +53,8 @@ impl Tree {
     /// Builds the tar archive, with `prefix` before every path. A prefix that ends in `/` also gets an entry.
     pub fn tar(&self, prefix: &str, epoch: u64) -> Result<Vec<u8>> {
         let mut archive = Builder::new(Vec::with_capacity(self.size() + (1 << 20)));
-        let above = Entry { mode: 0o755, owner: 0, bytes: None };
-        let top = prefix.strip_suffix('/').map(|_| (prefix.to_owned(), &above));
+        let root = Entry { mode: 0o755, owner: 0, bytes: None };
+        let top = prefix.strip_suffix('/').map(|_| (prefix.to_owned(), &root));
         let entries = self.entries.iter().map(|(path, entry)| {
             let slash = if entry.bytes.is_none() { "/" } else { "" };
             (format!("{prefix}{path}{slash}"), entry)

@@ -26,9 +26,9 @@ pub struct Build {
 
 /// Builds the tests of the selected crates. Cargo prints its progress and its errors.
 pub fn build(root: &Path, selection: &Selection) -> Result<Build> {
-    let mut packages: Vec<&str> = selection.crates.iter().map(|it| it.package.as_str()).collect();
+    let mut packages: Vec<&str> = selection.crates.iter().map(|item| item.package.as_str()).collect();
     let mut arguments = vec!["build", "--tests", "--message-format=json-render-diagnostics"];
-    let needs_klamm = selection.crates.iter().any(|it| it.name == END_TO_END);
+    let needs_klamm = selection.crates.iter().any(|item| item.name == END_TO_END);
     if needs_klamm {
         packages.push("klamm");
         arguments.extend(["--bin", "klamm"]);
@@ -39,20 +39,20 @@ pub fn build(root: &Path, selection: &Selection) -> Result<Build> {
         .output()
         .context("run cargo build")?;
     ensure!(output.status.success(), "the tests do not compile");
-    let build = Build::of(&String::from_utf8_lossy(&output.stdout), &selection.crates);
+    let build = Build::from_messages(&String::from_utf8_lossy(&output.stdout), &selection.crates);
     ensure!(build.klamm.is_some() || !needs_klamm, "cargo did not report the klamm binary");
     Ok(build)
 }
 
 impl Build {
     /// Parses cargo's JSON messages, one per line.
-    fn of(messages: &str, crates: &[Crate]) -> Self {
+    fn from_messages(messages: &str, crates: &[Crate]) -> Self {
         let mut build = Self::default();
         for message in messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()) {
             let Some(path) = message["executable"].as_str().map(PathBuf::from) else { continue };
             let directory = message["manifest_path"].as_str().and_then(|path| Path::new(path).parent());
             if message["profile"]["test"] == true {
-                let owner = crates.iter().find(|it| Some(it.directory.as_path()) == directory);
+                let owner = crates.iter().find(|item| Some(item.directory.as_path()) == directory);
                 build.executables.extend(owner.map(|owner| Executable { path, owner: owner.clone() }));
             } else if message["target"]["name"] == "klamm" {
                 build.klamm = Some(path);
@@ -80,9 +80,9 @@ mod tests {
             directory: "/cli".into(),
             has_library: false,
         };
-        let build = Build::of(messages, &[cli]);
+        let build = Build::from_messages(messages, &[cli]);
         assert_eq!(build.klamm, Some(PathBuf::from("/t/klamm")));
-        let paths: Vec<&Path> = build.executables.iter().map(|it| it.path.as_path()).collect();
+        let paths: Vec<&Path> = build.executables.iter().map(|item| item.path.as_path()).collect();
         assert_eq!(paths, [Path::new("/t/deps/klamm-1")]);
     }
 }

@@ -21,15 +21,15 @@ pub fn run(root: &Path, selection: &Selection, filters: &[String]) -> Result<Vec
         let mut command = selection.cargo(root, &["test", "--doc", "--color=never"], &[&owner.package]);
         let output = command.arg("--").args(filters).output().context("run cargo test --doc")?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        outcomes.extend(outcomes_of(owner, output.status.success(), &text, started.elapsed()));
+        outcomes.extend(parse_outcomes(owner, output.status.success(), &text, started.elapsed()));
     }
     Ok(outcomes)
 }
 
 /// Parses rustdoc's output. rustdoc compiles a crate's examples together, so the duration is divided equally
 /// among them.
-fn outcomes_of(owner: &Crate, has_succeeded: bool, output: &str, duration: Duration) -> Vec<Outcome> {
-    let mut results: Vec<(&str, Status)> = output.lines().filter_map(result_of).collect();
+fn parse_outcomes(owner: &Crate, has_succeeded: bool, output: &str, duration: Duration) -> Vec<Outcome> {
+    let mut results: Vec<(&str, Status)> = output.lines().filter_map(parse_result).collect();
     if !has_succeeded && results.iter().all(|(_, status)| *status != Status::Failed) {
         results.push(("documentation tests", Status::Failed));
     }
@@ -45,7 +45,7 @@ fn outcomes_of(owner: &Crate, has_succeeded: bool, output: &str, duration: Durat
 }
 
 /// Parses a line such as `test src/lib.rs - (line 3) ... ok`.
-fn result_of(line: &str) -> Option<(&str, Status)> {
+fn parse_result(line: &str) -> Option<(&str, Status)> {
     let (name, result) = line.strip_prefix("test ")?.rsplit_once(" ... ")?;
     let status = match result {
         "ok" => Status::Passed,
@@ -104,9 +104,9 @@ mod tests {
         let owner =
             Crate { name: "a".into(), package: "a".into(), directory: "/a".into(), has_library: true };
         let statuses = |has_succeeded, output| -> Vec<Status> {
-            outcomes_of(&owner, has_succeeded, output, Duration::ZERO)
+            parse_outcomes(&owner, has_succeeded, output, Duration::ZERO)
                 .into_iter()
-                .map(|it| it.status)
+                .map(|outcome| outcome.status)
                 .collect()
         };
         let mixed =

@@ -84,20 +84,20 @@ pub fn run(root: &Path, options: Options) -> ExitCode {
 fn build_and_run(root: &Path, mut options: Options, report: &mut Report) -> Result<()> {
     options.absorb_trailing()?;
     check_build_tools()?;
-    let selection = Selection::of(root, &options.packages, options.release)?;
+    let selection = Selection::load(root, &options.packages, options.release)?;
     let started = Instant::now();
     let build = compile::build(root, &selection)?;
     let compile_time = started.elapsed();
 
     let started = Instant::now();
     let runner = Runner::new(root, build.klamm.as_deref(), options.interop, options.nocapture);
-    let is_named = |test: &Test<'_>| {
+    let matches_filter = |test: &Test<'_>| {
         options.filters.is_empty() || options.filters.iter().any(|filter| test.name.contains(filter))
     };
     let (mut tests, other_tier): (Vec<Test<'_>>, Vec<Test<'_>>) = runner
         .list(&build.executables)?
         .into_iter()
-        .filter(is_named)
+        .filter(matches_filter)
         .partition(|test| test.is_interop == options.interop);
     let mut durations = Durations::load(&selection.target_directory);
     durations.sort_longest_first(&mut tests);

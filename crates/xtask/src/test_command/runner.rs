@@ -63,8 +63,8 @@ impl Runner {
     pub fn list<'a>(&self, executables: &'a [Executable]) -> Result<Vec<Test<'a>>> {
         let mut tests = Vec::new();
         for executable in executables {
-            let ignored = self.names(executable, "--ignored")?;
-            for name in self.names(executable, "--include-ignored")? {
+            let ignored = self.list_names(executable, "--ignored")?;
+            for name in self.list_names(executable, "--include-ignored")? {
                 tests.push(Test { executable, is_interop: ignored.contains(&name), name });
             }
         }
@@ -142,9 +142,9 @@ impl Runner {
         Ok((status, unprinted))
     }
 
-    fn names(&self, executable: &Executable, which: &str) -> Result<BTreeSet<String>> {
+    fn list_names(&self, executable: &Executable, filter_flag: &str) -> Result<BTreeSet<String>> {
         let path = executable.path.display();
-        let output = self.command(executable).args(["--list", "--format=terse", which]).output();
+        let output = self.command(executable).args(["--list", "--format=terse", filter_flag]).output();
         let output = output.with_context(|| format!("run {path}"))?;
         ensure!(output.status.success(), "{path} --list failed: {}", String::from_utf8_lossy(&output.stderr));
         let list = String::from_utf8_lossy(&output.stdout);

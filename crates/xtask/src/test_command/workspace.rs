@@ -33,7 +33,7 @@ pub struct Selection {
 
 impl Selection {
     /// Selects the crates with these folder or package names, or all crates if `names` is empty.
-    pub fn of(root: &Path, names: &[String], is_release: bool) -> Result<Self> {
+    pub fn load(root: &Path, names: &[String], is_release: bool) -> Result<Self> {
         let output = cargo(root, &["metadata", "--no-deps", "--format-version", "1"])
             .output()
             .context("run cargo metadata")?;
@@ -44,8 +44,8 @@ impl Selection {
         );
         let metadata: Value = serde_json::from_slice(&output.stdout).context("parse cargo metadata")?;
         let packages = metadata["packages"].as_array().context("cargo metadata lists no packages")?;
-        let mut crates: Vec<Crate> = packages.iter().filter_map(Crate::of).collect();
-        crates.retain(|it| !UNTESTED_PACKAGES.contains(&it.package.as_str()));
+        let mut crates: Vec<Crate> = packages.iter().filter_map(Crate::from_metadata).collect();
+        crates.retain(|member| !UNTESTED_PACKAGES.contains(&member.package.as_str()));
         let target_directory = metadata["target_directory"].as_str().context("no target directory")?.into();
         Ok(Self { crates: select(crates, names)?, target_directory, is_release })
     }
@@ -62,7 +62,7 @@ impl Selection {
 }
 
 impl Crate {
-    fn of(package: &Value) -> Option<Self> {
+    fn from_metadata(package: &Value) -> Option<Self> {
         let directory = Path::new(package["manifest_path"].as_str()?).parent()?;
         Some(Self {
             name: directory.file_name()?.to_str()?.to_owned(),
@@ -83,13 +83,13 @@ fn cargo(root: &Path, arguments: &[&str]) -> Command {
 }
 
 fn select(mut crates: Vec<Crate>, names: &[String]) -> Result<Vec<Crate>> {
-    let is_called = |it: &Crate, name: &String| it.name == *name || it.package == *name;
+    let has_name = |member: &Crate, name: &String| member.name == *name || member.package == *name;
     for name in names {
-        let known: Vec<&str> = crates.iter().map(|it| it.name.as_str()).collect();
-        let exists = crates.iter().any(|it| is_called(it, name));
+        let known: Vec<&str> = crates.iter().map(|member| member.name.as_str()).collect();
+        let exists = crates.iter().any(|member| has_name(member, name));
         ensure!(exists, "no crate with tests is called {name}; choose from {}", known.join(", "));
     }
-    crates.retain(|it| names.is_empty() || names.iter().any(|name| is_called(it, name)));
+    crates.retain(|member| names.is_empty() || names.iter().any(|name| has_name(member, name)));
     Ok(crates)
 }
 
@@ -107,8 +107,8 @@ mod tests {
     fn a_crate_is_named_by_its_folder_or_its_package() {
         let packages = |names: &[&str]| {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-            let selection = Selection::of(root(), &names, false)?;
-            anyhow::Ok(selection.crates.into_iter().map(|it| it.package).collect::<Vec<_>>())
+            let selection = Selection::load(root(), &names, false)?;
+            anyhow::Ok(selection.crates.into_iter().map(|member| member.package).collect::<Vec<_>>())
         };
         assert_eq!(packages(&["cli"]).unwrap(), ["klamm"]);
         assert_eq!(packages(&["klamm-log", "log"]).unwrap(), ["klamm-log"]);

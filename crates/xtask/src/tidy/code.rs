@@ -13,28 +13,29 @@ pub struct Code {
     pub code: Vec<String>,
     /// The 0-based line of the `#[cfg(test)] mod … {` at the end of the file, or the number of lines if there
     /// is none.
-    pub tests_begin: usize,
+    pub tests_start: usize,
 }
 
 impl Code {
     /// Scans one file.
-    pub fn of(source: &str) -> Self {
+    pub fn scan(source: &str) -> Self {
         let raw: Vec<String> = source.lines().map(str::to_owned).collect();
         let code: Vec<String> = blank(source).lines().map(str::to_owned).collect();
-        let tests_begin = tests_begin(&code);
-        Self { raw, code, tests_begin }
+        let tests_start = find_tests_start(&code);
+        Self { raw, code, tests_start }
     }
 }
 
 /// Whether `line` contains `word` as a whole path, rather than as part of a longer identifier.
-pub fn names(line: &str, word: &str) -> bool {
+pub fn contains_word(line: &str, word: &str) -> bool {
     let boundary = |c: Option<char>| !c.is_some_and(|c| c.is_alphanumeric() || c == '_');
-    line.match_indices(word).any(|(at, _)| {
-        boundary(line[..at].chars().next_back()) && boundary(line[at + word.len()..].chars().next())
+    line.match_indices(word).any(|(position, _)| {
+        boundary(line[..position].chars().next_back())
+            && boundary(line[position + word.len()..].chars().next())
     })
 }
 
-fn tests_begin(code: &[String]) -> usize {
+fn find_tests_start(code: &[String]) -> usize {
     let mut lines = code.iter().enumerate().peekable();
     while let Some((index, line)) = lines.next() {
         if line.starts_with("#[cfg(test)]")
@@ -49,7 +50,7 @@ fn tests_begin(code: &[String]) -> usize {
 fn blank(source: &str) -> String {
     let bytes = source.as_bytes();
     let mut out = bytes.to_vec();
-    let mut at = 0;
+    let mut position = 0;
     let mut hide = |from: usize, to: usize| {
         for byte in &mut out[from..to.min(bytes.len())] {
             if *byte != b'\n' {
@@ -57,62 +58,63 @@ fn blank(source: &str) -> String {
             }
         }
     };
-    while at < bytes.len() {
-        let rest = &bytes[at..];
+    while position < bytes.len() {
+        let rest = &bytes[position..];
         let end = if rest.starts_with(b"//") {
-            at + rest.iter().position(|&b| b == b'\n').unwrap_or(rest.len())
+            position + rest.iter().position(|&b| b == b'\n').unwrap_or(rest.len())
         } else if rest.starts_with(b"/*") {
-            at + block_comment(rest)
-        } else if let Some(hashes) = raw_string(bytes, at) {
-            at + raw_string_bytes(rest, hashes)
+            position + block_comment_len(rest)
+        } else if let Some(hashes) = raw_string_hashes(bytes, position) {
+            position + raw_string_len(rest, hashes)
         } else if rest[0] == b'"' {
-            at + string_bytes(rest)
-        } else if let Some(len) = character(rest) {
-            at + len
+            position + string_len(rest)
+        } else if let Some(len) = char_literal_len(rest) {
+            position + len
         } else {
-            at += 1;
+            position += 1;
             continue;
         };
-        hide(at, end);
-        at = end;
+        hide(position, end);
+        position = end;
     }
     String::from_utf8(out).unwrap_or_else(|_| source.to_owned())
 }
 
-fn block_comment(rest: &[u8]) -> usize {
+fn block_comment_len(rest: &[u8]) -> usize {
     let mut depth = 0_usize;
-    let mut at = 0;
-    while at < rest.len() {
-        if rest[at..].starts_with(b"/*") {
+    let mut position = 0;
+    while position < rest.len() {
+        if rest[position..].starts_with(b"/*") {
             depth += 1;
-            at += 2;
-        } else if rest[at..].starts_with(b"*/") {
+            position += 2;
+        } else if rest[position..].starts_with(b"*/") {
             depth -= 1;
-            at += 2;
+            position += 2;
             if depth == 0 {
-                return at;
+                return position;
             }
         } else {
-            at += 1;
+            position += 1;
         }
     }
     rest.len()
 }
 
 /// If a raw string starts at `position`, returns its number of `#` characters.
-fn raw_string(bytes: &[u8], at: usize) -> Option<usize> {
-    let starts_word = at == 0 || !(bytes[at - 1].is_ascii_alphanumeric() || bytes[at - 1] == b'_');
-    let after_b_or_c = at > 0
-        && matches!(bytes[at - 1], b'b' | b'c')
-        && (at == 1 || !(bytes[at - 2].is_ascii_alphanumeric() || bytes[at - 2] == b'_'));
-    if bytes[at] != b'r' || !(starts_word || after_b_or_c) {
+fn raw_string_hashes(bytes: &[u8], position: usize) -> Option<usize> {
+    let starts_word =
+        position == 0 || !(bytes[position - 1].is_ascii_alphanumeric() || bytes[position - 1] == b'_');
+    let after_b_or_c = position > 0
+        && matches!(bytes[position - 1], b'b' | b'c')
+        && (position == 1 || !(bytes[position - 2].is_ascii_alphanumeric() || bytes[position - 2] == b'_'));
+    if bytes[position] != b'r' || !(starts_word || after_b_or_c) {
         return None;
     }
-    let hashes = bytes[at + 1..].iter().take_while(|&&b| b == b'#').count();
-    (bytes.get(at + 1 + hashes) == Some(&b'"')).then_some(hashes)
+    let hashes = bytes[position + 1..].iter().take_while(|&&b| b == b'#').count();
+    (bytes.get(position + 1 + hashes) == Some(&b'"')).then_some(hashes)
 }
 
-fn raw_string_bytes(rest: &[u8], hashes: usize) -> usize {
+fn raw_string_len(rest: &[u8], hashes: usize) -> usize {
     let open = 2 + hashes;
     let mut close = vec![b'"'];
     close.resize(1 + hashes, b'#');
@@ -122,13 +124,13 @@ fn raw_string_bytes(rest: &[u8], hashes: usize) -> usize {
         .map_or(rest.len(), |found| open + found + close.len())
 }
 
-fn string_bytes(rest: &[u8]) -> usize {
-    let mut at = 1;
-    while at < rest.len() {
-        match rest[at] {
-            b'\\' => at += 2,
-            b'"' => return at + 1,
-            _ => at += 1,
+fn string_len(rest: &[u8]) -> usize {
+    let mut position = 1;
+    while position < rest.len() {
+        match rest[position] {
+            b'\\' => position += 2,
+            b'"' => return position + 1,
+            _ => position += 1,
         }
     }
     rest.len()
@@ -136,7 +138,7 @@ fn string_bytes(rest: &[u8]) -> usize {
 
 /// The length of the character literal at the start of `rest`, or `None` if there is none. A lifetime is not
 /// a literal.
-fn character(rest: &[u8]) -> Option<usize> {
+fn char_literal_len(rest: &[u8]) -> Option<usize> {
     if rest[0] != b'\'' {
         return None;
     }
@@ -160,7 +162,7 @@ mod tests {
     #[test]
     fn comments_and_literals_are_not_code() {
         let source = "let a = \"todo!(\"; // todo!(\n/* a /* b */ todo!( */ let b = r#\"x \"todo!(\"#;\nlet c = '\"'; f::<'a>(b'\\'', \"\\\"todo!(\");\n";
-        let code = Code::of(source);
+        let code = Code::scan(source);
         assert!(code.code.iter().all(|line| !line.contains("todo!")), "{:?}", code.code);
         assert!(code.code[1].contains("let b ="));
         assert!(code.code[2].contains("f::<'a>("));
@@ -169,15 +171,15 @@ mod tests {
 
     #[test]
     fn contains_word_matches_only_whole_words() {
-        assert!(names("use tokio::net;", "tokio"));
-        assert!(!names("use my_tokio::net;", "tokio"));
-        assert!(names("std::fs::read(p)", "std::fs"));
-        assert!(!names("std::fsx::read(p)", "std::fs"));
+        assert!(contains_word("use tokio::net;", "tokio"));
+        assert!(!contains_word("use my_tokio::net;", "tokio"));
+        assert!(contains_word("std::fs::read(p)", "std::fs"));
+        assert!(!contains_word("std::fsx::read(p)", "std::fs"));
     }
 
     #[test]
     fn trailing_tests_are_found() {
-        assert_eq!(Code::of("//! x\nfn a() {}\n#[cfg(test)]\nmod tests {\n}\n").tests_begin, 2);
-        assert_eq!(Code::of("//! x\n#[cfg(test)]\nuse a;\nfn b() {}\n").tests_begin, 4);
+        assert_eq!(Code::scan("//! x\nfn a() {}\n#[cfg(test)]\nmod tests {\n}\n").tests_start, 2);
+        assert_eq!(Code::scan("//! x\n#[cfg(test)]\nuse a;\nfn b() {}\n").tests_start, 4);
     }
 }

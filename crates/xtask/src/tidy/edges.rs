@@ -7,7 +7,7 @@
 
 use super::Finding;
 use super::architecture::{self, Row, table};
-use super::code::names;
+use super::code::contains_word;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 use std::path::Path;
@@ -47,7 +47,7 @@ pub fn members(root: &Path) -> Result<Vec<Member>> {
     }
     let metadata: Value = serde_json::from_slice(&output.stdout).context("parse cargo metadata")?;
     let packages = metadata["packages"].as_array().context("cargo metadata lists no packages")?;
-    Ok(packages.iter().map(member).collect())
+    Ok(packages.iter().map(parse_member).collect())
 }
 
 /// Checks the dependencies within the workspace against the Code map, and third-party dependencies against
@@ -70,8 +70,12 @@ pub fn check(members: &[Member], architecture: &str, findings: &mut Vec<Finding>
         for dependency in &member.dependencies {
             match members.iter().find(|other| other.package == dependency.package) {
                 Some(other) if !dependency.is_dev && !may_use(row, &other.folder) => {
-                    let message =
-                        format!("`{}` may not use `{}`: {}", member.folder, other.folder, wall(row));
+                    let message = format!(
+                        "`{}` may not use `{}`: {}",
+                        member.folder,
+                        other.folder,
+                        describe_allowed(row)
+                    );
                     findings.push(Finding::error(&manifest, 1, "edge", message));
                 }
                 Some(_) => {}
@@ -117,7 +121,7 @@ pub fn check_manifest(path: &str, text: &str, findings: &mut Vec<Finding>) {
         } else if in_dependencies
             && !line.trim().is_empty()
             && !line.starts_with('#')
-            && !names(line, "workspace")
+            && !contains_word(line, "workspace")
             && !is_sibling_without_defaults(line)
         {
             let message = "inherit the dependency from [workspace.dependencies]: `name.workspace = true`";
@@ -132,7 +136,7 @@ fn is_sibling_without_defaults(line: &str) -> bool {
     line.contains("path = \"../") && line.contains("default-features = false")
 }
 
-fn member(package: &Value) -> Member {
+fn parse_member(package: &Value) -> Member {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let manifest = text(&package["manifest_path"]);
     let folder = Path::new(&manifest).parent().and_then(Path::file_name).unwrap_or_default();
@@ -151,7 +155,7 @@ fn may_use(row: &Row, folder: &str) -> bool {
     row.cell(MAY_USE) == "all" || row.names(MAY_USE).contains(&folder)
 }
 
-fn wall(row: &Row) -> String {
+fn describe_allowed(row: &Row) -> String {
     let allowed = row.names(MAY_USE);
     if allowed.is_empty() {
         "it may not use any workspace crate".to_owned()
@@ -171,7 +175,7 @@ fn in_dependency_table(rows: &[Row], package: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn of(folder: &str, dependencies: &[(&str, bool)]) -> Member {
+    fn test_member(folder: &str, dependencies: &[(&str, bool)]) -> Member {
         Member {
             folder: folder.to_owned(),
             package: format!("klamm-{folder}"),
@@ -195,12 +199,16 @@ mod tests {
         let table =
             format!("{CODE_MAP}| `protocol` | | |\n| `cluster` | | `protocol` |\n| `log` | | `protocol` |\n");
         let members = [
-            of("protocol", &[]),
-            of("cluster", &[("klamm-log", false)]),
-            of("log", &[("klamm-protocol", false)]),
+            test_member("protocol", &[]),
+            test_member("cluster", &[("klamm-log", false)]),
+            test_member("log", &[("klamm-protocol", false)]),
         ];
         assert_eq!(messages(&members, &table), ["`cluster` may not use `log`: it may use protocol"]);
-        let in_tests = [of("protocol", &[]), of("cluster", &[("klamm-log", true)]), of("log", &[])];
+        let in_tests = [
+            test_member("protocol", &[]),
+            test_member("cluster", &[("klamm-log", true)]),
+            test_member("log", &[]),
+        ];
         assert!(messages(&in_tests, &table).is_empty());
         let everything = table.replace("| `cluster` | | `protocol` |", "| `cluster` | | all |");
         assert!(messages(&members, &everything).is_empty());
@@ -209,14 +217,15 @@ mod tests {
     #[test]
     fn crate_missing_from_the_code_map_is_reported() {
         assert!(
-            messages(&[of("surprise", &[])], CODE_MAP)[0].contains("no row in ARCHITECTURE.md's Code map")
+            messages(&[test_member("surprise", &[])], CODE_MAP)[0]
+                .contains("no row in ARCHITECTURE.md's Code map")
         );
     }
 
     #[test]
     fn row_for_a_missing_crate_is_reported() {
         let table = format!("{CODE_MAP}| `log` | | `gone` |\n| `fuzz` | | |\n| prose | | |\n");
-        let found = messages(&[of("log", &[])], &table);
+        let found = messages(&[test_member("log", &[])], &table);
         assert_eq!(found.len(), 3, "{found:?}");
         assert!(found[0].starts_with("`gone` is not a folder"));
         assert!(found[1].starts_with("`fuzz` is not a folder"));
@@ -225,7 +234,7 @@ mod tests {
 
     #[test]
     fn undocumented_dependency_is_reported() {
-        let members = [of("log", &[("tempfile", true), ("bytes", false), ("bytes-utils", false)])];
+        let members = [test_member("log", &[("tempfile", true), ("bytes", false), ("bytes-utils", false)])];
         let table = format!(
             "{CODE_MAP}| `log` | tempfile | |\n## Dependencies\ntempfile in prose\n| crate | job |\n|---|---|\n| bytestring, bytes | `buffers` |\n"
         );

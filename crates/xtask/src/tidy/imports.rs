@@ -26,12 +26,17 @@ pub struct Import {
 
 /// Scans the source of `module`, which is given as its path from the crate root.
 pub fn read(module: &[String], source: &str) -> Imports {
-    let code = Code::of(source);
+    let code = Code::scan(source);
     let tokens = code.code.iter().enumerate().flat_map(|(index, line)| tokens(index + 1, line)).collect();
-    let mut reader =
-        Reader { tokens, at: 0, module: module.to_vec(), inline: Vec::new(), found: Imports::default() };
+    let mut reader = Reader {
+        tokens,
+        position: 0,
+        module: module.to_vec(),
+        inline: Vec::new(),
+        imports: Imports::default(),
+    };
     reader.read();
-    reader.found
+    reader.imports
 }
 
 struct Token<'a> {
@@ -62,59 +67,62 @@ fn is_word(c: char) -> bool {
 
 struct Reader<'a> {
     tokens: Vec<Token<'a>>,
-    at: usize,
+    position: usize,
     /// The module that contains `position`, including inline modules.
     module: Vec<String>,
     /// The number of open braces in each inline module that contains `position`.
     inline: Vec<usize>,
-    found: Imports,
+    imports: Imports,
 }
 
 impl Reader<'_> {
     fn read(&mut self) {
-        while self.at < self.tokens.len() {
+        while self.position < self.tokens.len() {
             if self.is_test_attribute() {
                 self.skip_item();
-            } else if matches!(self.text(0), "crate" | "super") && self.text(1) == "::" {
+            } else if matches!(self.peek(0), "crate" | "super") && self.peek(1) == "::" {
                 if self.is_visibility() {
-                    self.at += 1;
+                    self.position += 1;
                 } else {
-                    self.tree(&[]);
+                    self.read_use_tree(&[]);
                 }
             } else {
-                self.follow_inline_modules();
-                self.at += 1;
+                self.track_inline_modules();
+                self.position += 1;
             }
         }
     }
 
-    fn text(&self, ahead: usize) -> &str {
-        self.tokens.get(self.at + ahead).map_or("", |token| token.text)
+    fn peek(&self, ahead: usize) -> &str {
+        self.tokens.get(self.position + ahead).map_or("", |token| token.text)
     }
 
-    fn texts(&self, expected: &[&str]) -> bool {
-        expected.iter().enumerate().all(|(ahead, text)| self.text(ahead) == *text)
+    fn is_followed_by(&self, expected: &[&str]) -> bool {
+        expected.iter().enumerate().all(|(ahead, text)| self.peek(ahead) == *text)
     }
 
     /// Whether the next tokens are `#[cfg(test)]` or `#[cfg(all(test, …))]`.
     fn is_test_attribute(&self) -> bool {
-        self.texts(&["#", "[", "cfg", "(", "test", ")"])
-            || self.texts(&["#", "[", "cfg", "(", "all", "(", "test", ","])
+        self.is_followed_by(&["#", "[", "cfg", "(", "test", ")"])
+            || self.is_followed_by(&["#", "[", "cfg", "(", "all", "(", "test", ","])
     }
 
     /// Whether the path is part of `pub(in crate::…)`, which sets visibility and imports nothing.
     fn is_visibility(&self) -> bool {
-        self.at >= 3
-            && ["pub", "(", "in"].iter().zip(&self.tokens[self.at - 3..]).all(|(text, t)| t.text == *text)
+        self.position >= 3
+            && ["pub", "(", "in"]
+                .iter()
+                .zip(&self.tokens[self.position - 3..])
+                .all(|(text, t)| t.text == *text)
     }
 
-    fn follow_inline_modules(&mut self) {
-        match self.text(0) {
-            "mod" if self.text(2) == "{" => {
-                let name = self.text(1).to_owned();
+    fn track_inline_modules(&mut self) {
+        match self.peek(0) {
+            "mod" if self.peek(2) == "{" => {
+                let name = self.peek(1).to_owned();
                 self.module.push(name);
                 self.inline.push(0);
-                self.at += 1;
+                self.position += 1;
             }
             "{" => {
                 if let Some(open) = self.inline.last_mut() {
@@ -137,33 +145,33 @@ impl Reader<'_> {
     /// Skips the item at `position`, including its attributes. If the item declares a module in its own file,
     /// records it as a test module.
     fn skip_item(&mut self) {
-        while self.text(0) == "#" {
-            self.at += 1;
+        while self.peek(0) == "#" {
+            self.position += 1;
             self.skip_brackets();
         }
-        if self.text(0) == "pub" {
-            self.at += 1;
-            if self.text(0) == "(" {
+        if self.peek(0) == "pub" {
+            self.position += 1;
+            if self.peek(0) == "(" {
                 self.skip_brackets();
             }
         }
-        if self.text(0) == "mod" && self.text(2) == ";" {
+        if self.peek(0) == "mod" && self.peek(2) == ";" {
             let mut module = self.module.clone();
-            module.push(self.text(1).to_owned());
-            self.found.test_modules.push(module);
+            module.push(self.peek(1).to_owned());
+            self.imports.test_modules.push(module);
         }
-        let ends_with_a_brace = !matches!(self.text(0), "use" | "let" | "static" | "type");
-        while self.at < self.tokens.len() {
-            match self.text(0) {
+        let ends_with_a_brace = !matches!(self.peek(0), "use" | "let" | "static" | "type");
+        while self.position < self.tokens.len() {
+            match self.peek(0) {
                 // The enclosing block ends here.
                 "}" | ")" | "]" => return,
                 ";" => {
-                    self.at += 1;
+                    self.position += 1;
                     return;
                 }
                 "{" if ends_with_a_brace => return self.skip_brackets(),
                 "{" | "(" | "[" => self.skip_brackets(),
-                _ => self.at += 1,
+                _ => self.position += 1,
             }
         }
     }
@@ -171,13 +179,13 @@ impl Reader<'_> {
     /// Skips past the bracket that closes the one at `position`.
     fn skip_brackets(&mut self) {
         let mut depth = 0_usize;
-        while self.at < self.tokens.len() {
-            match self.text(0) {
+        while self.position < self.tokens.len() {
+            match self.peek(0) {
                 "{" | "(" | "[" => depth += 1,
                 "}" | ")" | "]" => depth = depth.saturating_sub(1),
                 _ => {}
             }
-            self.at += 1;
+            self.position += 1;
             if depth == 0 {
                 return;
             }
@@ -185,44 +193,44 @@ impl Reader<'_> {
     }
 
     /// Records the path at `position`, or every path of a group in braces.
-    fn tree(&mut self, prefix: &[String]) {
+    fn read_use_tree(&mut self, prefix: &[String]) {
         let mut path = prefix.to_vec();
         loop {
-            match self.text(0) {
+            match self.peek(0) {
                 "{" => {
-                    self.at += 1;
-                    while !matches!(self.text(0), "}" | "") {
-                        self.tree(&path);
-                        if self.text(0) == "," {
-                            self.at += 1;
+                    self.position += 1;
+                    while !matches!(self.peek(0), "}" | "") {
+                        self.read_use_tree(&path);
+                        if self.peek(0) == "," {
+                            self.position += 1;
                         }
                     }
-                    self.at += 1;
+                    self.position += 1;
                     return;
                 }
                 "*" => path.push("*".to_owned()),
                 text if text.starts_with(is_word) => path.push(text.to_owned()),
                 // The path ends before the `<` of `path::<T>`, and before any unexpected token.
                 _ => {
-                    self.note(path);
-                    self.at += usize::from(self.text(0) != "," && self.text(0) != "}");
+                    self.record_path(path);
+                    self.position += usize::from(self.peek(0) != "," && self.peek(0) != "}");
                     return;
                 }
             }
-            self.at += 1;
-            if self.text(0) != "::" {
+            self.position += 1;
+            if self.peek(0) != "::" {
                 break;
             }
-            self.at += 1;
+            self.position += 1;
         }
-        self.note(path);
-        if self.text(0) == "as" {
-            self.at += 2;
+        self.record_path(path);
+        if self.peek(0) == "as" {
+            self.position += 2;
         }
     }
 
-    fn note(&mut self, path: Vec<String>) {
-        let line = self.tokens[self.at - 1].line;
+    fn record_path(&mut self, path: Vec<String>) {
+        let line = self.tokens[self.position - 1].line;
         let mut from_root = self.module.clone();
         for segment in path {
             match segment.as_str() {
@@ -232,7 +240,7 @@ impl Reader<'_> {
                 _ => from_root.push(segment),
             }
         }
-        self.found.paths.push(Import { line, path: from_root });
+        self.imports.paths.push(Import { line, path: from_root });
     }
 }
 
@@ -240,7 +248,7 @@ impl Reader<'_> {
 mod tests {
     use super::*;
 
-    fn of(source: &str) -> Vec<String> {
+    fn paths_in(source: &str) -> Vec<String> {
         let module = ["config".to_owned(), "topic".to_owned()];
         read(&module, source).paths.iter().map(|i| format!("{}:{}", i.line, i.path.join("::"))).collect()
     }
@@ -256,31 +264,34 @@ mod tests {
             "3:config::value::*",
             "4:record",
         ];
-        assert_eq!(of(source), expected);
-        assert_eq!(of("use super::{a::{}, b};\n"), ["1:config::b"]);
+        assert_eq!(paths_in(source), expected);
+        assert_eq!(paths_in("use super::{a::{}, b};\n"), ["1:config::b"]);
         assert_eq!(
-            of("fn f(x: &crate::image::A) { super::value::g::<crate::ids::Id>(x) }\n"),
+            paths_in("fn f(x: &crate::image::A) { super::value::g::<crate::ids::Id>(x) }\n"),
             ["1:image::A", "1:config::value::g", "1:ids::Id"]
         );
-        assert_eq!(of("macro_rules! m { () => { $crate::wire::f() } }\n"), ["1:wire::f"]);
+        assert_eq!(paths_in("macro_rules! m { () => { $crate::wire::f() } }\n"), ["1:wire::f"]);
     }
 
     #[test]
     fn comments_strings_and_visibility_are_not_imports() {
-        assert!(of("//! [`crate::a`]\npub(in crate::a) fn f() { g(\"crate::b\") } // super::c\n").is_empty());
-        assert!(of("pub(crate) fn f() {}\npub(super) struct S { a: u8 }\n").is_empty());
+        assert!(
+            paths_in("//! [`crate::a`]\npub(in crate::a) fn f() { g(\"crate::b\") } // super::c\n")
+                .is_empty()
+        );
+        assert!(paths_in("pub(crate) fn f() {}\npub(super) struct S { a: u8 }\n").is_empty());
     }
 
     #[test]
     fn inline_module_adds_a_path_segment() {
         let source = "mod a {\n    fn f() { g() }\n    use super::super::value;\n}\nuse super::value;\n";
-        assert_eq!(of(source), ["3:config::value", "5:config::value"]);
+        assert_eq!(paths_in(source), ["3:config::value", "5:config::value"]);
     }
 
     #[test]
     fn test_code_is_skipped() {
         let source = "#[cfg(test)]\nuse crate::{a, b::{c}};\n#[cfg(test)]\n#[allow(x)]\npub(crate) fn f<A, B>() { crate::c() }\n#[cfg(all(test, target_os = \"linux\"))]\nmod tests {\n    use crate::d;\n}\nuse crate::e;\n";
-        assert_eq!(of(source), ["10:e"]);
+        assert_eq!(paths_in(source), ["10:e"]);
         let found = read(&["a".to_owned()], "#[cfg(test)]\npub(crate) mod stress;\nmod b;\nuse crate::c;\n");
         assert_eq!(found.test_modules, [["a", "stress"]]);
         assert_eq!(found.paths.len(), 1);

@@ -3,7 +3,7 @@
 //!
 //! These rules only inspect text. Anything that the compiler or clippy can check is left to them.
 
-use super::code::{Code, names};
+use super::code::{Code, contains_word};
 use super::{Finding, crate_of};
 
 /// A file with more lines than this is an error, because it probably covers more than one concept.
@@ -51,17 +51,17 @@ const LEFTOVERS: &[&str] = &["todo!(", "unimplemented!(", "dbg!("];
 
 /// Applies every rule to one `.rs` file. `path` is relative to the workspace and uses `/` as its separator.
 pub fn check(path: &str, text: &str, findings: &mut Vec<Finding>) {
-    let code = Code::of(text);
-    header(path, &code, findings);
-    length(path, &code, findings);
-    file_name(path, findings);
-    purity(path, &code, findings);
-    leftovers(path, &code, findings);
-    unsafety(path, &code, findings);
-    allows(path, &code, findings);
+    let code = Code::scan(text);
+    check_header(path, &code, findings);
+    check_length(path, &code, findings);
+    check_file_name(path, findings);
+    check_purity(path, &code, findings);
+    check_leftovers(path, &code, findings);
+    check_unsafe(path, &code, findings);
+    check_allows(path, &code, findings);
 }
 
-fn header(path: &str, code: &Code, findings: &mut Vec<Finding>) {
+fn check_header(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     if !code.raw.first().is_some_and(|line| line.starts_with("//!")) {
         findings.push(Finding::error(
             path,
@@ -73,7 +73,7 @@ fn header(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     }
 }
 
-fn length(path: &str, code: &Code, findings: &mut Vec<Finding>) {
+fn check_length(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     let lines = code.raw.len();
     if lines > FILE_LINES_MAX {
         let message =
@@ -89,7 +89,7 @@ fn length(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     }
 }
 
-fn file_name(path: &str, findings: &mut Vec<Finding>) {
+fn check_file_name(path: &str, findings: &mut Vec<Finding>) {
     let name = path.rsplit('/').next().unwrap_or(path);
     if VAGUE_NAMES.contains(&name) {
         findings.push(Finding::error(path, 1, "name", "name the file after the concept that it implements"));
@@ -100,29 +100,29 @@ fn file_name(path: &str, findings: &mut Vec<Finding>) {
     }
 }
 
-fn purity(path: &str, code: &Code, findings: &mut Vec<Finding>) {
+fn check_purity(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     let pure = crate_of(path).is_some_and(|name| PURE.contains(&name))
         || PURE_FOLDERS.iter().any(|folder| path.starts_with(folder));
     if !pure || !path.contains("/src/") || is_test_file(path) {
         return;
     }
-    for (index, line) in code.code.iter().enumerate().take(code.tests_begin) {
-        for (word, instead) in IMPURE {
-            if names(line, word) {
+    for (index, line) in code.code.iter().enumerate().take(code.tests_start) {
+        for (word, advice) in IMPURE {
+            if contains_word(line, word) {
                 findings.push(Finding::error(
                     path,
                     index + 1,
                     "purity",
-                    format!("`{word}` in a pure crate: {instead}"),
+                    format!("`{word}` in a pure crate: {advice}"),
                 ));
             }
         }
     }
 }
 
-fn leftovers(path: &str, code: &Code, findings: &mut Vec<Finding>) {
+fn check_leftovers(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     for (index, line) in code.code.iter().enumerate() {
-        if names(line, "PreEscaped") {
+        if contains_word(line, "PreEscaped") {
             findings.push(Finding::error(
                 path,
                 index + 1,
@@ -142,9 +142,9 @@ fn leftovers(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     }
 }
 
-fn unsafety(path: &str, code: &Code, findings: &mut Vec<Finding>) {
+fn check_unsafe(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     for (index, line) in code.code.iter().enumerate() {
-        if !names(line, "unsafe") {
+        if !contains_word(line, "unsafe") {
             continue;
         }
         if !UNSAFE_ALLOWED.iter().any(|prefix| path.starts_with(prefix)) {
@@ -162,7 +162,7 @@ fn unsafety(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     }
 }
 
-fn allows(path: &str, code: &Code, findings: &mut Vec<Finding>) {
+fn check_allows(path: &str, code: &Code, findings: &mut Vec<Finding>) {
     for (index, line) in code.code.iter().enumerate() {
         if !line.contains("clippy::disallowed_") || !(line.contains("allow(") || line.contains("expect(")) {
             continue;

@@ -35,8 +35,8 @@ pub fn check(path: &str, text: &str, findings: &mut Vec<Finding>) {
 /// Whether `private` occurs at the start of a path. A match inside a longer path does not count, because a
 /// project folder may have the same name.
 fn begins_a_path(line: &str, private: &str) -> bool {
-    line.match_indices(private).any(|(at, _)| {
-        !line[..at].chars().next_back().is_some_and(|c| c.is_alphanumeric() || "_-.}".contains(c))
+    line.match_indices(private).any(|(index, _)| {
+        !line[..index].chars().next_back().is_some_and(|c| c.is_alphanumeric() || "_-.}".contains(c))
     })
 }
 

@@ -14,7 +14,7 @@ use klamm_protocol::messages::join_group::{
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment};
 use klamm_protocol::wire::{WireStr, encode_versioned};
 
-use super::connection::{Connection, expect_success, is_coordinator_coming};
+use super::connection::{Connection, expect_success, is_coordinator_pending};
 
 const JOIN_VERSION: i16 = 9;
 const SYNC_VERSION: i16 = 5;
@@ -36,7 +36,7 @@ pub struct Member {
 }
 
 /// The result of a join.
-pub struct Joined {
+pub struct JoinResult {
     /// All members of the group, if this member is the leader.
     pub members: Vec<JoinGroupResponseMember>,
     pub is_leader: bool,
@@ -54,28 +54,28 @@ impl Member {
     }
 
     /// Requests a member id, which the coordinator returns immediately.
-    pub async fn introduce(&mut self, connection: &Connection) -> Result<()> {
+    pub async fn request_member_id(&mut self, connection: &Connection) -> Result<()> {
         loop {
-            let answer = self.call_join(connection).await?;
-            if is_coordinator_coming(answer.error_code) {
+            let response = self.call_join(connection).await?;
+            if is_coordinator_pending(response.error_code) {
                 tokio::task::yield_now().await;
                 continue;
             }
-            if answer.error_code != ErrorCode::MemberIdRequired.code() {
-                expect_success("request a member id", answer.error_code)?;
+            if response.error_code != ErrorCode::MemberIdRequired.code() {
+                expect_success("request a member id", response.error_code)?;
             }
-            self.member_id = answer.member_id;
+            self.member_id = response.member_id;
             return Ok(());
         }
     }
 
     /// Joins the group. The response arrives once the other members have joined too.
-    pub async fn join(&mut self, connection: &Connection) -> Result<Joined> {
-        let answer = self.call_join(connection).await?;
-        expect_success("join a group", answer.error_code)?;
-        self.member_id = answer.member_id;
-        self.generation_id = answer.generation_id;
-        Ok(Joined { is_leader: answer.leader == self.member_id, members: answer.members })
+    pub async fn join(&mut self, connection: &Connection) -> Result<JoinResult> {
+        let response = self.call_join(connection).await?;
+        expect_success("join a group", response.error_code)?;
+        self.member_id = response.member_id;
+        self.generation_id = response.generation_id;
+        Ok(JoinResult { is_leader: response.leader == self.member_id, members: response.members })
     }
 
     async fn call_join(&self, connection: &Connection) -> Result<JoinGroupResponse> {
@@ -106,7 +106,7 @@ impl Member {
     pub async fn sync(
         &self,
         connection: &Connection,
-        joined: &Joined,
+        joined: &JoinResult,
         partition_count: usize,
     ) -> Result<bool> {
         let assignments = if joined.is_leader {
@@ -123,8 +123,8 @@ impl Member {
             assignments,
             ..Default::default()
         };
-        let answer = connection.call(&request, SYNC_VERSION).await?;
-        stays("sync a group", answer.error_code)
+        let response = connection.call(&request, SYNC_VERSION).await?;
+        is_stable("sync a group", response.error_code)
     }
 
     /// Sends a heartbeat. Returns `false` if the group is rebalancing.
@@ -135,17 +135,17 @@ impl Member {
             member_id: self.member_id.clone(),
             ..Default::default()
         };
-        let answer = connection.call(&request, HEARTBEAT_VERSION).await?;
-        stays("heartbeat", answer.error_code)
+        let response = connection.call(&request, HEARTBEAT_VERSION).await?;
+        is_stable("heartbeat", response.error_code)
     }
 }
 
-fn stays(what: &str, code: i16) -> Result<bool> {
-    let is_over = [ErrorCode::RebalanceInProgress, ErrorCode::IllegalGeneration].map(ErrorCode::code);
-    if is_over.contains(&code) {
+fn is_stable(operation: &str, code: i16) -> Result<bool> {
+    let rebalance_codes = [ErrorCode::RebalanceInProgress, ErrorCode::IllegalGeneration].map(ErrorCode::code);
+    if rebalance_codes.contains(&code) {
         return Ok(false);
     }
-    expect_success(what, code)?;
+    expect_success(operation, code)?;
     Ok(true)
 }
 
@@ -161,13 +161,13 @@ fn assign(
     let mut assignments = Vec::with_capacity(members.len());
     for (index, member) in members.iter().enumerate() {
         let partitions = share(index).map(i32::try_from).collect::<Result<_, _>>()?;
-        let of_topic = ConsumerProtocolAssignmentTopicPartition {
+        let topic_partitions = ConsumerProtocolAssignmentTopicPartition {
             topic: WireStr::from(topic.to_owned()),
             partitions,
             ..Default::default()
         };
         let assignment =
-            ConsumerProtocolAssignment { assigned_partitions: vec![of_topic], ..Default::default() };
+            ConsumerProtocolAssignment { assigned_partitions: vec![topic_partitions], ..Default::default() };
         assignments.push(SyncGroupRequestAssignment {
             member_id: member.member_id.clone(),
             assignment: encode_versioned(&assignment, CONSUMER_PROTOCOL_VERSION)?,

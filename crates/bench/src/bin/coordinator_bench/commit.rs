@@ -13,7 +13,7 @@ use klamm_protocol::wire::WireStr;
 use tokio::task::JoinSet;
 
 use super::Broker;
-use super::connection::{Connection, connect, expect_success, is_coordinator_coming};
+use super::connection::{Connection, connect, expect_success, is_coordinator_pending};
 use super::topics;
 use klamm_bench::usage::Sample;
 
@@ -49,7 +49,7 @@ pub async fn run(options: Options) -> Result<()> {
     topics::create(&admin, &options.topic, options.partitions).await?;
     let groups: Arc<[WireStr]> = topics::group_ids("commit", options.groups).into();
     topics::wait_for_coordinators(&admin, &groups).await?;
-    once_each(address, &options.topic, options.partitions, &groups).await?;
+    commit_once_per_group(address, &options.topic, options.partitions, &groups).await?;
 
     let from = Instant::now() + WARM_UP;
     let until = from + Duration::from_secs(options.seconds);
@@ -77,7 +77,7 @@ pub async fn run(options: Options) -> Result<()> {
     }
     latencies.sort_unstable();
     let count = latencies.len();
-    let at = |share: f64| latencies[((count - 1) as f64 * share) as usize].as_micros();
+    let percentile_us = |quantile: f64| latencies[((count - 1) as f64 * quantile) as usize].as_micros();
     println!(
         "commit: {count} requests of {} partitions in {:.1} s: {:.0} requests/s, broker CPU {:.2} us \
          per request ({:.0} % of a core), p50 {} us, p99 {} us",
@@ -86,14 +86,14 @@ pub async fn run(options: Options) -> Result<()> {
         count as f64 / wall.as_secs_f64(),
         cpu.as_secs_f64() * 1e6 / count as f64,
         cpu.as_secs_f64() / wall.as_secs_f64() * 100.0,
-        at(0.5),
-        at(0.99),
+        percentile_us(0.5),
+        percentile_us(0.99),
     );
     Ok(())
 }
 
 /// Commits once for every group, waiting as long as its coordinator takes to become available.
-pub async fn once_each(
+pub async fn commit_once_per_group(
     address: SocketAddr,
     topic: &str,
     partition_count: i32,
@@ -124,9 +124,9 @@ pub async fn once_each(
 
 /// Returns `false` while the coordinator is not ready.
 async fn try_commit(connection: &Connection, request: &OffsetCommitRequest) -> Result<bool> {
-    let answer = connection.call(request, VERSION).await?;
-    for partition in answer.topics.iter().flat_map(|topic| &topic.partitions) {
-        if is_coordinator_coming(partition.error_code) {
+    let response = connection.call(request, VERSION).await?;
+    for partition in response.topics.iter().flat_map(|topic| &topic.partitions) {
+        if is_coordinator_pending(partition.error_code) {
             return Ok(false);
         }
         expect_success("commit an offset", partition.error_code)?;
@@ -174,9 +174,9 @@ impl Client {
                 self.advance();
                 in_flight.push_back((Instant::now(), self.connection.call(&self.request, VERSION)));
             }
-            let Some((sent, answer)) = in_flight.pop_front() else { return Ok(()) };
-            let answer = answer.await?;
-            for partition in answer.topics.iter().flat_map(|topic| &topic.partitions) {
+            let Some((sent, response)) = in_flight.pop_front() else { return Ok(()) };
+            let response = response.await?;
+            for partition in response.topics.iter().flat_map(|topic| &topic.partitions) {
                 expect_success("commit an offset", partition.error_code)?;
             }
             let now = Instant::now();

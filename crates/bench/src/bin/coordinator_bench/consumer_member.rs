@@ -8,7 +8,7 @@ use klamm_protocol::messages::consumer_group_heartbeat::{
 };
 use klamm_protocol::wire::WireStr;
 
-use super::connection::{Connection, expect_success, is_coordinator_coming};
+use super::connection::{Connection, expect_success, is_coordinator_pending};
 
 const VERSION: i16 = 1;
 /// A consumer's `max.poll.interval.ms`.
@@ -22,10 +22,10 @@ pub struct ConsumerMember {
 }
 
 /// The result of a heartbeat.
-pub struct Beat {
+pub struct HeartbeatResult {
     pub epoch: i32,
     /// Whether the response contained an assignment, which is acknowledged immediately.
-    pub has_news: bool,
+    pub has_assignment: bool,
     pub interval_ms: u64,
 }
 
@@ -49,29 +49,30 @@ impl ConsumerMember {
     }
 
     /// Sends a heartbeat. Returns `None` while the coordinator is not ready.
-    pub async fn heartbeat(&mut self, connection: &Connection) -> Result<Option<Beat>> {
-        let answer = connection.call(&self.request, VERSION).await?;
-        if is_coordinator_coming(answer.error_code) {
+    pub async fn heartbeat(&mut self, connection: &Connection) -> Result<Option<HeartbeatResult>> {
+        let response = connection.call(&self.request, VERSION).await?;
+        if is_coordinator_pending(response.error_code) {
             return Ok(None);
         }
-        expect_success("heartbeat", answer.error_code)?;
+        expect_success("heartbeat", response.error_code)?;
         let request = &mut self.request;
         // Unchanged fields are omitted from later heartbeats.
-        request.member_epoch = answer.member_epoch;
+        request.member_epoch = response.member_epoch;
         request.rebalance_timeout_ms = -1;
         request.subscribed_topic_names = None;
         request.topic_partitions = None;
-        let has_news = answer.assignment.is_some();
-        if let Some(assignment) = answer.assignment {
+        let has_assignment = response.assignment.is_some();
+        if let Some(assignment) = response.assignment {
             self.owned = assignment.topic_partitions.into_iter().flat_map(|topic| topic.partitions).collect();
-            let of_topic = RequestTopicPartitions {
+            let owned_partitions = RequestTopicPartitions {
                 topic_id: self.topic_id,
                 partitions: self.owned.clone(),
                 ..Default::default()
             };
-            request.topic_partitions = Some(if self.owned.is_empty() { Vec::new() } else { vec![of_topic] });
+            request.topic_partitions =
+                Some(if self.owned.is_empty() { Vec::new() } else { vec![owned_partitions] });
         }
-        let interval_ms = u64::try_from(answer.heartbeat_interval_ms)?;
-        Ok(Some(Beat { epoch: answer.member_epoch, has_news, interval_ms }))
+        let interval_ms = u64::try_from(response.heartbeat_interval_ms)?;
+        Ok(Some(HeartbeatResult { epoch: response.member_epoch, has_assignment, interval_ms }))
     }
 }

@@ -16,7 +16,7 @@ use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
 use super::Broker;
-use super::classic_member::{Joined, Member};
+use super::classic_member::{JoinResult, Member};
 use super::connection::{Connection, connect};
 use super::consumer_member::ConsumerMember;
 use super::topics;
@@ -56,7 +56,7 @@ pub struct Options {
 }
 
 /// A connection and the members that share it.
-struct Place {
+struct SharedConnection {
     connection: Connection,
     members: Vec<AnyMember>,
 }
@@ -84,25 +84,26 @@ pub async fn run(options: Options) -> Result<()> {
         let options = options.clone();
         let formed = formed.clone();
         lanes.spawn(async move {
-            let mut places = Vec::with_capacity(options.members);
+            let mut connections = Vec::with_capacity(options.members);
             for _ in 0..options.members {
-                places.push(Place { connection: connect(address).await?, members: Vec::new() });
+                connections
+                    .push(SharedConnection { connection: connect(address).await?, members: Vec::new() });
             }
-            let mut last_beat = Instant::now();
+            let mut last_heartbeat = Instant::now();
             for id in ids {
                 match options.consumer {
-                    true => form_consumer(&mut places, &id, &options, topic_id).await?,
-                    false => form(&mut places, &id, &options).await?,
+                    true => form_consumer(&mut connections, &id, &options, topic_id).await?,
+                    false => form_classic(&mut connections, &id, &options).await?,
                 }
-                if last_beat.elapsed() > KEEP_ALIVE {
-                    for place in &mut places {
-                        place.beat_all().await?;
+                if last_heartbeat.elapsed() > KEEP_ALIVE {
+                    for shared in &mut connections {
+                        shared.heartbeat_all().await?;
                     }
-                    last_beat = Instant::now();
+                    last_heartbeat = Instant::now();
                 }
             }
             formed.wait().await;
-            anyhow::Ok(places)
+            anyhow::Ok(connections)
         });
     }
     // A lane that fails never reaches the barrier. `biased` ensures that a lane that has passed it is not
@@ -122,17 +123,17 @@ pub async fn run(options: Options) -> Result<()> {
     let interval = Duration::from_millis(options.heartbeat_ms.unwrap_or(default_ms));
     let from = Instant::now() + WARM_UP;
     let until = from + Duration::from_secs(options.seconds);
-    let mut beating = JoinSet::new();
+    let mut heartbeat_tasks = JoinSet::new();
     let mut index = 0;
-    while let Some(places) = lanes.join_next().await {
-        for mut place in places?? {
+    while let Some(connections) = lanes.join_next().await {
+        for mut shared in connections?? {
             // Stagger the connections across the interval.
             let phase = interval * index / u32::try_from(lane_count * options.members)?;
             index += 1;
-            beating.spawn(async move { place.beat(interval, phase, from, until).await });
+            heartbeat_tasks.spawn(async move { shared.run_heartbeats(interval, phase, from, until).await });
         }
     }
-    let pacer = tokio::spawn(look_now_and_then());
+    let pacer = tokio::spawn(poll_periodically());
     tokio::time::sleep_until(from.into()).await;
     let sample = Sample::now(options.broker.pid)?;
     tokio::time::sleep_until(until.into()).await;
@@ -140,7 +141,7 @@ pub async fn run(options: Options) -> Result<()> {
     pacer.abort();
     let memory = resident_mib(options.broker.pid)?;
     let mut count = 0;
-    while let Some(beats) = beating.join_next().await {
+    while let Some(beats) = heartbeat_tasks.join_next().await {
         count += beats??;
     }
     println!(
@@ -158,7 +159,7 @@ pub async fn run(options: Options) -> Result<()> {
 /// if it is pinned to one core.) Over loopback, each such wake-up would cost the broker an interrupt to the
 /// other core, which remote members do not cause. Polling once per millisecond loses nothing, because timers
 /// are no more precise than that.
-async fn look_now_and_then() {
+async fn poll_periodically() {
     loop {
         std::thread::sleep(Duration::from_millis(1));
         tokio::task::yield_now().await;
@@ -166,61 +167,69 @@ async fn look_now_and_then() {
 }
 
 /// Forms a stable classic group with one member on each connection.
-async fn form(places: &mut [Place], id: &WireStr, options: &Options) -> Result<()> {
-    let mut members: Vec<Member> =
-        places.iter().map(|_| Member::new(id.clone(), &options.topic, options.session_timeout_ms)).collect();
-    for (place, member) in places.iter_mut().zip(&mut members) {
-        member.introduce(&place.connection).await?;
+async fn form_classic(connections: &mut [SharedConnection], id: &WireStr, options: &Options) -> Result<()> {
+    let mut members: Vec<Member> = connections
+        .iter()
+        .map(|_| Member::new(id.clone(), &options.topic, options.session_timeout_ms))
+        .collect();
+    for (shared, member) in connections.iter_mut().zip(&mut members) {
+        member.request_member_id(&shared.connection).await?;
     }
     // The first member creates the group alone. All others then wait for its second join.
-    members[0].join(&places[0].connection).await?;
+    members[0].join(&connections[0].connection).await?;
     let joined = loop {
-        let joins =
-            places.iter_mut().zip(&mut members).enumerate().map(|(index, (place, member))| async move {
+        let joins = connections.iter_mut().zip(&mut members).enumerate().map(
+            |(index, (shared, member))| async move {
                 if index == 0 {
                     tokio::time::sleep(SETTLE).await;
                 }
-                member.join(&place.connection).await
-            });
-        let joined: Vec<Joined> = together(joins).await?;
-        let is_complete = joined.iter().any(|one| one.members.len() == options.members);
+                member.join(&shared.connection).await
+            },
+        );
+        let joined: Vec<JoinResult> = try_join_all(joins).await?;
+        let is_complete = joined.iter().any(|result| result.members.len() == options.members);
         if is_complete && members.iter().all(|member| member.generation_id == members[0].generation_id) {
             break joined;
         }
     };
-    let syncs = places
+    let syncs = connections
         .iter_mut()
         .zip(&members)
         .zip(&joined)
-        .map(|((place, member), joined)| member.sync(&place.connection, joined, options.members));
-    for is_stable in together(syncs).await? {
+        .map(|((shared, member), joined)| member.sync(&shared.connection, joined, options.members));
+    for is_stable in try_join_all(syncs).await? {
         ensure!(is_stable, "group {} is rebalancing although no member joined or left", &**id);
     }
-    for (place, member) in places.iter_mut().zip(members) {
-        place.members.push(AnyMember::Classic(member));
+    for (shared, member) in connections.iter_mut().zip(members) {
+        shared.members.push(AnyMember::Classic(member));
     }
     Ok(())
 }
 
 /// Forms a stable KIP-848 group, by heartbeating until no member receives a change.
-async fn form_consumer(places: &mut [Place], id: &WireStr, options: &Options, topic_id: Uuid) -> Result<()> {
-    let mut members: Vec<ConsumerMember> = (0..places.len())
+async fn form_consumer(
+    connections: &mut [SharedConnection],
+    id: &WireStr,
+    options: &Options,
+    topic_id: Uuid,
+) -> Result<()> {
+    let mut members: Vec<ConsumerMember> = (0..connections.len())
         .map(|index| ConsumerMember::new(id.clone(), format!("{}-{index}", &**id), &options.topic, topic_id))
         .collect();
     loop {
-        let mut has_news = false;
-        for (place, member) in places.iter_mut().zip(&mut members) {
+        let mut has_changed = false;
+        for (shared, member) in connections.iter_mut().zip(&mut members) {
             let epoch_before = member.epoch();
-            let beat = member.heartbeat(&place.connection).await?;
-            has_news |= beat.is_none_or(|beat| beat.has_news || beat.epoch != epoch_before);
+            let beat = member.heartbeat(&shared.connection).await?;
+            has_changed |= beat.is_none_or(|beat| beat.has_assignment || beat.epoch != epoch_before);
         }
-        if !has_news {
+        if !has_changed {
             break;
         }
     }
     ensure!(members.iter().all(|member| member.owned.len() == 1), "group {} is not balanced", &**id);
-    for (place, member) in places.iter_mut().zip(members) {
-        place.members.push(AnyMember::Consumer(member));
+    for (shared, member) in connections.iter_mut().zip(members) {
+        shared.members.push(AnyMember::Consumer(member));
     }
     Ok(())
 }
@@ -233,14 +242,14 @@ impl AnyMember {
             Self::Consumer(member) => {
                 let epoch = member.epoch();
                 let beat = member.heartbeat(connection).await?;
-                Ok(beat.is_some_and(|beat| !beat.has_news && beat.epoch == epoch))
+                Ok(beat.is_some_and(|beat| !beat.has_assignment && beat.epoch == epoch))
             }
         }
     }
 }
 
 /// Runs all futures concurrently on this task.
-async fn together<T>(futures: impl Iterator<Item = impl Future<Output = Result<T>>>) -> Result<Vec<T>> {
+async fn try_join_all<T>(futures: impl Iterator<Item = impl Future<Output = Result<T>>>) -> Result<Vec<T>> {
     let mut waiting: Vec<_> = futures.map(Box::pin).map(Some).collect();
     let mut done: Vec<Option<T>> = waiting.iter().map(|_| None).collect();
     std::future::poll_fn(|cx| {
@@ -262,8 +271,8 @@ async fn together<T>(futures: impl Iterator<Item = impl Future<Output = Result<T
     Ok(done.into_iter().flatten().collect())
 }
 
-impl Place {
-    async fn beat_all(&mut self) -> Result<()> {
+impl SharedConnection {
+    async fn heartbeat_all(&mut self) -> Result<()> {
         for member in &mut self.members {
             ensure!(member.heartbeat(&self.connection).await?, "an idle group is rebalancing");
         }
@@ -272,7 +281,7 @@ impl Place {
 
     /// Sends each member's heartbeat once per interval. Returns the number of heartbeats between `from` and
     /// `until`.
-    async fn beat(
+    async fn run_heartbeats(
         &mut self,
         interval: Duration,
         phase: Duration,

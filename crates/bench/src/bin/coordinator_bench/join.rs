@@ -19,7 +19,7 @@ use super::topics;
 use klamm_bench::usage::Sample;
 
 /// A group that takes longer than this to form is considered stuck.
-const PATIENCE: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 pub struct Options {
@@ -40,7 +40,7 @@ pub struct Options {
 }
 
 /// What a member is doing, and in which generation.
-type Place = (&'static str, i32);
+type Stage = (&'static str, i32);
 
 /// The progress of all members.
 struct Progress {
@@ -48,7 +48,7 @@ struct Progress {
     /// The number of members that have an assignment, by generation.
     assigned: Mutex<BTreeMap<i32, usize>>,
     /// The number of members in each stage, which is reported on a timeout.
-    at: Mutex<BTreeMap<Place, usize>>,
+    stages: Mutex<BTreeMap<Stage, usize>>,
     /// The time at which all members had an assignment.
     complete: watch::Sender<Option<Instant>>,
 }
@@ -63,18 +63,24 @@ pub async fn run(options: Options) -> Result<()> {
         let progress = Arc::new(Progress {
             member_count: options.members,
             assigned: Mutex::default(),
-            at: Mutex::default(),
+            stages: Mutex::default(),
             complete: watch::channel(None).0,
         });
         let mut complete = progress.complete.subscribe();
-        let go = Arc::new(Barrier::new(options.members + 1));
+        let start_barrier = Arc::new(Barrier::new(options.members + 1));
         let mut members = JoinSet::new();
         for _ in 0..options.members {
             let connection = connect(options.broker.bootstrap).await?;
             let member = Member::new(group.clone(), &options.topic, options.session_timeout_ms);
-            members.spawn(live(connection, member, go.clone(), progress.clone(), options.clone()));
+            members.spawn(run_member(
+                connection,
+                member,
+                start_barrier.clone(),
+                progress.clone(),
+                options.clone(),
+            ));
         }
-        go.wait().await;
+        start_barrier.wait().await;
         let begin = Instant::now();
         let sample = Sample::now(options.broker.pid)?;
         let end = tokio::select! {
@@ -83,8 +89,8 @@ pub async fn run(options: Options) -> Result<()> {
                 ended??;
                 bail!("a member stopped unexpectedly");
             }
-            () = tokio::time::sleep(PATIENCE) => {
-                bail!("the group did not form within {PATIENCE:?}; members by stage and generation: {:?}", progress.at());
+            () = tokio::time::sleep(JOIN_TIMEOUT) => {
+                bail!("the group did not form within {JOIN_TIMEOUT:?}; members by stage and generation: {:?}", progress.stage_counts());
             }
         };
         let (cpu, _) = sample.elapsed()?;
@@ -101,25 +107,25 @@ pub async fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-async fn live(
+async fn run_member(
     connection: Connection,
     mut member: Member,
-    go: Arc<Barrier>,
+    start_barrier: Arc<Barrier>,
     progress: Arc<Progress>,
     options: Arc<Options>,
 ) -> Result<()> {
-    go.wait().await;
-    let mut place = progress.enter(("requesting an id", -1));
-    member.introduce(&connection).await?;
+    start_barrier.wait().await;
+    let mut stage = progress.enter(("requesting an id", -1));
+    member.request_member_id(&connection).await?;
     loop {
-        place = progress.moves(place, ("joining", member.generation_id));
+        stage = progress.transition(stage, ("joining", member.generation_id));
         let joined = member.join(&connection).await?;
-        place = progress.moves(place, ("syncing", member.generation_id));
+        stage = progress.transition(stage, ("syncing", member.generation_id));
         if !member.sync(&connection, &joined, options.members).await? {
             continue;
         }
-        place = progress.moves(place, ("assigned", member.generation_id));
-        progress.note_assigned(member.generation_id);
+        stage = progress.transition(stage, ("assigned", member.generation_id));
+        progress.record_assignment(member.generation_id);
         loop {
             tokio::time::sleep(Duration::from_millis(options.heartbeat_ms)).await;
             if !member.heartbeat(&connection).await? {
@@ -130,26 +136,26 @@ async fn live(
 }
 
 impl Progress {
-    fn enter(&self, place: Place) -> Place {
-        *self.at.lock().expect("the lock is not poisoned").entry(place).or_default() += 1;
-        place
+    fn enter(&self, stage: Stage) -> Stage {
+        *self.stages.lock().expect("the lock is not poisoned").entry(stage).or_default() += 1;
+        stage
     }
 
-    fn moves(&self, from: Place, to: Place) -> Place {
-        let mut at = self.at.lock().expect("the lock is not poisoned");
-        if let Some(count) = at.get_mut(&from) {
+    fn transition(&self, from: Stage, to: Stage) -> Stage {
+        let mut stages = self.stages.lock().expect("the lock is not poisoned");
+        if let Some(count) = stages.get_mut(&from) {
             *count -= 1;
         }
-        drop(at);
+        drop(stages);
         self.enter(to)
     }
 
-    fn at(&self) -> Vec<(Place, usize)> {
-        let at = self.at.lock().expect("the lock is not poisoned");
-        at.iter().filter(|(_, count)| **count > 0).map(|(place, count)| (*place, *count)).collect()
+    fn stage_counts(&self) -> Vec<(Stage, usize)> {
+        let stages = self.stages.lock().expect("the lock is not poisoned");
+        stages.iter().filter(|(_, count)| **count > 0).map(|(stage, count)| (*stage, *count)).collect()
     }
 
-    fn note_assigned(&self, generation: i32) {
+    fn record_assignment(&self, generation: i32) {
         let mut assigned = self.assigned.lock().expect("the lock is not poisoned");
         let count = assigned.entry(generation).or_default();
         *count += 1;

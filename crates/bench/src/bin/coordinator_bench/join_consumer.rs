@@ -34,12 +34,12 @@ pub struct Options {
 
 /// The progress of all members.
 struct Progress {
-    of_members: Mutex<Vec<Standing>>,
+    members: Mutex<Vec<MemberStatus>>,
     complete: watch::Sender<Option<Times>>,
 }
 
 #[derive(Clone, Default)]
-struct Standing {
+struct MemberStatus {
     epoch: i32,
     /// When the member first received this epoch.
     since: Option<Instant>,
@@ -61,23 +61,23 @@ pub async fn run(options: Options) -> Result<()> {
     topics::wait_for_coordinators(&admin, &groups).await?;
     for group in groups {
         let progress = Arc::new(Progress {
-            of_members: Mutex::new(vec![Standing::default(); options.members]),
+            members: Mutex::new(vec![MemberStatus::default(); options.members]),
             complete: watch::channel(None).0,
         });
         let mut complete = progress.complete.subscribe();
-        let go = Arc::new(Barrier::new(options.members + 1));
+        let start_barrier = Arc::new(Barrier::new(options.members + 1));
         let mut members = JoinSet::new();
         for index in 0..options.members {
             let id = format!("{}-{index}", &*group);
-            let lone = Lone {
+            let task = MemberTask {
                 index,
                 connection: connect(options.broker.bootstrap).await?,
                 member: ConsumerMember::new(group.clone(), id, &options.topic, topic_id),
                 progress: progress.clone(),
             };
-            members.spawn(lone.live(go.clone()));
+            members.spawn(task.run(start_barrier.clone()));
         }
-        go.wait().await;
+        start_barrier.wait().await;
         let begin = Instant::now();
         let sample = Sample::now(options.broker.pid)?;
         let times = tokio::select! {
@@ -101,23 +101,23 @@ pub async fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-struct Lone {
+struct MemberTask {
     index: usize,
     connection: Connection,
     member: ConsumerMember,
     progress: Arc<Progress>,
 }
 
-impl Lone {
-    async fn live(mut self, go: Arc<Barrier>) -> Result<()> {
-        go.wait().await;
+impl MemberTask {
+    async fn run(mut self, start_barrier: Arc<Barrier>) -> Result<()> {
+        start_barrier.wait().await;
         loop {
             let Some(beat) = self.member.heartbeat(&self.connection).await? else {
                 tokio::task::yield_now().await;
                 continue;
             };
-            self.progress.note(self.index, beat.epoch, &self.member.owned);
-            if !beat.has_news {
+            self.progress.update(self.index, beat.epoch, &self.member.owned);
+            if !beat.has_assignment {
                 tokio::time::sleep(Duration::from_millis(beat.interval_ms)).await;
             }
         }
@@ -125,24 +125,25 @@ impl Lone {
 }
 
 impl Progress {
-    fn note(&self, index: usize, epoch: i32, owned: &[i32]) {
-        let mut members = self.of_members.lock().expect("the lock is not poisoned");
-        let standing = &mut members[index];
-        if standing.epoch == epoch && standing.owned == owned {
+    fn update(&self, index: usize, epoch: i32, owned: &[i32]) {
+        let mut members = self.members.lock().expect("the lock is not poisoned");
+        let status = &mut members[index];
+        if status.epoch == epoch && status.owned == owned {
             return;
         }
-        if standing.epoch != epoch {
-            standing.since = Some(Instant::now());
+        if status.epoch != epoch {
+            status.since = Some(Instant::now());
         }
-        standing.epoch = epoch;
-        standing.owned = owned.to_vec();
+        status.epoch = epoch;
+        status.owned = owned.to_vec();
         if members.iter().any(|other| other.epoch != epoch) {
             return;
         }
         let mut partitions: Vec<i32> = members.iter().flat_map(|other| other.owned.iter().copied()).collect();
         partitions.sort_unstable();
-        let is_each_once = partitions.iter().enumerate().all(|(at, index)| usize::try_from(*index) == Ok(at));
-        if is_each_once && partitions.len() == members.len() {
+        let is_owned_once =
+            partitions.iter().enumerate().all(|(position, index)| usize::try_from(*index) == Ok(position));
+        if is_owned_once && partitions.len() == members.len() {
             let target = members.iter().filter_map(|member| member.since).min();
             let reconciled = Instant::now();
             let target = target.unwrap_or(reconciled);

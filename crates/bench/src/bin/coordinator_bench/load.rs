@@ -17,7 +17,7 @@ use klamm_protocol::wire::WireStr;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Broker;
-use super::connection::{Connection, connect, expect_success, is_coordinator_coming};
+use super::connection::{Connection, connect, expect_success, is_coordinator_pending};
 use super::{commit, topics};
 use klamm_bench::usage::{Sample, resident_mib};
 
@@ -51,7 +51,7 @@ pub async fn run(options: Options) -> Result<()> {
     topics::create(&admin, &options.topic, options.partitions).await?;
     topics::wait_for_coordinators(&admin, &groups).await?;
     let begin = Instant::now();
-    commit::once_each(address, &options.topic, options.partitions, &groups).await?;
+    commit::commit_once_per_group(address, &options.topic, options.partitions, &groups).await?;
     println!(
         "load: {} groups committed {} offsets each within {:.1} s",
         groups.len(),
@@ -67,7 +67,7 @@ pub async fn run(options: Options) -> Result<()> {
             .args(["-c", &format!("exec {}", options.restart)])
             .spawn()
             .context("restart the broker")?;
-        let connection = first_answer(address, &mut started).await?;
+        let connection = wait_for_startup(address, &mut started).await?;
         pid = started.id();
         child = Some(started);
         let start = begin.elapsed();
@@ -112,15 +112,15 @@ fn is_zombie(pid: Pid) -> bool {
     threads <= 1 && stat.rsplit_once(')').is_none_or(|(_, fields)| fields.starts_with(" Z"))
 }
 
-async fn first_answer(address: SocketAddr, broker: &mut Child) -> Result<Connection> {
+async fn wait_for_startup(address: SocketAddr, broker: &mut Child) -> Result<Connection> {
     loop {
         if let Some(status) = broker.try_wait()? {
             bail!("the broker did not start: {status}");
         }
         if let Ok(connection) = connect(address).await
-            && let Ok(answer) = connection.call(&ApiVersionsRequest::default(), 0).await
+            && let Ok(response) = connection.call(&ApiVersionsRequest::default(), 0).await
         {
-            expect_success("request the API versions", answer.error_code)?;
+            expect_success("request the API versions", response.error_code)?;
             return Ok(connection);
         }
         tokio::time::sleep(RETRY).await;
@@ -129,7 +129,7 @@ async fn first_answer(address: SocketAddr, broker: &mut Child) -> Result<Connect
 
 /// Fetches one partition's offset for every group, retrying the groups that are still loading.
 async fn wait_for_all(connection: &Connection, topic: &str, groups: &[WireStr]) -> Result<()> {
-    let one = OffsetFetchRequestTopics {
+    let first_partition = OffsetFetchRequestTopics {
         name: WireStr::from(topic.to_owned()),
         partition_indexes: vec![0],
         ..Default::default()
@@ -137,9 +137,9 @@ async fn wait_for_all(connection: &Connection, topic: &str, groups: &[WireStr]) 
     let mut waiting = groups.to_vec();
     while !waiting.is_empty() {
         let mut next = Vec::new();
-        for some in waiting.chunks(GROUPS_PER_FETCH) {
-            for group in fetch(connection, some, Some(vec![one.clone()])).await? {
-                if is_coordinator_coming(group.error_code) {
+        for chunk in waiting.chunks(GROUPS_PER_FETCH) {
+            for group in fetch(connection, chunk, Some(vec![first_partition.clone()])).await? {
+                if is_coordinator_pending(group.error_code) {
                     next.push(group.group_id);
                 } else {
                     expect_success("fetch an offset", group.error_code)?;
@@ -154,8 +154,8 @@ async fn wait_for_all(connection: &Connection, topic: &str, groups: &[WireStr]) 
 
 async fn count_offsets(connection: &Connection, groups: &[WireStr]) -> Result<usize> {
     let mut count = 0;
-    for some in groups.chunks(GROUPS_PER_FETCH) {
-        for group in fetch(connection, some, None).await? {
+    for chunk in groups.chunks(GROUPS_PER_FETCH) {
+        for group in fetch(connection, chunk, None).await? {
             expect_success("fetch all offsets", group.error_code)?;
             let partitions = group.topics.iter().flat_map(|topic| &topic.partitions);
             count += partitions.filter(|partition| partition.committed_offset >= 0).count();

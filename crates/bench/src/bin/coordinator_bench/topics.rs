@@ -10,7 +10,7 @@ use klamm_protocol::messages::find_coordinator::FindCoordinatorRequest;
 use klamm_protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use klamm_protocol::wire::WireStr;
 
-use super::connection::{Connection, expect_success, is_coordinator_coming};
+use super::connection::{Connection, expect_success, is_coordinator_pending};
 
 const RETRY: Duration = Duration::from_millis(50);
 
@@ -32,12 +32,15 @@ pub async fn create(connection: &Connection, name: &str, partition_count: i32) -
         let topic = MetadataRequestTopic { name: Some(WireStr::from(name.to_owned())), ..Default::default() };
         let request = MetadataRequest { topics: Some(vec![topic]), ..Default::default() };
         for topic in connection.call(&request, 12).await?.topics {
-            let led = topic.partitions.iter().filter(|partition| partition.leader_id >= 0).count();
-            if topic.error_code == ErrorCode::None.code() && led == usize::try_from(partition_count)? {
+            let with_leader = topic.partitions.iter().filter(|partition| partition.leader_id >= 0).count();
+            if topic.error_code == ErrorCode::None.code() && with_leader == usize::try_from(partition_count)?
+            {
                 return Ok(topic.topic_id);
             }
-            if led > usize::try_from(partition_count)? {
-                bail!("topic {name} has {led} partitions, not {partition_count}: choose another --topic");
+            if with_leader > usize::try_from(partition_count)? {
+                bail!(
+                    "topic {name} has {with_leader} partitions, not {partition_count}: choose another --topic"
+                );
             }
         }
         tokio::time::sleep(RETRY).await;
@@ -50,10 +53,13 @@ pub async fn wait_for_coordinators(connection: &Connection, groups: &[WireStr]) 
     for keys in groups.chunks(GROUPS_PER_REQUEST) {
         let request = FindCoordinatorRequest { coordinator_keys: keys.to_vec(), ..Default::default() };
         loop {
-            let answer = connection.call(&request, 4).await?;
-            let Some(refused) = answer.coordinators.iter().find(|one| one.error_code != 0) else { break };
-            if !is_coordinator_coming(refused.error_code) {
-                expect_success("find a coordinator", refused.error_code)?;
+            let response = connection.call(&request, 4).await?;
+            let Some(failed) = response.coordinators.iter().find(|coordinator| coordinator.error_code != 0)
+            else {
+                break;
+            };
+            if !is_coordinator_pending(failed.error_code) {
+                expect_success("find a coordinator", failed.error_code)?;
             }
             tokio::time::sleep(RETRY).await;
         }

@@ -20,7 +20,7 @@ use klamm_protocol::wire::{Records, WireStr};
 use tokio::task::JoinSet;
 
 use super::Broker;
-use super::connection::{Connection, connect, expect_success, is_coordinator_coming};
+use super::connection::{Connection, connect, expect_success, is_coordinator_pending};
 use super::topics;
 use klamm_bench::usage::Sample;
 
@@ -61,7 +61,7 @@ pub async fn run(options: Options) -> Result<()> {
     let mut producers = Vec::new();
     for (partition, id) in (0..).zip(ids) {
         let connection = connect(address).await?;
-        producers.push(Producer::begin(connection, id, partition, &options).await?);
+        producers.push(Producer::init(connection, id, partition, &options).await?);
     }
     let from = Instant::now() + WARM_UP;
     let until = from + Duration::from_secs(options.seconds);
@@ -73,27 +73,28 @@ pub async fn run(options: Options) -> Result<()> {
             while Instant::now() < until {
                 producer.transaction(&payload, records, from).await?;
             }
-            anyhow::Ok(producer.seen)
+            anyhow::Ok(producer.measurements)
         });
     }
     tokio::time::sleep_until(from.into()).await;
     let sample = Sample::now(options.broker.pid)?;
     tokio::time::sleep_until(until.into()).await;
     let (cpu, wall) = sample.elapsed()?;
-    let mut seen = Seen::default();
-    while let Some(one) = running.join_next().await {
-        let one = one??;
-        seen.commits.extend(one.commits);
-        seen.transactions.extend(one.transactions);
-        seen.retry_count += one.retry_count;
+    let mut measurements = Measurements::default();
+    while let Some(result) = running.join_next().await {
+        let result = result??;
+        measurements.commits.extend(result.commits);
+        measurements.transactions.extend(result.transactions);
+        measurements.retry_count += result.retry_count;
     }
-    seen.commits.sort_unstable();
-    seen.transactions.sort_unstable();
-    let count = seen.commits.len();
+    measurements.commits.sort_unstable();
+    measurements.transactions.sort_unstable();
+    let count = measurements.commits.len();
     if count == 0 {
         bail!("no transaction completed in {} s", options.seconds);
     }
-    let at = |of: &[Duration], share: f64| of[((count - 1) as f64 * share) as usize].as_micros();
+    let percentile_us =
+        |sorted: &[Duration], quantile: f64| sorted[((count - 1) as f64 * quantile) as usize].as_micros();
     println!(
         "transaction version {}: {count} transactions of {} records by {} producers in {:.1} s: {:.0} \
          transactions/s, broker CPU {:.1} us each ({:.0} % of a core), commit p50 {} us, p99 {} us, \
@@ -105,17 +106,17 @@ pub async fn run(options: Options) -> Result<()> {
         count as f64 / wall.as_secs_f64(),
         cpu.as_secs_f64() * 1e6 / count as f64,
         cpu.as_secs_f64() / wall.as_secs_f64() * 100.0,
-        at(&seen.commits, 0.5),
-        at(&seen.commits, 0.99),
-        at(&seen.transactions, 0.5),
-        at(&seen.transactions, 0.99),
-        seen.retry_count,
+        percentile_us(&measurements.commits, 0.5),
+        percentile_us(&measurements.commits, 0.99),
+        percentile_us(&measurements.transactions, 0.5),
+        percentile_us(&measurements.transactions, 0.99),
+        measurements.retry_count,
     );
     Ok(())
 }
 
 #[derive(Default)]
-struct Seen {
+struct Measurements {
     /// The time from each EndTxn request to its response.
     commits: Vec<Duration>,
     /// The time from each transaction's first request to its EndTxn response.
@@ -132,11 +133,11 @@ struct Producer {
     id: i64,
     epoch: i16,
     next_sequence: i32,
-    seen: Seen,
+    measurements: Measurements,
 }
 
 impl Producer {
-    async fn begin(
+    async fn init(
         connection: Connection,
         transactional_id: WireStr,
         partition: i32,
@@ -154,21 +155,21 @@ impl Producer {
             producer_epoch: -1,
             ..Default::default()
         };
-        let begun = loop {
+        let initialized = loop {
             let found = connection.call(&find, 4).await?;
             let code = found.coordinators.first().context("the response has no coordinator")?.error_code;
-            if is_coordinator_coming(code) {
+            if is_coordinator_pending(code) {
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
             expect_success("find the coordinator", code)?;
-            let answer = connection.call(&init, 4).await?;
-            if is_coordinator_coming(answer.error_code) {
+            let response = connection.call(&init, 4).await?;
+            if is_coordinator_pending(response.error_code) {
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
-            expect_success("initialize a producer", answer.error_code)?;
-            break answer;
+            expect_success("initialize a producer", response.error_code)?;
+            break response;
         };
         Ok(Self {
             connection,
@@ -176,25 +177,25 @@ impl Producer {
             topic: WireStr::from(options.topic.clone()),
             partition,
             version: options.version,
-            id: begun.producer_id,
-            epoch: begun.producer_epoch,
+            id: initialized.producer_id,
+            epoch: initialized.producer_epoch,
             next_sequence: 0,
-            seen: Seen::default(),
+            measurements: Measurements::default(),
         })
     }
 
     async fn transaction(&mut self, payload: &[u8], record_count: usize, from: Instant) -> Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         if self.version < 2 {
             self.add_partition().await?;
         }
         self.produce(payload, record_count).await?;
-        let ending = Instant::now();
+        let commit_started = Instant::now();
         self.end().await?;
         let now = Instant::now();
-        if begun >= from {
-            self.seen.commits.push(now - ending);
-            self.seen.transactions.push(now - begun);
+        if started >= from {
+            self.measurements.commits.push(now - commit_started);
+            self.measurements.transactions.push(now - started);
         }
         Ok(())
     }
@@ -213,11 +214,11 @@ impl Producer {
             ..Default::default()
         };
         loop {
-            let answer = self.connection.call(&request, 3).await?;
-            let topics = answer.results_by_topic_v3_and_below;
+            let response = self.connection.call(&request, 3).await?;
+            let topics = response.results_by_topic_v3_and_below;
             let result = topics.first().and_then(|topic| topic.results_by_partition.first());
             if !self
-                .shall_retry(result.context("the response has no partition")?.partition_error_code)
+                .should_retry(result.context("the response has no partition")?.partition_error_code)
                 .await?
             {
                 return Ok(());
@@ -249,9 +250,9 @@ impl Producer {
         };
         let version = if self.version < 2 { 11 } else { 12 };
         loop {
-            let answer = self.connection.call(&request, version).await?;
-            let result = answer.responses.first().and_then(|topic| topic.partition_responses.first());
-            if !self.shall_retry(result.context("the response has no partition")?.error_code).await? {
+            let response = self.connection.call(&request, version).await?;
+            let result = response.responses.first().and_then(|topic| topic.partition_responses.first());
+            if !self.should_retry(result.context("the response has no partition")?.error_code).await? {
                 break;
             }
         }
@@ -268,19 +269,19 @@ impl Producer {
             ..Default::default()
         };
         let version = if self.version < 2 { 4 } else { 5 };
-        let answer = self.connection.call(&request, version).await?;
-        expect_success("commit", answer.error_code)?;
+        let response = self.connection.call(&request, version).await?;
+        expect_success("commit", response.error_code)?;
         if self.version >= 2 {
-            self.id = answer.producer_id;
-            self.epoch = answer.producer_epoch;
+            self.id = response.producer_id;
+            self.epoch = response.producer_epoch;
             self.next_sequence = 0;
         }
         Ok(())
     }
 
-    async fn shall_retry(&mut self, code: i16) -> Result<bool> {
+    async fn should_retry(&mut self, code: i16) -> Result<bool> {
         // `NotLeaderOrFollower` occurs just after the topic is created.
-        let is_too_early = matches!(
+        let is_retriable = matches!(
             ErrorCode::from_code(code),
             Some(
                 ErrorCode::ConcurrentTransactions
@@ -288,11 +289,11 @@ impl Producer {
                     | ErrorCode::NotLeaderOrFollower
             )
         );
-        if !is_too_early {
+        if !is_retriable {
             expect_success("write", code)?;
             return Ok(false);
         }
-        self.seen.retry_count += 1;
+        self.measurements.retry_count += 1;
         tokio::time::sleep(RETRY).await;
         Ok(true)
     }

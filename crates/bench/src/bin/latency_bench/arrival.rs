@@ -13,14 +13,14 @@ use nix::sys::socket::sockopt::Timestamping;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, TimestampingFlag, Timestamps, recvmsg, setsockopt};
 
 /// Makes the kernel timestamp incoming packets on this socket.
-pub fn note(stream: &TcpStream) -> io::Result<()> {
+pub fn enable_timestamps(stream: &TcpStream) -> io::Result<()> {
     let flags = TimestampingFlag::SOF_TIMESTAMPING_RX_SOFTWARE | TimestampingFlag::SOF_TIMESTAMPING_SOFTWARE;
     Ok(setsockopt(stream, Timestamping, &flags)?)
 }
 
 /// Fills `buffer` and returns when its last byte arrived. [`enable_timestamps`] must have been called.
 pub fn read_exact(stream: &TcpStream, mut buffer: &mut [u8]) -> io::Result<SystemTime> {
-    let mut came = None;
+    let mut arrived_at = None;
     let mut space = nix::cmsg_space!(Timestamps);
     while !buffer.is_empty() {
         let count = {
@@ -28,7 +28,7 @@ pub fn read_exact(stream: &TcpStream, mut buffer: &mut [u8]) -> io::Result<Syste
             let message = recvmsg::<()>(stream.as_raw_fd(), &mut into, Some(&mut space), MsgFlags::empty())?;
             for control in message.cmsgs()? {
                 if let ControlMessageOwned::ScmTimestampsns(times) = control {
-                    came = Some(UNIX_EPOCH + Duration::from(times.system));
+                    arrived_at = Some(UNIX_EPOCH + Duration::from(times.system));
                 }
             }
             message.bytes
@@ -38,5 +38,5 @@ pub fn read_exact(stream: &TcpStream, mut buffer: &mut [u8]) -> io::Result<Syste
         }
         buffer = &mut buffer[count..];
     }
-    came.ok_or_else(|| io::Error::other("the kernel did not report a receive timestamp"))
+    arrived_at.ok_or_else(|| io::Error::other("the kernel did not report a receive timestamp"))
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use super::hot::wait_until;
-use super::phases::Switch;
+use super::phases::PhaseControl;
 use super::wire::{Connection, Partition};
 
 const LOWEST_PRIORITY: i32 = 19;
@@ -26,37 +26,37 @@ pub struct ColdReader<'a> {
 
 impl ColdReader<'_> {
     /// Reads during the cold phases, until the run ends.
-    pub fn run(&self, switch: &Switch) -> Result<()> {
+    pub fn run(&self, switch: &PhaseControl) -> Result<()> {
         // This lowers only this thread's priority. Its processing then delays no hot client, as if it ran on
         // another machine.
         rustix::process::nice(LOWEST_PRIORITY)?;
         let mut connection = Connection::open(self.address)?;
         let mut offset = self.first_offset;
-        let mut pace = Pace::of(self.mb_per_second_max);
+        let mut limiter = RateLimiter::new(self.mb_per_second_max);
         while switch.wait_for_cold() {
             if offset >= self.end_offset {
                 (self.evict)()?;
                 offset = 0;
             }
-            pace.begin();
+            limiter.begin();
             let (bytes, next) = connection.fetch(self.old, offset, self.fetch_bytes, |_| {})?;
             offset = next;
-            switch.note_cold_bytes(bytes as u64);
-            pace.wait_for(bytes as u64);
+            switch.add_cold_bytes(bytes as u64);
+            limiter.wait_for(bytes as u64);
         }
         Ok(())
     }
 }
 
 /// Limits reads to a number of bytes per second. Unused allowance does not accumulate.
-pub struct Pace {
+pub struct RateLimiter {
     mb_per_second_max: u64,
     due: Instant,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Creates a limiter. A limit of 0 means unlimited.
-    pub fn of(mb_per_second_max: u64) -> Self {
+    pub fn new(mb_per_second_max: u64) -> Self {
         Self { mb_per_second_max, due: Instant::now() }
     }
 

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 
-use super::Joined;
-use super::beside_cold::COLD_TOPIC;
-use super::cold::Pace;
+use super::JoinOrPanic;
+use super::cold::RateLimiter;
+use super::cold_reads::COLD_TOPIC;
 use super::hot::wait_until;
-use super::phases::{self, Plan, Samples, Switch, Used};
+use super::phases::{self, PhaseControl, Plan, ResourceUsage, Samples};
 use super::topics::OldSegments;
 use super::wire::Partition;
 
@@ -47,13 +47,13 @@ pub fn run(options: &Options) -> Result<()> {
     std::fs::remove_file(&path)?;
     file.write_all_at(&vec![0; FILE_BYTES], 0)?;
     file.sync_all()?;
-    let switch = Switch::default();
+    let switch = PhaseControl::default();
     let (phases, samples) = std::thread::scope(|scope| {
         let flusher = scope.spawn(|| flush(&file, Duration::from_secs(1) / options.rate, &switch));
         let reader = scope.spawn(|| read(&segments, options.cold_mb_per_second, &switch));
-        let phases = phases::run(options.plan, &switch, || segments.evict(), || Ok(Used::default()));
-        let samples = flusher.joined();
-        reader.joined()?;
+        let phases = phases::run(options.plan, &switch, || segments.evict(), || Ok(ResourceUsage::default()));
+        let samples = flusher.join_or_panic();
+        reader.join_or_panic()?;
         anyhow::Ok((phases?, samples?))
     })?;
     println!("{} KiB written and flushed {} times per second", WRITE_BYTES >> 10, options.rate);
@@ -62,7 +62,7 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn flush(file: &File, interval: Duration, switch: &Switch) -> Result<Samples> {
+fn flush(file: &File, interval: Duration, switch: &PhaseControl) -> Result<Samples> {
     let mut samples = Samples::default();
     let bytes = [1; WRITE_BYTES];
     let mut due = Instant::now();
@@ -79,9 +79,9 @@ fn flush(file: &File, interval: Duration, switch: &Switch) -> Result<Samples> {
     Ok(samples)
 }
 
-fn read(segments: &OldSegments, mb_per_second_max: u64, switch: &Switch) -> Result<()> {
+fn read(segments: &OldSegments, mb_per_second_max: u64, switch: &PhaseControl) -> Result<()> {
     let mut buffer = vec![0; READ_BYTES];
-    let mut pace = Pace::of(mb_per_second_max);
+    let mut limiter = RateLimiter::new(mb_per_second_max);
     loop {
         segments.evict()?;
         for path in segments.logs() {
@@ -91,14 +91,14 @@ fn read(segments: &OldSegments, mb_per_second_max: u64, switch: &Switch) -> Resu
                 if !switch.wait_for_cold() {
                     return Ok(());
                 }
-                pace.begin();
+                limiter.begin();
                 let count = file.read_at(&mut buffer, position)?;
                 if count == 0 {
                     break;
                 }
                 position += count as u64;
-                switch.note_cold_bytes(count as u64);
-                pace.wait_for(count as u64);
+                switch.add_cold_bytes(count as u64);
+                limiter.wait_for(count as u64);
             }
             if position == 0 && segments.logs().count() == 1 {
                 bail!("{} is empty", path.display());

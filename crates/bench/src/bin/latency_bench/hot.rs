@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result};
 use clap::{Args, value_parser};
 
-use super::phases::{Samples, Switch};
+use super::phases::{PhaseControl, Samples};
 use super::topics;
 use super::wire::{Connection, Partition};
 
@@ -41,15 +41,15 @@ pub struct SentAt {
 
 impl SentAt {
     /// Creates an empty table for records that start at `first_offset`.
-    pub fn from(first_offset: i64) -> Arc<Self> {
+    pub fn starting_at(first_offset: i64) -> Arc<Self> {
         Arc::new(Self { first_offset, ..Default::default() })
     }
 
-    fn push(&self, at: SystemTime) {
-        self.times.lock().expect("the lock is not poisoned").push(at);
+    fn push(&self, time: SystemTime) {
+        self.times.lock().expect("the lock is not poisoned").push(time);
     }
 
-    fn of(&self, offset: i64) -> Option<SystemTime> {
+    fn get(&self, offset: i64) -> Option<SystemTime> {
         let index = usize::try_from(offset - self.first_offset).ok()?;
         self.times.lock().expect("the lock is not poisoned").get(index).copied()
     }
@@ -73,7 +73,7 @@ pub fn produce(
     record_bytes: usize,
     interval: Duration,
     sent_at: &SentAt,
-    switch: &Switch,
+    switch: &PhaseControl,
 ) -> Result<Samples> {
     let mut connection = Connection::open(address)?;
     let batch = topics::batch(1, record_bytes);
@@ -86,13 +86,18 @@ pub fn produce(
         sent_at.push(from);
         connection.begin_produce(to, ACKS_ALL, batch.clone())?;
         connection.finish_produce()?;
-        samples.push(from, connection.answered_at());
+        samples.push(from, connection.received_at());
     }
     Ok(samples)
 }
 
 /// Reads at the end of the log, and measures the time from sending each record to receiving it.
-pub fn tail(address: SocketAddr, from: &Partition, sent_at: &SentAt, switch: &Switch) -> Result<Samples> {
+pub fn tail(
+    address: SocketAddr,
+    from: &Partition,
+    sent_at: &SentAt,
+    switch: &PhaseControl,
+) -> Result<Samples> {
     let mut connection = Connection::open(address)?;
     let mut samples = Samples::default();
     let mut next = sent_at.first_offset;
@@ -100,8 +105,8 @@ pub fn tail(address: SocketAddr, from: &Partition, sent_at: &SentAt, switch: &Sw
         let mut seen = Vec::new();
         (_, next) = connection.fetch(from, next, TAIL_BYTES_MAX, |offset| seen.push(offset))?;
         for offset in seen {
-            let sent = sent_at.of(offset).context("received a record that was not sent")?;
-            samples.push(sent, connection.answered_at());
+            let sent = sent_at.get(offset).context("received a record that was not sent")?;
+            samples.push(sent, connection.received_at());
         }
     }
     Ok(samples)

@@ -52,7 +52,7 @@ pub fn run(options: &Options) -> Result<()> {
 
 fn serve(mut stream: &TcpStream, mut file: File) -> Result<()> {
     stream.set_nodelay(true)?;
-    let mut answers = answers()?;
+    let mut responses = canned_responses()?;
     let mut input = BufReader::with_capacity(REQUEST_BYTES_MAX, stream);
     let mut request = vec![0; REQUEST_BYTES_MAX];
     loop {
@@ -68,16 +68,16 @@ fn serve(mut stream: &TcpStream, mut file: File) -> Result<()> {
         let [key_high, key_low, _, _, correlation_id @ ..] =
             *request.first_chunk::<8>().context("a request is too short")?;
         let key = i16::from_be_bytes([key_high, key_low]);
-        let Some((_, answer)) = answers.iter_mut().find(|(api, _)| api.code() == key) else {
+        let Some((_, response)) = responses.iter_mut().find(|(api, _)| api.code() == key) else {
             bail!("unsupported API key {key}");
         };
-        answer[4..8].copy_from_slice(&correlation_id);
-        stream.write_all(answer)?;
+        response[4..8].copy_from_slice(&correlation_id);
+        stream.write_all(response)?;
     }
 }
 
 /// Complete response frames. Each has a placeholder for the correlation id after the length.
-fn answers() -> Result<[(ApiKey, Vec<u8>); 3]> {
+fn canned_responses() -> Result<[(ApiKey, Vec<u8>); 3]> {
     let partitions = vec![PartitionProduceResponse::default()];
     let topic = TopicProduceResponse { partition_responses: partitions, ..Default::default() };
     let produce = ProduceResponse { responses: vec![topic], ..Default::default() };

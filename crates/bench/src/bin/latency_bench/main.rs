@@ -9,8 +9,8 @@
 //! Invariant: any response that a healthy broker would not send ends the run with an error.
 
 mod arrival;
-mod beside_cold;
 mod cold;
+mod cold_reads;
 mod flushes;
 mod hot;
 mod least;
@@ -29,15 +29,15 @@ use clap::{Parser, Subcommand};
 #[command(name = "latency_bench")]
 struct Arguments {
     #[command(subcommand)]
-    what: What,
+    what: Workload,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Workload {
     /// Produce at a fixed rate to several brokers in turn.
     Steady(steady::Options),
     /// Produce and read at the end of the log, with and without readers of old segments.
-    ColdReads(beside_cold::Options),
+    ColdReads(cold_reads::Options),
     /// Measure the device alone: flush while reading the files that `cold-reads` left behind.
     Flushes(flushes::Options),
     /// Run a minimal server for `steady` that only writes each request and responds, to show the machine's
@@ -47,23 +47,23 @@ enum What {
 
 fn main() -> Result<()> {
     match Arguments::parse().what {
-        What::Steady(options) => steady::run(&options),
-        What::ColdReads(options) => beside_cold::run(&options),
-        What::Flushes(options) => flushes::run(&options),
-        What::Least(options) => least::run(&options),
+        Workload::Steady(options) => steady::run(&options),
+        Workload::ColdReads(options) => cold_reads::run(&options),
+        Workload::Flushes(options) => flushes::run(&options),
+        Workload::Least(options) => least::run(&options),
     }
 }
 
 /// Joins a thread and returns its result, propagating any panic to the calling thread.
-trait Joined {
+trait JoinOrPanic {
     type Outcome;
-    fn joined(self) -> Self::Outcome;
+    fn join_or_panic(self) -> Self::Outcome;
 }
 
-impl<T> Joined for ScopedJoinHandle<'_, T> {
+impl<T> JoinOrPanic for ScopedJoinHandle<'_, T> {
     type Outcome = T;
 
-    fn joined(self) -> T {
+    fn join_or_panic(self) -> T {
         self.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 }

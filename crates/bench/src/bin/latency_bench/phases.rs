@@ -23,7 +23,7 @@ pub struct Plan {
 
 /// Signals the current phase to the threads, and counts the bytes that the cold readers have read.
 #[derive(Default)]
-pub struct Switch {
+pub struct PhaseControl {
     is_over: AtomicBool,
     is_cold: Mutex<bool>,
     changed: Condvar,
@@ -46,12 +46,12 @@ pub struct Phase {
 
 /// The resources that the broker has used so far.
 #[derive(Clone, Copy, Default)]
-pub struct Used {
+pub struct ResourceUsage {
     pub cpu: Duration,
     pub device_bytes: u64,
 }
 
-impl Switch {
+impl PhaseControl {
     pub fn is_over(&self) -> bool {
         self.is_over.load(Ordering::Relaxed)
     }
@@ -65,12 +65,12 @@ impl Switch {
         !self.is_over()
     }
 
-    pub fn note_cold_bytes(&self, bytes: u64) {
+    pub fn add_cold_bytes(&self, bytes: u64) {
         self.cold_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    fn set_cold(&self, wanted: bool) {
-        *self.is_cold.lock().expect("the lock is not poisoned") = wanted;
+    fn set_cold(&self, is_cold: bool) {
+        *self.is_cold.lock().expect("the lock is not poisoned") = is_cold;
         self.changed.notify_all();
     }
 
@@ -91,16 +91,20 @@ impl Samples {
 
     /// The sorted latencies, in microseconds, of the requests that were sent at or after `from`.
     pub fn since(&self, from: SystemTime) -> Vec<u128> {
-        let mut taken: Vec<u128> =
-            self.0.iter().filter(|(at, _)| *at >= from).map(|(_, took)| took.as_micros()).collect();
-        taken.sort_unstable();
-        taken
+        let mut latencies: Vec<u128> = self
+            .0
+            .iter()
+            .filter(|(sent_at, _)| *sent_at >= from)
+            .map(|(_, latency)| latency.as_micros())
+            .collect();
+        latencies.sort_unstable();
+        latencies
     }
 
     fn within(&self, phase: &Phase) -> impl Iterator<Item = Duration> {
         let from = phase.from;
         let to = phase.to;
-        self.0.iter().filter(move |(at, _)| (from..to).contains(at)).map(|(_, took)| *took)
+        self.0.iter().filter(move |(sent_at, _)| (from..to).contains(sent_at)).map(|(_, latency)| *latency)
     }
 }
 
@@ -108,22 +112,22 @@ impl Samples {
 /// error.
 pub fn run(
     plan: Plan,
-    switch: &Switch,
+    switch: &PhaseControl,
     mut evict: impl FnMut() -> Result<()>,
-    mut used: impl FnMut() -> Result<Used>,
+    mut usage: impl FnMut() -> Result<ResourceUsage>,
 ) -> Result<Vec<Phase>> {
     let mut phases = Vec::new();
-    let mut go = || {
+    let mut run_phases = || {
         for index in 0..plan.pairs * 2 {
             let is_cold = index % 2 == 1;
             evict()?;
             switch.set_cold(is_cold);
             std::thread::sleep(SETTLE);
-            let before = used()?;
+            let before = usage()?;
             let from = SystemTime::now();
             let cold_before = switch.cold_bytes.load(Ordering::Relaxed);
             std::thread::sleep(Duration::from_secs_f64(plan.phase_seconds));
-            let after = used()?;
+            let after = usage()?;
             let to = SystemTime::now();
             let cold_bytes = switch.cold_bytes.load(Ordering::Relaxed) - cold_before;
             switch.set_cold(false);
@@ -138,48 +142,52 @@ pub fn run(
         }
         Ok(())
     };
-    let outcome = go();
+    let outcome = run_phases();
     switch.end();
     outcome.map(|()| phases)
 }
 
 /// Prints one line per percentile: the latency without cold reads, the latency with them, and the ratio.
-pub fn print_latencies(what: &str, samples: &Samples, phases: &[Phase]) -> Result<()> {
-    let alone = Latencies::of(samples, phases, false);
-    let beside = Latencies::of(samples, phases, true);
-    if alone.all.is_empty() || beside.all.is_empty() {
-        bail!("{what}: no samples");
+pub fn print_latencies(label: &str, samples: &Samples, phases: &[Phase]) -> Result<()> {
+    let without_cold = Latencies::collect(samples, phases, false);
+    let with_cold = Latencies::collect(samples, phases, true);
+    if without_cold.all.is_empty() || with_cold.all.is_empty() {
+        bail!("{label}: no samples");
     }
-    println!("{what}, us ({} and {} samples)", alone.all.len(), beside.all.len());
-    for (name, share) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)] {
-        line(name, &[at(&alone.all, share)], &[at(&beside.all, share)]);
+    println!("{label}, us ({} and {} samples)", without_cold.all.len(), with_cold.all.len());
+    for (name, quantile) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)] {
+        print_comparison(
+            name,
+            &[percentile(&without_cold.all, quantile)],
+            &[percentile(&with_cold.all, quantile)],
+        );
     }
-    line("p99 per phase", &alone.p99s, &beside.p99s);
+    print_comparison("p99 per phase", &without_cold.p99s, &with_cold.p99s);
     Ok(())
 }
 
 /// Prints the cold readers' throughput and its CPU cost.
 pub fn print_cold(phases: &[Phase]) {
     let sum = |is_cold: bool| {
-        let of = phases.iter().filter(move |phase| phase.is_cold == is_cold);
-        of.fold((Duration::ZERO, Duration::ZERO, 0, 0), |(wall, cpu, cold, device), phase| {
+        let matching = phases.iter().filter(move |phase| phase.is_cold == is_cold);
+        matching.fold((Duration::ZERO, Duration::ZERO, 0, 0), |(wall, cpu, cold, device), phase| {
             let wall = wall + phase.to.duration_since(phase.from).unwrap_or_default();
             (wall, cpu + phase.cpu, cold + phase.cold_bytes, device + phase.device_bytes)
         })
     };
-    let (wall_alone, cpu_alone, ..) = sum(false);
+    let (baseline_wall, baseline_cpu, ..) = sum(false);
     let (wall, cpu, cold_bytes, device_bytes) = sum(true);
-    let share_alone = cpu_alone.as_secs_f64() / wall_alone.as_secs_f64();
-    let share = cpu.as_secs_f64() / wall.as_secs_f64();
+    let baseline_utilization = baseline_cpu.as_secs_f64() / baseline_wall.as_secs_f64();
+    let utilization = cpu.as_secs_f64() / wall.as_secs_f64();
     let seconds = wall.as_secs_f64();
     println!(
         "cold reads: {:.0} MB/s, of which {:.0} MB/s from the device; CPU {:.0} % of a core instead \
          of {:.0} %: {:.2} s per GB",
         cold_bytes as f64 / 1e6 / seconds,
         device_bytes as f64 / 1e6 / seconds,
-        share * 100.0,
-        share_alone * 100.0,
-        (share - share_alone) * seconds / (cold_bytes as f64 / 1e9),
+        utilization * 100.0,
+        baseline_utilization * 100.0,
+        (utilization - baseline_utilization) * seconds / (cold_bytes as f64 / 1e9),
     );
 }
 
@@ -191,16 +199,16 @@ struct Latencies {
 }
 
 impl Latencies {
-    fn of(samples: &Samples, phases: &[Phase], is_cold: bool) -> Self {
+    fn collect(samples: &Samples, phases: &[Phase], is_cold: bool) -> Self {
         let mut all = Vec::new();
         let mut p99s = Vec::new();
         for phase in phases.iter().filter(|phase| phase.is_cold == is_cold) {
-            let mut taken: Vec<u128> = samples.within(phase).map(|took| took.as_micros()).collect();
-            taken.sort_unstable();
-            if !taken.is_empty() {
-                p99s.push(at(&taken, 0.99));
+            let mut latencies: Vec<u128> = samples.within(phase).map(|latency| latency.as_micros()).collect();
+            latencies.sort_unstable();
+            if !latencies.is_empty() {
+                p99s.push(percentile(&latencies, 0.99));
             }
-            all.append(&mut taken);
+            all.append(&mut latencies);
         }
         all.sort_unstable();
         p99s.sort_unstable();
@@ -208,19 +216,23 @@ impl Latencies {
     }
 }
 
-pub fn at(sorted: &[u128], share: f64) -> u128 {
-    sorted[((sorted.len() - 1) as f64 * share) as usize]
+pub fn percentile(sorted: &[u128], quantile: f64) -> u128 {
+    sorted[((sorted.len() - 1) as f64 * quantile) as usize]
 }
 
 /// Formats the median of sorted values, followed by their range if there are several.
-pub fn told(values: &[u128]) -> String {
+pub fn format_median(values: &[u128]) -> String {
     match values {
         [one] => one.to_string(),
-        several => format!("{} ({}-{})", at(several, 0.5), several[0], several[several.len() - 1]),
+        several => format!("{} ({}-{})", percentile(several, 0.5), several[0], several[several.len() - 1]),
     }
 }
 
-fn line(name: &str, alone: &[u128], beside: &[u128]) {
-    let ratio = at(beside, 0.5) as f64 / at(alone, 0.5) as f64;
-    println!("  {name:<15} {:<24} with cold reads {:<24} {ratio:.2}", told(alone), told(beside));
+fn print_comparison(name: &str, without_cold: &[u128], with_cold: &[u128]) {
+    let ratio = percentile(with_cold, 0.5) as f64 / percentile(without_cold, 0.5) as f64;
+    println!(
+        "  {name:<15} {:<24} with cold reads {:<24} {ratio:.2}",
+        format_median(without_cold),
+        format_median(with_cold)
+    );
 }

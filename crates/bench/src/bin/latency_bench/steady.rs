@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result};
 use clap::{Args, value_parser};
 
-use super::Joined;
+use super::JoinOrPanic;
 use super::hot::{self, Load, SentAt};
-use super::phases::{self, Samples, Switch};
+use super::phases::{self, PhaseControl, Samples};
 use super::topics;
 use super::wire::{Connection, Partition};
 
@@ -35,39 +35,39 @@ pub fn run(options: &Options) -> Result<()> {
     for address in &options.brokers {
         topics::create(&mut Connection::open(*address)?, &topic(options), options.load.producers)?;
     }
-    let mut taken: Vec<Vec<[u128; 3]>> = vec![Vec::new(); options.brokers.len()];
+    let mut results: Vec<Vec<[u128; 3]>> = vec![Vec::new(); options.brokers.len()];
     for round in 0..options.rounds {
         let mut order: Vec<usize> = (0..options.brokers.len()).collect();
         if round % 2 == 1 {
             order.reverse();
         }
         for index in order {
-            taken[index].push(turn(options, options.brokers[index])?);
+            results[index].push(measure(options, options.brokers[index])?);
         }
     }
     println!(
         "{} producers at {}/s of {} bytes, acks=all",
         options.load.producers, options.load.rate, options.load.record_bytes
     );
-    for (address, rounds) in options.brokers.iter().zip(&taken) {
+    for (address, rounds) in options.brokers.iter().zip(&results) {
         println!("{address}");
-        for (figure, name) in ["p50", "p99", "p99.9"].into_iter().enumerate() {
+        for (column, name) in ["p50", "p99", "p99.9"].into_iter().enumerate() {
             let sorted = |rounds: &[[u128; 3]]| {
-                let mut values: Vec<u128> = rounds.iter().map(|round| round[figure]).collect();
+                let mut values: Vec<u128> = rounds.iter().map(|round| round[column]).collect();
                 values.sort_unstable();
                 values
             };
             let values = sorted(rounds);
-            let first = sorted(&taken[0]);
-            let ratio = phases::at(&values, 0.5) as f64 / phases::at(&first, 0.5) as f64;
-            println!("  {name:<6} {} us, {ratio:.2} times the first broker", phases::told(&values));
+            let first = sorted(&results[0]);
+            let ratio = phases::percentile(&values, 0.5) as f64 / phases::percentile(&first, 0.5) as f64;
+            println!("  {name:<6} {} us, {ratio:.2} times the first broker", phases::format_median(&values));
         }
     }
     Ok(())
 }
 
-fn turn(options: &Options, address: SocketAddr) -> Result<[u128; 3]> {
-    let switch = &Switch::default();
+fn measure(options: &Options, address: SocketAddr) -> Result<[u128; 3]> {
+    let switch = &PhaseControl::default();
     let interval = Duration::from_secs(1) / options.load.rate;
     let from = SystemTime::now() + SETTLE;
     let mut samples = Samples::default();
@@ -81,7 +81,7 @@ fn turn(options: &Options, address: SocketAddr) -> Result<[u128; 3]> {
                         &partition,
                         options.load.record_bytes,
                         interval,
-                        &SentAt::from(0),
+                        &SentAt::starting_at(0),
                         switch,
                     )
                 })
@@ -90,13 +90,13 @@ fn turn(options: &Options, address: SocketAddr) -> Result<[u128; 3]> {
         std::thread::sleep(SETTLE + Duration::from_secs_f64(options.seconds));
         switch.end();
         for producer in producers {
-            samples.append(producer.joined()?);
+            samples.append(producer.join_or_panic()?);
         }
         anyhow::Ok(())
     })?;
-    let taken = samples.since(from);
-    taken.last().context("no samples")?;
-    Ok([0.5, 0.99, 0.999].map(|share| phases::at(&taken, share)))
+    let latencies = samples.since(from);
+    latencies.last().context("no samples")?;
+    Ok([0.5, 0.99, 0.999].map(|quantile| phases::percentile(&latencies, quantile)))
 }
 
 /// The topic name includes the partition count, because an existing topic keeps its number of partitions.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use klamm_log::disk::Draw;
+use klamm_log::disk::SeededRng;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
 use klamm_protocol::records::BatchBuilder;
@@ -52,11 +52,11 @@ pub fn create(connection: &mut Connection, name: &str, partition_count: i32) -> 
 
 /// Builds a batch of random records, which a storage device cannot compress.
 pub fn batch(record_count: i64, record_bytes: usize) -> Bytes {
-    let mut random = Draw::new(1);
+    let mut rng = SeededRng::new(1);
     let mut value = vec![0; record_bytes];
     let mut builder = BatchBuilder::new();
     for _ in 0..record_count {
-        value.fill_with(|| random.next_u64() as u8);
+        value.fill_with(|| rng.next_u64() as u8);
         builder.push(now_ms(), None, Some(&value), &[]);
     }
     builder.build()
@@ -67,8 +67,8 @@ pub fn fill(connection: &mut Connection, old: &Partition, bytes: u64) -> Result<
     const IN_FLIGHT: usize = 16;
     let end = connection.end_offset(old)?.context("the old topic has no leader")?;
     let batch = batch(RECORDS_PER_BATCH, RECORD_BYTES);
-    let wanted = i64::try_from(bytes / batch.len() as u64)? * RECORDS_PER_BATCH;
-    let missing = (wanted - end).max(0) / RECORDS_PER_BATCH;
+    let target_end = i64::try_from(bytes / batch.len() as u64)? * RECORDS_PER_BATCH;
+    let missing = (target_end - end).max(0) / RECORDS_PER_BATCH;
     let mut in_flight = 0;
     for _ in 0..missing {
         connection.begin_produce(old, 1, batch.clone())?;

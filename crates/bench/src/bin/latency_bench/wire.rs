@@ -10,7 +10,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use klamm_protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use klamm_protocol::records::{Scanned, scan_batches};
+use klamm_protocol::records::{ScannedEntry, scan_batches};
 use klamm_protocol::wire::{Records, Request, WireStr, decode_response, encode_request};
 
 use super::arrival;
@@ -26,16 +26,16 @@ const MAX_WAIT_MS: i32 = 500;
 const TIMEOUT_MS: i32 = 30_000;
 /// The size of one socket read. A system call that copies a megabyte would keep the hot clients off their
 /// core, which would distort the measurement of the broker.
-const PIECE_BYTES: usize = 64 << 10;
+const READ_CHUNK_BYTES: usize = 64 << 10;
 
 /// A connection on which responses arrive in the order of their requests.
 pub struct Connection {
     stream: TcpStream,
     /// When the last response arrived.
-    answered_at: SystemTime,
+    received_at: SystemTime,
     input: BytesMut,
     sent: i32,
-    answered: i32,
+    received: i32,
 }
 
 /// A partition, identified by topic name and index.
@@ -49,8 +49,8 @@ impl Connection {
     pub fn open(address: SocketAddr) -> Result<Self> {
         let stream = TcpStream::connect(address).with_context(|| format!("connect to {address}"))?;
         stream.set_nodelay(true)?;
-        arrival::note(&stream)?;
-        Ok(Self { stream, answered_at: SystemTime::now(), input: BytesMut::new(), sent: 0, answered: 0 })
+        arrival::enable_timestamps(&stream)?;
+        Ok(Self { stream, received_at: SystemTime::now(), input: BytesMut::new(), sent: 0, received: 0 })
     }
 
     pub fn call<R: Request>(&mut self, version: i16, request: &R) -> Result<R::Response> {
@@ -59,8 +59,8 @@ impl Connection {
     }
 
     /// When the kernel received the last response.
-    pub fn answered_at(&self) -> SystemTime {
-        self.answered_at
+    pub fn received_at(&self) -> SystemTime {
+        self.received_at
     }
 
     fn send<R: Request>(&mut self, version: i16, request: &R) -> Result<()> {
@@ -74,15 +74,15 @@ impl Connection {
         arrival::read_exact(&self.stream, &mut length)
             .with_context(|| format!("read the response to {}", R::NAME))?;
         self.input.resize(usize::try_from(i32::from_be_bytes(length))?, 0);
-        for piece in self.input.chunks_mut(PIECE_BYTES) {
-            self.answered_at = arrival::read_exact(&self.stream, piece)
+        for chunk in self.input.chunks_mut(READ_CHUNK_BYTES) {
+            self.received_at = arrival::read_exact(&self.stream, chunk)
                 .with_context(|| format!("read the response to {}", R::NAME))?;
         }
         let (correlation_id, response) = decode_response(self.input.split().freeze(), R::API_KEY, version)?;
-        if correlation_id != self.answered {
-            bail!("received a response to request {correlation_id} instead of {}", self.answered);
+        if correlation_id != self.received {
+            bail!("received a response to request {correlation_id} instead of {}", self.received);
         }
-        self.answered += 1;
+        self.received += 1;
         Ok(response)
     }
 
@@ -105,8 +105,8 @@ impl Connection {
 
     /// Receives the response for the oldest outstanding batch, and returns its base offset.
     pub fn finish_produce(&mut self) -> Result<i64> {
-        let answer = self.receive::<ProduceRequest>(PRODUCE_VERSION)?;
-        let partition = answer.responses.iter().flat_map(|topic| &topic.partition_responses).next();
+        let response = self.receive::<ProduceRequest>(PRODUCE_VERSION)?;
+        let partition = response.responses.iter().flat_map(|topic| &topic.partition_responses).next();
         let partition = partition.context("the Produce response has no partition")?;
         expect_success("produce", partition.error_code)?;
         Ok(partition.base_offset)
@@ -119,7 +119,7 @@ impl Connection {
         from: &Partition,
         offset: i64,
         bytes_max: i32,
-        mut seen: impl FnMut(i64),
+        mut on_batch: impl FnMut(i64),
     ) -> Result<(usize, i64)> {
         let partition = FetchPartition {
             partition: from.index,
@@ -143,18 +143,18 @@ impl Connection {
             topics: vec![topic],
             ..Default::default()
         };
-        let answer = self.call(FETCH_VERSION, &request)?;
-        expect_success("fetch", answer.error_code)?;
+        let response = self.call(FETCH_VERSION, &request)?;
+        expect_success("fetch", response.error_code)?;
         let mut next = offset;
         let mut bytes = 0;
-        for partition in answer.responses.iter().flat_map(|topic| &topic.partitions) {
+        for partition in response.responses.iter().flat_map(|topic| &topic.partitions) {
             expect_success("fetch", partition.error_code)?;
             let Some(Records::Inline(records)) = &partition.records else { continue };
             bytes += records.len();
             // Kafka truncates the last batch at the size limit.
             for batch in scan_batches(records).map_while(Result::ok) {
-                if let Scanned::Batch(batch) = batch {
-                    seen(batch.header.base_offset.0);
+                if let ScannedEntry::Batch(batch) = batch {
+                    on_batch(batch.header.base_offset.0);
                     next = batch.header.next_offset().0;
                 }
             }
@@ -163,23 +163,27 @@ impl Connection {
     }
 
     /// Returns the partition's end offset, or `None` while it has no leader.
-    pub fn end_offset(&mut self, of: &Partition) -> Result<Option<i64>> {
-        let partition =
-            ListOffsetsPartition { partition_index: of.index, current_leader_epoch: -1, timestamp: LATEST };
-        let topic = ListOffsetsTopic { name: WireStr::from(of.topic.clone()), partitions: vec![partition] };
+    pub fn end_offset(&mut self, target: &Partition) -> Result<Option<i64>> {
+        let partition = ListOffsetsPartition {
+            partition_index: target.index,
+            current_leader_epoch: -1,
+            timestamp: LATEST,
+        };
+        let topic =
+            ListOffsetsTopic { name: WireStr::from(target.topic.clone()), partitions: vec![partition] };
         let request = ListOffsetsRequest { replica_id: -1, topics: vec![topic], ..Default::default() };
-        let answer = self.call(LIST_OFFSETS_VERSION, &request)?;
-        let found = answer.topics.iter().flat_map(|topic| &topic.partitions).next();
-        let found = found.context("the ListOffsets response has no partition")?;
-        Ok((found.error_code == ErrorCode::None.code()).then_some(found.offset))
+        let response = self.call(LIST_OFFSETS_VERSION, &request)?;
+        let result = response.topics.iter().flat_map(|topic| &topic.partitions).next();
+        let result = result.context("the ListOffsets response has no partition")?;
+        Ok((result.error_code == ErrorCode::None.code()).then_some(result.offset))
     }
 }
 
 /// Returns an error unless `code` is `NONE`.
-pub fn expect_success(what: &str, code: i16) -> Result<()> {
+pub fn expect_success(operation: &str, code: i16) -> Result<()> {
     match ErrorCode::from_code(code) {
         Some(ErrorCode::None) => Ok(()),
-        Some(error) => bail!("{what}: {error:?}"),
-        None => bail!("{what}: error {code}"),
+        Some(error) => bail!("{operation}: {error:?}"),
+        None => bail!("{operation}: error {code}"),
     }
 }

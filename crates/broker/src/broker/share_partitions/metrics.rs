@@ -4,21 +4,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use klamm_coordinator::share_partition::{Finished, Reason};
+use klamm_coordinator::share_partition::{ArchiveReason, WriteSummary};
 use prometheus_client::metrics::counter::Counter;
 
-use super::partition::LivePartition;
+use super::partition::LiveSharePartition;
 use crate::observability::exposition::{Exposition, OTHER, label};
 
 /// The limit on (group, topic) pairs that get their own series. The remaining pairs are summed into one.
 const SERIES_MAX: usize = 1_000;
 
-const REASONS: [(Reason, &str); 5] = [
-    (Reason::Rejected, "rejected"),
-    (Reason::DeliveryCountExceeded, "delivery_limit"),
-    (Reason::LogStart, "retention"),
-    (Reason::Aborted, "aborted"),
-    (Reason::Gap, "gap"),
+const REASONS: [(ArchiveReason, &str); 5] = [
+    (ArchiveReason::Rejected, "rejected"),
+    (ArchiveReason::DeliveryCountExceeded, "delivery_limit"),
+    (ArchiveReason::LogStart, "retention"),
+    (ArchiveReason::Aborted, "aborted"),
+    (ArchiveReason::Gap, "gap"),
 ];
 
 #[derive(Default)]
@@ -36,9 +36,9 @@ pub(crate) struct ShareMetrics {
 }
 
 impl ShareMetrics {
-    pub(crate) fn note(&self, finished: &Finished) {
-        self.acknowledged.inc_by(finished.acknowledged.unsigned_abs());
-        for (reason, count) in &finished.archived {
+    pub(crate) fn record_write(&self, summary: &WriteSummary) {
+        self.acknowledged.inc_by(summary.acknowledged.unsigned_abs());
+        for (reason, count) in &summary.archived {
             self.archived[*reason as usize].inc_by(count.unsigned_abs());
         }
     }
@@ -47,7 +47,7 @@ impl ShareMetrics {
         &self,
         out: &mut Exposition,
         session_count: usize,
-        partitions: &[Arc<LivePartition>],
+        partitions: &[Arc<LiveSharePartition>],
     ) {
         for (name, help, counter) in [
             ("share_delivered_records", "Record deliveries to share group members", &self.delivered),
@@ -82,15 +82,18 @@ impl ShareMetrics {
     }
 }
 
-fn render_windows(out: &mut Exposition, partitions: &[Arc<LivePartition>]) {
+fn render_windows(out: &mut Exposition, partitions: &[Arc<LiveSharePartition>]) {
     let mut sums = BTreeMap::<_, [i64; 3]>::new();
     for live in partitions {
-        let Some((start, census)) = live.change(|it| (it.window().start, it.census())) else { continue };
-        let lag = (live.log.view.limits().high_watermark.offset.0 - start.0 - census.complete).max(0);
+        let Some((start, counts)) = live.with_state(|state| (state.window().start, state.state_counts()))
+        else {
+            continue;
+        };
+        let lag = (live.log.view.limits().high_watermark.offset.0 - start.0 - counts.complete).max(0);
         let pair = (label(&live.key.group), &*live.log.topic);
         let pair = if sums.len() < SERIES_MAX || sums.contains_key(&pair) { pair } else { (OTHER, OTHER) };
         for (sum, count) in
-            sums.entry(pair).or_default().iter_mut().zip([census.acquired, census.available, lag])
+            sums.entry(pair).or_default().iter_mut().zip([counts.acquired, counts.available, lag])
         {
             *sum = sum.saturating_add(count);
         }

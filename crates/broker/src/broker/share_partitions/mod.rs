@@ -15,56 +15,56 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use klamm_coordinator::share_state::ShareKey;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
-use klamm_storage::partition::{Complaints, Partition};
+use klamm_storage::partition::{ErrorThrottle, Partition};
 
 use crate::observability::exposition::Exposition;
 use metrics::ShareMetrics;
 use outbox::Outbox;
-use partition::LivePartition;
-use sessions::{ConnectionId, Member, Sessions};
+use partition::LiveSharePartition;
+use sessions::{ConnectionId, ShareMember, ShareSessions};
 
 /// The share sessions and the loaded share partitions of this broker.
 #[derive(Default)]
-pub(crate) struct InFlight {
-    sessions: Mutex<Sessions>,
-    partitions: Mutex<BTreeMap<ShareKey, Arc<LivePartition>>>,
+pub(crate) struct SharePartitionManager {
+    sessions: Mutex<ShareSessions>,
+    partitions: Mutex<BTreeMap<ShareKey, Arc<LiveSharePartition>>>,
     pub(crate) outbox: Outbox,
     pub(crate) metrics: ShareMetrics,
     /// Rate-limits log messages about errors that affect many share partitions at once.
-    pub(crate) complaints: Complaints,
+    pub(crate) log_throttle: ErrorThrottle,
 }
 
-impl InFlight {
-    pub(crate) fn sessions(&self) -> MutexGuard<'_, Sessions> {
+impl SharePartitionManager {
+    pub(crate) fn sessions(&self) -> MutexGuard<'_, ShareSessions> {
         self.sessions.lock().expect("lock is not poisoned")
     }
 
     /// Returns the share partition for `key`, if a member has fetched from it.
-    pub(crate) fn get(&self, key: &ShareKey) -> Option<Arc<LivePartition>> {
+    pub(crate) fn get(&self, key: &ShareKey) -> Option<Arc<LiveSharePartition>> {
         self.partitions().get(key).cloned()
     }
 
     /// Returns the share partition for the current leadership of `log`, and whether it was just added. If it
     /// was, the caller must arrange for it to be loaded.
-    pub(crate) fn get_or_add(&self, key: &ShareKey, log: Arc<Partition>) -> (Arc<LivePartition>, bool) {
+    pub(crate) fn get_or_add(&self, key: &ShareKey, log: Arc<Partition>) -> (Arc<LiveSharePartition>, bool) {
         loop {
             let mut partitions = self.partitions();
-            let Some(known) = partitions.get(key).cloned() else {
-                let added = Arc::new(LivePartition::new(key.clone(), log));
+            let Some(existing) = partitions.get(key).cloned() else {
+                let added = Arc::new(LiveSharePartition::new(key.clone(), log));
                 partitions.insert(key.clone(), added.clone());
                 return (added, true);
             };
             drop(partitions);
-            if known.is_current() {
-                return (known, false);
+            if existing.is_current() {
+                return (existing, false);
             }
-            self.remove(&known);
+            self.remove(&existing);
         }
     }
 
     /// Closes the share partition if it is still open, and removes it. The next fetch loads a new one.
-    pub(crate) fn remove(&self, live: &Arc<LivePartition>) {
-        live.end(None);
+    pub(crate) fn remove(&self, live: &Arc<LiveSharePartition>) {
+        live.close(None);
         let mut partitions = self.partitions();
         if partitions.get(&live.key).is_some_and(|known| Arc::ptr_eq(known, live)) {
             partitions.remove(&live.key);
@@ -73,18 +73,18 @@ impl InFlight {
 
     /// Releases all records that `member` has acquired, including those in partitions that its session has
     /// forgotten.
-    pub(crate) fn release_all(&self, member: &Member) {
+    pub(crate) fn release_all(&self, member: &ShareMember) {
         let first = member.key((TopicId::default(), PartitionIndex(0)));
-        let of_group: Vec<_> = {
+        let group_partitions: Vec<_> = {
             let partitions = self.partitions();
             partitions
                 .range(first..)
                 .take_while(|(key, _)| key.group == member.group)
-                .map(|(_, it)| it.clone())
+                .map(|(_, partition)| partition.clone())
                 .collect()
         };
-        for live in of_group {
-            live.change(|machine| machine.release_all(&member.id));
+        for live in group_partitions {
+            live.with_state(|state| state.release_all(&member.id));
         }
     }
 
@@ -94,29 +94,29 @@ impl InFlight {
         self.metrics.render(out, session_count, &self.all());
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<LivePartition>> {
+    pub(crate) fn all(&self) -> Vec<Arc<LiveSharePartition>> {
         self.partitions().values().cloned().collect()
     }
 
-    fn partitions(&self) -> MutexGuard<'_, BTreeMap<ShareKey, Arc<LivePartition>>> {
+    fn partitions(&self) -> MutexGuard<'_, BTreeMap<ShareKey, Arc<LiveSharePartition>>> {
         self.partitions.lock().expect("lock is not poisoned")
     }
 }
 
 /// A guard that lives as long as a connection, and closes the share sessions that the connection opened.
 #[derive(Default)]
-pub(crate) struct SessionOwner(OnceLock<(Arc<InFlight>, ConnectionId)>);
+pub(crate) struct ShareSessionGuard(OnceLock<(Arc<SharePartitionManager>, ConnectionId)>);
 
-impl SessionOwner {
-    pub(crate) fn id(&self, in_flight: &Arc<InFlight>) -> ConnectionId {
-        self.0.get_or_init(|| (in_flight.clone(), in_flight.sessions().draw_connection_id())).1
+impl ShareSessionGuard {
+    pub(crate) fn id(&self, manager: &Arc<SharePartitionManager>) -> ConnectionId {
+        self.0.get_or_init(|| (manager.clone(), manager.sessions().next_connection_id())).1
     }
 }
 
-impl Drop for SessionOwner {
+impl Drop for ShareSessionGuard {
     fn drop(&mut self) {
-        let Some((in_flight, id)) = self.0.get() else { return };
-        let closed = in_flight.sessions().close_all_of(*id);
-        closed.iter().for_each(|member| in_flight.release_all(member));
+        let Some((manager, id)) = self.0.get() else { return };
+        let closed = manager.sessions().close_connection(*id);
+        closed.iter().for_each(|member| manager.release_all(member));
     }
 }

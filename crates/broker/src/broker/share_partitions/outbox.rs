@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use klamm_coordinator::share_state::{Operated, Operation, ShareKey};
+use klamm_coordinator::share_state::{Operation, OperationResult, ShareKey};
 use klamm_protocol::ids::NodeId;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -16,16 +16,16 @@ const REQUESTS_PER_NODE_MAX: usize = 8;
 
 /// Identifies the operations that can be combined into one request.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Lane {
+pub(crate) struct BatchKey {
     pub(crate) node: NodeId,
     pub(crate) group: Arc<str>,
     pub(crate) api_key: i16,
 }
 
-pub(crate) struct Outgoing {
+pub(crate) struct QueuedOperation {
     pub(crate) key: ShareKey,
     pub(crate) operation: Operation,
-    pub(crate) asker: oneshot::Sender<Operated>,
+    pub(crate) reply: oneshot::Sender<OperationResult>,
 }
 
 #[derive(Default)]
@@ -33,24 +33,24 @@ pub(crate) struct Outbox(Mutex<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    lanes: BTreeMap<Lane, Vec<Outgoing>>,
+    batches: BTreeMap<BatchKey, Vec<QueuedOperation>>,
     connections: BTreeMap<NodeId, Arc<Semaphore>>,
 }
 
 impl Outbox {
     /// Queues an operation. The first caller for a batch gets the semaphore for that node's connections, and
     /// must arrange for the batch to be taken once a connection is free.
-    pub(crate) fn push(&self, lane: &Lane, outgoing: Outgoing) -> Option<Arc<Semaphore>> {
-        let Inner { lanes, connections } = &mut *self.locked();
-        let waiting = lanes.entry(lane.clone()).or_default();
-        waiting.push(outgoing);
-        let fresh = || Arc::new(Semaphore::new(REQUESTS_PER_NODE_MAX));
-        (waiting.len() == 1).then(|| connections.entry(lane.node).or_insert_with(fresh).clone())
+    pub(crate) fn push(&self, batch_key: &BatchKey, operation: QueuedOperation) -> Option<Arc<Semaphore>> {
+        let Inner { batches: lanes, connections } = &mut *self.locked();
+        let waiting = lanes.entry(batch_key.clone()).or_default();
+        waiting.push(operation);
+        let new_semaphore = || Arc::new(Semaphore::new(REQUESTS_PER_NODE_MAX));
+        (waiting.len() == 1).then(|| connections.entry(batch_key.node).or_insert_with(new_semaphore).clone())
     }
 
-    pub(crate) fn take(&self, lane: &Lane) -> Vec<Outgoing> {
-        let mut waiting = self.locked().lanes.remove(lane).unwrap_or_default();
-        waiting.retain(|outgoing| !outgoing.asker.is_closed());
+    pub(crate) fn take(&self, batch_key: &BatchKey) -> Vec<QueuedOperation> {
+        let mut waiting = self.locked().batches.remove(batch_key).unwrap_or_default();
+        waiting.retain(|operation| !operation.reply.is_closed());
         waiting
     }
 

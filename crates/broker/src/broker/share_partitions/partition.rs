@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use klamm_cluster::controller::ApiError;
-use klamm_coordinator::share_partition::{Acknowledgements, Rules, SharePartition};
+use klamm_coordinator::share_partition::{Acknowledgements, DeliveryRules, SharePartition};
 use klamm_coordinator::share_state::{Progress, ShareKey};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
@@ -29,61 +29,61 @@ use tokio::sync::{Notify, oneshot};
 
 /// Receives the result of a state write. The channel is closed without a result if the share partition closes
 /// first.
-pub(crate) type Written = oneshot::Receiver<Result<(), ErrorCode>>;
-type Asker = oneshot::Sender<Result<(), ErrorCode>>;
+pub(crate) type WriteReceiver = oneshot::Receiver<Result<(), ErrorCode>>;
+type WriteSender = oneshot::Sender<Result<(), ErrorCode>>;
 
 /// A share partition that this broker leads. See the module documentation.
-pub(crate) struct LivePartition {
+pub(crate) struct LiveSharePartition {
     pub(crate) key: ShareKey,
     pub(crate) log: Arc<Partition>,
     pub(crate) leader_epoch: LeaderEpoch,
     /// Fetches that wait for `MinBytes`. They do not join the queue.
-    pub(crate) watchers: Waiters,
+    pub(crate) min_bytes_waiters: Waiters,
     /// Notified when the state needs to be written or read.
     pub(crate) state_due: Notify,
     /// Notified when an acquisition lock expires earlier than the time that [`LiveSharePartition::expire`]
     /// returned.
     pub(crate) timer_due: Notify,
     pub(crate) dead_letters_due: Notify,
-    pub(crate) ended: Notify,
+    pub(crate) closed: Notify,
     /// Only set while `inner` is locked.
-    has_ended: AtomicBool,
+    is_closed: AtomicBool,
     inner: Mutex<Inner>,
 }
 
 #[derive(Default)]
 struct Inner {
     /// `None` before the share partition is loaded and after it is closed.
-    machine: Option<SharePartition>,
+    state: Option<SharePartition>,
     /// The reason why loading failed.
     failure: Option<ErrorCode>,
-    line: VecDeque<Arc<FetchWait>>,
+    fetch_queue: VecDeque<Arc<FetchWait>>,
     /// Callers that wait for the next state write.
-    askers: Vec<Asker>,
+    write_waiters: Vec<WriteSender>,
     /// Callers that wait for the next state read. The senders are dropped after the read.
-    doubters: Vec<oneshot::Sender<()>>,
+    read_waiters: Vec<oneshot::Sender<()>>,
     timer_at: Option<MonoMs>,
     is_reserved: bool,
     /// Offsets at the end of the log in which a read found no batch.
-    barren: Range<Offset>,
+    empty_range: Range<Offset>,
 }
 
-pub(crate) fn isolation(rules: &Rules) -> Isolation {
+pub(crate) fn isolation(rules: &DeliveryRules) -> Isolation {
     if rules.reads_committed { Isolation::ReadCommitted } else { Isolation::ReadUncommitted }
 }
 
-impl LivePartition {
+impl LiveSharePartition {
     pub(super) fn new(key: ShareKey, log: Arc<Partition>) -> Self {
         Self {
             key,
             leader_epoch: log.leader_epoch(),
             log,
-            watchers: Waiters::default(),
+            min_bytes_waiters: Waiters::default(),
             state_due: Notify::new(),
             timer_due: Notify::new(),
             dead_letters_due: Notify::new(),
-            ended: Notify::new(),
-            has_ended: AtomicBool::new(false),
+            closed: Notify::new(),
+            is_closed: AtomicBool::new(false),
             inner: Mutex::default(),
         }
     }
@@ -92,8 +92,8 @@ impl LivePartition {
     /// was created.
     pub(crate) fn is_current(&self) -> bool {
         let log = &self.log;
-        let is_over = self.has_ended.load(Ordering::SeqCst) || log.is_closed() || log.is_offline();
-        !is_over && log.is_led_since(self.leader_epoch)
+        let is_unusable = self.is_closed.load(Ordering::SeqCst) || log.is_closed() || log.is_offline();
+        !is_unusable && log.is_leader_since(self.leader_epoch)
     }
 
     /// Returns the reason why loading failed, if it did.
@@ -101,26 +101,26 @@ impl LivePartition {
         self.locked().failure
     }
 
-    pub(crate) fn loaded(&self, machine: SharePartition) {
-        self.update(|inner| inner.machine = (!self.has_ended.load(Ordering::SeqCst)).then_some(machine));
+    pub(crate) fn set_loaded(&self, machine: SharePartition) {
+        self.update(|inner| inner.state = (!self.is_closed.load(Ordering::SeqCst)).then_some(machine));
     }
 
     /// Closes the share partition and releases all waiters.
-    pub(crate) fn end(&self, failure: Option<ErrorCode>) {
-        self.end_locked(self.locked(), failure);
+    pub(crate) fn close(&self, failure: Option<ErrorCode>) {
+        self.close_locked(self.locked(), failure);
     }
 
     /// Closes the share partition if that loses no state.
-    pub(crate) fn end_if_at_rest(&self) {
+    pub(crate) fn close_if_idle(&self) {
         let inner = self.locked();
-        if inner.machine.as_ref().is_none_or(SharePartition::is_at_rest) {
-            self.end_locked(inner, None);
+        if inner.state.as_ref().is_none_or(SharePartition::is_idle) {
+            self.close_locked(inner, None);
         }
     }
 
     /// Runs `job` on the state machine, if it is loaded.
-    pub(crate) fn change<T>(&self, job: impl FnOnce(&mut SharePartition) -> T) -> Option<T> {
-        self.update(|inner| inner.machine.as_mut().map(job))
+    pub(crate) fn with_state<T>(&self, job: impl FnOnce(&mut SharePartition) -> T) -> Option<T> {
+        self.update(|inner| inner.state.as_mut().map(job))
     }
 
     /// Like [`LiveSharePartition::with_state`], for a job that may create acquisition locks that start at
@@ -130,15 +130,15 @@ impl LivePartition {
         now: MonoMs,
         job: impl FnOnce(&mut SharePartition) -> T,
     ) -> Option<T> {
-        self.update_at(now, |inner| inner.machine.as_mut().map(job))
+        self.update_at(now, |inner| inner.state.as_mut().map(job))
     }
 
     /// Returns the offsets to read for up to `records_max` records, or `None` if the log has none of them.
-    pub(crate) fn wanted(&self, rules: Rules, records_max: i64) -> Option<Range<Offset>> {
+    pub(crate) fn range_to_read(&self, rules: DeliveryRules, records_max: i64) -> Option<Range<Offset>> {
         let mut inner = self.locked();
-        let machine = inner.machine.as_mut()?;
+        let machine = inner.state.as_mut()?;
         machine.rules = rules;
-        machine.follow_log_start(self.log.view.limits().log_start);
+        machine.archive_below_log_start(self.log.view.limits().log_start);
         let has_changes = machine.has_changes();
         let wanted = self.readable(&inner, records_max);
         drop(inner);
@@ -150,15 +150,15 @@ impl LivePartition {
 
     /// Records that the log has no batch in or after `offsets`, so no fetch needs to read it again until it
     /// grows.
-    pub(crate) fn found_nothing(&self, offsets: Range<Offset>) {
-        self.locked().barren = offsets;
+    pub(crate) fn mark_empty(&self, offsets: Range<Offset>) {
+        self.locked().empty_range = offsets;
     }
 
     /// Prevents other fetches from reading the same records from disk. Returns `None` if another fetch is
     /// already reading them.
-    pub(crate) fn reserve(&self) -> Option<Reservation<'_>> {
+    pub(crate) fn reserve(&self) -> Option<ReadReservation<'_>> {
         let was_reserved = std::mem::replace(&mut self.locked().is_reserved, true);
-        (!was_reserved).then(|| Reservation(self))
+        (!was_reserved).then(|| ReadReservation(self))
     }
 
     /// Applies the acknowledgements of `member`. If they require a state write, they take effect once it
@@ -166,67 +166,67 @@ impl LivePartition {
     pub(crate) fn acknowledge(
         &self,
         now: MonoMs,
-        rules: Rules,
+        rules: DeliveryRules,
         member: &Arc<str>,
-        said: &Acknowledgements,
-    ) -> Result<Option<Written>, ApiError> {
+        acknowledgements: &Acknowledgements,
+    ) -> Result<Option<WriteReceiver>, ApiError> {
         self.update_at(now, |inner| {
-            let machine = inner.machine.as_mut().ok_or(ErrorCode::InvalidRecordState)?;
+            let machine = inner.state.as_mut().ok_or(ErrorCode::InvalidRecordState)?;
             machine.rules = rules;
-            let noted = machine.acknowledge(now, member, said);
-            let needs_write = noted.map_err(|error| ApiError::new(error.error_code(), error.to_string()))?;
-            let (asker, written) = needs_write.then(oneshot::channel).unzip();
-            inner.askers.extend(asker);
-            Ok(written)
+            let result = machine.acknowledge(now, member, acknowledgements);
+            let needs_write = result.map_err(|error| ApiError::new(error.error_code(), error.to_string()))?;
+            let (sender, receiver) = needs_write.then(oneshot::channel).unzip();
+            inner.write_waiters.extend(sender);
+            Ok(receiver)
         })
     }
 
     /// Returns the state to write and the callers that wait for that write.
-    pub(crate) fn begin_write(&self, rules: Rules) -> Option<(Progress, Vec<Asker>)> {
+    pub(crate) fn begin_write(&self, rules: DeliveryRules) -> Option<(Progress, Vec<WriteSender>)> {
         let mut inner = self.locked();
-        let machine = inner.machine.as_mut()?;
+        let machine = inner.state.as_mut()?;
         machine.rules = rules;
-        Some((machine.begin_write()?, std::mem::take(&mut inner.askers)))
+        Some((machine.begin_write()?, std::mem::take(&mut inner.write_waiters)))
     }
 
     /// Requests a read of the stored state, which may have been altered or deleted through another broker.
     /// The receiver resolves after the read.
-    pub(crate) fn doubt(&self) -> oneshot::Receiver<()> {
-        let (doubter, read) = oneshot::channel();
-        self.update(|inner| inner.doubters.extend(self.is_current().then_some(doubter)));
-        read
+    pub(crate) fn revalidate(&self) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.update(|inner| inner.read_waiters.extend(self.is_current().then_some(sender)));
+        receiver
     }
 
-    pub(crate) fn take_doubters(&self) -> Vec<oneshot::Sender<()>> {
-        std::mem::take(&mut self.locked().doubters)
+    pub(crate) fn take_read_waiters(&self) -> Vec<oneshot::Sender<()>> {
+        std::mem::take(&mut self.locked().read_waiters)
     }
 
     /// Releases expired acquisition locks. Returns the number of affected records and the time of the next
     /// check, which is no later than `latest`.
     pub(crate) fn expire(&self, now: MonoMs, latest: MonoMs) -> (i64, MonoMs) {
         self.update(|inner| {
-            let count = inner.machine.as_mut().map_or(0, |machine| machine.expire(now));
-            let next = inner.machine.as_ref().and_then(SharePartition::next_deadline);
+            let count = inner.state.as_mut().map_or(0, |machine| machine.expire(now));
+            let next = inner.state.as_ref().and_then(SharePartition::next_deadline);
             (count, *inner.timer_at.insert(next.map_or(latest, |next| next.min(latest))))
         })
     }
 
     /// Adds `wait` to the end of the fetch queue.
-    pub(crate) fn line_up(self: &Arc<Self>, wait: &Arc<FetchWait>) -> Place {
+    pub(crate) fn enqueue(self: &Arc<Self>, wait: &Arc<FetchWait>) -> FetchQueueGuard {
         self.update(|inner| {
-            if inner.line.is_empty() {
+            if inner.fetch_queue.is_empty() {
                 self.log.waiters.register(wait);
             }
-            inner.line.push_back(wait.clone());
+            inner.fetch_queue.push_back(wait.clone());
         });
-        Place { of: self.clone(), wait: wait.clone() }
+        FetchQueueGuard { partition: self.clone(), wait: wait.clone() }
     }
 
     fn readable(&self, inner: &Inner, records_max: i64) -> Option<Range<Offset>> {
-        let machine = inner.machine.as_ref().filter(|_| !inner.is_reserved)?;
-        let wanted = machine.wanted(records_max)?;
+        let machine = inner.state.as_ref().filter(|_| !inner.is_reserved)?;
+        let wanted = machine.offsets_to_read(records_max)?;
         let rest = wanted.start..isolation(&machine.rules).limit(&self.log.view.limits()).offset;
-        (!rest.is_empty() && rest != inner.barren).then_some(wanted)
+        (!rest.is_empty() && rest != inner.empty_range).then_some(wanted)
     }
 
     fn update<T>(&self, job: impl FnOnce(&mut Inner) -> T) -> T {
@@ -236,34 +236,37 @@ impl LivePartition {
     /// Runs `job`, whose acquisition locks start at `locked_at`, then wakes every task that has work to do.
     fn update_at<T>(&self, locked_at: MonoMs, job: impl FnOnce(&mut Inner) -> T) -> T {
         let mut inner = self.locked();
-        let done = job(&mut inner);
-        let machine = inner.machine.as_ref();
+        let result = job(&mut inner);
+        let machine = inner.state.as_ref();
         let deadline = machine.map(|machine| locked_at.plus_ms(machine.rules.lock_duration_ms));
         let due = [
-            (&self.state_due, !inner.doubters.is_empty() || machine.is_some_and(SharePartition::has_changes)),
+            (
+                &self.state_due,
+                !inner.read_waiters.is_empty() || machine.is_some_and(SharePartition::has_changes),
+            ),
             (&self.dead_letters_due, machine.is_some_and(SharePartition::has_dead_letters)),
             (&self.timer_due, deadline.is_some() && deadline < inner.timer_at),
         ];
-        let has_news = self.readable(&inner, 1).is_some() || !self.is_current();
-        let first = inner.line.front().filter(|_| has_news).cloned();
+        let should_wake = self.readable(&inner, 1).is_some() || !self.is_current();
+        let first = inner.fetch_queue.front().filter(|_| should_wake).cloned();
         drop(inner);
         due.iter().filter(|(_, is_due)| *is_due).for_each(|(task, _)| task.notify_one());
-        if has_news {
+        if should_wake {
             first.inspect(|first| first.wake());
-            self.watchers.changed();
+            self.min_bytes_waiters.changed();
         }
-        done
+        result
     }
 
-    fn end_locked(&self, mut inner: MutexGuard<'_, Inner>, failure: Option<ErrorCode>) {
-        if self.has_ended.swap(true, Ordering::SeqCst) {
+    fn close_locked(&self, mut inner: MutexGuard<'_, Inner>, failure: Option<ErrorCode>) {
+        if self.is_closed.swap(true, Ordering::SeqCst) {
             return;
         }
-        let last = std::mem::replace(&mut *inner, Inner { failure, ..Inner::default() });
+        let previous = std::mem::replace(&mut *inner, Inner { failure, ..Inner::default() });
         drop(inner);
-        last.line.iter().for_each(|wait| wait.wake());
-        self.watchers.changed();
-        self.ended.notify_one();
+        previous.fetch_queue.iter().for_each(|wait| wait.wake());
+        self.min_bytes_waiters.changed();
+        self.closed.notify_one();
     }
 
     fn locked(&self) -> MutexGuard<'_, Inner> {
@@ -272,27 +275,27 @@ impl LivePartition {
 }
 
 /// A fetch's entry in the queue. Dropping it removes the fetch from the queue.
-pub(crate) struct Place {
-    of: Arc<LivePartition>,
+pub(crate) struct FetchQueueGuard {
+    partition: Arc<LiveSharePartition>,
     wait: Arc<FetchWait>,
 }
 
-impl Drop for Place {
+impl Drop for FetchQueueGuard {
     fn drop(&mut self) {
-        self.of.update(|Inner { line, .. }| {
+        self.partition.update(|Inner { fetch_queue: line, .. }| {
             let Some(index) = line.iter().position(|wait| Arc::ptr_eq(wait, &self.wait)) else { return };
             line.remove(index);
             if let Some(next) = line.front().filter(|_| index == 0) {
-                self.of.log.waiters.register(next);
+                self.partition.log.waiters.register(next);
             }
         });
     }
 }
 
 /// The guard that [`LiveSharePartition::reserve`] returns. Dropping it releases the reservation.
-pub(crate) struct Reservation<'a>(&'a LivePartition);
+pub(crate) struct ReadReservation<'a>(&'a LiveSharePartition);
 
-impl Drop for Reservation<'_> {
+impl Drop for ReadReservation<'_> {
     fn drop(&mut self) {
         self.0.update(|inner| inner.is_reserved = false);
     }

@@ -22,12 +22,12 @@ pub(crate) type TopicPartition = (TopicId, PartitionIndex);
 
 /// Identifies the share group member that owns a session.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Member {
+pub(crate) struct ShareMember {
     pub(crate) group: Arc<str>,
     pub(crate) id: Arc<str>,
 }
 
-impl Member {
+impl ShareMember {
     pub(crate) fn key(&self, (topic, partition): TopicPartition) -> ShareKey {
         ShareKey { group: self.group.clone(), topic, partition }
     }
@@ -37,10 +37,10 @@ impl Member {
 pub(crate) struct ConnectionId(u64);
 
 /// The session fields of a ShareFetch request, and the limits that apply to it.
-pub(crate) struct SessionRequest {
+pub(crate) struct ShareSessionRequest {
     pub(crate) epoch: i32,
     pub(crate) connection: ConnectionId,
-    pub(crate) named: BTreeSet<TopicPartition>,
+    pub(crate) requested: BTreeSet<TopicPartition>,
     pub(crate) forgotten: BTreeSet<TopicPartition>,
     pub(crate) session_count_max: usize,
     pub(crate) partition_count_max: usize,
@@ -48,15 +48,15 @@ pub(crate) struct SessionRequest {
 
 /// The view of a session that one fetch uses.
 #[derive(Default)]
-pub(crate) struct Resolved {
+pub(crate) struct ResolvedSession {
     /// The session's partitions, in the order in which this fetch reads them.
     pub(crate) partitions: Vec<TopicPartition>,
     /// The partitions that this request added to the session.
-    pub(crate) joined: Vec<TopicPartition>,
+    pub(crate) added: Vec<TopicPartition>,
     is_open: Arc<AtomicBool>,
 }
 
-impl Resolved {
+impl ResolvedSession {
     /// Returns false once the session is closed or replaced. Records acquired after that would never be
     /// delivered.
     pub(crate) fn is_open(&self) -> bool {
@@ -65,8 +65,8 @@ impl Resolved {
 }
 
 #[derive(Default)]
-pub(crate) struct Sessions {
-    by_member: BTreeMap<Member, Session>,
+pub(crate) struct ShareSessions {
+    by_member: BTreeMap<ShareMember, Session>,
     connection_count: u64,
 }
 
@@ -84,19 +84,24 @@ impl Drop for Session {
     }
 }
 
-impl Sessions {
+impl ShareSessions {
     /// Opens, continues or closes the session of a ShareFetch.
-    pub(crate) fn fetch(&mut self, member: &Member, request: SessionRequest) -> Result<Resolved, ErrorCode> {
-        let SessionRequest { epoch, connection, named, forgotten, .. } = request;
+    pub(crate) fn fetch(
+        &mut self,
+        member: &ShareMember,
+        request: ShareSessionRequest,
+    ) -> Result<ResolvedSession, ErrorCode> {
+        let ShareSessionRequest { epoch, connection, requested: named, forgotten, .. } = request;
         if epoch == FINAL_EPOCH {
-            return self.advance(member, epoch).map(|()| Resolved::default());
+            return self.advance(member, epoch).map(|()| ResolvedSession::default());
         }
-        let none = BTreeSet::new();
-        let had =
-            self.by_member.get(member).filter(|_| epoch != INITIAL_EPOCH).map_or(&none, |it| &it.partitions);
-        let joined: Vec<_> = named.difference(had).filter(|it| !forgotten.contains(it)).copied().collect();
-        if !joined.is_empty()
-            && had.difference(&forgotten).count() + joined.len() > request.partition_count_max
+        let empty = BTreeSet::new();
+        let existing =
+            self.by_member.get(member).filter(|_| epoch != INITIAL_EPOCH).map_or(&empty, |it| &it.partitions);
+        let added: Vec<_> =
+            named.difference(existing).filter(|it| !forgotten.contains(it)).copied().collect();
+        if !added.is_empty()
+            && existing.difference(&forgotten).count() + added.len() > request.partition_count_max
         {
             return Err(ErrorCode::InvalidRequest);
         }
@@ -104,24 +109,24 @@ impl Sessions {
             self.advance(member, epoch)?;
         } else if self.count() < request.session_count_max || self.by_member.contains_key(member) {
             let is_open = Arc::new(AtomicBool::new(true));
-            let session = Session { next_epoch: 1, connection, partitions: none, fetch_count: 0, is_open };
+            let session = Session { next_epoch: 1, connection, partitions: empty, fetch_count: 0, is_open };
             self.by_member.insert(member.clone(), session);
         } else {
             return Err(ErrorCode::ShareSessionLimitReached);
         }
         let session = self.by_member.get_mut(member).expect("the session was just found or inserted");
         session.partitions.retain(|partition| !forgotten.contains(partition));
-        session.partitions.extend(&joined);
+        session.partitions.extend(&added);
         let mut partitions: Vec<_> = session.partitions.iter().copied().collect();
         // Rotate by the fetch count, not by the epoch. If a ShareAcknowledge follows each fetch, rotating by
         // the epoch would always put the same one of two partitions first.
         partitions.rotate_left(session.fetch_count % session.partitions.len().max(1));
         session.fetch_count = session.fetch_count.wrapping_add(1);
-        Ok(Resolved { partitions, joined, is_open: session.is_open.clone() })
+        Ok(ResolvedSession { partitions, added, is_open: session.is_open.clone() })
     }
 
     /// Continues or closes a session.
-    pub(crate) fn advance(&mut self, member: &Member, epoch: i32) -> Result<(), ErrorCode> {
+    pub(crate) fn advance(&mut self, member: &ShareMember, epoch: i32) -> Result<(), ErrorCode> {
         if epoch == INITIAL_EPOCH {
             return Err(ErrorCode::InvalidShareSessionEpoch);
         }
@@ -135,7 +140,7 @@ impl Sessions {
     }
 
     pub(crate) fn has_group(&self, group: &Arc<str>) -> bool {
-        let first = Member { group: group.clone(), id: Arc::default() };
+        let first = ShareMember { group: group.clone(), id: Arc::default() };
         self.by_member.range(first..).next().is_some_and(|(member, _)| member.group == *group)
     }
 
@@ -143,13 +148,13 @@ impl Sessions {
         self.by_member.len()
     }
 
-    pub(super) fn draw_connection_id(&mut self) -> ConnectionId {
+    pub(super) fn next_connection_id(&mut self) -> ConnectionId {
         self.connection_count += 1;
         ConnectionId(self.connection_count)
     }
 
     /// Closes all sessions that `connection` opened, and returns their members.
-    pub(super) fn close_all_of(&mut self, connection: ConnectionId) -> Vec<Member> {
+    pub(super) fn close_connection(&mut self, connection: ConnectionId) -> Vec<ShareMember> {
         self.by_member
             .extract_if(.., |_, session| session.connection == connection)
             .map(|(member, _)| member)
@@ -161,35 +166,35 @@ impl Sessions {
 mod tests {
     use super::*;
 
-    fn request(epoch: i32, named: std::ops::Range<i32>) -> SessionRequest {
-        SessionRequest {
+    fn request(epoch: i32, partitions: std::ops::Range<i32>) -> ShareSessionRequest {
+        ShareSessionRequest {
             epoch,
             connection: ConnectionId(1),
-            named: named.map(|index| (TopicId::default(), PartitionIndex(index))).collect(),
+            requested: partitions.map(|index| (TopicId::default(), PartitionIndex(index))).collect(),
             forgotten: BTreeSet::new(),
             session_count_max: 1,
             partition_count_max: 3,
         }
     }
 
-    fn opened() -> (Sessions, Member) {
-        let mut sessions = Sessions::default();
-        let member = Member { group: "g".into(), id: "m".into() };
+    fn open_session() -> (ShareSessions, ShareMember) {
+        let mut sessions = ShareSessions::default();
+        let member = ShareMember { group: "g".into(), id: "m".into() };
         sessions.fetch(&member, request(0, 0..2)).unwrap();
         (sessions, member)
     }
 
     #[test]
     fn the_epoch_wraps_around_to_1() {
-        let (mut sessions, member) = opened();
+        let (mut sessions, member) = open_session();
         sessions.by_member.get_mut(&member).unwrap().next_epoch = i32::MAX;
         assert_eq!([i32::MAX, 1].map(|epoch| sessions.advance(&member, epoch)), [Ok(()); 2]);
     }
 
     #[test]
     fn a_session_cannot_exceed_its_partition_limit() {
-        let (mut sessions, member) = opened();
+        let (mut sessions, member) = open_session();
         assert_eq!(sessions.fetch(&member, request(1, 2..4)).err(), Some(ErrorCode::InvalidRequest));
-        assert_eq!(sessions.fetch(&member, request(1, 0..3)).unwrap().joined.len(), 1);
+        assert_eq!(sessions.fetch(&member, request(1, 0..3)).unwrap().added.len(), 1);
     }
 }

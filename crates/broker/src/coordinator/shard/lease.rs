@@ -13,27 +13,27 @@
 
 use std::sync::Arc;
 
-use klamm_coordinator::contract::{Coordinator, Question};
+use klamm_coordinator::contract::{Coordinator, CoordinatorRequest};
 use klamm_log::{AppendError, AppendOrigin};
 use klamm_protocol::ids::{ProducerEpoch, ProducerId};
 use klamm_protocol::records::ValidatedBatch;
 use tokio::sync::oneshot;
 
-use super::{Active, PanicGuard, Shard, Unavailable, Work};
+use super::{ActiveState, CoordinatorUnavailable, PanicGuard, Shard, ShardWork};
 use klamm_host::Host;
-use klamm_storage::partition::append_one::Waiting;
+use klamm_storage::partition::append_one::OneshotOwner;
 use klamm_storage::partition::waker::Completion;
 use klamm_storage::partition::{AppendFailure, AppendGroup, AppendResult, Partition, Ticket};
-use klamm_storage::turn::Found;
+use klamm_storage::turn::TakeResult;
 
 /// Exclusive access to the state machine, until it is dropped.
 struct Lease<H: Host, C: Coordinator + Default> {
     shard: Arc<Shard<H, C>>,
-    active: Option<Box<Active<C>>>,
+    active: Option<Box<ActiveState<C>>>,
 }
 
 impl<H: Host, C: Coordinator + Default> Lease<H, C> {
-    fn active(&mut self) -> &mut Active<C> {
+    fn active(&mut self) -> &mut ActiveState<C> {
         self.active.as_mut().expect("a lease holds the state machine until it is dropped")
     }
 }
@@ -44,7 +44,7 @@ impl<H: Host, C: Coordinator + Default> Drop for Lease<H, C> {
         if std::thread::panicking() {
             drop(PanicGuard(&self.shard));
         } else {
-            self.shard.give_back(active);
+            self.shard.release(active);
         }
     }
 }
@@ -57,27 +57,29 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
 
     /// Like [`Shard::call`], for a command whose records belong to a producer's transaction. If the log would
     /// reject the records, its error is the inner error and the command does not run.
-    pub(crate) async fn answer_in_transaction<A>(
+    pub(crate) async fn call_in_transaction<A>(
         self: &Arc<Self>,
-        question: Question<C, A>,
+        request: CoordinatorRequest<C, A>,
         id: ProducerId,
         epoch: ProducerEpoch,
-    ) -> Result<Result<A, AppendError>, Unavailable> {
+    ) -> Result<Result<A, AppendError>, CoordinatorUnavailable> {
         let mut lease = self.lease().await?;
-        let host = &self.world.host;
+        let host = &self.shared.host;
         let check = self.partition.with_log(host, move |log| log.check_transaction(id, epoch));
-        if let Err(refused) = check.await.ok_or(Unavailable::Lost)? {
-            return Ok(Err(refused));
+        if let Err(error) = check.await.ok_or(CoordinatorUnavailable::NotCoordinator)? {
+            return Ok(Err(error));
         }
         if self.commits.has_failed() {
-            return Err(Unavailable::Lost);
+            return Err(CoordinatorUnavailable::NotCoordinator);
         }
-        let (asker, answer) = oneshot::channel();
-        let dirty = self.process(lease.active(), Work::Command(question.command, asker));
+        let (sender, receiver) = oneshot::channel();
+        let dirty = self.process(lease.active(), ShardWork::Command(request.command, sender));
         drop(lease);
         // The lease is dropped first, because this may flush on the current thread.
-        let reply = super::committed(host, dirty, answer).await.unwrap_or(Err(Unavailable::Lost))?;
-        Ok(Ok((question.answer)(reply)))
+        let reply = super::commit_and_wait(host, dirty, receiver)
+            .await
+            .unwrap_or(Err(CoordinatorUnavailable::NotCoordinator))?;
+        Ok(Ok((request.extract_response)(reply)))
     }
 
     /// Ends a producer's transaction by appending its marker. Returns once the marker is committed, or
@@ -87,62 +89,67 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         marker: ValidatedBatch,
         transaction_version: i16,
         is_commit: bool,
-    ) -> Result<AppendResult, Unavailable> {
+    ) -> Result<AppendResult, CoordinatorUnavailable> {
         let mut lease = self.lease().await?;
-        let host = &self.world.host;
+        let host = &self.shared.host;
         let origin = AppendOrigin::Marker { transaction_version };
-        match self.partition.refusal(host, marker.clone(), origin).await {
+        match self.partition.check_append(host, marker.clone(), origin).await {
             None => {}
-            Some(AppendFailure::Closed | AppendFailure::TimedOut) => return Err(Unavailable::Lost),
-            Some(refused) => return Ok(Err(refused)),
+            Some(AppendFailure::Closed | AppendFailure::TimedOut) => {
+                return Err(CoordinatorUnavailable::NotCoordinator);
+            }
+            Some(failure) => return Ok(Err(failure)),
         }
         if self.commits.has_failed() {
-            return Err(Unavailable::Lost);
+            return Err(CoordinatorUnavailable::NotCoordinator);
         }
         let active = lease.active();
         let id = marker.header.producer_id;
         let end = active.end.plus(1);
-        let (owner, answer) = Waiting::begin(Some(self.commits.clone()));
+        let (owner, receiver) = OneshotOwner::channel(Some(self.commits.clone()));
         let slot = end.0 as u64;
-        let ticket = Ticket { slot, place: (0, 0), waits_for_commit: true, deadline: Ticket::NO_DEADLINE };
+        let ticket =
+            Ticket { slot, response_index: (0, 0), waits_for_commit: true, deadline: Ticket::NO_DEADLINE };
         let group = AppendGroup { batches: vec![marker], tickets: vec![ticket], origin };
         let mut dirty = None;
-        match self.partition.append_in_turn(host, group, &owner).await.pop().flatten() {
+        match self.partition.append_when_free(host, group, &owner).await.pop().flatten() {
             // Nothing was written and the files are unchanged, so the state machine stays unchanged too.
-            Some(Err(refused @ AppendFailure::Refused(_))) if !self.partition.is_offline() => {
-                return Ok(Err(refused));
+            Some(Err(failure @ AppendFailure::Refused(_))) if !self.partition.is_offline() => {
+                return Ok(Err(failure));
             }
             Some(result) => {
-                owner.leave(Completion { slot, place: ticket.place, result });
+                owner.complete(Completion { slot, response_index: ticket.response_index, result });
                 owner.wake();
             }
-            None => dirty = Some(self.partition.want_commit(host)),
+            None => dirty = Some(self.partition.request_commit(host)),
         }
         // If the marker turns out not to be in the log, the state machine is reloaded.
         active.end = end;
         active.machine.end_transaction(id, is_commit);
         drop(lease);
-        super::committed(host, dirty, answer).await.map_err(|_| Unavailable::Lost)
+        super::commit_and_wait(host, dirty, receiver)
+            .await
+            .map_err(|_| CoordinatorUnavailable::NotCoordinator)
     }
 
-    async fn lease(self: &Arc<Self>) -> Result<Lease<H, C>, Unavailable> {
-        let lent = match self.turn.take() {
-            Found::Free(active) if !self.is_over() => {
+    async fn lease(self: &Arc<Self>) -> Result<Lease<H, C>, CoordinatorUnavailable> {
+        let receiver = match self.lock.take() {
+            TakeResult::Free(active) if !self.must_unload() => {
                 return Ok(Lease { shard: self.clone(), active: Some(active) });
             }
-            Found::Free(active) => return Err(self.give_up(active)),
-            Found::Taken(left) => {
-                let (sender, lent) = oneshot::channel();
+            TakeResult::Free(active) => return Err(self.unload(active)),
+            TakeResult::Taken(queue) => {
+                let (sender, receiver) = oneshot::channel();
                 let shard = self.clone();
-                left.push(Work::Lend(Box::new(move |active| {
+                queue.push(ShardWork::Lend(Box::new(move |active| {
                     let lease = Lease { shard, active: Some(active) };
                     // The caller may have stopped waiting.
                     sender.send(lease).err().and_then(|mut lease| lease.active.take())
                 })));
-                lent
+                receiver
             }
-            Found::Closed => return Err(self.unavailable()),
+            TakeResult::Closed => return Err(self.unavailable()),
         };
-        lent.await.map_err(|_| Unavailable::Lost)
+        receiver.await.map_err(|_| CoordinatorUnavailable::NotCoordinator)
     }
 }

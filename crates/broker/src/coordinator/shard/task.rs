@@ -15,38 +15,38 @@ use klamm_protocol::time::MonoMs;
 use tokio::sync::watch;
 
 use super::super::SKIP_CORRUPT;
-use super::super::loader::{self, Loaded, Missing};
-use super::{Active, Shard, Timers, Work};
+use super::super::loader::{self, MissingRecords, ReplayedPartition};
+use super::{ActiveState, Shard, ShardWork, Timers};
 use klamm_host::{Host, Pool};
 
 /// The delay before reloading after a failed load, or after a load that no successful append followed.
-const RELOAD_MS: u64 = 500;
+const RELOAD_DELAY_MS: u64 = 500;
 /// How many times the delay doubles for consecutive loads that no successful append followed.
 const RELOAD_DOUBLINGS_MAX: u32 = 4;
 /// An error is logged once per this many failed loads.
-const LOADS_PER_COMPLAINT: u32 = 120;
+const FAILED_LOADS_PER_LOG_LINE: u32 = 120;
 
 impl<H: Host, C: Coordinator + Default> Shard<H, C> {
     pub(super) async fn run(self: Arc<Self>, mut stop: watch::Receiver<bool>) {
-        let host = self.world.host.clone();
+        let host = self.shared.host.clone();
         let mut failed_count = 0;
-        let mut fruitless_count = 0;
+        let mut loads_without_append = 0;
         while !*stop.borrow() && !self.is_closed() {
-            let pause_ms = if self.load(failed_count % LOADS_PER_COMPLAINT == 0).await {
+            let pause_ms = if self.load(failed_count % FAILED_LOADS_PER_LOG_LINE == 0).await {
                 failed_count = 0;
                 self.serve(&mut stop).await;
                 if self.commits.has_appended() {
-                    fruitless_count = 0;
+                    loads_without_append = 0;
                     continue;
                 }
                 if *stop.borrow() || self.is_closed() {
                     break;
                 }
-                fruitless_count += 1;
-                RELOAD_MS << RELOAD_DOUBLINGS_MAX.min(fruitless_count - 1)
+                loads_without_append += 1;
+                RELOAD_DELAY_MS << RELOAD_DOUBLINGS_MAX.min(loads_without_append - 1)
             } else {
                 failed_count += 1;
-                RELOAD_MS
+                RELOAD_DELAY_MS
             };
             tokio::select! { biased;
                 _ = stop.changed() => {}
@@ -58,10 +58,10 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
 
     /// Fires timers until a reload is due or the shard shuts down.
     async fn serve(self: &Arc<Self>, stop: &mut watch::Receiver<bool>) {
-        let host = self.world.host.clone();
-        while !*stop.borrow() && !self.turn.is_closed() {
-            if self.is_over() {
-                self.check_whether_over();
+        let host = self.shared.host.clone();
+        while !*stop.borrow() && !self.lock.is_closed() {
+            if self.must_unload() {
+                self.trigger_unload_check();
             }
             let timer_at = MonoMs(self.timer_at_ms.load(Ordering::SeqCst));
             tokio::select! { biased;
@@ -70,7 +70,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 () = host.sleep_until(timer_at) => {
                     // The thread that fires the timer publishes the next deadline.
                     self.timer_at_ms.store(u64::MAX, Ordering::SeqCst);
-                    self.leave(Work::Timers);
+                    self.run_or_queue(ShardWork::Timers);
                 }
             }
         }
@@ -78,26 +78,26 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
 
     /// Replays the partition. Returns false if it cannot be loaded at present, and logs the reason if
     /// `should_log` is set.
-    async fn load(self: &Arc<Self>, may_complain: bool) -> bool {
+    async fn load(self: &Arc<Self>, should_log: bool) -> bool {
         // Fail all deferred responses.
         self.commits.fail();
         // Wait for all in-flight appends.
-        if self.partition.with_log(&self.world.host, |_| ()).await.is_none() {
+        if self.partition.with_log(&self.shared.host, |_| ()).await.is_none() {
             return false;
         }
         // The state machine acts on what it loads, so all of it must be committed. The next leader may
         // truncate anything else.
-        if !self.partition.committed(&self.world.host).await {
+        if !self.partition.committed(&self.shared.host).await {
             return false;
         }
         let view = self.partition.view.clone();
-        let buffer_bytes = self.world.load_buffer_bytes;
+        let buffer_bytes = self.shared.load_buffer_bytes;
         let load = move || loader::load::<C>(&view, buffer_bytes);
-        let loaded = self.world.host.offload(Pool::ColdRead, load).await;
-        let Loaded { mut machine, end, record_count, missing } = match loaded {
+        let loaded = self.shared.host.offload(Pool::ColdRead, load).await;
+        let ReplayedPartition { mut machine, end, record_count, missing } = match loaded {
             Ok(loaded) => loaded,
             Err(error) => {
-                if may_complain {
+                if should_log {
                     tracing::error!(
                         topic = %self.partition.topic, partition = %self.partition.index, %error,
                         "cannot load a coordinator partition; its groups are unavailable until it can \
@@ -109,17 +109,17 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             }
         };
         // If this broker has become a follower, its log may contain the new leader's uncommitted records.
-        if !self.partition.is_led() {
+        if !self.partition.is_leader() {
             return false;
         }
-        if !missing.is_empty() && !self.goes_on_without(&mut machine, &missing, may_complain) {
+        if !missing.is_empty() && !self.skip_missing_if_allowed(&mut machine, &missing, should_log) {
             return false;
         }
         tracing::debug!(
             topic = %self.partition.topic, partition = %self.partition.index, record_count,
             "loaded a coordinator partition"
         );
-        let mut active = Box::new(Active {
+        let mut active = Box::new(ActiveState {
             machine,
             timers: Timers::new(),
             waiting: BTreeMap::new(),
@@ -127,27 +127,32 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             end,
             out: Outcome::default(),
         });
-        self.commits.begin(end);
+        self.commits.reset(end);
         let mut out = Outcome::default();
         self.with_context(|cx| active.machine.loaded(cx, &mut out));
-        let dirty = self.carry_out(&mut active, out);
-        self.give_back(active);
+        let dirty = self.apply_outcome(&mut active, out);
+        self.release(active);
         if let Some(dir) = dirty {
-            dir.want_round();
+            dir.request_round();
         }
         true
     }
 
     /// Logs the unreadable records, and returns true if the operator has allowed the state machine to
     /// continue without them.
-    fn goes_on_without(&self, machine: &mut C, missing: &[Missing<C::Record>], may_complain: bool) -> bool {
+    fn skip_missing_if_allowed(
+        &self,
+        machine: &mut C,
+        missing: &[MissingRecords<C::Record>],
+        should_log: bool,
+    ) -> bool {
         let topic = &self.partition.topic;
         let index = self.partition.index;
         let name = format!("{topic}-{index}");
-        let is_let = self.world.skips_corrupt.load().contains(&name);
-        for Missing { offset, because, records } in missing {
-            if !is_let {
-                if may_complain {
+        let is_allowed = self.shared.skip_corrupt_partitions.load().contains(&name);
+        for MissingRecords { offset, reason: because, records } in missing {
+            if !is_allowed {
+                if should_log {
                     tracing::error!(
                         %topic, partition = %index, error = %because, about = ?records,
                         "cannot load a coordinator partition because it has unreadable records; \
@@ -157,13 +162,13 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 }
                 continue;
             }
-            let forgotten = machine.go_on_without(*offset, records.as_deref());
+            let forgotten = machine.handle_replay_gap(*offset, records.as_deref());
             tracing::error!(
                 %topic, partition = %index, error = %because, about = ?records, ?forgotten,
                 "skipped unreadable records in a coordinator partition because it is listed in \
                  {SKIP_CORRUPT}"
             );
         }
-        is_let
+        is_allowed
     }
 }

@@ -10,18 +10,18 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use klamm_coordinator::contract::{At, Coordinator, Outcome};
+use klamm_coordinator::contract::{Coordinator, Outcome, RecordPosition};
 use klamm_coordinator::record::Codec;
 use klamm_log::{AppendOrigin, trusted_batch};
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::BatchBuilder;
 use klamm_protocol::wire::EncodeError;
 
-use super::{Active, Shard, Unavailable};
+use super::{ActiveState, CoordinatorUnavailable, Shard};
 use klamm_host::Host;
 use klamm_storage::log_dir::DirState;
 use klamm_storage::partition::acks::AppendOwner;
-use klamm_storage::partition::{Append, AppendFailure, AppendGroup, Ticket};
+use klamm_storage::partition::{AppendFailure, AppendGroup, AppendOutcome, Ticket};
 
 /// The target size of a batch when an outcome's records may be split across batches.
 const BATCH_BYTES: usize = 512 * 1024;
@@ -29,15 +29,19 @@ const BATCH_BYTES: usize = 512 * 1024;
 impl<H: Host, C: Coordinator + Default> Shard<H, C> {
     /// Appends and applies the records, and holds the responses until they are committed. Returns the
     /// directory that needs a commit, if any.
-    pub(super) fn carry_out(&self, active: &mut Active<C>, mut out: Outcome<C>) -> Option<Arc<DirState>> {
+    pub(super) fn apply_outcome(
+        &self,
+        active: &mut ActiveState<C>,
+        mut out: Outcome<C>,
+    ) -> Option<Arc<DirState>> {
         self.set_timers(active, &mut out);
-        let (dirty, refused) = self.write(active, &mut out);
-        if let Some(because) = refused {
-            self.withdraw(active, &mut out, because);
+        let (dirty, rejection) = self.write(active, &mut out);
+        if let Some(reason) = rejection {
+            self.handle_rejection(active, &mut out, reason);
         }
         for (key, reply) in out.replies.drain(..) {
-            if let Some(asker) = active.waiting.remove(&key) {
-                self.commits.hold(active.end, asker, reply);
+            if let Some(sender) = active.waiting.remove(&key) {
+                self.commits.hold(active.end, sender, reply);
             }
         }
         for effect in out.effects.drain(..) {
@@ -47,32 +51,37 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         dirty
     }
 
-    fn set_timers(&self, active: &mut Active<C>, out: &mut Outcome<C>) {
+    fn set_timers(&self, active: &mut ActiveState<C>, out: &mut Outcome<C>) {
         if out.timers.is_empty() {
             return;
         }
-        let first_before = active.timers.next();
-        out.timers.drain(..).for_each(|op| active.timers.change(op));
-        if active.timers.next() != first_before {
-            self.tell_timer(active);
+        let first_before = active.timers.next_deadline();
+        out.timers.drain(..).for_each(|op| active.timers.apply(op));
+        if active.timers.next_deadline() != first_before {
+            self.publish_next_timer(active);
         }
     }
 
     /// Handles the records left in `out`, which the log rejected. Their callers get an error, and the state
     /// machine reverts its other changes.
-    fn withdraw(&self, active: &mut Active<C>, out: &mut Outcome<C>, because: Unavailable) {
+    fn handle_rejection(
+        &self,
+        active: &mut ActiveState<C>,
+        out: &mut Outcome<C>,
+        reason: CoordinatorUnavailable,
+    ) {
         for (key, _) in out.replies.drain(..) {
-            if let Some(asker) = active.waiting.remove(&key) {
+            if let Some(sender) = active.waiting.remove(&key) {
                 // The caller may have stopped waiting.
-                let _ = asker.send(Err(because));
+                let _ = sender.send(Err(reason));
             }
         }
         out.effects.clear();
         let records = std::mem::take(&mut out.records);
-        if !C::OUTLIVES_REFUSALS {
+        if !C::SURVIVES_REJECTED_APPEND {
             return;
         }
-        self.with_context(|cx| active.machine.refused(cx, &records, out));
+        self.with_context(|cx| active.machine.on_append_rejected(cx, &records, out));
         debug_assert!(
             out.records.is_empty(),
             "a state machine must not write records in response to a rejection"
@@ -83,16 +92,16 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
     /// Appends and applies the records. Rejected records stay in `out`, and the reason is returned.
     fn write(
         &self,
-        active: &mut Active<C>,
+        active: &mut ActiveState<C>,
         out: &mut Outcome<C>,
-    ) -> (Option<Arc<DirState>>, Option<Unavailable>) {
+    ) -> (Option<Arc<DirState>>, Option<CoordinatorUnavailable>) {
         let is_divisible = std::mem::take(&mut out.is_divisible);
         let transaction = out.transaction.take();
         let records = &mut out.records;
         let mut dirty = None;
-        let mut refused = None;
+        let mut rejection = None;
         let builder = || {
-            let builder = BatchBuilder::new().codec(self.world.codec);
+            let builder = BatchBuilder::new().codec(self.shared.codec);
             match transaction {
                 Some((id, epoch)) => builder.producer(id, epoch, -1).transactional(),
                 None => builder,
@@ -100,15 +109,15 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         };
         // Records that may be split are small, so the last one cannot take a batch from half the limit to
         // above it.
-        let batch_bytes = BATCH_BYTES.min(self.world.batch_bytes_max.load(Ordering::Relaxed) / 2);
-        let now_ms = self.world.host.wall().0;
+        let batch_bytes = BATCH_BYTES.min(self.shared.batch_bytes_max.load(Ordering::Relaxed) / 2);
+        let now_ms = self.shared.host.wall().0;
         let mut batch = builder();
         let mut end = active.end;
-        let mut taken = 0;
+        let mut accepted_count = 0;
         for (index, record) in records.iter().enumerate() {
             if let Err(error) = push(&mut batch, record, now_ms) {
                 tracing::error!(%error, "cannot encode a coordinator record");
-                refused = Some(Unavailable::TooLarge);
+                rejection = Some(CoordinatorUnavailable::TooLarge);
                 break;
             }
             end = end.plus(1);
@@ -116,60 +125,66 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             if is_last || is_divisible && batch.size_bytes() >= batch_bytes {
                 let full = std::mem::replace(&mut batch, builder());
                 match self.append(full, end) {
-                    Ok(wanting) => dirty = wanting.or(dirty),
-                    Err(because) => {
-                        refused = Some(because);
+                    Ok(dir) => dirty = dir.or(dirty),
+                    Err(reason) => {
+                        rejection = Some(reason);
                         break;
                     }
                 }
-                taken = index + 1;
+                accepted_count = index + 1;
             }
         }
-        for (offset, record) in (active.end.0..).zip(records.drain(..taken)) {
-            let at = At { offset: Offset(offset), transaction: transaction.map(|(id, _)| id) };
+        for (offset, record) in (active.end.0..).zip(records.drain(..accepted_count)) {
+            let at = RecordPosition { offset: Offset(offset), transaction: transaction.map(|(id, _)| id) };
             active.machine.apply(at, &record);
             active.end = Offset(offset + 1);
         }
-        if refused.is_some() && !C::OUTLIVES_REFUSALS {
+        if rejection.is_some() && !C::SURVIVES_REJECTED_APPEND {
             self.commits.fail();
         }
-        (dirty, refused)
+        (dirty, rejection)
     }
 
     /// Appends one batch, after which the log end offset is `end`. An error means that nothing was written
     /// and the files are unchanged.
-    fn append(&self, batch: BatchBuilder, end: Offset) -> Result<Option<Arc<DirState>>, Unavailable> {
+    fn append(
+        &self,
+        batch: BatchBuilder,
+        end: Offset,
+    ) -> Result<Option<Arc<DirState>>, CoordinatorUnavailable> {
         let batch = trusted_batch(batch.build()).expect("the batch was just built");
-        if C::OUTLIVES_REFUSALS && batch.bytes.len() > self.world.batch_bytes_max.load(Ordering::Relaxed) {
-            return Err(Unavailable::TooLarge);
+        if C::SURVIVES_REJECTED_APPEND
+            && batch.bytes.len() > self.shared.batch_bytes_max.load(Ordering::Relaxed)
+        {
+            return Err(CoordinatorUnavailable::TooLarge);
         }
         // A record that cannot be committed would hold up every later response, even to reads.
-        if C::OUTLIVES_REFUSALS && !self.partition.has_enough_in_sync() {
-            return Err(Unavailable::NotReplicated);
+        if C::SURVIVES_REJECTED_APPEND && !self.partition.has_enough_in_sync() {
+            return Err(CoordinatorUnavailable::NotReplicated);
         }
         let ticket = Ticket {
             slot: end.0 as u64,
-            place: (0, 0),
+            response_index: (0, 0),
             waits_for_commit: true,
             deadline: Ticket::NO_DEADLINE,
         };
         let group =
             AppendGroup { batches: vec![batch], tickets: vec![ticket], origin: AppendOrigin::Coordinator };
         let owner: Arc<dyn AppendOwner> = self.commits.clone();
-        Ok(match self.partition.append_here(&self.world.host, group, &owner) {
-            Append::Queued => None,
-            Append::Done(results) => match results.into_iter().next() {
+        Ok(match self.partition.append_blocking(&self.shared.host, group, &owner) {
+            AppendOutcome::Queued => None,
+            AppendOutcome::Done(results) => match results.into_iter().next() {
                 Some(Some(Err(AppendFailure::Refused(_))))
-                    if C::OUTLIVES_REFUSALS && !self.partition.is_offline() =>
+                    if C::SURVIVES_REJECTED_APPEND && !self.partition.is_offline() =>
                 {
-                    return Err(Unavailable::Lost);
+                    return Err(CoordinatorUnavailable::NotCoordinator);
                 }
                 Some(Some(result)) => {
-                    self.commits.note(end, &result);
+                    self.commits.record_append(end, &result);
                     self.commits.wake();
                     None
                 }
-                Some(None) | None => Some(self.partition.want_commit(&self.world.host)),
+                Some(None) | None => Some(self.partition.request_commit(&self.shared.host)),
             },
         })
     }

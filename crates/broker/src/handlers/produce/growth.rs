@@ -13,7 +13,7 @@ use klamm_host::Host;
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::records::ValidatedBatch;
 
-use crate::handlers::context::Context;
+use crate::handlers::context::RequestContext;
 use crate::request::limits::fair::Holding;
 use crate::request::{CloseReason, too_large};
 
@@ -23,26 +23,30 @@ pub(super) const FREE_GROWTH_BYTES: usize = 1024 * 1024;
 
 /// The number of bytes by which the batches of one request have grown, and the memory reserved for them.
 #[derive(Default)]
-pub(super) struct Growth {
+pub(super) struct RecompressionGrowth {
     bytes: usize,
-    holding: Option<Holding>,
+    reservation: Option<Holding>,
 }
 
-struct Reserved {
+struct ReservedBytes {
     bytes: Bytes,
-    _holding: Arc<Holding>,
+    _reservation: Arc<Holding>,
 }
 
-impl AsRef<[u8]> for Reserved {
+impl AsRef<[u8]> for ReservedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Growth {
+impl RecompressionGrowth {
     /// Adds a batch's growth. Returns `false` if the budget is exhausted, in which case the caller must
     /// restart the request after [`Self::wait`].
-    pub(super) fn add<H: Host>(&mut self, cx: &Context<H>, more_bytes: usize) -> Result<bool, CloseReason> {
+    pub(super) fn add<H: Host>(
+        &mut self,
+        cx: &RequestContext<H>,
+        more_bytes: usize,
+    ) -> Result<bool, CloseReason> {
         let bytes_max = cx.broker.config.response_bytes_max;
         // The check precedes the addition, because a topic may allow a single batch that exceeds the limit.
         if self.bytes > bytes_max {
@@ -52,26 +56,26 @@ impl Growth {
         if self.bytes <= FREE_GROWTH_BYTES {
             return Ok(true);
         }
-        let holding =
-            self.holding.get_or_insert_with(|| cx.broker.response_memory.holding(cx.session.owner()));
-        holding.pin();
-        let missing_bytes = self.bytes.min(bytes_max).saturating_sub(holding.amount());
-        Ok(missing_bytes == 0 || holding.try_grow(missing_bytes, cx.broker.host.mono(), false))
+        let reservation =
+            self.reservation.get_or_insert_with(|| cx.broker.response_memory.holding(cx.session.owner()));
+        reservation.pin();
+        let missing_bytes = self.bytes.min(bytes_max).saturating_sub(reservation.amount());
+        Ok(missing_bytes == 0 || reservation.try_grow(missing_bytes, cx.broker.host.mono(), false))
     }
 
     /// Releases the reservation, then waits for twice as much memory as the last attempt had reached.
-    pub(super) async fn wait<H: Host>(&mut self, cx: &Context<H>) {
+    pub(super) async fn wait<H: Host>(&mut self, cx: &RequestContext<H>) {
         let wanted_bytes = (2 * self.bytes).min(cx.broker.config.response_bytes_max);
         *self = Self::default();
-        self.holding.insert(cx.reserve(wanted_bytes).await).pin();
+        self.reservation.insert(cx.reserve_response_memory(wanted_bytes).await).pin();
     }
 
     /// Keeps the reservation for as long as any of the batches exists.
-    pub(super) fn tie_to<'a>(&mut self, batches: impl Iterator<Item = &'a mut ValidatedBatch>) {
-        let Some(holding) = self.holding.take().map(Arc::new) else { return };
+    pub(super) fn attach_to<'a>(&mut self, batches: impl Iterator<Item = &'a mut ValidatedBatch>) {
+        let Some(reservation) = self.reservation.take().map(Arc::new) else { return };
         for batch in batches {
             let bytes = std::mem::take(&mut batch.bytes);
-            batch.bytes = Bytes::from_owner(Reserved { bytes, _holding: holding.clone() });
+            batch.bytes = Bytes::from_owner(ReservedBytes { bytes, _reservation: reservation.clone() });
         }
     }
 }

@@ -19,35 +19,35 @@ use klamm_protocol::messages::produce::{PartitionProduceResponse, ProduceRespons
 use klamm_protocol::records::ValidatedBatch;
 use klamm_protocol::wire::WireStr;
 
-use super::{Entry, put_result};
+use super::{PendingBatch, write_result};
 use crate::broker::Broker;
 use crate::request::CloseReason;
-use crate::request::{Handled, Meta, Response};
+use crate::request::{HandlerOutcome, RequestMeta, Response};
 use crate::transactions::admission::{Claim, ClientLevel, admit};
 use crate::transactions::chunks::in_chunks;
 use klamm_host::Host;
 
 /// A produce request that is waiting for verification by the transaction coordinator.
 pub(crate) struct UnverifiedProduce {
-    pub(super) meta: Meta,
+    pub(super) meta: RequestMeta,
     pub(super) response: ProduceResponse,
-    pub(super) entries: Vec<Entry>,
+    pub(super) entries: Vec<PendingBatch>,
     pub(super) transactional_id: WireStr,
     pub(super) producer: Producer,
     /// `false` for acks=0.
-    pub(super) is_answered: bool,
+    pub(super) expects_response: bool,
     /// Whether a partition was already rejected during validation.
     pub(super) has_failed: bool,
 }
 
 impl UnverifiedProduce {
     /// Verifies the partitions with the coordinator, appends the accepted batches and builds the response.
-    pub(crate) async fn run<H: Host>(mut self, broker: Arc<Broker<H>>) -> Handled {
-        let level = ClientLevel::of_produce(self.meta.version);
+    pub(crate) async fn run<H: Host>(mut self, broker: Arc<Broker<H>>) -> HandlerOutcome {
+        let level = ClientLevel::for_produce(self.meta.version);
         // Non-transactional batches in the same request need no verification.
-        let (joining, plain): (Vec<Entry>, Vec<Entry>) =
+        let (transactional, non_transactional): (Vec<PendingBatch>, Vec<PendingBatch>) =
             self.entries.drain(..).partition(|entry| is_transactional(&entry.batch));
-        let claims: Vec<Claim> = joining
+        let claims: Vec<Claim> = transactional
             .iter()
             .map(|entry| Claim {
                 partition: entry.partition.clone(),
@@ -55,67 +55,73 @@ impl UnverifiedProduce {
             })
             .collect();
         let admitted = admit(&broker, &self.transactional_id, self.producer, &claims, level).await;
-        let mut appended = plain;
+        let mut to_append = non_transactional;
         let mut has_failed = self.has_failed;
-        for (entry, admitted) in joining.into_iter().zip(admitted) {
+        for (entry, admitted) in transactional.into_iter().zip(admitted) {
             match admitted {
-                Ok(()) => appended.push(entry),
+                Ok(()) => to_append.push(entry),
                 Err(error) => {
                     has_failed = true;
-                    refuse(self.place(entry.ticket.place), error, level);
+                    write_verification_error(
+                        self.partition_response(entry.ticket.response_index),
+                        error,
+                        level,
+                    );
                 }
             }
         }
-        let batches = appended.iter().map(|entry| &entry.batch);
-        broker.metrics.note_batches(batches);
-        let places: Vec<_> = appended.iter().map(|entry| entry.ticket.place).collect();
-        let broker_of_appends = &broker;
-        let appends = appended.into_iter().map(|Entry { partition, batch, ticket }| async move {
-            let host = &broker_of_appends.host;
+        let batches = to_append.iter().map(|entry| &entry.batch);
+        broker.metrics.record_batches(batches);
+        let positions: Vec<_> = to_append.iter().map(|entry| entry.ticket.response_index).collect();
+        let broker_ref = &broker;
+        let appends = to_append.into_iter().map(|PendingBatch { partition, batch, ticket }| async move {
+            let host = &broker_ref.host;
             partition
                 .append_one(host, batch, AppendOrigin::Client, ticket.waits_for_commit, ticket.deadline)
                 .await
         });
-        for (place, result) in places.into_iter().zip(in_chunks(appends).await) {
+        for (position, result) in positions.into_iter().zip(in_chunks(appends).await) {
             has_failed |= result.is_err();
-            put_result(self.place(place), result);
+            write_result(self.partition_response(position), result);
         }
-        match self.is_answered {
+        match self.expects_response {
             true => self.meta.reply(&self.response),
-            false if has_failed => Handled::Close(CloseReason::UnacknowledgedFailure),
-            false => {
-                Handled::Reply(Response { parts: Vec::new(), meta: self.meta, outcome: Default::default() })
-            }
+            false if has_failed => HandlerOutcome::Close(CloseReason::UnacknowledgedFailure),
+            false => HandlerOutcome::Reply(Response {
+                parts: Vec::new(),
+                meta: self.meta,
+                outcome: Default::default(),
+            }),
         }
     }
 
-    fn place(&mut self, (topic, partition): (u32, u32)) -> &mut PartitionProduceResponse {
+    fn partition_response(&mut self, (topic, partition): (u32, u32)) -> &mut PartitionProduceResponse {
         &mut self.response.responses[topic as usize].partition_responses[partition as usize]
     }
 }
 
 /// Returns whether a batch may start a transaction in its partition, as far as can be determined without
 /// accessing the log.
-pub(super) fn may_begin<H: Host>(broker: &Broker<H>, entry: &Entry, version: i16) -> bool {
+pub(super) fn may_begin<H: Host>(broker: &Broker<H>, entry: &PendingBatch, version: i16) -> bool {
     let header = &entry.batch.header;
     is_transactional(&entry.batch)
         && !entry.partition.view.has_open_transaction(header.producer_id, header.producer_epoch)
-        && ClientLevel::of_produce(version).asks(broker)
+        && ClientLevel::for_produce(version).needs_verification(broker)
 }
 
 fn is_transactional(batch: &ValidatedBatch) -> bool {
     batch.header.attributes.is_transactional()
 }
 
-fn refuse(response: &mut PartitionProduceResponse, error: ErrorCode, level: ClientLevel) {
-    let is_old = level != ClientLevel::AddsPartitions;
+fn write_verification_error(response: &mut PartitionProduceResponse, error: ErrorCode, level: ClientLevel) {
+    let is_old_client = level != ClientLevel::AddsPartitions;
     let (code, message) = match error {
         ErrorCode::InvalidTxnState => (error, Some("Partition was not added to the transaction".to_owned())),
         ErrorCode::CoordinatorLoadInProgress
         | ErrorCode::CoordinatorNotAvailable
         | ErrorCode::NotCoordinator
         | ErrorCode::NetworkException => (ErrorCode::NotEnoughReplicas, Some(cannot_verify(error))),
-        ErrorCode::ConcurrentTransactions if is_old => {
+        ErrorCode::ConcurrentTransactions if is_old_client => {
             (ErrorCode::NotEnoughReplicas, Some(cannot_verify(error)))
         }
         error => (error, None),

@@ -12,74 +12,84 @@ use klamm_replication::leader::Assignment;
 use super::Applier;
 use crate::kraft::topic_names::is_internal;
 use klamm_host::{Host, Pool};
-use klamm_storage::log_dirs::{Marked, Wanted};
+use klamm_storage::log_dirs::{PartitionSpec, PendingDeletion};
 use klamm_storage::partition::registry::{LocalReplica, Topic, TopicIndex};
-use klamm_storage::partition::{FlushPolicy, Part, Role};
+use klamm_storage::partition::{FlushPolicy, ReplicationRole, Role};
 
-type Opened = BTreeMap<(TopicId, PartitionIndex), LocalReplica>;
+type OpenedReplicas = BTreeMap<(TopicId, PartitionIndex), LocalReplica>;
 
 impl<H: Host> Applier<H> {
-    pub(super) async fn create(&self, image: &MetadataImage, index: &mut TopicIndex, topics: &[&TopicImage]) {
-        let mut wanted = Vec::new();
+    pub(super) async fn create_topics(
+        &self,
+        image: &MetadataImage,
+        index: &mut TopicIndex,
+        topics: &[&TopicImage],
+    ) {
+        let mut specs = Vec::new();
         for topic in topics {
-            let config = self.config_of(image, &topic.name);
+            let config = self.topic_config(image, &topic.name);
             for (partition, state) in &topic.partitions {
                 if state.replicas.contains(&self.node) {
-                    wanted.push(self.wanted(topic, *partition, state, &config));
+                    specs.push(self.partition_spec(topic, *partition, state, &config));
                 }
             }
         }
-        let mut opened = self.open(wanted).await;
+        let mut opened = self.open(specs).await;
         for topic in topics {
-            let of = |index: &PartitionIndex| opened.remove(&(topic.id, *index)).unwrap_or_default();
-            let partitions = topic.partitions.keys().map(of).collect();
+            let replica_of = |index: &PartitionIndex| opened.remove(&(topic.id, *index)).unwrap_or_default();
+            let partitions = topic.partitions.keys().map(replica_of).collect();
             index.insert(Arc::new(Topic {
                 name: topic.name.clone(),
                 id: topic.id,
                 is_internal: is_internal(&topic.name),
-                config: ArcSwap::from_pointee(self.config_of(image, &topic.name)),
+                config: ArcSwap::from_pointee(self.topic_config(image, &topic.name)),
                 partitions: ArcSwap::from_pointee(partitions),
             }));
         }
     }
 
     /// Applies metadata changes to the partitions of an existing topic.
-    pub(super) async fn change(&self, topic: &Arc<Topic>, image: &TopicImage, changed: &[PartitionIndex]) {
+    pub(super) async fn update_partitions(
+        &self,
+        topic: &Arc<Topic>,
+        image: &TopicImage,
+        changed: &[PartitionIndex],
+    ) {
         let mut partitions = Vec::clone(&topic.partitions.load());
-        partitions.resize(image.partitions.len().max(partitions.len()), LocalReplica::Elsewhere);
+        partitions.resize(image.partitions.len().max(partitions.len()), LocalReplica::NotHosted);
         let config = TopicConfig::clone(&topic.config.load());
-        let mut wanted = Vec::new();
+        let mut specs = Vec::new();
         let mut marked = Vec::new();
         for index in changed {
-            let (Some(state), Some(place)) = (image.partitions.get(index), place_of(*index)) else {
+            let (Some(state), Some(position)) = (image.partitions.get(index), position_of(*index)) else {
                 continue;
             };
-            let is_here = state.replicas.contains(&self.node);
-            match &partitions[place] {
-                LocalReplica::Open(partition) if is_here && !partition.is_offline() => {
+            let is_assigned = state.replicas.contains(&self.node);
+            match &partitions[position] {
+                LocalReplica::Open(partition) if is_assigned && !partition.is_offline() => {
                     let role = self.role(state);
-                    let part = role.part();
-                    partition.follow_role(&self.host, role).await;
-                    self.published.shared.set(partition, part);
+                    let replication_role = role.replication_role();
+                    partition.update_role(&self.host, role).await;
+                    self.published.shared.set(partition, replication_role);
                 }
-                _ if is_here => wanted.push(self.wanted(image, *index, state, &config)),
-                LocalReplica::Elsewhere => {}
-                gone => {
-                    let gone = gone.clone();
-                    partitions[place] = LocalReplica::Elsewhere;
+                _ if is_assigned => specs.push(self.partition_spec(image, *index, state, &config)),
+                LocalReplica::NotHosted => {}
+                removed => {
+                    let removed = removed.clone();
+                    partitions[position] = LocalReplica::NotHosted;
                     // Unpublish the partition first, so that no request finds it while its files are deleted.
                     topic.partitions.store(Arc::new(partitions.clone()));
-                    marked.extend(self.delete(topic, *index, gone).await);
+                    marked.extend(self.delete(topic, *index, removed).await);
                 }
             }
         }
-        for ((_, index), partition) in self.open(wanted).await {
-            if let Some(place) = place_of(index) {
-                partitions[place] = partition;
+        for ((_, index), partition) in self.open(specs).await {
+            if let Some(position) = position_of(index) {
+                partitions[position] = partition;
             }
         }
         topic.partitions.store(Arc::new(partitions));
-        self.remove_later(marked);
+        self.schedule_removal(marked);
     }
 
     /// Reopens a partition that was closed for a move between log directories, in its current location.
@@ -94,9 +104,9 @@ impl<H: Host> Applier<H> {
             return;
         }
         let config = TopicConfig::clone(&topic.config.load());
-        let mut opened = self.open(vec![self.wanted(image, index, state, &config)]).await;
+        let mut opened = self.open(vec![self.partition_spec(image, index, state, &config)]).await;
         let mut partitions = Vec::clone(&topic.partitions.load());
-        if let Some(replica) = place_of(index).and_then(|position| partitions.get_mut(position)) {
+        if let Some(replica) = position_of(index).and_then(|position| partitions.get_mut(position)) {
             let reopened = opened.remove(&(topic.id, index)).unwrap_or_default();
             if let (Some(closed), Some(reopened)) = (replica.open(), reopened.open()) {
                 reopened.continue_from(closed, self.host.mono());
@@ -120,14 +130,14 @@ impl<H: Host> Applier<H> {
         }
     }
 
-    fn wanted(
+    fn partition_spec(
         &self,
         topic: &TopicImage,
         index: PartitionIndex,
         state: &PartitionImage,
         config: &TopicConfig,
-    ) -> Wanted {
-        Wanted {
+    ) -> PartitionSpec {
+        PartitionSpec {
             topic: topic.name.clone(),
             topic_id: topic.id,
             index,
@@ -139,39 +149,39 @@ impl<H: Host> Applier<H> {
         }
     }
 
-    async fn open(&self, wanted: Vec<Wanted>) -> Opened {
-        if wanted.is_empty() {
+    async fn open(&self, specs: Vec<PartitionSpec>) -> OpenedReplicas {
+        if specs.is_empty() {
             return BTreeMap::new();
         }
-        let parts: BTreeMap<_, _> =
-            wanted.iter().map(|one| ((one.topic_id, one.index), one.role.part())).collect();
+        let roles: BTreeMap<_, _> =
+            specs.iter().map(|spec| ((spec.topic_id, spec.index), spec.role.replication_role())).collect();
         let now = self.host.wall();
         let dirs = self.dirs.clone();
         let opened = {
             let host = self.host.clone();
             self.host
                 .offload(Pool::Flush, move || {
-                    dirs.open_all(wanted, now, |work, count| host.run_parallel(work, count))
+                    dirs.open_all(specs, now, |work, count| host.run_parallel(work, count))
                 })
                 .await
         };
         let mut local = BTreeMap::new();
         for (key, partition) in opened {
             if let Some(partition) = &partition {
-                self.published.shared.set(partition, parts[&key]);
+                self.published.shared.set(partition, roles[&key]);
             }
             local.insert(key, partition.map_or(LocalReplica::Unopened, LocalReplica::Open));
         }
         local
     }
 
-    pub(super) async fn delete_all(&self, topic: &Arc<Topic>) {
+    pub(super) async fn delete_topic(&self, topic: &Arc<Topic>) {
         let mut marked = Vec::new();
         for (index, replica) in topic.partitions.load().iter().enumerate() {
             let index = PartitionIndex(i32::try_from(index).unwrap_or(i32::MAX));
             marked.extend(self.delete(topic, index, replica.clone()).await);
         }
-        self.remove_later(marked);
+        self.schedule_removal(marked);
     }
 
     async fn delete(
@@ -179,19 +189,22 @@ impl<H: Host> Applier<H> {
         topic: &Arc<Topic>,
         index: PartitionIndex,
         replica: LocalReplica,
-    ) -> Option<Marked> {
+    ) -> Option<PendingDeletion> {
         let mut log = None;
         // A partition that could not be opened still has files to delete.
         if let Some(partition) = replica.open() {
-            self.published.shared.set(partition, Part::None);
+            self.published.shared.set(partition, ReplicationRole::None);
             log = partition.close(&self.host).await;
             partition.waiters.changed();
         }
         let dirs = self.dirs.clone();
-        let of = topic.clone();
+        let deleted_topic = topic.clone();
         // The suffix only has to differ from that of an earlier topic with the same name.
-        let mark = Uuid(self.host.random());
-        let marked = self.host.offload(Pool::Flush, move || dirs.mark_deleted(&of, index, log, mark)).await;
+        let suffix = Uuid(self.host.random());
+        let marked = self
+            .host
+            .offload(Pool::Flush, move || dirs.mark_deleted(&deleted_topic, index, log, suffix))
+            .await;
         marked.unwrap_or_else(|error| {
             tracing::error!(topic = %topic.name, partition = %index, %error, "failed to delete partition");
             None
@@ -199,6 +212,6 @@ impl<H: Host> Applier<H> {
     }
 }
 
-fn place_of(index: PartitionIndex) -> Option<usize> {
+fn position_of(index: PartitionIndex) -> Option<usize> {
     usize::try_from(index.0).ok()
 }

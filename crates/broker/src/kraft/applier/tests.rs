@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use klamm_cluster::config::{AlterOp, ConfigChange};
 use klamm_cluster::controller::{
     AlterConfigs, Controller, ControllerCommand, ControllerReply, ControllerSettings, CreatePartitions,
-    CreateTopics, DecisionContext, MorePartitions, NewTopic, NodeRegistration, RegisterBroker, TopicRef,
+    CreateTopics, DecisionContext, NewTopic, NodeRegistration, PartitionIncrease, RegisterBroker, TopicRef,
 };
 use klamm_cluster::image::FeatureRange;
 use klamm_cluster::replay::Replay;
@@ -21,26 +21,26 @@ use klamm_storage::partition::registry::LocalReplica;
 const NODE: NodeId = NodeId(1);
 
 /// A controller whose records are committed immediately.
-struct Deciding {
+struct TestController {
     controller: Controller,
     random: u64,
 }
 
-impl Deciding {
-    fn begin() -> Self {
+impl TestController {
+    fn new() -> Self {
         let settings = ControllerSettings {
             node: NODE,
             partition_count_default: 1,
             replication_factor_default: 1,
-            given: Arc::default(),
+            static_config: Arc::default(),
         };
         let mut this = Self { controller: Controller::new(settings, Replay::default()), random: 0 };
-        this.ask(ControllerCommand::Bootstrap(None));
+        this.execute(ControllerCommand::Bootstrap(None));
         let node = NodeRegistration {
             node: NODE,
             incarnation_id: Uuid(7),
             endpoints: Vec::new(),
-            features: FeatureRange::of_this_build(),
+            features: FeatureRange::all_supported(),
         };
         let register = RegisterBroker {
             node,
@@ -52,10 +52,10 @@ impl Deciding {
             replaces_dead: true,
             silent_brokers: Vec::new(),
         };
-        this.ask(ControllerCommand::RegisterBroker(register));
+        this.execute(ControllerCommand::RegisterBroker(register));
         let epoch = this.image().broker(NODE).expect("the broker is registered").epoch;
         let identity = klamm_cluster::controller::BrokerIdentity { node: NODE, epoch };
-        this.ask(ControllerCommand::UnfenceBroker(identity));
+        this.execute(ControllerCommand::UnfenceBroker(identity));
         this
     }
 
@@ -64,7 +64,7 @@ impl Deciding {
     }
 
     /// Executes `command` and returns the resulting image.
-    fn ask(&mut self, command: ControllerCommand) -> MetadataImage {
+    fn execute(&mut self, command: ControllerCommand) -> MetadataImage {
         let next_offset = self.image().next_offset();
         let mut random = || {
             self.random += 1;
@@ -72,17 +72,21 @@ impl Deciding {
         };
         let mut context = DecisionContext { next_offset, random: &mut random };
         let decision = self.controller.decide(&mut context, command);
-        for (at, record) in (next_offset.0..).map(Offset).zip(&decision.records) {
-            self.controller.apply(at, record);
+        for (offset, record) in (next_offset.0..).map(Offset).zip(&decision.records) {
+            self.controller.apply(offset, record);
         }
         let errors = match decision.reply {
-            ControllerReply::CreateTopics(all) => all.into_iter().filter_map(|(_, one)| one.err()).collect(),
-            ControllerReply::AlterConfigs(all) => all.into_iter().filter_map(|(_, one)| one.err()).collect(),
-            ControllerReply::CreatePartitions(all) => {
-                all.into_iter().filter_map(|(_, one)| one.err()).collect()
+            ControllerReply::CreateTopics(results) => {
+                results.into_iter().filter_map(|(_, result)| result.err()).collect()
             }
-            ControllerReply::DeleteTopics(all) => {
-                all.into_iter().filter_map(|one| one.result.err()).collect()
+            ControllerReply::AlterConfigs(results) => {
+                results.into_iter().filter_map(|(_, result)| result.err()).collect()
+            }
+            ControllerReply::CreatePartitions(results) => {
+                results.into_iter().filter_map(|(_, result)| result.err()).collect()
+            }
+            ControllerReply::DeleteTopics(results) => {
+                results.into_iter().filter_map(|result| result.result.err()).collect()
             }
             _ => Vec::new(),
         };
@@ -98,22 +102,28 @@ impl Deciding {
             assignments: Vec::new(),
             configs: Vec::new(),
         };
-        self.ask(ControllerCommand::CreateTopics(CreateTopics { topics: vec![topic], validate_only: false }))
+        self.execute(ControllerCommand::CreateTopics(CreateTopics {
+            topics: vec![topic],
+            validate_only: false,
+        }))
     }
 
     fn delete(&mut self, name: &str) -> MetadataImage {
-        self.ask(ControllerCommand::DeleteTopics(vec![TopicRef::Name(name.to_owned())]))
+        self.execute(ControllerCommand::DeleteTopics(vec![TopicRef::Name(name.to_owned())]))
     }
 
-    fn grow(&mut self, name: &str, total_count: i32) -> MetadataImage {
-        let topics = vec![MorePartitions { name: name.to_owned(), total_count, assignments: None }];
-        self.ask(ControllerCommand::CreatePartitions(CreatePartitions { topics, validate_only: false }))
+    fn add_partitions(&mut self, name: &str, total_count: i32) -> MetadataImage {
+        let topics = vec![PartitionIncrease { name: name.to_owned(), total_count, assignments: None }];
+        self.execute(ControllerCommand::CreatePartitions(CreatePartitions { topics, validate_only: false }))
     }
 
-    fn configure(&mut self, of: ConfigResource, name: &str, value: &str) -> MetadataImage {
+    fn configure(&mut self, resource: ConfigResource, name: &str, value: &str) -> MetadataImage {
         let change = ConfigChange { name: name.to_owned(), op: AlterOp::Set, value: Some(value.to_owned()) };
-        let resources = vec![(of, vec![change])];
-        self.ask(ControllerCommand::IncrementalAlterConfigs(AlterConfigs { resources, validate_only: false }))
+        let resources = vec![(resource, vec![change])];
+        self.execute(ControllerCommand::IncrementalAlterConfigs(AlterConfigs {
+            resources,
+            validate_only: false,
+        }))
     }
 }
 
@@ -122,37 +132,37 @@ async fn applier(host: &SimHost, dir: &str) -> Applier<SimHost> {
     let disk = host.disk();
     let path = PathBuf::from(dir);
     let dirs = host.offload(Pool::Flush, move || {
-        let mut drawn = 100;
-        let draw = || {
-            drawn += 1;
-            Uuid(drawn)
+        let mut counter = 100;
+        let next_uuid = || {
+            counter += 1;
+            Uuid(counter)
         };
-        let dirs = LogDirs::open(disk, std::slice::from_ref(&path), &path, NODE, None, draw)
+        let dirs = LogDirs::open(disk, std::slice::from_ref(&path), &path, NODE, None, next_uuid)
             .expect("the log directory opens");
         dirs.begin(|_| None).expect("the log directory is initialized");
         Arc::new(dirs)
     });
     let dirs = dirs.await;
     let layers = ConfigLayers::default();
-    let published = Published {
+    let published = PublishedMetadata {
         image: Arc::default(),
         topics: Arc::default(),
         layers: Arc::default(),
         shared: Arc::default(),
     };
     let image = || published.image.clone();
-    let groups = InternalTopic::of_groups(&layers);
-    let transactions = InternalTopic::of_transactions(&layers);
+    let groups = InternalTopic::for_groups(&layers);
+    let transactions = InternalTopic::for_transactions(&layers);
     let coordinators = BrokerCoordinators {
         groups: GroupCoordinators::new(host.clone(), &groups, image(), &layers),
-        shares: ShareCoordinators::new(host.clone(), &InternalTopic::of_shares(&layers), image(), &layers),
+        shares: ShareCoordinators::new(host.clone(), &InternalTopic::for_shares(&layers), image(), &layers),
         transactions: TransactionCoordinators::new(host.clone(), &transactions, image(), &layers),
     };
     Applier::new(host.clone(), NODE, dirs, published.clone(), Arc::new(coordinators))
 }
 
 /// Returns every published topic with its configuration and the leader epochs of its partitions.
-fn served(applier: &Applier<SimHost>) -> Vec<(String, TopicId, TopicConfig, Vec<Option<LeaderEpoch>>)> {
+fn topic_states(applier: &Applier<SimHost>) -> Vec<(String, TopicId, TopicConfig, Vec<Option<LeaderEpoch>>)> {
     let epochs = |topic: &Topic| {
         let partitions = topic.partitions.load();
         partitions.iter().map(|replica| replica.open().map(|open| open.leader_epoch())).collect()
@@ -169,33 +179,33 @@ fn served(applier: &Applier<SimHost>) -> Vec<(String, TopicId, TopicConfig, Vec<
 #[test]
 fn skipping_images_yields_the_same_partitions() {
     sim::run(1, |host| async move {
-        let mut deciding = Deciding::begin();
+        let mut controller = TestController::new();
         let images = [
-            deciding.create("kept", 2),
-            deciding.create("gone", 3),
-            deciding.create("again", 1),
-            deciding.grow("kept", 4),
-            deciding.configure(ConfigResource::topic("kept"), "segment.bytes", "2000000"),
-            deciding.delete("gone"),
-            deciding.delete("again"),
-            deciding.create("again", 2),
-            deciding.configure(ConfigResource::broker_default(), "log.retention.ms", "1234567"),
-            deciding.configure(ConfigResource::topic("again"), "retention.ms", "7654321"),
+            controller.create("kept", 2),
+            controller.create("gone", 3),
+            controller.create("again", 1),
+            controller.add_partitions("kept", 4),
+            controller.configure(ConfigResource::topic("kept"), "segment.bytes", "2000000"),
+            controller.delete("gone"),
+            controller.delete("again"),
+            controller.create("again", 2),
+            controller.configure(ConfigResource::broker_default(), "log.retention.ms", "1234567"),
+            controller.configure(ConfigResource::topic("again"), "retention.ms", "7654321"),
         ];
         let last = images.last().expect("there is at least one image");
         let step_by_step = applier(&host, "/all").await;
         for image in &images {
-            step_by_step.follow(image).await;
+            step_by_step.apply(image).await;
         }
-        let expected = served(&step_by_step);
+        let expected = topic_states(&step_by_step);
         let names: Vec<_> = expected.iter().map(|(name, .., epochs)| (name.as_str(), epochs.len())).collect();
         assert_eq!(names, [("again", 2), ("kept", 4)]);
         for (index, first) in images.iter().enumerate() {
-            let jumps = applier(&host, &format!("/from-{index}")).await;
-            jumps.follow(first).await;
-            jumps.follow(last).await;
-            assert_eq!(served(&jumps), expected, "from image {index}");
-            assert_eq!(**jumps.published.image.load(), *last);
+            let skipping = applier(&host, &format!("/from-{index}")).await;
+            skipping.apply(first).await;
+            skipping.apply(last).await;
+            assert_eq!(topic_states(&skipping), expected, "from image {index}");
+            assert_eq!(**skipping.published.image.load(), *last);
         }
     });
 }
@@ -203,12 +213,12 @@ fn skipping_images_yields_the_same_partitions() {
 #[test]
 fn changing_one_topic_does_not_touch_other_topics() {
     sim::run(1, |host| async move {
-        let mut deciding = Deciding::begin();
+        let mut controller = TestController::new();
         for index in 0..100 {
-            deciding.create(&format!("t-{index}"), 2);
+            controller.create(&format!("t-{index}"), 2);
         }
         let applier = applier(&host, "/data").await;
-        applier.follow(deciding.image()).await;
+        applier.apply(controller.image()).await;
         type Parts = (Arc<Topic>, Arc<TopicConfig>, Arc<Vec<LocalReplica>>);
         let parts = || -> BTreeMap<Arc<str>, Parts> {
             let topics = applier.published.topics.load_full();
@@ -219,14 +229,14 @@ fn changing_one_topic_does_not_touch_other_topics() {
             topics.topics().map(parts).collect()
         };
         let changes = [
-            ("new", deciding.create("new", 1)),
-            ("t-5", deciding.grow("t-5", 3)),
-            ("t-6", deciding.configure(ConfigResource::topic("t-6"), "segment.bytes", "2000000")),
-            ("t-7", deciding.delete("t-7")),
+            ("new", controller.create("new", 1)),
+            ("t-5", controller.add_partitions("t-5", 3)),
+            ("t-6", controller.configure(ConfigResource::topic("t-6"), "segment.bytes", "2000000")),
+            ("t-7", controller.delete("t-7")),
         ];
         for (changed, image) in changes {
             let before = parts();
-            applier.follow(&image).await;
+            applier.apply(&image).await;
             let after = parts();
             for (name, old) in before.iter().filter(|(name, _)| ***name != *changed) {
                 let new = &after[name];

@@ -11,37 +11,37 @@ use klamm_cluster::replay::Replay;
 use klamm_protocol::ids::{BrokerEpoch, DirectoryId, NodeId, Uuid};
 use tokio::sync::oneshot;
 
-use super::super::controller_host::Answer;
+use super::super::controller_host::CommandOutcome;
 use super::super::controller_host::ControllerHost;
-use super::super::error::Unanswered;
+use super::super::error::ControllerCallError;
 use super::*;
 use klamm_host::sim::{self, SimHost};
 
-type Answering = oneshot::Receiver<Result<Answer, Unanswered>>;
+type ReplyReceiver = oneshot::Receiver<Result<CommandOutcome, ControllerCallError>>;
 
-const FIRST: Offset = Offset(3);
+const START_OFFSET: Offset = Offset(3);
 
 fn host(host: &SimHost, log: &MetadataLog) -> ControllerHost<SimHost> {
     let settings = ControllerSettings {
         node: NodeId(1),
         partition_count_default: 1,
         replication_factor_default: 1,
-        given: Arc::default(),
+        static_config: Arc::default(),
     };
     let mut controller = Controller::new(settings, Replay::default());
-    controller.advance_to(FIRST);
+    controller.advance_to(START_OFFSET);
     ControllerHost::new(host.clone(), log.clone(), controller)
 }
 
-fn decide(controller: &mut ControllerHost<SimHost>, command: ControllerCommand) -> Answering {
-    let (asker, answer) = oneshot::channel();
-    controller.decide(command, asker);
-    answer
+fn decide(controller: &mut ControllerHost<SimHost>, command: ControllerCommand) -> ReplyReceiver {
+    let (reply_to, outcome) = oneshot::channel();
+    controller.decide(command, reply_to);
+    outcome
 }
 
 fn commit(log: &MetadataLog) {
-    log.take_decided();
-    log.settle(|state| state.committed = state.end);
+    log.take_pending();
+    log.update_and_notify(|state| state.committed = state.end);
 }
 
 fn register() -> ControllerCommand {
@@ -49,7 +49,7 @@ fn register() -> ControllerCommand {
         node: NodeId(1),
         incarnation_id: Uuid(7),
         endpoints: Vec::new(),
-        features: FeatureRange::of_this_build(),
+        features: FeatureRange::all_supported(),
     };
     ControllerCommand::RegisterBroker(RegisterBroker {
         node,
@@ -76,34 +76,34 @@ fn create(name: &str, validate_only: bool) -> ControllerCommand {
 #[test]
 fn records_are_applied_at_their_log_offsets() {
     sim::run(1, |sim| async move {
-        let log = MetadataLog::new(FIRST);
+        let log = MetadataLog::new(START_OFFSET);
         let mut controller = host(&sim, &log);
         drop(decide(&mut controller, ControllerCommand::Bootstrap(None)));
         // Skip two offsets, as the control records of a voter change do.
-        let at = {
+        let offset = {
             let mut state = log.state();
             state.end = state.end.plus(2);
             state.end
         };
-        let mut answer = decide(&mut controller, register());
-        assert_eq!(controller.controller().image().next_offset(), at.plus(1));
+        let mut outcome = decide(&mut controller, register());
+        assert_eq!(controller.controller().image().next_offset(), offset.plus(1));
         commit(&log);
-        assert_eq!(controller.settle(), Ok(()));
-        let answer = answer.try_recv().expect("the command is committed").expect("the command succeeds");
-        assert_eq!(answer.reply, ControllerReply::RegisterBroker(Ok(BrokerEpoch(at.0))));
-        assert_eq!(answer.upto, at.plus(1));
+        assert_eq!(controller.complete_pending(), Ok(()));
+        let outcome = outcome.try_recv().expect("the command is committed").expect("the command succeeds");
+        assert_eq!(outcome.reply, ControllerReply::RegisterBroker(Ok(BrokerEpoch(offset.0))));
+        assert_eq!(outcome.end_offset, offset.plus(1));
     });
 }
 
 #[test]
 fn a_rejected_decision_is_rolled_back_with_all_later_ones() {
     sim::run(1, |sim| async move {
-        let log = MetadataLog::new(FIRST);
+        let log = MetadataLog::new(START_OFFSET);
         let mut controller = host(&sim, &log);
         drop(decide(&mut controller, ControllerCommand::Bootstrap(None)));
         let mut registered = decide(&mut controller, register());
         commit(&log);
-        assert_eq!(controller.settle(), Ok(()));
+        assert_eq!(controller.complete_pending(), Ok(()));
         let registered =
             registered.try_recv().expect("the command is committed").expect("the command succeeds");
         let ControllerReply::RegisterBroker(Ok(epoch)) = registered.reply else {
@@ -112,26 +112,29 @@ fn a_rejected_decision_is_rolled_back_with_all_later_ones() {
         let identity = BrokerIdentity { node: NodeId(1), epoch };
         drop(decide(&mut controller, ControllerCommand::UnfenceBroker(identity)));
         commit(&log);
-        assert_eq!(controller.settle(), Ok(()));
+        assert_eq!(controller.complete_pending(), Ok(()));
         let committed = controller.controller().image().clone();
 
         let mut written = decide(&mut controller, create("a", false));
-        assert_eq!(log.take_decided().0.len(), 1, "one decision is being written");
+        assert_eq!(log.take_pending().0.len(), 1, "one decision is being written");
         // This decision depends on the uncommitted one: it finds that the topic already exists.
         let mut later = decide(&mut controller, create("a", false));
         let mut read = decide(&mut controller, create("b", true));
-        log.refuse();
+        log.reject_uncommitted();
         let mut too_late = decide(&mut controller, create("c", false));
-        assert_eq!(controller.settle(), Err(NotTaken::Full));
-        for answer in [&mut written, &mut later, &mut read, &mut too_late] {
-            assert_eq!(answer.try_recv().expect("the command has a reply").err(), Some(Unanswered::NoRoom));
+        assert_eq!(controller.complete_pending(), Err(ProposalError::DiskFull));
+        for outcome in [&mut written, &mut later, &mut read, &mut too_late] {
+            assert_eq!(
+                outcome.try_recv().expect("the command has a reply").err(),
+                Some(ControllerCallError::DiskFull)
+            );
         }
         assert_eq!(*controller.controller().image(), committed);
 
-        let mut again = decide(&mut controller, create("a", false));
+        let mut retried = decide(&mut controller, create("a", false));
         commit(&log);
-        assert_eq!(controller.settle(), Ok(()));
-        assert!(again.try_recv().expect("the command is committed").is_ok());
+        assert_eq!(controller.complete_pending(), Ok(()));
+        assert!(retried.try_recv().expect("the command is committed").is_ok());
         assert!(controller.controller().image().topic_by_name("a").is_some());
     });
 }

@@ -2,20 +2,20 @@
 
 use klamm_cluster::history::{Ancestor, HistoryId};
 use klamm_host::Host;
-use klamm_quorum::member::{Lost, Response};
-use klamm_quorum::observer::{Address, Answer};
+use klamm_quorum::member::{RequestFailure, Response};
+use klamm_quorum::observer::{Address, FollowerResponse};
 
 use super::super::error::MetadataError;
 use super::super::history::{self, Lineage};
 use super::MemberTask;
-use super::asking::Missing;
+use super::requests::QuorumRequestError;
 
 impl<H: Host> MemberTask<H> {
     /// Adds the history id of this node's log, whether committed or not, to a fetch response that it sends as
     /// the leader.
-    pub(super) fn stamp(&self, response: &mut Response) {
-        if let Response::Follow(Answer::Fetch(response)) = response
-            && self.member.leads().is_some()
+    pub(super) fn add_history_id(&self, response: &mut Response) {
+        if let Response::Follow(FollowerResponse::Fetch(response)) = response
+            && self.member.leading_epoch().is_some()
         {
             let image = self.replay.image();
             let id = HistoryId::of_image(image).or_else(|| self.replica.uncommitted_history());
@@ -31,7 +31,7 @@ impl<H: Host> MemberTask<H> {
         self.offload(move |this| {
             this.history = Some(id);
             let write = || history::write(&*this.host.disk(), &this.log.dir, id);
-            match this.log.reserve.with_room(MetadataError::is_full, write) {
+            match this.log.reserve.with_space(MetadataError::is_full, write) {
                 // The write is retried at the next start.
                 Err(error) if error.is_full() => Ok(()),
                 written => written,
@@ -49,35 +49,40 @@ impl<H: Host> MemberTask<H> {
     pub(super) fn check_history(
         &self,
         from: &Address,
-        answer: Result<Response, Missing>,
-    ) -> Result<Result<Response, Missing>, MetadataError> {
+        result: Result<Response, QuorumRequestError>,
+    ) -> Result<Result<Response, QuorumRequestError>, MetadataError> {
         // The file is written after the snapshot, so the image is the more recent of the two.
-        let own = HistoryId::of_image(self.replay.image()).or(self.history);
-        let (Ok(Response::Follow(Answer::Fetch(response))), Some(own)) = (&answer, own) else {
-            return Ok(answer);
+        let local_history = HistoryId::of_image(self.replay.image()).or(self.history);
+        let (Ok(Response::Follow(FollowerResponse::Fetch(response))), Some(local_history)) =
+            (&result, local_history)
+        else {
+            return Ok(result);
         };
         let path = || self.log.dir.clone();
         let leader = || format!("{}:{}", from.host, from.port);
-        let error = match history::lineage(response, own) {
-            Lineage::Compatible => return Ok(answer),
+        let error = match history::lineage(response, local_history) {
+            Lineage::Compatible => return Ok(result),
             Lineage::Unidentified => {
                 let reason = "its metadata log lacks records that this node knows to be committed".to_owned();
-                return Ok(Err(Missing(Lost::Silent, reason)));
+                return Ok(Err(QuorumRequestError(RequestFailure::NoResponse, reason)));
             }
             Lineage::RebuiltAt(rebuilt_at) => {
-                let end = self.replica.facts().end;
+                let end = self.replica.summary().end;
                 if end <= rebuilt_at {
-                    return Ok(answer);
+                    return Ok(result);
                 }
                 MetadataError::AheadOfRecovery { path: path(), end, leader: leader(), rebuilt_at }
             }
-            Lineage::Foreign(theirs) => {
-                MetadataError::OtherHistory { path: path(), own, leader: leader(), theirs }
-            }
+            Lineage::Foreign(leader_history) => MetadataError::HistoryMismatch {
+                path: path(),
+                local_history,
+                leader: leader(),
+                leader_history,
+            },
         };
         if !self.published.borrow().has_caught_up {
             return Err(error);
         }
-        Ok(Err(Missing(Lost::Silent, error.to_string())))
+        Ok(Err(QuorumRequestError(RequestFailure::NoResponse, error.to_string())))
     }
 }

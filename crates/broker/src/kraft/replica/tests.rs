@@ -32,10 +32,10 @@ fn record(value: u32) -> MetadataRecord {
 
 /// Encodes the records of `log` from offset `from` on, with one batch per record.
 fn batches(log: &LeaderLog, from: usize) -> Bytes {
-    let encode = |(at, (epoch, value)): (usize, &(i32, u32))| {
-        let at = Offset(at as i64);
+    let encode = |(offset, (epoch, value)): (usize, &(i32, u32))| {
+        let offset = Offset(offset as i64);
         let epoch = LeaderEpoch(*epoch);
-        encode_records(at, epoch, NOW, MetadataVersion::LATEST, &[record(*value)]).unwrap()
+        encode_records(offset, epoch, NOW, MetadataVersion::LATEST, &[record(*value)]).unwrap()
     };
     log.iter().enumerate().skip(from).flat_map(encode).flat_map(|batch| batch.bytes).collect()
 }
@@ -46,17 +46,17 @@ fn value(image: &MetadataImage) -> Option<u32> {
     values.get("segment.bytes")?.parse().ok()
 }
 
-fn open(disk: Arc<MemoryDisk>) -> Result<(Replica, MetadataImage), MetadataError> {
-    let reserve = Arc::new(Reserve::find(disk.clone(), Path::new("/metadata")));
-    Replica::open(disk, DIR.into(), reserve, Some(Vec::new()), false, NOW)
+fn open(disk: Arc<MemoryDisk>) -> Result<(MetadataReplica, MetadataImage), MetadataError> {
+    let reserve = Arc::new(Reserve::load(disk.clone(), Path::new("/metadata")));
+    MetadataReplica::open(disk, DIR.into(), reserve, Some(Vec::new()), false, NOW)
 }
 
 /// Opens the log and replicates all of `leader`, treating it as committed.
-fn follow(disk: Arc<MemoryDisk>, leader: &LeaderLog) -> Result<(Replica, Replay), MetadataError> {
+fn follow(disk: Arc<MemoryDisk>, leader: &LeaderLog) -> Result<(MetadataReplica, Replay), MetadataError> {
     let (mut replica, image) = open(disk)?;
     let mut replay = Replay::from_image(image);
     loop {
-        let facts = replica.facts();
+        let facts = replica.summary();
         // Find the leader's end offset for the epoch of the last local record.
         let end = leader.partition_point(|(epoch, _)| *epoch <= facts.last_epoch().0);
         let epoch = end.checked_sub(1).map_or(0, |last| leader[last].0);
@@ -64,47 +64,47 @@ fn follow(disk: Arc<MemoryDisk>, leader: &LeaderLog) -> Result<(Replica, Replay)
         if to >= facts.end {
             break;
         }
-        replica.change(Change::Truncate(to), NOW)?;
+        replica.apply_change(LogChange::Truncate(to), NOW)?;
     }
-    let end = replica.facts().end.0 as usize;
-    replica.change(Change::Append(batches(leader, end)), NOW)?;
+    let end = replica.summary().end.0 as usize;
+    replica.apply_change(LogChange::Append(batches(leader, end)), NOW)?;
     for batch in replica.take_committed(Offset(leader.len() as i64)) {
         let BatchContent::Records(records) = &batch.content else {
             panic!("the test sends no control batches")
         };
-        records.iter().for_each(|(at, record)| replay.apply(*at, record));
+        records.iter().for_each(|(offset, record)| replay.apply(*offset, record));
     }
     Ok((replica, replay))
 }
 
 /// Runs a scenario with a truncation, a local snapshot and a fetched snapshot.
-fn history(disk: &Arc<MemoryDisk>) -> Result<(), MetadataError> {
-    let (mut replica, replay) = follow(disk.clone(), &first())?;
+fn run_scenario(disk: &Arc<MemoryDisk>) -> Result<(), MetadataError> {
+    let (mut replica, replay) = follow(disk.clone(), &initial_log())?;
     replica.write_snapshot(replay.image(), NOW, NOW)?;
-    replica.change(Change::Append(batches(&vec![(1, 11), (1, 12), (1, 13), (1, 66)], 3)), NOW)?;
-    replica.change(Change::Truncate(Offset(3)), NOW)?;
-    replica.change(Change::Append(batches(&last()[..4].to_vec(), 3)), NOW)?;
+    replica.apply_change(LogChange::Append(batches(&vec![(1, 11), (1, 12), (1, 13), (1, 66)], 3)), NOW)?;
+    replica.apply_change(LogChange::Truncate(Offset(3)), NOW)?;
+    replica.apply_change(LogChange::Append(batches(&final_log()[..4].to_vec(), 3)), NOW)?;
     // Another node writes a snapshot of the first five records.
     let other = Arc::new(MemoryDisk::new());
-    let (mut writer, replay) = follow(other.clone(), &last()[..5].to_vec())?;
+    let (mut writer, replay) = follow(other.clone(), &final_log()[..5].to_vec())?;
     writer.write_snapshot(replay.image(), NOW, NOW)?;
-    let id = writer.facts().snapshot.expect("a snapshot was just written");
+    let id = writer.summary().snapshot.expect("a snapshot was just written");
     let file = Bytes::from(other.read_file(&Path::new(DIR).join(id.file_name()), 1 << 20).unwrap());
     let half = file.len() / 2;
     for (position, bytes, is_last) in
         [(0, file.slice(..half), false), (half as u64, file.slice(half..), true)]
     {
-        replica.change(Change::Snapshot { id, position, bytes, is_last }, NOW)?;
+        replica.apply_change(LogChange::Snapshot { id, position, bytes, is_last }, NOW)?;
     }
-    replica.change(Change::Append(batches(&last(), 5)), NOW)?;
+    replica.apply_change(LogChange::Append(batches(&final_log(), 5)), NOW)?;
     replica.close()
 }
 
-fn first() -> LeaderLog {
+fn initial_log() -> LeaderLog {
     vec![(1, 11), (1, 12), (1, 13)]
 }
 
-fn last() -> LeaderLog {
+fn final_log() -> LeaderLog {
     vec![(1, 11), (1, 12), (1, 13), (2, 24), (2, 25), (2, 26), (4, 47)]
 }
 
@@ -112,38 +112,38 @@ fn last() -> LeaderLog {
 fn only_committed_batches_are_handed_out() {
     let disk = Arc::new(MemoryDisk::new());
     let (mut replica, _) = open(disk.clone()).unwrap();
-    replica.change(Change::Append(batches(&last(), 0)), NOW).unwrap();
-    let handed = |replica: &mut Replica, upto| {
-        replica.take_committed(Offset(upto)).iter().map(|batch| batch.base_offset.0).collect::<Vec<_>>()
+    replica.apply_change(LogChange::Append(batches(&final_log(), 0)), NOW).unwrap();
+    let take_offsets = |replica: &mut MetadataReplica, committed| {
+        replica.take_committed(Offset(committed)).iter().map(|batch| batch.base_offset.0).collect::<Vec<_>>()
     };
-    assert_eq!(handed(&mut replica, 2), [0, 1]);
-    replica.change(Change::Truncate(Offset(5)), NOW).unwrap();
-    assert_eq!(handed(&mut replica, 9), [2, 3, 4]);
-    assert_eq!(replica.facts().end, Offset(5));
-    assert_eq!(replica.facts().last_epoch(), LeaderEpoch(2));
+    assert_eq!(take_offsets(&mut replica, 2), [0, 1]);
+    replica.apply_change(LogChange::Truncate(Offset(5)), NOW).unwrap();
+    assert_eq!(take_offsets(&mut replica, 9), [2, 3, 4]);
+    assert_eq!(replica.summary().end, Offset(5));
+    assert_eq!(replica.summary().last_epoch(), LeaderEpoch(2));
     // After a restart, the replica does not know which batches were committed.
     replica.close().unwrap();
     let (mut replica, image) = open(disk).unwrap();
     assert_eq!(image.next_offset(), Offset(0));
-    assert_eq!(handed(&mut replica, 9), [0, 1, 2, 3, 4]);
+    assert_eq!(take_offsets(&mut replica, 9), [0, 1, 2, 3, 4]);
 }
 
 #[test]
 fn the_log_catches_up_after_power_loss_at_any_step() {
-    let whole = Arc::new(MemoryDisk::new());
-    history(&whole).unwrap();
-    let steps = whole.steps_done();
+    let reference = Arc::new(MemoryDisk::new());
+    run_scenario(&reference).unwrap();
+    let steps = reference.steps_done();
     for step in 1..=steps {
         let disk = Arc::new(MemoryDisk::new());
         disk.cut_power_after(step);
-        let _ = history(&disk);
+        let _ = run_scenario(&disk);
         for seed in 0..4 {
             let after = Arc::new(disk.after_power_cut(step * 10 + seed));
-            let (replica, replay) = follow(after.clone(), &last())
+            let (replica, replay) = follow(after.clone(), &final_log())
                 .unwrap_or_else(|error| panic!("step {step} of {steps}, seed {seed}: {error}"));
             assert_eq!(value(replay.image()), Some(47), "step {step}, seed {seed}");
-            assert_eq!(replica.facts().end, Offset(7), "step {step}, seed {seed}");
-            let epochs = &replica.facts().epochs;
+            assert_eq!(replica.summary().end, Offset(7), "step {step}, seed {seed}");
+            let epochs = &replica.summary().epochs;
             assert_eq!(epochs.last(), Some(&(LeaderEpoch(4), Offset(6))), "step {step}, seed {seed}");
         }
     }
@@ -152,26 +152,26 @@ fn the_log_catches_up_after_power_loss_at_any_step() {
 #[test]
 fn appends_resume_once_a_full_disk_has_space() {
     let disk = Arc::new(MemoryDisk::new());
-    let (mut replica, _) = follow(disk.clone(), &first()).unwrap();
+    let (mut replica, _) = follow(disk.clone(), &initial_log()).unwrap();
     disk.set_capacity_bytes(Some(disk.used_bytes()));
     let from = replica.end().0 as usize;
-    let refused = replica.change(Change::Append(batches(&last(), from)), NOW).unwrap_err();
-    assert!(refused.is_full() && replica.is_intact(), "{refused}");
+    let error = replica.apply_change(LogChange::Append(batches(&final_log(), from)), NOW).unwrap_err();
+    assert!(error.is_full() && replica.is_intact(), "{error}");
     assert_eq!(replica.end(), Offset(3));
     disk.set_capacity_bytes(None);
-    replica.change(Change::Append(batches(&last(), from)), NOW).unwrap();
+    replica.apply_change(LogChange::Append(batches(&final_log(), from)), NOW).unwrap();
     assert_eq!(replica.end(), Offset(7));
 }
 
 #[test]
 fn a_follower_slightly_behind_the_snapshot_continues_with_records() {
     let disk = Arc::new(MemoryDisk::new());
-    let (mut replica, replay) = follow(disk.clone(), &last()).unwrap();
+    let (mut replica, replay) = follow(disk.clone(), &final_log()).unwrap();
     replica.write_snapshot(replay.image(), NOW, NOW).unwrap();
     assert!(disk.exists(&Path::new(DIR).join("00000000000000000007-0000000004.checkpoint")).unwrap());
-    let continuation = replica.facts().continuation(Offset(5), LeaderEpoch(2));
-    assert_eq!(continuation, klamm_quorum::log_facts::Continuation::Records);
-    assert_eq!(replica.read(Offset(5), 1 << 20).unwrap(), batches(&last(), 5));
+    let continuation = replica.summary().continuation(Offset(5), LeaderEpoch(2));
+    assert_eq!(continuation, klamm_quorum::log_summary::Continuation::Records);
+    assert_eq!(replica.read(Offset(5), 1 << 20).unwrap(), batches(&final_log(), 5));
 }
 
 #[test]
@@ -179,18 +179,18 @@ fn a_longer_log_replaced_by_a_fetched_snapshot_is_discarded_after_a_crash() {
     let disk = Arc::new(MemoryDisk::new());
     let other = Arc::new(MemoryDisk::new());
     follow(disk.clone(), &vec![(1, 11); 9]).unwrap().0.close().unwrap();
-    let (mut writer, replay) = follow(other.clone(), &last()).unwrap();
+    let (mut writer, replay) = follow(other.clone(), &final_log()).unwrap();
     writer.write_snapshot(replay.image(), NOW, NOW).unwrap();
-    let path = Path::new(DIR).join(writer.facts().snapshot.unwrap().file_name());
+    let path = Path::new(DIR).join(writer.summary().snapshot.unwrap().file_name());
     disk.write_file_atomically(&path, &other.read_file(&path, 1 << 20).unwrap()).unwrap();
-    let facts = open(disk).unwrap().0.facts();
+    let facts = open(disk).unwrap().0.summary();
     assert_eq!((facts.end, facts.last_epoch()), (Offset(7), LeaderEpoch(4)));
 }
 
 #[test]
 fn a_controller_does_not_start_without_the_snapshot_that_precedes_its_log() {
     let disk = Arc::new(MemoryDisk::new());
-    history(&disk).unwrap();
+    run_scenario(&disk).unwrap();
     disk.remove_file(&Path::new(DIR).join("00000000000000000005-0000000002.checkpoint")).unwrap();
     assert!(matches!(open(disk), Err(MetadataError::Gap { .. })));
 }

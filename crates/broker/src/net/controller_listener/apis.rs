@@ -8,12 +8,12 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::api_versions::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, SupportedFeatureKey,
 };
-use klamm_security::acl::Asker;
+use klamm_security::acl::ClientIdentity;
 
-use super::{ControllerNode, deciding, envelope, quorum, voters};
+use super::{ControllerNode, envelope, node_requests, quorum, voters};
 use crate::handlers::api_versions::features;
-use crate::handlers::{ADMINISTERED, answer, sasl};
-use crate::request::{CloseReason, Frame, Handled};
+use crate::handlers::{ADMIN_APIS, run_handler, sasl};
+use crate::request::{CloseReason, Frame, HandlerOutcome};
 use crate::security::Access;
 use klamm_host::Host;
 
@@ -22,20 +22,20 @@ macro_rules! serve {
     ($($api:ident => $handler:path;)*) => {
         const CONTROLLER_APIS: &[ApiKey] = &[ApiKey::ApiVersions, ApiKey::Envelope, ApiKey::DescribeQuorum, $(ApiKey::$api),*];
 
-        pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, client: &Arc<Asker>, access: Option<Access>, frame: Frame) -> Handled {
+        pub(super) fn handle<H: Host>(node: &Arc<ControllerNode<H>>, client: &Arc<ClientIdentity>, access: Option<Access>, frame: Frame) -> HandlerOutcome {
             match frame.api {
                 ApiKey::ApiVersions => api_versions(node, frame),
                 ApiKey::Envelope => envelope::handle(node, access, frame),
                 ApiKey::DescribeQuorum => {
                     let version = frame.header.api_version;
-                    answer(node.clone(), access, frame, |node, request| quorum::describe::<H>(node, request, version))
+                    run_handler(node.clone(), access, frame, |node, request| quorum::describe::<H>(node, request, version))
                 }
-                $(ApiKey::$api => answer(node.clone(), access, frame, $handler),)*
-                api if ADMINISTERED.contains(&api) => match envelope::administer(node, client, access, frame, false) {
+                $(ApiKey::$api => run_handler(node.clone(), access, frame, $handler),)*
+                api if ADMIN_APIS.contains(&api) => match envelope::administer(node, client, access, frame, false) {
                     Some(handled) => handled,
-                    None => Handled::Close(CloseReason::NoController("this node is not the active controller".to_owned())),
+                    None => HandlerOutcome::Close(CloseReason::NoController("this node is not the active controller".to_owned())),
                 },
-                other => Handled::Close(CloseReason::NotServed(other.name().to_owned())),
+                other => HandlerOutcome::Close(CloseReason::Unsupported(other.name().to_owned())),
             }
         }
     };
@@ -54,22 +54,22 @@ serve! {
     UpdateRaftVoter => voters::update;
     UpdateFeatures => voters::update_features;
     DescribeCluster => quorum::describe_cluster;
-    ControllerRegistration => deciding::register_controller;
-    BrokerRegistration => deciding::register_broker;
-    BrokerHeartbeat => deciding::heartbeat;
-    AlterPartition => deciding::alter_partition;
-    AssignReplicasToDirs => deciding::assign_replicas;
-    AllocateProducerIds => deciding::allocate_producer_ids;
+    ControllerRegistration => node_requests::register_controller;
+    BrokerRegistration => node_requests::register_broker;
+    BrokerHeartbeat => node_requests::heartbeat;
+    AlterPartition => node_requests::alter_partition;
+    AssignReplicasToDirs => node_requests::assign_replicas;
+    AllocateProducerIds => node_requests::allocate_producer_ids;
 }
 
 /// Returns every API that a controller serves.
 pub(super) fn served() -> &'static [ApiKey] {
     static ALL: LazyLock<Vec<ApiKey>> =
-        LazyLock::new(|| CONTROLLER_APIS.iter().chain(ADMINISTERED).copied().collect());
+        LazyLock::new(|| CONTROLLER_APIS.iter().chain(ADMIN_APIS).copied().collect());
     &ALL
 }
 
-pub(super) fn api_versions<H: Host>(node: &ControllerNode<H>, mut frame: Frame) -> Handled {
+pub(super) fn api_versions<H: Host>(node: &ControllerNode<H>, mut frame: Frame) -> HandlerOutcome {
     let mut meta = frame.meta();
     if !ApiKey::ApiVersions.versions().contains(&meta.version) {
         meta.version = 0;
@@ -78,7 +78,7 @@ pub(super) fn api_versions<H: Host>(node: &ControllerNode<H>, mut frame: Frame) 
         return meta.reply(&ApiVersionsResponse { error_code, api_keys, ..Default::default() });
     }
     if let Err(reason) = frame.decode::<ApiVersionsRequest>() {
-        return Handled::Close(reason);
+        return HandlerOutcome::Close(reason);
     }
     let observed = node.observed.borrow();
     let mut response = features(&observed.image, observed.voters.is_dynamic, meta.version);

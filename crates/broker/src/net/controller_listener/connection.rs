@@ -15,34 +15,34 @@ use klamm_protocol::ids::NodeId;
 use klamm_protocol::messages::broker_heartbeat::BrokerHeartbeatRequest;
 
 use super::{ACCEPT_RETRY_MS, CONNECTIONS_MAX, ControllerNode, PeerAddress, apis};
-use crate::net::input::Input;
+use crate::net::input::InputBuffer;
 use crate::observability::audit;
 use crate::request::framing::send_all;
 use crate::request::limits::fair::Holding;
-use crate::request::limits::unfinished::{Dismissal, UnfinishedRequest};
-use crate::request::limits::{FREE_BYTES, PATIENCE_MS, RETRY_MS};
-use crate::request::{CloseReason, Frame, Handled};
-use crate::security::{Channel, Entrance, Lease, Session};
+use crate::request::limits::unfinished::{RequestEviction, UnfinishedRequest};
+use crate::request::limits::{EVICT_AFTER_MS, RETRY_MS, UNCHARGED_BYTES_MAX};
+use crate::request::{CloseReason, Frame, HandlerOutcome};
+use crate::security::{Authenticator, Channel, ClientSession, SaslSession};
 use klamm_host::{Host, Interest, Listener, OutQueue, Transport};
 
 /// Accepts connections until the node stops.
 pub(super) async fn accept<H: Host>(node: Arc<ControllerNode<H>>, mut listener: H::Listener) {
     loop {
         let accepted = tokio::select! { biased;
-            () = node.asked.closed() => return,
+            () = node.member_commands.closed() => return,
             accepted = listener.accept() => accepted,
         };
         match accepted {
             Ok((transport, peer)) => match take_slot(&node, peer.ip().to_string().into()) {
                 Ok(slot) => {
-                    let own = node.clone();
+                    let task_node = node.clone();
                     node.host.spawn("controller connection", async move {
-                        serve(&own, transport, peer, slot).await;
+                        serve(&task_node, transport, peer, slot).await;
                     });
                 }
                 Err(reason) => {
                     let listener = &node.config.controller_listeners[0].name;
-                    node.security.complain(listener, peer.ip(), node.host.mono(), &reason);
+                    node.security.warn_closed(listener, peer.ip(), node.host.mono(), &reason);
                 }
             },
             Err(error) => {
@@ -58,21 +58,21 @@ fn take_slot<H: Host>(node: &ControllerNode<H>, owner: Arc<str>) -> Result<Holdi
     match slot.try_grow(1, node.host.mono(), true) {
         true => Ok(slot),
         false => {
-            Err(CloseReason::Refused(format!("the limit of {CONNECTIONS_MAX} connections has been reached")))
+            Err(CloseReason::Rejected(format!("the limit of {CONNECTIONS_MAX} connections has been reached")))
         }
     }
 }
 
 /// Runs `work`, and cancels it if `reservation` is evicted first.
 fn unless_evicted<T, F: Future<Output = Result<T, CloseReason>>>(
-    holding: &Holding,
+    reservation: &Holding,
     work: F,
 ) -> impl Future<Output = Result<T, CloseReason>> + use<T, F> {
-    let eviction = holding.eviction();
+    let eviction = reservation.eviction();
     async move {
         tokio::select! { biased;
-            done = work => done,
-            () = eviction.happened() => Err(CloseReason::Evicted),
+            result = work => result,
+            () = eviction.evicted() => Err(CloseReason::Evicted),
         }
     }
 }
@@ -89,8 +89,8 @@ async fn serve<H: Host>(
         let observed = node.observed.borrow();
         (observed.has_caught_up && !observed.image.is_empty()).then(|| Arc::new(observed.image.clone()))
     };
-    let entrance = Entrance {
-        is_within: false,
+    let authenticator = Authenticator {
+        is_in_process: false,
         host: &node.host,
         security: &node.security,
         listener: &node.config.controller_listeners[0].name,
@@ -98,16 +98,16 @@ async fn serve<H: Host>(
         image: &image,
         api_versions: &|frame| apis::api_versions(node, frame),
     };
-    let mut heard = None;
+    let mut heartbeat_broker = None;
     let work = async {
-        let (channel, session, lease) = unless_evicted(&slot, entrance.enter(socket)).await?;
+        let (channel, session, lease) = unless_evicted(&slot, authenticator.authenticate(socket)).await?;
         drop(slot);
         let slot = take_slot(node, session.owner())?;
         let bytes_max = usize::try_from(node.config.socket_request_max_bytes).unwrap_or(0);
         let mut connection = Connection {
             node,
             channel,
-            input: Input::new(node.request_memory.clone(), bytes_max),
+            input: InputBuffer::new(node.request_memory.clone(), bytes_max),
             memory: node.response_memory.holding(session.owner()),
             session,
             lease,
@@ -115,29 +115,29 @@ async fn serve<H: Host>(
         };
         let eviction = connection.memory.eviction();
         tokio::select! { biased;
-            ended = unless_evicted(&slot, connection.answer_all(&entrance, &mut heard)) => ended,
-            () = eviction.happened() => Err(CloseReason::Evicted),
+            result = unless_evicted(&slot, connection.serve_requests(&authenticator, &mut heartbeat_broker)) => result,
+            () = eviction.evicted() => Err(CloseReason::Evicted),
         }
     };
     let reason = tokio::select! { biased;
-        () = node.asked.closed() => CloseReason::Stopping,
-        ended = work => ended.err().unwrap_or(CloseReason::PeerClosed),
+        () = node.member_commands.closed() => CloseReason::Stopping,
+        result = work => result.err().unwrap_or(CloseReason::PeerClosed),
     };
-    if let Some(broker) = heard {
-        node.close(broker);
+    if let Some(broker) = heartbeat_broker {
+        node.on_heartbeat_connection_closed(broker);
     }
-    entrance.tell(&reason);
+    authenticator.log_close(&reason);
     tracing::debug!(%peer, %reason, "connection to the controller closed");
 }
 
 struct Connection<'a, H: Host> {
     node: &'a Arc<ControllerNode<H>>,
     channel: Channel<H::Transport>,
-    input: Input,
+    input: InputBuffer,
     /// This connection's share of the response memory budget.
     memory: Holding,
-    session: Session,
-    lease: Option<Box<Lease>>,
+    session: ClientSession,
+    lease: Option<Box<SaslSession>>,
     /// Whether the last request had the `ClusterAction` permission, which marks the peer as a node. A node's
     /// idle connection stays open, so that it is ready for an election.
     is_node: bool,
@@ -146,28 +146,29 @@ struct Connection<'a, H: Host> {
 impl<H: Host> Connection<'_, H> {
     /// Serves requests until the peer disconnects. Sets `heartbeat_broker` to the broker whose heartbeats
     /// arrive on this connection.
-    async fn answer_all(
+    async fn serve_requests(
         &mut self,
-        entrance: &Entrance<'_, H>,
-        heard: &mut Option<NodeId>,
+        authenticator: &Authenticator<'_, H>,
+        heartbeat_broker: &mut Option<NodeId>,
     ) -> Result<(), CloseReason> {
         let node = self.node;
-        let asker = self.session.asker.clone();
+        let client = self.session.identity.clone();
         while let Some(bytes) = self.read_frame().await? {
             let frame = Frame::parse(bytes, apis::served(), node.config.response_bytes_max)?;
             self.reserve(frame.cost_bytes).await?;
             if let Some(lease) = &self.lease {
-                lease.check(&node.host, frame.api, (entrance.image)().as_deref())?;
+                lease.check(&node.host, frame.api, (authenticator.image)().as_deref())?;
             }
-            let access = node.access(&asker, &frame)?;
+            let access = node.access(&client, &frame)?;
             self.is_node = access.as_ref().is_none_or(|it| it.allows_on_cluster(Operation::ClusterAction));
             if frame.api == ApiKey::BrokerHeartbeat && self.is_node {
-                *heard = Some(NodeId(frame.clone().decode::<BrokerHeartbeatRequest>()?.broker_id));
+                *heartbeat_broker = Some(NodeId(frame.clone().decode::<BrokerHeartbeatRequest>()?.broker_id));
             }
-            let renewed = self.lease.as_mut().filter(|lease| lease.is_renewed_by(&node.host, frame.api));
+            let renewed =
+                self.lease.as_mut().filter(|lease| lease.is_reauthentication(&node.host, frame.api));
             let handled = match renewed {
-                Some(lease) => lease.renew(&node.host, frame, (entrance.image)())?,
-                None => audit::around(&asker, frame, |frame| apis::handle(node, &asker, access, frame)),
+                Some(lease) => lease.reauthenticate(&node.host, frame, (authenticator.image)())?,
+                None => audit::with_audit(&client, frame, |frame| apis::handle(node, &client, access, frame)),
             };
             self.respond(handled).await?;
         }
@@ -178,15 +179,15 @@ impl<H: Host> Connection<'_, H> {
     /// connection.
     async fn read_frame(&mut self) -> Result<Option<Bytes>, CloseReason> {
         let host = &self.node.host;
-        let dismissal = Arc::<Dismissal>::default();
+        let dismissal = Arc::<RequestEviction>::default();
         let mut unfinished: Option<UnfinishedRequest> = None;
         let mut last_read = host.mono();
         loop {
-            if let Some(frame) = self.input.cut()? {
+            if let Some(frame) = self.input.next_frame()? {
                 return Ok(Some(frame));
             }
             let now = host.mono();
-            let mut is_starved = match self.input.room().map(|room| self.channel.try_read(room)) {
+            let mut is_starved = match self.input.read_buffer().map(|buffer| self.channel.try_read(buffer)) {
                 None => true,
                 Some(Ok(0)) => return Ok(None),
                 Some(Ok(_)) => {
@@ -196,21 +197,21 @@ impl<H: Host> Connection<'_, H> {
                 Some(Err(error)) if error.kind() == ErrorKind::WouldBlock => false,
                 Some(Err(error)) => return Err(error.into()),
             };
-            self.input.settle();
+            self.input.release_unused();
             if self.input.is_large_and_unfinished() {
                 let request = unfinished.get_or_insert_with(|| {
                     self.node.unfinished.begin(self.memory.owner(), now, dismissal.clone())
                 });
-                is_starved = self.input.report(request, now, is_starved);
+                is_starved = self.input.report_progress(request, now, is_starved);
             }
-            if is_starved && now.since_ms(last_read) >= PATIENCE_MS {
+            if is_starved && now.since_ms(last_read) >= EVICT_AFTER_MS {
                 last_read = now;
-                self.node.unfinished.dismiss_one(now);
+                self.node.unfinished.evict_one(now);
             }
             let may_idle = self.is_node && self.input.len() == 0;
             let idle_at = last_read.plus_ms(self.node.config.idle_ms_max());
             tokio::select! { biased;
-                () = dismissal.told() => return Err(CloseReason::Slowest),
+                () = dismissal.evicted() => return Err(CloseReason::Slowest),
                 ready = self.channel.ready(Interest { read: true, write: false }), if !is_starved => ready?,
                 () = async { host.sleep_until(now.plus_ms(RETRY_MS)).await }, if is_starved => {}
                 () = async { host.sleep_until(idle_at).await }, if !may_idle => return Err(CloseReason::Idle),
@@ -223,12 +224,12 @@ impl<H: Host> Connection<'_, H> {
         let host = &self.node.host;
         let since = host.mono();
         let mut unfinished: Option<UnfinishedRequest> = None;
-        while !self.memory.try_grow(cost_bytes, host.mono(), host.mono().since_ms(since) >= PATIENCE_MS) {
+        while !self.memory.try_grow(cost_bytes, host.mono(), host.mono().since_ms(since) >= EVICT_AFTER_MS) {
             // The waiting request keeps its request memory, which other connections may need.
             let begin = || self.node.unfinished.begin(self.memory.owner(), since, Arc::default());
             let request = unfinished.get_or_insert_with(begin);
-            self.input.report(request, host.mono(), false);
-            if request.has_to_go() {
+            self.input.report_progress(request, host.mono(), false);
+            if request.is_evicted() {
                 return Err(CloseReason::Slowest);
             }
             host.sleep_until(host.mono().plus_ms(RETRY_MS)).await;
@@ -236,12 +237,12 @@ impl<H: Host> Connection<'_, H> {
         Ok(())
     }
 
-    async fn respond(&mut self, handled: Handled) -> Result<(), CloseReason> {
+    async fn respond(&mut self, handled: HandlerOutcome) -> Result<(), CloseReason> {
         let host = &self.node.host;
         let mut output = OutQueue::default();
         handled.finish().await?.parts.into_iter().for_each(|part| output.push(part));
-        self.input.settle();
-        self.memory.set(if output.bytes() > FREE_BYTES { output.bytes() } else { 0 }, host.mono());
+        self.input.release_unused();
+        self.memory.set(if output.bytes() > UNCHARGED_BYTES_MAX { output.bytes() } else { 0 }, host.mono());
         let idle_at = host.mono().plus_ms(self.node.config.idle_ms_max());
         tokio::select! { biased;
             sent = send_all(&mut self.channel, output) => sent?,

@@ -12,15 +12,15 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::envelope::{EnvelopeRequest, EnvelopeResponse};
 use klamm_protocol::messages::security_data::DefaultPrincipalData;
 use klamm_protocol::wire::decode_versioned;
-use klamm_security::acl::Asker;
+use klamm_security::acl::ClientIdentity;
 
 use super::{ControllerNode, apis};
-use crate::broker::account::Account;
+use crate::broker::account::QuotaAccount;
 use crate::handlers::context::AdminContext;
-use crate::handlers::{ADMINISTERED, FORWARDED, administer as run_admin_handler};
-use crate::kraft::applier::values;
+use crate::handlers::{ADMIN_APIS, FORWARDED, handle_admin as run_admin_handler};
+use crate::kraft::applier::dynamic_configs;
 use crate::kraft::client::ControllerClient;
-use crate::request::{Frame, Handled};
+use crate::request::{Frame, HandlerOutcome};
 use crate::security::Access;
 use klamm_host::Host;
 
@@ -28,46 +28,48 @@ pub(super) fn handle<H: Host>(
     node: &Arc<ControllerNode<H>>,
     access: Option<Access>,
     mut frame: Frame,
-) -> Handled {
+) -> HandlerOutcome {
     let meta = frame.meta();
     let request: EnvelopeRequest = match frame.decode() {
         Ok(request) => request,
-        Err(reason) => return Handled::Close(reason),
+        Err(reason) => return HandlerOutcome::Close(reason),
     };
-    let refused = move |error: ErrorCode| {
+    let error_response = move |error: ErrorCode| {
         meta.reply(&EnvelopeResponse { error_code: error.code(), ..Default::default() })
     };
     // The sender chooses the principal that is authorized, so it needs the `ClusterAction` permission.
     if let Some(Err(error)) = access.map(|access| access.cluster(Operation::ClusterAction)) {
-        return refused(error);
+        return error_response(error);
     }
-    let Some(asker) = asker_of(&request).map(Arc::new) else {
-        return refused(ErrorCode::PrincipalDeserializationFailure);
+    let Some(client) = original_client(&request).map(Arc::new) else {
+        return error_response(ErrorCode::PrincipalDeserializationFailure);
     };
     let Ok(embedded) = Frame::parse(request.request_data, apis::served(), meta.response_bytes_max) else {
-        return refused(ErrorCode::UnsupportedVersion);
+        return error_response(ErrorCode::UnsupportedVersion);
     };
     if !FORWARDED.contains(&embedded.api) {
-        return refused(ErrorCode::InvalidRequest);
+        return error_response(ErrorCode::InvalidRequest);
     }
     // Responses of the quorum APIs stay valid after a leader change, because a leader that is removed from
     // the voters resigns as it responds.
-    let is_decided = ADMINISTERED.contains(&embedded.api);
-    let Some(active) = node.active() else { return refused(ErrorCode::NotController) };
-    let Ok(access) = node.access(&asker, &embedded) else {
-        return refused(ErrorCode::NotController);
+    let is_admin_api = ADMIN_APIS.contains(&embedded.api);
+    let Some(active) = node.active() else { return error_response(ErrorCode::NotController) };
+    let Ok(access) = node.access(&client, &embedded) else {
+        return error_response(ErrorCode::NotController);
     };
-    let handled = match is_decided {
-        true => match administer(node, &asker, access, embedded, true) {
+    let handled = match is_admin_api {
+        true => match administer(node, &client, access, embedded, true) {
             Some(handled) => handled,
-            None => return refused(ErrorCode::NotController),
+            None => return error_response(ErrorCode::NotController),
         },
-        false => apis::handle(node, &asker, access, embedded),
+        false => apis::handle(node, &client, access, embedded),
     };
-    Handled::Later(Box::pin(async move {
-        let Ok(response) = handled.finish().await else { return refused(ErrorCode::UnknownServerError) };
-        if is_decided && active.has_ended() {
-            return refused(ErrorCode::NotController);
+    HandlerOutcome::Pending(Box::pin(async move {
+        let Ok(response) = handled.finish().await else {
+            return error_response(ErrorCode::UnknownServerError);
+        };
+        if is_admin_api && active.has_ended() {
+            return error_response(ErrorCode::NotController);
         }
         let response_data = Some(response.without_length());
         meta.reply(&EnvelopeResponse { response_data, ..Default::default() })
@@ -77,27 +79,28 @@ pub(super) fn handle<H: Host>(
 /// Handles a client's admin request on the active controller. Returns `None` if that is on another node.
 pub(super) fn administer<H: Host>(
     node: &ControllerNode<H>,
-    asker: &Arc<Asker>,
+    client: &Arc<ClientIdentity>,
     access: Option<Access>,
     frame: Frame,
     is_forwarded: bool,
-) -> Option<Handled> {
+) -> Option<HandlerOutcome> {
     let image = node.observed.borrow().image.clone();
     let mut layers = node.config.layers.clone();
-    layers.cluster = Arc::new(values(&image, &ConfigResource::broker_default()));
-    layers.broker = Arc::new(values(&image, &ConfigResource::broker(node.config.node_id)));
+    layers.cluster = Arc::new(dynamic_configs(&image, &ConfigResource::broker_default()));
+    layers.broker = Arc::new(dynamic_configs(&image, &ConfigResource::broker(node.config.node_id)));
     let client_id = frame.header.client_id.as_deref().unwrap_or_default();
-    let mut account = Account::open(&node.quotas, &image, asker, client_id, Arc::default(), node.host.mono());
+    let mut account =
+        QuotaAccount::open(&node.quotas, &image, client, client_id, Arc::default(), node.host.mono());
     if !is_forwarded
         && access.as_ref().is_none_or(|access| access.allows_on_cluster(Operation::ClusterAction))
     {
         // A broker that auto-creates a topic has already charged the client that needed it.
-        account = Account::default();
+        account = QuotaAccount::default();
     }
     let cx = AdminContext::<H> {
         host: node.host.clone(),
         security: node.security.clone(),
-        asker: asker.clone(),
+        identity: client.clone(),
         access,
         account: Arc::new(account),
         controller: ControllerClient::Active(node.active()?),
@@ -109,14 +112,14 @@ pub(super) fn administer<H: Host>(
     Some(run_admin_handler(cx, frame))
 }
 
-fn asker_of(request: &EnvelopeRequest) -> Option<Asker> {
+fn original_client(request: &EnvelopeRequest) -> Option<ClientIdentity> {
     let (_, principal): (_, DefaultPrincipalData) =
         decode_versioned(request.request_principal.clone()?).ok()?;
     let address = &request.client_host_address[..];
     let ip = <[u8; 4]>::try_from(address)
         .map(IpAddr::from)
         .or_else(|_| <[u8; 16]>::try_from(address).map(IpAddr::from));
-    let mut asker = Asker::new(format!("{}:{}", principal.r#type, principal.name), ip.ok()?);
-    asker.is_delegate = principal.token_authenticated;
-    Some(asker)
+    let mut client = ClientIdentity::new(format!("{}:{}", principal.r#type, principal.name), ip.ok()?);
+    client.is_token_authenticated = principal.token_authenticated;
+    Some(client)
 }

@@ -5,36 +5,36 @@
 //! if that is on another node. Ordinary clients do not use this listener; they connect to brokers.
 
 mod apis;
+mod auto_join;
+mod broker_liveness;
 mod connection;
-mod deciding;
-mod enlisting;
 mod envelope;
+mod node_requests;
 mod quorum;
-mod registering;
+mod registration;
 mod voters;
-mod watching;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use klamm_cluster::controller::liveness::Liveness;
-use klamm_cluster::controller::{NodeRegistration, questions};
+use klamm_cluster::controller::{NodeRegistration, requests};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::ids::{LeaderEpoch, NodeId};
-use klamm_security::acl::Asker;
+use klamm_security::acl::ClientIdentity;
 use klamm_security::quota::Quotas;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::config::BrokerConfig;
 use crate::kraft::active::ActiveController;
-use crate::kraft::member::{Asked, MemberHandle};
-use crate::kraft::observed::Observed;
+use crate::kraft::member::{MemberCommand, MemberHandle};
+use crate::kraft::observed::ObservedCluster;
 use crate::kraft::remote::RemoteController;
 use crate::request::limits::fair::FairBudget;
 use crate::request::limits::memory::MemoryBudget;
 use crate::request::limits::unfinished::UnfinishedRequests;
 use crate::request::{CloseReason, Frame};
-use crate::security::{Access, Authorizing, Caller, Security};
+use crate::security::{Access, AuthorizerCache, NodeSecurity, OutboundIdentity};
 use klamm_host::Host;
 
 /// The delay after a failed accept, as on the other listeners.
@@ -48,10 +48,10 @@ pub(crate) struct QuorumIdentity {
     /// The identity with which this controller votes, or would vote once it has joined.
     pub(crate) voter: Voter,
     /// Whether the controller requests to be added to the voters if it is not one.
-    pub(crate) joins: bool,
-    pub(crate) security: Arc<Security>,
+    pub(crate) auto_join: bool,
+    pub(crate) security: Arc<NodeSecurity>,
     /// The registration that this process sends to the active controller.
-    pub(crate) own: NodeRegistration,
+    pub(crate) registration: NodeRegistration,
 }
 
 /// The state that the listener's connections and tasks share.
@@ -59,8 +59,8 @@ pub(crate) struct ControllerNode<H: Host> {
     host: H,
     cluster_id: String,
     config: Arc<BrokerConfig>,
-    security: Arc<Security>,
-    authorizing: Option<Authorizing>,
+    security: Arc<NodeSecurity>,
+    authorizing: Option<AuthorizerCache>,
     /// The quotas. The controller enforces the partition mutation quota for the whole cluster.
     quotas: Quotas,
     connection_slots: Arc<FairBudget>,
@@ -68,9 +68,9 @@ pub(crate) struct ControllerNode<H: Host> {
     request_memory: Arc<MemoryBudget>,
     response_memory: Arc<FairBudget>,
     unfinished: Arc<UnfinishedRequests>,
-    asked: mpsc::Sender<Asked>,
+    member_commands: mpsc::Sender<MemberCommand>,
     active: watch::Receiver<Option<ActiveController>>,
-    observed: watch::Receiver<Observed>,
+    observed: watch::Receiver<ObservedCluster>,
     /// The liveness of the brokers, as seen by the active controller of this epoch.
     liveness: Mutex<(LeaderEpoch, Liveness)>,
     /// Notified when a connection that carried a broker's heartbeats closes.
@@ -85,40 +85,47 @@ impl<H: Host> ControllerNode<H> {
         config: Arc<BrokerConfig>,
         quorum: QuorumIdentity,
         member: &MemberHandle,
-        observed: watch::Receiver<Observed>,
+        observed: watch::Receiver<ObservedCluster>,
         listener: H::Listener,
     ) {
-        let QuorumIdentity { cluster_id, voter, joins, own, security } = quorum;
+        let QuorumIdentity { cluster_id, voter, auto_join, registration, security } = quorum;
         let node = Arc::new(Self {
             host: host.clone(),
             cluster_id,
             security,
-            authorizing: Authorizing::of(&config),
+            authorizing: AuthorizerCache::from_config(&config),
             quotas: Quotas::new(&config.layers),
             connection_slots: FairBudget::new(CONNECTIONS_MAX),
             request_memory: MemoryBudget::new(config.request_memory_bytes()),
             response_memory: FairBudget::new(config.response_memory_bytes()),
             unfinished: Arc::default(),
             config,
-            asked: member.asked(),
+            member_commands: member.commands(),
             active: member.active(),
             observed,
             liveness: Mutex::new((LeaderEpoch(-1), Liveness::new(0, host.mono()))),
             connection_closed: Notify::new(),
         });
-        host.spawn("controller registration", registering::run(node.clone(), own));
-        host.spawn("liveness", watching::run(node.clone()));
-        host.spawn("enlisting", enlisting::run(node.clone(), voter, joins));
+        host.spawn("controller registration", registration::run(node.clone(), registration));
+        host.spawn("liveness", broker_liveness::run(node.clone()));
+        host.spawn("enlisting", auto_join::run(node.clone(), voter, auto_join));
         if let Some(interval_ms) = node.config.leader_balance_interval_ms {
-            host.spawn("leader balance", node.clone().every(interval_ms, questions::balance_leaders));
+            host.spawn(
+                "leader balance",
+                node.clone().run_periodically(interval_ms, requests::balance_leaders),
+            );
         }
         let interval_ms = node.config.unclean_leader_election_interval_ms;
-        host.spawn("unclean elections", node.clone().every(interval_ms, questions::elect_unclean_leaders));
+        host.spawn(
+            "unclean elections",
+            node.clone().run_periodically(interval_ms, requests::elect_unclean_leaders),
+        );
         if let Some(interval_ms) = node.security.token_sweep_ms {
             let clock = host.clone();
             host.spawn(
                 "tokens",
-                node.clone().every(interval_ms, move || questions::sweep_tokens(clock.wall())),
+                node.clone()
+                    .run_periodically(interval_ms, move || requests::remove_expired_tokens(clock.wall())),
             );
         }
         host.spawn("controller listener", connection::accept(node, listener));
@@ -130,12 +137,12 @@ impl<H: Host> ControllerNode<H> {
     }
 
     /// Runs `action` on the broker liveness of `epoch`. The liveness is reset when the epoch changes.
-    fn with_liveness<T>(&self, epoch: LeaderEpoch, look: impl FnOnce(&mut Liveness) -> T) -> T {
+    fn with_liveness<T>(&self, epoch: LeaderEpoch, action: impl FnOnce(&mut Liveness) -> T) -> T {
         let mut liveness = self.liveness.lock().expect("the liveness lock is not poisoned");
         if liveness.0 != epoch {
             *liveness = (epoch, Liveness::new(self.config.broker_session_timeout_ms, self.host.mono()));
         }
-        look(&mut liveness.1)
+        action(&mut liveness.1)
     }
 
     /// Returns the unfenced brokers that have not sent a heartbeat to this controller recently.
@@ -146,32 +153,32 @@ impl<H: Host> ControllerNode<H> {
     }
 
     /// Records that the connection which carried `broker`'s heartbeats has closed.
-    fn close(&self, broker: NodeId) {
-        self.liveness.lock().expect("the liveness lock is not poisoned").1.close(broker);
+    fn on_heartbeat_connection_closed(&self, broker: NodeId) {
+        self.liveness.lock().expect("the liveness lock is not poisoned").1.mark_disconnected(broker);
         self.connection_closed.notify_one();
     }
 
-    fn caller(&self) -> Caller {
-        self.security.caller(self.config.controller_listener_name.as_deref())
+    fn caller(&self) -> OutboundIdentity {
+        self.security.outbound_identity(self.config.controller_listener_name.as_deref())
     }
 
     /// Returns the permissions for a request. Until the ACLs are loaded, only super users are served, and
     /// other clients must reconnect later.
-    fn access(&self, asker: &Arc<Asker>, frame: &Frame) -> Result<Option<Access>, CloseReason> {
+    fn access(&self, client: &Arc<ClientIdentity>, frame: &Frame) -> Result<Option<Access>, CloseReason> {
         let Some(authorizing) = &self.authorizing else { return Ok(None) };
         let observed = self.observed.borrow();
-        let access = authorizing.access(asker.clone(), Arc::new(observed.image.clone()), frame);
+        let access = authorizing.access(client.clone(), Arc::new(observed.image.clone()), frame);
         if !observed.has_caught_up && !access.is_super_user() {
-            return Err(CloseReason::Refused(format!(
+            return Err(CloseReason::Rejected(format!(
                 "the ACLs are not loaded yet, and {:?} is not listed in super.users",
-                asker.principal
+                client.principal
             )));
         }
         Ok(Some(access))
     }
 
     /// Returns a client for the active controller, like the one that brokers use.
-    fn remote(&self, answer_timeout_ms: u64) -> RemoteController<H> {
+    fn remote(&self, request_timeout_ms: u64) -> RemoteController<H> {
         let cluster_id = self.cluster_id.clone();
         let observed = self.observed.clone();
         RemoteController::new(
@@ -180,21 +187,25 @@ impl<H: Host> ControllerNode<H> {
             &self.caller(),
             cluster_id,
             observed,
-            answer_timeout_ms,
+            request_timeout_ms,
         )
     }
 
     /// Sends a request to the controller at a fixed interval, whenever this node is the active controller.
-    async fn every<A>(self: Arc<Self>, interval_ms: u64, question: impl Fn() -> questions::Question<A>) {
+    async fn run_periodically<A>(
+        self: Arc<Self>,
+        interval_ms: u64,
+        make_request: impl Fn() -> requests::TypedRequest<A>,
+    ) {
         loop {
             let next = self.host.mono().plus_ms(interval_ms);
             tokio::select! { biased;
-                () = self.asked.closed() => return,
+                () = self.member_commands.closed() => return,
                 () = self.host.sleep_until(next) => {}
             }
             if let Some(active) = self.active() {
                 // Errors are ignored, because the next leader runs the same periodic task.
-                let _ = active.ask(question()).await;
+                let _ = active.call(make_request()).await;
             }
         }
     }

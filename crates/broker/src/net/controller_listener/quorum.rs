@@ -18,11 +18,11 @@ use klamm_protocol::messages::fetch_snapshot::{FetchSnapshotRequest, FetchSnapsh
 use klamm_protocol::messages::vote::{VoteRequest, VoteResponse};
 use klamm_quorum::member::messages::{BeginEpoch, EndEpoch, Vote};
 use klamm_quorum::member::{Request, Response};
-use klamm_quorum::observer::{Answer, Question};
+use klamm_quorum::observer::{FollowerRequest, FollowerResponse};
 use tokio::sync::oneshot;
 
 use super::ControllerNode;
-use crate::kraft::member::{Asked, ReplicaStanding};
+use crate::kraft::member::{MemberCommand, QuorumReplicaStatus};
 use crate::request::CloseReason;
 use klamm_host::Host;
 
@@ -32,12 +32,12 @@ const ENDPOINT_CONTROLLER: i8 = 2;
 const DESCRIBE_ENDPOINTS_VERSION_MIN: i16 = 2;
 
 impl<H: Host> ControllerNode<H> {
-    async fn ask_member(&self, request: Request) -> Result<Response, CloseReason> {
-        let (asker, answer) = oneshot::channel();
-        let gone =
+    async fn call_member(&self, request: Request) -> Result<Response, CloseReason> {
+        let (reply_to, receiver) = oneshot::channel();
+        let stopped =
             || CloseReason::NoController("the metadata log failed, or this node is stopping".to_owned());
-        self.asked.send(Asked::Request(request, asker)).await.map_err(|_| gone())?;
-        answer.await.map_err(|_| gone())
+        self.member_commands.send(MemberCommand::Request(request, reply_to)).await.map_err(|_| stopped())?;
+        receiver.await.map_err(|_| stopped())
     }
 }
 
@@ -46,7 +46,7 @@ macro_rules! reply {
     ($node:expr, $request:expr, $kind:ident, $variant:ident, $response:ident) => {
         match $kind::read(&$request, &$node.cluster_id) {
             Err(error) => Ok($response { error_code: error.code(), ..Default::default() }),
-            Ok(parsed) => match $node.ask_member(Request::$variant(parsed)).await? {
+            Ok(parsed) => match $node.call_member(Request::$variant(parsed)).await? {
                 Response::Reply(reply) => Ok(reply.into()),
                 Response::Follow(_) => Err(CloseReason::Malformed("unexpected response type".to_owned())),
             },
@@ -79,8 +79,8 @@ pub(super) async fn fetch<H: Host>(
     node: Arc<ControllerNode<H>>,
     request: FetchRequest,
 ) -> Result<FetchResponse, CloseReason> {
-    match node.ask_member(Request::Follow(Question::Fetch(request))).await? {
-        Response::Follow(Answer::Fetch(response)) => Ok(response),
+    match node.call_member(Request::Follow(FollowerRequest::Fetch(request))).await? {
+        Response::Follow(FollowerResponse::Fetch(response)) => Ok(response),
         _ => Err(CloseReason::Malformed("unexpected response type".to_owned())),
     }
 }
@@ -89,8 +89,8 @@ pub(super) async fn fetch_snapshot<H: Host>(
     node: Arc<ControllerNode<H>>,
     request: FetchSnapshotRequest,
 ) -> Result<FetchSnapshotResponse, CloseReason> {
-    match node.ask_member(Request::Follow(Question::FetchSnapshot(request))).await? {
-        Response::Follow(Answer::FetchSnapshot(response)) => Ok(response),
+    match node.call_member(Request::Follow(FollowerRequest::FetchSnapshot(request))).await? {
+        Response::Follow(FollowerResponse::FetchSnapshot(response)) => Ok(response),
         _ => Err(CloseReason::Malformed("unexpected response type".to_owned())),
     }
 }
@@ -101,10 +101,11 @@ pub(super) async fn describe<H: Host>(
     request: DescribeQuorumRequest,
     version: i16,
 ) -> Result<DescribeQuorumResponse, CloseReason> {
-    let (asker, answer) = oneshot::channel();
-    let gone = || CloseReason::NoController("the metadata log failed, or this node is stopping".to_owned());
-    node.asked.send(Asked::Describe(asker)).await.map_err(|_| gone())?;
-    let described = answer.await.map_err(|_| gone())?;
+    let (reply_to, receiver) = oneshot::channel();
+    let stopped =
+        || CloseReason::NoController("the metadata log failed, or this node is stopping".to_owned());
+    node.member_commands.send(MemberCommand::Describe(reply_to)).await.map_err(|_| stopped())?;
+    let described = receiver.await.map_err(|_| stopped())?;
     let Some(quorum) = described else {
         return Ok(DescribeQuorumResponse {
             error_code: ErrorCode::NotLeaderOrFollower.code(),
@@ -112,11 +113,11 @@ pub(super) async fn describe<H: Host>(
         });
     };
     let has_endpoints = version >= DESCRIBE_ENDPOINTS_VERSION_MIN;
-    let state = |replica: &ReplicaStanding| ReplicaState {
+    let state = |replica: &QuorumReplicaStatus| ReplicaState {
         replica_id: replica.key.node.0,
         replica_directory_id: if has_endpoints { replica.key.directory.0 } else { Uuid::ZERO },
         log_end_offset: replica.end.map_or(-1, |end| end.0),
-        last_fetch_timestamp: replica.asked_at.map_or(-1, |at| at.0),
+        last_fetch_timestamp: replica.last_fetch_at.map_or(-1, |at| at.0),
         last_caught_up_timestamp: replica.caught_up_at.map_or(-1, |at| at.0),
         ..Default::default()
     };
@@ -124,7 +125,7 @@ pub(super) async fn describe<H: Host>(
         partition_index: 0,
         leader_id: quorum.leader.0,
         leader_epoch: quorum.epoch.0,
-        high_watermark: quorum.watermark.map_or(-1, |watermark| watermark.0),
+        high_watermark: quorum.high_watermark.map_or(-1, |watermark| watermark.0),
         current_voters: quorum.voters.iter().map(state).collect(),
         observers: quorum.observers.iter().map(state).collect(),
         ..Default::default()

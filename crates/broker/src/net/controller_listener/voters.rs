@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use klamm_cluster::controller::{ApiError, UpdateFeatures, questions};
+use klamm_cluster::controller::{ApiError, UpdateFeatures, requests};
 use klamm_cluster::features::{KLAMM_CONTROLLER, KRAFT_VERSION};
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_protocol::error_code::ErrorCode;
@@ -17,13 +17,13 @@ use tokio::sync::oneshot;
 
 use super::ControllerNode;
 use crate::handlers::update_features;
-use crate::kraft::member::Asked;
-use crate::peers::connection::{Peer, within};
-use crate::request::told;
+use crate::kraft::member::MemberCommand;
+use crate::peers::connection::{Peer, with_timeout};
+use crate::request::error_code_and_message;
 use klamm_host::Host;
 
 /// The time that a prospective voter has to respond.
-const REACH_MS_MAX: u64 = 2_000;
+const PROBE_TIMEOUT_MS: u64 = 2_000;
 
 impl<H: Host> ControllerNode<H> {
     /// Changes the voter set. This completes at the latest when this leader resigns because it has no
@@ -35,19 +35,20 @@ impl<H: Host> ControllerNode<H> {
             return Err(ApiError::new(ErrorCode::InconsistentClusterId, message));
         }
         if let VoterChange::Add { voter, .. } = &change {
-            self.refuse_to_grow_from_a_list_of_one()?;
-            self.reach(voter).await?;
+            self.check_bootstrap_servers()?;
+            self.check_reachable(voter).await?;
         }
-        let (asker, answer) = oneshot::channel();
-        let _ = self.asked.send(Asked::ChangeVoters(change, asker)).await;
-        answer.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?
+        let (reply_to, receiver) = oneshot::channel();
+        let _ = self.member_commands.send(MemberCommand::ChangeVoters(change, reply_to)).await;
+        receiver.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?
     }
 
     /// Rejects a second voter while this node is its own only bootstrap server. With that setting, it would
     /// bootstrap a new quorum whenever its disk is empty.
-    fn refuse_to_grow_from_a_list_of_one(&self) -> Result<(), ApiError> {
-        let has_list_of_one = self.config.controller_quorum.as_ref().is_some_and(|it| it.servers.len() == 1);
-        if !has_list_of_one || self.observed.borrow().voters.all.len() > 1 {
+    fn check_bootstrap_servers(&self) -> Result<(), ApiError> {
+        let has_single_server =
+            self.config.controller_quorum.as_ref().is_some_and(|it| it.servers.len() == 1);
+        if !has_single_server || self.observed.borrow().voters.all.len() > 1 {
             return Ok(());
         }
         let message = format!(
@@ -60,27 +61,32 @@ impl<H: Host> ControllerNode<H> {
 
     /// Checks that a new voter is a reachable Klamm controller, so that a problem shows now and not at the
     /// next election.
-    async fn reach(&self, voter: &Voter) -> Result<(), ApiError> {
-        let is_ours =
-            |name: &str| self.config.controller_listeners.first().is_some_and(|own| own.name == name);
+    async fn check_reachable(&self, voter: &Voter) -> Result<(), ApiError> {
+        let is_controller_listener = |name: &str| {
+            self.config.controller_listeners.first().is_some_and(|listener| listener.name == name)
+        };
         // The state machine rejects a voter that lacks this listener.
-        let Some((_, host, port)) = voter.endpoints.iter().find(|(name, ..)| is_ours(name)) else {
+        let Some((_, host, port)) = voter.endpoints.iter().find(|(name, ..)| is_controller_listener(name))
+        else {
             return Ok(());
         };
         let caller = self.caller();
         let connecting = Peer::connect(&self.host, host, *port, &caller);
-        let (code, why) = match within(&self.host, REACH_MS_MAX, connecting).await {
+        let (code, reason) = match with_timeout(&self.host, PROBE_TIMEOUT_MS, connecting).await {
             Ok(peer) if peer.feature_level(KLAMM_CONTROLLER).is_some() => return Ok(()),
             Ok(_) => (ErrorCode::InvalidRequest, "it is not a Klamm controller".to_owned()),
             Err(error) => (ErrorCode::RequestTimedOut, error.to_string()),
         };
-        Err(ApiError::new(code, format!("Cannot add node {} at {host}:{port} as a voter: {why}", voter.node)))
+        Err(ApiError::new(
+            code,
+            format!("Cannot add node {} at {host}:{port} as a voter: {reason}", voter.node),
+        ))
     }
 
     async fn update_features(&self, command: UpdateFeatures) -> Result<(), ApiError> {
         if let Some(update) = command.updates.iter().find(|update| update.name == KRAFT_VERSION) {
-            let checked = UpdateFeatures { validate_only: true, ..command.clone() };
-            self.decide(questions::update_features(checked)).await??;
+            let dry_run = UpdateFeatures { validate_only: true, ..command.clone() };
+            self.call_active(requests::update_features(dry_run)).await??;
             if update.level > 0 {
                 self.change_voters(None, VoterChange::Upgrade { validate_only: command.validate_only })
                     .await?;
@@ -90,7 +96,7 @@ impl<H: Host> ControllerNode<H> {
                 return Err(ApiError::new(ErrorCode::InvalidUpdateVersion, message));
             }
         }
-        self.decide(questions::update_features(command)).await?
+        self.call_active(requests::update_features(command)).await?
     }
 }
 
@@ -104,12 +110,12 @@ pub(super) async fn add<H: Host>(
         endpoints: request
             .listeners
             .iter()
-            .map(|at| (at.name.to_string(), at.host.to_string(), at.port))
+            .map(|listener| (listener.name.to_string(), listener.host.to_string(), listener.port))
             .collect(),
     };
-    let change = VoterChange::Add { voter, waits: request.ack_when_committed };
+    let change = VoterChange::Add { voter, ack_when_committed: request.ack_when_committed };
     let deadline = node.host.mono().plus_ms(u64::try_from(request.timeout_ms).unwrap_or(0));
-    let (error_code, error_message) = told(tokio::select! { biased;
+    let (error_code, error_message) = error_code_and_message(tokio::select! { biased;
         result = node.change_voters(request.cluster_id, change) => result,
         () = node.host.sleep_until(deadline) => Err(ErrorCode::RequestTimedOut.into()),
     });
@@ -123,7 +129,7 @@ pub(super) async fn remove<H: Host>(
     let key =
         ReplicaKey { node: NodeId(request.voter_id), directory: DirectoryId(request.voter_directory_id) };
     let (error_code, error_message) =
-        told(node.change_voters(request.cluster_id, VoterChange::Remove(key)).await);
+        error_code_and_message(node.change_voters(request.cluster_id, VoterChange::Remove(key)).await);
     RemoveRaftVoterResponse { error_code, error_message, ..Default::default() }
 }
 
@@ -137,11 +143,11 @@ pub(super) async fn update<H: Host>(
         endpoints: request
             .listeners
             .iter()
-            .map(|at| (at.name.to_string(), at.host.to_string(), at.port))
+            .map(|listener| (listener.name.to_string(), listener.host.to_string(), listener.port))
             .collect(),
     };
     let change = VoterChange::Update(voter, LeaderEpoch(request.current_leader_epoch));
-    let (error_code, _) = told(node.change_voters(request.cluster_id, change).await);
+    let (error_code, _) = error_code_and_message(node.change_voters(request.cluster_id, change).await);
     UpdateRaftVoterResponse { error_code, ..Default::default() }
 }
 

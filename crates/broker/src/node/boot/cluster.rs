@@ -17,62 +17,68 @@ use klamm_quorum::observer::{Address, ObserverSettings};
 
 use super::error::StartError;
 use super::progress::Progress;
-use super::registration::draw_uuid;
+use super::registration::random_uuid;
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort};
-use crate::kraft::member::LogSettings;
-use crate::kraft::past::Past;
-use crate::peers::connection::{Peer, within};
-use crate::security::Caller;
+use crate::kraft::member::MetadataLogSettings;
+use crate::kraft::stored_quorum::StoredQuorum;
+use crate::peers::connection::{Peer, with_timeout};
+use crate::security::OutboundIdentity;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
 /// The DescribeCluster endpoint type for controllers (KIP-919).
-const CONTROLLERS: i8 = 2;
+const ENDPOINT_TYPE_CONTROLLER: i8 = 2;
 /// The first DescribeCluster version that has endpoint types.
 const DESCRIBE_VERSION_MIN: i16 = 1;
 /// The delay between two attempts to contact all controllers.
-const ASK_RETRY_MS: u64 = 500;
+const DISCOVERY_RETRY_MS: u64 = 500;
 
 /// Returns a broker's cluster id, from its directories or else from the controllers.
 ///
 /// An unreachable controller is retried until `deadline`. An error that waiting cannot fix is returned
 /// immediately.
-pub(super) async fn cluster_of<H: Host>(
+pub(super) async fn discover_cluster_id<H: Host>(
     host: &H,
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
-    caller: &Caller,
+    caller: &OutboundIdentity,
     deadline: MonoMs,
     progress: &Progress,
 ) -> Result<String, StartError> {
     loop {
-        let answer = ask_controllers(host, quorum, caller, &quorum.servers).await;
-        if let Some(id) = agreed_cluster(host, config, answer.as_ref().ok()).await? {
+        let result = discover_controller(host, quorum, caller, &quorum.servers).await;
+        if let Some(id) = agreed_cluster_id(host, config, result.as_ref().ok()).await? {
             return Ok(id);
         }
-        let (reason, may_pass) = answer.err().unwrap_or_default();
-        if !may_pass || host.mono() >= deadline {
-            return Err(StartError::NoController { servers: named(&quorum.servers), reason });
+        let (reason, is_retriable) = result.err().unwrap_or_default();
+        if !is_retriable || host.mono() >= deadline {
+            return Err(StartError::NoController { servers: format_servers(&quorum.servers), reason });
         }
         progress.set(format!(
             "waiting for one of the controllers {} to respond; {reason}",
-            named(&quorum.servers)
+            format_servers(&quorum.servers)
         ));
-        host.sleep_until(host.mono().plus_ms(ASK_RETRY_MS)).await;
+        host.sleep_until(host.mono().plus_ms(DISCOVERY_RETRY_MS)).await;
     }
 }
 
 /// Returns this node's cluster id, or else the one that `controller` reports. Fails if the two differ.
-pub(super) async fn agreed_cluster<H: Host>(
+pub(super) async fn agreed_cluster_id<H: Host>(
     host: &H,
     config: &BrokerConfig,
-    found: Option<&Found>,
+    controller: Option<&DiscoveredController>,
 ) -> Result<Option<String>, StartError> {
-    match (known_cluster(host, config).await, found) {
-        (Some(known), Some(Found { cluster_id, server, .. })) if known != *cluster_id => {
-            Err(StartError::OtherCluster { known, theirs: cluster_id.clone(), servers: server.to_string() })
+    match (local_cluster_id(host, config).await, controller) {
+        (Some(local_id), Some(DiscoveredController { cluster_id, server, .. }))
+            if local_id != *cluster_id =>
+        {
+            Err(StartError::ClusterIdMismatch {
+                local_id,
+                remote_id: cluster_id.clone(),
+                servers: server.to_string(),
+            })
         }
-        (known, _) => Ok(known.or_else(|| found.map(|found| found.cluster_id.clone()))),
+        (local_id, _) => Ok(local_id.or_else(|| controller.map(|controller| controller.cluster_id.clone()))),
     }
 }
 
@@ -99,43 +105,46 @@ pub(super) fn observer_settings(
 pub(super) fn log_settings(
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
-    caller: &Caller,
+    caller: &OutboundIdentity,
     dirs: &LogDirs,
-) -> LogSettings {
-    LogSettings {
+) -> MetadataLogSettings {
+    MetadataLogSettings {
         dir: dirs.metadata_path(),
-        caller: caller.named(format!("raft-client-{}", config.node_id)),
+        caller: caller.with_client_id(format!("raft-client-{}", config.node_id)),
         reserve: dirs.metadata_reserve(),
         snapshot_after_bytes: config.metadata_snapshot_after_bytes,
-        request_ms_max: quorum.request_timeout_ms,
+        request_timeout_ms: quorum.request_timeout_ms,
     }
 }
 
 /// Reads which kind of quorum this node's metadata directory belongs to.
-pub(super) async fn read_past<H: Host>(host: &H, config: &BrokerConfig) -> Result<Past, StartError> {
+pub(super) async fn read_stored_quorum<H: Host>(
+    host: &H,
+    config: &BrokerConfig,
+) -> Result<StoredQuorum, StartError> {
     let disk = host.disk();
     let dir = config.metadata_log_dir.join(METADATA_DIRECTORY);
-    Ok(host.offload(Pool::Flush, move || Past::read(&*disk, &dir)).await?)
+    Ok(host.offload(Pool::Flush, move || StoredQuorum::read(&*disk, &dir)).await?)
 }
 
 /// Returns the cluster id stored in the directories or, for new directories, the configured one.
-async fn known_cluster<H: Host>(host: &H, config: &BrokerConfig) -> Option<String> {
+async fn local_cluster_id<H: Host>(host: &H, config: &BrokerConfig) -> Option<String> {
     let disk = host.disk();
     let mut paths = config.log_dirs.clone();
     paths.push(config.metadata_log_dir.clone());
-    let of_disk = host.offload(Pool::Flush, move || {
+    let stored_id = host.offload(Pool::Flush, move || {
         let read = |path| meta_properties::read(&*disk, path).ok().flatten();
         paths.iter().find_map(|path| read(path)).map(|properties| properties.cluster_id)
     });
-    of_disk.await.or_else(|| config.cluster_id.clone())
+    stored_id.await.or_else(|| config.cluster_id.clone())
 }
 
 /// A controller that responded, and what it reported.
-pub(super) struct Found {
+pub(super) struct DiscoveredController {
     pub(super) server: HostPort,
     pub(super) cluster_id: String,
     /// Whether it is a Klamm controller, as opposed to one of Apache Kafka.
-    pub(super) is_ours: bool,
+    pub(super) is_klamm: bool,
     /// The voters that the controller knows of.
     pub(super) voters: Vec<(NodeId, HostPort)>,
     /// Whether the quorum is dynamic, with its voters recorded in the log.
@@ -146,48 +155,48 @@ pub(super) struct Found {
 
 /// Returns the first of `servers` that responds as a controller. Otherwise returns the last server's error,
 /// and whether a retry may help.
-pub(super) async fn ask_controllers<H: Host>(
+pub(super) async fn discover_controller<H: Host>(
     host: &H,
     quorum: &ControllerQuorum,
-    caller: &Caller,
+    caller: &OutboundIdentity,
     servers: &[HostPort],
-) -> Result<Found, (String, bool)> {
-    let request = DescribeClusterRequest { endpoint_type: CONTROLLERS, ..Default::default() };
-    let mut refused = ("no controller responded".to_owned(), false);
+) -> Result<DiscoveredController, (String, bool)> {
+    let request = DescribeClusterRequest { endpoint_type: ENDPOINT_TYPE_CONTROLLER, ..Default::default() };
+    let mut last_failure = ("no controller responded".to_owned(), false);
     for server in servers {
-        let asking = async {
+        let describe = async {
             let peer = Peer::connect(host, &server.host, server.port, caller).await?;
-            peer.ask(&request, DESCRIBE_VERSION_MIN).await
+            peer.send(&request, DESCRIBE_VERSION_MIN).await
         };
-        refused = match within(host, quorum.request_timeout_ms, asking).await {
-            Ok((peer, answer)) => match ErrorCode::of(answer.error_code) {
+        last_failure = match with_timeout(host, quorum.request_timeout_ms, describe).await {
+            Ok((peer, response)) => match ErrorCode::of(response.error_code) {
                 ErrorCode::None => {
-                    let voters = answer.brokers.iter().filter_map(|voter| {
+                    let voters = response.brokers.iter().filter_map(|voter| {
                         let address =
                             HostPort { host: voter.host.to_string(), port: u16::try_from(voter.port).ok()? };
                         Some((NodeId(voter.broker_id), address))
                     });
-                    return Ok(Found {
+                    return Ok(DiscoveredController {
                         server: server.clone(),
-                        cluster_id: answer.cluster_id.to_string(),
-                        is_ours: peer.feature_level(KLAMM_CONTROLLER).is_some(),
+                        cluster_id: response.cluster_id.to_string(),
+                        is_klamm: peer.feature_level(KLAMM_CONTROLLER).is_some(),
                         voters: voters.collect(),
                         is_dynamic: peer.feature_level(KRAFT_VERSION) > Some(0),
-                        leader: (answer.controller_id >= 0).then_some(NodeId(answer.controller_id)),
+                        leader: (response.controller_id >= 0).then_some(NodeId(response.controller_id)),
                     });
                 }
                 ErrorCode::MismatchedEndpointType => {
-                    (format!("{server} is a listener of a broker, not of a controller"), refused.1)
+                    (format!("{server} is a listener of a broker, not of a controller"), last_failure.1)
                 }
-                error => (format!("{server} responded with {}", error.name()), refused.1),
+                error => (format!("{server} responded with {}", error.name()), last_failure.1),
             },
             Err(error) => (format!("{server}: {error}"), true),
         };
     }
-    Err(refused)
+    Err(last_failure)
 }
 
-pub(super) fn named(servers: &[HostPort]) -> String {
+pub(super) fn format_servers(servers: &[HostPort]) -> String {
     servers.iter().map(HostPort::to_string).collect::<Vec<_>>().join(",")
 }
 
@@ -196,21 +205,21 @@ fn address(server: &HostPort) -> Address {
 }
 
 /// Opens the directories in `paths`, and formats new ones for the cluster.
-pub(super) async fn open<H: Host>(
+pub(super) async fn open_log_dirs<H: Host>(
     host: &H,
     config: &BrokerConfig,
     paths: &[PathBuf],
     cluster_id: String,
 ) -> Result<Arc<LogDirs>, StartError> {
     let disk = host.disk();
-    let drawing = host.clone();
+    let rng_host = host.clone();
     let node = config.node_id;
     let paths = paths.to_vec();
     let metadata_path = config.metadata_log_dir.clone();
     let opened = host.offload(Pool::Flush, move || {
-        let draw = || draw_uuid(&drawing);
-        let dirs = LogDirs::open(disk, &paths, &metadata_path, node, Some(&cluster_id), draw)?;
-        dirs.open_reserves();
+        let new_uuid = || random_uuid(&rng_host);
+        let dirs = LogDirs::open(disk, &paths, &metadata_path, node, Some(&cluster_id), new_uuid)?;
+        dirs.release_reserves_if_low();
         dirs.write_properties()?;
         Ok::<_, StartError>(Arc::new(dirs))
     });

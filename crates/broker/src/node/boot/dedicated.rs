@@ -9,12 +9,12 @@ use tokio::sync::watch;
 
 use super::error::StartError;
 use super::progress::Progress;
-use super::serving::layers_of;
-use super::voting::{Voting, vote};
+use super::serving::initial_layers;
+use super::voting::{StartedController, start_controller};
 use crate::config::BrokerConfig;
 use crate::kraft::member::MemberHandle;
-use crate::kraft::observed::Observed;
-use crate::security::Security;
+use crate::kraft::observed::ObservedCluster;
+use crate::security::NodeSecurity;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
@@ -26,7 +26,7 @@ pub struct RunningController<H: Host> {
     /// The directories, which stay locked for as long as this value exists.
     dirs: Arc<LogDirs>,
     member: MemberHandle,
-    observed: watch::Receiver<Observed>,
+    observed: watch::Receiver<ObservedCluster>,
 }
 
 impl<H: Host> RunningController<H> {
@@ -41,20 +41,21 @@ impl<H: Host> RunningController<H> {
     pub async fn start(host: H, config: &BrokerConfig, progress: &Progress) -> Result<Self, StartError> {
         let quorum = config.controller_quorum.as_ref().expect("a controller's configuration has a quorum");
         let voter = quorum.voter.as_ref().expect("a controller's configuration has voter settings");
-        let security = Security::open(&host, config).await?;
+        let security = NodeSecurity::open(&host, config).await?;
         // Only brokers use the other log directories.
         let paths = [config.metadata_log_dir.clone()];
-        let voting =
-            progress.tell_during(&host, vote(&host, config, (quorum, voter), &security, &paths, progress));
-        let Voting { dirs, member, observed, address, .. } = voting.await?;
-        let filled = dirs.clone();
-        host.offload(Pool::Flush, move || filled.fill_reserves()).await;
+        let voting = progress
+            .log_during(&host, start_controller(&host, config, (quorum, voter), &security, &paths, progress));
+        let StartedController { dirs, member, observed, address, .. } = voting.await?;
+        let job_dirs = dirs.clone();
+        host.offload(Pool::Flush, move || job_dirs.fill_reserves()).await;
         if security.can_reload() {
             let config = config.clone();
             let observed = observed.clone();
-            let layers =
-                move || observed.has_changed().ok().map(|_| layers_of(&config, &observed.borrow().image));
-            host.spawn("stores", security.follow(host.clone(), layers));
+            let layers = move || {
+                observed.has_changed().ok().map(|_| initial_layers(&config, &observed.borrow().image))
+            };
+            host.spawn("stores", security.reload_loop(host.clone(), layers));
         }
         Ok(Self { host, node: config.node_id, address, dirs, member, observed })
     }
@@ -85,12 +86,12 @@ impl<H: Host> RunningController<H> {
 
     /// Returns a receiver of this controller's view of the cluster.
     #[must_use]
-    pub fn observed(&self) -> watch::Receiver<Observed> {
+    pub fn observed(&self) -> watch::Receiver<ObservedCluster> {
         self.observed.clone()
     }
 
     /// Waits until the controller cannot continue, and returns the reason.
-    pub async fn lost(&self) -> String {
+    pub async fn fatal_error(&self) -> String {
         let mut observed = self.observed.clone();
         while observed.changed().await.is_ok() {}
         observed.borrow().failure.clone().unwrap_or_else(|| "the metadata log failed".to_owned())

@@ -33,7 +33,7 @@ pub enum StartError {
         "--add-scram applies only to a cluster's first start, and this cluster was created without \
          the user {0:?}; remove the option and add the user with kafka-configs.sh"
     )]
-    NotFirst(String),
+    AlreadyBootstrapped(String),
     /// The log directories cannot be opened.
     #[error(transparent)]
     LogDirs(#[from] LogDirsError),
@@ -46,10 +46,10 @@ pub enum StartError {
          space, for example by moving a partition's directory to another directory in log.dirs, and \
          restart"
     )]
-    Full(MetadataError),
+    DiskFull(MetadataError),
     /// The controller rejected this node's registration.
     #[error("the controller rejected this node: {0:?}")]
-    Refused(ApiError),
+    RejectedByController(ApiError),
     /// No controller provided the information that the broker needs to join the cluster.
     #[error(
         "cannot join the cluster through {servers}: {reason}; check that \
@@ -77,37 +77,37 @@ pub enum StartError {
         "{server} is a controller of Apache Kafka, and Klamm controllers cannot share a quorum with \
          Kafka's; to join that cluster as a broker, set process.roles=broker"
     )]
-    KafkasQuorum {
+    KafkaQuorum {
         /// The address of the Kafka controller.
         server: String,
     },
     /// The configured voters differ from those of the static quorum. They must be the same on every node and
     /// at every start.
     #[error(
-        "{who} has the voters {known:?}, and controller.quorum.voters names {configured:?} here; set \
+        "{origin} has the voters {actual:?}, and controller.quorum.voters names {configured:?} here; set \
          controller.quorum.voters to the same value on every node. To change the voters, first run \
          kafka-features.sh upgrade --feature kraft.version=1"
     )]
-    OtherVoters {
+    VoterMismatch {
         /// Where the other voters were found: another controller, or this node's directory.
-        who: String,
+        origin: String,
         /// The voters found there.
-        known: BTreeSet<i32>,
+        actual: BTreeSet<i32>,
         /// The configured voters.
         configured: BTreeSet<i32>,
     },
     /// Another running controller has this node's id.
     #[error(
-        "a controller with node.id={node} is alive in cluster {cluster_id}, at {at}; choose another \
+        "a controller with node.id={node} is alive in cluster {cluster_id}, at {address}; choose another \
          node.id with separate log directories, or stop that controller first"
     )]
-    Twin {
+    DuplicateControllerId {
         /// The node id.
         node: NodeId,
         /// The cluster id.
         cluster_id: String,
         /// The address of the other controller.
-        at: String,
+        address: String,
     },
     /// The node would bootstrap a separate cluster, although its settings name another node as the
     /// controller.
@@ -127,19 +127,19 @@ pub enum StartError {
          so two clusters have the same id. Decide which cluster's data to discard, empty the \
          directories of its nodes, and restart them"
     )]
-    RivalQuorum {
+    ConflictingQuorum {
         /// A controller of the other quorum.
         server: String,
     },
     /// A fatal error occurred during startup.
     #[error("{0}")]
-    Lost(String),
+    Fatal(String),
     /// The settings do not say at which address other nodes can reach this controller.
     #[error(
         "{name} listens on every interface, and controller.quorum.bootstrap.servers does not name this machine; add \
          {name}://HOST:{port} to advertised.listeners"
     )]
-    NoOwnAddress {
+    NoAdvertisedAddress {
         /// The listener's name.
         name: String,
         /// The listener's port.
@@ -147,38 +147,38 @@ pub enum StartError {
     },
     /// The directories belong to a different cluster than the controllers do.
     #[error(
-        "the log directories belong to cluster {known}, but {servers} belongs to cluster {theirs}. To \
-         join {theirs}, set log.dirs to new directories, and omit --cluster-id or set it to that id. \
-         To stay in {known}, configure that cluster's controllers"
+        "the log directories belong to cluster {local_id}, but {servers} belongs to cluster {remote_id}. To \
+         join {remote_id}, set log.dirs to new directories, and omit --cluster-id or set it to that id. \
+         To stay in {local_id}, configure that cluster's controllers"
     )]
-    OtherCluster {
+    ClusterIdMismatch {
         /// The cluster id of the directories.
-        known: String,
+        local_id: String,
         /// The cluster id of the controllers.
-        theirs: String,
+        remote_id: String,
         /// The controllers that were contacted.
         servers: String,
     },
     /// Another running broker has this node's id.
     #[error(
-        "a broker with node.id={node} is alive in cluster {cluster_id}{at}; choose another node.id \
+        "a broker with node.id={node} is alive in cluster {cluster_id}{address_suffix}; choose another node.id \
          with separate log directories, or stop that broker first"
     )]
-    Taken {
+    DuplicateBrokerId {
         /// The node id.
         node: NodeId,
         /// The cluster id.
         cluster_id: String,
         /// The other broker's address as a suffix for the message, or an empty string if it is unknown.
-        at: String,
+        address_suffix: String,
     },
     /// The cluster uses a feature that this node does not support.
-    #[error("cluster {cluster_id} {what}")]
-    Unfit {
+    #[error("cluster {cluster_id} {reason}")]
+    UnsupportedCluster {
         /// The cluster id.
         cluster_id: String,
         /// The unsupported feature, and what to change.
-        what: String,
+        reason: String,
     },
 }
 
@@ -186,8 +186,8 @@ impl StartError {
     /// Converts an error that a full disk caused into one that says how to free space.
     pub(crate) fn with_advice(self) -> Self {
         match self {
-            Self::Metadata(error) if error.is_full() => Self::Full(error),
-            Self::LogDirs(LogDirsError::Log(error)) if error.is_full() => Self::Full(error.into()),
+            Self::Metadata(error) if error.is_full() => Self::DiskFull(error),
+            Self::LogDirs(LogDirsError::Log(error)) if error.is_full() => Self::DiskFull(error.into()),
             other => other,
         }
     }

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use klamm_cluster::config::{Durability, TopicConfig};
-use klamm_cluster::controller::{ApiError, BrokerIdentity, RegisterBroker, ReplicaPlace, questions};
+use klamm_cluster::controller::{ApiError, BrokerIdentity, DirectoryAssignment, RegisterBroker, requests};
 use klamm_cluster::features::{KLAMM_CONTROLLER, KLAMM_FLUSHED, SUPPORTED_FEATURES};
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
@@ -19,31 +19,31 @@ use klamm_protocol::time::MonoMs;
 use klamm_quorum::member::ReplicaKey;
 use tokio::sync::watch;
 
-use super::cluster::{cluster_of, log_settings, named, observer_settings, open};
+use super::cluster::{discover_cluster_id, format_servers, log_settings, observer_settings, open_log_dirs};
 use super::error::StartError;
 use super::progress::Progress;
-use super::registration::{mark, registration};
-use super::serving::{Booted, layers_of, open_partitions};
-use super::voting::vote;
+use super::registration::{feature_marker, registration};
+use super::serving::{BootedNode, initial_layers, open_partitions};
+use super::voting::start_controller;
 use crate::config::{BrokerConfig, ControllerQuorum};
 use crate::kraft::client::ControllerClient;
-use crate::kraft::error::Unanswered;
-use crate::kraft::follower::follow_observer;
+use crate::kraft::error::ControllerCallError;
+use crate::kraft::follower::spawn_follower;
 use crate::kraft::member::{MemberHandle, observing};
 use crate::kraft::membership::Membership;
-use crate::kraft::observed::Observed;
+use crate::kraft::observed::ObservedCluster;
 use crate::kraft::remote::RemoteController;
-use crate::peers::connection::within;
-use crate::security::Security;
+use crate::peers::connection::with_timeout;
+use crate::security::NodeSecurity;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
 /// The delay between registration attempts.
 const REGISTER_RETRY_MS: u64 = 500;
 /// The time that another broker with this node's id has to accept a probe.
-const ALIVE_MS_MAX: u64 = 2_000;
+const PROBE_TIMEOUT_MS: u64 = 2_000;
 /// How long the broker waits for its own controller to become a voter.
-const VOTE_MS_MAX: u64 = 10_000;
+const VOTER_WAIT_MS: u64 = 10_000;
 const NO_LEADER_ADVICE: &str = ". A new cluster needs all of its controllers to be running. If a majority of them have lost their \
      disks, see `klamm quorum recover --help`";
 
@@ -52,20 +52,21 @@ pub(super) async fn join<H: Host>(
     host: &H,
     config: &BrokerConfig,
     quorum: &ControllerQuorum,
-    security: &Arc<Security>,
+    security: &Arc<NodeSecurity>,
     bound: &[(String, SocketAddr)],
     progress: &Progress,
-) -> Result<Booted<H>, StartError> {
+) -> Result<BootedNode<H>, StartError> {
     let deadline = host.mono().plus_ms(quorum.registration_timeout_ms);
-    let caller = &security.caller(config.controller_listener_name.as_deref());
-    let (dirs, member, mut observed, joins) = match &quorum.voter {
+    let caller = &security.outbound_identity(config.controller_listener_name.as_deref());
+    let (dirs, member, mut observed, auto_join) = match &quorum.voter {
         Some(voter) => {
-            let voting = vote(host, config, (quorum, voter), security, &config.log_dirs, progress).await?;
-            (voting.dirs, voting.member, voting.observed, voting.joins)
+            let voting =
+                start_controller(host, config, (quorum, voter), security, &config.log_dirs, progress).await?;
+            (voting.dirs, voting.member, voting.observed, voting.auto_joins)
         }
         None => {
-            let cluster_id = cluster_of(host, config, quorum, caller, deadline, progress).await?;
-            let dirs = open(host, config, &config.log_dirs, cluster_id).await?;
+            let cluster_id = discover_cluster_id(host, config, quorum, caller, deadline, progress).await?;
+            let dirs = open_log_dirs(host, config, &config.log_dirs, cluster_id).await?;
             let settings = observing(observer_settings(config, quorum, &quorum.servers, &dirs));
             let (member, observed) =
                 MemberHandle::start(host, settings, log_settings(config, quorum, caller, &dirs), None)
@@ -73,19 +74,19 @@ pub(super) async fn join<H: Host>(
             (dirs, member, observed, false)
         }
     };
-    let has_caught_up = |observed: &Observed| {
-        if let Some(why) = observed.not_ready_because() {
+    let has_caught_up = |observed: &ObservedCluster| {
+        if let Some(reason) = observed.not_ready_reason() {
             let advice = if observed.leader.is_none() { NO_LEADER_ADVICE } else { "" };
-            progress.set(format!("{why}; contacting {}{advice}", named(&quorum.servers)));
+            progress.set(format!("{reason}; contacting {}{advice}", format_servers(&quorum.servers)));
         }
         observed.has_caught_up
     };
     let image = wait_for_image(host, quorum, &mut observed, deadline, has_caught_up).await?;
-    if let Some(what) = unfit(&image, config) {
-        return Err(StartError::Unfit { cluster_id: dirs.cluster_id().to_owned(), what });
+    if let Some(reason) = unsupported_reason(&image, config) {
+        return Err(StartError::UnsupportedCluster { cluster_id: dirs.cluster_id().to_owned(), reason });
     }
-    if joins {
-        wait_for_vote(
+    if auto_join {
+        wait_until_voter(
             host,
             &mut observed,
             ReplicaKey { node: config.node_id, directory: dirs.metadata_directory_id() },
@@ -93,8 +94,8 @@ pub(super) async fn join<H: Host>(
         )
         .await;
     }
-    begin(host, &dirs, &image).await?;
-    dirs.follow_cordons(&layers_of(config, &image));
+    prepare_log_dirs(host, &dirs, &image).await?;
+    dirs.update_cordons(&initial_layers(config, &image));
     let cluster_id = dirs.cluster_id().to_owned();
     let controller = RemoteController::new(
         host.clone(),
@@ -102,16 +103,17 @@ pub(super) async fn join<H: Host>(
         caller,
         cluster_id,
         observed.clone(),
-        quorum.answer_timeout_ms,
+        quorum.peer_request_timeout_ms,
     );
     let controller = Arc::new(controller);
     let mut node = registration(host, config, bound);
     // Register this feature only with Klamm controllers. Kafka's would only log a warning about it.
-    let are_ours = quorum.voter.is_some()
+    let are_klamm_controllers = quorum.voter.is_some()
         || image.controllers().values().all(|it| it.features.contains_key(KLAMM_CONTROLLER));
-    if are_ours && TopicConfig::effective(&BTreeMap::new(), &config.layers).durability == Durability::Flushed
+    if are_klamm_controllers
+        && TopicConfig::effective(&BTreeMap::new(), &config.layers).durability == Durability::Flushed
     {
-        node.features.extend([mark(KLAMM_FLUSHED)]);
+        node.features.extend([feature_marker(KLAMM_FLUSHED)]);
     }
     let register = RegisterBroker {
         node,
@@ -123,7 +125,7 @@ pub(super) async fn join<H: Host>(
         silent_brokers: Vec::new(),
     };
     let client = ControllerClient::Remote(controller.clone());
-    let epoch = registered(host, &client, register, &image, &dirs, deadline, progress).await?;
+    let epoch = register_broker(host, &client, register, &image, &dirs, deadline, progress).await?;
     let identity = BrokerIdentity { node: config.node_id, epoch };
     let lost = lost_replicas(&image, config.node_id, &dirs);
     if !lost.is_empty() {
@@ -132,10 +134,10 @@ pub(super) async fn join<H: Host>(
     }
     // Wait for an image that includes this registration. With an older image, this broker could lead
     // partitions that other brokers have taken over (see `replication/tests/simulation.rs`).
-    let knows_this = |observed: &Observed| {
+    let has_registration = |observed: &ObservedCluster| {
         // A replica's new directory is reported only if the image names a different one.
-        let is_reported = |place: &ReplicaPlace| {
-            let partition = observed.image.partition(place.topic, place.partition);
+        let is_reported = |assignment: &DirectoryAssignment| {
+            let partition = observed.image.partition(assignment.topic, assignment.partition);
             partition.is_none_or(|it| {
                 !it.replicas.contains(&identity.node)
                     || !dirs.online().contains(&it.directory_of(identity.node))
@@ -144,13 +146,22 @@ pub(super) async fn join<H: Host>(
         observed.image.broker(identity.node).is_some_and(|known| known.epoch == identity.epoch)
             && lost.iter().all(is_reported)
     };
-    let image = wait_for_image(host, quorum, &mut observed, deadline, knows_this).await?;
+    let image = wait_for_image(host, quorum, &mut observed, deadline, has_registration).await?;
     progress.set("opening the partitions");
     let (published, coordinators, applier) = open_partitions(host, config, &dirs, &image).await;
-    let follower = follow_observer(host, applier, &image, observed);
+    let follower = spawn_follower(host, applier, &image, observed);
     let membership =
         Some(Membership::start(host, controller, follower.clone(), dirs.clone(), identity, quorum));
-    Ok(Booted { published, member, follower, controller: client, identity, dirs, coordinators, membership })
+    Ok(BootedNode {
+        published,
+        member,
+        follower,
+        controller: client,
+        identity,
+        dirs,
+        coordinators,
+        membership,
+    })
 }
 
 /// Returns the replicas that have no local log after a start with different log directories than `image`
@@ -158,25 +169,29 @@ pub(super) async fn join<H: Host>(
 ///
 /// The controller identifies most of them by their directory, but a partition may have been moved without its
 /// knowledge.
-fn lost_replicas(image: &MetadataImage, node: NodeId, dirs: &LogDirs) -> Vec<ReplicaPlace> {
-    let Some(earlier) = image.broker(node).filter(|_| image.metadata_version().has_directories()) else {
+fn lost_replicas(image: &MetadataImage, node: NodeId, dirs: &LogDirs) -> Vec<DirectoryAssignment> {
+    let Some(previous) = image.broker(node).filter(|_| image.metadata_version().has_directories()) else {
         return Vec::new();
     };
     let online = dirs.online();
-    let has_changed = earlier.directories.len() != online.len()
-        || !online.iter().all(|id| earlier.directories.contains(id));
+    let has_changed = previous.directories.len() != online.len()
+        || !online.iter().all(|id| previous.directories.contains(id));
     // An earlier start may have registered the new directories and then ended before it reported the lost
     // replicas.
-    let is_gone = |id: DirectoryId| {
+    let is_offline = |id: DirectoryId| {
         ![DirectoryId::UNASSIGNED, DirectoryId::MIGRATING].contains(&id) && !online.contains(&id)
     };
     let mut lost = Vec::new();
     for topic in image.topics().values() {
         for (index, partition) in &topic.partitions {
             let is_replicated = partition.replicas.len() > 1 && partition.replicas.contains(&node);
-            let may_be_lost = has_changed || is_gone(partition.directory_of(node));
+            let may_be_lost = has_changed || is_offline(partition.directory_of(node));
             if is_replicated && may_be_lost && dirs.is_missing(&topic.name, *index) {
-                lost.push(ReplicaPlace { topic: topic.id, partition: *index, directory: DirectoryId::LOST });
+                lost.push(DirectoryAssignment {
+                    topic: topic.id,
+                    partition: *index,
+                    directory: DirectoryId::LOST,
+                });
             }
         }
     }
@@ -188,13 +203,16 @@ async fn report_lost<H: Host>(
     host: &H,
     controller: &ControllerClient<H>,
     identity: BrokerIdentity,
-    lost: &[ReplicaPlace],
+    lost: &[DirectoryAssignment],
     deadline: MonoMs,
 ) -> Result<(), StartError> {
     loop {
-        match controller.ask_by(host, deadline, questions::assign_replicas(identity, lost.to_vec())).await {
-            Ok(result) => return result.map_err(StartError::Refused),
-            Err(Unanswered::TimedOut) if host.mono() < deadline => {}
+        match controller
+            .call_with_deadline(host, deadline, requests::assign_replicas(identity, lost.to_vec()))
+            .await
+        {
+            Ok(result) => return result.map_err(StartError::RejectedByController),
+            Err(ControllerCallError::TimedOut) if host.mono() < deadline => {}
             Err(error) => {
                 let reason = error.to_string();
                 return Err(StartError::NoController { servers: "the quorum leader".to_owned(), reason });
@@ -205,17 +223,17 @@ async fn report_lost<H: Host>(
 
 /// Waits, for a limited time, until this auto-joining node is a voter. An operator who sees three nodes
 /// serving may stop one, which is safe only if all three vote.
-async fn wait_for_vote<H: Host>(
+async fn wait_until_voter<H: Host>(
     host: &H,
-    observed: &mut watch::Receiver<Observed>,
-    own: ReplicaKey,
+    observed: &mut watch::Receiver<ObservedCluster>,
+    local_key: ReplicaKey,
     progress: &Progress,
 ) {
     progress.set("waiting to become a voter");
-    let votes = |observed: &Observed| !observed.voters.is_dynamic || observed.has_voter(own);
+    let is_voter = |observed: &ObservedCluster| !observed.voters.is_dynamic || observed.has_voter(local_key);
     tokio::select! { biased;
-        _ = observed.wait_for(votes) => {}
-        () = host.sleep_until(host.mono().plus_ms(VOTE_MS_MAX)) => {}
+        _ = observed.wait_for(is_voter) => {}
+        () = host.sleep_until(host.mono().plus_ms(VOTER_WAIT_MS)) => {}
     }
 }
 
@@ -223,32 +241,32 @@ async fn wait_for_vote<H: Host>(
 async fn wait_for_image<H: Host>(
     host: &H,
     quorum: &ControllerQuorum,
-    observed: &mut watch::Receiver<Observed>,
+    observed: &mut watch::Receiver<ObservedCluster>,
     deadline: MonoMs,
-    is_enough: impl Fn(&Observed) -> bool,
+    is_ready: impl Fn(&ObservedCluster) -> bool,
 ) -> Result<MetadataImage, StartError> {
     let image = tokio::select! { biased;
-        found = observed.wait_for(|observed| is_enough(observed)) => {
-            found.ok().map(|observed| observed.image.clone())
+        result = observed.wait_for(|observed| is_ready(observed)) => {
+            result.ok().map(|observed| observed.image.clone())
         }
         () = host.sleep_until(deadline) => None,
     };
     image.ok_or_else(|| {
         if let Some(failure) = &observed.borrow().failure {
-            return StartError::Lost(failure.clone());
+            return StartError::Fatal(failure.clone());
         }
         let reason = observed
             .borrow()
-            .trouble
+            .problem
             .clone()
             .unwrap_or_else(|| "none of the controllers is the leader".to_owned());
-        StartError::NoController { servers: named(&quorum.servers), reason }
+        StartError::NoController { servers: format_servers(&quorum.servers), reason }
     })
 }
 
 /// Returns the reason why this node cannot join the cluster, and what to change, if the cluster uses an
 /// unsupported feature.
-fn unfit(image: &MetadataImage, config: &BrokerConfig) -> Option<String> {
+fn unsupported_reason(image: &MetadataImage, config: &BrokerConfig) -> Option<String> {
     for (name, level) in image.features() {
         let known = SUPPORTED_FEATURES.iter().find(|feature| *feature.name == **name);
         let (level_min, level_max) = known.map_or((0, 0), |feature| (feature.level_min, feature.level_max));
@@ -278,19 +296,23 @@ fn unfit(image: &MetadataImage, config: &BrokerConfig) -> Option<String> {
     ))
 }
 
-async fn begin<H: Host>(host: &H, dirs: &Arc<LogDirs>, image: &MetadataImage) -> Result<(), StartError> {
+async fn prepare_log_dirs<H: Host>(
+    host: &H,
+    dirs: &Arc<LogDirs>,
+    image: &MetadataImage,
+) -> Result<(), StartError> {
     let dirs = dirs.clone();
     let topic_ids = image.topic_ids().clone();
-    let begun = host.offload(Pool::Flush, move || {
-        dirs.open_reserves();
+    let prepared = host.offload(Pool::Flush, move || {
+        dirs.release_reserves_if_low();
         dirs.begin(|topic| topic_ids.get(topic).copied())
     });
-    Ok(begun.await?)
+    Ok(prepared.await?)
 }
 
 /// Registers the broker and returns its epoch. A previous process of this broker blocks the registration
 /// until its session has expired, even after a clean shutdown.
-async fn registered<H: Host>(
+async fn register_broker<H: Host>(
     host: &H,
     controller: &ControllerClient<H>,
     register: RegisterBroker,
@@ -299,26 +321,31 @@ async fn registered<H: Host>(
     deadline: MonoMs,
     progress: &Progress,
 ) -> Result<BrokerEpoch, StartError> {
-    let earlier = image.broker(register.node.node).filter(|earlier| !earlier.is_fenced);
-    let is_own = |earlier: &&Arc<_>| {
-        let earlier: &klamm_cluster::image::BrokerRegistration = earlier;
-        earlier.directories.iter().any(|id| register.directories.contains(id))
+    let previous = image.broker(register.node.node).filter(|previous| !previous.is_fenced);
+    let shares_directories = |previous: &&Arc<_>| {
+        let previous: &klamm_cluster::image::BrokerRegistration = previous;
+        previous.directories.iter().any(|id| register.directories.contains(id))
     };
     progress.set("registering with the controller");
     loop {
-        match controller.ask_by(host, deadline, questions::register_broker(register.clone())).await {
+        match controller.call_with_deadline(host, deadline, requests::register_broker(register.clone())).await
+        {
             Ok(Ok(epoch)) => return Ok(epoch),
             Ok(Err(ApiError { code: ErrorCode::DuplicateBrokerRegistration, .. })) => {
-                let others = earlier.filter(|earlier| !is_own(earlier));
-                let is_alive = match others.and_then(|other| other.endpoints.first()) {
+                let other_broker = previous.filter(|previous| !shares_directories(previous));
+                let is_alive = match other_broker.and_then(|other| other.endpoints.first()) {
                     None => false,
-                    Some(at) => answers(host, &at.host, at.port).await,
+                    Some(at) => accepts_connections(host, &at.host, at.port).await,
                 };
                 if is_alive || host.mono().plus_ms(REGISTER_RETRY_MS) >= deadline {
-                    let endpoint = earlier.and_then(|earlier| earlier.endpoints.first());
+                    let endpoint = previous.and_then(|previous| previous.endpoints.first());
                     let at = endpoint.map(|at| format!(", at {}:{}", at.host, at.port)).unwrap_or_default();
                     let cluster_id = dirs.cluster_id().to_owned();
-                    return Err(StartError::Taken { node: register.node.node, cluster_id, at });
+                    return Err(StartError::DuplicateBrokerId {
+                        node: register.node.node,
+                        cluster_id,
+                        address_suffix: at,
+                    });
                 }
                 progress.set(format!(
                     "waiting for the session of the previous process with node.id={} to expire",
@@ -326,8 +353,8 @@ async fn registered<H: Host>(
                 ));
                 host.sleep_until(host.mono().plus_ms(REGISTER_RETRY_MS)).await;
             }
-            Ok(Err(error)) => return Err(StartError::Refused(error)),
-            Err(Unanswered::TimedOut) if host.mono() < deadline => {}
+            Ok(Err(error)) => return Err(StartError::RejectedByController(error)),
+            Err(ControllerCallError::TimedOut) if host.mono() < deadline => {}
             Err(error) => {
                 let reason = error.to_string();
                 return Err(StartError::NoController { servers: "the quorum leader".to_owned(), reason });
@@ -337,6 +364,6 @@ async fn registered<H: Host>(
 }
 
 /// Returns whether the address accepts connections.
-async fn answers<H: Host>(host: &H, name: &str, port: u16) -> bool {
-    within(host, ALIVE_MS_MAX, async { Ok(host.connect(name, port).await?) }).await.is_ok()
+async fn accepts_connections<H: Host>(host: &H, name: &str, port: u16) -> bool {
+    with_timeout(host, PROBE_TIMEOUT_MS, async { Ok(host.connect(name, port).await?) }).await.is_ok()
 }

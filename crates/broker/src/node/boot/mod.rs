@@ -5,20 +5,20 @@
 mod cluster;
 mod dedicated;
 mod error;
-mod founding;
 mod joining;
+mod own_address;
 mod progress;
 mod recovery;
 mod registration;
-mod seat;
 mod serving;
+mod standalone;
 mod voting;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::config::BrokerConfig;
-use crate::security::Security;
+use crate::security::NodeSecurity;
 use klamm_host::Host;
 
 pub use dedicated::RunningController;
@@ -26,20 +26,20 @@ pub use error::StartError;
 pub use progress::Progress;
 pub use recovery::{QuorumRecovery, RecoveryError};
 pub use registration::new_cluster_id;
-pub(crate) use serving::Booted;
+pub(crate) use serving::BootedNode;
 
 /// Prepares everything that the broker needs before it serves. `bound` holds the listeners' addresses.
 pub(crate) async fn boot<H: Host>(
     host: &H,
     config: &BrokerConfig,
-    security: &Arc<Security>,
+    security: &Arc<NodeSecurity>,
     bound: &[(String, SocketAddr)],
     progress: &Progress,
-) -> Result<Booted<H>, StartError> {
+) -> Result<BootedNode<H>, StartError> {
     match &config.controller_quorum {
-        None => founding::found(host, config, bound).await,
+        None => standalone::start(host, config, bound).await,
         Some(quorum) => {
-            progress.tell_during(host, joining::join(host, config, quorum, security, bound, progress)).await
+            progress.log_during(host, joining::join(host, config, quorum, security, bound, progress)).await
         }
     }
 }

@@ -7,7 +7,7 @@ use klamm_host::Host;
 
 /// How often a slow startup checks whether to log its current step. A cluster whose nodes start together
 /// forms sooner than this.
-const TELL_AFTER_MS: u64 = 5_000;
+const LOG_INTERVAL_MS: u64 = 5_000;
 
 /// The current step of a node's startup. Clones share the same state.
 #[derive(Clone, Debug)]
@@ -31,16 +31,16 @@ impl Progress {
     }
 
     /// Runs `start` to completion, and logs each slow step once.
-    pub(crate) async fn tell_during<H: Host, T>(&self, host: &H, start: impl Future<Output = T>) -> T {
+    pub(crate) async fn log_during<H: Host, T>(&self, host: &H, start: impl Future<Output = T>) -> T {
         let mut start = Box::pin(start);
-        let mut told = String::new();
+        let mut logged = String::new();
         loop {
             tokio::select! { biased;
                 done = &mut start => return done,
-                () = host.sleep_until(host.mono().plus_ms(TELL_AFTER_MS)) => {}
+                () = host.sleep_until(host.mono().plus_ms(LOG_INTERVAL_MS)) => {}
             }
-            if std::mem::replace(&mut told, self.text()) != told {
-                tracing::warn!("starting: {told}");
+            if std::mem::replace(&mut logged, self.text()) != logged {
+                tracing::warn!("starting: {logged}");
             }
         }
     }

@@ -23,14 +23,14 @@ use klamm_protocol::ids::{DirectoryId, NodeId, Offset, PartitionIndex};
 use klamm_protocol::time::WallMs;
 use klamm_storage::log_dirs::LogDirsError;
 
-use super::cluster::ask_controllers;
+use super::cluster::discover_controller;
 use super::error::StartError;
-use super::registration::draw_uuid;
-use super::seat::Seat;
+use super::own_address::QuorumPosition;
+use super::registration::random_uuid;
 use crate::config::{BrokerConfig, HostPort};
 use crate::kraft::error::MetadataError;
-use crate::kraft::recovery::Survivor;
-use crate::security::Security;
+use crate::kraft::recovery::SurvivingLog;
+use crate::security::NodeSecurity;
 
 const ADVICE: &str = "\
 Metadata changes after that log end are lost, and with them the records of newer topics and leaders.
@@ -87,7 +87,7 @@ pub struct QuorumRecovery {
     directory: LogDirectory,
     properties: MetaProperties,
     source: PathBuf,
-    survivor: Survivor,
+    survivor: SurvivingLog,
     /// The end offset of the target's own copy, if it is greater than the source's.
     own_later_end: Option<Offset>,
     voter: Voter,
@@ -107,19 +107,26 @@ impl QuorumRecovery {
         from: Option<&Path>,
     ) -> Result<Self, RecoveryError> {
         let quorum = config.controller_quorum.as_ref().ok_or(RecoveryError::NotAController)?;
-        let seat =
-            Seat::find(host, config, quorum, quorum.voter.as_ref().ok_or(RecoveryError::NotAController)?)
-                .await?;
+        let seat = QuorumPosition::find(
+            host,
+            config,
+            quorum,
+            quorum.voter.as_ref().ok_or(RecoveryError::NotAController)?,
+        )
+        .await?;
         let listener = &config.controller_listeners[0].name;
-        let caller = Security::open(host, config).await.map_err(StartError::from)?.caller(Some(listener));
-        let ask = |server| ask_controllers(host, quorum, &caller, std::slice::from_ref(server));
-        for found in join_all(seat.others.iter().map(ask)).await.into_iter().flatten() {
-            if let Some(leader) = found.leader {
-                return Err(RecoveryError::QuorumIsAlive { server: found.server, leader });
+        let caller = NodeSecurity::open(host, config)
+            .await
+            .map_err(StartError::from)?
+            .outbound_identity(Some(listener));
+        let describe = |server| discover_controller(host, quorum, &caller, std::slice::from_ref(server));
+        for description in join_all(seat.others.iter().map(describe)).await.into_iter().flatten() {
+            if let Some(leader) = description.leader {
+                return Err(RecoveryError::QuorumIsAlive { server: description.server, leader });
             }
         }
         let endpoints = vec![(listener.clone(), seat.address.host, seat.address.port)];
-        let voter = Voter { node: config.node_id, directory: DirectoryId(draw_uuid(host)), endpoints };
+        let voter = Voter { node: config.node_id, directory: DirectoryId(random_uuid(host)), endpoints };
         let target = config.metadata_log_dir.clone();
         let source = match from {
             Some(dir) if dir.ends_with(METADATA_DIRECTORY) => dir.join(".."),
@@ -131,7 +138,7 @@ impl QuorumRecovery {
             METADATA_TOPIC,
             PartitionIndex(0),
             DirectoryKind::Stray,
-            draw_uuid(host),
+            random_uuid(host),
         );
         let disk = host.disk();
         let now = host.wall();
@@ -151,18 +158,20 @@ impl QuorumRecovery {
         backup: &str,
         now: WallMs,
     ) -> Result<Self, RecoveryError> {
-        let of_source = meta_properties::read(&*disk, &source).map_err(MetadataError::from)?;
-        let cluster_id = of_source.ok_or_else(|| RecoveryError::NoMetadata(source.clone()))?.cluster_id;
+        let source_properties = meta_properties::read(&*disk, &source).map_err(MetadataError::from)?;
+        let cluster_id =
+            source_properties.ok_or_else(|| RecoveryError::NoMetadata(source.clone()))?.cluster_id;
         let directory = LogDirectory::open(disk.clone(), target).map_err(MetadataError::from)?;
-        let survivor = Survivor::read(&*disk, &source.join(METADATA_DIRECTORY))?;
+        let survivor = SurvivingLog::read(&*disk, &source.join(METADATA_DIRECTORY))?;
         let survivor = survivor.ok_or_else(|| RecoveryError::NoMetadata(source.clone()))?;
-        let new = MetaProperties {
+        let new_properties = MetaProperties {
             cluster_id: cluster_id.clone(),
             node_id: voter.node,
             directory_id: None,
             others: Default::default(),
         };
-        let mut properties = directory.meta_properties().map_err(MetadataError::from)?.unwrap_or(new);
+        let mut properties =
+            directory.meta_properties().map_err(MetadataError::from)?.unwrap_or(new_properties);
         if properties.cluster_id != cluster_id {
             return Err(RecoveryError::OtherCluster {
                 path: source,
@@ -179,7 +188,7 @@ impl QuorumRecovery {
             return Err(StartError::from(error).into());
         }
         voter.directory = *properties.directory_id.get_or_insert(voter.directory);
-        let own = Survivor::read(&*disk, &target.join(METADATA_DIRECTORY)).ok().flatten();
+        let own = SurvivingLog::read(&*disk, &target.join(METADATA_DIRECTORY)).ok().flatten();
         let own_later_end =
             own.map(|own| own.image.next_offset()).filter(|end| *end > survivor.image.next_offset());
         let backup = target.join(backup);
@@ -203,7 +212,7 @@ impl QuorumRecovery {
     /// Returns [`RecoveryError::Metadata`] if a file cannot be read or written. The command can then be run again.
     pub fn apply(self) -> Result<(), RecoveryError> {
         // The node refills its reserve when it starts.
-        Reserve::find(self.disk.clone(), self.directory.path()).open();
+        Reserve::load(self.disk.clone(), self.directory.path()).release_if_low();
         self.directory.write_meta_properties(&self.properties).map_err(MetadataError::from)?;
         let dir = self.directory.path().join(METADATA_DIRECTORY);
         Ok(self.survivor.install(&*self.disk, &dir, &self.backup, self.voter, self.history_id, self.now)?)
@@ -213,7 +222,7 @@ impl QuorumRecovery {
 /// Describes the metadata that was found and what applying the plan will do.
 impl fmt::Display for QuorumRecovery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Survivor { image, epoch, voters } = &self.survivor;
+        let SurvivingLog { image, epoch, voters } = &self.survivor;
         let list = |nodes: &mut dyn Iterator<Item = &NodeId>| {
             nodes.map(NodeId::to_string).collect::<Vec<_>>().join(", ")
         };

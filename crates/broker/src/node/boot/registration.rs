@@ -18,7 +18,7 @@ const CONTROLLER_PORT: u16 = 9093;
 /// A standalone node does not open a controller listener but still records one, because Kafka would open it
 /// if it ran on this directory.
 pub(super) fn controller_endpoints(config: &BrokerConfig) -> Vec<(String, String, u16)> {
-    let named: Vec<_> = config
+    let configured: Vec<_> = config
         .controller_listeners
         .iter()
         .map(|listener| {
@@ -27,9 +27,9 @@ pub(super) fn controller_endpoints(config: &BrokerConfig) -> Vec<(String, String
             (listener.name.clone(), host.to_owned(), address.port)
         })
         .collect();
-    match named.is_empty() {
+    match configured.is_empty() {
         true => vec![("CONTROLLER".to_owned(), "localhost".to_owned(), CONTROLLER_PORT)],
-        false => named,
+        false => configured,
     }
 }
 
@@ -63,8 +63,8 @@ pub(super) fn registration<H: Host>(
             })
         })
         .collect();
-    let features = FeatureRange::of_this_build();
-    NodeRegistration { node: config.node_id, incarnation_id: draw_uuid(host), endpoints, features }
+    let features = FeatureRange::all_supported();
+    NodeRegistration { node: config.node_id, incarnation_id: random_uuid(host), endpoints, features }
 }
 
 /// Extracts the controller's settings from the configuration, for a cluster or a standalone node.
@@ -73,12 +73,12 @@ pub(super) fn controller_settings(config: &BrokerConfig) -> ControllerSettings {
         node: config.node_id,
         partition_count_default: config.num_partitions,
         replication_factor_default: i16::try_from(config.default_replication_factor).unwrap_or(1),
-        given: config.layers.given.clone(),
+        static_config: config.layers.static_config.clone(),
     }
 }
 
 /// Returns the registration entry that advertises support for a Klamm-specific feature.
-pub(super) fn mark(feature: &str) -> (String, FeatureRange) {
+pub(super) fn feature_marker(feature: &str) -> (String, FeatureRange) {
     (feature.to_owned(), FeatureRange { level_min: 0, level_max: 1 })
 }
 
@@ -89,11 +89,11 @@ pub(super) fn protocol_of(config: &BrokerConfig, listener: &str) -> i16 {
 
 /// Generates an id for a new cluster.
 pub fn new_cluster_id<H: Host>(host: &H) -> String {
-    draw_uuid(host).to_string()
+    random_uuid(host).to_string()
 }
 
 /// Generates a random id as Kafka does, skipping reserved ids and ids that look like a command-line option.
-pub(super) fn draw_uuid<H: Host>(host: &H) -> Uuid {
+pub(super) fn random_uuid<H: Host>(host: &H) -> Uuid {
     loop {
         let id = Uuid::from_random(host.random());
         if !id.is_reserved() && !id.to_string().starts_with('-') {

@@ -11,7 +11,7 @@ use crate::config::BrokerConfig;
 use crate::coordinator::{
     BrokerCoordinators, GroupCoordinators, InternalTopic, ShareCoordinators, TransactionCoordinators,
 };
-use crate::kraft::applier::{Applier, Published, values};
+use crate::kraft::applier::{Applier, PublishedMetadata, dynamic_configs};
 use crate::kraft::client::ControllerClient;
 use crate::kraft::follower::FollowerHandle;
 use crate::kraft::member::MemberHandle;
@@ -21,8 +21,8 @@ use klamm_storage::log_dirs::LogDirs;
 use klamm_storage::partition::registry::TopicIndex;
 
 /// The components that are ready once the node has booted.
-pub(crate) struct Booted<H: Host> {
-    pub(crate) published: Published,
+pub(crate) struct BootedNode<H: Host> {
+    pub(crate) published: PublishedMetadata,
     pub(crate) member: MemberHandle,
     pub(crate) follower: FollowerHandle,
     pub(crate) controller: ControllerClient<H>,
@@ -34,9 +34,9 @@ pub(crate) struct Booted<H: Host> {
 }
 
 /// Returns the configuration including this broker's dynamic settings, for use before any image is published.
-pub(super) fn layers_of(config: &BrokerConfig, image: &MetadataImage) -> ConfigLayers {
+pub(super) fn initial_layers(config: &BrokerConfig, image: &MetadataImage) -> ConfigLayers {
     let mut layers = config.layers.clone();
-    layers.broker = Arc::new(values(image, &ConfigResource::broker(config.node_id)));
+    layers.broker = Arc::new(dynamic_configs(image, &ConfigResource::broker(config.node_id)));
     layers
 }
 
@@ -46,22 +46,32 @@ pub(super) async fn open_partitions<H: Host>(
     config: &BrokerConfig,
     dirs: &Arc<LogDirs>,
     image: &MetadataImage,
-) -> (Published, Arc<BrokerCoordinators<H>>, Applier<H>) {
-    let published = Published {
+) -> (PublishedMetadata, Arc<BrokerCoordinators<H>>, Applier<H>) {
+    let published = PublishedMetadata {
         image: Arc::new(ArcSwap::from_pointee(MetadataImage::default())),
         topics: Arc::new(ArcSwap::from_pointee(TopicIndex::default())),
         layers: Arc::new(ArcSwap::from_pointee(config.layers.clone())),
         shared: Arc::default(),
     };
     let layers = &published.layers.load_full();
-    let of_image = || published.image.clone();
+    let shared_image = || published.image.clone();
     let coordinators = BrokerCoordinators {
-        groups: GroupCoordinators::new(host.clone(), &InternalTopic::of_groups(layers), of_image(), layers),
-        shares: ShareCoordinators::new(host.clone(), &InternalTopic::of_shares(layers), of_image(), layers),
+        groups: GroupCoordinators::new(
+            host.clone(),
+            &InternalTopic::for_groups(layers),
+            shared_image(),
+            layers,
+        ),
+        shares: ShareCoordinators::new(
+            host.clone(),
+            &InternalTopic::for_shares(layers),
+            shared_image(),
+            layers,
+        ),
         transactions: TransactionCoordinators::new(
             host.clone(),
-            &InternalTopic::of_transactions(layers),
-            of_image(),
+            &InternalTopic::for_transactions(layers),
+            shared_image(),
             layers,
         ),
     };

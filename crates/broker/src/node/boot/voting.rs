@@ -24,26 +24,27 @@ use klamm_quorum::member::{MemberSettings, ReplicaKey};
 use tokio::sync::watch;
 
 use super::cluster::{
-    Found, agreed_cluster, ask_controllers, log_settings, named, observer_settings, open, read_past,
+    DiscoveredController, agreed_cluster_id, discover_controller, format_servers, log_settings,
+    observer_settings, open_log_dirs, read_stored_quorum,
 };
 use super::error::StartError;
+use super::own_address::{QuorumPosition, Resolution, resolve};
 use super::progress::Progress;
-use super::registration::{controller_settings, draw_uuid, mark, new_cluster_id, protocol_of};
-use super::seat::{Resolution, Seat, resolve};
+use super::registration::{controller_settings, feature_marker, new_cluster_id, protocol_of, random_uuid};
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort, VoterConfig};
 use crate::kraft::error::MetadataError;
 use crate::kraft::history::{self, Lineage};
-use crate::kraft::member::{ControllerPart, MemberHandle};
-use crate::kraft::observed::Observed;
-use crate::kraft::past::{self, Past};
+use crate::kraft::member::{ControllerOptions, MemberHandle};
+use crate::kraft::observed::ObservedCluster;
+use crate::kraft::stored_quorum::{self, StoredQuorum};
 use crate::net::controller_listener::{ControllerNode, QuorumIdentity};
-use crate::peers::connection::{Peer, within};
-use crate::security::{Caller, Security};
+use crate::peers::connection::{Peer, with_timeout};
+use crate::security::{NodeSecurity, OutboundIdentity};
 use klamm_host::{Host, Listener, Pool};
 use klamm_storage::log_dirs::LogDirs;
 
 /// The delay between two rounds of pre-votes from the bootstrapping controller.
-const FOUND_RETRY_MS: u64 = 200;
+const BOOTSTRAP_RETRY_MS: u64 = 200;
 /// How long a node that cannot find itself in the list of controllers waits for the remaining names to
 /// resolve.
 const NAME_WAIT_MS_MAX: u64 = 60_000;
@@ -53,70 +54,70 @@ const NAME_RETRY_MS: u64 = 500;
 const VOTE_VERSION_MIN: i16 = 2;
 
 /// A controller that participates in the quorum.
-pub(super) struct Voting {
+pub(super) struct StartedController {
     pub(super) dirs: Arc<LogDirs>,
     pub(super) member: MemberHandle,
-    pub(super) observed: watch::Receiver<Observed>,
+    pub(super) observed: watch::Receiver<ObservedCluster>,
     /// The name and bound address of its listener.
     pub(super) address: (String, SocketAddr),
     /// Whether it requests to be added as a voter if it is not one.
-    pub(super) joins: bool,
+    pub(super) auto_joins: bool,
 }
 
 /// Opens the directories in `paths` and starts participating in the quorum, which continues while this node's
 /// broker waits for the quorum.
-pub(super) async fn vote<H: Host>(
+pub(super) async fn start_controller<H: Host>(
     host: &H,
     config: &BrokerConfig,
     (quorum, voter): (&ControllerQuorum, &VoterConfig),
-    security: &Arc<Security>,
+    security: &Arc<NodeSecurity>,
     paths: &[PathBuf],
     progress: &Progress,
-) -> Result<Voting, StartError> {
+) -> Result<StartedController, StartError> {
     let own = &config.controller_listeners[0];
-    let cannot_listen = |error| StartError::cannot_listen(own, error);
-    let mut listener = host.bind(&own.bind.host, own.bind.port).await.map_err(cannot_listen)?;
-    let past = read_past(host, config).await?;
-    let caller = &security.caller(Some(&own.name));
-    let seat = find_seat(host, config, (quorum, voter), caller, progress).await?;
+    let listen_error = |error| StartError::cannot_listen(own, error);
+    let mut listener = host.bind(&own.bind.host, own.bind.port).await.map_err(listen_error)?;
+    let past = read_stored_quorum(host, config).await?;
+    let caller = &security.outbound_identity(Some(&own.name));
+    let position = find_position(host, config, (quorum, voter), caller, progress).await?;
     if let [server] = &quorum.servers[..]
-        && past == Past::Empty
+        && past == StoredQuorum::Empty
         && voter.voters.is_empty()
         && resolve(host, server, Some(own)).await == Resolution::Shared
     {
         return Err(StartError::NotTheSoleController { server: server.to_string() });
     }
-    let starting = Starting { host, caller, config, quorum, voter, seat, past };
-    let found = starting.ask_others().await?;
-    if found.as_ref().is_some_and(|found| found.leader.is_some()) {
-        starting.refuse_other_history().await?;
+    let startup = ControllerStartup { host, caller, config, quorum, voter, position, past };
+    let description = startup.describe_others().await?;
+    if description.as_ref().is_some_and(|description| description.leader.is_some()) {
+        startup.check_same_history().await?;
     }
-    let voters = starting.static_voters(found.as_ref())?;
-    let dirs = open(host, config, paths, starting.cluster_id(found.as_ref()).await?).await?;
-    let own_voter = starting.voter(config.node_id, dirs.metadata_directory_id(), &starting.seat.address);
-    starting.found_if_due(&dirs, &own_voter, progress).await?;
+    let voters = startup.static_voters(description.as_ref())?;
+    let dirs = open_log_dirs(host, config, paths, startup.cluster_id(description.as_ref()).await?).await?;
+    let own_voter = startup.voter(config.node_id, dirs.metadata_directory_id(), &startup.position.address);
+    startup.bootstrap_if_needed(&dirs, &own_voter, progress).await?;
     let settings = MemberSettings {
         endpoints: own_voter.endpoints.clone(),
-        observer: observer_settings(config, quorum, &starting.seat.others, &dirs),
+        observer: observer_settings(config, quorum, &startup.position.others, &dirs),
         election_timeout_ms: voter.election_timeout_ms,
         election_backoff_ms_max: voter.election_backoff_ms_max,
     };
-    let part = ControllerPart {
+    let part = ControllerOptions {
         voters,
         settings: controller_settings(config),
-        first_users: config.first_users.of_new_cluster.clone(),
+        initial_users: config.bootstrap_users.for_new_cluster.clone(),
         standalone: None,
     };
     let (member, observed) =
         MemberHandle::start(host, settings, log_settings(config, quorum, caller, &dirs), Some(part)).await?;
-    listener.listen().map_err(cannot_listen)?;
-    let address = (own.name.clone(), listener.local_address().map_err(cannot_listen)?);
-    let joins = voter.auto_join.unwrap_or(starting.seat.is_named);
+    listener.listen().map_err(listen_error)?;
+    let address = (own.name.clone(), listener.local_address().map_err(listen_error)?);
+    let auto_joins = voter.auto_join.unwrap_or(startup.position.is_listed);
     let identity = QuorumIdentity {
         cluster_id: dirs.cluster_id().to_owned(),
-        own: registration(host, config, &own_voter),
+        registration: registration(host, config, &own_voter),
         voter: own_voter,
-        joins,
+        auto_join: auto_joins,
         security: security.clone(),
     };
     ControllerNode::start(host, Arc::new(config.clone()), identity, &member, observed.clone(), listener);
@@ -124,24 +125,24 @@ pub(super) async fn vote<H: Host>(
     // other.
     let is_sole_voter = matches!(&observed.borrow().voters.all[..], [sole] if sole.node == config.node_id);
     if is_sole_voter {
-        starting.refuse_rival_quorum().await?;
+        startup.check_no_rival_quorum().await?;
     }
-    Ok(Voting { dirs, member, observed, address, joins })
+    Ok(StartedController { dirs, member, observed, address, auto_joins })
 }
 
 /// Finds this node in the list of controllers. Its name may take a while to appear in DNS, as a new pod's does.
-async fn find_seat<H: Host>(
+async fn find_position<H: Host>(
     host: &H,
     config: &BrokerConfig,
     (quorum, voter): (&ControllerQuorum, &VoterConfig),
-    caller: &Caller,
+    caller: &OutboundIdentity,
     progress: &Progress,
-) -> Result<Seat, StartError> {
+) -> Result<QuorumPosition, StartError> {
     let deadline = host.mono().plus_ms(NAME_WAIT_MS_MAX);
     loop {
-        let seat = Seat::find(host, config, quorum, voter).await;
-        if seat.as_ref().is_ok_and(|seat| seat.is_named) {
-            return seat;
+        let position = QuorumPosition::find(host, config, quorum, voter).await;
+        if position.as_ref().is_ok_and(|position| position.is_listed) {
+            return position;
         }
         let mut unknown = Vec::new();
         for server in &quorum.servers {
@@ -151,55 +152,59 @@ async fn find_seat<H: Host>(
         }
         // A name may have appeared between the two lookups.
         if unknown.is_empty() {
-            return Seat::find(host, config, quorum, voter).await;
+            return QuorumPosition::find(host, config, quorum, voter).await;
         }
         // Only the first controller bootstraps the quorum, so nothing can start without its name.
         let is_first_unknown = unknown.first() == quorum.servers.first();
         let has_quorum = async || {
-            let found = ask_controllers(host, quorum, caller, &quorum.servers).await;
-            found.is_ok_and(|found| !found.voters.is_empty())
+            let description = discover_controller(host, quorum, caller, &quorum.servers).await;
+            description.is_ok_and(|found| !found.voters.is_empty())
         };
         if host.mono() >= deadline && (!is_first_unknown || has_quorum().await) {
-            return seat;
+            return position;
         }
-        progress
-            .set(format!("waiting for {} to resolve, because it may refer to this node", named(&unknown)));
+        progress.set(format!(
+            "waiting for {} to resolve, because it may refer to this node",
+            format_servers(&unknown)
+        ));
         host.sleep_until(host.mono().plus_ms(NAME_RETRY_MS)).await;
     }
 }
 
 /// The state of a starting controller before it has written anything.
-struct Starting<'a, H> {
+struct ControllerStartup<'a, H> {
     host: &'a H,
     config: &'a BrokerConfig,
     quorum: &'a ControllerQuorum,
     voter: &'a VoterConfig,
-    caller: &'a Caller,
-    seat: Seat,
-    past: Past,
+    caller: &'a OutboundIdentity,
+    position: QuorumPosition,
+    past: StoredQuorum,
 }
 
-impl<H: Host> Starting<'_, H> {
+impl<H: Host> ControllerStartup<'_, H> {
     fn voter(&self, node: NodeId, directory: DirectoryId, address: &HostPort) -> Voter {
         let name = self.config.controller_listeners[0].name.clone();
         Voter { node, directory, endpoints: vec![(name, address.host.clone(), address.port)] }
     }
 
     /// Returns the voters to use while the log contains no voter set. Only their node ids identify them.
-    fn static_voters(&self, found: Option<&Found>) -> Result<Vec<Voter>, StartError> {
-        let alone = [(self.config.node_id, self.seat.address.clone())];
+    fn static_voters(&self, description: Option<&DiscoveredController>) -> Result<Vec<Voter>, StartError> {
+        let only_this_node = [(self.config.node_id, self.position.address.clone())];
         let voters = match &self.past {
             // The quorum is already dynamic, so the configured voters are out of date.
-            Past::Empty if found.is_some_and(|found| found.is_dynamic) => &[],
+            StoredQuorum::Empty if description.is_some_and(|description| description.is_dynamic) => &[],
             // A standalone node is being turned into the first controller of a cluster.
-            Past::Static(known) if *known == [self.config.node_id] && self.voter.voters.is_empty() => {
-                &alone[..]
+            StoredQuorum::Static(known)
+                if *known == [self.config.node_id] && self.voter.voters.is_empty() =>
+            {
+                &only_this_node[..]
             }
-            Past::Static(known) => {
+            StoredQuorum::Static(known) => {
                 self.check_voters(&self.config.metadata_log_dir.display(), known.iter().copied())?;
                 &self.voter.voters
             }
-            Past::Empty | Past::Dynamic => &self.voter.voters,
+            StoredQuorum::Empty | StoredQuorum::Dynamic => &self.voter.voters,
         };
         Ok(voters.iter().map(|(node, address)| self.voter(*node, DirectoryId::UNASSIGNED, address)).collect())
     }
@@ -208,7 +213,7 @@ impl<H: Host> Starting<'_, H> {
     /// majority.
     fn check_voters(
         &self,
-        who: &dyn std::fmt::Display,
+        origin: &dyn std::fmt::Display,
         known: impl Iterator<Item = NodeId>,
     ) -> Result<(), StartError> {
         let known: BTreeSet<i32> = known.map(|node| node.0).collect_ordered();
@@ -216,29 +221,29 @@ impl<H: Host> Starting<'_, H> {
         if known == configured {
             Ok(())
         } else {
-            Err(StartError::OtherVoters { who: who.to_string(), known, configured })
+            Err(StartError::VoterMismatch { origin: origin.to_string(), actual: known, configured })
         }
     }
 
     /// Returns the cluster description from the first other controller that responds, if any. Fails
     /// immediately if retrying cannot help.
-    async fn ask_others(&self) -> Result<Option<Found>, StartError> {
-        let others = &self.seat.others;
-        match ask_controllers(self.host, self.quorum, self.caller, others).await {
+    async fn describe_others(&self) -> Result<Option<DiscoveredController>, StartError> {
+        let others = &self.position.others;
+        match discover_controller(self.host, self.quorum, self.caller, others).await {
             Err((reason, false)) if !others.is_empty() => {
-                Err(StartError::NoController { servers: named(others), reason })
+                Err(StartError::NoController { servers: format_servers(others), reason })
             }
-            answer => Ok(answer.ok()),
+            result => Ok(result.ok()),
         }
     }
 
     /// Determines the cluster id from the directories, else from the configuration, else from another
     /// controller.
-    async fn cluster_id(&self, found: Option<&Found>) -> Result<String, StartError> {
-        let Self { host, config, seat, .. } = self;
-        let cluster_id = agreed_cluster(*host, config, found).await?;
-        if let Some(found) = found {
-            self.check_against(found).await?;
+    async fn cluster_id(&self, description: Option<&DiscoveredController>) -> Result<String, StartError> {
+        let Self { host, config, position: seat, .. } = self;
+        let cluster_id = agreed_cluster_id(*host, config, description).await?;
+        if let Some(description) = description {
+            self.check_against(description).await?;
         }
         match cluster_id {
             Some(id) => Ok(id),
@@ -249,38 +254,44 @@ impl<H: Host> Starting<'_, H> {
         }
     }
 
-    async fn check_against(&self, found: &Found) -> Result<(), StartError> {
+    async fn check_against(&self, description: &DiscoveredController) -> Result<(), StartError> {
         let node = self.config.node_id;
-        if !found.is_ours {
-            return Err(StartError::KafkasQuorum { server: found.server.to_string() });
+        if !description.is_klamm {
+            return Err(StartError::KafkaQuorum { server: description.server.to_string() });
         }
         // This process is not listening yet, so any response from its address comes from another process.
-        if let Some((_, at)) = found.voters.iter().find(|(voter, _)| *voter == node)
-            && let Ok(twin) =
-                ask_controllers(self.host, self.quorum, self.caller, std::slice::from_ref(at)).await
-            && twin.cluster_id == found.cluster_id
+        if let Some((_, at)) = description.voters.iter().find(|(voter, _)| *voter == node)
+            && let Ok(duplicate) =
+                discover_controller(self.host, self.quorum, self.caller, std::slice::from_ref(at)).await
+            && duplicate.cluster_id == description.cluster_id
         {
-            return Err(StartError::Twin { node, cluster_id: twin.cluster_id, at: at.to_string() });
+            return Err(StartError::DuplicateControllerId {
+                node,
+                cluster_id: duplicate.cluster_id,
+                address: at.to_string(),
+            });
         }
         // A node that already has quorum state is checked against that state instead.
-        let are_static = !found.is_dynamic && !found.voters.is_empty() && !self.voter.voters.is_empty();
-        if are_static && self.past == Past::Empty {
-            self.check_voters(&found.server, found.voters.iter().map(|(node, _)| *node))?;
+        let are_static =
+            !description.is_dynamic && !description.voters.is_empty() && !self.voter.voters.is_empty();
+        if are_static && self.past == StoredQuorum::Empty {
+            self.check_voters(&description.server, description.voters.iter().map(|(node, _)| *node))?;
         }
         Ok(())
     }
 
     /// Checks, for the only voter of a log, that no listed controller belongs to a quorum with a different
     /// leader or sole voter.
-    async fn refuse_rival_quorum(&self) -> Result<(), StartError> {
-        let ask = |server| ask_controllers(self.host, self.quorum, self.caller, std::slice::from_ref(server));
-        for found in join_all(self.seat.others.iter().map(ask)).await.into_iter().flatten() {
-            let sole_voter = match &found.voters[..] {
-                [(node, _)] if found.is_dynamic => Some(*node),
+    async fn check_no_rival_quorum(&self) -> Result<(), StartError> {
+        let describe =
+            |server| discover_controller(self.host, self.quorum, self.caller, std::slice::from_ref(server));
+        for description in join_all(self.position.others.iter().map(describe)).await.into_iter().flatten() {
+            let sole_voter = match &description.voters[..] {
+                [(node, _)] if description.is_dynamic => Some(*node),
                 _ => None,
             };
-            if found.leader.or(sole_voter).is_some_and(|node| node != self.config.node_id) {
-                return Err(StartError::RivalQuorum { server: found.server.to_string() });
+            if description.leader.or(sole_voter).is_some_and(|node| node != self.config.node_id) {
+                return Err(StartError::ConflictingQuorum { server: description.server.to_string() });
             }
         }
         Ok(())
@@ -288,25 +299,30 @@ impl<H: Host> Starting<'_, H> {
 
     /// Checks that the quorum's leader has the same history id before this node participates. Votes carry no
     /// history id, so the others might otherwise elect this node.
-    async fn refuse_other_history(&self) -> Result<(), StartError> {
+    async fn check_same_history(&self) -> Result<(), StartError> {
         let disk = self.host.disk();
         let dir = self.config.metadata_log_dir.join(METADATA_DIRECTORY);
         let path = dir.clone();
         let Some(own) = self.host.offload(Pool::Flush, move || history::read(&*disk, &dir)).await? else {
             return Ok(());
         };
-        let ask = |server: &HostPort| {
+        let probe = |server: &HostPort| {
             let server = server.clone();
-            within(self.host, self.quorum.request_timeout_ms, async move {
+            with_timeout(self.host, self.quorum.request_timeout_ms, async move {
                 let peer = Peer::connect(self.host, &server.host, server.port, self.caller).await?;
-                Ok((server, peer.ask(&history::probe(), 0).await?.1))
+                Ok((server, peer.send(&history::probe(), 0).await?.1))
             })
         };
-        for (server, response) in join_all(self.seat.others.iter().map(ask)).await.into_iter().flatten() {
+        for (server, response) in join_all(self.position.others.iter().map(probe)).await.into_iter().flatten()
+        {
             if let Lineage::Foreign(theirs) = history::lineage(&response, own) {
-                return Err(
-                    MetadataError::OtherHistory { path, own, leader: server.to_string(), theirs }.into()
-                );
+                return Err(MetadataError::HistoryMismatch {
+                    path,
+                    local_history: own,
+                    leader: server.to_string(),
+                    leader_history: theirs,
+                }
+                .into());
             }
         }
         Ok(())
@@ -315,56 +331,64 @@ impl<H: Host> Starting<'_, H> {
     /// Bootstraps the quorum if this is the first listed controller and all controllers are empty.
     ///
     /// This node sends the others a pre-vote for an empty log, which only an empty controller grants.
-    async fn found_if_due(&self, dirs: &LogDirs, own: &Voter, progress: &Progress) -> Result<(), StartError> {
-        let Self { host, seat, .. } = self;
-        if !seat.founds || self.past != Past::Empty {
+    async fn bootstrap_if_needed(
+        &self,
+        dirs: &LogDirs,
+        own: &Voter,
+        progress: &Progress,
+    ) -> Result<(), StartError> {
+        let Self { host, position: seat, .. } = self;
+        if !seat.is_bootstrapper || self.past != StoredQuorum::Empty {
             return Ok(());
         }
         let candidate = ReplicaKey { node: own.node, directory: own.directory };
         let epoch = LeaderEpoch(0);
-        let vote = Vote { candidate, voter: None, epoch, last_epoch: epoch, end: Offset(0), is_pre: true };
-        let request = &vote.request(dirs.cluster_id());
-        let ask = |server: HostPort| {
-            within(*host, self.quorum.request_timeout_ms, async move {
+        let vote =
+            Vote { candidate, voter: None, epoch, last_epoch: epoch, end: Offset(0), is_pre_vote: true };
+        let request = &vote.to_request(dirs.cluster_id());
+        let send_pre_vote = |server: HostPort| {
+            with_timeout(*host, self.quorum.request_timeout_ms, async move {
                 let peer = Peer::connect(*host, &server.host, server.port, self.caller).await?;
-                Ok(Reply::from(&peer.ask(request, VOTE_VERSION_MIN).await?.1))
+                Ok(Reply::from(&peer.send(request, VOTE_VERSION_MIN).await?.1))
             })
         };
         loop {
-            let answers = join_all(seat.others.clone().into_iter().map(ask)).await;
-            let silent = seat.others.iter().zip(&answers).filter(|(_, answer)| answer.is_err());
-            let silent: Vec<HostPort> = silent.map(|(server, _)| server.clone()).collect();
-            let replies: Vec<Reply> = answers.into_iter().flatten().collect();
+            let responses = join_all(seat.others.clone().into_iter().map(send_pre_vote)).await;
+            let unreachable = seat.others.iter().zip(&responses).filter(|(_, response)| response.is_err());
+            let unreachable: Vec<HostPort> = unreachable.map(|(server, _)| server.clone()).collect();
+            let replies: Vec<Reply> = responses.into_iter().flatten().collect();
             if replies.iter().any(|reply| reply.error == ErrorCode::InconsistentClusterId) {
                 // A controller of another cluster has started since the first check. Repeating the check
                 // reports both ids.
-                self.cluster_id(self.ask_others().await?.as_ref()).await?;
+                self.cluster_id(self.describe_others().await?.as_ref()).await?;
             } else if replies.iter().any(|reply| !reply.is_granted && reply.leader.epoch > epoch) {
                 return Ok(());
             } else if replies.iter().any(|reply| !reply.is_granted) {
                 // Another node may be about to bootstrap the quorum, or may have abandoned the attempt.
-                if self.ask_others().await?.is_some_and(|found| !found.voters.is_empty()) {
+                if self.describe_others().await?.is_some_and(|description| !description.voters.is_empty()) {
                     return Ok(());
                 }
                 progress.set(
                     "another controller is bootstrapping the cluster; if this persists, check that \
                      controller.quorum.bootstrap.servers is identical on all nodes",
                 );
-                host.sleep_until(host.mono().plus_ms(FOUND_RETRY_MS)).await;
+                host.sleep_until(host.mono().plus_ms(BOOTSTRAP_RETRY_MS)).await;
                 continue;
-            } else if silent.is_empty() {
+            } else if unreachable.is_empty() {
                 let disk = host.disk();
                 let dir = dirs.metadata_path();
                 let own = own.clone();
                 let now = host.wall();
-                return Ok(host.offload(Pool::Flush, move || past::found(&*disk, &dir, own, now)).await?);
+                return Ok(host
+                    .offload(Pool::Flush, move || stored_quorum::bootstrap_quorum(&*disk, &dir, own, now))
+                    .await?);
             }
             progress.set(format!(
                 "waiting for {}: a new cluster starts once all its controllers are running and list \
                  the same controllers in the same order",
-                named(&silent)
+                format_servers(&unreachable)
             ));
-            host.sleep_until(host.mono().plus_ms(FOUND_RETRY_MS)).await;
+            host.sleep_until(host.mono().plus_ms(BOOTSTRAP_RETRY_MS)).await;
         }
     }
 }
@@ -376,11 +400,11 @@ fn registration<H: Host>(host: &H, config: &BrokerConfig, own: &Voter) -> NodeRe
         port: *port,
         security_protocol: protocol_of(config, name),
     });
-    let mut features = FeatureRange::of_this_build();
-    features.extend([mark(KLAMM_CONTROLLER)]);
+    let mut features = FeatureRange::all_supported();
+    features.extend([feature_marker(KLAMM_CONTROLLER)]);
     NodeRegistration {
         node: own.node,
-        incarnation_id: draw_uuid(host),
+        incarnation_id: random_uuid(host),
         endpoints: endpoints.collect(),
         features,
     }

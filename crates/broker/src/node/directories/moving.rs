@@ -16,29 +16,29 @@ use tokio::sync::watch;
 
 use crate::broker::Broker;
 use klamm_host::{Host, Pool};
-use klamm_storage::log_dirs::{Future, Move, PartitionKey};
+use klamm_storage::log_dirs::{FutureReplica, Move, PartitionKey};
 use klamm_storage::partition::Partition;
 use klamm_storage::throttle::Throttle;
 
 /// The number of bytes that one blocking job copies.
 const STEP_BYTES: u64 = 8 << 20;
 /// The log is closed once no more than this remains, which takes a few milliseconds to copy.
-const REST_BYTES_MAX: u64 = 1 << 20;
+const REMAINING_BYTES_MAX: u64 = 1 << 20;
 
-const RATE: &str = "replica.alter.log.dirs.io.max.bytes.per.second";
+const RATE_CONFIG: &str = "replica.alter.log.dirs.io.max.bytes.per.second";
 
 /// Runs until the broker stops.
 pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiver<bool>) {
     loop {
-        while let Some((key, wanted)) = broker.dirs.next_move() {
-            if let Err(error) = move_one(&broker, &key, &wanted, &stop).await {
+        while let Some((key, request)) = broker.dirs.next_move() {
+            if let Err(error) = move_one(&broker, &key, &request, &stop).await {
                 tracing::error!(topic = %key.0, partition = %key.1, %error, "failed to move the partition to another log directory");
-                broker.dirs.note_error(&error);
+                broker.dirs.record_error(&error);
             }
             if *stop.borrow() {
                 return;
             }
-            broker.dirs.end_move(&key, &wanted);
+            broker.dirs.end_move(&key, &request);
         }
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
@@ -50,16 +50,16 @@ pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
 async fn move_one<H: Host>(
     broker: &Arc<Broker<H>>,
     key: &PartitionKey,
-    wanted: &Arc<Move>,
+    request: &Arc<Move>,
     stop: &watch::Receiver<bool>,
 ) -> Result<(), LogError> {
     let topic = broker.topics.load().by_name(&key.0).cloned();
     let Some(partition) = topic.and_then(|topic| topic.replica(key.1).ok()) else { return Ok(()) };
-    if partition.dir().id == broker.dirs.target_of(wanted).id {
+    if partition.dir().id == broker.dirs.target_of(request).id {
         return Ok(());
     }
-    match move_partition(broker, &partition, wanted, stop).await {
-        Err(error) if broker.dirs.is_of_deleted(&partition, &error) => Ok(()),
+    match move_partition(broker, &partition, request, stop).await {
+        Err(error) if broker.dirs.is_caused_by_deletion(&partition, &error) => Ok(()),
         moved => moved,
     }
 }
@@ -67,16 +67,17 @@ async fn move_one<H: Host>(
 async fn move_partition<H: Host>(
     broker: &Arc<Broker<H>>,
     partition: &Arc<Partition>,
-    wanted: &Arc<Move>,
+    request: &Arc<Move>,
     stop: &watch::Receiver<bool>,
 ) -> Result<(), LogError> {
     let dirs = broker.dirs.clone();
-    let of_copy = partition.clone();
-    let to = wanted.clone();
+    let job_partition = partition.clone();
+    let job_request = request.clone();
     let mark = Uuid(broker.host.random());
-    let begun = broker.host.offload(Pool::Flush, move || dirs.begin_copy(&of_copy, &to, mark)).await;
+    let begun =
+        broker.host.offload(Pool::Flush, move || dirs.begin_copy(&job_partition, &job_request, mark)).await;
     let (copy, future) = begun?;
-    let caught_up = catch_up(broker, partition, wanted, copy, stop).await;
+    let caught_up = catch_up(broker, partition, request, copy, stop).await;
     let (log, copy) = match caught_up {
         Ok(Some(copy)) => (partition.close(&broker.host).await, Some(copy)),
         Ok(None) => (None, None),
@@ -92,10 +93,10 @@ async fn move_partition<H: Host>(
         return Ok(());
     };
     let dirs = broker.dirs.clone();
-    let of_copy = partition.clone();
+    let job_partition = partition.clone();
     let (completed, future) = broker
         .host
-        .offload(Pool::Flush, move || (dirs.complete_move(&of_copy, log, copy, &future, mark), future))
+        .offload(Pool::Flush, move || (dirs.complete_move(&job_partition, log, copy, &future, mark), future))
         .await;
     broker.dirs.reopen(partition.topic_id, partition.index);
     // The new directory is recorded after the partition is reopened, so that a failing metadata log cannot
@@ -103,9 +104,9 @@ async fn move_partition<H: Host>(
     broker.follower.reopen().await;
     partition.waiters.changed();
     match completed {
-        Ok(Some(left)) => {
+        Ok(Some(old_directory)) => {
             let dirs = broker.dirs.clone();
-            broker.host.offload(Pool::Flush, move || dirs.remove_marked(&left)).await
+            broker.host.offload(Pool::Flush, move || dirs.remove_marked(&old_directory)).await
         }
         Ok(None) => Ok(()),
         Err(error) => {
@@ -119,46 +120,46 @@ async fn move_partition<H: Host>(
 async fn catch_up<H: Host>(
     broker: &Arc<Broker<H>>,
     partition: &Arc<Partition>,
-    wanted: &Arc<Move>,
+    request: &Arc<Move>,
     mut copy: LogCopy,
     stop: &watch::Receiver<bool>,
 ) -> Result<Option<LogCopy>, LogError> {
     let mut throttle = Throttle::default();
     loop {
         // Without the metadata follower, nothing would reopen the partition.
-        let is_lost = partition.is_offline()
-            || broker.dirs.target_of(wanted).is_offline()
+        let cannot_complete = partition.is_offline()
+            || broker.dirs.target_of(request).is_offline()
             || broker.follower.has_ended();
-        if is_lost || wanted.is_cancelled() || *stop.borrow() {
+        if cannot_complete || request.is_cancelled() || *stop.borrow() {
             return Ok(None);
         }
         let Some(generation) = settled_generation(broker, partition).await else { return Ok(None) };
         let view = partition.view.clone();
         let bytes_per_second = broker
-            .layers
+            .config_layers
             .load()
-            .integer(RATE)
+            .integer(RATE_CONFIG)
             .and_then(|rate| u64::try_from(rate).ok())
             .unwrap_or(u64::MAX)
             .max(1);
         let copied_before = copy.copied_bytes();
         let step = move || {
-            let left = copy.step(&view, STEP_BYTES.min(bytes_per_second));
-            (copy, left)
+            let remaining = copy.step(&view, STEP_BYTES.min(bytes_per_second));
+            (copy, remaining)
         };
-        let left;
-        (copy, left) = broker.host.offload(Pool::Flush, step).await;
-        wanted.copied_bytes.store(copy.copied_bytes(), Ordering::Relaxed);
+        let remaining;
+        (copy, remaining) = broker.host.offload(Pool::Flush, step).await;
+        request.copied_bytes.store(copy.copied_bytes(), Ordering::Relaxed);
         // A follower's truncation removes files while they are being read. The next step copies what replaced them.
-        if left.is_err() && settled_generation(broker, partition).await != Some(generation) {
+        if remaining.is_err() && settled_generation(broker, partition).await != Some(generation) {
             continue;
         }
-        if left? <= REST_BYTES_MAX {
+        if remaining? <= REMAINING_BYTES_MAX {
             return Ok(Some(copy));
         }
         // Retention also removes segments from the copy, so the count can decrease.
         let copied = copy.copied_bytes().saturating_sub(copied_before);
-        let until = throttle.note(copied, bytes_per_second as f64, broker.host.mono());
+        let until = throttle.record(copied, bytes_per_second as f64, broker.host.mono());
         let mut stopping = stop.clone();
         tokio::select! { biased;
             _ = stopping.wait_for(|stop| *stop) => {}
@@ -173,7 +174,7 @@ async fn settled_generation<H: Host>(broker: &Broker<H>, partition: &Arc<Partiti
     partition.with_log(&broker.host, |log| log.view().limits().generation).await
 }
 
-async fn drop_copy<H: Host>(broker: &Arc<Broker<H>>, future: Future) {
+async fn drop_copy<H: Host>(broker: &Arc<Broker<H>>, future: FutureReplica) {
     let dirs = broker.dirs.clone();
     broker.host.offload(Pool::Flush, move || dirs.drop_copy(&future)).await;
 }

@@ -7,12 +7,12 @@
 
 use std::sync::Arc;
 
-use klamm_cluster::controller::{BrokerIdentity, questions};
+use klamm_cluster::controller::{BrokerIdentity, requests};
 use klamm_host::{Host, Pool};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_storage::log_dir::DirState;
-use klamm_storage::partition::registry::Missing;
+use klamm_storage::partition::registry::PartitionUnavailable;
 use tokio::sync::watch;
 
 use crate::broker::Broker;
@@ -45,8 +45,8 @@ pub(crate) async fn run<H: Host>(
             continue;
         }
         let deadline = broker.host.mono().plus_ms(RESPONSE_MS_MAX);
-        let question = questions::withdraw_replicas(identity, partitions, Vec::new());
-        if let Ok(Err(error)) = broker.controller.ask_by(&broker.host, deadline, question).await
+        let request = requests::withdraw_replicas(identity, partitions, Vec::new());
+        if let Ok(Err(error)) = broker.controller.call_with_deadline(&broker.host, deadline, request).await
             && error.code == ErrorCode::UnsupportedVersion
             && !std::mem::replace(&mut has_warned, true)
         {
@@ -74,7 +74,7 @@ async fn check<H: Host>(broker: &Broker<H>, dir: &Arc<DirState>) {
 /// Returns the partitions that this broker cannot write, although it shares their ISR with other brokers.
 fn unwritable<H: Host>(broker: &Broker<H>) -> Vec<(TopicId, PartitionIndex)> {
     let topics = broker.topics.load();
-    let mut found = Vec::new();
+    let mut partitions = Vec::new();
     for topic in broker.image.load().topics().values() {
         let Some(local) = topics.by_id(topic.id) else { continue };
         for (index, partition) in &topic.partitions {
@@ -83,12 +83,12 @@ fn unwritable<H: Host>(broker: &Broker<H>) -> Vec<(TopicId, PartitionIndex)> {
             }
             let is_unwritable = match local.replica(*index) {
                 // A leader waits until its successor has all its records. The successor may be full, too.
-                Ok(replica) => !replica.is_writable() && (!replica.is_led() || replica.is_committed()),
+                Ok(replica) => !replica.is_writable() && (!replica.is_leader() || replica.is_committed()),
                 // The replica is offline, for example because there was no space to create it.
-                Err(missing) => missing == Missing::Offline,
+                Err(missing) => missing == PartitionUnavailable::Offline,
             };
-            found.extend(is_unwritable.then_some((topic.id, *index)));
+            partitions.extend(is_unwritable.then_some((topic.id, *index)));
         }
     }
-    found
+    partitions
 }

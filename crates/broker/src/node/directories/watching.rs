@@ -9,8 +9,8 @@
 
 use std::sync::Arc;
 
-use klamm_cluster::controller::questions::Question;
-use klamm_cluster::controller::{ApiError, BrokerIdentity, questions};
+use klamm_cluster::controller::requests::TypedRequest;
+use klamm_cluster::controller::{ApiError, BrokerIdentity, requests};
 use tokio::sync::watch;
 
 use crate::broker::Broker;
@@ -25,7 +25,7 @@ pub(crate) async fn run<H: Host>(
     broker: Arc<Broker<H>>,
     identity: BrokerIdentity,
     mut stop: watch::Receiver<bool>,
-    lost: watch::Sender<Option<String>>,
+    fatal_error: watch::Sender<Option<String>>,
 ) {
     let mut next_retry = broker.host.mono().plus_ms(RETRY_MS);
     loop {
@@ -36,7 +36,7 @@ pub(crate) async fn run<H: Host>(
         };
         if is_retry {
             next_retry = broker.host.mono().plus_ms(RETRY_MS);
-            if !broker.dirs.has_whole_reserves() {
+            if !broker.dirs.are_reserves_filled() {
                 let dirs = broker.dirs.clone();
                 broker.host.offload(Pool::Flush, move || dirs.fill_reserves()).await;
             }
@@ -48,21 +48,23 @@ pub(crate) async fn run<H: Host>(
         if !failed.is_empty() {
             close_offline(&broker).await;
         }
-        if let Some(reason) = broker.dirs.lost() {
-            lost.send_replace(Some(reason));
+        if let Some(reason) = broker.dirs.fatal_failure() {
+            fatal_error.send_replace(Some(reason));
             return;
         }
-        let places = broker.dirs.take_unrecorded();
-        if !places.is_empty() && !tell(&broker, questions::assign_replicas(identity, places.clone())).await {
-            broker.dirs.return_unrecorded(places);
+        let assignments = broker.dirs.take_unrecorded();
+        if !assignments.is_empty()
+            && !report(&broker, requests::assign_replicas(identity, assignments.clone())).await
+        {
+            broker.dirs.requeue_unrecorded(assignments);
         }
         if !failed.is_empty() {
-            tell(&broker, questions::offline_directories(identity, failed)).await;
+            report(&broker, requests::offline_directories(identity, failed)).await;
         }
         let cordoned = broker.dirs.cordoned();
         let known = broker.image.load().broker(identity.node).map(|known| known.cordoned_directories.clone());
         if !is_retry && known.flatten().unwrap_or_default() != cordoned {
-            tell(&broker, questions::cordon_directories(identity, cordoned)).await;
+            report(&broker, requests::cordon_directories(identity, cordoned)).await;
         }
     }
 }
@@ -83,11 +85,13 @@ async fn close_offline<H: Host>(broker: &Arc<Broker<H>>) {
 }
 
 /// Returns true if the controller has accepted the report.
-async fn tell<H: Host>(broker: &Arc<Broker<H>>, question: Question<Result<(), ApiError>>) -> bool {
+async fn report<H: Host>(broker: &Arc<Broker<H>>, request: TypedRequest<Result<(), ApiError>>) -> bool {
     let deadline = broker.host.mono().plus_ms(RETRY_MS);
     // If the metadata log has failed, the broker already reports that it is not ready, so there is nothing to
     // log.
-    let Ok(result) = broker.controller.ask_by(&broker.host, deadline, question).await else { return false };
+    let Ok(result) = broker.controller.call_with_deadline(&broker.host, deadline, request).await else {
+        return false;
+    };
     if let Err(error) = &result {
         tracing::error!(?error, "the controller rejected a report about the log directories");
     }

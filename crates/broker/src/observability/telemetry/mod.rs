@@ -9,10 +9,10 @@ use std::sync::{Mutex, MutexGuard};
 use klamm_cluster::config::Subscription;
 use klamm_cluster::image::{ConfigResource, ConfigResourceType, ConfigValues, MetadataImage};
 
-use clients::Clients;
-pub(crate) use clients::Wanted;
-use series::AllSeries;
-pub(crate) use series::Report;
+pub(crate) use clients::ClientSubscription;
+use clients::TelemetryClients;
+pub(crate) use series::PushedMetrics;
+use series::TelemetrySeries;
 
 /// Returns the configs of each client metrics subscription.
 pub(crate) fn subscriptions(image: &MetadataImage) -> impl Iterator<Item = &ConfigValues> {
@@ -28,14 +28,14 @@ pub(crate) fn subscriptions(image: &MetadataImage) -> impl Iterator<Item = &Conf
 pub(crate) struct Telemetry {
     /// The compiled subscriptions, with the configs that they were compiled from.
     subscriptions: Mutex<(Vec<ConfigValues>, Vec<Subscription>)>,
-    clients: Mutex<Clients>,
-    series: Mutex<AllSeries>,
+    clients: Mutex<TelemetryClients>,
+    series: Mutex<TelemetrySeries>,
 }
 
 impl Telemetry {
     /// Returns the combined subscription for `client`, which has the form that [`Subscription::matches`]
     /// takes.
-    pub(crate) fn wanted(&self, image: &MetadataImage, client: [&str; 6]) -> Wanted {
+    pub(crate) fn subscription_for(&self, image: &MetadataImage, client: [&str; 6]) -> ClientSubscription {
         let configs: Vec<_> = subscriptions(image).cloned().collect();
         let (known, subscriptions) =
             &mut *self.subscriptions.lock().expect("no code panics while holding this lock");
@@ -43,18 +43,18 @@ impl Telemetry {
             // A pattern that only Java's regex engine can parse matches no client.
             *subscriptions = configs
                 .iter()
-                .flat_map(|values| Subscription::of(values.iter().map(|(key, text)| (&**key, &**text))))
+                .flat_map(|values| Subscription::parse(values.iter().map(|(key, text)| (&**key, &**text))))
                 .collect();
             *known = configs;
         }
-        Wanted::of(client[0], subscriptions.iter().filter(|it| it.matches(client)))
+        ClientSubscription::combine(client[0], subscriptions.iter().filter(|it| it.matches(client)))
     }
 
-    pub(crate) fn clients(&self) -> MutexGuard<'_, Clients> {
+    pub(crate) fn clients(&self) -> MutexGuard<'_, TelemetryClients> {
         self.clients.lock().expect("no code panics while holding this lock")
     }
 
-    pub(crate) fn series(&self) -> MutexGuard<'_, AllSeries> {
+    pub(crate) fn series(&self) -> MutexGuard<'_, TelemetrySeries> {
         self.series.lock().expect("no code panics while holding this lock")
     }
 }

@@ -21,10 +21,10 @@ const READINGS_MAX: usize = 100_000;
 const SWEEP_INTERVAL_MS: u64 = 10_000;
 
 /// The values of one push, keyed by whether they are deltas and by name.
-pub(crate) struct Report(BTreeMap<(bool, String), Vec<f64>>);
+pub(crate) struct PushedMetrics(BTreeMap<(bool, String), Vec<f64>>);
 
-impl Report {
-    pub(crate) fn read(data: &[u8], is_wanted: impl Fn(&str) -> bool) -> Result<Self, otlp::Malformed> {
+impl PushedMetrics {
+    pub(crate) fn decode(data: &[u8], is_wanted: impl Fn(&str) -> bool) -> Result<Self, otlp::Malformed> {
         let mut values = BTreeMap::<_, Vec<_>>::new();
         otlp::read(data, |point| {
             if values.len() < SERIES_MAX && is_wanted(point.name) {
@@ -37,11 +37,11 @@ impl Report {
 
 /// All series, keyed by whether they are counters and by their labels.
 #[derive(Default)]
-pub(crate) struct AllSeries {
+pub(crate) struct TelemetrySeries {
     by_labels: BTreeMap<(bool, [String; 3]), Series>,
     reading_count: usize,
     dropped_count: u64,
-    swept: MonoMs,
+    last_sweep: MonoMs,
 }
 
 #[derive(Default)]
@@ -50,36 +50,36 @@ struct Series {
     total: f64,
     /// The latest reading of each client instance, if the series is a gauge.
     readings: BTreeMap<Uuid, Reading>,
-    until: MonoMs,
+    expires_at: MonoMs,
 }
 
 struct Reading {
     value: f64,
-    until: MonoMs,
+    expires_at: MonoMs,
     connection: Weak<dyn Any + Send + Sync>,
 }
 
-impl AllSeries {
+impl TelemetrySeries {
     /// Records one push. `client` holds the client id and the software name. Gauge readings count during
     /// `validity`, and only while `connection` is open.
-    pub(crate) fn take(
+    pub(crate) fn record(
         &mut self,
         id: Uuid,
-        who: [&str; 2],
-        report: Report,
+        client: [&str; 2],
+        report: PushedMetrics,
         connection: Weak<dyn Any + Send + Sync>,
-        during: Range<MonoMs>,
+        validity: Range<MonoMs>,
     ) {
-        if during.start.since_ms(self.swept) >= SWEEP_INTERVAL_MS {
-            self.sweep(during.start);
+        if validity.start.since_ms(self.last_sweep) >= SWEEP_INTERVAL_MS {
+            self.sweep(validity.start);
         }
         for ((is_counter, name), values) in report.0 {
             let key = |[client_id, software]: [&str; 2]| {
                 (is_counter, [&*name, client_id, software].map(|it| label(it).to_owned()))
             };
-            let mut keys = [(who, OWN_SERIES_MAX), ([OTHER; 2], SERIES_MAX)]
+            let mut keys = [(client, OWN_SERIES_MAX), ([OTHER; 2], SERIES_MAX)]
                 .into_iter()
-                .map(|(who, max)| (key(who), max));
+                .map(|(client, max)| (key(client), max));
             let Some((key, _)) =
                 keys.find(|(key, max)| self.by_labels.len() < *max || self.by_labels.contains_key(key))
             else {
@@ -87,13 +87,13 @@ impl AllSeries {
                 continue;
             };
             let series = self.by_labels.entry(key).or_default();
-            series.until = series.until.max(during.end);
+            series.expires_at = series.expires_at.max(validity.end);
             if is_counter {
                 series.total += values.iter().sum::<f64>().max(0.0);
             } else if self.reading_count < READINGS_MAX || series.readings.contains_key(&id) {
                 let reading = Reading {
-                    value: joined(&name, values.into_iter()),
-                    until: during.end,
+                    value: aggregate(&name, values.into_iter()),
+                    expires_at: validity.end,
                     connection: connection.clone(),
                 };
                 self.reading_count += usize::from(series.readings.insert(id, reading).is_none());
@@ -115,7 +115,7 @@ impl AllSeries {
                 let value = if is_counter {
                     series.total
                 } else {
-                    joined(name, series.readings.values().map(|it| it.value))
+                    aggregate(name, series.readings.values().map(|it| it.value))
                 };
                 out.sample(
                     suffix,
@@ -134,17 +134,17 @@ impl AllSeries {
 
     fn sweep(&mut self, now: MonoMs) {
         self.by_labels.retain(|(is_counter, _), series| {
-            series.readings.retain(|_, it| it.until > now && it.connection.strong_count() > 0);
-            series.until > now && (*is_counter || !series.readings.is_empty())
+            series.readings.retain(|_, it| it.expires_at > now && it.connection.strong_count() > 0);
+            series.expires_at > now && (*is_counter || !series.readings.is_empty())
         });
         self.reading_count = self.by_labels.values().map(|it| it.readings.len()).sum();
-        self.swept = now;
+        self.last_sweep = now;
     }
 }
 
 /// Aggregates values according to the suffix of the metric's name, because a sum of maxima or averages would
 /// be meaningless.
-fn joined(name: &str, values: impl ExactSizeIterator<Item = f64>) -> f64 {
+fn aggregate(name: &str, values: impl ExactSizeIterator<Item = f64>) -> f64 {
     let count = values.len() as f64;
     match name.rsplit('.').next() {
         Some("max") => values.fold(f64::MIN, f64::max),
@@ -162,13 +162,14 @@ mod tests {
 
     #[test]
     fn series_are_aggregated_capped_and_expire_with_their_clients() {
-        let mut all = AllSeries::default();
+        let mut all = TelemetrySeries::default();
         let connection = Arc::new(());
         for client in 0..2_000 {
             let names = [(true, "sent"), (false, "lag.max"), (false, &format!("n{client}"))];
-            let report =
-                Report(names.map(|(is_delta, name)| ((is_delta, name.to_owned()), vec![1.0, 2.0])).into());
-            all.take(
+            let report = PushedMetrics(
+                names.map(|(is_delta, name)| ((is_delta, name.to_owned()), vec![1.0, 2.0])).into(),
+            );
+            all.record(
                 Uuid(client),
                 [&client.to_string(), "s"],
                 report,

@@ -11,10 +11,10 @@ use klamm_protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRe
 use klamm_replication::follower::{self, OutOfRange};
 use klamm_storage::log_dirs::Truncation;
 use klamm_storage::partition::Partition;
-use klamm_storage::partition::copy::Copied;
+use klamm_storage::partition::follower::LeaderData;
 use klamm_storage::shared::Partitions;
 
-use super::{Fetcher, Want, copy};
+use super::{FetchState, Fetcher, copy};
 use crate::peers::connection::PeerError;
 
 /// The oldest version that a follower may send to a leader that runs Kafka 4.0.
@@ -27,23 +27,25 @@ const START_CHECK_INTERVAL_MS: u64 = 2_000;
 
 impl<H: Host> Fetcher<H> {
     /// Truncates a log whose end is outside its leader's log.
-    pub(super) async fn find_range(
+    pub(super) async fn handle_out_of_range(
         &mut self,
         partition: &Arc<Partition>,
-        want: Want,
+        fetch_state: FetchState,
     ) -> Result<(), PeerError> {
-        let asked = [(partition.clone(), want)];
+        let requested = [(partition.clone(), fetch_state)];
         let failed = |error: ErrorCode| PeerError::Io(std::io::Error::other(error.name()));
-        let start = self.leader_offsets(&asked, EARLIEST).await?[0].map_err(failed)?;
-        let end = self.leader_offsets(&asked, LATEST).await?[0].map_err(failed)?;
-        let truncation = match follower::out_of_range(want.asked.offset, start, end) {
+        let start = self.leader_offsets(&requested, EARLIEST).await?[0].map_err(failed)?;
+        let end = self.leader_offsets(&requested, LATEST).await?[0].map_err(failed)?;
+        let truncation = match follower::out_of_range(fetch_state.position.offset, start, end) {
             OutOfRange::Truncate(to) => Truncation::To(to),
-            OutOfRange::BeginAnew(at) => Truncation::Reset(at),
-            OutOfRange::GoOn => return Ok(()),
+            OutOfRange::Reset(at) => Truncation::Reset(at),
+            OutOfRange::Continue => return Ok(()),
         };
         let broker = &self.broker;
-        let truncated =
-            broker.dirs.truncate(&broker.host, partition, want.asked.leader_epoch, truncation).await;
+        let truncated = broker
+            .dirs
+            .truncate(&broker.host, partition, fetch_state.position.leader_epoch, truncation)
+            .await;
         truncated.map_err(|error| PeerError::Io(std::io::Error::other(error)))
     }
 
@@ -56,17 +58,17 @@ impl<H: Host> Fetcher<H> {
         }
         self.next_start_check = now.plus_ms(START_CHECK_INTERVAL_MS);
         let full = partitions.values().filter(|partition| partition.dir().is_full());
-        let asked: Vec<(Arc<Partition>, Want)> =
-            full.map(|partition| (partition.clone(), Want::of(partition))).collect();
-        if asked.is_empty() {
+        let requested: Vec<(Arc<Partition>, FetchState)> =
+            full.map(|partition| (partition.clone(), FetchState::of(partition))).collect();
+        if requested.is_empty() {
             return;
         }
-        let Ok(starts) = self.leader_offsets(&asked, EARLIEST).await else { return };
+        let Ok(starts) = self.leader_offsets(&requested, EARLIEST).await else { return };
         let broker = &self.broker;
-        for ((partition, want), start) in asked.iter().zip(starts) {
-            let Some(log_start) = start.ok().filter(|start| *start > want.log_start) else { continue };
-            let leader_epoch = want.asked.leader_epoch;
-            let from = want.asked.offset;
+        for ((partition, fetch_state), start) in requested.iter().zip(starts) {
+            let Some(log_start) = start.ok().filter(|start| *start > fetch_state.log_start) else { continue };
+            let leader_epoch = fetch_state.position.leader_epoch;
+            let from = fetch_state.position.offset;
             let result = if log_start >= from {
                 let reset =
                     broker.dirs.truncate(&broker.host, partition, leader_epoch, Truncation::Reset(log_start));
@@ -76,7 +78,13 @@ impl<H: Host> Fetcher<H> {
                 copy(
                     broker,
                     partition,
-                    Copied { leader_epoch, from, batches: Bytes::new(), high_watermark, log_start },
+                    LeaderData {
+                        leader_epoch,
+                        fetch_offset: from,
+                        batches: Bytes::new(),
+                        high_watermark,
+                        log_start,
+                    },
                 )
                 .await
             };
@@ -89,39 +97,40 @@ impl<H: Host> Fetcher<H> {
     /// Returns the leader's offset for `timestamp` in each partition, in order.
     async fn leader_offsets(
         &mut self,
-        asked: &[(Arc<Partition>, Want)],
+        requested: &[(Arc<Partition>, FetchState)],
         timestamp: i64,
     ) -> Result<Vec<Result<Offset, ErrorCode>>, PeerError> {
-        let topics = asked.chunk_by(|(one, _), (next, _)| one.topic_id == next.topic_id).map(|of_topic| {
-            let partitions = of_topic.iter().map(|(partition, want)| ListOffsetsPartition {
-                partition_index: partition.index.0,
-                current_leader_epoch: want.asked.leader_epoch.0,
-                timestamp,
+        let topics =
+            requested.chunk_by(|(one, _), (next, _)| one.topic_id == next.topic_id).map(|same_topic| {
+                let partitions = same_topic.iter().map(|(partition, fetch_state)| ListOffsetsPartition {
+                    partition_index: partition.index.0,
+                    current_leader_epoch: fetch_state.position.leader_epoch.0,
+                    timestamp,
+                });
+                ListOffsetsTopic {
+                    name: same_topic[0].0.topic.to_string().into(),
+                    partitions: partitions.collect(),
+                }
             });
-            ListOffsetsTopic {
-                name: of_topic[0].0.topic.to_string().into(),
-                partitions: partitions.collect(),
-            }
-        });
         let request = ListOffsetsRequest {
             replica_id: self.identity.node.0,
             topics: topics.collect(),
             ..Default::default()
         };
-        let response = self.ask(&request, LIST_OFFSETS_VERSION_MIN).await?;
-        let mut found: BTreeMap<(&str, i32), Result<Offset, ErrorCode>> = BTreeMap::new();
+        let response = self.send(&request, LIST_OFFSETS_VERSION_MIN).await?;
+        let mut offsets: BTreeMap<(&str, i32), Result<Offset, ErrorCode>> = BTreeMap::new();
         for topic in &response.topics {
             for partition in &topic.partitions {
                 let offset = ErrorCode::check(partition.error_code).map(|()| Offset(partition.offset));
-                found.insert((&topic.name, partition.partition_index), offset);
+                offsets.insert((&topic.name, partition.partition_index), offset);
             }
         }
-        let offset_of = |(partition, _): &(Arc<Partition>, Want)| {
-            found
+        let offset_of = |(partition, _): &(Arc<Partition>, FetchState)| {
+            offsets
                 .get(&(&*partition.topic, partition.index.0))
                 .copied()
                 .unwrap_or(Err(ErrorCode::UnknownServerError))
         };
-        Ok(asked.iter().map(offset_of).collect())
+        Ok(requested.iter().map(offset_of).collect())
     }
 }

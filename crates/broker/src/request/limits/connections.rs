@@ -18,7 +18,7 @@ pub(crate) struct ConnectionLimits {
 
 /// The current limits. Both can change while the broker runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Allowed {
+pub(crate) struct ConnectionCaps {
     /// The maximum number of connections in total.
     pub(crate) count_max: usize,
     /// The maximum number of connections from this address.
@@ -27,17 +27,17 @@ pub(crate) struct Allowed {
 
 #[derive(Debug, Default)]
 struct Counts {
-    all: usize,
+    total: usize,
     by_ip: BTreeMap<IpAddr, usize>,
 }
 
 /// Which limit a connection would exceed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Full {
+pub(crate) enum LimitExceeded {
     /// `max.connections`: the connection waits until another one closes.
-    All,
+    Total,
     /// `max.connections.per.ip`: the connection is closed.
-    Ip,
+    PerIp,
 }
 
 /// A permit for one open connection.
@@ -50,7 +50,7 @@ pub(crate) struct ConnectionPermit {
 impl ConnectionLimits {
     /// Returns the number of open connections.
     pub(crate) fn count(&self) -> usize {
-        self.counts.lock().expect("no code panics while holding this lock").all
+        self.counts.lock().expect("no code panics while holding this lock").total
     }
 
     /// Resolves once a connection has closed since the last call.
@@ -59,17 +59,21 @@ impl ConnectionLimits {
     }
 
     /// Returns a permit for a connection from `ip`, or the limit that it would exceed.
-    pub(crate) fn admit(self: &Arc<Self>, ip: IpAddr, allowed: Allowed) -> Result<ConnectionPermit, Full> {
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        ip: IpAddr,
+        caps: ConnectionCaps,
+    ) -> Result<ConnectionPermit, LimitExceeded> {
         let mut counts = self.counts.lock().expect("no code panics while holding this lock");
-        if counts.all >= allowed.count_max {
-            return Err(Full::All);
+        if counts.total >= caps.count_max {
+            return Err(LimitExceeded::Total);
         }
-        let of_ip = counts.by_ip.get(&ip).copied().unwrap_or(0);
-        if of_ip >= allowed.per_ip_max {
-            return Err(Full::Ip);
+        let ip_count = counts.by_ip.get(&ip).copied().unwrap_or(0);
+        if ip_count >= caps.per_ip_max {
+            return Err(LimitExceeded::PerIp);
         }
-        counts.all += 1;
-        counts.by_ip.insert(ip, of_ip + 1);
+        counts.total += 1;
+        counts.by_ip.insert(ip, ip_count + 1);
         Ok(ConnectionPermit { limits: self.clone(), ip })
     }
 }
@@ -77,10 +81,10 @@ impl ConnectionLimits {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut counts = self.limits.counts.lock().expect("no code panics while holding this lock");
-        counts.all -= 1;
-        if let Some(of_ip) = counts.by_ip.get_mut(&self.ip) {
-            *of_ip -= 1;
-            if *of_ip == 0 {
+        counts.total -= 1;
+        if let Some(ip_count) = counts.by_ip.get_mut(&self.ip) {
+            *ip_count -= 1;
+            if *ip_count == 0 {
                 counts.by_ip.remove(&self.ip);
             }
         }
@@ -95,18 +99,18 @@ mod tests {
 
     #[test]
     fn both_limits_are_enforced_and_permits_are_released() {
-        let here: IpAddr = [127, 0, 0, 1].into();
-        let there: IpAddr = [127, 0, 0, 2].into();
+        let ip_a: IpAddr = [127, 0, 0, 1].into();
+        let ip_b: IpAddr = [127, 0, 0, 2].into();
         let limits = Arc::new(ConnectionLimits::default());
-        let of_here = Allowed { count_max: 3, per_ip_max: 5 };
-        let of_there = Allowed { count_max: 3, per_ip_max: 1 };
-        let first = limits.admit(there, of_there).unwrap();
-        assert_eq!(limits.admit(there, of_there).unwrap_err(), Full::Ip);
-        let _second = limits.admit(here, of_here).unwrap();
-        let _third = limits.admit(here, of_here).unwrap();
-        assert_eq!(limits.admit(here, of_here).unwrap_err(), Full::All);
+        let caps_a = ConnectionCaps { count_max: 3, per_ip_max: 5 };
+        let caps_b = ConnectionCaps { count_max: 3, per_ip_max: 1 };
+        let first = limits.admit(ip_b, caps_b).unwrap();
+        assert_eq!(limits.admit(ip_b, caps_b).unwrap_err(), LimitExceeded::PerIp);
+        let _second = limits.admit(ip_a, caps_a).unwrap();
+        let _third = limits.admit(ip_a, caps_a).unwrap();
+        assert_eq!(limits.admit(ip_a, caps_a).unwrap_err(), LimitExceeded::Total);
         drop(first);
-        assert!(limits.admit(there, of_there).is_ok());
+        assert!(limits.admit(ip_b, caps_b).is_ok());
         assert_eq!(limits.count(), 2);
     }
 }

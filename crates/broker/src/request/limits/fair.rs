@@ -46,7 +46,7 @@ pub(crate) struct Holding {
 /// Signals to a connection that it must close.
 #[derive(Debug, Default)]
 pub(crate) struct Eviction {
-    has_happened: AtomicBool,
+    is_evicted: AtomicBool,
     is_pinned: AtomicBool,
     notify: Notify,
 }
@@ -180,7 +180,7 @@ impl Drop for Holding {
 
 impl Eviction {
     /// Resolves once the holding has been evicted.
-    pub(crate) async fn happened(&self) {
+    pub(crate) async fn evicted(&self) {
         self.notify.notified().await;
     }
 }
@@ -188,7 +188,7 @@ impl Eviction {
 impl Ledger {
     fn insert(&mut self, holding: &Holding, granted_at: MonoMs) {
         let amount = holding.amount;
-        if amount == 0 || holding.eviction.has_happened.load(Ordering::Relaxed) {
+        if amount == 0 || holding.eviction.is_evicted.load(Ordering::Relaxed) {
             return;
         }
         let owner = self.owners.entry(holding.owner.clone()).or_default();
@@ -225,7 +225,7 @@ impl Ledger {
         });
         let Some((_, name, id)) = candidates.max() else { return false };
         let entry = self.remove(&name, id).expect("the entry was found above");
-        entry.eviction.has_happened.store(true, Ordering::Relaxed);
+        entry.eviction.is_evicted.store(true, Ordering::Relaxed);
         entry.eviction.notify.notify_one();
         true
     }
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     fn is_evicted(holding: &Holding) -> bool {
-        holding.eviction.has_happened.load(Ordering::Relaxed)
+        holding.eviction.is_evicted.load(Ordering::Relaxed)
     }
 
     fn granted(budget: &Arc<FairBudget>, owner: &str, amount: usize) -> Holding {
@@ -284,11 +284,11 @@ mod tests {
         let budget = FairBudget::new(100);
         let mut unread = budget.holding("bob".into());
         unread.set(150, MonoMs(0));
-        let may_go_on = |owner: &str| budget.holding(owner.into()).try_grow(0, MonoMs(0), false);
-        assert_eq!(["bob", "ann"].map(may_go_on), [false, true]);
+        let may_proceed = |owner: &str| budget.holding(owner.into()).try_grow(0, MonoMs(0), false);
+        assert_eq!(["bob", "ann"].map(may_proceed), [false, true]);
         assert!(!is_evicted(&unread));
         unread.set(100, MonoMs(0));
-        assert!(may_go_on("bob"));
+        assert!(may_proceed("bob"));
     }
 
     proptest! {

@@ -14,11 +14,11 @@ use klamm_host::Host;
 /// The current value of the setting, by address.
 #[derive(Debug, Default)]
 pub(crate) struct IpOverrides {
-    current: Arc<ArcSwap<Parsed>>,
+    current: Arc<ArcSwap<ParsedOverrides>>,
 }
 
 #[derive(Debug, Default)]
-struct Parsed {
+struct ParsedOverrides {
     text: String,
     by_ip: BTreeMap<IpAddr, usize>,
 }
@@ -28,15 +28,15 @@ impl IpOverrides {
     /// override.
     pub(crate) fn count_max<H: Host>(&self, host: &H, text: &str, ip: IpAddr) -> Option<usize> {
         if self.current.load().text != text {
-            self.take_over(host, text);
+            self.update(host, text);
         }
         self.current.load().by_ip.get(&ip).copied()
     }
 
-    fn take_over<H: Host>(&self, host: &H, text: &str) {
+    fn update<H: Host>(&self, host: &H, text: &str) {
         let mut by_ip = BTreeMap::new();
         let mut names = Vec::new();
-        for (name, count) in text.split(',').filter_map(|one| one.rsplit_once(':')) {
+        for (name, count) in text.split(',').filter_map(|entry| entry.rsplit_once(':')) {
             let Ok(count) = count.trim().parse() else { continue };
             let name = name.trim().trim_matches(['[', ']']);
             match name.parse::<IpAddr>() {
@@ -44,17 +44,17 @@ impl IpOverrides {
                 Err(_) => names.push((name.to_owned(), count)),
             }
         }
-        self.current.store(Arc::new(Parsed { text: text.to_owned(), by_ip: by_ip.clone() }));
+        self.current.store(Arc::new(ParsedOverrides { text: text.to_owned(), by_ip: by_ip.clone() }));
         if names.is_empty() {
             return;
         }
         let current = self.current.clone();
-        let looking = host.clone();
+        let resolver = host.clone();
         let text = text.to_owned();
         host.spawn("names", async move {
             for (name, count) in names {
-                match looking.look_up(&name).await {
-                    Ok(found) => by_ip.extend(found.into_iter().map(|ip| (ip.to_canonical(), count))),
+                match resolver.resolve(&name).await {
+                    Ok(addresses) => by_ip.extend(addresses.into_iter().map(|ip| (ip.to_canonical(), count))),
                     Err(error) => tracing::warn!(
                         name, %error, "max.connections.per.ip.overrides: cannot resolve the host name, so its limit \
                              does not apply"
@@ -62,7 +62,7 @@ impl IpOverrides {
                 }
             }
             if current.load().text == text {
-                current.store(Arc::new(Parsed { text, by_ip }));
+                current.store(Arc::new(ParsedOverrides { text, by_ip }));
             }
         });
     }

@@ -23,13 +23,13 @@ const DEADLOCK_MS: u64 = 5_000;
 /// All partially received requests that hold more memory than every connection is guaranteed.
 #[derive(Debug, Default)]
 pub(crate) struct UnfinishedRequests {
-    all: Mutex<Registered>,
+    registry: Mutex<Registry>,
 }
 
 #[derive(Debug, Default)]
-struct Registered {
+struct Registry {
     next_id: u64,
-    by_id: BTreeMap<u64, Progress>,
+    by_id: BTreeMap<u64, RequestProgress>,
     by_owner: BTreeMap<Arc<str>, Owner>,
 }
 
@@ -39,8 +39,8 @@ struct Owner {
     held_bytes: usize,
 }
 
-impl Registered {
-    fn remove(&mut self, id: u64) -> Option<Progress> {
+impl Registry {
+    fn remove(&mut self, id: u64) -> Option<RequestProgress> {
         let progress = self.by_id.remove(&id)?;
         let owner = self.by_owner.get_mut(&progress.owner).expect("every request has an owner");
         owner.request_count -= 1;
@@ -53,35 +53,35 @@ impl Registered {
 }
 
 #[derive(Debug)]
-struct Progress {
+struct RequestProgress {
     owner: Arc<str>,
-    began: MonoMs,
+    started_at: MonoMs,
     bytes: usize,
     /// The number of bytes that the request holds of the budget.
     held_bytes: usize,
     /// How long the request was starved of memory, excluding the current period of starvation.
     starved_ms: u64,
     starved_since: Option<MonoMs>,
-    dismissal: Arc<Dismissal>,
+    eviction: Arc<RequestEviction>,
 }
 
-impl Progress {
+impl RequestProgress {
     fn readable_ms(&self, now: MonoMs) -> u64 {
         let starving_ms = self.starved_since.map_or(0, |since| now.since_ms(since));
-        now.since_ms(self.began).saturating_sub(self.starved_ms + starving_ms)
+        now.since_ms(self.started_at).saturating_sub(self.starved_ms + starving_ms)
     }
 }
 
 /// Signals to a connection that its request has been evicted.
 #[derive(Debug, Default)]
-pub(crate) struct Dismissal {
-    is_told: AtomicBool,
+pub(crate) struct RequestEviction {
+    is_evicted: AtomicBool,
     notify: Notify,
 }
 
-impl Dismissal {
+impl RequestEviction {
     /// Resolves once the request has been evicted.
-    pub(crate) async fn told(&self) {
+    pub(crate) async fn evicted(&self) {
         self.notify.notified().await;
     }
 }
@@ -91,7 +91,7 @@ impl Dismissal {
 pub(crate) struct UnfinishedRequest {
     requests: Arc<UnfinishedRequests>,
     id: u64,
-    dismissal: Arc<Dismissal>,
+    eviction: Arc<RequestEviction>,
 }
 
 impl UnfinishedRequests {
@@ -100,53 +100,54 @@ impl UnfinishedRequests {
         self: &Arc<Self>,
         owner: Arc<str>,
         now: MonoMs,
-        dismissal: Arc<Dismissal>,
+        eviction: Arc<RequestEviction>,
     ) -> UnfinishedRequest {
-        dismissal.is_told.store(false, Ordering::Relaxed);
-        let progress = Progress {
+        eviction.is_evicted.store(false, Ordering::Relaxed);
+        let progress = RequestProgress {
             owner: owner.clone(),
-            began: now,
+            started_at: now,
             held_bytes: 0,
             bytes: 0,
             starved_ms: 0,
             starved_since: None,
-            dismissal: dismissal.clone(),
+            eviction: eviction.clone(),
         };
-        let mut all = self.all.lock().expect("no code panics while holding this lock");
-        let id = all.next_id;
-        all.next_id += 1;
-        all.by_id.insert(id, progress);
-        all.by_owner.entry(owner).or_default().request_count += 1;
-        UnfinishedRequest { requests: self.clone(), id, dismissal }
+        let mut registry = self.registry.lock().expect("no code panics while holding this lock");
+        let id = registry.next_id;
+        registry.next_id += 1;
+        registry.by_id.insert(id, progress);
+        registry.by_owner.entry(owner).or_default().request_count += 1;
+        UnfinishedRequest { requests: self.clone(), id, eviction }
     }
 
     /// Frees memory by evicting the slowest request of the owner that holds the most. If all of that owner's
     /// requests are stuck waiting for memory, the newest is evicted.
-    pub(crate) fn dismiss_one(&self, now: MonoMs) {
-        let mut all = self.all.lock().expect("no code panics while holding this lock");
-        let Some((largest, _)) = all.by_owner.iter().max_by_key(|(_, owner)| owner.held_bytes) else {
+    pub(crate) fn evict_one(&self, now: MonoMs) {
+        let mut registry = self.registry.lock().expect("no code panics while holding this lock");
+        let Some((largest, _)) = registry.by_owner.iter().max_by_key(|(_, owner)| owner.held_bytes) else {
             return;
         };
-        let requests = || all.by_id.iter().filter(|(_, one)| one.owner == *largest);
-        let slow = requests().filter(|(_, one)| one.readable_ms(now) >= GRACE_MS);
-        let slowest = slow.min_by_key(|(_, one)| one.bytes as u64 / one.readable_ms(now));
-        let is_stuck =
-            |one: &Progress| one.starved_since.is_some_and(|since| now.since_ms(since) >= DEADLOCK_MS);
-        let newest = || requests().next_back().filter(|_| requests().all(|(_, one)| is_stuck(one)));
+        let requests = || registry.by_id.iter().filter(|(_, request)| request.owner == *largest);
+        let slow = requests().filter(|(_, request)| request.readable_ms(now) >= GRACE_MS);
+        let slowest = slow.min_by_key(|(_, request)| request.bytes as u64 / request.readable_ms(now));
+        let is_stuck = |request: &RequestProgress| {
+            request.starved_since.is_some_and(|since| now.since_ms(since) >= DEADLOCK_MS)
+        };
+        let newest = || requests().next_back().filter(|_| requests().all(|(_, request)| is_stuck(request)));
         let id = slowest.or_else(newest).map(|(id, _)| *id);
-        if let Some(gone) = id.and_then(|id| all.remove(id)) {
-            gone.dismissal.is_told.store(true, Ordering::Relaxed);
-            gone.dismissal.notify.notify_one();
+        if let Some(evicted) = id.and_then(|id| registry.remove(id)) {
+            evicted.eviction.is_evicted.store(true, Ordering::Relaxed);
+            evicted.eviction.notify.notify_one();
         }
     }
 }
 
 impl UnfinishedRequest {
     /// Records how many bytes have arrived, how much of the budget the request holds, and whether it is waiting for memory.
-    pub(crate) fn note(&self, now: MonoMs, bytes: usize, held_bytes: usize, is_starved: bool) {
-        let all = &mut *self.requests.all.lock().expect("no code panics while holding this lock");
-        let Some(progress) = all.by_id.get_mut(&self.id) else { return };
-        let owner = all.by_owner.get_mut(&progress.owner).expect("every request has an owner");
+    pub(crate) fn record_progress(&self, now: MonoMs, bytes: usize, held_bytes: usize, is_starved: bool) {
+        let registry = &mut *self.requests.registry.lock().expect("no code panics while holding this lock");
+        let Some(progress) = registry.by_id.get_mut(&self.id) else { return };
+        let owner = registry.by_owner.get_mut(&progress.owner).expect("every request has an owner");
         owner.held_bytes = owner.held_bytes - progress.held_bytes + held_bytes;
         progress.held_bytes = held_bytes;
         progress.bytes = bytes;
@@ -163,19 +164,20 @@ impl UnfinishedRequest {
     /// Returns true if other owners compete for a budget of `bytes_max`, and this request's owner holds less
     /// than an equal share.
     pub(crate) fn is_within_share(&self, bytes_max: usize) -> bool {
-        let all = self.requests.all.lock().expect("no code panics while holding this lock");
-        let Some(progress) = all.by_id.get(&self.id) else { return false };
-        all.by_owner.len() > 1 && all.by_owner[&progress.owner].held_bytes < bytes_max / all.by_owner.len()
+        let registry = self.requests.registry.lock().expect("no code panics while holding this lock");
+        let Some(progress) = registry.by_id.get(&self.id) else { return false };
+        registry.by_owner.len() > 1
+            && registry.by_owner[&progress.owner].held_bytes < bytes_max / registry.by_owner.len()
     }
 
-    pub(crate) fn has_to_go(&self) -> bool {
-        self.dismissal.is_told.load(Ordering::Relaxed)
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.eviction.is_evicted.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for UnfinishedRequest {
     fn drop(&mut self) {
-        self.requests.all.lock().expect("no code panics while holding this lock").remove(self.id);
+        self.requests.registry.lock().expect("no code panics while holding this lock").remove(self.id);
     }
 }
 
@@ -190,7 +192,7 @@ mod tests {
         is_starved: bool,
     ) -> UnfinishedRequest {
         let request = requests.begin("ann".into(), MonoMs(at), Arc::default());
-        request.note(MonoMs(at), bytes, bytes, is_starved);
+        request.record_progress(MonoMs(at), bytes, bytes, is_starved);
         request
     }
 
@@ -201,20 +203,20 @@ mod tests {
         let quick = begin(&requests, 0, 1_000_000, false);
         let slow = begin(&requests, 0, 20_000, false);
         let new = begin(&requests, 5_000, 0, false);
-        let gone = || [&starved, &quick, &slow, &new].map(UnfinishedRequest::has_to_go);
-        requests.dismiss_one(MonoMs(GRACE_MS - 1));
-        assert_eq!(gone(), [false; 4]);
-        requests.dismiss_one(MonoMs(5_001));
-        assert_eq!(gone(), [false, false, true, false]);
-        requests.dismiss_one(MonoMs(5_001));
-        requests.dismiss_one(MonoMs(5_001));
-        assert_eq!(gone(), [false, true, true, false]);
+        let evicted = || [&starved, &quick, &slow, &new].map(UnfinishedRequest::is_evicted);
+        requests.evict_one(MonoMs(GRACE_MS - 1));
+        assert_eq!(evicted(), [false; 4]);
+        requests.evict_one(MonoMs(5_001));
+        assert_eq!(evicted(), [false, false, true, false]);
+        requests.evict_one(MonoMs(5_001));
+        requests.evict_one(MonoMs(5_001));
+        assert_eq!(evicted(), [false, true, true, false]);
         // The starved request's grace period starts only once it can be read.
-        starved.note(MonoMs(5_001), 1, 1, false);
-        requests.dismiss_one(MonoMs(5_002));
-        assert!(!starved.has_to_go());
-        requests.dismiss_one(MonoMs(5_001 + GRACE_MS));
-        assert!(starved.has_to_go());
+        starved.record_progress(MonoMs(5_001), 1, 1, false);
+        requests.evict_one(MonoMs(5_002));
+        assert!(!starved.is_evicted());
+        requests.evict_one(MonoMs(5_001 + GRACE_MS));
+        assert!(starved.is_evicted());
     }
 
     #[test]
@@ -223,19 +225,19 @@ mod tests {
         let anns = begin(&requests, 0, 10, false);
         assert!(!anns.is_within_share(100), "there is no competing owner");
         let bobs = requests.begin("bob".into(), MonoMs(0), Arc::default());
-        bobs.note(MonoMs(0), 90, 90, false);
+        bobs.record_progress(MonoMs(0), 90, 90, false);
         assert_eq!([&anns, &bobs].map(|request| request.is_within_share(100)), [true, false]);
-        requests.dismiss_one(MonoMs(GRACE_MS));
-        assert_eq!([&anns, &bobs].map(UnfinishedRequest::has_to_go), [false, true]);
+        requests.evict_one(MonoMs(GRACE_MS));
+        assert_eq!([&anns, &bobs].map(UnfinishedRequest::is_evicted), [false, true]);
     }
 
     #[test]
     fn the_newest_request_is_evicted_to_break_a_deadlock() {
         let requests = Arc::default();
         let all = [0, 1, 2].map(|at| begin(&requests, at, 100, true));
-        requests.dismiss_one(MonoMs(DEADLOCK_MS));
-        assert!(all.iter().all(|one| !one.has_to_go()));
-        requests.dismiss_one(MonoMs(DEADLOCK_MS + 2));
-        assert_eq!(all.each_ref().map(UnfinishedRequest::has_to_go), [false, false, true]);
+        requests.evict_one(MonoMs(DEADLOCK_MS));
+        assert!(all.iter().all(|request| !request.is_evicted()));
+        requests.evict_one(MonoMs(DEADLOCK_MS + 2));
+        assert_eq!(all.each_ref().map(UnfinishedRequest::is_evicted), [false, false, true]);
     }
 }

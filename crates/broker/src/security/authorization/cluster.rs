@@ -114,14 +114,18 @@ configs! {
 
 impl Guarded for describe_cluster::DescribeClusterRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
-        const OF_CONTROLLERS: i8 = 2;
-        if self.endpoint_type == OF_CONTROLLERS {
+        const CONTROLLER_ENDPOINT_TYPE: i8 = 2;
+        if self.endpoint_type == CONTROLLER_ENDPOINT_TYPE {
             access
                 .cluster(Alter)
                 .map_err(|error| Self::Response { error_code: error.code(), ..Default::default() })?;
         }
         amend(move |response: &mut Self::Response| {
-            access.narrow(&mut response.cluster_authorized_operations, ResourceType::Cluster, CLUSTER_NAME)
+            access.filter_authorized_operations(
+                &mut response.cluster_authorized_operations,
+                ResourceType::Cluster,
+                CLUSTER_NAME,
+            )
         })
     }
 }

@@ -88,7 +88,11 @@ impl Guarded for describe_groups::DescribeGroupsRequest {
         );
         amend(move |response: &mut Self::Response| {
             for group in &mut response.groups {
-                access.narrow(&mut group.authorized_operations, ResourceType::Group, &group.group_id);
+                access.filter_authorized_operations(
+                    &mut group.authorized_operations,
+                    ResourceType::Group,
+                    &group.group_id,
+                );
             }
             response.groups.extend(denied);
         })
@@ -97,22 +101,26 @@ impl Guarded for describe_groups::DescribeGroupsRequest {
 
 impl Guarded for consumer_group_describe::ConsumerGroupDescribeRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
-        let refuse = |group_id, error_code| consumer_group_describe::DescribedGroup {
+        let reject = |group_id, error_code| consumer_group_describe::DescribedGroup {
             group_id,
             error_code,
             ..Default::default()
         };
-        let denied = take_denied(&mut self.group_ids, |id| access.group(Describe, id), refuse);
+        let denied = take_denied(&mut self.group_ids, |id| access.group(Describe, id), reject);
         amend(move |response: &mut Self::Response| {
             for group in &mut response.groups {
-                access.narrow(&mut group.authorized_operations, ResourceType::Group, &group.group_id);
+                access.filter_authorized_operations(
+                    &mut group.authorized_operations,
+                    ResourceType::Group,
+                    &group.group_id,
+                );
                 let assignments =
                     group.members.iter().flat_map(|member| [&member.assignment, &member.target_assignment]);
                 if !assignments
                     .flat_map(|it| &it.topic_partitions)
-                    .all(|topic| access.sees(&topic.topic_name))
+                    .all(|topic| access.can_describe_topic(&topic.topic_name))
                 {
-                    *group = refuse(group.group_id.clone(), ErrorCode::TopicAuthorizationFailed.code());
+                    *group = reject(group.group_id.clone(), ErrorCode::TopicAuthorizationFailed.code());
                 }
             }
             response.groups.extend(denied);
@@ -137,10 +145,10 @@ impl Guarded for delete_groups::DeleteGroupsRequest {
 
 impl Guarded for offset_commit::OffsetCommitRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
-        let whole = access.group(Read, &self.group_id);
+        let group_check = access.group(Read, &self.group_id);
         let denied = take_denied(
             &mut self.topics,
-            |topic| whole.and_then(|()| access.topic_by_either(Read, &topic.name, topic.topic_id)),
+            |topic| group_check.and_then(|()| access.topic_by_name_or_id(Read, &topic.name, topic.topic_id)),
             |topic, error_code| {
                 let partitions =
                     topic.partitions.iter().map(|it| offset_commit::OffsetCommitResponsePartition {
@@ -195,9 +203,9 @@ impl Guarded for offset_fetch::OffsetFetchRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
         // Version 8 introduced multiple groups.
         if access.version < 8 {
-            return of_one_group(self, access);
+            return guard_single_group(self, access);
         }
-        let refused = take_denied(
+        let denied_groups = take_denied(
             &mut self.groups,
             |group| access.group(Describe, &group.group_id),
             |group, error_code| offset_fetch::OffsetFetchResponseGroup {
@@ -209,9 +217,9 @@ impl Guarded for offset_fetch::OffsetFetchRequest {
         let mut denied = BTreeMap::new();
         for group in &mut self.groups {
             let Some(topics) = &mut group.topics else { continue };
-            let of_group = take_denied(
+            let denied_topics = take_denied(
                 topics,
-                |topic| access.topic_by_either(Describe, &topic.name, topic.topic_id),
+                |topic| access.topic_by_name_or_id(Describe, &topic.name, topic.topic_id),
                 |topic, error_code| {
                     let partitions = topic.partition_indexes.into_iter().map(|partition_index| {
                         offset_fetch::OffsetFetchResponsePartitions {
@@ -228,34 +236,34 @@ impl Guarded for offset_fetch::OffsetFetchRequest {
                     }
                 },
             );
-            denied.insert(group.group_id.clone(), of_group);
+            denied.insert(group.group_id.clone(), denied_topics);
         }
         amend(move |response: &mut Self::Response| {
             for group in response.groups.iter_mut().filter(|group| group.error_code == 0) {
-                let is_seen = |name: &str, id| {
+                let is_visible = |name: &str, id| {
                     if name.is_empty() {
-                        access.name_of(name, id).is_ok_and(|name| access.sees(name))
+                        access.resolve_topic_name(name, id).is_ok_and(|name| access.can_describe_topic(name))
                     } else {
-                        access.sees(name)
+                        access.can_describe_topic(name)
                     }
                 };
-                group.topics.retain(|topic| is_seen(&topic.name, topic.topic_id));
+                group.topics.retain(|topic| is_visible(&topic.name, topic.topic_id));
                 group.topics.extend(denied.remove(&group.group_id).into_iter().flatten());
             }
-            response.groups.extend(refused);
+            response.groups.extend(denied_groups);
         })
     }
 }
 
-fn of_one_group(
+fn guard_single_group(
     request: &mut offset_fetch::OffsetFetchRequest,
     access: Access,
 ) -> Verdict<offset_fetch::OffsetFetchRequest> {
     use offset_fetch::{OffsetFetchResponse, OffsetFetchResponsePartition, OffsetFetchResponseTopic};
-    let whole = access.group(Describe, &request.group_id);
+    let group_check = access.group(Describe, &request.group_id);
     let denied = take_denied(
         request.topics.as_mut().unwrap_or(&mut Vec::new()),
-        |topic| whole.and_then(|()| access.topic(Describe, &topic.name)),
+        |topic| group_check.and_then(|()| access.topic(Describe, &topic.name)),
         |topic, error_code| {
             let partitions =
                 topic.partition_indexes.into_iter().map(|partition_index| OffsetFetchResponsePartition {
@@ -267,12 +275,12 @@ fn of_one_group(
             OffsetFetchResponseTopic { name: topic.name, partitions: partitions.collect() }
         },
     );
-    match whole {
+    match group_check {
         // Version 1 has no top-level error code.
         Err(_) if access.version < 2 => Err(OffsetFetchResponse { topics: denied, ..Default::default() }),
         Err(error) => Err(OffsetFetchResponse { error_code: error.code(), ..Default::default() }),
         Ok(()) => amend(move |response: &mut OffsetFetchResponse| {
-            response.topics.retain(|topic| access.sees(&topic.name));
+            response.topics.retain(|topic| access.can_describe_topic(&topic.name));
             response.topics.extend(denied);
         }),
     }

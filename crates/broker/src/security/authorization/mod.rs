@@ -32,7 +32,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::wire::{Request, WireStr};
 
 use crate::security::access::Access;
-pub(crate) use records::{fetched_partitions, transactional_batches};
+pub(crate) use records::{check_transactional_batches, denied_fetch_partitions};
 
 /// The result of authorizing a request. `Err` is the complete response to a denied request. `Ok` may contain
 /// a change to apply to the handler's response.
@@ -54,15 +54,15 @@ fn amend<R>(change: impl FnOnce(&mut R) + Send + 'static) -> Result<Option<Amend
 /// Removes the entries that `check` denies from `entries`, and returns the result of calling `reject` on each
 /// with its error code.
 fn take_denied<T, A>(
-    asked: &mut Vec<T>,
+    entries: &mut Vec<T>,
     check: impl Fn(&T) -> Result<(), ErrorCode>,
-    refuse: impl Fn(T, i16) -> A,
+    reject: impl Fn(T, i16) -> A,
 ) -> Vec<A> {
     let mut denied = Vec::new();
-    for one in std::mem::take(asked) {
-        match check(&one) {
-            Ok(()) => asked.push(one),
-            Err(error) => denied.push(refuse(one, error.code())),
+    for entry in std::mem::take(entries) {
+        match check(&entry) {
+            Ok(()) => entries.push(entry),
+            Err(error) => denied.push(reject(entry, error.code())),
         }
     }
     denied

@@ -8,14 +8,14 @@ use klamm_protocol::messages::{
     delete_records, describe_producers, list_offsets, offset_for_leader_epoch, produce,
 };
 use klamm_protocol::records::BatchHeader;
-use klamm_storage::read::plan::{FetchKey, FetchWanted};
+use klamm_storage::read::plan::{FetchKey, FetchParams};
 
 use super::{Guarded, Verdict, amend, message, take_denied};
 use crate::security::access::Access;
 
 /// Checks that a Produce request may contain its transactional batches, regardless of what the request's own
 /// fields claim (CVE-2018-17196).
-pub(crate) fn transactional_batches(
+pub(crate) fn check_transactional_batches(
     access: &Access,
     request: &produce::ProduceRequest,
 ) -> Result<(), ErrorCode> {
@@ -32,25 +32,25 @@ pub(crate) fn transactional_batches(
 
 /// Returns the partitions of a Fetch request that are denied, by their index in `partitions`. The partitions
 /// of a fetch session are checked again on every request.
-pub(crate) fn fetched_partitions(
+pub(crate) fn denied_fetch_partitions(
     access: &Access,
     is_replica: bool,
-    wanted: &mut [(FetchKey, FetchWanted)],
+    partitions: &mut [(FetchKey, FetchParams)],
 ) -> BTreeMap<usize, ErrorCode> {
-    let of_replica =
+    let replica_check =
         is_replica.then(|| access.cluster(ClusterAction).map_err(|_| ErrorCode::TopicAuthorizationFailed));
     let mut denied = BTreeMap::new();
     let mut first = 0;
-    for topic in
-        wanted.chunk_by_mut(|(one, _), (next, _)| (one.topic_id, &one.topic) == (next.topic_id, &next.topic))
+    for topic in partitions
+        .chunk_by_mut(|(one, _), (next, _)| (one.topic_id, &one.topic) == (next.topic_id, &next.topic))
     {
         let (key, _) = &topic[0];
         if let Err(error) =
-            of_replica.unwrap_or_else(|| access.topic_by_either(Read, &key.topic, key.topic_id.0))
+            replica_check.unwrap_or_else(|| access.topic_by_name_or_id(Read, &key.topic, key.topic_id.0))
         {
             // No log has this offset, so the denied partitions use none of the response's byte limit.
-            topic.iter_mut().for_each(|(_, wanted)| wanted.fetch_offset = -1);
-            denied.extend((first..first + topic.len()).map(|place| (place, error)));
+            topic.iter_mut().for_each(|(_, params)| params.fetch_offset = -1);
+            denied.extend((first..first + topic.len()).map(|index| (index, error)));
         }
         first += topic.len();
     }

@@ -58,18 +58,22 @@ inter_broker_only! {
 
 impl Guarded for share_group_describe::ShareGroupDescribeRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
-        let refuse = |group_id, error_code| share_group_describe::DescribedGroup {
+        let reject = |group_id, error_code| share_group_describe::DescribedGroup {
             group_id,
             error_code,
             ..Default::default()
         };
-        let denied = take_denied(&mut self.group_ids, |id| access.group(Describe, id), refuse);
+        let denied = take_denied(&mut self.group_ids, |id| access.group(Describe, id), reject);
         amend(move |response: &mut Self::Response| {
             for group in &mut response.groups {
-                access.narrow(&mut group.authorized_operations, ResourceType::Group, &group.group_id);
+                access.filter_authorized_operations(
+                    &mut group.authorized_operations,
+                    ResourceType::Group,
+                    &group.group_id,
+                );
                 let mut topics = group.members.iter().flat_map(|member| &member.assignment.topic_partitions);
-                if !topics.all(|topic| access.sees(&topic.topic_name)) {
-                    *group = refuse(group.group_id.clone(), ErrorCode::TopicAuthorizationFailed.code());
+                if !topics.all(|topic| access.can_describe_topic(&topic.topic_name)) {
+                    *group = reject(group.group_id.clone(), ErrorCode::TopicAuthorizationFailed.code());
                 }
             }
             response.groups.extend(denied);
@@ -79,7 +83,7 @@ impl Guarded for share_group_describe::ShareGroupDescribeRequest {
 
 impl Guarded for describe::DescribeShareGroupOffsetsRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
-        let refused = take_denied(
+        let denied_groups = take_denied(
             &mut self.groups,
             |group| access.group(Describe, &group.group_id),
             |group, error_code| describe::DescribeShareGroupOffsetsResponseGroup {
@@ -89,7 +93,7 @@ impl Guarded for describe::DescribeShareGroupOffsetsRequest {
                 ..Default::default()
             },
         );
-        let refuse = |topic: describe::DescribeShareGroupOffsetsRequestTopic, error_code| {
+        let reject = |topic: describe::DescribeShareGroupOffsetsRequestTopic, error_code| {
             let partition = |partition_index| describe::DescribeShareGroupOffsetsResponsePartition {
                 partition_index,
                 start_offset: -1,
@@ -107,15 +111,16 @@ impl Guarded for describe::DescribeShareGroupOffsetsRequest {
         let mut denied = BTreeMap::new();
         for group in &mut self.groups {
             let Some(topics) = &mut group.topics else { continue };
-            let of_group = take_denied(topics, |topic| access.topic(Describe, &topic.topic_name), refuse);
-            denied.entry(group.group_id.clone()).or_insert(of_group);
+            let denied_topics =
+                take_denied(topics, |topic| access.topic(Describe, &topic.topic_name), reject);
+            denied.entry(group.group_id.clone()).or_insert(denied_topics);
         }
         amend(move |response: &mut Self::Response| {
             for group in response.groups.iter_mut().filter(|group| group.error_code == 0) {
-                group.topics.retain(|topic| access.sees(&topic.topic_name));
+                group.topics.retain(|topic| access.can_describe_topic(&topic.topic_name));
                 group.topics.extend(denied.remove(&group.group_id).into_iter().flatten());
             }
-            response.groups.extend(refused);
+            response.groups.extend(denied_groups);
         })
     }
 }

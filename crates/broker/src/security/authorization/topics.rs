@@ -18,7 +18,7 @@ use crate::security::access::Access;
 impl Guarded for metadata::MetadataRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
         // The handler auto-creates only the topics that the principal may create.
-        let named = self.topics.iter().flatten().count() > 0;
+        let has_explicit_topics = self.topics.iter().flatten().count() > 0;
         let by_id: BTreeSet<Uuid> = self
             .topics
             .iter()
@@ -27,10 +27,15 @@ impl Guarded for metadata::MetadataRequest {
             .filter(|id| *id != Uuid::ZERO)
             .collect_ordered();
         amend(move |response: &mut Self::Response| {
-            access.narrow(&mut response.cluster_authorized_operations, ResourceType::Cluster, CLUSTER_NAME);
-            response
-                .topics
-                .retain(|topic| named || topic.name.as_deref().is_some_and(|name| access.sees(name)));
+            access.filter_authorized_operations(
+                &mut response.cluster_authorized_operations,
+                ResourceType::Cluster,
+                CLUSTER_NAME,
+            );
+            response.topics.retain(|topic| {
+                has_explicit_topics
+                    || topic.name.as_deref().is_some_and(|name| access.can_describe_topic(name))
+            });
             for topic in response
                 .topics
                 .iter_mut()
@@ -38,7 +43,11 @@ impl Guarded for metadata::MetadataRequest {
             {
                 let name = topic.name.clone().unwrap_or_default();
                 let Err(error) = access.topic(Describe, &name) else {
-                    access.narrow(&mut topic.topic_authorized_operations, ResourceType::Topic, &name);
+                    access.filter_authorized_operations(
+                        &mut topic.topic_authorized_operations,
+                        ResourceType::Topic,
+                        &name,
+                    );
                     continue;
                 };
                 // Reveal only the name or id that the client sent. Before version 12, the name cannot be
@@ -72,7 +81,7 @@ impl Guarded for describe_topic_partitions::DescribeTopicPartitionsRequest {
         );
         amend(move |response: &mut Self::Response| {
             for topic in &mut response.topics {
-                access.narrow(
+                access.filter_authorized_operations(
                     &mut topic.topic_authorized_operations,
                     ResourceType::Topic,
                     topic.name.as_deref().unwrap_or_default(),
@@ -141,7 +150,7 @@ impl Guarded for delete_topics::DeleteTopicsRequest {
                 checked => checked,
             }
         };
-        let refuse = |name, topic_id, error_code| delete_topics::DeletableTopicResult {
+        let reject = |name, topic_id, error_code| delete_topics::DeletableTopicResult {
             name,
             topic_id,
             error_code,
@@ -150,17 +159,20 @@ impl Guarded for delete_topics::DeleteTopicsRequest {
         let mut denied = take_denied(
             &mut self.topic_names,
             |name| check_name(name),
-            |name, code| refuse(Some(name), Uuid::ZERO, code),
+            |name, code| reject(Some(name), Uuid::ZERO, code),
         );
         denied.extend(take_denied(
             &mut self.topics,
             |topic| match topic.topic_id {
                 Uuid::ZERO => check_name(topic.name.as_deref().unwrap_or_default()),
-                id => access.cluster_or_topic(Delete, access.name_of("", id)?),
+                id => access.cluster_or_topic(Delete, access.resolve_topic_name("", id)?),
             },
             |topic, code| {
-                let seen = access.name_of("", topic.topic_id).ok().filter(|name| access.sees(name));
-                refuse(topic.name.or(seen.map(|name| name.to_owned().into())), topic.topic_id, code)
+                let visible_name = access
+                    .resolve_topic_name("", topic.topic_id)
+                    .ok()
+                    .filter(|name| access.can_describe_topic(name));
+                reject(topic.name.or(visible_name.map(|name| name.to_owned().into())), topic.topic_id, code)
             },
         ));
         amend(|response: &mut Self::Response| response.responses.extend(denied))

@@ -47,13 +47,13 @@ impl Guarded for add_partitions_to_txn::AddPartitionsToTxnRequest {
                 .map_err(|error| Self::Response { error_code: error.code(), ..Default::default() })?;
             return Ok(None);
         }
-        let whole = access.transactional_id(Write, &self.v3_and_below_transactional_id);
+        let top_level = access.transactional_id(Write, &self.v3_and_below_transactional_id);
         let checked: Vec<_> = self
             .v3_and_below_topics
             .iter()
-            .map(|topic| whole.and_then(|()| access.topic(Write, &topic.name)))
+            .map(|topic| top_level.and_then(|()| access.topic(Write, &topic.name)))
             .collect();
-        if whole.is_ok() && checked.iter().all(Result::is_ok) {
+        if top_level.is_ok() && checked.iter().all(Result::is_ok) {
             return Ok(None);
         }
         let results = self.v3_and_below_topics.drain(..).zip(checked).map(|(topic, checked)| {
@@ -75,12 +75,12 @@ impl Guarded for add_partitions_to_txn::AddPartitionsToTxnRequest {
 
 impl Guarded for txn_offset_commit::TxnOffsetCommitRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
-        let whole = access
+        let top_level = access
             .transactional_id(Write, &self.transactional_id)
             .and_then(|()| access.group(Read, &self.group_id));
         let denied = take_denied(
             &mut self.topics,
-            |topic| whole.and_then(|()| access.topic_by_either(Read, &topic.name, topic.topic_id)),
+            |topic| top_level.and_then(|()| access.topic_by_name_or_id(Read, &topic.name, topic.topic_id)),
             |topic, error_code| {
                 let partitions =
                     topic.partitions.iter().map(|it| txn_offset_commit::TxnOffsetCommitResponsePartition {
@@ -142,7 +142,7 @@ impl Guarded for describe_transactions::DescribeTransactionsRequest {
             response
                 .transaction_states
                 .iter_mut()
-                .for_each(|state| state.topics.retain(|it| access.sees(&it.topic)));
+                .for_each(|state| state.topics.retain(|it| access.can_describe_topic(&it.topic)));
             response.transaction_states.extend(denied);
         })
     }

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use klamm_log::disk::{Disk, MemoryDisk};
 use klamm_protocol::error_code::ErrorCode;
 
-use super::client::creation;
-use super::{Cluster, DYNAMIC, NODES, Phase, STATIC, name, run};
+use super::client::create_topic_request;
+use super::{Cluster, DYNAMIC_QUORUM, NODES, Phase, STATIC_QUORUM, host_name, run};
 use crate::node::boot::{QuorumRecovery, RecoveryError};
 
 /// Returns the contents of the segments and snapshots of the metadata log and of the test topic.
-fn logs_on(disk: &MemoryDisk) -> BTreeMap<PathBuf, Vec<u8>> {
+fn log_files(disk: &MemoryDisk) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = ["/data/__cluster_metadata-0", "/data/t-0"]
         .map(Path::new)
         .into_iter()
@@ -22,24 +22,24 @@ fn logs_on(disk: &MemoryDisk) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 impl Cluster {
-    async fn begin_with_a_record(&mut self) {
-        let topic = self.begin(&NODES).await;
-        assert_eq!(self.send(1, topic, "kept").await, Some(ErrorCode::None));
+    async fn start_with_one_record(&mut self) {
+        let topic = self.start_with_topic(&NODES).await;
+        assert_eq!(self.produce(1, topic, "kept").await, Some(ErrorCode::None));
     }
 
     async fn stop_all(&mut self) {
         for node in NODES {
             self.terminate(node);
-            self.last_words(node).await;
+            self.wait_for_exit(node).await;
         }
     }
 
     async fn recover_quorum(&mut self, node: i32) -> Result<(), RecoveryError> {
         let config = self.config(node, &[]);
         let disk = self.machine(node).disk.clone();
-        let host = self.world.start(&name(node), disk);
+        let host = self.world.start(&host_name(node), disk);
         let result =
-            self.during(QuorumRecovery::plan_on(&host, &config, None)).await.and_then(QuorumRecovery::apply);
+            self.drive(QuorumRecovery::plan_on(&host, &config, None)).await.and_then(QuorumRecovery::apply);
         host.kill();
         result
     }
@@ -48,9 +48,9 @@ impl Cluster {
 #[test]
 fn a_node_whose_only_bootstrap_server_is_another_node_does_not_start() {
     run(1, &["controller.quorum.bootstrap.servers=n1:9093"], async |cluster| {
-        cluster.begin(&[1]).await;
+        cluster.start_with_topic(&[1]).await;
         cluster.start(2);
-        assert!(cluster.last_words(2).await.contains("names only n1:9093, which is not this node alone"));
+        assert!(cluster.wait_for_exit(2).await.contains("names only n1:9093, which is not this node alone"));
     });
 }
 
@@ -58,54 +58,54 @@ fn a_node_whose_only_bootstrap_server_is_another_node_does_not_start() {
 fn cluster_starts_when_host_names_resolve_late() {
     run(1, &["controller.quorum.bootstrap.servers=c1:9093,c2:9093,c3:9093"], async |cluster| {
         cluster.start_all();
-        cluster.pass(5_000).await;
-        NODES.into_iter().for_each(|node| cluster.world.add_name(&format!("c{node}"), &name(node)));
-        cluster.begin_with_a_record().await;
+        cluster.sleep(5_000).await;
+        NODES.into_iter().for_each(|node| cluster.world.add_name(&format!("c{node}"), &host_name(node)));
+        cluster.start_with_one_record().await;
     });
 }
 
 #[test]
 fn two_empty_disks_do_not_bootstrap_a_new_cluster() {
-    for layout in [STATIC, DYNAMIC] {
+    for layout in [STATIC_QUORUM, DYNAMIC_QUORUM] {
         run(1, &[layout], async |cluster| {
-            cluster.begin_with_a_record().await;
+            cluster.start_with_one_record().await;
             cluster.stop_all().await;
-            let before = logs_on(&cluster.machine(3).disk);
+            let before = log_files(&cluster.machine(3).disk);
             for node in [1, 2] {
                 cluster.lose_disk(node);
                 cluster.start(node);
             }
-            cluster.pass(30_000).await;
+            cluster.sleep(30_000).await;
             cluster.start(3);
-            cluster.pass(30_000).await;
-            assert!(NODES.iter().all(|node| cluster.machine(*node).presence.phase.get() != Phase::Serving));
-            assert!(logs_on(&cluster.machine(3).disk) == before, "the only remaining copy was modified");
+            cluster.sleep(30_000).await;
+            assert!(NODES.iter().all(|node| cluster.machine(*node).status.phase.get() != Phase::Serving));
+            assert!(log_files(&cluster.machine(3).disk) == before, "the only remaining copy was modified");
         });
     }
 }
 
 #[test]
 fn disk_from_an_earlier_cluster_with_the_same_id_is_rejected_and_not_modified() {
-    for layout in [STATIC, DYNAMIC] {
+    for layout in [STATIC_QUORUM, DYNAMIC_QUORUM] {
         run(1, &[layout], async |cluster| {
-            cluster.begin_with_a_record().await;
+            cluster.start_with_one_record().await;
             // Raise the epoch above the new cluster's, so that the old disk could win its elections.
             for _ in 0..3 {
                 cluster.stop_all().await;
-                cluster.calm().await;
+                cluster.settle().await;
             }
             cluster.stop_all().await;
             let old_disk = std::mem::take(&mut cluster.machine(3).disk);
-            let before = logs_on(&old_disk);
+            let before = log_files(&old_disk);
             NODES.into_iter().for_each(|node| cluster.lose_disk(node));
-            cluster.begin(&NODES).await;
+            cluster.start_with_topic(&NODES).await;
             cluster.kill(3);
             cluster.machine(3).disk = old_disk.clone();
             cluster.start(3);
-            let said = cluster.last_words(3).await;
-            assert!(said.contains("the cluster was created again under the same id"), "{said}");
-            assert!(logs_on(&old_disk) == before, "the old cluster's files were modified");
-            let created = cluster.ask(1, &creation("later", &[1, 2])).await.unwrap();
+            let exit_reason = cluster.wait_for_exit(3).await;
+            assert!(exit_reason.contains("the cluster was created again under the same id"), "{exit_reason}");
+            assert!(log_files(&old_disk) == before, "the old cluster's files were modified");
+            let created = cluster.send_request(1, &create_topic_request("later", &[1, 2])).await.unwrap();
             assert_eq!(created.topics[0].error_code, 0, "the new cluster should be unaffected");
         });
     }
@@ -113,8 +113,8 @@ fn disk_from_an_earlier_cluster_with_the_same_id_is_rejected_and_not_modified() 
 
 #[test]
 fn disks_restored_on_other_machines_serve_again() {
-    run(1, &[DYNAMIC], async |cluster| {
-        cluster.begin_with_a_record().await;
+    run(1, &[DYNAMIC_QUORUM], async |cluster| {
+        cluster.start_with_one_record().await;
         cluster.stop_all().await;
         let disks = NODES.map(|node| cluster.machine(node).disk.clone());
         for (node, disk) in NODES.into_iter().zip(disks) {
@@ -122,81 +122,84 @@ fn disks_restored_on_other_machines_serve_again() {
             machine.disk = disk;
             machine.settings = vec![format!("node.id={node}")];
         }
-        cluster.calm().await;
+        cluster.settle().await;
         cluster
-            .until("all nodes are synced", async |cluster| {
+            .wait_until("all nodes are synced", async |cluster| {
                 NODES.into_iter().all(|node| cluster.is_synced(node))
             })
             .await;
-        let (topic, partition) = cluster.look(1).await.unwrap();
-        assert_eq!(cluster.send(1 + partition.leader_id % 3, topic, "more").await, Some(ErrorCode::None));
+        let (topic, partition) = cluster.describe_partition(1).await.unwrap();
+        assert_eq!(cluster.produce(1 + partition.leader_id % 3, topic, "more").await, Some(ErrorCode::None));
     });
 }
 
 #[test]
 fn the_quorum_is_rebuilt_from_any_one_survivor() {
-    for (layout, survivor) in [(DYNAMIC, 1), (DYNAMIC, 3), (STATIC, 2)] {
+    for (layout, survivor) in [(DYNAMIC_QUORUM, 1), (DYNAMIC_QUORUM, 3), (STATIC_QUORUM, 2)] {
         run(1, &[layout], async |cluster| {
-            cluster.begin_with_a_record().await;
+            cluster.start_with_one_record().await;
             NODES.into_iter().for_each(|node| cluster.cut_power(node));
             NODES.into_iter().filter(|node| *node != survivor).for_each(|node| cluster.lose_disk(node));
-            cluster.settings = vec![DYNAMIC.to_owned()];
+            cluster.settings = vec![DYNAMIC_QUORUM.to_owned()];
             cluster.recover_quorum(survivor).await.unwrap();
             cluster.start(survivor);
-            cluster.calm().await;
+            cluster.settle().await;
             cluster.lose_disk(survivor);
-            assert_eq!(cluster.read(1 + survivor % 3, 1).await, ["kept"]);
+            assert_eq!(cluster.consume(1 + survivor % 3, 1).await, ["kept"]);
         });
     }
 }
 
 #[test]
 fn quorum_recovery_is_rejected_while_the_quorum_has_a_leader() {
-    run(1, &[DYNAMIC], async |cluster| {
-        cluster.begin_with_a_record().await;
+    run(1, &[DYNAMIC_QUORUM], async |cluster| {
+        cluster.start_with_one_record().await;
         cluster.kill(3);
-        cluster.pass(5_000).await;
+        cluster.sleep(5_000).await;
         assert!(matches!(cluster.recover_quorum(3).await, Err(RecoveryError::QuorumIsAlive { .. })));
     });
 }
 
 #[test]
 fn node_with_newer_metadata_than_the_recovered_quorum_joins_only_after_recovery_from_its_copy() {
-    run(1, &[DYNAMIC], async |cluster| {
-        cluster.begin_with_a_record().await;
+    run(1, &[DYNAMIC_QUORUM], async |cluster| {
+        cluster.start_with_one_record().await;
         cluster.kill(3);
-        cluster.pass(5_000).await;
-        assert_eq!(cluster.ask(1, &creation("newer", &[2])).await.unwrap().topics[0].error_code, 0);
-        cluster.pass(1_000).await;
+        cluster.sleep(5_000).await;
+        assert_eq!(
+            cluster.send_request(1, &create_topic_request("newer", &[2])).await.unwrap().topics[0].error_code,
+            0
+        );
+        cluster.sleep(1_000).await;
         cluster.kill(2);
         cluster.lose_disk(1);
         cluster.recover_quorum(3).await.unwrap();
         cluster.start(3);
-        cluster.pass(5_000).await;
-        let before = logs_on(&cluster.machine(2).disk);
+        cluster.sleep(5_000).await;
+        let before = log_files(&cluster.machine(2).disk);
         cluster.start(2);
-        let said = cluster.last_words(2).await;
-        assert!(said.contains("was rebuilt from a copy that ended at offset"), "{said}");
-        assert!(logs_on(&cluster.machine(2).disk) == before, "the newer copy was modified");
+        let exit_reason = cluster.wait_for_exit(2).await;
+        assert!(exit_reason.contains("was rebuilt from a copy that ended at offset"), "{exit_reason}");
+        assert!(log_files(&cluster.machine(2).disk) == before, "the newer copy was modified");
         cluster.lose_disk(3);
         cluster.recover_quorum(2).await.unwrap();
-        cluster.calm().await;
-        assert_eq!(cluster.read(1, 1).await, ["kept"]);
+        cluster.settle().await;
+        assert_eq!(cluster.consume(1, 1).await, ["kept"]);
     });
 }
 
 #[test]
 fn nodes_that_kept_their_disks_follow_a_rebuilt_quorum() {
-    run(1, &[DYNAMIC], async |cluster| {
-        cluster.begin_with_a_record().await;
-        cluster.pass(1_000).await;
+    run(1, &[DYNAMIC_QUORUM], async |cluster| {
+        cluster.start_with_one_record().await;
+        cluster.sleep(1_000).await;
         NODES.into_iter().for_each(|node| cluster.kill(node));
         cluster.recover_quorum(2).await.unwrap();
         cluster.start(2);
-        cluster.pass(5_000).await;
+        cluster.sleep(5_000).await;
         for _ in 0..2 {
-            cluster.calm().await;
-            assert_eq!(cluster.read(1, 1).await, ["kept"]);
+            cluster.settle().await;
+            assert_eq!(cluster.consume(1, 1).await, ["kept"]);
             NODES.into_iter().for_each(|node| cluster.cut_power(node));
         }
     });
@@ -204,15 +207,19 @@ fn nodes_that_kept_their_disks_follow_a_rebuilt_quorum() {
 
 #[test]
 fn recovered_controller_does_not_start_while_its_old_quorum_is_running() {
-    run(1, &[DYNAMIC], async |cluster| {
-        cluster.begin_with_a_record().await;
+    run(1, &[DYNAMIC_QUORUM], async |cluster| {
+        cluster.start_with_one_record().await;
         cluster.stop_all().await;
         cluster.recover_quorum(3).await.unwrap();
         cluster.start(1);
         cluster.start(2);
-        cluster.pass(20_000).await;
+        cluster.sleep(20_000).await;
         cluster.start(3);
-        assert!(cluster.last_words(3).await.contains("or was rebuilt"));
-        assert_eq!(cluster.ask(1, &creation("later", &[1, 2])).await.unwrap().topics[0].error_code, 0);
+        assert!(cluster.wait_for_exit(3).await.contains("or was rebuilt"));
+        assert_eq!(
+            cluster.send_request(1, &create_topic_request("later", &[1, 2])).await.unwrap().topics[0]
+                .error_code,
+            0
+        );
     });
 }

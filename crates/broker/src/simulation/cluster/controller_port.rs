@@ -5,7 +5,7 @@ use bytes::BytesMut;
 use klamm_host::sim::SimTransport;
 use klamm_host::{Host, OutPart, OutQueue, Transport};
 
-use super::{Cluster, NODES, STATIC, name, run};
+use super::{Cluster, NODES, STATIC_QUORUM, host_name, run};
 use crate::request::framing::send_all;
 
 fn is_open(transport: &mut SimTransport) -> bool {
@@ -16,19 +16,19 @@ fn is_open(transport: &mut SimTransport) -> bool {
 
 async fn connect(cluster: &mut Cluster) -> SimTransport {
     let client = cluster.client.clone();
-    cluster.during(client.connect(&name(1), 9093)).await.expect("the controller should be listening")
+    cluster.drive(client.connect(&host_name(1), 9093)).await.expect("the controller should be listening")
 }
 
 #[test]
 fn unfinished_requests_are_bounded_in_bytes_and_in_time() {
     let settings = [
-        STATIC,
+        STATIC_QUORUM,
         "socket.request.max.bytes=1000000",
         "queued.max.request.bytes=1000000",
         "connections.max.idle.ms=600000",
     ];
     run(1, &settings, async |cluster| {
-        let topic_id = cluster.begin(&NODES).await;
+        let topic_id = cluster.start_with_topic(&NODES).await;
         let mut stalled = vec![connect(cluster).await];
         for _ in 0..10 {
             let mut part = 900_000_u32.to_be_bytes().to_vec();
@@ -36,32 +36,33 @@ fn unfinished_requests_are_bounded_in_bytes_and_in_time() {
             let mut output = OutQueue::default();
             output.push(OutPart::Bytes(part.into()));
             let mut transport = connect(cluster).await;
-            let _ = cluster.during(send_all(&mut transport, output)).await;
+            let _ = cluster.drive(send_all(&mut transport, output)).await;
             stalled.push(transport);
         }
-        cluster.pass(60_000).await;
+        cluster.sleep(60_000).await;
         assert!(is_open(&mut stalled[0]));
         let open_count = stalled[1..].iter_mut().map(is_open).filter(|is_open| *is_open).count();
         assert!(open_count <= 2, "{open_count} requests of 400 KB are in memory");
-        cluster.pass(600_000).await;
+        cluster.sleep(600_000).await;
         assert!(!stalled.iter_mut().any(is_open));
-        assert_eq!(cluster.send(1, topic_id, "x").await.map(|error| error.code()), Some(0));
+        assert_eq!(cluster.produce(1, topic_id, "x").await.map(|error| error.code()), Some(0));
     });
 }
 
 #[test]
 fn node_can_connect_when_another_address_holds_all_connection_slots() {
-    run(1, &[STATIC], async |cluster| {
-        cluster.begin(&NODES).await;
+    run(1, &[STATIC_QUORUM], async |cluster| {
+        cluster.start_with_topic(&NODES).await;
         [2, 3].into_iter().for_each(|node| cluster.kill(node));
         let mut idle = Vec::new();
         for _ in 0..10_001 {
             idle.push(connect(cluster).await);
         }
-        cluster.pass(100).await;
+        cluster.sleep(100).await;
         assert!((9_990..=10_000).contains(&idle.iter_mut().map(is_open).filter(|is_open| *is_open).count()));
         cluster.start(2);
-        let took_ms = cluster.until("the quorum is restored", async |cluster| cluster.is_synced(2)).await;
+        let took_ms =
+            cluster.wait_until("the quorum is restored", async |cluster| cluster.is_synced(2)).await;
         assert!(took_ms < 60_000, "{took_ms}");
     });
 }

@@ -11,13 +11,13 @@
 
 mod clients;
 mod faults;
+mod final_checks;
 mod incidents;
 mod ledger;
 mod loads;
 mod operator;
 mod plan;
 mod transactions;
-mod verdict;
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -33,12 +33,12 @@ use self::operator::Operator;
 use self::plan::Plan;
 use super::{Cluster, run_in};
 
-const SEEDS_BY_DEFAULT: u64 = 6;
+const DEFAULT_SEED_COUNT: u64 = 6;
 
 /// The amount of work done in one or more simulation runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Totals {
-    histories: u64,
+    runs: u64,
     simulated_ms: u64,
     records: u64,
     transactions: u64,
@@ -47,7 +47,7 @@ struct Totals {
 
 impl Totals {
     fn add(&mut self, other: Self) {
-        self.histories += other.histories;
+        self.runs += other.runs;
         self.simulated_ms += other.simulated_ms;
         self.records += other.records;
         self.transactions += other.transactions;
@@ -55,14 +55,14 @@ impl Totals {
     }
 }
 
-async fn history(cluster: &mut Cluster, plan: &Plan) -> Totals {
+async fn run_simulation(cluster: &mut Cluster, plan: &Plan) -> Totals {
     plan.configure(cluster);
     let clients = Clients::new(cluster);
     let mut operator = Operator::new(cluster, &clients, plan);
     operator.set_up().await;
     let loads = join_all(plan.loads.iter().map(|load| Box::pin(clients.run(*load))));
     let faults = async {
-        operator.cause_faults().await;
+        operator.inject_faults().await;
         operator.expect_progress().await;
     };
     tokio::select! { biased;
@@ -70,12 +70,12 @@ async fn history(cluster: &mut Cluster, plan: &Plan) -> Totals {
         _ = loads => unreachable!("the clients never stop"),
     }
     Box::pin(operator.check_every_replica()).await;
-    Totals { histories: 1, simulated_ms: clients.host.mono().0, ..clients.ledger.borrow().totals() }
+    Totals { runs: 1, simulated_ms: clients.host.mono().0, ..clients.ledger.borrow().totals() }
 }
 
 /// Returns the number of panics on this thread. Without this count, the runtime would hide panics in a node's
 /// tasks.
-fn panics_so_far() -> u64 {
+fn panic_count() -> u64 {
     thread_local!(static PANICS: Cell<u64> = const { Cell::new(0) });
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -89,39 +89,39 @@ fn panics_so_far() -> u64 {
 }
 
 fn run_seed(seed: u64) -> Totals {
-    let plan = Plan::of(seed);
+    let plan = Plan::from_seed(seed);
     tracing::warn!(?plan, "starting a simulation run");
-    let panics_before = panics_so_far();
-    let scenario = |world| run_in(world, &[], async |cluster| Box::pin(history(cluster, &plan)).await);
+    let panics_before = panic_count();
+    let scenario = |world| run_in(world, &[], async |cluster| Box::pin(run_simulation(cluster, &plan)).await);
     let (totals, _) = sim::run_world(seed, scenario);
-    assert_eq!(panics_so_far(), panics_before, "a task on one of the nodes panicked");
+    assert_eq!(panic_count(), panics_before, "a task on one of the nodes panicked");
     totals
 }
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the real clock only determines how many seeds are run")]
 fn cluster_keeps_its_guarantees_under_random_faults() {
-    let asked = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let first = asked("KLAMM_CLUSTER_SEED").unwrap_or(0);
+    let env_number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let first_seed = env_number("KLAMM_CLUSTER_SEED").unwrap_or(0);
     let deadline =
-        asked("KLAMM_CLUSTER_MINUTES").map(|minutes| Instant::now() + Duration::from_secs(minutes * 60));
-    let count = asked("KLAMM_CLUSTER_SEEDS").or(deadline.is_none().then_some(SEEDS_BY_DEFAULT));
+        env_number("KLAMM_CLUSTER_MINUTES").map(|minutes| Instant::now() + Duration::from_secs(minutes * 60));
+    let count = env_number("KLAMM_CLUSTER_SEEDS").or(deadline.is_none().then_some(DEFAULT_SEED_COUNT));
     if count == Some(1) {
         tracing_subscriber::fmt().without_time().with_ansi(false).with_test_writer().init();
     }
-    let next = AtomicU64::new(first);
+    let next_seed = AtomicU64::new(first_seed);
     let totals = Mutex::new(Totals::default());
     let failed = Mutex::new(Vec::new());
     let work = || {
         while deadline.is_none_or(|deadline| Instant::now() < deadline) {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if count.is_some_and(|count| seed >= first + count) {
+            let seed = next_seed.fetch_add(1, Ordering::Relaxed);
+            if count.is_some_and(|count| seed >= first_seed + count) {
                 return;
             }
-            if let Ok(more) = catch_unwind(AssertUnwindSafe(|| run_seed(seed))) {
-                totals.lock().unwrap().add(more);
+            if let Ok(run_totals) = catch_unwind(AssertUnwindSafe(|| run_seed(seed))) {
+                totals.lock().unwrap().add(run_totals);
             } else {
-                println!("KLAMM_CLUSTER_SEED={seed} failed: {:?}", Plan::of(seed));
+                println!("KLAMM_CLUSTER_SEED={seed} failed: {:?}", Plan::from_seed(seed));
                 failed.lock().unwrap().push(seed);
             }
         }
@@ -134,8 +134,8 @@ fn cluster_keeps_its_guarantees_under_random_faults() {
     let totals = totals.into_inner().unwrap();
     let failed = failed.into_inner().unwrap();
     println!(
-        "{} runs from seed {first} passed: {:.1} simulated hours, {} records, {} transactions, {} offset commits",
-        totals.histories,
+        "{} runs from seed {first_seed} passed: {:.1} simulated hours, {} records, {} transactions, {} offset commits",
+        totals.runs,
         totals.simulated_ms as f64 / 3.6e6,
         totals.records,
         totals.transactions,

@@ -13,15 +13,15 @@ use klamm_protocol::messages::offset_commit::{
 };
 use klamm_protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
 
-use super::client::{TOPIC, creation, fetch, send};
-use super::{Cluster, NODES, STATIC, run};
+use super::client::{TOPIC, create_topic_request, fetch_by_id_request, produce};
+use super::{Cluster, NODES, STATIC_QUORUM, run};
 use crate::simulation::values;
 
-const DONE: Option<ErrorCode> = Some(ErrorCode::None);
+const SUCCESS: Option<ErrorCode> = Some(ErrorCode::None);
 
 impl Cluster {
-    async fn leader(&mut self, asked: i32) -> i32 {
-        self.look(asked).await.map_or(-1, |(_, partition)| partition.leader_id)
+    async fn leader(&mut self, node: i32) -> i32 {
+        self.describe_partition(node).await.map_or(-1, |(_, partition)| partition.leader_id)
     }
 }
 
@@ -29,15 +29,18 @@ impl Cluster {
 fn dead_leader_is_replaced_within_a_second_even_if_it_was_the_controller() {
     let mut was_controller = Vec::new();
     for seed in 0..8 {
-        run(seed, &[STATIC], async |cluster| {
-            let topic = cluster.begin(&NODES).await;
-            was_controller
-                .push(cluster.quorum(1).await.expect("the quorum should be described").leader_id == 1);
+        run(seed, &[STATIC_QUORUM], async |cluster| {
+            let topic = cluster.start_with_topic(&NODES).await;
+            was_controller.push(
+                cluster.describe_quorum(1).await.expect("the quorum should be described").leader_id == 1,
+            );
             cluster.kill(1);
-            let ms = cluster
-                .until("a record is acknowledged", async |cluster| cluster.send(2, topic, "a").await == DONE)
+            let elapsed_ms = cluster
+                .wait_until("a record is acknowledged", async |cluster| {
+                    cluster.produce(2, topic, "a").await == SUCCESS
+                })
                 .await;
-            assert!(ms < 1_000, "seed {seed}: {ms} ms");
+            assert!(elapsed_ms < 1_000, "seed {seed}: {elapsed_ms} ms");
         });
     }
     assert!(was_controller.contains(&true) && was_controller.contains(&false));
@@ -45,42 +48,46 @@ fn dead_leader_is_replaced_within_a_second_even_if_it_was_the_controller() {
 
 #[test]
 fn paused_leader_keeps_its_session_until_the_timeout_and_commits_nothing_after_resuming() {
-    run(1, &[STATIC], async |cluster| {
-        let topic = cluster.begin(&NODES).await;
+    run(1, &[STATIC_QUORUM], async |cluster| {
+        let topic = cluster.start_with_topic(&NODES).await;
         cluster.set_suspended(1, true);
-        cluster.pass(6_000).await;
+        cluster.sleep(6_000).await;
         assert_eq!(cluster.leader(2).await, 1);
-        cluster.pass(54_000).await;
-        assert_eq!(cluster.send(2, topic, "new").await, DONE);
+        cluster.sleep(54_000).await;
+        assert_eq!(cluster.produce(2, topic, "new").await, SUCCESS);
         cluster.set_suspended(1, false);
-        assert_eq!(cluster.send(1, topic, "old").await, Some(ErrorCode::NotLeaderOrFollower));
-        cluster.calm().await;
-        let told = cluster.ask(1, &fetch(topic, 0)).await.expect("Fetch should get a response");
+        assert_eq!(cluster.produce(1, topic, "old").await, Some(ErrorCode::NotLeaderOrFollower));
+        cluster.settle().await;
+        let response = cluster
+            .send_request(1, &fetch_by_id_request(topic, 0))
+            .await
+            .expect("Fetch should get a response");
         assert_eq!(
-            (told.responses[0].partitions[0].current_leader.leader_id, &*told.node_endpoints[0].host),
+            (response.responses[0].partitions[0].current_leader.leader_id, &*response.node_endpoints[0].host),
             (2, "n2")
         );
-        assert_eq!(cluster.read(1, 1).await, ["new"]);
+        assert_eq!(cluster.consume(1, 1).await, ["new"]);
     });
 }
 
 #[test]
 fn pending_produce_returns_the_new_leader_when_the_old_one_stops() {
-    run(1, &[STATIC], async |cluster| {
-        let topic = cluster.begin(&NODES).await;
-        let slow = if cluster.quorum(1).await.expect("the quorum should be described").leader_id == 3 {
+    run(1, &[STATIC_QUORUM], async |cluster| {
+        let topic = cluster.start_with_topic(&NODES).await;
+        let slow = if cluster.describe_quorum(1).await.expect("the quorum should be described").leader_id == 3
+        {
             2
         } else {
             3
         };
         cluster.set_suspended(slow, true);
         cluster.terminate(1);
-        let answer = cluster
-            .during(send(&cluster.client.clone(), 1, topic, "a"))
+        let response = cluster
+            .drive(produce(&cluster.client.clone(), 1, topic, "a"))
             .await
             .expect("Produce should get a response");
         assert_eq!(
-            (ErrorCode::of(answer.error_code), answer.current_leader.leader_id),
+            (ErrorCode::of(response.error_code), response.current_leader.leader_id),
             (ErrorCode::NotLeaderOrFollower, 2)
         );
     });
@@ -88,52 +95,52 @@ fn pending_produce_returns_the_new_leader_when_the_old_one_stops() {
 
 #[test]
 fn leader_that_restarts_immediately_without_its_page_cache_loses_no_records() {
-    run(1, &[STATIC, "klamm.durability=page_cache"], async |cluster| {
-        let topic = cluster.begin(&NODES).await;
+    run(1, &[STATIC_QUORUM, "klamm.durability=page_cache"], async |cluster| {
+        let topic = cluster.start_with_topic(&NODES).await;
         for _ in 0..50 {
-            assert_eq!(cluster.send(1, topic, &"a".repeat(1_000)).await, DONE);
+            assert_eq!(cluster.produce(1, topic, &"a".repeat(1_000)).await, SUCCESS);
         }
         cluster.cut_power(1);
-        cluster.calm().await;
-        assert_eq!((cluster.leader(1).await, cluster.read(1, 50).await.len()), (2, 50));
+        cluster.settle().await;
+        assert_eq!((cluster.leader(1).await, cluster.consume(1, 50).await.len()), (2, 50));
     });
 }
 
 #[test]
 fn power_cut_of_all_nodes_with_one_lost_disk_loses_no_records() {
     for lost in NODES {
-        run(1, &[STATIC], async |cluster| {
-            let topic = cluster.begin(&NODES).await;
-            assert_eq!(cluster.send(1, topic, "kept").await, DONE);
+        run(1, &[STATIC_QUORUM], async |cluster| {
+            let topic = cluster.start_with_topic(&NODES).await;
+            assert_eq!(cluster.produce(1, topic, "kept").await, SUCCESS);
             NODES.into_iter().for_each(|node| cluster.cut_power(node));
             cluster.lose_disk(lost);
             NODES.into_iter().filter(|node| *node != lost).for_each(|node| cluster.start(node));
-            assert_eq!(cluster.read(1 + lost % 3, 1).await, ["kept"]);
-            cluster.calm().await;
+            assert_eq!(cluster.consume(1 + lost % 3, 1).await, ["kept"]);
+            cluster.settle().await;
         });
     }
 }
 
 #[test]
 fn produce_fails_below_min_isr_and_a_partition_without_live_replicas_has_no_leader() {
-    run(1, &[STATIC], async |cluster| {
+    run(1, &[STATIC_QUORUM], async |cluster| {
         cluster.start_all();
-        let topic = cluster.begin(&[1, 2]).await;
+        let topic = cluster.start_with_topic(&[1, 2]).await;
         cluster.set_suspended(2, true);
-        assert_eq!(cluster.send(1, topic, "unknown").await, Some(ErrorCode::RequestTimedOut));
-        cluster.pass(20_000).await;
-        assert_eq!(cluster.send(1, topic, "absent").await, Some(ErrorCode::NotEnoughReplicas));
-        cluster.ask(1, &creation("lost", &[1])).await;
+        assert_eq!(cluster.produce(1, topic, "unknown").await, Some(ErrorCode::RequestTimedOut));
+        cluster.sleep(20_000).await;
+        assert_eq!(cluster.produce(1, topic, "absent").await, Some(ErrorCode::NotEnoughReplicas));
+        cluster.send_request(1, &create_topic_request("lost", &[1])).await;
         cluster.set_suspended(2, false);
-        cluster.pass(5_000).await;
+        cluster.sleep(5_000).await;
         cluster.kill(1);
-        cluster.pass(5_000).await;
-        let told = cluster
-            .ask(3, &MetadataRequest { topics: None, ..Default::default() })
+        cluster.sleep(5_000).await;
+        let response = cluster
+            .send_request(3, &MetadataRequest { topics: None, ..Default::default() })
             .await
             .expect("Metadata should get a response");
-        assert_eq!(told.brokers.iter().map(|broker| broker.node_id).collect::<Vec<_>>(), [2, 3]);
-        let lost = told
+        assert_eq!(response.brokers.iter().map(|broker| broker.node_id).collect::<Vec<_>>(), [2, 3]);
+        let lost = response
             .topics
             .iter()
             .find(|topic| topic.name.as_deref() == Some("lost"))
@@ -144,76 +151,87 @@ fn produce_fails_below_min_isr_and_a_partition_without_live_replicas_has_no_lead
 
 #[test]
 fn follower_reads_to_the_log_end_and_only_valid_fetches_advance_the_high_watermark() {
-    run(1, &[STATIC], async |cluster| {
-        let topic = cluster.begin(&NODES).await;
+    run(1, &[STATIC_QUORUM], async |cluster| {
+        let topic = cluster.start_with_topic(&NODES).await;
         cluster.set_suspended(3, true);
-        assert_eq!(cluster.send(1, topic, "open").await, Some(ErrorCode::RequestTimedOut));
-        let mut asked = async |(replica_id, replica_epoch), leader_epoch, offset| {
+        assert_eq!(cluster.produce(1, topic, "open").await, Some(ErrorCode::RequestTimedOut));
+        let mut fetch_as = async |(replica_id, replica_epoch), leader_epoch, offset| {
             let mut request = FetchRequest {
                 replica_state: ReplicaState { replica_id, replica_epoch },
-                ..fetch(topic, offset)
+                ..fetch_by_id_request(topic, offset)
             };
-            let wanted = &mut request.topics[0].partitions[0];
-            wanted.current_leader_epoch = leader_epoch;
-            wanted.last_fetched_epoch = 0;
-            let answer = cluster.ask(1, &request).await.expect("Fetch should get a response");
-            (ErrorCode::of(answer.responses[0].partitions[0].error_code), values(&answer).len())
+            let fetch_partition = &mut request.topics[0].partitions[0];
+            fetch_partition.current_leader_epoch = leader_epoch;
+            fetch_partition.last_fetched_epoch = 0;
+            let response = cluster.send_request(1, &request).await.expect("Fetch should get a response");
+            (ErrorCode::of(response.responses[0].partitions[0].error_code), values(&response).len())
         };
-        let third = (3, -1);
+        let follower = (3, -1);
         let consumer = (-1, -1);
-        assert_eq!(asked(third, 0, 0).await, (ErrorCode::None, 1));
-        assert_eq!(asked(third, 1, 1).await.0, ErrorCode::UnknownLeaderEpoch);
-        assert_eq!(asked((7, -1), 0, 1).await.0, ErrorCode::UnknownLeaderEpoch, "node 7 is not a replica");
-        assert_eq!(asked((3, 0), 0, 1).await.0, ErrorCode::NotLeaderOrFollower, "the broker epoch is stale");
-        assert_eq!(asked(third, 0, 5).await, (ErrorCode::None, 0), "the follower's log has diverged");
+        assert_eq!(fetch_as(follower, 0, 0).await, (ErrorCode::None, 1));
+        assert_eq!(fetch_as(follower, 1, 1).await.0, ErrorCode::UnknownLeaderEpoch);
+        assert_eq!(fetch_as((7, -1), 0, 1).await.0, ErrorCode::UnknownLeaderEpoch, "node 7 is not a replica");
         assert_eq!(
-            asked(consumer, 0, 0).await,
+            fetch_as((3, 0), 0, 1).await.0,
+            ErrorCode::NotLeaderOrFollower,
+            "the broker epoch is stale"
+        );
+        assert_eq!(fetch_as(follower, 0, 5).await, (ErrorCode::None, 0), "the follower's log has diverged");
+        assert_eq!(
+            fetch_as(consumer, 0, 0).await,
             (ErrorCode::None, 0),
             "none of those fetches should advance the high watermark"
         );
         assert_eq!(
-            asked(third, 0, 1).await,
+            fetch_as(follower, 0, 1).await,
             (ErrorCode::None, 0),
             "no batch below the follower's log end offset should be returned"
         );
-        assert_eq!(asked(consumer, 0, 0).await, (ErrorCode::None, 1));
+        assert_eq!(fetch_as(consumer, 0, 0).await, (ErrorCode::None, 1));
     });
 }
 
 #[test]
 fn deleted_records_stay_deleted_under_the_next_leader() {
-    run(1, &[STATIC], async |cluster| {
-        let topic = cluster.begin(&NODES).await;
+    run(1, &[STATIC_QUORUM], async |cluster| {
+        let topic = cluster.start_with_topic(&NODES).await;
         for value in ["a", "b"] {
-            assert_eq!(cluster.send(1, topic, value).await, DONE);
+            assert_eq!(cluster.produce(1, topic, value).await, SUCCESS);
         }
         let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 1 }];
         let topics = vec![DeleteRecordsTopic { name: TOPIC.into(), partitions }];
         cluster
-            .ask(1, &DeleteRecordsRequest { topics, timeout_ms: 4_000 })
+            .send_request(1, &DeleteRecordsRequest { topics, timeout_ms: 4_000 })
             .await
             .expect("DeleteRecords should get a response");
         cluster.kill(1);
-        cluster.pass(2_000).await;
-        let answer = cluster.ask(2, &fetch(topic, 0)).await.expect("Fetch should get a response");
-        assert_eq!(ErrorCode::of(answer.responses[0].partitions[0].error_code), ErrorCode::OffsetOutOfRange);
+        cluster.sleep(2_000).await;
+        let response = cluster
+            .send_request(2, &fetch_by_id_request(topic, 0))
+            .await
+            .expect("Fetch should get a response");
+        assert_eq!(
+            ErrorCode::of(response.responses[0].partitions[0].error_code),
+            ErrorCode::OffsetOutOfRange
+        );
     });
 }
 
 #[test]
 fn failed_log_directory_is_reported_immediately_or_the_process_exits() {
-    for is_heard in [true, false] {
-        run(1, &[STATIC, "log.dirs=/a,/b", "metadata.log.dir=/metadata"], async |cluster| {
-            let topic = cluster.begin(&NODES).await;
-            [2, 3].into_iter().for_each(|node| cluster.set_suspended(node, !is_heard));
+    for is_controller_reachable in [true, false] {
+        run(1, &[STATIC_QUORUM, "log.dirs=/a,/b", "metadata.log.dir=/metadata"], async |cluster| {
+            let topic = cluster.start_with_topic(&NODES).await;
+            [2, 3].into_iter().for_each(|node| cluster.set_suspended(node, !is_controller_reachable));
             cluster.machine(1).disk.inject_at("t-0", 0, Fault::Sync(std::io::ErrorKind::Other));
-            assert_ne!(cluster.send(1, topic, "a").await, DONE);
-            if is_heard {
-                let ms =
-                    cluster.until("node 2 is the leader", async |cluster| cluster.leader(1).await == 2).await;
-                assert!(ms < 200, "{ms} ms");
+            assert_ne!(cluster.produce(1, topic, "a").await, SUCCESS);
+            if is_controller_reachable {
+                let elapsed_ms = cluster
+                    .wait_until("node 2 is the leader", async |cluster| cluster.leader(1).await == 2)
+                    .await;
+                assert!(elapsed_ms < 200, "{elapsed_ms} ms");
             } else {
-                assert!(cluster.last_words(1).await.contains("no controller could be told"));
+                assert!(cluster.wait_for_exit(1).await.contains("no controller could be told"));
             }
         });
     }
@@ -221,40 +239,47 @@ fn failed_log_directory_is_reported_immediately_or_the_process_exits() {
 
 #[test]
 fn group_coordinator_moves_with_its_partition_and_returns_only_committed_offsets() {
-    run(1, &[STATIC], async |cluster| {
-        let topic_id = cluster.begin(&NODES).await;
-        let find = async |cluster: &mut Cluster, asked| {
+    run(1, &[STATIC_QUORUM], async |cluster| {
+        let topic_id = cluster.start_with_topic(&NODES).await;
+        let find_coordinator = async |cluster: &mut Cluster, node| {
             let request = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
-            cluster.ask(asked, &request).await;
-            cluster.pass(2_000).await;
-            cluster.ask(asked, &request).await.expect("FindCoordinator should get a response").coordinators[0]
+            cluster.send_request(node, &request).await;
+            cluster.sleep(2_000).await;
+            cluster
+                .send_request(node, &request)
+                .await
+                .expect("FindCoordinator should get a response")
+                .coordinators[0]
                 .node_id
         };
         let commit = async |cluster: &mut Cluster, node, committed_offset| {
             let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
             let topics = vec![OffsetCommitRequestTopic { topic_id, partitions, ..Default::default() }];
-            let answer = cluster
-                .ask(node, &OffsetCommitRequest { group_id: "g".into(), topics, ..Default::default() })
+            let response = cluster
+                .send_request(
+                    node,
+                    &OffsetCommitRequest { group_id: "g".into(), topics, ..Default::default() },
+                )
                 .await?;
-            Some(ErrorCode::of(answer.topics[0].partitions[0].error_code))
+            Some(ErrorCode::of(response.topics[0].partitions[0].error_code))
         };
-        let first = find(cluster, 1).await;
-        assert_eq!(commit(cluster, first, 7).await, DONE);
+        let first = find_coordinator(cluster, 1).await;
+        assert_eq!(commit(cluster, first, 7).await, SUCCESS);
         NODES
             .into_iter()
             .filter(|node| *node != first)
-            .for_each(|to| cluster.world.cut(&super::name(first), &super::name(to)));
-        assert_ne!(commit(cluster, first, 8).await, DONE, "the commit cannot have been replicated");
-        cluster.pass(20_000).await;
-        cluster.calm().await;
+            .for_each(|to| cluster.world.cut(&super::host_name(first), &super::host_name(to)));
+        assert_ne!(commit(cluster, first, 8).await, SUCCESS, "the commit cannot have been replicated");
+        cluster.sleep(20_000).await;
+        cluster.settle().await;
         assert_eq!(commit(cluster, first, 9).await, Some(ErrorCode::NotCoordinator));
-        let second = find(cluster, 1).await;
+        let second = find_coordinator(cluster, 1).await;
         let groups =
             vec![OffsetFetchRequestGroup { group_id: "g".into(), topics: None, ..Default::default() }];
-        let answer = cluster
-            .ask(second, &OffsetFetchRequest { groups, ..Default::default() })
+        let response = cluster
+            .send_request(second, &OffsetFetchRequest { groups, ..Default::default() })
             .await
             .expect("OffsetFetch should get a response");
-        assert_eq!(answer.groups[0].topics[0].partitions[0].committed_offset, 7);
+        assert_eq!(response.groups[0].topics[0].partitions[0].committed_offset, 7);
     });
 }

@@ -16,18 +16,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 use klamm_host::Host;
 use klamm_host::sim::SimHost;
-use klamm_log::disk::Draw;
+use klamm_log::disk::SeededRng;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::share_fetch::ShareFetchResponse;
 use klamm_protocol::time::MonoMs;
 
-use super::client::{creation, fetch, look, send};
-use super::{Cluster, NODES, STATIC, name, run};
-use crate::peers::connection::{Peer, within};
-use crate::security::Caller;
+use super::client::{create_topic_request, describe_partition, fetch_by_id_request, produce};
+use super::{Cluster, NODES, STATIC_QUORUM, host_name, run};
+use crate::peers::connection::{Peer, with_timeout};
+use crate::security::OutboundIdentity;
 use crate::simulation::share::{
-    ACCEPT, OF_GROUP, OF_TOPIC, REJECT, RELEASE, Session, acquired, altering, contents, describing, finding,
-    heartbeat, message, partitions, setting, share_version,
+    ACCEPT, GROUP_RESOURCE, REJECT, RELEASE, Session, TOPIC_RESOURCE, acquired, alter_offsets_request,
+    contents, describe_offsets_request, find_coordinator_request, heartbeat, message, partitions,
+    set_config_request, share_version,
 };
 
 const SETTINGS: [&str; 8] = [
@@ -42,40 +43,40 @@ const SETTINGS: [&str; 8] = [
 ];
 const LOCK_MS: u64 = 1_000;
 const DELIVERY_LIMIT: i16 = 3;
-const FAULTS: usize = 6;
-const ANSWER_MS_MAX: u64 = 3_000;
+const FAULT_COUNT: usize = 6;
+const REQUEST_TIMEOUT_MS: u64 = 3_000;
 
 /// The state of the records as the clients have observed it.
 #[derive(Default)]
 struct Ledger {
     produced: BTreeSet<i64>,
     /// The acknowledgements that were sent, as offset and type, whether or not a response arrived.
-    said: BTreeSet<(i64, i8)>,
-    done: BTreeSet<i64>,
+    sent_acks: BTreeSet<(i64, i8)>,
+    completed: BTreeSet<i64>,
     /// For each released offset, the delivery count of the last release that the broker confirmed.
     released: BTreeMap<i64, i16>,
-    held: BTreeMap<i64, Hold>,
+    held: BTreeMap<i64, Acquisition>,
 }
 
 #[derive(Clone, Copy)]
-struct Hold {
+struct Acquisition {
     worker: u64,
     leader_epoch: i32,
-    until: MonoMs,
+    expires_at: MonoMs,
 }
 
 struct Clients<'a> {
     host: SimHost,
     nodes: &'a [i32],
     topic: Uuid,
-    draw: RefCell<Draw>,
+    rng: RefCell<SeededRng>,
     ledger: RefCell<Ledger>,
     is_producing: Cell<bool>,
 }
 
 impl Clients<'_> {
     fn below(&self, bound: u64) -> u64 {
-        self.draw.borrow_mut().below(bound)
+        self.rng.borrow_mut().below(bound)
     }
 
     fn any_node(&self) -> i32 {
@@ -89,44 +90,52 @@ impl Clients<'_> {
     async fn produce(&self) {
         while self.is_producing.get() {
             self.pause(300).await;
-            let Some((_, partition)) = look(&self.host, self.any_node()).await else { continue };
-            let burst = (0..self.below(6)).map(|_| send(&self.host, partition.leader_id, self.topic, "x"));
-            let answers = join_all(burst).await.into_iter().flatten().filter(|it| it.error_code == 0);
-            self.ledger.borrow_mut().produced.extend(answers.map(|it| it.base_offset));
+            let Some((_, partition)) = describe_partition(&self.host, self.any_node()).await else {
+                continue;
+            };
+            let burst = (0..self.below(6)).map(|_| produce(&self.host, partition.leader_id, self.topic, "x"));
+            let responses = join_all(burst).await.into_iter().flatten().filter(|it| it.error_code == 0);
+            self.ledger.borrow_mut().produced.extend(responses.map(|it| it.base_offset));
         }
     }
 
-    async fn work(&self, worker: u64) {
+    async fn run_worker(&self, worker: u64) {
         for number in 0u64.. {
             self.pause(200).await;
-            self.work_in(
+            self.run_session(
                 Session { member: format!("{worker} {number}"), topic: self.topic, epoch: 0 },
                 worker,
             )
             .await;
-            self.ledger.borrow_mut().held.retain(|_, hold| hold.worker != worker);
+            self.ledger.borrow_mut().held.retain(|_, acquisition| acquisition.worker != worker);
         }
     }
 
     /// Fetches and acknowledges records in one share session until the connection is lost.
-    async fn work_in(&self, mut session: Session, worker: u64) -> Option<()> {
+    async fn run_session(&self, mut session: Session, worker: u64) -> Option<()> {
         let host = &self.host;
-        let caller = Caller::plain("member".to_owned());
-        let (_, partition) = look(host, self.any_node()).await?;
-        let mut peer =
-            within(host, ANSWER_MS_MAX, Peer::connect(host, &name(partition.leader_id), 9092, &caller))
-                .await
-                .ok()?;
+        let caller = OutboundIdentity::plain("member".to_owned());
+        let (_, partition) = describe_partition(host, self.any_node()).await?;
+        let mut peer = with_timeout(
+            host,
+            REQUEST_TIMEOUT_MS,
+            Peer::connect(host, &host_name(partition.leader_id), 9092, &caller),
+        )
+        .await
+        .ok()?;
         loop {
-            let hold =
-                Hold { worker, leader_epoch: partition.leader_epoch, until: host.mono().plus_ms(LOCK_MS) };
+            let acquisition = Acquisition {
+                worker,
+                leader_epoch: partition.leader_epoch,
+                expires_at: host.mono().plus_ms(LOCK_MS),
+            };
             let request = session.fetch(1 + self.below(5) as i32, 300);
             let fetched;
-            (peer, fetched) = within(host, ANSWER_MS_MAX, peer.ask(&request, 2)).await.ok()?;
+            (peer, fetched) = with_timeout(host, REQUEST_TIMEOUT_MS, peer.send(&request, 2)).await.ok()?;
             if fetched.error_code != 0 || partitions(&fetched).any(|it| it.error_code != 0) {
                 return None;
             }
-            for (offset, count) in self.receive(&fetched, hold, partition.leader_id).await {
+            for (offset, count) in self.check_delivery(&fetched, acquisition, partition.leader_id).await {
                 self.pause(20).await;
                 let kind = match self.below(20) {
                     0 => return None,
@@ -135,17 +144,22 @@ impl Clients<'_> {
                     3..8 => RELEASE,
                     _ => ACCEPT,
                 };
-                self.ledger.borrow_mut().held.retain(|at, hold| (*at, hold.worker) != (offset, worker));
-                self.ledger.borrow_mut().said.insert((offset, kind));
-                let answer;
-                (peer, answer) =
-                    within(host, ANSWER_MS_MAX, peer.ask(&session.acknowledge(offset, offset, kind), 2))
-                        .await
-                        .ok()?;
+                self.ledger.borrow_mut().held.retain(|held_offset, acquisition| {
+                    (*held_offset, acquisition.worker) != (offset, worker)
+                });
+                self.ledger.borrow_mut().sent_acks.insert((offset, kind));
+                let response;
+                (peer, response) = with_timeout(
+                    host,
+                    REQUEST_TIMEOUT_MS,
+                    peer.send(&session.acknowledge(offset, offset, kind), 2),
+                )
+                .await
+                .ok()?;
                 let mut ledger = self.ledger.borrow_mut();
-                match (answer.responses.first()?.partitions[0].error_code, kind) {
+                match (response.responses.first()?.partitions[0].error_code, kind) {
                     (0, RELEASE) => ledger.released.extend([(offset, count)]),
-                    (0, _) => ledger.done.extend([offset]),
+                    (0, _) => ledger.completed.extend([offset]),
                     _ => {}
                 }
             }
@@ -153,10 +167,15 @@ impl Clients<'_> {
     }
 
     /// Checks the records in a ShareFetch response, and returns their offsets and delivery counts.
-    async fn receive(&self, fetched: &ShareFetchResponse, hold: Hold, leader: i32) -> Vec<(i64, i16)> {
+    async fn check_delivery(
+        &self,
+        fetched: &ShareFetchResponse,
+        acquisition: Acquisition,
+        leader: i32,
+    ) -> Vec<(i64, i16)> {
         let sent: Vec<_> = partitions(fetched).flat_map(|it| contents(&it.records)).map(|it| it.0).collect();
-        let each = |(first, last, count)| (first..=last).map(move |offset| (offset, count));
-        let delivered: Vec<_> = acquired(fetched).into_iter().flat_map(each).collect();
+        let expand_range = |(first, last, count)| (first..=last).map(move |offset| (offset, count));
+        let delivered: Vec<_> = acquired(fetched).into_iter().flat_map(expand_range).collect();
         let mut overlaps = Vec::new();
         for (offset, count) in &delivered {
             let mut ledger = self.ledger.borrow_mut();
@@ -165,51 +184,56 @@ impl Clients<'_> {
                 "unexpected delivery of offset {offset} with delivery count {count}"
             );
             assert!(
-                !ledger.done.contains(offset),
+                !ledger.completed.contains(offset),
                 "offset {offset} was redelivered after it had been acknowledged"
             );
             assert!(
                 ledger.released.get(offset) < Some(count),
                 "the delivery count of offset {offset} did not increase after a release"
             );
-            overlaps.extend(ledger.held.insert(*offset, hold).filter(|other| self.host.mono() < other.until));
+            overlaps.extend(
+                ledger.held.insert(*offset, acquisition).filter(|other| self.host.mono() < other.expires_at),
+            );
         }
         for other in overlaps {
-            let epoch = look(&self.host, leader).await.map(|(_, partition)| partition.leader_epoch);
+            let epoch =
+                describe_partition(&self.host, leader).await.map(|(_, partition)| partition.leader_epoch);
             assert_ne!(epoch, Some(other.leader_epoch), "one of {delivered:?} is held by two members");
         }
         delivered
     }
 
-    async fn cause_faults(&self, cluster: &mut Cluster) {
-        for _ in 0..FAULTS {
+    async fn inject_faults(&self, cluster: &mut Cluster) {
+        for _ in 0..FAULT_COUNT {
             let node = self.any_node();
-            cluster.during(self.pause(2_000)).await;
+            cluster.drive(self.pause(2_000)).await;
             match self.below(6) {
                 0 => cluster.kill(node),
                 1 | 2 => cluster.cut_power(node),
                 3 => {
                     cluster.terminate(node);
-                    cluster.last_words(node).await;
+                    cluster.wait_for_exit(node).await;
                 }
                 _ => cluster.machine(node).disk.set_capacity_bytes(Some(0)),
             }
-            cluster.during(self.pause(2_000)).await;
+            cluster.drive(self.pause(2_000)).await;
             if self.nodes.len() > 1 {
-                cluster.calm().await;
+                cluster.settle().await;
             } else {
                 cluster.machine(node).disk.set_capacity_bytes(None);
                 cluster.start(node);
                 cluster
-                    .until("the node is serving", async |cluster| cluster.look(node).await.is_some())
+                    .wait_until("the node is serving", async |cluster| {
+                        cluster.describe_partition(node).await.is_some()
+                    })
                     .await;
             }
         }
         self.is_producing.set(false);
-        cluster.pass(6_000).await;
+        cluster.sleep(6_000).await;
         cluster
-            .until("the group's lag is zero", async |cluster| {
-                cluster.start_and_lag().await.is_some_and(|(_, lag)| lag == 0)
+            .wait_until("the group's lag is zero", async |cluster| {
+                cluster.start_offset_and_lag().await.is_some_and(|(_, lag)| lag == 0)
             })
             .await;
     }
@@ -217,120 +241,145 @@ impl Clients<'_> {
 
 impl Cluster {
     async fn coordinator(&mut self) -> Option<i32> {
-        Some(self.ask(1, &finding(0, "g")).await?.coordinators[0].node_id)
+        Some(self.send_request(1, &find_coordinator_request(0, "g")).await?.coordinators[0].node_id)
     }
 
-    async fn start_and_lag(&mut self) -> Option<(i64, i64)> {
+    async fn start_offset_and_lag(&mut self) -> Option<(i64, i64)> {
         let node = self.coordinator().await?;
-        let described = self.ask(node, &describing()).await?.groups.pop()?.topics.pop()?.partitions.pop()?;
+        let described = self
+            .send_request(node, &describe_offsets_request())
+            .await?
+            .groups
+            .pop()?
+            .topics
+            .pop()?
+            .partitions
+            .pop()?;
         Some((described.start_offset, described.lag))
     }
 
     /// Starts the nodes and creates an empty share group whose start offset is after the topic's first
     /// record. Returns the ids of that topic and of the dead-letter topic.
-    pub(super) async fn begin_queue(&mut self, nodes: &[i32]) -> (Uuid, Uuid) {
-        let topic = self.begin(nodes).await;
-        let others_first: Vec<_> = nodes.iter().copied().rev().collect();
-        let letters = self.ask(1, &creation("dlq.t", &others_first)).await.unwrap().topics[0].topic_id;
-        self.ask(1, &setting(OF_TOPIC, "dlq.t", "errors.deadletterqueue.group.enable", "true")).await;
-        self.ask(1, &setting(OF_GROUP, "g", "errors.deadletterqueue.topic.name", "dlq.t")).await;
-        assert_eq!(self.ask(1, &share_version(2)).await.unwrap().error_code, 0);
-        self.send(1, topic, "before").await;
-        self.until("the group has a start offset", async |cluster| {
+    pub(super) async fn start_with_share_group(&mut self, nodes: &[i32]) -> (Uuid, Uuid) {
+        let topic = self.start_with_topic(nodes).await;
+        let reversed_nodes: Vec<_> = nodes.iter().copied().rev().collect();
+        let dead_letter_topic =
+            self.send_request(1, &create_topic_request("dlq.t", &reversed_nodes)).await.unwrap().topics[0]
+                .topic_id;
+        self.send_request(
+            1,
+            &set_config_request(TOPIC_RESOURCE, "dlq.t", "errors.deadletterqueue.group.enable", "true"),
+        )
+        .await;
+        self.send_request(
+            1,
+            &set_config_request(GROUP_RESOURCE, "g", "errors.deadletterqueue.topic.name", "dlq.t"),
+        )
+        .await;
+        assert_eq!(self.send_request(1, &share_version(2)).await.unwrap().error_code, 0);
+        self.produce(1, topic, "before").await;
+        self.wait_until("the group has a start offset", async |cluster| {
             let node = cluster.coordinator().await.unwrap();
-            cluster.ask(node, &heartbeat(0)).await;
-            cluster.ask(node, &heartbeat(-1)).await;
-            cluster.ask(1, &Session { member: "m".to_owned(), topic, epoch: 0 }.fetch(1, 0)).await;
-            cluster.start_and_lag().await == Some((1, 0))
+            cluster.send_request(node, &heartbeat(0)).await;
+            cluster.send_request(node, &heartbeat(-1)).await;
+            cluster.send_request(1, &Session { member: "m".to_owned(), topic, epoch: 0 }.fetch(1, 0)).await;
+            cluster.start_offset_and_lag().await == Some((1, 0))
         })
         .await;
-        (topic, letters)
+        (topic, dead_letter_topic)
     }
 }
 
-async fn history(cluster: &mut Cluster, seed: u64, nodes: &[i32]) {
-    let (topic, letters) = cluster.begin_queue(nodes).await;
+async fn run_simulation(cluster: &mut Cluster, seed: u64, nodes: &[i32]) {
+    let (topic, dead_letter_topic) = cluster.start_with_share_group(nodes).await;
     let host = cluster.client.clone();
-    let draw = Draw::new(seed).into();
-    let clients = Clients { host, nodes, topic, draw, ledger: RefCell::default(), is_producing: true.into() };
-    let working =
-        async { tokio::join!(clients.produce(), join_all((0..3).map(|worker| clients.work(worker)))) };
+    let rng = SeededRng::new(seed).into();
+    let clients = Clients { host, nodes, topic, rng, ledger: RefCell::default(), is_producing: true.into() };
+    let workload =
+        async { tokio::join!(clients.produce(), join_all((0..3).map(|worker| clients.run_worker(worker)))) };
     tokio::select! { biased;
-        () = Box::pin(clients.cause_faults(cluster)) => {}
-        _ = Box::pin(working) => unreachable!("the members never stop"),
+        () = Box::pin(clients.inject_faults(cluster)) => {}
+        _ = Box::pin(workload) => unreachable!("the members never stop"),
     }
-    let Ledger { produced, said, .. } = clients.ledger.take();
-    let mut given_up = BTreeSet::new();
+    let Ledger { produced, sent_acks, .. } = clients.ledger.take();
+    let mut dead_lettered = BTreeSet::new();
     for node in nodes {
-        let fetched = cluster.ask(*node, &fetch(letters, 0)).await.unwrap();
+        let fetched = cluster.send_request(*node, &fetch_by_id_request(dead_letter_topic, 0)).await.unwrap();
         for (_, values) in contents(&fetched.responses[0].partitions[0].records) {
             let offset = values[3].parse().unwrap();
             let count = values[5].parse();
-            assert!(count == Ok(DELIVERY_LIMIT) || said.contains(&(offset, REJECT)), "{values:?}");
-            given_up.insert(offset);
+            assert!(count == Ok(DELIVERY_LIMIT) || sent_acks.contains(&(offset, REJECT)), "{values:?}");
+            dead_lettered.insert(offset);
         }
     }
-    let skipped =
-        produced.iter().find(|offset| !said.contains(&(**offset, ACCEPT)) && !given_up.contains(offset));
+    let skipped = produced
+        .iter()
+        .find(|offset| !sent_acks.contains(&(**offset, ACCEPT)) && !dead_lettered.contains(offset));
     assert_eq!(skipped, None);
     assert!(produced.len() >= 10, "too few records were produced for a meaningful test");
-    println!("{} records, {} dead letters", produced.len(), given_up.len());
+    println!("{} records, {} dead letters", produced.len(), dead_lettered.len());
 }
 
-fn histories(count: u64, nodes: &[i32], more: &[&str]) {
-    let asked = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let first = asked("KLAMM_SHARE_SEED").unwrap_or(0);
-    for seed in first..first + asked("KLAMM_SHARE_SEEDS").unwrap_or(count) {
+fn run_seeds(count: u64, nodes: &[i32], extra_settings: &[&str]) {
+    let env_number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let first_seed = env_number("KLAMM_SHARE_SEED").unwrap_or(0);
+    for seed in first_seed..first_seed + env_number("KLAMM_SHARE_SEEDS").unwrap_or(count) {
         println!("KLAMM_SHARE_SEED={seed}");
-        run(seed, &[&SETTINGS, more].concat(), async |cluster| Box::pin(history(cluster, seed, nodes)).await);
+        run(seed, &[&SETTINGS, extra_settings].concat(), async |cluster| {
+            Box::pin(run_simulation(cluster, seed, nodes)).await
+        });
     }
 }
 
 #[test]
 fn share_group_on_one_node_neither_loses_nor_repeats_records() {
-    histories(8, &[1], &[]);
+    run_seeds(8, &[1], &[]);
 }
 
 #[test]
 fn share_group_on_three_nodes_neither_loses_nor_repeats_records() {
-    histories(3, &NODES, &[STATIC]);
+    run_seeds(3, &NODES, &[STATIC_QUORUM]);
 }
 
 #[test]
 fn offsets_are_altered_and_deleted_when_leader_and_coordinators_are_on_different_brokers() {
-    run(1, &[STATIC], async |cluster| {
+    run(1, &[STATIC_QUORUM], async |cluster| {
         cluster.start_all();
         for (topic, node) in [("__consumer_offsets", 2), ("__share_group_state", 3)] {
             cluster
-                .until("the internal topic is created", async |cluster| {
+                .wait_until("the internal topic is created", async |cluster| {
                     cluster
-                        .ask(1, &creation(topic, &[node]))
+                        .send_request(1, &create_topic_request(topic, &[node]))
                         .await
                         .is_some_and(|it| it.topics[0].error_code == 0)
                 })
                 .await;
         }
-        let (topic, _) = cluster.begin_queue(&NODES).await;
-        assert_eq!(cluster.ask(2, &altering(0)).await.unwrap().responses[0].partitions[0].error_code, 0);
-        assert_eq!(cluster.start_and_lag().await, Some((0, 1)));
+        let (topic, _) = cluster.start_with_share_group(&NODES).await;
+        assert_eq!(
+            cluster.send_request(2, &alter_offsets_request(0)).await.unwrap().responses[0].partitions[0]
+                .error_code,
+            0
+        );
+        assert_eq!(cluster.start_offset_and_lag().await, Some((0, 1)));
         let request = Session { member: "m".to_owned(), topic, epoch: 0 }.fetch(1, 0);
-        assert_eq!(acquired(&cluster.ask(1, &request).await.unwrap()), [(0, 0, 1)]);
+        assert_eq!(acquired(&cluster.send_request(1, &request).await.unwrap()), [(0, 0, 1)]);
         // An altered offset also takes effect in a session that has outlived its member and has no state to
         // write.
         let host = cluster.client.clone();
-        let caller = Caller::plain("member".to_owned());
+        let caller = OutboundIdentity::plain("member".to_owned());
         let mut session = Session { member: "stays".to_owned(), topic, epoch: 0 };
-        let mut peer = Peer::connect(&host, &name(1), 9092, &caller).await.ok().unwrap();
+        let mut peer = Peer::connect(&host, &host_name(1), 9092, &caller).await.ok().unwrap();
         for count in [2, 1] {
             let fetched;
-            (peer, fetched) = cluster.during(peer.ask(&session.fetch(1, 20_000), 2)).await.ok().unwrap();
+            (peer, fetched) = cluster.drive(peer.send(&session.fetch(1, 20_000), 2)).await.ok().unwrap();
             assert_eq!(acquired(&fetched), [(0, 0, count)]);
-            (peer, _) = cluster.during(peer.ask(&session.acknowledge(0, 0, ACCEPT), 2)).await.ok().unwrap();
-            assert_eq!(cluster.ask(2, &altering(0)).await.unwrap().error_code, 0);
+            (peer, _) = cluster.drive(peer.send(&session.acknowledge(0, 0, ACCEPT), 2)).await.ok().unwrap();
+            assert_eq!(cluster.send_request(2, &alter_offsets_request(0)).await.unwrap().error_code, 0);
         }
-        assert_eq!(cluster.ask(3, &request).await.unwrap().node_endpoints[0].node_id, 1);
+        assert_eq!(cluster.send_request(3, &request).await.unwrap().node_endpoints[0].node_id, 1);
         let deletion = message!(delete_groups::DeleteGroupsRequest { groups_names = vec!["g".into()] });
-        assert_eq!(cluster.ask(2, &deletion).await.unwrap().results[0].error_code, 0);
-        assert_eq!(acquired(&cluster.ask(1, &request).await.unwrap()), []);
+        assert_eq!(cluster.send_request(2, &deletion).await.unwrap().results[0].error_code, 0);
+        assert_eq!(acquired(&cluster.send_request(1, &request).await.unwrap()), []);
     });
 }

@@ -8,39 +8,42 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{NodeId, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::messages::metadata::MetadataRequest;
 
-use super::client::{TOPIC, creation, fetch, send};
-use super::{CONTROLLER, Cluster, name, run};
-use crate::peers::connection::{Peer, within};
-use crate::security::Caller;
-use crate::simulation::share::{OF_TOPIC, finding, message, setting};
+use super::client::{TOPIC, create_topic_request, fetch_by_id_request, produce};
+use super::{CONTROLLER, Cluster, host_name, run};
+use crate::peers::connection::{Peer, with_timeout};
+use crate::security::OutboundIdentity;
+use crate::simulation::share::{TOPIC_RESOURCE, find_coordinator_request, message, set_config_request};
 use crate::simulation::{batch, produce_request, values};
 
-const DONE: Option<ErrorCode> = Some(ErrorCode::None);
+const SUCCESS: Option<ErrorCode> = Some(ErrorCode::None);
 const TWO_DIRECTORIES: [&str; 2] = ["log.dirs=/a,/b", "metadata.log.dir=/metadata"];
 
 impl Cluster {
     /// Starts two brokers and a dedicated controller. Node 1 leads the test topic, which has one committed
     /// record.
-    async fn begin_pair(&mut self) -> Uuid {
+    async fn start_two_brokers(&mut self) -> Uuid {
         self.use_dedicated_controller();
         self.nodes.retain(|node| *node != 3);
         self.start(CONTROLLER);
-        let topic = self.begin(&[1, 2]).await;
-        assert_eq!(self.send(1, topic, "committed").await, DONE);
+        let topic = self.start_with_topic(&[1, 2]).await;
+        assert_eq!(self.produce(1, topic, "committed").await, SUCCESS);
         topic
     }
 
-    async fn send_with_acks_1(&mut self, node: i32, topic_id: Uuid, value: &str) {
+    async fn produce_with_acks_1(&mut self, node: i32, topic_id: Uuid, value: &str) {
         let mut request = produce_request(TOPIC, 0, batch(&[value]));
         request.acks = 1;
         request.topic_data[0].topic_id = topic_id;
-        assert_eq!(self.ask(node, &request).await.unwrap().responses[0].partition_responses[0].error_code, 0);
+        assert_eq!(
+            self.send_request(node, &request).await.unwrap().responses[0].partition_responses[0].error_code,
+            0
+        );
     }
 
     async fn wait_for_isr(&mut self, leader: i32, size: usize) {
-        self.until("the partition has the expected leader and ISR size", async |cluster| {
+        self.wait_until("the partition has the expected leader and ISR size", async |cluster| {
             cluster
-                .look(leader)
+                .describe_partition(leader)
                 .await
                 .is_some_and(|(_, it)| it.leader_id == leader && it.isr_nodes.len() == size)
         })
@@ -48,10 +51,10 @@ impl Cluster {
     }
 
     /// Stops the follower and leaves the leader with a record that cannot be committed.
-    async fn strand_a_record(&mut self, topic: Uuid) {
+    async fn leave_uncommitted_record(&mut self, topic: Uuid) {
         self.kill(2);
         self.wait_for_isr(1, 1).await;
-        self.send_with_acks_1(1, topic, "uncommitted").await;
+        self.produce_with_acks_1(1, topic, "uncommitted").await;
     }
 
     async fn move_to_the_other_directory(&mut self) {
@@ -60,16 +63,16 @@ impl Cluster {
         let request = message!(alter_replica_log_dirs::AlterReplicaLogDirsRequest {
             dirs [path = target.into(), topics [name = TOPIC.into(), partitions = vec![0]]]
         });
-        self.ask(1, &request).await.unwrap();
+        self.send_request(1, &request).await.unwrap();
         let moved = Path::new(target).join("t-0");
-        self.until("the log has moved", async |cluster| cluster.machine(1).disk.exists(&moved).unwrap())
+        self.wait_until("the log has moved", async |cluster| cluster.machine(1).disk.exists(&moved).unwrap())
             .await;
-        self.pass(1_000).await;
+        self.sleep(1_000).await;
     }
 
     async fn restart(&mut self, node: i32) {
         self.terminate(node);
-        self.last_words(node).await;
+        self.wait_for_exit(node).await;
         self.start(node);
     }
 }
@@ -77,40 +80,48 @@ impl Cluster {
 #[test]
 fn a_clean_restart_does_not_commit_the_uncommitted_tail() {
     run(1, &[], async |cluster| {
-        let topic = cluster.begin_pair().await;
-        cluster.strand_a_record(topic).await;
+        let topic = cluster.start_two_brokers().await;
+        cluster.leave_uncommitted_record(topic).await;
         cluster.restart(1).await;
         cluster.wait_for_isr(1, 1).await;
-        assert_eq!(values(&cluster.ask(1, &fetch(topic, 0)).await.unwrap()), ["committed"]);
+        assert_eq!(
+            values(&cluster.send_request(1, &fetch_by_id_request(topic, 0)).await.unwrap()),
+            ["committed"]
+        );
     });
 }
 
 #[test]
 fn the_high_watermark_moves_with_the_log_to_another_directory() {
     run(1, &TWO_DIRECTORIES, async |cluster| {
-        let topic = cluster.begin_pair().await;
-        cluster.strand_a_record(topic).await;
+        let topic = cluster.start_two_brokers().await;
+        cluster.leave_uncommitted_record(topic).await;
         cluster.move_to_the_other_directory().await;
-        assert_eq!(values(&cluster.ask(1, &fetch(topic, 0)).await.unwrap()), ["committed"]);
+        assert_eq!(
+            values(&cluster.send_request(1, &fetch_by_id_request(topic, 0)).await.unwrap()),
+            ["committed"]
+        );
     });
 }
 
 #[test]
 fn directory_move_is_reported_until_the_controller_has_recorded_it() {
     run(1, &TWO_DIRECTORIES, async |cluster| {
-        let topic = cluster.begin_pair().await;
-        let recorded = |cluster: &mut Cluster| {
+        let topic = cluster.start_two_brokers().await;
+        let recorded_directory = |cluster: &mut Cluster| {
             let image = cluster.broker(1).image.load_full();
             image.partition(TopicId(topic), PartitionIndex(0)).unwrap().directory_of(NodeId(1))
         };
-        cluster.pass(5_000).await;
-        let before = recorded(cluster);
+        cluster.sleep(5_000).await;
+        let before = recorded_directory(cluster);
         cluster.kill(CONTROLLER);
         cluster.move_to_the_other_directory().await;
-        cluster.pass(120_000).await;
+        cluster.sleep(120_000).await;
         cluster.start(CONTROLLER);
         cluster
-            .until("the metadata has the new directory", async |cluster| recorded(cluster) != before)
+            .wait_until("the metadata has the new directory", async |cluster| {
+                recorded_directory(cluster) != before
+            })
             .await;
     });
 }
@@ -118,11 +129,11 @@ fn directory_move_is_reported_until_the_controller_has_recorded_it() {
 #[test]
 fn log_moved_by_hand_out_of_a_removed_directory_can_still_be_the_leader() {
     run(1, &TWO_DIRECTORIES, async |cluster| {
-        cluster.begin_pair().await;
-        cluster.pass(5_000).await;
+        cluster.start_two_brokers().await;
+        cluster.sleep(5_000).await;
         for node in [1, 2] {
             cluster.terminate(node);
-            cluster.last_words(node).await;
+            cluster.wait_for_exit(node).await;
             let machine = cluster.machine(node);
             let is_in_a = machine.disk.exists(Path::new("/a/t-0")).unwrap();
             let from = Path::new(if is_in_a { "/a" } else { "/b" });
@@ -131,22 +142,22 @@ fn log_moved_by_hand_out_of_a_removed_directory_can_still_be_the_leader() {
             machine.settings.push(format!("log.dirs={}", to.display()));
         }
         cluster.start_all();
-        assert_eq!(cluster.read(1, 1).await, ["committed"]);
+        assert_eq!(cluster.consume(1, 1).await, ["committed"]);
     });
 }
 
 #[test]
 fn list_offsets_returns_the_high_watermark_under_min_isr() {
     run(1, &[], async |cluster| {
-        let topic = cluster.begin_pair().await;
-        cluster.strand_a_record(topic).await;
+        let topic = cluster.start_two_brokers().await;
+        cluster.leave_uncommitted_record(topic).await;
         let request = message!(list_offsets::ListOffsetsRequest {
             replica_id = -1, topics [name = TOPIC.into(), partitions [timestamp = -1]]
         });
         assert_eq!(
-            cluster.ask(1, &request).await.expect("ListOffsets should get a response").topics[0].partitions
-                [0]
-            .offset,
+            cluster.send_request(1, &request).await.expect("ListOffsets should get a response").topics[0]
+                .partitions[0]
+                .offset,
             1
         );
     });
@@ -155,45 +166,49 @@ fn list_offsets_returns_the_high_watermark_under_min_isr() {
 #[test]
 fn offset_commit_that_cannot_be_replicated_times_out_and_later_ones_are_rejected() {
     run(1, &["offsets.commit.timeout.ms=1000"], async |cluster| {
-        let topic_id = cluster.begin_pair().await;
-        cluster.ask(1, &creation("__consumer_offsets", &[1, 2])).await.unwrap();
-        cluster.ask(1, &finding(0, "g")).await.unwrap();
+        let topic_id = cluster.start_two_brokers().await;
+        cluster.send_request(1, &create_topic_request("__consumer_offsets", &[1, 2])).await.unwrap();
+        cluster.send_request(1, &find_coordinator_request(0, "g")).await.unwrap();
         let request = message!(offset_commit::OffsetCommitRequest {
             group_id = "g".into(), topics [topic_id = topic_id, partitions []]
         });
         let commit = async |cluster: &mut Cluster| {
-            Some(ErrorCode::of(cluster.ask(1, &request).await?.topics[0].partitions[0].error_code))
+            Some(ErrorCode::of(cluster.send_request(1, &request).await?.topics[0].partitions[0].error_code))
         };
-        cluster.until("an offset commit succeeds", async |cluster| commit(cluster).await == DONE).await;
+        cluster
+            .wait_until("an offset commit succeeds", async |cluster| commit(cluster).await == SUCCESS)
+            .await;
         cluster.set_suspended(2, true);
         assert_eq!(commit(cluster).await, Some(ErrorCode::CoordinatorNotAvailable));
         cluster.wait_for_isr(1, 1).await;
         assert_eq!(commit(cluster).await, Some(ErrorCode::CoordinatorNotAvailable));
         cluster.set_suspended(2, false);
-        cluster.until("an offset commit succeeds again", async |cluster| commit(cluster).await == DONE).await;
+        cluster
+            .wait_until("an offset commit succeeds again", async |cluster| commit(cluster).await == SUCCESS)
+            .await;
     });
 }
 
 #[test]
 fn stable_offsets_come_only_from_a_coordinator_that_still_leads() {
     run(1, &[], async |cluster| {
-        cluster.begin_pair().await;
-        cluster.ask(1, &creation("__consumer_offsets", &[1, 2])).await.unwrap();
+        cluster.start_two_brokers().await;
+        cluster.send_request(1, &create_topic_request("__consumer_offsets", &[1, 2])).await.unwrap();
         let request = message!(offset_fetch::OffsetFetchRequest { require_stable = true, groups [group_id = "g".into()] });
         let fetch_offsets = async |cluster: &mut Cluster| {
-            Some(ErrorCode::of(cluster.ask(1, &request).await?.groups[0].error_code))
+            Some(ErrorCode::of(cluster.send_request(1, &request).await?.groups[0].error_code))
         };
         cluster
-            .until("the coordinator has loaded", async |cluster| fetch_offsets(cluster).await == DONE)
+            .wait_until("the coordinator has loaded", async |cluster| fetch_offsets(cluster).await == SUCCESS)
             .await;
         cluster.kill(CONTROLLER);
-        cluster.pass(20_000).await;
+        cluster.sleep(20_000).await;
         assert_eq!(
             fetch_offsets(cluster).await,
-            DONE,
+            SUCCESS,
             "the follower should confirm that node 1 is still the leader"
         );
-        cluster.separate(1, 2);
+        cluster.disconnect(1, 2);
         assert_eq!(fetch_offsets(cluster).await, Some(ErrorCode::NotCoordinator));
     });
 }
@@ -201,17 +216,22 @@ fn stable_offsets_come_only_from_a_coordinator_that_still_leads() {
 #[test]
 fn a_coordinator_whose_disk_is_too_full_to_learn_of_its_successor_returns_no_stable_offsets() {
     run(1, &[], async |cluster| {
-        let topic_id = cluster.begin_pair().await;
-        cluster.ask(1, &creation("__consumer_offsets", &[1, 2])).await.unwrap();
-        cluster.ask(1, &setting(OF_TOPIC, "__consumer_offsets", "min.insync.replicas", "1")).await;
-        cluster.pass(1_000).await;
+        let topic_id = cluster.start_two_brokers().await;
+        cluster.send_request(1, &create_topic_request("__consumer_offsets", &[1, 2])).await.unwrap();
+        cluster
+            .send_request(
+                1,
+                &set_config_request(TOPIC_RESOURCE, "__consumer_offsets", "min.insync.replicas", "1"),
+            )
+            .await;
+        cluster.sleep(1_000).await;
         cluster.machine(1).disk.set_capacity_bytes(Some(0));
-        cluster.send(1, topic_id, &"a".repeat(100_000)).await;
-        cluster.pass(10_000).await;
+        cluster.produce(1, topic_id, &"a".repeat(100_000)).await;
+        cluster.sleep(10_000).await;
         let request = message!(offset_fetch::OffsetFetchRequest { require_stable = true, groups [group_id = "g".into()] });
         for (node, expected) in [(2, ErrorCode::None), (1, ErrorCode::NotCoordinator)] {
             assert_eq!(
-                ErrorCode::of(cluster.ask(node, &request).await.unwrap().groups[0].error_code),
+                ErrorCode::of(cluster.send_request(node, &request).await.unwrap().groups[0].error_code),
                 expected
             );
         }
@@ -221,13 +241,13 @@ fn a_coordinator_whose_disk_is_too_full_to_learn_of_its_successor_returns_no_sta
 #[test]
 fn isolated_transaction_coordinator_does_not_confirm_requests_from_memory() {
     run(1, &[], async |cluster| {
-        cluster.begin_pair().await;
-        cluster.ask(1, &creation("__transaction_state", &[1, 2])).await.unwrap();
-        cluster.pass(1_000).await;
+        cluster.start_two_brokers().await;
+        cluster.send_request(1, &create_topic_request("__transaction_state", &[1, 2])).await.unwrap();
+        cluster.sleep(1_000).await;
         let init = message!(init_producer_id::InitProducerIdRequest {
             transactional_id = Some("id".into()), transaction_timeout_ms = 60_000
         });
-        let producer = cluster.ask(1, &init).await.unwrap();
+        let producer = cluster.send_request(1, &init).await.unwrap();
         let request = message!(add_partitions_to_txn::AddPartitionsToTxnRequest {
             transactions [
                 transactional_id = "id".into(), producer_id = producer.producer_id,
@@ -235,14 +255,14 @@ fn isolated_transaction_coordinator_does_not_confirm_requests_from_memory() {
             ]
         });
         let add = async |cluster: &mut Cluster| {
-            let mut response = cluster.ask(1, &request).await.unwrap();
+            let mut response = cluster.send_request(1, &request).await.unwrap();
             let topic = response.results_by_transaction.remove(0).topic_results.remove(0);
             ErrorCode::of(topic.results_by_partition[0].partition_error_code)
         };
         assert_eq!(add(cluster).await, ErrorCode::None);
-        cluster.separate(1, 2);
-        cluster.separate(1, CONTROLLER);
-        cluster.pass(15_000).await;
+        cluster.disconnect(1, 2);
+        cluster.disconnect(1, CONTROLLER);
+        cluster.sleep(15_000).await;
         assert_eq!(add(cluster).await, ErrorCode::NotCoordinator);
     });
 }
@@ -250,15 +270,15 @@ fn isolated_transaction_coordinator_does_not_confirm_requests_from_memory() {
 #[test]
 fn pending_produce_completes_when_a_reassignment_removes_the_follower_it_waits_for() {
     run(1, &[], async |cluster| {
-        let topic = cluster.begin_pair().await;
+        let topic = cluster.start_two_brokers().await;
         cluster.set_suspended(2, true);
         let client = cluster.client.clone();
         let request = message!(alter_partition_reassignments::AlterPartitionReassignmentsRequest {
             topics [name = TOPIC.into(), partitions [replicas = Some(vec![1])]]
         });
-        let (produced, _) = tokio::join!(send(&client, 1, topic, "waiting"), async {
-            cluster.pass(200).await;
-            cluster.ask(1, &request).await
+        let (produced, _) = tokio::join!(produce(&client, 1, topic, "waiting"), async {
+            cluster.sleep(200).await;
+            cluster.send_request(1, &request).await
         });
         assert_eq!(produced.map(|it| it.error_code), Some(0));
     });
@@ -267,13 +287,13 @@ fn pending_produce_completes_when_a_reassignment_removes_the_follower_it_waits_f
 #[test]
 fn replaced_leader_does_not_treat_its_tail_as_committed() {
     run(1, &[], async |cluster| {
-        let topic = cluster.begin_pair().await;
-        cluster.strand_a_record(topic).await;
+        let topic = cluster.start_two_brokers().await;
+        cluster.leave_uncommitted_record(topic).await;
         let broker = cluster.broker(1);
         let partition =
             broker.topics.load().by_id(TopicId(topic)).unwrap().replica(PartitionIndex(0)).unwrap().clone();
         let (is_committed, ()) = tokio::join!(partition.committed(&broker.host), async {
-            cluster.separate(1, CONTROLLER);
+            cluster.disconnect(1, CONTROLLER);
             cluster.start(2);
             cluster.wait_for_isr(2, 1).await;
             cluster.heal();
@@ -286,13 +306,13 @@ fn replaced_leader_does_not_treat_its_tail_as_committed() {
 #[test]
 fn the_recovery_point_is_lowered_on_disk_before_a_log_is_truncated() {
     run(1, &[], async |cluster| {
-        let topic = cluster.begin_pair().await;
-        cluster.strand_a_record(topic).await;
+        let topic = cluster.start_two_brokers().await;
+        cluster.leave_uncommitted_record(topic).await;
         cluster.terminate(1);
-        cluster.last_words(1).await;
+        cluster.wait_for_exit(1).await;
         cluster.start(2);
         cluster.wait_for_isr(2, 1).await;
-        cluster.send_with_acks_1(2, topic, "successor").await;
+        cluster.produce_with_acks_1(2, topic, "successor").await;
         let disk = cluster.machine(1).disk.clone();
         let checkpoint = || {
             let file = Path::new("/data/recovery-point-offset-checkpoint");
@@ -302,7 +322,9 @@ fn the_recovery_point_is_lowered_on_disk_before_a_log_is_truncated() {
         drop(disk.take_journal());
         cluster.start(1);
         let is_truncation = |operation: &DiskOperation| matches!(operation, DiskOperation::SetLen(path, _) if path.ends_with("t-0/00000000000000000000.log"));
-        cluster.until("the log is truncated", async |_| disk.take_journal().iter().any(is_truncation)).await;
+        cluster
+            .wait_until("the log is truncated", async |_| disk.take_journal().iter().any(is_truncation))
+            .await;
         assert_eq!(checkpoint(), "0\n1\nt 0 1\n");
     });
 }
@@ -310,22 +332,22 @@ fn the_recovery_point_is_lowered_on_disk_before_a_log_is_truncated() {
 #[test]
 fn unclean_election_undoes_a_deletion_that_the_new_leader_never_saw() {
     run(1, &[], async |cluster| {
-        let topic = cluster.begin_pair().await;
-        cluster.ask(1, &setting(OF_TOPIC, TOPIC, "min.insync.replicas", "1")).await;
+        let topic = cluster.start_two_brokers().await;
+        cluster.send_request(1, &set_config_request(TOPIC_RESOURCE, TOPIC, "min.insync.replicas", "1")).await;
         cluster.kill(2);
         cluster.wait_for_isr(1, 1).await;
         for _ in 0..5 {
-            assert_eq!(cluster.send(1, topic, "old").await, DONE);
+            assert_eq!(cluster.produce(1, topic, "old").await, SUCCESS);
         }
         let deletion = message!(delete_records::DeleteRecordsRequest {
             timeout_ms = 1_000, topics [name = TOPIC.into(), partitions [offset = 5]]
         });
-        cluster.ask(1, &deletion).await.unwrap();
+        cluster.send_request(1, &deletion).await.unwrap();
         cluster.kill(1);
         cluster.start(2);
-        cluster.pass(5_000).await;
+        cluster.sleep(5_000).await;
         cluster
-            .ask(
+            .send_request(
                 2,
                 &message!(elect_leaders::ElectLeadersRequest { election_type = 1, topic_partitions = None }),
             )
@@ -334,27 +356,38 @@ fn unclean_election_undoes_a_deletion_that_the_new_leader_never_saw() {
         cluster.start(1);
         cluster.wait_for_isr(2, 2).await;
         for _ in 0..8 {
-            assert_eq!(cluster.send(2, topic, "new").await, DONE);
+            assert_eq!(cluster.produce(2, topic, "new").await, SUCCESS);
         }
         cluster.restart(1).await;
-        cluster.pass(5_000).await;
+        cluster.sleep(5_000).await;
         cluster.kill(2);
         cluster.wait_for_isr(1, 1).await;
-        assert_eq!(values(&cluster.ask(1, &fetch(topic, 1)).await.unwrap()), ["new"; 8]);
+        assert_eq!(
+            values(&cluster.send_request(1, &fetch_by_id_request(topic, 1)).await.unwrap()),
+            ["new"; 8]
+        );
     });
 }
 
 #[test]
 fn a_request_that_a_broker_has_abandoned_never_arrives() {
     run(1, &[], async |cluster| {
-        cluster.begin(&[1]).await;
+        cluster.start_with_topic(&[1]).await;
         let client = cluster.client.clone();
-        let peer = Peer::connect(&client, &name(1), 9092, &Caller::plain("peer".to_owned())).await.unwrap();
-        cluster.world.cut("client", &name(1));
-        assert!(cluster.during(within(&client, 1_000, peer.ask(&creation("late", &[1]), 0))).await.is_err());
-        cluster.world.heal("client", &name(1));
-        cluster.pass(5_000).await;
-        let metadata = cluster.ask(1, &MetadataRequest { topics: None, ..Default::default() }).await.unwrap();
+        let peer = Peer::connect(&client, &host_name(1), 9092, &OutboundIdentity::plain("peer".to_owned()))
+            .await
+            .unwrap();
+        cluster.world.cut("client", &host_name(1));
+        assert!(
+            cluster
+                .drive(with_timeout(&client, 1_000, peer.send(&create_topic_request("late", &[1]), 0)))
+                .await
+                .is_err()
+        );
+        cluster.world.heal("client", &host_name(1));
+        cluster.sleep(5_000).await;
+        let metadata =
+            cluster.send_request(1, &MetadataRequest { topics: None, ..Default::default() }).await.unwrap();
         assert_eq!(metadata.topics.len(), 1);
     });
 }

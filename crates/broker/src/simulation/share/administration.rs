@@ -5,7 +5,11 @@ use super::super::versions::all_versions;
 use super::*;
 use crate::coordinator::SHARE_STATE_TOPIC;
 
-pub(in crate::simulation) async fn all_their_versions(client: &mut Client, id: Uuid, tried: &mut Vec<i16>) {
+pub(in crate::simulation) async fn try_share_api_versions(
+    client: &mut Client,
+    id: Uuid,
+    tried: &mut Vec<i16>,
+) {
     macro_rules! each {
         ($($module:ident::$name:ident $fields:tt)*) => {
             $(all_versions(client, tried, |_| message!($module::$name $fields)).await;)*
@@ -62,7 +66,7 @@ fn the_share_state_topic_has_kafkas_settings_and_its_coordinator_can_be_found() 
             ("g", 6, ErrorCode::InvalidRequest),
         ] {
             assert_eq!(
-                queue.admin.call(&finding(2, key), version).await.coordinators[0].error_code,
+                queue.admin.call(&find_coordinator_request(2, key), version).await.coordinators[0].error_code,
                 error.code()
             );
         }
@@ -75,11 +79,11 @@ fn pruning_the_share_state_log_preserves_the_state() {
         let disk = run(&[durability], async |queue| {
             let mut member = queue.member("a").await;
             queue.produce(0, &["x"; 20]).await;
-            member.take(20).await;
+            member.acquire(20).await;
             for offset in 1..20 {
-                member.say(offset, offset, ACCEPT).await.unwrap();
+                member.acknowledge(offset, offset, ACCEPT).await.unwrap();
             }
-            queue.pass(21 * 60_000).await;
+            queue.sleep_ms(21 * 60_000).await;
             let limits = queue.running.broker().coordinators.shares.all()[0].partition().view.limits();
             assert_eq!(
                 limits.end.offset.0 - limits.log_start.0,
@@ -87,7 +91,7 @@ fn pruning_the_share_state_log_preserves_the_state() {
                 "only one snapshot for each partition should remain"
             );
         });
-        run_on(disk, &[], async |queue| assert_eq!(queue.connect("a").take(20).await, [(0, 0, 2)]));
+        run_on(disk, &[], async |queue| assert_eq!(queue.connect("a").acquire(20).await, [(0, 0, 2)]));
     }
 }
 
@@ -96,23 +100,23 @@ fn altered_offsets_apply_immediately_and_deleted_offsets_are_reset() {
     run(&[], async |queue| {
         let mut member = queue.member("a").await;
         queue.produce(0, &["x"; 4]).await;
-        queue.set("share.auto.offset.reset", "earliest").await;
-        member.take(9).await;
-        assert_eq!(queue.admin.call(&altering(3), 0).await.error_code, 0);
-        assert_eq!((queue.start_and_lag().await, member.take(9).await), ((3, 1), vec![(3, 3, 1)]));
+        queue.set_group_config("share.auto.offset.reset", "earliest").await;
+        member.acquire(9).await;
+        assert_eq!(queue.admin.call(&alter_offsets_request(3), 0).await.error_code, 0);
+        assert_eq!((queue.start_and_lag().await, member.acquire(9).await), ((3, 1), vec![(3, 3, 1)]));
 
         let deletion = message!(delete_share_group_offsets::DeleteShareGroupOffsetsRequest {
             group_id = "g".into(), topics [topic_name = "t".into()]
         });
         assert_eq!(queue.admin.call(&deletion, 0).await.responses[0].error_code, 0);
-        assert!(queue.admin.call(&describing(), 1).await.groups[0].topics.is_empty());
+        assert!(queue.admin.call(&describe_offsets_request(), 1).await.groups[0].topics.is_empty());
         queue.join_and_leave().await;
-        assert_eq!(member.take(9).await, [(0, 3, 1)]);
+        assert_eq!(member.acquire(9).await, [(0, 3, 1)]);
 
         let deletion = message!(delete_groups::DeleteGroupsRequest { groups_names = vec!["g".into()] });
         assert_eq!(queue.admin.call(&deletion, 2).await.results[0].error_code, 0);
         queue.join_and_leave().await;
-        assert_eq!(member.take(9).await, [(0, 3, 1)]);
+        assert_eq!(member.acquire(9).await, [(0, 3, 1)]);
     });
 }
 
@@ -127,7 +131,7 @@ fn a_state_change_by_another_broker_is_detected_on_a_write_or_a_new_session() {
         };
         let mut member = queue.member("a").await;
         queue.produce(0, &["x"]).await;
-        member.take(1).await;
+        member.acquire(1).await;
         queue.admin.call(&initialization(10), 0).await;
         let fenced = member.client.call(&member.session.acknowledge(0, 0, ACCEPT), 2).await;
         assert_eq!(fenced.responses[0].partitions[0].error_code, ErrorCode::NotLeaderOrFollower.code());
@@ -135,17 +139,17 @@ fn a_state_change_by_another_broker_is_detected_on_a_write_or_a_new_session() {
             (fenced.responses[0].partitions[0].current_leader.leader_id, fenced.node_endpoints.len()),
             (1, 1)
         );
-        assert_eq!(member.take(1).await, [(0, 0, 1)]);
-        member.say(0, 0, ACCEPT).await.unwrap();
+        assert_eq!(member.acquire(1).await, [(0, 0, 1)]);
+        member.acknowledge(0, 0, ACCEPT).await.unwrap();
 
         queue.admin.call(&initialization(11), 0).await;
         let mut next = queue.connect("b");
-        assert_eq!(next.take(1).await, [(0, 0, 1)]);
+        assert_eq!(next.acquire(1).await, [(0, 0, 1)]);
         let deletion = message!(delete_share_group_state::DeleteShareGroupStateRequest {
             group_id = "g".into(), topics [topic_id = topic, partitions []]
         });
         queue.admin.call(&deletion, 0).await;
-        assert_eq!(next.say(0, 0, ACCEPT).await, Err(ErrorCode::GroupIdNotFound));
+        assert_eq!(next.acknowledge(0, 0, ACCEPT).await, Err(ErrorCode::GroupIdNotFound));
     });
 }
 
@@ -156,10 +160,10 @@ fn share_version_0_disables_share_groups() {
         queue.admin.call(&share_version(0), 1).await;
         let errors = [
             member.fetch(|_| ()).await.error_code,
-            member.say(0, 0, ACCEPT).await.unwrap_err().code(),
+            member.acknowledge(0, 0, ACCEPT).await.unwrap_err().code(),
             queue.admin.call(&heartbeat(0), 1).await.error_code,
-            queue.admin.call(&altering(0), 0).await.error_code,
-            queue.admin.call(&describing(), 1).await.groups[0].error_code,
+            queue.admin.call(&alter_offsets_request(0), 0).await.error_code,
+            queue.admin.call(&describe_offsets_request(), 1).await.groups[0].error_code,
         ];
         assert_eq!(errors, [ErrorCode::UnsupportedVersion.code(); 5]);
     });
@@ -169,10 +173,10 @@ fn share_version_0_disables_share_groups() {
 fn a_group_whose_start_offset_is_past_the_log_end_skips_no_new_records() {
     run(&[], async |queue| {
         queue.produce(0, &["x"; 2]).await;
-        assert_eq!(queue.admin.call(&altering(5), 0).await.error_code, 0);
+        assert_eq!(queue.admin.call(&alter_offsets_request(5), 0).await.error_code, 0);
         let mut member = queue.member("a").await;
         queue.produce(0, &["x"]).await;
-        assert_eq!((member.take(9).await, queue.start_and_lag().await), (vec![(2, 2, 1)], (2, 1)));
+        assert_eq!((member.acquire(9).await, queue.start_and_lag().await), (vec![(2, 2, 1)], (2, 1)));
     });
 }
 
@@ -183,9 +187,9 @@ fn a_fetch_for_a_partition_without_state_waits_before_it_fails() {
             group_id = "g".into(), topics [topic_id = queue.topic, partitions []]
         });
         queue.admin.call(&deletion, 0).await;
-        let began = queue.host.mono();
-        let answer = queue.connect("a").fetch(|it| it.max_wait_ms = 700).await;
-        assert_eq!(partitions(&answer).next().unwrap().error_code, ErrorCode::UnknownServerError.code());
-        assert!(queue.host.mono().since_ms(began) >= 700);
+        let started_at = queue.host.mono();
+        let response = queue.connect("a").fetch(|request| request.max_wait_ms = 700).await;
+        assert_eq!(partitions(&response).next().unwrap().error_code, ErrorCode::UnknownServerError.code());
+        assert!(queue.host.mono().since_ms(started_at) >= 700);
     });
 }

@@ -5,22 +5,22 @@ use super::*;
 const TOPIC_NAME: &str = "errors.deadletterqueue.topic.name";
 const COPY: &str = "errors.deadletterqueue.copy.record.enable";
 
-impl Queue {
+impl ShareFixture {
     /// Sends the group's dead letters to `dlq.t`, produces `values`, and returns a member that has acquired
     /// them.
     async fn with_dead_letters(&mut self, values: &[&str]) -> Member {
         assert_eq!(self.admin.call(&share_version(2), 1).await.error_code, 0);
         self.admin.create_topic("dlq.t", 1).await;
-        self.configure(OF_TOPIC, "dlq.t", "errors.deadletterqueue.group.enable", "true").await;
-        self.set(TOPIC_NAME, "dlq.t").await;
+        self.configure(TOPIC_RESOURCE, "dlq.t", "errors.deadletterqueue.group.enable", "true").await;
+        self.set_group_config(TOPIC_NAME, "dlq.t").await;
         let mut member = self.member("a").await;
         self.produce(0, values).await;
-        member.take(99).await;
+        member.acquire(99).await;
         member
     }
 
-    async fn letters(&mut self, topic: &str) -> Vec<String> {
-        self.pass(500).await;
+    async fn read_dead_letters(&mut self, topic: &str) -> Vec<String> {
+        self.sleep_ms(500).await;
         let fetched = self.admin.call(&fetch_request(topic, 0, 0, 0), 11).await;
         contents(&fetched.responses[0].partitions[0].records)
             .iter()
@@ -33,17 +33,17 @@ impl Queue {
 fn dead_letters_include_the_cause_and_require_share_version_2() {
     run(&["group.share.delivery.count.limit=2"], async |queue| {
         let mut member = queue.with_dead_letters(&["a", "b", "c"]).await;
-        member.say(0, 0, REJECT).await.unwrap();
-        assert_eq!(queue.letters("dlq.t").await, ["- t 0 0 g 1 Offset rejected by client."]);
-        queue.set(COPY, "true").await;
+        member.acknowledge(0, 0, REJECT).await.unwrap();
+        assert_eq!(queue.read_dead_letters("dlq.t").await, ["- t 0 0 g 1 Offset rejected by client."]);
+        queue.set_group_config(COPY, "true").await;
         for _ in 0..2 {
-            member.say(1, 1, RELEASE).await.unwrap();
-            member.take(1).await;
+            member.acknowledge(1, 1, RELEASE).await.unwrap();
+            member.acquire(1).await;
         }
         queue.admin.call(&share_version(1), 1).await;
-        member.say(2, 2, REJECT).await.unwrap();
+        member.acknowledge(2, 2, REJECT).await.unwrap();
         assert_eq!(
-            queue.letters("dlq.t").await[1..],
+            queue.read_dead_letters("dlq.t").await[1..],
             ["b t 0 1 g 2 Offset delivery count exceeded the threshold."]
         );
         assert_eq!((queue.start_and_lag().await, queue.metric("dead_letters_total")), ((3, 0), 2));
@@ -57,10 +57,11 @@ fn dead_letters_are_split_into_batches_and_an_oversized_one_loses_its_value() {
         let small = "x".repeat(200);
         let large = "x".repeat(2_000);
         let mut member = queue.with_dead_letters(&[&small, &small, &small, &large, &small]).await;
-        queue.configure(OF_TOPIC, "dlq.t", "max.message.bytes", "1000").await;
-        queue.set(COPY, "true").await;
-        member.say(0, 4, REJECT).await.unwrap();
-        let lengths: Vec<_> = queue.letters("dlq.t").await.iter().filter_map(|it| it.find(' ')).collect();
+        queue.configure(TOPIC_RESOURCE, "dlq.t", "max.message.bytes", "1000").await;
+        queue.set_group_config(COPY, "true").await;
+        member.acknowledge(0, 4, REJECT).await.unwrap();
+        let lengths: Vec<_> =
+            queue.read_dead_letters("dlq.t").await.iter().filter_map(|letter| letter.find(' ')).collect();
         assert_eq!((lengths, queue.metric("bare_dead_letters_total")), (vec![200, 200, 200, 1, 200], 1));
     });
 }
@@ -71,13 +72,15 @@ fn an_invalid_dead_letter_topic_fails_immediately_and_is_auto_created_only_if_en
         let mut member = queue.with_dead_letters(&["x"; 4]).await;
         queue.admin.create_topic("dlq.unwilling", 1).await;
         for (offset, name) in (0..).zip(["dlq.missing", "dlq.unwilling", "no-prefix", "dlq.missing"]) {
-            queue.set(TOPIC_NAME, name).await;
-            member.say(offset, offset, REJECT).await.unwrap();
-            queue.pass(500).await;
+            queue.set_group_config(TOPIC_NAME, name).await;
+            member.acknowledge(offset, offset, REJECT).await.unwrap();
+            queue.sleep_ms(500).await;
             assert_eq!(queue.start_and_lag().await.0, offset + 1);
-            queue.configure(OF_BROKER, "", "errors.deadletterqueue.auto.create.topics.enable", "true").await;
+            queue
+                .configure(BROKER_RESOURCE, "", "errors.deadletterqueue.auto.create.topics.enable", "true")
+                .await;
         }
-        assert_eq!(queue.letters("dlq.missing").await, ["- t 0 3 g 1 Offset rejected by client."]);
+        assert_eq!(queue.read_dead_letters("dlq.missing").await, ["- t 0 3 g 1 Offset rejected by client."]);
         assert_eq!(queue.metric("failed_dead_letters_total"), 3);
     });
 }
@@ -87,11 +90,11 @@ fn a_dead_letter_waits_for_its_topic_without_blocking_the_queue_and_survives_a_r
     let disk = run(&[], async |queue| {
         let mut member = queue.with_dead_letters(&["x"]).await;
         queue.disk.set_capacity_bytes_of("/data/dlq.t-0".as_ref(), Some(0));
-        member.say(0, 0, REJECT).await.unwrap();
+        member.acknowledge(0, 0, REJECT).await.unwrap();
         queue.produce(0, &["x"]).await;
-        assert_eq!(member.take(9).await, [(1, 1, 1)]);
-        member.say(1, 1, REJECT).await.unwrap();
-        queue.pass(120_000).await;
+        assert_eq!(member.acquire(9).await, [(1, 1, 1)]);
+        member.acknowledge(1, 1, REJECT).await.unwrap();
+        queue.sleep_ms(120_000).await;
         assert_eq!(
             queue.start_and_lag().await.0,
             0,
@@ -102,7 +105,7 @@ fn a_dead_letter_waits_for_its_topic_without_blocking_the_queue_and_survives_a_r
     run_on(disk, &[], async |queue| {
         queue.member("a").await;
         let letters = ["- t 0 0 g 1 Offset rejected by client.", "- t 0 1 g 1 Offset rejected by client."];
-        assert_eq!(queue.letters("dlq.t").await, letters);
+        assert_eq!(queue.read_dead_letters("dlq.t").await, letters);
         assert_eq!(queue.start_and_lag().await, (2, 0));
     });
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::{Buf, Bytes};
 use klamm_protocol::messages::fetch::AbortedTransaction;
 use klamm_protocol::records::{
-    self, BATCH_HEADER_BYTES, BatchHeader, RecordIter, ScanError, Scanned, Scratch,
+    self, BATCH_HEADER_BYTES, BatchHeader, RecordIter, ScanError, ScannedEntry, Scratch,
 };
 
 use super::settings::Settings;
@@ -18,15 +18,15 @@ use crate::records::Run;
 
 /// An offset, with the leader epoch of the preceding record, or -1 if that is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct OffsetAndEpoch {
     pub(crate) offset: i64,
     pub(crate) epoch: i32,
 }
 
-impl Mark {
+impl OffsetAndEpoch {
     /// Advances past the batch, even if it yields no records because it was compacted or is a transaction
     /// marker.
-    fn pass(&mut self, header: &BatchHeader, end: i64) {
+    fn advance_past(&mut self, header: &BatchHeader, end: i64) {
         if header.next_offset().0 > self.offset {
             *self = Self { offset: header.next_offset().0.min(end), epoch: header.leader_epoch.0 };
         }
@@ -38,13 +38,13 @@ pub(crate) struct Chunk {
     /// The broker ID and the request ID of the fetch.
     pub(crate) source: (i32, u64),
     pub(crate) size_bytes: usize,
-    rest: Bytes,
+    remaining: Bytes,
     /// The aborted transactions that have not been reached yet, sorted so that the earliest is last.
     aborted: Vec<AbortedTransaction>,
     /// The producers whose aborted transaction has been reached and has not ended yet.
-    aborting: BTreeSet<i64>,
+    aborted_producers: BTreeSet<i64>,
     /// The unread part of the batch that is being returned.
-    open: Option<(BatchHeader, Bytes)>,
+    current_batch: Option<(BatchHeader, Bytes)>,
 }
 
 impl Chunk {
@@ -59,39 +59,39 @@ impl Chunk {
             partition,
             source,
             size_bytes: bytes.len(),
-            rest: bytes,
+            remaining: bytes,
             aborted,
-            aborting: BTreeSet::new(),
-            open: None,
+            aborted_producers: BTreeSet::new(),
+            current_batch: None,
         }
     }
 
     /// Advances `position` past the last complete batch, reading only the batch headers.
-    pub(crate) fn skim(&self, mark: &mut Mark) {
-        for entry in records::scan_batches(&self.rest) {
-            let Ok(Scanned::Batch(batch)) = entry else { break };
-            mark.pass(&batch.header, i64::MAX);
+    pub(crate) fn advance_to_end(&self, position: &mut OffsetAndEpoch) {
+        for entry in records::scan_batches(&self.remaining) {
+            let Ok(ScannedEntry::Batch(batch)) = entry else { break };
+            position.advance_past(&batch.header, i64::MAX);
         }
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        self.rest.is_empty() && self.open.is_none()
+        self.remaining.is_empty() && self.current_batch.is_none()
     }
 
     /// Reads up to `count_max` records from one batch, starting at `next` and stopping before `end`, and
     /// advances `next` past them.
     pub(crate) fn read(
         &mut self,
-        next: &mut Mark,
+        next: &mut OffsetAndEpoch,
         end: i64,
         count_max: usize,
         settings: &Settings,
         scratch: &mut Scratch,
     ) -> Result<Option<Run>, Error> {
-        if self.open.is_none() {
-            self.open = self.unpack(next, end, settings, scratch)?;
+        if self.current_batch.is_none() {
+            self.current_batch = self.open_next_batch(next, end, settings, scratch)?;
         }
-        let Some((mut header, mut payload)) = self.open.take() else { return Ok(None) };
+        let Some((mut header, mut payload)) = self.current_batch.take() else { return Ok(None) };
         let mut records = RecordIter::new(&header, &payload);
         let mut span = 0..0;
         let mut count = 0;
@@ -121,20 +121,20 @@ impl Chunk {
             bytes: payload.slice(span.clone()),
             delivery_count: None,
         };
-        *next = Mark { offset, epoch: header.leader_epoch.0 };
+        *next = OffsetAndEpoch { offset, epoch: header.leader_epoch.0 };
         if header.record_count > 0 {
             payload.advance(span.end);
-            self.open = Some((header, payload));
+            self.current_batch = Some((header, payload));
         } else {
-            next.pass(&header, end);
+            next.advance_past(&header, end);
         }
         Ok((count > 0).then_some(run))
     }
 
     /// Validates and decompresses the next batch. Returns `None` if it has no records for this consumer.
-    fn unpack(
+    fn open_next_batch(
         &mut self,
-        next: &mut Mark,
+        next: &mut OffsetAndEpoch,
         end: i64,
         settings: &Settings,
         scratch: &mut Scratch,
@@ -145,9 +145,9 @@ impl Chunk {
             next_offset: last.max(next.offset).saturating_add(1),
             reason,
         };
-        let header = match records::scan_batches(&self.rest).next() {
-            Some(Ok(Scanned::Batch(batch))) => batch.header,
-            Some(Ok(Scanned::Legacy(entry))) => {
+        let header = match records::scan_batches(&self.remaining).next() {
+            Some(Ok(ScannedEntry::Batch(batch))) => batch.header,
+            Some(Ok(ScannedEntry::Legacy(entry))) => {
                 return Err(unreadable(
                     entry.offset.0,
                     "the batch uses a message format older than Kafka 0.11, which is not supported"
@@ -156,54 +156,55 @@ impl Chunk {
             }
             Some(Err(error @ ScanError::Invalid { .. })) => return Err(unreadable(0, error.to_string())),
             // A broker may truncate its response at the size limit, but never within the first batch.
-            Some(Err(error)) if self.rest.len() == self.size_bytes => {
+            Some(Err(error)) if self.remaining.len() == self.size_bytes => {
                 return Err(unreadable(0, error.to_string()));
             }
             Some(Err(_)) | None => {
-                self.rest.clear();
+                self.remaining.clear();
                 return Ok(None);
             }
         };
-        let mut batch = self.rest.split_to(header.batch_bytes as usize);
+        let mut batch = self.remaining.split_to(header.batch_bytes as usize);
         if settings.checks_crcs && !records::check_crc(&batch) {
             return Err(self.corrupt(*next, &header, "the batch failed its CRC check"));
         }
         batch.advance(BATCH_HEADER_BYTES);
-        if self.is_hidden(&header, &batch) || header.next_offset().0 <= next.offset {
-            next.pass(&header, end);
+        if self.should_skip(&header, &batch) || header.next_offset().0 <= next.offset {
+            next.advance_past(&header, end);
             return Ok(None);
         }
         let codec = header.attributes.compression().map_err(|error| self.corrupt(*next, &header, error))?;
-        let payload = records::decompress(codec, &batch, settings.unpacked_bytes_max, scratch);
+        let payload = records::decompress(codec, &batch, settings.decompressed_bytes_max, scratch);
         Ok(Some((header, payload.map_err(|error| self.corrupt(*next, &header, error))?)))
     }
 
     /// Returns whether the batch must be skipped because it is a transaction marker, is empty, or belongs to
     /// an aborted transaction.
-    fn is_hidden(&mut self, header: &BatchHeader, payload: &[u8]) -> bool {
-        while let Some(begun) = self.aborted.pop_if(|it| it.first_offset <= header.last_offset().0) {
-            self.aborting.insert(begun.producer_id);
+    fn should_skip(&mut self, header: &BatchHeader, payload: &[u8]) -> bool {
+        while let Some(transaction) = self.aborted.pop_if(|it| it.first_offset <= header.last_offset().0) {
+            self.aborted_producers.insert(transaction.producer_id);
         }
         if header.attributes.is_control() {
             // A marker's key consists of a version and a type. Type 0 is an abort marker.
             if let Some([_, _, 0, 0, ..]) =
                 RecordIter::new(header, payload).next().and_then(|record| record.ok()?.key)
             {
-                self.aborting.remove(&header.producer_id.0);
+                self.aborted_producers.remove(&header.producer_id.0);
             }
             return true;
         }
         header.record_count <= 0
-            || header.attributes.is_transactional() && self.aborting.contains(&header.producer_id.0)
+            || header.attributes.is_transactional() && self.aborted_producers.contains(&header.producer_id.0)
     }
 
-    fn corrupt(&self, next: Mark, header: &BatchHeader, reason: impl ToString) -> Error {
+    fn corrupt(&self, next: OffsetAndEpoch, header: &BatchHeader, reason: impl ToString) -> Error {
         // This header may itself be damaged, so prefer the base offset of the next batch.
-        let behind = BatchHeader::parse(&self.rest).map_or(header.next_offset(), |next| next.base_offset).0;
+        let after_batch =
+            BatchHeader::parse(&self.remaining).map_or(header.next_offset(), |next| next.base_offset).0;
         Error::Corrupt {
             partition: self.partition.clone(),
             offset: next.offset,
-            next_offset: behind.max(next.offset.saturating_add(1)),
+            next_offset: after_batch.max(next.offset.saturating_add(1)),
             reason: reason.to_string(),
         }
     }

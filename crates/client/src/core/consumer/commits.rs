@@ -20,14 +20,14 @@ use crate::core::promise::Promise;
 use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
 use crate::partition::{
-    CommittedOffset, Offsets, Partitions, TopicPartition, by_topic, numbers_by_topic, text,
+    CommittedOffset, Offsets, Partitions, TopicPartition, by_topic, indexes_by_topic, to_wire_str,
 };
 
-pub(crate) type Done = Arc<Promise<Result<(), Error>>>;
+pub(crate) type CommitPromise = Arc<Promise<Result<(), Error>>>;
 
 pub(crate) struct Commits {
-    waiting: Option<Merged>,
-    in_flight: Option<Merged>,
+    waiting: Option<MergedCommit>,
+    in_flight: Option<MergedCommit>,
     /// Whether a request is outstanding. This stays true even if its commit has timed out.
     is_busy: bool,
     timeout_ms: u64,
@@ -35,20 +35,20 @@ pub(crate) struct Commits {
     last_error: Option<Error>,
 }
 
-struct Merged {
+struct MergedCommit {
     offsets: Offsets,
-    since: MonoMs,
-    done: Vec<Done>,
+    queued_at: MonoMs,
+    promises: Vec<CommitPromise>,
 }
 
-impl Merged {
+impl MergedCommit {
     fn finish(self, result: Result<(), Error>) -> Offsets {
         if let Err(error) = &result
-            && self.done.iter().all(|done| Arc::strong_count(done) == 1)
+            && self.promises.iter().all(|done| Arc::strong_count(done) == 1)
         {
             tracing::warn!("offsets were not committed: {error}");
         }
-        self.done.iter().for_each(|done| done.keep(result.clone()));
+        self.promises.iter().for_each(|done| done.fulfill(result.clone()));
         if result.is_ok() { self.offsets } else { Offsets::new() }
     }
 }
@@ -59,15 +59,15 @@ impl Commits {
     }
 
     /// Queues a commit. Returns `None` if `offsets` is empty, because there is then nothing to wait for.
-    pub(crate) fn push(&mut self, now: MonoMs, offsets: Offsets) -> Option<Done> {
+    pub(crate) fn push(&mut self, now: MonoMs, offsets: Offsets) -> Option<CommitPromise> {
         offsets.first_key_value()?;
-        let waiting = self.waiting.get_or_insert_with(|| Merged {
+        let waiting = self.waiting.get_or_insert_with(|| MergedCommit {
             offsets: Offsets::new(),
-            since: now,
-            done: vec![Done::default()],
+            queued_at: now,
+            promises: vec![CommitPromise::default()],
         });
         waiting.offsets.extend(offsets);
-        waiting.done.last().cloned()
+        waiting.promises.last().cloned()
     }
 
     /// Returns the partitions that have an unfinished commit.
@@ -84,12 +84,14 @@ impl Commits {
 
     pub(crate) fn poll(&mut self, timer: &mut Timer, may_send: bool) -> Option<&Offsets> {
         for slot in [&mut self.in_flight, &mut self.waiting] {
-            if let Some(late) = slot.take_if(|merged| timer.is_due(merged.since.plus_ms(self.timeout_ms))) {
+            if let Some(expired) =
+                slot.take_if(|merged| timer.is_due(merged.queued_at.plus_ms(self.timeout_ms)))
+            {
                 let last = self
                     .last_error
                     .clone()
                     .or((!may_send).then(|| Error::NotAssigned("the group is rebalancing".to_owned())));
-                late.finish(Err(Error::timed_out("default.api.timeout.ms", self.timeout_ms, last)));
+                expired.finish(Err(Error::timed_out("default.api.timeout.ms", self.timeout_ms, last)));
             }
         }
         let next = self.waiting.take_if(|_| may_send && !self.is_busy && timer.is_due(self.backoff.until))?;
@@ -113,7 +115,7 @@ impl Commits {
         let Some(mut older) = self.in_flight.take() else { return };
         if let Some(newer) = self.waiting.take() {
             older.offsets.extend(newer.offsets);
-            older.done.extend(newer.done);
+            older.promises.extend(newer.promises);
         }
         self.waiting = Some(older);
     }
@@ -131,14 +133,14 @@ pub(crate) fn commit_request<'a>(
     group_id: WireStr,
     offsets: impl IntoIterator<Item = (&'a TopicPartition, &'a CommittedOffset)>,
 ) -> OffsetCommitRequest {
-    let partitions = offsets.into_iter().map(|(at, it)| {
+    let partitions = offsets.into_iter().map(|(topic_partition, it)| {
         (
-            at,
+            topic_partition,
             OffsetCommitRequestPartition {
-                partition_index: at.partition,
+                partition_index: topic_partition.partition,
                 committed_offset: it.offset,
                 committed_leader_epoch: it.leader_epoch.unwrap_or(-1),
-                committed_metadata: Some(text(&it.metadata)),
+                committed_metadata: Some(to_wire_str(&it.metadata)),
             },
         )
     });
@@ -155,9 +157,12 @@ pub(crate) fn commit_request<'a>(
 
 /// Builds one group's part of an `OffsetFetch` request. If `partitions` is `None`, it requests all
 /// partitions.
-pub(crate) fn lookup(group_id: WireStr, partitions: Option<&Partitions>) -> OffsetFetchRequestGroup {
+pub(crate) fn offset_fetch_group(
+    group_id: WireStr,
+    partitions: Option<&Partitions>,
+) -> OffsetFetchRequestGroup {
     let topics = partitions.map(|all| {
-        numbers_by_topic(all, |name, partition_indexes| OffsetFetchRequestTopics {
+        indexes_by_topic(all, |name, partition_indexes| OffsetFetchRequestTopics {
             name,
             partition_indexes,
             ..Default::default()
@@ -166,19 +171,22 @@ pub(crate) fn lookup(group_id: WireStr, partitions: Option<&Partitions>) -> Offs
     OffsetFetchRequestGroup { group_id, topics, ..Default::default() }
 }
 
-pub(crate) type Found = BTreeMap<TopicPartition, Result<Option<CommittedOffset>, Error>>;
+pub(crate) type FetchedOffsets = BTreeMap<TopicPartition, Result<Option<CommittedOffset>, Error>>;
 
-pub(crate) fn found(group_id: &str, answer: &OffsetFetchResponseGroup) -> Result<Found, Error> {
-    Error::check(answer.error_code, format_args!("group {group_id}"), None)?;
-    let partitions = answer.topics.iter().flat_map(|topic| {
+pub(crate) fn decode_fetched_offsets(
+    group_id: &str,
+    response: &OffsetFetchResponseGroup,
+) -> Result<FetchedOffsets, Error> {
+    Error::check(response.error_code, format_args!("group {group_id}"), None)?;
+    let partitions = response.topics.iter().flat_map(|topic| {
         topic.partitions.iter().map(|it| (TopicPartition::new(&topic.name, it.partition_index), it))
     });
-    let each = partitions.map(|(at, it)| {
+    let results = partitions.map(|(topic_partition, it)| {
         let leader_epoch = Some(it.committed_leader_epoch).filter(|epoch| *epoch >= 0);
         let metadata = it.metadata.as_deref().unwrap_or_default().to_owned();
         let offset = Some(CommittedOffset { offset: it.committed_offset, leader_epoch, metadata })
             .filter(|it| it.offset >= 0);
-        (at.clone(), Error::check(it.error_code, at, None).map(|()| offset))
+        (topic_partition.clone(), Error::check(it.error_code, topic_partition, None).map(|()| offset))
     });
-    Ok(each.collect_ordered())
+    Ok(results.collect_ordered())
 }

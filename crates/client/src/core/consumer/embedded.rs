@@ -9,8 +9,8 @@ use klamm_protocol::messages::consumer_protocol::{
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::{Decoder, Message, Source, WireStr, encode_versioned};
 
-use super::assignor::{Applicant, Assignor};
-use crate::partition::{Partitions, numbers_by_topic, of_topic, text};
+use super::assignor::{Assignor, MemberSubscription};
+use crate::partition::{Partitions, indexes_by_topic, to_wire_str, topic_partitions};
 
 const VERSION: i16 = 3;
 
@@ -20,52 +20,55 @@ const VERSION: i16 = 3;
 /// still owns.
 pub(crate) fn encode_subscription(
     assignor: Assignor,
-    me: &Applicant,
+    member: &MemberSubscription,
     owned: &Partitions,
     rack_id: Option<WireStr>,
 ) -> Bytes {
-    let generation = me.generation.to_be_bytes();
+    let generation = member.generation.to_be_bytes();
     let user_data = match assignor {
         Assignor::Range | Assignor::RoundRobin => None,
         // The user data holds the partitions of an encoded assignment, without that assignment's version and
         // user data.
-        Assignor::Sticky => {
-            Some(encode_assignment(&me.claims)).map(|all| [&all[2..all.len() - 4], &generation].concat())
-        }
+        Assignor::Sticky => Some(encode_assignment(&member.claimed_partitions))
+            .map(|all| [&all[2..all.len() - 4], &generation].concat()),
         Assignor::CooperativeSticky => Some(generation.to_vec()),
     };
     let subscription = Subscription {
-        topics: me.topics.iter().map(text).collect(),
+        topics: member.topics.iter().map(to_wire_str).collect(),
         user_data: user_data.map(Bytes::from),
-        owned_partitions: numbers_by_topic(owned, |topic, partitions| Owned { topic, partitions }),
-        generation_id: me.generation,
+        owned_partitions: indexes_by_topic(owned, |topic, partitions| Owned { topic, partitions }),
+        generation_id: member.generation,
         rack_id,
     };
     encode_versioned(&subscription, VERSION).unwrap_or_default()
 }
 
 /// Decodes a member's subscription. One that cannot be decoded is treated as empty.
-pub(crate) fn decode_subscription(assignor: Assignor, bytes: Bytes) -> Applicant {
+pub(crate) fn decode_subscription(assignor: Assignor, bytes: Bytes) -> MemberSubscription {
     let it: Subscription = decode(bytes).unwrap_or_default();
-    let mut claims: Partitions =
-        it.owned_partitions.into_iter().flat_map(|it| of_topic(&it.topic, it.partitions)).collect_ordered();
+    let mut claims: Partitions = it
+        .owned_partitions
+        .into_iter()
+        .flat_map(|it| topic_partitions(&it.topic, it.partitions))
+        .collect_ordered();
     let data = it.user_data.unwrap_or_default();
     if assignor == Assignor::Sticky {
-        claims = flat(decoder(data.clone()).array(false, 0).unwrap_or_default());
+        claims = flatten_partitions(decoder(data.clone()).array(false, 0).unwrap_or_default());
     }
     // Before version 2, both Java and librdkafka put the generation at the end of the user data.
-    let of_data = data.last_chunk().filter(|_| it.generation_id < 0).map(|bytes| i32::from_be_bytes(*bytes));
-    Applicant {
+    let generation_in_user_data =
+        data.last_chunk().filter(|_| it.generation_id < 0).map(|bytes| i32::from_be_bytes(*bytes));
+    MemberSubscription {
         topics: it.topics.iter().map(|topic| topic.as_str().into()).collect_ordered(),
-        claims,
-        generation: of_data.unwrap_or(it.generation_id),
-        ..Applicant::default()
+        claimed_partitions: claims,
+        generation: generation_in_user_data.unwrap_or(it.generation_id),
+        ..MemberSubscription::default()
     }
 }
 
 pub(crate) fn encode_assignment(partitions: &Partitions) -> Bytes {
     let assigned_partitions =
-        numbers_by_topic(partitions, |topic, partitions| Assigned { topic, partitions });
+        indexes_by_topic(partitions, |topic, partitions| Assigned { topic, partitions });
     encode_versioned(&Assignment { assigned_partitions, user_data: None }, VERSION).unwrap_or_default()
 }
 
@@ -74,12 +77,12 @@ pub(crate) fn decode_assignment(bytes: Bytes) -> Option<Partitions> {
     if bytes.is_empty() {
         Some(Partitions::new())
     } else {
-        decode(bytes).map(|it: Assignment| flat(it.assigned_partitions))
+        decode(bytes).map(|it: Assignment| flatten_partitions(it.assigned_partitions))
     }
 }
 
-fn flat(topics: Vec<Assigned>) -> Partitions {
-    topics.into_iter().flat_map(|it| of_topic(&it.topic, it.partitions)).collect_ordered()
+fn flatten_partitions(topics: Vec<Assigned>) -> Partitions {
+    topics.into_iter().flat_map(|it| topic_partitions(&it.topic, it.partitions)).collect_ordered()
 }
 
 /// Decodes a versioned message. Later versions only append fields, so they are read as the newest known

@@ -10,7 +10,7 @@ use klamm_protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, 
 use crate::partition::{TopicPartition, by_topic};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct FetchTarget {
     pub(crate) topic_id: Uuid,
     pub(crate) offset: i64,
     pub(crate) leader_epoch: i32,
@@ -21,9 +21,9 @@ pub(crate) struct Session {
     pub(crate) id: i32,
     /// The session epoch. Sending 0 requests a new session that replaces this one.
     epoch: i32,
-    pub(crate) partitions: BTreeMap<TopicPartition, Wanted>,
-    has_ids: bool,
-    turn: usize,
+    pub(crate) partitions: BTreeMap<TopicPartition, FetchTarget>,
+    uses_topic_ids: bool,
+    rotation: usize,
 }
 
 impl Session {
@@ -31,26 +31,28 @@ impl Session {
     /// and later identify topics by ID.
     pub(crate) fn request(
         &mut self,
-        wanted: BTreeMap<TopicPartition, Wanted>,
+        wanted: BTreeMap<TopicPartition, FetchTarget>,
         partition_max_bytes: i32,
     ) -> (FetchRequest, i16) {
-        let has_ids = wanted.values().all(|it| it.topic_id != Uuid::ZERO);
-        let mut changed: Vec<_> =
-            wanted.iter().filter(|(at, it)| self.partitions.get(at) != Some(it)).collect();
-        let is_new_topic = changed
+        let uses_topic_ids = wanted.values().all(|it| it.topic_id != Uuid::ZERO);
+        let mut changed: Vec<_> = wanted
             .iter()
-            .any(|(at, it)| self.partitions.get(at).is_some_and(|old| old.topic_id != it.topic_id));
-        if self.epoch == 0 || is_new_topic || has_ids != self.has_ids {
+            .filter(|(topic_partition, it)| self.partitions.get(topic_partition) != Some(it))
+            .collect();
+        let is_new_topic = changed.iter().any(|(topic_partition, it)| {
+            self.partitions.get(topic_partition).is_some_and(|old| old.topic_id != it.topic_id)
+        });
+        if self.epoch == 0 || is_new_topic || uses_topic_ids != self.uses_topic_ids {
             self.epoch = 0;
-            self.turn += 1;
+            self.rotation += 1;
             changed = wanted.iter().collect();
             self.partitions.clear();
             // A broker fills its response in request order, and without a session it does not rotate the
             // partitions itself.
-            changed.rotate_left(self.turn % wanted.len());
+            changed.rotate_left(self.rotation % wanted.len());
         }
-        let partition = |(at, it): (&TopicPartition, &Wanted)| FetchPartition {
-            partition: at.partition,
+        let partition = |(topic_partition, it): (&TopicPartition, &FetchTarget)| FetchPartition {
+            partition: topic_partition.partition,
             current_leader_epoch: it.leader_epoch,
             fetch_offset: it.offset,
             partition_max_bytes,
@@ -61,14 +63,18 @@ impl Session {
             topic_id: all[0].1.topic_id,
             partitions: all.into_iter().map(partition).collect(),
         });
-        let gone = self.partitions.iter().filter(|(at, _)| !wanted.contains_key(at)).map(|it| (it.0, it));
-        let forgotten_topics_data = by_topic(gone, |topic, all| ForgottenTopic {
+        let removed = self
+            .partitions
+            .iter()
+            .filter(|(topic_partition, _)| !wanted.contains_key(topic_partition))
+            .map(|it| (it.0, it));
+        let forgotten_topics_data = by_topic(removed, |topic, all| ForgottenTopic {
             topic,
             topic_id: all[0].1.topic_id,
             partitions: all.iter().map(|it| it.0.partition).collect(),
         });
         self.partitions = wanted;
-        self.has_ids = has_ids;
+        self.uses_topic_ids = uses_topic_ids;
         let request = FetchRequest {
             session_id: self.id,
             session_epoch: self.epoch,
@@ -76,11 +82,11 @@ impl Session {
             forgotten_topics_data,
             ..Default::default()
         };
-        (request, if has_ids { i16::MAX } else { 12 })
+        (request, if uses_topic_ids { i16::MAX } else { 12 })
     }
 
     /// Updates the session from a response. `session_id` is `None` if the request failed.
-    pub(crate) fn handle_answer(&mut self, session_id: Option<i32>) {
+    pub(crate) fn handle_response(&mut self, session_id: Option<i32>) {
         match session_id {
             None | Some(0) => self.epoch = 0,
             Some(id) => {
@@ -104,15 +110,15 @@ mod tests {
         ) {
             let mut session = Session::default();
             let mut known = BTreeMap::new();
-            for (offsets, id, answer) in steps {
-                let wanted = offsets.iter().map(|(index, offset)| (TopicPartition::new("t", *index), Wanted { topic_id: Uuid(id), offset: *offset, leader_epoch: 0 }));
+            for (offsets, id, response) in steps {
+                let wanted = offsets.iter().map(|(index, offset)| (TopicPartition::new("t", *index), FetchTarget { topic_id: Uuid(id), offset: *offset, leader_epoch: 0 }));
                 let (request, _) = session.request(wanted.collect(), 1);
                 known.retain(|(id, index), _| request.session_epoch != 0 && !request.forgotten_topics_data.iter().any(|it| it.topic_id == *id && it.partitions.contains(index)));
                 for (topic, it) in request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it))) {
                     prop_assert_ne!(known.insert((topic.topic_id, it.partition), it.fetch_offset), Some(it.fetch_offset));
                 }
                 prop_assert_eq!(&known, &offsets.into_iter().map(|(index, offset)| ((Uuid(id), index), offset)).collect());
-                session.handle_answer(answer);
+                session.handle_response(response);
             }
         }
     }

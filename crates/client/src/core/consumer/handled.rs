@@ -22,12 +22,12 @@ pub(crate) enum Tracking {
 
 /// The batches that the application may still be working on.
 #[derive(Default)]
-pub(crate) struct HandedOut {
+pub(crate) struct ReturnedBatches {
     pub(crate) tracking: Tracking,
     batches: Vec<Records>,
 }
 
-impl HandedOut {
+impl ReturnedBatches {
     pub(crate) fn push(&mut self, records: &Records) {
         if self.tracking != Tracking::Records {
             self.batches.push(records.clone());

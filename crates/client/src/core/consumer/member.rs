@@ -24,7 +24,7 @@ use super::settings::Settings;
 use crate::core::metadata::View;
 use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
-use crate::partition::{Partitions, of_topic};
+use crate::partition::{Partitions, topic_partitions};
 
 #[derive(Debug)]
 pub(crate) enum Request {
@@ -35,7 +35,7 @@ pub(crate) enum Request {
     Consumer(consumer_group_heartbeat::ConsumerGroupHeartbeatRequest),
 }
 
-pub(crate) enum Answer {
+pub(crate) enum MemberResponse {
     Join(join_group::JoinGroupResponse),
     Sync(sync_group::SyncGroupResponse),
     /// The error code of a `Heartbeat` or `LeaveGroup` response.
@@ -75,10 +75,10 @@ pub(crate) struct Member {
     is_active: bool,
     is_leaving: bool,
     /// The ID and send time of the request in flight. Responses to any other request are ignored.
-    asked: Option<(u64, MonoMs)>,
+    in_flight: Option<(u64, MonoMs)>,
     request_count: u64,
     /// The send time of the last request that the coordinator accepted as a sign of life.
-    seen_at: MonoMs,
+    last_heartbeat_at: MonoMs,
     backoff: Backoff,
     classic: classic::State,
     consumer: consumer::State,
@@ -86,13 +86,13 @@ pub(crate) struct Member {
 
 /// How many times the member tries to leave its group. This is enough to find a coordinator that has moved;
 /// after that, the session timeout removes the member.
-pub(crate) const LEAVE_TRIES: u32 = 3;
+pub(crate) const LEAVE_ATTEMPTS_MAX: u32 = 3;
 
 impl Member {
     /// Creates a member. Under KIP-848, `generated_id` is its member ID for its whole lifetime (KIP-1082).
-    pub(crate) fn new(settings: Arc<Settings>, backoff: Backoff, own_id: String) -> Self {
+    pub(crate) fn new(settings: Arc<Settings>, backoff: Backoff, generated_id: String) -> Self {
         Self {
-            member_id: if settings.is_classic { WireStr::default() } else { own_id.into() },
+            member_id: if settings.is_classic { WireStr::default() } else { generated_id.into() },
             settings,
             backoff,
             subscription: None,
@@ -105,9 +105,9 @@ impl Member {
             error: None,
             is_active: false,
             is_leaving: false,
-            asked: None,
+            in_flight: None,
             request_count: 0,
-            seen_at: MonoMs(0),
+            last_heartbeat_at: MonoMs(0),
             classic: classic::State::default(),
             consumer: consumer::State::default(),
         }
@@ -129,14 +129,14 @@ impl Member {
     pub(crate) fn leave(&mut self) {
         if std::mem::take(&mut self.is_active) {
             // A static member of a classic group does not send `LeaveGroup`, so that it keeps its membership.
-            let is_silent =
+            let skips_leave_request =
                 self.member_id.is_empty() || self.settings.is_classic && self.settings.instance_id.is_some();
-            self.is_leaving = self.settings.group_id.is_some() && !is_silent;
+            self.is_leaving = self.settings.group_id.is_some() && !skips_leave_request;
             if self.is_leaving {
                 tracing::info!(group = %self.group_id(), "leaving the group");
             }
             self.backoff.reset();
-            self.lose();
+            self.lose_membership();
         }
     }
 
@@ -144,23 +144,23 @@ impl Member {
     /// `None` if no request is needed.
     pub(crate) fn leave_request(&mut self, now: MonoMs, view: &View) -> Option<Request> {
         self.leave();
-        self.asked = None;
+        self.in_flight = None;
         self.backoff.reset();
         self.poll(&mut Timer::at(now), view).map(|(_, request)| request)
     }
 
-    pub(crate) fn lose(&mut self) {
+    pub(crate) fn lose_membership(&mut self) {
         self.lost.append(&mut self.owned);
         self.generation = -1;
         self.target = None;
         self.assigned = None;
-        self.asked = None;
+        self.in_flight = None;
         self.classic = Default::default();
         self.consumer = Default::default();
     }
 
     /// Returns the member ID and generation to use in a commit, or `None` while they are about to change.
-    pub(crate) fn credentials(&self) -> Option<(WireStr, i32)> {
+    pub(crate) fn commit_identity(&self) -> Option<(WireStr, i32)> {
         match self.subscription {
             None => Some((WireStr::default(), -1)),
             Some(_) => (self.generation >= 0 && !self.classic.is_joining())
@@ -169,8 +169,8 @@ impl Member {
     }
 
     /// Returns the topics whose metadata the member needs. A group leader needs the topics of all members.
-    pub(crate) fn watched(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.subscription.iter().flat_map(|it| &it.topics).chain(self.classic.led.keys())
+    pub(crate) fn watched_topics(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.subscription.iter().flat_map(|it| &it.topics).chain(self.classic.group_topics.keys())
     }
 
     /// Resolves the subscription against `view`. Call this when the view or the subscription changes.
@@ -184,30 +184,37 @@ impl Member {
         self.topics = topics.iter().chain(matching).cloned().collect_ordered();
         match self.settings.group_id {
             None if self.knows_topics(view) => {
-                let all =
-                    self.topics.iter().flat_map(|topic| of_topic(topic, 0..view.partition_count(topic)));
+                let all = self
+                    .topics
+                    .iter()
+                    .flat_map(|topic| topic_partitions(topic, 0..view.partition_count(topic)));
                 // Keep the owned partitions: a lagging broker may not know a topic yet, and that must not
                 // discard its positions.
-                self.aim_at(
-                    all.chain(self.owned.iter().filter(|at| self.topics.contains(&at.topic)).cloned())
-                        .collect_ordered(),
+                self.set_assignment(
+                    all.chain(
+                        self.owned
+                            .iter()
+                            .filter(|topic_partition| self.topics.contains(&topic_partition.topic))
+                            .cloned(),
+                    )
+                    .collect_ordered(),
                 );
             }
-            Some(_) if !self.settings.is_classic => self.resolve(view),
+            Some(_) if !self.settings.is_classic => self.resolve_assignment(view),
             _ => {}
         }
     }
 
     fn knows_topics(&self, view: &View) -> bool {
         let has_pattern = self.subscription.as_ref().is_some_and(|it| it.pattern.is_some());
-        (view.has_all_topics || !has_pattern) && self.watched().all(|topic| view.tells_of(topic))
+        (view.has_all_topics || !has_pattern) && self.watched_topics().all(|topic| view.has_result_for(topic))
     }
 
     pub(crate) fn lacks_metadata(&self, view: &View) -> bool {
-        self.consumer.has_unknown_ids || self.watched().any(|topic| !view.topics.contains_key(topic))
+        self.consumer.has_unknown_ids || self.watched_topics().any(|topic| !view.topics.contains_key(topic))
     }
 
-    fn aim_at(&mut self, partitions: Partitions) {
+    fn set_assignment(&mut self, partitions: Partitions) {
         if self.assigned.as_ref() != Some(&partitions) {
             self.assigned = Some(partitions.clone());
             self.target = Some(Target { partitions, is_assignment: true });
@@ -217,21 +224,24 @@ impl Member {
     /// Gives up the membership if the session has timed out, because the coordinator may have reassigned the
     /// partitions.
     pub(crate) fn expire(&mut self, timer: &mut Timer) {
-        let waits_at_coordinator = self.classic.is_joining() && self.asked.is_some();
+        let waits_at_coordinator = self.classic.is_joining() && self.in_flight.is_some();
         let session_ms = self.settings.session_timeout_ms.max(3 * self.consumer.interval_ms);
-        if self.generation >= 0 && !waits_at_coordinator && timer.is_due(self.seen_at.plus_ms(session_ms)) {
+        if self.generation >= 0
+            && !waits_at_coordinator
+            && timer.is_due(self.last_heartbeat_at.plus_ms(session_ms))
+        {
             tracing::warn!(
                 "group {}: no heartbeat succeeded for {session_ms} ms, so this consumer has lost its \
                  partitions",
                 self.group_id()
             );
-            self.lose();
+            self.lose_membership();
         }
     }
 
     pub(crate) fn poll(&mut self, timer: &mut Timer, view: &View) -> Option<(u64, Request)> {
         self.expire(timer);
-        if !self.is_in_group() || self.asked.is_some() || !timer.is_due(self.backoff.until) {
+        if !self.is_in_group() || self.in_flight.is_some() || !timer.is_due(self.backoff.until) {
             return None;
         }
         let request = if self.settings.is_classic {
@@ -240,29 +250,29 @@ impl Member {
             self.poll_consumer(timer)
         }?;
         self.request_count += 1;
-        self.asked = Some((self.request_count, timer.now));
+        self.in_flight = Some((self.request_count, timer.now));
         Some((self.request_count, request))
     }
 
-    pub(crate) fn handle_answer(
+    pub(crate) fn handle_response(
         &mut self,
         now: MonoMs,
-        number: u64,
-        answer: Result<Answer, Error>,
+        request_id: u64,
+        response: Result<MemberResponse, Error>,
         view: &View,
     ) {
-        let Some((_, sent_at)) = self.asked.take_if(|asked| asked.0 == number) else { return };
-        let outcome = answer.and_then(|answer| match answer {
-            Answer::Code(code) if self.is_leaving => self.check(code, None),
-            Answer::Consumer(answer) if self.is_leaving => self.check(answer.error_code, None),
-            Answer::Join(answer) => self.handle_joined(now, answer),
-            Answer::Sync(answer) => self.handle_synced(now, answer),
-            Answer::Code(code) => self.handle_heartbeat(code),
-            Answer::Consumer(answer) => self.handle_consumer(answer, view),
+        let Some((_, sent_at)) = self.in_flight.take_if(|request| request.0 == request_id) else { return };
+        let outcome = response.and_then(|response| match response {
+            MemberResponse::Code(code) if self.is_leaving => self.check(code, None),
+            MemberResponse::Consumer(response) if self.is_leaving => self.check(response.error_code, None),
+            MemberResponse::Join(response) => self.handle_joined(now, response),
+            MemberResponse::Sync(response) => self.handle_synced(now, response),
+            MemberResponse::Code(code) => self.handle_heartbeat(code),
+            MemberResponse::Consumer(response) => self.handle_consumer_heartbeat(response, view),
         });
         if self.is_leaving {
-            self.is_leaving =
-                outcome.is_err_and(|error| error.is_retriable()) && self.backoff.failures() + 1 < LEAVE_TRIES;
+            self.is_leaving = outcome.is_err_and(|error| error.is_retriable())
+                && self.backoff.failures() + 1 < LEAVE_ATTEMPTS_MAX;
             self.backoff.fail(now);
             if !self.is_leaving && self.settings.is_classic {
                 self.member_id = WireStr::default();
@@ -270,32 +280,34 @@ impl Member {
             return;
         }
         let Err(error) = outcome else {
-            self.seen_at = self.seen_at.max(sent_at);
+            self.last_heartbeat_at = self.last_heartbeat_at.max(sent_at);
             return self.backoff.reset();
         };
         tracing::info!(group = %self.group_id(), %error, "a membership request failed and will be retried");
         self.backoff.fail(now);
         self.consumer.sent = None;
-        if !self.handle_refusal(&error) && !error.is_retriable() {
+        if !self.handle_membership_error(&error) && !error.is_retriable() {
             self.error = Some(error);
         }
     }
 
     /// Updates the membership after an error from the coordinator, including the error of a commit. Returns
     /// false if the error does not concern the membership.
-    pub(crate) fn handle_refusal(&mut self, error: &Error) -> bool {
+    pub(crate) fn handle_membership_error(&mut self, error: &Error) -> bool {
         match error.wire_code() {
             Code::RebalanceInProgress => self.classic.must_rejoin = true,
             Code::UnknownMemberId if self.settings.is_classic => {
                 self.member_id = WireStr::default();
-                self.lose();
+                self.lose_membership();
             }
-            Code::UnknownMemberId | Code::IllegalGeneration | Code::FencedMemberEpoch => self.lose(),
-            Code::GroupIdNotFound if self.generation > 0 => self.lose(),
+            Code::UnknownMemberId | Code::IllegalGeneration | Code::FencedMemberEpoch => {
+                self.lose_membership()
+            }
+            Code::GroupIdNotFound if self.generation > 0 => self.lose_membership(),
             Code::FencedInstanceId | Code::UnreleasedInstanceId => {
                 self.is_active = false;
                 self.error = Some(Error::Failed(Box::new(error.clone())));
-                self.lose();
+                self.lose_membership();
             }
             _ => return false,
         }

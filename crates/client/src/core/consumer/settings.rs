@@ -3,9 +3,9 @@
 use klamm_protocol::wire::WireStr;
 
 use super::assignor::Assignor;
-use crate::config::{Values, iso_duration_ms};
+use crate::config::{ConfigValues, iso_duration_ms};
 use crate::error::Error;
-use crate::partition::text;
+use crate::partition::to_wire_str;
 
 /// The policy of `auto.offset.reset`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,23 +38,23 @@ pub(crate) struct Settings {
     pub(crate) fetch_bytes_max: usize,
     pub(crate) partition_bytes_max: i32,
     pub(crate) buffer_bytes: usize,
-    pub(crate) unpacked_bytes_max: usize,
+    pub(crate) decompressed_bytes_max: usize,
     pub(crate) metadata_age_ms_max: u64,
     pub(crate) request_timeout_ms: i32,
     pub(crate) api_timeout_ms: u64,
 }
 
 impl Settings {
-    pub(crate) fn of(values: &Values) -> Result<Self, Error> {
+    pub(crate) fn from_values(values: &ConfigValues) -> Result<Self, Error> {
         let protocol = values.text("group.protocol");
-        let group_id = values.optional("group.id").map(text);
+        let group_id = values.optional("group.id").map(to_wire_str);
         let strategy = "partition.assignment.strategy";
-        let foreign: &[_] = if protocol == "classic" {
+        let inapplicable: &[_] = if protocol == "classic" {
             &["group.remote.assignor"]
         } else {
             &["session.timeout.ms", "heartbeat.interval.ms", strategy]
         };
-        if let Some(key) = foreign.iter().find(|key| values.is_given(key)) {
+        if let Some(key) = inapplicable.iter().find(|key| values.is_set(key)) {
             return Err(
                 values.error(key, format!("does not apply with group.protocol={protocol}; remove it"))
             );
@@ -93,22 +93,22 @@ impl Settings {
             session_timeout_ms,
             heartbeat_interval_ms,
             reset,
-            instance_id: values.optional("group.instance.id").map(text),
+            instance_id: values.optional("group.instance.id").map(to_wire_str),
             is_classic: protocol == "classic",
-            assignors: values.list(strategy).filter_map(Assignor::named).collect(),
-            remote_assignor: values.optional("group.remote.assignor").map(text),
+            assignors: values.list(strategy).filter_map(Assignor::from_name).collect(),
+            remote_assignor: values.optional("group.remote.assignor").map(to_wire_str),
             poll_interval_ms_max: values.number("max.poll.interval.ms"),
             poll_records_max: values.number("max.poll.records"),
             reads_committed: values.text("isolation.level") == "read_committed",
             checks_crcs: values.flag("check.crcs"),
             excludes_internal: values.flag("exclude.internal.topics"),
-            rack: values.optional("client.rack").map(text),
+            rack: values.optional("client.rack").map(to_wire_str),
             fetch_bytes_min: values.number("fetch.min.bytes"),
             fetch_wait_ms_max: values.number("fetch.max.wait.ms"),
             fetch_bytes_max: values.number("fetch.max.bytes"),
             partition_bytes_max: values.number("max.partition.fetch.bytes"),
             buffer_bytes: values.number("klamm.fetch.buffer.bytes"),
-            unpacked_bytes_max: values.number("receive.message.max.bytes"),
+            decompressed_bytes_max: values.number("receive.message.max.bytes"),
             metadata_age_ms_max: values.number("metadata.max.age.ms"),
             request_timeout_ms: values.number("request.timeout.ms"),
             api_timeout_ms: values.number("default.api.timeout.ms"),

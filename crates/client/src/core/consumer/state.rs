@@ -20,13 +20,13 @@ use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::{MonoMs, WallMs};
 use klamm_protocol::wire::WireStr;
 
-pub(crate) use self::transactional::Ending;
-use super::chunk::Mark;
-use super::commits::{self, Commits, Done};
-use super::contact::Contact;
+pub(crate) use self::transactional::TransactionOutcome;
+use super::chunk::OffsetAndEpoch;
+use super::commits::{self, CommitPromise, Commits};
 use super::fetcher::{self, Fetcher};
 use super::member::{self, Member, Subscription};
 use super::positions::{Positions, Stage};
+use super::reachability::Reachability;
 use super::settings::Settings;
 use crate::core::metadata::{View, check_topic_name};
 use crate::core::timing::{Backoff, Timer};
@@ -36,7 +36,7 @@ use crate::records::Records;
 
 /// The interval at which unchanged offsets are committed again. Offsets that no active group membership
 /// protects would otherwise expire.
-const RECOMMIT_MS: u64 = 3_600_000;
+const RECOMMIT_INTERVAL_MS: u64 = 3_600_000;
 
 /// An event returned by [`Consumer::next`](crate::Consumer::next): either records, or a change to the
 /// consumer's partitions.
@@ -88,13 +88,13 @@ pub(crate) struct Core {
     /// When the last poll ended, or `None` during a poll.
     polled_at: Option<MonoMs>,
     /// True between `assign` or an `Assigned` event and the next poll, while the application may still seek.
-    is_placing: bool,
+    awaits_seek: bool,
     pub(crate) auto_commit_ms: Option<u64>,
-    commits_at: MonoMs,
-    recommits_at: MonoMs,
-    wanted: (BTreeSet<Arc<str>>, bool),
-    told_missing: BTreeSet<Arc<str>>,
-    contact: Contact,
+    next_commit_at: MonoMs,
+    next_recommit_at: MonoMs,
+    wanted_topics: (BTreeSet<Arc<str>>, bool),
+    reported_missing: BTreeSet<Arc<str>>,
+    reachability: Reachability,
     failed: Option<Error>,
     pub(crate) is_stopped: bool,
     pub(crate) is_closing: bool,
@@ -111,18 +111,18 @@ impl Core {
             member: Member::new(settings.clone(), backoff.clone(), Uuid::from_random(random).to_string()),
             commits: Commits::new(settings.api_timeout_ms, backoff),
             auto_commit_ms: settings.auto_commit_ms,
-            contact: Contact::new(settings.api_timeout_ms),
+            reachability: Reachability::new(settings.api_timeout_ms),
             settings,
             revoking: None,
             lost: Partitions::new(),
             is_tainted: false,
             is_rewound: false,
             polled_at: None,
-            is_placing: false,
-            commits_at: MonoMs(0),
-            recommits_at: MonoMs(0),
-            wanted: Default::default(),
-            told_missing: BTreeSet::new(),
+            awaits_seek: false,
+            next_commit_at: MonoMs(0),
+            next_recommit_at: MonoMs(0),
+            wanted_topics: Default::default(),
+            reported_missing: BTreeSet::new(),
             failed: None,
             is_stopped: false,
             is_closing: false,
@@ -137,8 +137,8 @@ impl Core {
         &mut self.fetcher.positions
     }
 
-    pub(crate) fn count(&mut self, name: &'static str, more: usize) {
-        *self.counts.entry(name).or_default() += more as u64;
+    pub(crate) fn count(&mut self, name: &'static str, amount: usize) {
+        *self.counts.entry(name).or_default() += amount as u64;
     }
 
     pub(crate) fn subscribe(&mut self, subscription: Subscription) -> Result<(), Error> {
@@ -159,31 +159,44 @@ impl Core {
                 "cannot assign partitions manually: this consumer has a subscription".to_owned(),
             ));
         }
-        partitions.iter().try_for_each(|at| check_topic_name(&at.topic))?;
+        partitions.iter().try_for_each(|topic_partition| check_topic_name(&topic_partition.topic))?;
         self.commit_handled(now);
-        let gone =
-            self.positions().cursors.keys().filter(|at| !partitions.contains(at)).cloned().collect_ordered();
-        self.remove(&gone);
+        let removed = self
+            .positions()
+            .cursors
+            .keys()
+            .filter(|topic_partition| !partitions.contains(topic_partition))
+            .cloned()
+            .collect_ordered();
+        self.remove(&removed);
         self.add(&partitions);
         Ok(())
     }
 
     fn add(&mut self, partitions: &Partitions) {
-        partitions.iter().for_each(|at| self.positions().add(at.clone()));
-        self.fetcher.find_leaders();
-        self.is_placing = true;
+        partitions.iter().for_each(|topic_partition| self.positions().add(topic_partition.clone()));
+        self.fetcher.update_leaders();
+        self.awaits_seek = true;
     }
 
     fn remove(&mut self, partitions: &Partitions) {
-        for at in partitions {
-            self.is_tainted |= self.positions().remove(at).is_some_and(|cursor| cursor.dirty_from.is_some());
-            self.member.owned.remove(at);
+        for topic_partition in partitions {
+            self.is_tainted |= self
+                .positions()
+                .remove(topic_partition)
+                .is_some_and(|cursor| cursor.uncommitted_from.is_some());
+            self.member.owned.remove(topic_partition);
         }
     }
 
-    pub(crate) fn set_paused(&mut self, at: &TopicPartition, is_paused: bool) -> Result<(), Error> {
-        let is_going = self.revoking.as_ref().is_some_and(|(going, _)| going.contains(at));
-        self.positions().cursor(at).map(|cursor| cursor.is_paused = is_paused || is_going)
+    pub(crate) fn set_paused(
+        &mut self,
+        topic_partition: &TopicPartition,
+        is_paused: bool,
+    ) -> Result<(), Error> {
+        let is_revoking =
+            self.revoking.as_ref().is_some_and(|(revoked, _)| revoked.contains(topic_partition));
+        self.positions().cursor(topic_partition).map(|cursor| cursor.is_paused = is_paused || is_revoking)
     }
 
     /// Begins a poll by the application, and returns the event or error, if any, that must precede further
@@ -193,9 +206,9 @@ impl Core {
         self.expire(&mut Timer::at(now));
         self.polled_at = None;
         self.is_rewound = false;
-        self.positions().handed_out.begin_poll();
+        self.positions().returned.begin_poll();
         self.positions().mark_handled();
-        self.needs_poll |= std::mem::take(&mut self.is_placing);
+        self.needs_poll |= std::mem::take(&mut self.awaits_seek);
         if !self.lost.is_empty() {
             return Ok(Some(Event::Lost(std::mem::take(&mut self.lost))));
         }
@@ -220,13 +233,13 @@ impl Core {
             }
             return None;
         }
-        let going = &self.member.owned - &self.member.target.as_ref()?.partitions;
+        let revoked = &self.member.owned - &self.member.target.as_ref()?.partitions;
         self.needs_poll = true;
-        if !going.is_empty() {
-            going.iter().for_each(|at| _ = self.set_paused(at, true));
-            tracing::info!(group = self.group_name(), partitions = ?going, "revoking partitions");
-            self.revoking = Some((going.clone(), false));
-            return Some(Event::Revoking(going));
+        if !revoked.is_empty() {
+            revoked.iter().for_each(|topic_partition| _ = self.set_paused(topic_partition, true));
+            tracing::info!(group = self.group_name(), partitions = ?revoked, "revoking partitions");
+            self.revoking = Some((revoked.clone(), false));
+            return Some(Event::Revoking(revoked));
         }
         let target = self.member.target.take().filter(|target| target.is_assignment)?;
         let new = &target.partitions - &self.member.owned;
@@ -246,7 +259,7 @@ impl Core {
     fn expire(&mut self, timer: &mut Timer) {
         let limit_ms = self.settings.poll_interval_ms_max;
         if self.member.is_in_group()
-            && self.polled_at.take_if(|at| timer.is_due(at.plus_ms(limit_ms))).is_some()
+            && self.polled_at.take_if(|polled_at| timer.is_due(polled_at.plus_ms(limit_ms))).is_some()
         {
             tracing::warn!(
                 "the consumer did not poll for {limit_ms} ms (max.poll.interval.ms), so it is leaving \
@@ -256,10 +269,10 @@ impl Core {
             self.needs_poll = true;
         }
         self.member.expire(timer);
-        self.follow_member();
+        self.apply_membership_changes();
     }
 
-    fn follow_member(&mut self) {
+    fn apply_membership_changes(&mut self) {
         match self.member.error.take() {
             Some(error @ Error::Failed(_)) => self.failed = Some(error),
             Some(error) => self.positions().report(error),
@@ -271,10 +284,10 @@ impl Core {
                 tracing::info!(group = self.group_name(), partitions = ?lost, "partitions lost");
             }
             self.remove(&lost);
-            self.commits.fail_all(&self.failed.clone().unwrap_or_else(gone_on));
+            self.commits.fail_all(&self.failed.clone().unwrap_or_else(partitions_lost_error));
             // The application has already released these partitions, so do not report them as lost.
-            if let Some((going, true)) = self.revoking.take() {
-                lost = &lost - &going;
+            if let Some((revoked, true)) = self.revoking.take() {
+                lost = &lost - &revoked;
             }
             self.lost.append(&mut lost);
             self.needs_poll = true;
@@ -282,30 +295,39 @@ impl Core {
     }
 
     /// Queues a commit of `offsets`, or of all records that were returned if it is `None`.
-    pub(crate) fn commit(&mut self, now: MonoMs, offsets: Option<Offsets>) -> Result<Option<Done>, Error> {
+    pub(crate) fn commit(
+        &mut self,
+        now: MonoMs,
+        offsets: Option<Offsets>,
+    ) -> Result<Option<CommitPromise>, Error> {
         self.group_id()?;
         self.check_member()?;
-        for (at, it) in offsets.iter().flatten() {
-            if let Ok(cursor) = self.positions().cursor(at) {
-                cursor.committed_by_hand = Some(it.offset);
+        for (topic_partition, it) in offsets.iter().flatten() {
+            if let Ok(cursor) = self.positions().cursor(topic_partition) {
+                cursor.manually_committed = Some(it.offset);
             }
         }
         let offsets = offsets.unwrap_or_else(|| {
-            self.positions().handed_out.clear();
-            self.fetcher.positions.handled_offsets(|at, cursor| cursor.next.filter(|_| !self.is_released(at)))
+            self.positions().returned.clear();
+            self.fetcher.positions.handled_offsets(|topic_partition, cursor| {
+                cursor.next.filter(|_| !self.is_released(topic_partition))
+            })
         });
-        match offsets.keys().find(|at| {
-            self.member.subscription.is_some() && !self.member.owned.contains(at) || self.is_released(at)
+        match offsets.keys().find(|topic_partition| {
+            self.member.subscription.is_some() && !self.member.owned.contains(topic_partition)
+                || self.is_released(topic_partition)
         }) {
-            Some(at) => Err(Error::NotAssigned(format!("{at} is not assigned to this consumer"))),
+            Some(topic_partition) => {
+                Err(Error::NotAssigned(format!("{topic_partition} is not assigned to this consumer")))
+            }
             None => Ok(self.commits.push(now, offsets)),
         }
     }
 
     /// Returns whether the application has released a revoked partition, which is only waiting for its last
     /// commit.
-    fn is_released(&self, at: &TopicPartition) -> bool {
-        matches!(&self.revoking, Some((going, true)) if going.contains(at))
+    fn is_released(&self, topic_partition: &TopicPartition) -> bool {
+        matches!(&self.revoking, Some((revoked, true)) if revoked.contains(topic_partition))
     }
 
     pub(crate) fn subscribed_names(&self) -> Vec<String> {
@@ -314,22 +336,26 @@ impl Core {
 
     /// Fails if the most recently returned records can no longer be committed.
     pub(crate) fn check_member(&self) -> Result<(), Error> {
-        self.failed.clone().or((!self.lost.is_empty()).then(gone_on)).map_or(Ok(()), Err)
+        self.failed.clone().or((!self.lost.is_empty()).then(partitions_lost_error)).map_or(Ok(()), Err)
     }
 
     /// Queues a commit of the handled offsets, if automatic commits are enabled.
-    pub(crate) fn commit_handled(&mut self, now: MonoMs) -> Option<Done> {
-        self.commits_at = now.plus_ms(self.auto_commit_ms?.max(1));
-        let is_for_all = now >= self.recommits_at;
-        if is_for_all {
-            self.recommits_at = now.plus_ms(RECOMMIT_MS);
+    pub(crate) fn commit_handled(&mut self, now: MonoMs) -> Option<CommitPromise> {
+        self.next_commit_at = now.plus_ms(self.auto_commit_ms?.max(1));
+        let commits_all = now >= self.next_recommit_at;
+        if commits_all {
+            self.next_recommit_at = now.plus_ms(RECOMMIT_INTERVAL_MS);
         }
         // The group's committed offsets are unknown while a commit is unfinished.
-        let is_for_all = is_for_all || self.commits.unfinished().next().is_some();
+        let commits_all = commits_all || self.commits.unfinished().next().is_some();
         let positions = &self.fetcher.positions;
         let mut offsets = positions.handled_offsets(|_, cursor| cursor.handled);
-        let known = |at: &TopicPartition| positions.cursors[at].committed.as_ref().map(|it| it.offset);
-        offsets.retain(|at, it| is_for_all || known(at) != Some(it.offset));
+        let committed_offset = |topic_partition: &TopicPartition| {
+            positions.cursors[topic_partition].committed.as_ref().map(|it| it.offset)
+        };
+        offsets.retain(|topic_partition, it| {
+            commits_all || committed_offset(topic_partition) != Some(it.offset)
+        });
         self.commits.push(now, offsets)
     }
 
@@ -357,16 +383,17 @@ impl Core {
             .iter()
             .flat_map(|it| &it.topics)
             .for_each(|topic| self.fetcher.note_topic_id(topic));
-        self.fetcher.find_leaders();
+        self.fetcher.update_leaders();
     }
 
     pub(crate) fn poll(&mut self, timer: &mut Timer, wall: WallMs) -> Vec<Action> {
         self.expire(timer);
         let mut actions = Vec::from_iter(self.poll_commits(timer));
-        if let Some((going, _)) = self.revoking.take_if(|(going, is_released)| {
-            *is_released && !self.commits.unfinished().any(|at| going.contains(at))
+        if let Some((revoked, _)) = self.revoking.take_if(|(revoked, is_released)| {
+            *is_released
+                && !self.commits.unfinished().any(|topic_partition| revoked.contains(topic_partition))
         }) {
-            self.remove(&going);
+            self.remove(&revoked);
         }
         if self.is_closing && self.commits.unfinished().next().is_none() {
             self.member.leave();
@@ -374,30 +401,30 @@ impl Core {
         actions.extend(
             self.member
                 .poll(timer, &self.fetcher.view)
-                .map(|(number, request)| Action::Member(number, request)),
+                .map(|(request_id, request)| Action::Member(request_id, request)),
         );
         self.poll_metadata(timer);
-        if !self.is_closing && !self.is_placing {
+        if !self.is_closing && !self.awaits_seek {
             actions.extend(self.poll_lookup(timer));
             actions.extend(
                 self.fetcher
                     .poll(timer, wall)
                     .into_iter()
-                    .map(|(node, number, request)| Action::Broker(node, number, request)),
+                    .map(|(node, request_id, request)| Action::Broker(node, request_id, request)),
             );
         }
         actions
     }
 
     /// Stops waiting for a seek, so that positions are looked up before the next poll.
-    pub(crate) fn place(&mut self) {
-        self.needs_poll |= std::mem::take(&mut self.is_placing);
+    pub(crate) fn resolve_positions(&mut self) {
+        self.needs_poll |= std::mem::take(&mut self.awaits_seek);
     }
 
     /// Returns whether a waiting poll should be woken.
-    pub(crate) fn has_news(&self) -> bool {
+    pub(crate) fn has_updates(&self) -> bool {
         let has_event = self.member.target.is_some() || !self.lost.is_empty() || self.failed.is_some();
-        has_event || self.fetcher.positions.has_news() || self.member.can_activate()
+        has_event || self.fetcher.positions.has_updates() || self.member.can_activate()
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -406,7 +433,10 @@ impl Core {
 
     /// Ends the consumer immediately. Returns the requests that it still owes its coordinator: a last commit,
     /// and the request to leave the group.
-    pub(crate) fn give_up(&mut self, now: MonoMs) -> (Option<OffsetCommitRequest>, Option<member::Request>) {
+    pub(crate) fn shut_down(
+        &mut self,
+        now: MonoMs,
+    ) -> (Option<OffsetCommitRequest>, Option<member::Request>) {
         let commit = self.commit_request(&self.commits.merged()).filter(|it| !it.topics.is_empty());
         self.commits.fail_all(&Error::Closed);
         self.failed = Some(Error::Closed);
@@ -414,33 +444,34 @@ impl Core {
     }
 
     fn poll_commits(&mut self, timer: &mut Timer) -> Option<Action> {
-        let is_free =
+        let is_idle =
             !self.is_closing && self.commits.unfinished().next().is_none() && self.revoking.is_none();
-        if self.auto_commit_ms.is_some() && is_free && timer.is_due(self.commits_at) {
+        if self.auto_commit_ms.is_some() && is_idle && timer.is_due(self.next_commit_at) {
             self.commit_handled(timer.now);
-            timer.wake_at(self.commits_at);
+            timer.wake_at(self.next_commit_at);
         }
-        let offsets = self.commits.poll(timer, self.member.credentials().is_some())?.clone();
-        tracing::debug!(group = self.group_name(), offsets = ?Vec::from_iter(offsets.iter().map(|(at, it)| (at, it.offset))), "committing");
+        let offsets = self.commits.poll(timer, self.member.commit_identity().is_some())?.clone();
+        tracing::debug!(group = self.group_name(), offsets = ?Vec::from_iter(offsets.iter().map(|(topic_partition, it)| (topic_partition, it.offset))), "committing");
         self.commit_request(&offsets).map(Action::Commit)
     }
 
     fn commit_request(&self, offsets: &Offsets) -> Option<OffsetCommitRequest> {
         let request = commits::commit_request(self.settings.group_id.clone()?, offsets);
-        let (member_id, generation_id_or_member_epoch) = self.member.credentials()?;
+        let (member_id, generation_id_or_member_epoch) = self.member.commit_identity()?;
         let group_instance_id = self.settings.instance_id.clone().filter(|_| !member_id.is_empty());
         Some(OffsetCommitRequest { member_id, generation_id_or_member_epoch, group_instance_id, ..request })
     }
 
     fn poll_lookup(&mut self, timer: &mut Timer) -> Option<Action> {
         let waiting = self.positions().cursors.iter().filter(|(_, it)| {
-            it.stage == Stage::Committed && it.asked.is_none() && timer.is_due(it.backoff.until)
+            it.stage == Stage::Committed && it.in_flight.is_none() && timer.is_due(it.backoff.until)
         });
-        let waiting = Some(waiting.map(|(at, _)| at.clone()).collect_ordered::<Partitions>())
-            .filter(|all| !all.is_empty())?;
-        let groups = vec![commits::lookup(self.settings.group_id.clone()?, Some(&waiting))];
+        let waiting =
+            Some(waiting.map(|(topic_partition, _)| topic_partition.clone()).collect_ordered::<Partitions>())
+                .filter(|all| !all.is_empty())?;
+        let groups = vec![commits::offset_fetch_group(self.settings.group_id.clone()?, Some(&waiting))];
         Some(Action::Lookup(
-            self.positions().ask(&waiting),
+            self.positions().begin_request(&waiting),
             OffsetFetchRequest { groups, require_stable: true, ..Default::default() },
         ))
     }
@@ -448,42 +479,50 @@ impl Core {
     fn poll_metadata(&mut self, timer: &mut Timer) {
         let Fetcher { view, hints, positions, .. } = &mut self.fetcher;
         let subscription = self.member.subscription.as_ref();
-        let mut own = subscription.map(|it| it.topics.clone()).unwrap_or_default();
-        for (at, cursor) in positions.cursors.iter().filter(|_| subscription.is_none()) {
-            if own.last() != Some(&at.topic) {
-                own.insert(at.topic.clone());
+        let mut topics = subscription.map(|it| it.topics.clone()).unwrap_or_default();
+        for (topic_partition, cursor) in positions.cursors.iter().filter(|_| subscription.is_none()) {
+            if topics.last() != Some(&topic_partition.topic) {
+                topics.insert(topic_partition.topic.clone());
             }
-            let is_beyond = cursor.leader.is_none()
+            let is_unknown_partition = cursor.leader.is_none()
                 && view
                     .topics
-                    .get(&at.topic)
-                    .is_some_and(|it| it.leaders.get(at.partition as usize).is_none());
-            if is_beyond && self.told_missing.insert(format!("{at} ").into()) {
-                positions.errors.push_back(view.obstacle(at));
+                    .get(&topic_partition.topic)
+                    .is_some_and(|it| it.leaders.get(topic_partition.partition as usize).is_none());
+            if is_unknown_partition && self.reported_missing.insert(format!("{topic_partition} ").into()) {
+                positions.errors.push_back(view.missing_leader_error(topic_partition));
             }
         }
         for (topic, (error, final_at)) in &view.missing {
-            if own.contains(topic) && timer.is_due(*final_at) && self.told_missing.insert(topic.clone()) {
+            if topics.contains(topic)
+                && timer.is_due(*final_at)
+                && self.reported_missing.insert(topic.clone())
+            {
                 positions.report(error.clone());
             }
         }
-        self.told_missing.retain(|topic| !view.topics.contains_key(topic));
-        own.extend(self.member.watched().cloned());
-        let wanted = (own, subscription.is_some_and(|it| it.pattern.is_some()));
-        if wanted != self.wanted {
+        self.reported_missing.retain(|topic| !view.topics.contains_key(topic));
+        topics.extend(self.member.watched_topics().cloned());
+        let wanted = (topics, subscription.is_some_and(|it| it.pattern.is_some()));
+        if wanted != self.wanted_topics {
             hints.wanted = Some(wanted.clone());
-            self.wanted = wanted;
+            self.wanted_topics = wanted;
         }
         hints.is_stale |= self.member.lacks_metadata(view);
     }
 
-    pub(crate) fn handle_contact(&mut self, now: MonoMs, failure: Option<&Error>) {
-        self.contact.handle(now, failure).into_iter().for_each(|error| self.positions().report(error));
+    pub(crate) fn record_request_outcome(&mut self, now: MonoMs, failure: Option<&Error>) {
+        self.reachability.handle(now, failure).into_iter().for_each(|error| self.positions().report(error));
     }
 
-    pub(crate) fn handle_member(&mut self, now: MonoMs, number: u64, answer: Result<member::Answer, Error>) {
-        self.member.handle_answer(now, number, answer, &self.fetcher.view);
-        self.follow_member();
+    pub(crate) fn handle_member(
+        &mut self,
+        now: MonoMs,
+        request_id: u64,
+        response: Result<member::MemberResponse, Error>,
+    ) {
+        self.member.handle_response(now, request_id, response, &self.fetcher.view);
+        self.apply_membership_changes();
     }
 
     /// Handles the response to a commit. `generation` is the one that the request carried.
@@ -491,29 +530,32 @@ impl Core {
         &mut self,
         now: MonoMs,
         generation: i32,
-        answer: Result<OffsetCommitResponse, Error>,
+        response: Result<OffsetCommitResponse, Error>,
     ) {
-        let result = answer.and_then(|answer| {
+        let result = response.and_then(|response| {
             let mut all =
-                answer.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
+                response.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
             all.try_for_each(|(topic, it)| {
                 Error::check(it.error_code, format_args!("{}-{}", topic.name, it.partition_index), None)
             })
         });
         let Err(error) = result else {
-            for (at, offset) in self.commits.finish(Ok(())) {
-                self.positions().cursors.entry(at).and_modify(|cursor| cursor.committed = Some(offset));
+            for (topic_partition, offset) in self.commits.finish(Ok(())) {
+                self.positions()
+                    .cursors
+                    .entry(topic_partition)
+                    .and_modify(|cursor| cursor.committed = Some(offset));
             }
             return self.count("commit-total", 1);
         };
-        let is_outdated = self.member.credentials().is_none_or(|current| current.1 != generation);
+        let is_outdated = self.member.commit_identity().is_none_or(|current| current.1 != generation);
         // Retrying the commit of a deleted topic must not hold up a rebalance or a shutdown.
         let is_deleted = matches!(error.wire_code(), Code::UnknownTopicOrPartition | Code::UnknownTopicId);
         let is_urgent = self.revoking.is_some() || self.is_stopped || self.is_closing;
         if is_outdated {
             self.commits.retry(now, error);
-        } else if generation >= 0 && self.member.handle_refusal(&error) {
-            self.follow_member();
+        } else if generation >= 0 && self.member.handle_membership_error(&error) {
+            self.apply_membership_changes();
             self.commits.finish(Err(error));
         } else if error.is_retriable() && !(is_deleted && is_urgent) {
             self.commits.retry(now, error);
@@ -525,36 +567,51 @@ impl Core {
     pub(crate) fn handle_lookup(
         &mut self,
         now: MonoMs,
-        number: u64,
-        answer: Result<OffsetFetchResponse, Error>,
+        request_id: u64,
+        response: Result<OffsetFetchResponse, Error>,
     ) {
-        let found = answer.and_then(|answer| {
-            commits::found(&self.group_id()?, &answer.groups.into_iter().next().unwrap_or_default())
+        let offsets = response.and_then(|response| {
+            commits::decode_fetched_offsets(
+                &self.group_id()?,
+                &response.groups.into_iter().next().unwrap_or_default(),
+            )
         });
         let positions = self.positions();
-        for at in positions.answered(number) {
-            match found
+        for topic_partition in positions.finish_request(request_id) {
+            match offsets
                 .as_ref()
                 .ok()
-                .and_then(|found| found.get(&at).cloned())
-                .unwrap_or_else(|| Err(fetcher::failure(&found, &at)))
+                .and_then(|offsets| offsets.get(&topic_partition).cloned())
+                .unwrap_or_else(|| Err(fetcher::missing_partition_error(&offsets, &topic_partition)))
             {
                 Ok(committed) => {
-                    let cursor = positions.cursors.get_mut(&at).expect("a requested partition has a cursor");
-                    let mark = committed
+                    let cursor = positions
+                        .cursors
+                        .get_mut(&topic_partition)
+                        .expect("a requested partition has a cursor");
+                    let position = committed
                         .as_ref()
-                        .map(|it| Mark { offset: it.offset, epoch: it.leader_epoch.unwrap_or(-1) });
-                    let mark = cursor.floor.take().into_iter().chain(mark).max_by_key(|mark| mark.offset);
+                        .map(|it| OffsetAndEpoch { offset: it.offset, epoch: it.leader_epoch.unwrap_or(-1) });
+                    let position = cursor
+                        .committed_lower_bound
+                        .take()
+                        .into_iter()
+                        .chain(position)
+                        .max_by_key(|position| position.offset);
                     cursor.committed = committed;
-                    positions.restart(&at, if mark.is_some() { Stage::Reading } else { Stage::Reset }, mark);
+                    positions.restart(
+                        &topic_partition,
+                        if position.is_some() { Stage::Reading } else { Stage::Reset },
+                        position,
+                    );
                 }
-                Err(error) => positions.retry(now, &at, error),
+                Err(error) => positions.retry(now, &topic_partition, error),
             }
         }
     }
 }
 
-fn gone_on() -> Error {
+fn partitions_lost_error() -> Error {
     Error::NotAssigned(
         "the group has rebalanced and this consumer has lost its partitions (see max.poll.interval.ms)"
             .to_owned(),

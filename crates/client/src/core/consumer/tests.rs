@@ -6,27 +6,27 @@ use klamm_protocol::messages::fetch::AbortedTransaction;
 use klamm_protocol::records::{BatchBuilder, Codec, Scratch};
 use proptest::prelude::*;
 
-use super::assignor::{Applicant, Assignor, Counts};
-use super::chunk::{Chunk, Mark};
+use super::assignor::{Assignor, MemberSubscription, PartitionCounts};
+use super::chunk::{Chunk, OffsetAndEpoch};
 use super::{Settings, embedded};
-use crate::config::Values;
-use crate::partition::{Partitions, TopicPartition, of_topic};
+use crate::config::ConfigValues;
+use crate::partition::{Partitions, TopicPartition, topic_partitions};
 
 fn partitions(text: &str) -> Partitions {
     text.split_terminator(',').map(|it| TopicPartition::new(&it[..1], it[1..].parse().unwrap())).collect()
 }
 
-fn applicant(index: usize, topics: &str, claims: &str, generation: i32) -> Applicant {
-    Applicant {
+fn member(index: usize, topics: &str, claims: &str, generation: i32) -> MemberSubscription {
+    MemberSubscription {
         member_id: format!("m{index}"),
         instance_id: None,
         topics: topics.chars().map(|it| it.to_string().into()).collect(),
-        claims: partitions(claims),
+        claimed_partitions: partitions(claims),
         generation,
     }
 }
 
-fn counts(digits: &str) -> Counts {
+fn counts(digits: &str) -> PartitionCounts {
     ["a", "b", "c"]
         .into_iter()
         .zip(digits.bytes())
@@ -38,25 +38,34 @@ fn counts(digits: &str) -> Counts {
 fn assignors_match_the_java_client() {
     for line in include_str!("java_assignments.txt").lines().filter(|line| !line.starts_with('#')) {
         let words: Vec<Vec<_>> = line.split(' ').map(|word| word.split(':').collect()).collect();
-        let members = words[2..].iter().enumerate().map(|(index, it)| Applicant {
+        let members = words[2..].iter().enumerate().map(|(index, it)| MemberSubscription {
             instance_id: Some(it[1].to_owned()).filter(|id| !id.is_empty()),
-            ..applicant(index, it[0], it[2], 1)
+            ..member(index, it[0], it[2], 1)
         });
         let mut members: Vec<_> = members.collect();
-        let ours = Assignor::named(words[0][0]).unwrap().assign(&mut members, &counts(words[1][0]));
-        let javas: Vec<_> = members
+        let ours = Assignor::from_name(words[0][0]).unwrap().assign(&mut members, &counts(words[1][0]));
+        let java_assignments: Vec<_> = members
             .iter()
             .map(|it| partitions(words[2 + it.member_id[1..].parse::<usize>().unwrap()][3]))
             .collect();
         // In Java, the order of a hash map decides which of several equal members keeps an extra partition,
         // so compare only the sizes and the stickiness.
-        let shape = |shares: &[Partitions]| {
-            let mut sizes: Vec<_> = shares.iter().map(Partitions::len).collect();
+        let shape = |assignments: &[Partitions]| {
+            let mut sizes: Vec<_> = assignments.iter().map(Partitions::len).collect();
             sizes.sort_unstable();
-            (sizes, shares.iter().zip(&members).map(|(share, it)| (share & &it.claims).len()).sum::<usize>())
+            (
+                sizes,
+                assignments
+                    .iter()
+                    .zip(&members)
+                    .map(|(assignment, it)| (assignment & &it.claimed_partitions).len())
+                    .sum::<usize>(),
+            )
         };
         assert!(
-            ours == javas || members.iter().any(|it| !it.claims.is_empty()) && shape(&ours) == shape(&javas),
+            ours == java_assignments
+                || members.iter().any(|it| !it.claimed_partitions.is_empty())
+                    && shape(&ours) == shape(&java_assignments),
             "{line}: {ours:?}"
         );
     }
@@ -66,7 +75,7 @@ fn assignors_match_the_java_client() {
 fn stale_and_conflicting_claims_are_ignored() {
     let assign = |generation| {
         Assignor::CooperativeSticky
-            .assign(&mut [applicant(0, "a", "a0", 4), applicant(1, "a", "a0", generation)], &counts("1"))
+            .assign(&mut [member(0, "a", "a0", 4), member(1, "a", "a0", generation)], &counts("1"))
     };
     assert_eq!([assign(5), assign(4)], [["", "a0"].map(partitions), ["", ""].map(partitions)]);
 }
@@ -75,10 +84,13 @@ fn stale_and_conflicting_claims_are_ignored() {
 fn eager_members_claim_their_last_assignment_and_cooperative_members_what_they_own() {
     for (assignor, claims) in [(Assignor::Sticky, "a0,b1"), (Assignor::CooperativeSticky, "a0")] {
         let bytes =
-            embedded::encode_subscription(assignor, &applicant(0, "ab", "a0,b1", 7), &partitions("a0"), None);
-        let of_a_later_version = [&[0, 9], &bytes[2..], &[1, 2, 3]].concat();
-        let read = embedded::decode_subscription(assignor, of_a_later_version.into());
-        assert_eq!((read.topics.len(), read.claims, read.generation), (2, partitions(claims), 7));
+            embedded::encode_subscription(assignor, &member(0, "ab", "a0,b1", 7), &partitions("a0"), None);
+        let later_version = [&[0, 9], &bytes[2..], &[1, 2, 3]].concat();
+        let decoded = embedded::decode_subscription(assignor, later_version.into());
+        assert_eq!(
+            (decoded.topics.len(), decoded.claimed_partitions, decoded.generation),
+            (2, partitions(claims), 7)
+        );
     }
 }
 
@@ -88,20 +100,20 @@ proptest! {
         assignor in prop::sample::select(&Assignor::ALL[..]),
         rounds in prop::collection::vec((prop::collection::vec("a?b?c?", 1..6), "[0-9]{3}"), 1..4),
     ) {
-        let mut shares = Vec::<Partitions>::new();
+        let mut assignments = Vec::<Partitions>::new();
         for (subscriptions, digits) in rounds {
-            let mut members: Vec<_> = subscriptions.iter().enumerate().map(|(index, topics)| applicant(index, topics, "", 1)).collect();
+            let mut members: Vec<_> = subscriptions.iter().enumerate().map(|(index, topics)| member(index, topics, "", 1)).collect();
             for _ in 0..4 {
-                members.iter_mut().zip(&shares).for_each(|(it, share)| it.claims = share.clone());
-                shares = assignor.assign(&mut members, &counts(&digits));
-                let takes_anothers = |index: usize| members.iter().enumerate().any(|(other, it)| other != index && !it.claims.is_disjoint(&shares[index]));
-                prop_assert!(assignor != Assignor::CooperativeSticky || !(0..members.len()).any(takes_anothers));
+                members.iter_mut().zip(&assignments).for_each(|(it, assignment)| it.claimed_partitions = assignment.clone());
+                assignments = assignor.assign(&mut members, &counts(&digits));
+                let takes_owned_partition = |index: usize| members.iter().enumerate().any(|(other, it)| other != index && !it.claimed_partitions.is_disjoint(&assignments[index]));
+                prop_assert!(assignor != Assignor::CooperativeSticky || !(0..members.len()).any(takes_owned_partition));
             }
-            for at in counts(&digits).iter().flat_map(|(topic, count)| of_topic(topic, 0..*count)) {
-                let takers: Vec<_> = shares.iter().zip(&members).filter(|(_, it)| it.topics.contains(&at.topic)).map(|it| it.0).collect();
-                let owners: Vec<_> = shares.iter().filter(|share| share.contains(&at)).collect();
-                prop_assert!(owners.len() == takers.len().min(1) && owners.iter().all(|owner| takers.contains(owner)));
-                prop_assert!(!assignor.name().ends_with("sticky") || takers.iter().all(|taker| taker.len() + 1 >= owners[0].len()));
+            for topic_partition in counts(&digits).iter().flat_map(|(topic, count)| topic_partitions(topic, 0..*count)) {
+                let subscribers: Vec<_> = assignments.iter().zip(&members).filter(|(_, it)| it.topics.contains(&topic_partition.topic)).map(|it| it.0).collect();
+                let owners: Vec<_> = assignments.iter().filter(|assignment| assignment.contains(&topic_partition)).collect();
+                prop_assert!(owners.len() == subscribers.len().min(1) && owners.iter().all(|owner| subscribers.contains(owner)));
+                prop_assert!(!assignor.name().ends_with("sticky") || subscribers.iter().all(|subscriber| subscriber.len() + 1 >= owners[0].len()));
             }
         }
     }
@@ -117,7 +129,7 @@ proptest! {
         let mut next = 0;
         let mut visible = Vec::new();
         let mut aborted = Vec::new();
-        let mut begun = [None; 3];
+        let mut transaction_starts = [None; 3];
         for (producer, kept, is_commit, codec) in batches {
             let mut builder = BatchBuilder::new().base_offset(Offset(next)).last_offset_delta(3).codec(codec);
             builder = if producer > 0 { builder.producer(ProducerId(producer), ProducerEpoch(0), 0).transactional() } else { builder };
@@ -126,12 +138,12 @@ proptest! {
                 visible.push((next + i64::from(delta), producer));
             }
             log.extend(builder.build());
-            let first_offset = *begun[producer as usize].get_or_insert(next);
+            let first_offset = *transaction_starts[producer as usize].get_or_insert(next);
             next += 4;
             if let Some(is_commit) = is_commit.filter(|_| producer > 0) {
                 log.extend(BatchBuilder::end_transaction_marker(is_commit, 0, ProducerId(producer), ProducerEpoch(0), 0).base_offset(Offset(next)).build());
                 next += 1;
-                begun[producer as usize] = None;
+                transaction_starts[producer as usize] = None;
                 aborted.extend((!is_commit).then_some(AbortedTransaction { producer_id: producer, first_offset }));
                 visible.retain(|it| is_commit || it.1 != producer || it.0 < first_offset);
             }
@@ -139,14 +151,14 @@ proptest! {
         log.extend_from_within(..torn_bytes);
         let mut chunk = Chunk::new(TopicPartition::new("t", 0), (1, 1), log.into(), aborted);
         let mut records = crate::records::RunList::default();
-        let mut fetch = Mark { offset: from, epoch: -1 };
-        let mut mark = fetch;
-        let settings = Settings::of(&Values::default()).unwrap();
-        chunk.skim(&mut fetch);
-        while !chunk.is_done() && mark.offset < end {
-            chunk.read(&mut mark, end, count_max, &settings, &mut Scratch::new()).unwrap().into_iter().for_each(|run| records.push(run));
+        let mut fetch = OffsetAndEpoch { offset: from, epoch: -1 };
+        let mut position = fetch;
+        let settings = Settings::from_values(&ConfigValues::default()).unwrap();
+        chunk.advance_to_end(&mut fetch);
+        while !chunk.is_done() && position.offset < end {
+            chunk.read(&mut position, end, count_max, &settings, &mut Scratch::new()).unwrap().into_iter().for_each(|run| records.push(run));
         }
         let expected = Vec::from_iter(visible.iter().map(|it| it.0).filter(|offset| (from..end).contains(offset)));
-        prop_assert_eq!((Vec::from_iter(records.finish().unwrap_or_default().iter().map(|it| it.detach().get().offset())), mark.offset, fetch.offset), (expected, next.min(end), next));
+        prop_assert_eq!((Vec::from_iter(records.finish().unwrap_or_default().iter().map(|it| it.detach().get().offset())), position.offset, fetch.offset), (expected, next.min(end), next));
     }
 }

@@ -17,7 +17,7 @@ const PREFIX: &str = "k1.";
 pub(crate) struct Progress {
     /// Every offset below this one is done, except those in `pending`.
     next: i64,
-    pub(crate) open: BTreeSet<i64>,
+    pub(crate) pending: BTreeSet<i64>,
     /// The ranges from `next` on that were done before this assignment.
     done: VecDeque<Range<i64>>,
 }
@@ -25,56 +25,57 @@ pub(crate) struct Progress {
 impl Progress {
     pub(crate) fn new(position: i64, committed: Option<&CommittedOffset>) -> Self {
         let done = committed.filter(|it| it.offset <= position).and_then(decode).unwrap_or_default();
-        let mut this = Self { next: position, open: BTreeSet::new(), done };
-        this.reach(position);
+        let mut this = Self { next: position, pending: BTreeSet::new(), done };
+        this.advance_to(position);
         this
     }
 
     /// Moves to `position`. Returns false if that is a move backwards.
-    pub(crate) fn reach(&mut self, position: i64) -> bool {
+    pub(crate) fn advance_to(&mut self, position: i64) -> bool {
         while self.done.pop_front_if(|run| run.end <= position).is_some() {}
         std::mem::replace(&mut self.next, position) <= position
     }
 
     /// Registers an offset that was read, and returns whether it still has to be processed.
-    pub(crate) fn take_in(&mut self, offset: i64) -> bool {
+    pub(crate) fn register(&mut self, offset: i64) -> bool {
         let is_done = self.done.front().is_some_and(|run| run.contains(&offset));
-        self.reach(offset + 1);
-        !is_done && self.open.insert(offset)
+        self.advance_to(offset + 1);
+        !is_done && self.pending.insert(offset)
     }
 
     pub(crate) fn finish(&mut self, offset: i64) {
-        self.open.remove(&offset);
+        self.pending.remove(&offset);
     }
 
     /// Returns the offset to commit, and the number of done offsets that did not fit into `bytes_max` bytes
     /// of metadata.
     pub(crate) fn commit(&self, bytes_max: usize) -> (CommittedOffset, u64) {
-        let base = self.open.first().copied().unwrap_or(self.next);
+        let base = self.pending.first().copied().unwrap_or(self.next);
         let between = self
-            .open
+            .pending
             .iter()
-            .zip(self.open.iter().skip(1).chain([&self.next]))
-            .map(|(one, other)| one + 1..*other);
+            .zip(self.pending.iter().skip(1).chain([&self.next]))
+            .map(|(offset, following)| offset + 1..*following);
         let runs = between
             .chain(self.done.iter().map(|run| run.start.max(self.next)..run.end))
             .filter(|run| !run.is_empty());
         let mut bytes = Vec::from_iter(varint(base));
-        let mut at = base;
-        let mut left_out = 0;
+        let mut encoded_end = base;
+        let mut omitted = 0;
         for run in runs {
-            let more = varint(run.start - at).chain(varint(run.end - run.start));
-            if left_out == 0
+            let more = varint(run.start - encoded_end).chain(varint(run.end - run.start));
+            if omitted == 0
                 && PREFIX.len() + ((bytes.len() + more.clone().count()) * 4).div_ceil(3) <= bytes_max
             {
                 bytes.extend(more);
-                at = run.end;
+                encoded_end = run.end;
             } else {
-                left_out += run.end.abs_diff(run.start);
+                omitted += run.end.abs_diff(run.start);
             }
         }
-        let metadata = if at > base { format!("{PREFIX}{}", BASE64.encode(bytes)) } else { String::new() };
-        (CommittedOffset { metadata, ..base.into() }, left_out)
+        let metadata =
+            if encoded_end > base { format!("{PREFIX}{}", BASE64.encode(bytes)) } else { String::new() };
+        (CommittedOffset { metadata, ..base.into() }, omitted)
     }
 }
 
@@ -95,12 +96,12 @@ pub fn decode(committed: &CommittedOffset) -> Option<VecDeque<Range<i64>>> {
         groups.iter().try_rfold(0_i64, |high, low| Some(high.checked_mul(0x80)? | i64::from(low & 0x7f)))
     };
     let mut numbers = bytes.split_inclusive(|byte| *byte < 0x80).map(number);
-    let mut at = numbers.next()?.filter(|base| *base == committed.offset)?;
+    let mut end = numbers.next()?.filter(|base| *base == committed.offset)?;
     let mut runs = VecDeque::new();
     while let Some(gap) = numbers.next() {
-        let start = at.checked_add(gap?)?;
-        at = start.checked_add(numbers.next()??)?;
-        runs.push_back(start..at);
+        let start = end.checked_add(gap?)?;
+        end = start.checked_add(numbers.next()??)?;
+        runs.push_back(start..end);
     }
     Some(runs)
 }

@@ -17,12 +17,12 @@ use super::receipt::{Outcome, Receipt};
 use crate::record::EncodedRecord;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Identity {
+pub(crate) struct ProducerIdAndEpoch {
     pub(crate) id: i64,
     pub(crate) epoch: i16,
 }
 
-impl Identity {
+impl ProducerIdAndEpoch {
     pub(crate) const NONE: Self = Self { id: -1, epoch: -1 };
 }
 
@@ -44,21 +44,21 @@ pub(crate) struct Batch {
 enum Body {
     Open(Buffer),
     /// The batch is being compressed outside the lock. It keeps its position in the queue.
-    Away,
+    Compressing,
     Closed(Arc<Buffer>),
 }
 
 /// A reference that keeps the buffer charged to `buffer.memory` while a socket holds it.
-struct Lent(Arc<Buffer>);
+struct SharedBuffer(Arc<Buffer>);
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for SharedBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.0.bytes
     }
 }
 
 /// A batch that is waiting to be compressed outside the lock.
-pub(crate) struct Packing {
+pub(crate) struct CompressionJob {
     pub(crate) receipt: Arc<Receipt>,
     buffer: Buffer,
     compression: (Codec, i32),
@@ -66,7 +66,7 @@ pub(crate) struct Packing {
     pub(crate) ratio: f64,
 }
 
-impl Packing {
+impl CompressionJob {
     pub(crate) fn run(&mut self, out: &mut Vec<u8>, scratch: &mut Scratch) {
         let (codec, level) = self.compression;
         let bytes = &mut self.buffer.bytes;
@@ -125,7 +125,7 @@ impl Batch {
         match &self.body {
             Body::Open(buffer) => buffer.bytes.len(),
             Body::Closed(buffer) => buffer.bytes.len(),
-            Body::Away => 0,
+            Body::Compressing => 0,
         }
     }
 
@@ -139,7 +139,7 @@ impl Batch {
 
     /// Returns whether the batch is open and can take `more_bytes` without exceeding `limit_bytes`. The
     /// buffer grows if that is needed and memory is available.
-    pub(crate) fn make_room(&mut self, more_bytes: usize, limit_bytes: usize) -> bool {
+    pub(crate) fn try_reserve(&mut self, more_bytes: usize, limit_bytes: usize) -> bool {
         let Body::Open(buffer) = &mut self.body else { return false };
         let size_bytes = buffer.bytes.len() + more_bytes;
         size_bytes <= limit_bytes && (size_bytes <= buffer.bytes.capacity() || buffer.resize(size_bytes))
@@ -160,34 +160,34 @@ impl Batch {
         index
     }
 
-    pub(crate) fn close(&mut self, compression: (Codec, i32)) -> Option<Packing> {
-        let Body::Open(buffer) = std::mem::replace(&mut self.body, Body::Away) else {
+    pub(crate) fn close(&mut self, compression: (Codec, i32)) -> Option<CompressionJob> {
+        let Body::Open(buffer) = std::mem::replace(&mut self.body, Body::Compressing) else {
             unreachable!("a batch is closed only once")
         };
-        self.receipt.is_hurried.store(true, Relaxed);
+        self.receipt.skips_linger.store(true, Relaxed);
         if compression.0 == Codec::None {
             self.body = Body::Closed(Arc::new(buffer));
             return None;
         }
-        Some(Packing { receipt: self.receipt.clone(), buffer, compression, ratio: 1.0 })
+        Some(CompressionJob { receipt: self.receipt.clone(), buffer, compression, ratio: 1.0 })
     }
 
-    pub(crate) fn handle_packed(&mut self, packed: Packing) {
-        self.header.attributes = self.header.attributes.with_compression(packed.compression.0);
-        self.body = Body::Closed(Arc::new(packed.buffer));
+    pub(crate) fn handle_compressed(&mut self, job: CompressionJob) {
+        self.header.attributes = self.header.attributes.with_compression(job.compression.0);
+        self.body = Body::Closed(Arc::new(job.buffer));
     }
 
     /// Returns the bytes to send in a request.
     ///
     /// A retry reuses the same bytes. The header is only rewritten if the producer ID, epoch or sequence has
     /// changed.
-    pub(crate) fn stamped(&mut self, identity: Identity, is_transactional: bool) -> Bytes {
+    pub(crate) fn encode(&mut self, producer: ProducerIdAndEpoch, is_transactional: bool) -> Bytes {
         let Body::Closed(buffer) = &mut self.body else { unreachable!("only closed batches are sent") };
         let header = BatchHeader {
             batch_bytes: buffer.bytes.len() as u32,
             attributes: self.header.attributes.with_transactional(is_transactional),
-            producer_id: ProducerId(identity.id),
-            producer_epoch: ProducerEpoch(identity.epoch),
+            producer_id: ProducerId(producer.id),
+            producer_epoch: ProducerEpoch(producer.epoch),
             base_sequence: self.sequence.unwrap_or(NO_SEQUENCE),
             ..self.header
         };
@@ -199,16 +199,16 @@ impl Batch {
             self.header = BatchHeader { crc: header.crc_of(body), ..header };
             self.header.write_to(head);
         }
-        Bytes::from_owner(Lent(buffer.clone()))
+        Bytes::from_owner(SharedBuffer(buffer.clone()))
     }
 
     /// Splits the batch into two open batches that keep the records' sequence numbers (KIP-126). Each
     /// delivery follows its record into the right half.
     pub(crate) fn split(self) -> [Self; 2] {
         let Body::Closed(buffer) = &self.body else { unreachable!("only closed batches are split") };
-        let packed = Bytes::from_owner(Lent(buffer.clone())).slice(BATCH_HEADER_BYTES..);
+        let compressed = Bytes::from_owner(SharedBuffer(buffer.clone())).slice(BATCH_HEADER_BYTES..);
         let codec = self.header.attributes.compression().expect("this producer wrote a valid codec");
-        let payload = records::decompress(codec, &packed, i32::MAX as usize, &mut Scratch::new())
+        let payload = records::decompress(codec, &compressed, i32::MAX as usize, &mut Scratch::new())
             .expect("this producer compressed the batch");
         let all: Vec<_> = RecordIter::new(&self.header, &payload)
             .flatten()
@@ -224,8 +224,8 @@ impl Batch {
                 ..Default::default()
             })
             .collect();
-        let at = all.len() / 2;
-        let halves = [0..at, at..all.len()].map(|range| {
+        let middle = all.len() / 2;
+        let halves = [0..middle, middle..all.len()].map(|range| {
             let sequence = self.sequence.map(|first| sequence_after(first, range.start as i32));
             let records = &all[range];
             let size_bytes =
@@ -248,7 +248,7 @@ impl Batch {
         });
         self.receipt
             .outcome
-            .keep(Outcome::Split(at as i32, halves.each_ref().map(|half| half.receipt.clone())));
+            .fulfill(Outcome::Split(middle as i32, halves.each_ref().map(|half| half.receipt.clone())));
         halves
     }
 }

@@ -2,22 +2,22 @@
 
 use std::sync::Arc;
 
-use crate::core::timing::Dice;
+use crate::core::timing::Rng;
 use crate::record::EncodedRecord;
 
-pub(crate) type Own = Arc<dyn Fn(&EncodedRecord<'_>, i32) -> Option<i32> + Send + Sync>;
+pub(crate) type CustomPartitioner = Arc<dyn Fn(&EncodedRecord<'_>, i32) -> Option<i32> + Send + Sync>;
 
 #[derive(Clone)]
 pub(crate) enum Partitioner {
     /// Hashes the key. If the function returns `None`, the record goes to the sticky partition.
     Hashing(fn(Option<&[u8]>) -> Option<u32>),
     RoundRobin,
-    Own(Own),
+    Custom(CustomPartitioner),
 }
 
 impl Partitioner {
     /// Returns the partitioner with this librdkafka name. `murmur2_random` is the Java client's default.
-    pub(crate) fn named(name: &str) -> Self {
+    pub(crate) fn from_name(name: &str) -> Self {
         Self::Hashing(match name {
             "roundrobin" => return Self::RoundRobin,
             "random" => |_| None,
@@ -32,26 +32,26 @@ impl Partitioner {
 
     /// Returns the record's partition, or `None` to use the sticky partition. `counter` is the topic's
     /// round-robin counter.
-    pub(crate) fn choose(&self, record: &EncodedRecord<'_>, count: i32, turn: &mut i32) -> Option<i32> {
+    pub(crate) fn choose(&self, record: &EncodedRecord<'_>, count: i32, counter: &mut i32) -> Option<i32> {
         record.partition.or_else(|| match self {
             Self::Hashing(hash) => Some((hash(record.key)? % count as u32) as i32),
-            Self::RoundRobin => Some(std::mem::replace(turn, (*turn + 1) % count) % count),
-            Self::Own(own) => own(record, count),
+            Self::RoundRobin => Some(std::mem::replace(counter, (*counter + 1) % count) % count),
+            Self::Custom(custom) => custom(record, count),
         })
     }
 }
 
 /// Picks a partition at random from pairs of partition and queue length. A shorter queue is more likely to be
 /// picked (KIP-794).
-pub(crate) fn by_weight(queues: &[(i32, usize)], dice: &mut Dice) -> Option<i32> {
+pub(crate) fn choose_by_queue_length(queues: &[(i32, usize)], rng: &mut Rng) -> Option<i32> {
     let longest = queues.iter().map(|queue| queue.1).max()?;
     let weight = |queue: &(i32, usize)| (longest + 1 - queue.1) as i64;
-    let mut lot = dice.below(queues.iter().map(weight).sum::<i64>() as u64) as i64;
-    let drawn = queues.iter().find(|queue| {
-        lot -= weight(queue);
-        lot < 0
+    let mut remaining = rng.below(queues.iter().map(weight).sum::<i64>() as u64) as i64;
+    let chosen = queues.iter().find(|queue| {
+        remaining -= weight(queue);
+        remaining < 0
     });
-    drawn.map(|queue| queue.0)
+    chosen.map(|queue| queue.0)
 }
 
 /// Computes MurmurHash2 with Kafka's seed, and clears the sign bit.

@@ -17,10 +17,10 @@ pub(crate) struct Receipt {
     pub(crate) outcome: Promise<Outcome>,
     /// Whether the batch should stop lingering, because a caller is awaiting it or because it is already
     /// closed.
-    pub(crate) is_hurried: AtomicBool,
+    pub(crate) skips_linger: AtomicBool,
     sender: Waker,
     /// The number of failures that deliveries have reported.
-    told: AtomicUsize,
+    reported_count: AtomicUsize,
 }
 
 #[derive(Debug)]
@@ -38,9 +38,9 @@ impl Receipt {
         Arc::new(Self {
             partition,
             outcome: Promise::default(),
-            is_hurried: AtomicBool::new(false),
+            skips_linger: AtomicBool::new(false),
             sender,
-            told: AtomicUsize::new(0),
+            reported_count: AtomicUsize::new(0),
         })
     }
 }
@@ -62,8 +62,9 @@ impl Delivery {
     /// Awaiting a delivery can end its batch's linger early. Calling this method does not.
     #[must_use]
     pub fn is_settled(&mut self) -> bool {
-        while let Some(Outcome::Split(at, halves)) = self.receipt.outcome.get() {
-            let (half, index) = if self.index < *at { (0, self.index) } else { (1, self.index - at) };
+        while let Some(Outcome::Split(split_index, halves)) = self.receipt.outcome.get() {
+            let (half, index) =
+                if self.index < *split_index { (0, self.index) } else { (1, self.index - split_index) };
             *self = Self { receipt: halves[half].clone(), index };
         }
         matches!(self.receipt.outcome.get(), Some(Outcome::Written(_) | Outcome::Failed(..)))
@@ -74,7 +75,7 @@ impl Future for Delivery {
     type Output = Result<RecordMetadata, DeliveryError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if !self.is_settled() && !self.receipt.is_hurried.swap(true, Relaxed) {
+        if !self.is_settled() && !self.receipt.skips_linger.swap(true, Relaxed) {
             self.receipt.sender.wake_by_ref();
         }
         Poll::Ready(match std::task::ready!(self.receipt.outcome.poll(context)) {
@@ -83,7 +84,7 @@ impl Future for Delivery {
                 Ok(RecordMetadata { offset: first.offset.saturating_add(self.index.into()), ..*first })
             }
             Outcome::Failed(error, by_record) => {
-                self.receipt.told.fetch_add(1, Relaxed);
+                self.receipt.reported_count.fetch_add(1, Relaxed);
                 Err(DeliveryError {
                     cause: by_record.get(&self.index).unwrap_or(&error.cause).clone(),
                     ..*error
@@ -133,25 +134,25 @@ impl BatchReport {
 ///
 /// The count never resets, so that one flush cannot hide failures from another.
 #[derive(Default)]
-pub(crate) struct Untold {
+pub(crate) struct UnreportedFailures {
     pub(crate) count: usize,
     /// The first failure since a flush, and whether a later flush has reported it.
     first: Option<(FlushError, bool)>,
     /// The failed batches that a delivery may still report.
-    open: Vec<BatchReport>,
+    pending: Vec<BatchReport>,
 }
 
-impl Untold {
+impl UnreportedFailures {
     pub(crate) fn push(&mut self, report: BatchReport) {
-        if self.open.len() == self.open.capacity() {
-            self.sum_up(|report| Arc::strong_count(&report.receipt) == 1);
+        if self.pending.len() == self.pending.capacity() {
+            self.count_pending(|report| Arc::strong_count(&report.receipt) == 1);
         }
-        self.open.push(report);
+        self.pending.push(report);
     }
 
     /// Returns an error if there have been more than `known_count` unreported failures.
-    pub(crate) fn beyond(&mut self, known_count: usize) -> Result<(), FlushError> {
-        self.sum_up(|_| true);
+    pub(crate) fn check_since(&mut self, known_count: usize) -> Result<(), FlushError> {
+        self.count_pending(|_| true);
         let Some((first, is_flushed)) = self.first.as_mut().filter(|_| self.count > known_count) else {
             return Ok(());
         };
@@ -166,12 +167,13 @@ impl Untold {
         self.count += count;
     }
 
-    fn sum_up(&mut self, is_final: fn(&mut BatchReport) -> bool) {
-        let reports: Vec<BatchReport> = self.open.extract_if(.., is_final).collect();
+    fn count_pending(&mut self, is_final: fn(&mut BatchReport) -> bool) {
+        let reports: Vec<BatchReport> = self.pending.extract_if(.., is_final).collect();
         for report in reports {
-            if let (Err(error), count @ 1..) =
-                (report.result(), report.record_count.saturating_sub(report.receipt.told.load(Relaxed)))
-            {
+            if let (Err(error), count @ 1..) = (
+                report.result(),
+                report.record_count.saturating_sub(report.receipt.reported_count.load(Relaxed)),
+            ) {
                 self.add(report.partition().clone(), &error.cause, count);
             }
         }

@@ -3,8 +3,8 @@
 //!
 //! **Invariant:** Every record that `append` accepts is settled exactly once.
 
-mod answers;
 mod requests;
+mod responses;
 mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,18 +15,18 @@ use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::records::{BATCH_HEADER_BYTES, Codec};
 use klamm_protocol::time::MonoMs;
 
-pub(crate) use self::requests::{Action, Ticket};
+pub(crate) use self::requests::{Action, InFlightProduce};
 use self::waiting::WaitQueues;
 pub(crate) use self::waiting::{Admission, WaitId};
-use super::batch::{Batch, Packing};
+use super::batch::{Batch, CompressionJob};
 use super::memory::Memory;
-use super::partitioner::by_weight;
+use super::partitioner::choose_by_queue_length;
 use super::queue::Queue;
-use super::receipt::{BatchReport, Delivery, Receipt, Untold};
+use super::receipt::{BatchReport, Delivery, Receipt, UnreportedFailures};
 use super::settings::Settings;
-use super::transaction::Transactions;
+use super::transaction::TransactionManager;
 use crate::core::metadata::{Hints, View};
-use crate::core::timing::{Backoff, Dice, NEVER};
+use crate::core::timing::{Backoff, NEVER, Rng};
 use crate::error::Error;
 use crate::partition::TopicPartition;
 use crate::record::EncodedRecord;
@@ -38,41 +38,41 @@ pub(crate) struct Sender {
     topic_indexes: BTreeMap<Arc<str>, usize>,
     topics: Vec<Topic>,
     /// The queues that have batches, sorted by topic and partition.
-    active: BTreeSet<Place>,
+    active: BTreeSet<QueueIndex>,
     waiting: WaitQueues,
     brokers: BTreeMap<i32, Broker>,
-    pub(crate) transactions: Transactions,
+    pub(crate) transactions: TransactionManager,
     backoff: Backoff,
-    dice: Dice,
+    rng: Rng,
     /// Wakes the task that polls the sender. A delivery uses it to end a linger.
     waker: Waker,
     /// The time at which that task will poll next without being woken.
-    polls_at: MonoMs,
+    next_poll_at: MonoMs,
     /// Whether that task must be woken. The I/O layer takes this flag and the next three fields: the batches
     /// to compress, the reports of settled batches, and the hints for the metadata.
     pub(crate) needs_poll: bool,
-    pub(crate) to_pack: Vec<Packing>,
+    pub(crate) to_compress: Vec<CompressionJob>,
     pub(crate) reports: Vec<BatchReport>,
     pub(crate) hints: Hints,
-    pub(crate) untold: Untold,
+    pub(crate) unreported: UnreportedFailures,
     counts: Counts,
 }
 
 /// The index of a topic in `Sender::topics`, and a partition of that topic.
-type Place = (usize, usize);
+type QueueIndex = (usize, usize);
 
 struct Topic {
     name: Arc<str>,
     /// One queue for each partition. The list never shrinks, so that sequence numbers are kept; only the
     /// first `partition_count` partitions currently exist.
     queues: Vec<Queue>,
-    count: i32,
+    partition_count: i32,
     /// When the topic was last used, or `None` once it has been idle for too long to keep requesting its
     /// metadata.
-    used_at: Option<MonoMs>,
+    last_used_at: Option<MonoMs>,
     /// The partition for records without a key, and the number of bytes that have gone to it.
     sticky: Option<(usize, usize)>,
-    turn: i32,
+    round_robin_counter: i32,
     /// The estimated compression ratio, as compressed size divided by uncompressed size.
     ratio: f64,
     /// The uncompressed size to which a batch may grow, given `ratio`.
@@ -82,10 +82,10 @@ struct Topic {
 #[derive(Default)]
 struct Broker {
     in_flight: usize,
-    is_dialed: bool,
+    is_connecting: bool,
     failure: Option<Error>,
     /// The first partition that did not fit into the last request. The next request starts with it.
-    resume_at: Place,
+    resume_at: QueueIndex,
 }
 
 #[derive(Default)]
@@ -100,19 +100,19 @@ struct Counts {
 
 /// The reason why a record could not be appended to a batch.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Refusal {
+pub(crate) enum AppendError {
     /// The metadata of this partition is missing, and has been requested.
     NoMetadata(TopicPartition),
     NoMemory,
-    Final(Error),
+    Permanent(Error),
 }
 
 impl Sender {
     pub(crate) fn new(settings: Settings, backoff: Backoff, seed: u64, waker: Waker) -> Self {
         Self {
             memory: Memory::new(settings.memory_bytes, waker.clone()),
-            transactions: Transactions::new(&settings, backoff.clone()),
-            waker: if settings.can_hurry { waker } else { Waker::noop().clone() },
+            transactions: TransactionManager::new(&settings, backoff.clone()),
+            waker: if settings.can_skip_linger { waker } else { Waker::noop().clone() },
             settings,
             backoff,
             view: Arc::default(),
@@ -121,13 +121,13 @@ impl Sender {
             active: BTreeSet::new(),
             waiting: WaitQueues::default(),
             brokers: BTreeMap::new(),
-            dice: Dice(seed),
-            polls_at: NEVER,
+            rng: Rng(seed),
+            next_poll_at: NEVER,
             needs_poll: false,
-            to_pack: Vec::new(),
+            to_compress: Vec::new(),
             reports: Vec::new(),
             hints: Hints::default(),
-            untold: Untold::default(),
+            unreported: UnreportedFailures::default(),
             counts: Counts::default(),
         }
     }
@@ -138,47 +138,56 @@ impl Sender {
         &mut self,
         record: &EncodedRecord<'_>,
         now: impl Fn() -> MonoMs,
-    ) -> Result<Delivery, Refusal> {
-        self.append_in_turn(record, now, false)
+    ) -> Result<Delivery, AppendError> {
+        self.append_in_order(record, now, false)
     }
 
     /// Appends a record without overtaking the waiting records. A record that `has_waited` is older than
     /// those that are still waiting.
     #[inline]
-    fn append_in_turn(
+    fn append_in_order(
         &mut self,
         record: &EncodedRecord<'_>,
         now: impl Fn() -> MonoMs,
         has_waited: bool,
-    ) -> Result<Delivery, Refusal> {
+    ) -> Result<Delivery, AppendError> {
         let size_bytes = record.size_bytes_max();
-        self.check(record, BATCH_HEADER_BYTES + size_bytes).map_err(Refusal::Final)?;
+        self.check(record, BATCH_HEADER_BYTES + size_bytes).map_err(AppendError::Permanent)?;
         let index = self.topic_index(record.topic)?;
-        if let Some(refusal) = self.waiting.refusal((index, None)).filter(|_| !has_waited) {
-            return Err(refusal.clone());
+        if let Some(reason) = self.waiting.blocked_by((index, None)).filter(|_| !has_waited) {
+            return Err(reason.clone());
         }
         self.require_metadata(index, &now)?;
         let topic = &mut self.topics[index];
-        let partition = match self.settings.partitioner.choose(record, topic.count, &mut topic.turn) {
-            Some(partition) if (0..topic.count).contains(&partition) => partition as usize,
-            Some(partition) => return Err(self.ask_for(index, partition, now())),
-            None => self.sticky(index, size_bytes),
+        let partition = match self.settings.partitioner.choose(
+            record,
+            topic.partition_count,
+            &mut topic.round_robin_counter,
+        ) {
+            Some(partition) if (0..topic.partition_count).contains(&partition) => partition as usize,
+            Some(partition) => return Err(self.request_metadata(index, partition, now())),
+            None => self.sticky_partition(index, size_bytes),
         };
-        let place = (index, partition);
+        let queue_index = (index, partition);
         let limit_bytes = self.topics[index].limit_bytes;
-        if self.waiting.refusal((index, Some(partition as i32))).is_some() {
-            return Err(Refusal::NoMetadata(self.queue(place).partition.clone()));
+        if self.waiting.blocked_by((index, Some(partition as i32))).is_some() {
+            return Err(AppendError::NoMetadata(self.queue(queue_index).partition.clone()));
         }
-        if !self.queue(place).batches.back_mut().is_some_and(|last| last.make_room(size_bytes, limit_bytes)) {
+        if !self
+            .queue(queue_index)
+            .batches
+            .back_mut()
+            .is_some_and(|last| last.try_reserve(size_bytes, limit_bytes))
+        {
             if !has_waited && self.waiting.lacks_memory() {
-                return Err(Refusal::NoMemory);
+                return Err(AppendError::NoMemory);
             }
-            self.open(place, BATCH_HEADER_BYTES + size_bytes, record.timestamp_ms, now())?;
+            self.open_batch(queue_index, BATCH_HEADER_BYTES + size_bytes, record.timestamp_ms, now())?;
         }
-        let batch = self.queue(place).batches.back_mut().expect("the queue has an open batch");
+        let batch = self.queue(queue_index).batches.back_mut().expect("the queue has an open batch");
         let delivery = Delivery { index: batch.push(record), receipt: batch.receipt.clone() };
         if batch.size_bytes() >= limit_bytes {
-            self.close(place);
+            self.close_batch(queue_index);
         }
         Ok(delivery)
     }
@@ -192,37 +201,41 @@ impl Sender {
                 return Err(Error::RecordTooLarge { size_bytes, property, limit_bytes });
             }
         }
-        match self.transactions.obstacle() {
+        match self.transactions.blocking_error() {
             None if record.timestamp_ms < 0 => {
                 Err(Error::Invalid(format!("the timestamp {} is before the Unix epoch", record.timestamp_ms)))
             }
-            obstacle => obstacle.map_or(Ok(()), |error| Err(error.clone())),
+            blocking_error => blocking_error.map_or(Ok(()), |error| Err(error.clone())),
         }
     }
 
-    pub(crate) fn partition_count(&mut self, topic: &str, now: MonoMs) -> Result<i32, Refusal> {
+    pub(crate) fn partition_count(&mut self, topic: &str, now: MonoMs) -> Result<i32, AppendError> {
         let index = self.topic_index(topic)?;
         self.require_metadata(index, || now)?;
-        Ok(self.topics[index].count)
+        Ok(self.topics[index].partition_count)
     }
 
-    pub(crate) fn explain(&self, refusal: Refusal) -> Error {
-        match refusal {
-            Refusal::NoMetadata(at) => self.view.obstacle(&at),
-            Refusal::NoMemory => Error::BufferFull,
-            Refusal::Final(error) => error,
+    pub(crate) fn to_error(&self, reason: AppendError) -> Error {
+        match reason {
+            AppendError::NoMetadata(topic_partition) => self.view.missing_leader_error(&topic_partition),
+            AppendError::NoMemory => Error::BufferFull,
+            AppendError::Permanent(error) => error,
         }
     }
 
-    fn topic_index(&mut self, name: &str) -> Result<usize, Refusal> {
+    fn topic_index(&mut self, name: &str) -> Result<usize, AppendError> {
         match self.topic_indexes.get(name) {
             Some(index) => Ok(*index),
-            None => self.add_topic(name).map_err(Refusal::Final),
+            None => self.add_topic(name).map_err(AppendError::Permanent),
         }
     }
 
-    fn require_metadata(&mut self, index: usize, now: impl Fn() -> MonoMs) -> Result<(), Refusal> {
-        if self.topics[index].count > 0 { Ok(()) } else { Err(self.ask_for(index, 0, now())) }
+    fn require_metadata(&mut self, index: usize, now: impl Fn() -> MonoMs) -> Result<(), AppendError> {
+        if self.topics[index].partition_count > 0 {
+            Ok(())
+        } else {
+            Err(self.request_metadata(index, 0, now()))
+        }
     }
 
     fn add_topic(&mut self, name: &str) -> Result<usize, Error> {
@@ -233,10 +246,10 @@ impl Sender {
         self.topics.push(Topic {
             name,
             queues: Vec::new(),
-            count: 0,
-            used_at: None,
+            partition_count: 0,
+            last_used_at: None,
             sticky: None,
-            turn: 0,
+            round_robin_counter: 0,
             ratio: 1.0,
             limit_bytes: 0,
         });
@@ -244,17 +257,17 @@ impl Sender {
         Ok(index)
     }
 
-    fn ask_for(&mut self, index: usize, partition: i32, now: MonoMs) -> Refusal {
-        match self.topics[index].used_at.replace(now) {
-            None => self.want_used_topics(),
+    fn request_metadata(&mut self, index: usize, partition: i32, now: MonoMs) -> AppendError {
+        match self.topics[index].last_used_at.replace(now) {
+            None => self.track_used_topics(),
             Some(_) => self.hints.is_stale = true,
         }
         self.needs_poll = true;
-        Refusal::NoMetadata(TopicPartition { topic: self.topics[index].name.clone(), partition })
+        AppendError::NoMetadata(TopicPartition { topic: self.topics[index].name.clone(), partition })
     }
 
-    fn want_used_topics(&mut self) {
-        let used = self.topics.iter().filter(|topic| topic.used_at.is_some());
+    fn track_used_topics(&mut self) {
+        let used = self.topics.iter().filter(|topic| topic.last_used_at.is_some());
         self.hints.wanted = Some((used.map(|topic| topic.name.clone()).collect_ordered(), false));
     }
 
@@ -262,15 +275,15 @@ impl Sender {
     ///
     /// The producer stays on a partition until a batch's worth of bytes has gone to it. It then switches at
     /// the end of a batch, and at the latest after twice that amount.
-    fn sticky(&mut self, index: usize, size_bytes: usize) -> usize {
+    fn sticky_partition(&mut self, index: usize, size_bytes: usize) -> usize {
         let Topic { sticky, queues, limit_bytes, .. } = &mut self.topics[index];
         if let Some((partition, sent_bytes)) = sticky {
             let open_bytes =
                 queues[*partition].batches.back().filter(|last| last.is_open()).map(Batch::size_bytes);
             match open_bytes {
                 Some(bytes) if bytes + size_bytes > *limit_bytes => {
-                    let place = (index, *partition);
-                    self.close(place);
+                    let queue_index = (index, *partition);
+                    self.close_batch(queue_index);
                 }
                 _ if *sent_bytes < *limit_bytes * if open_bytes.is_some() { 2 } else { 1 } => {
                     // Subtract the allowance that `size_bytes_max` makes for the longest varints.
@@ -282,41 +295,42 @@ impl Sender {
         }
         let topic = &mut self.topics[index];
         let length = |queue: &Queue| if self.settings.is_adaptive { queue.batches.len() } else { 0 };
-        let led: Vec<_> = topic
+        let with_leader: Vec<_> = topic
             .queues
             .iter()
             .filter(|queue| queue.leader.is_some())
             .map(|queue| (queue.partition.partition, length(queue)))
             .collect();
-        let partition = by_weight(&led, &mut self.dice)
-            .map_or_else(|| self.dice.below(topic.count as u64) as usize, |it| it as usize);
+        let partition = choose_by_queue_length(&with_leader, &mut self.rng)
+            .map_or_else(|| self.rng.below(topic.partition_count as u64) as usize, |it| it as usize);
         topic.sticky = Some((partition, size_bytes));
         partition
     }
 
-    fn open(
+    fn open_batch(
         &mut self,
-        place: Place,
+        queue_index: QueueIndex,
         size_bytes: usize,
         timestamp_ms: i64,
         now: MonoMs,
-    ) -> Result<(), Refusal> {
-        self.close(place);
-        let usual_bytes = self.queue(place).usual_bytes.min(self.topics[place.0].limit_bytes);
+    ) -> Result<(), AppendError> {
+        self.close_batch(queue_index);
+        let expected_bytes =
+            self.queue(queue_index).last_batch_bytes.min(self.topics[queue_index.0].limit_bytes);
         let Some(buffer) =
-            self.memory.take(size_bytes.max(usual_bytes)).or_else(|| self.memory.take(size_bytes))
+            self.memory.take(size_bytes.max(expected_bytes)).or_else(|| self.memory.take(size_bytes))
         else {
             // Lingering batches hold memory that this record needs, so send them without further delay.
             self.close_all();
-            return Err(Refusal::NoMemory);
+            return Err(AppendError::NoMemory);
         };
-        let receipt = Receipt::new(self.queue(place).partition.clone(), self.waker.clone());
-        self.queue(place).batches.push_back(Batch::open(receipt, buffer, timestamp_ms, now));
-        self.topics[place.0].used_at = Some(now);
-        self.active.insert(place);
+        let receipt = Receipt::new(self.queue(queue_index).partition.clone(), self.waker.clone());
+        self.queue(queue_index).batches.push_back(Batch::open(receipt, buffer, timestamp_ms, now));
+        self.topics[queue_index.0].last_used_at = Some(now);
+        self.active.insert(queue_index);
         let due = now.plus_ms(self.settings.linger_ms);
-        if due < self.polls_at && self.is_next(place) {
-            self.polls_at = due;
+        if due < self.next_poll_at && self.is_last_batch_next(queue_index) {
+            self.next_poll_at = due;
             self.needs_poll = true;
         }
         Ok(())
@@ -324,46 +338,46 @@ impl Sender {
 
     /// Returns whether all batches before the last one are in flight. If not, a response must arrive first,
     /// and it triggers a poll.
-    fn is_next(&mut self, place: Place) -> bool {
-        self.queue(place).batches.iter().nth_back(1).is_none_or(|before| before.is_in_flight)
+    fn is_last_batch_next(&mut self, queue_index: QueueIndex) -> bool {
+        self.queue(queue_index).batches.iter().nth_back(1).is_none_or(|previous| previous.is_in_flight)
     }
 
-    fn close(&mut self, place: Place) {
-        let queue = &mut self.topics[place.0].queues[place.1];
+    fn close_batch(&mut self, queue_index: QueueIndex) {
+        let queue = &mut self.topics[queue_index.0].queues[queue_index.1];
         let Some(last) = queue.batches.back_mut().filter(|last| last.is_open()) else { return };
-        queue.usual_bytes = last.size_bytes();
+        queue.last_batch_bytes = last.size_bytes();
         match last.close(self.settings.compression) {
-            Some(packing) => self.to_pack.push(packing),
-            None => self.needs_poll |= self.is_next(place),
+            Some(packing) => self.to_compress.push(packing),
+            None => self.needs_poll |= self.is_last_batch_next(queue_index),
         }
     }
 
     /// Closes all open batches, which ends their linger.
     pub(crate) fn close_all(&mut self) {
-        self.active.clone().into_iter().for_each(|place| self.close(place));
+        self.active.clone().into_iter().for_each(|queue_index| self.close_batch(queue_index));
     }
 
     pub(crate) fn unsettled(&self) -> impl Iterator<Item = &Batch> {
         self.active.iter().flat_map(|(topic, partition)| &self.topics[*topic].queues[*partition].batches)
     }
 
-    pub(crate) fn handle_packed(&mut self, packed: Packing) {
-        let at = &packed.receipt.partition;
-        let place = (self.topic_indexes[&at.topic], at.partition as usize);
+    pub(crate) fn handle_compressed(&mut self, job: CompressionJob) {
+        let topic_partition = &job.receipt.partition;
+        let queue_index = (self.topic_indexes[&topic_partition.topic], topic_partition.partition as usize);
         // Lower the estimate slowly but raise it at once, because an optimistic estimate costs a split.
-        let guess = self.topics[place.0].ratio;
+        let estimate = self.topics[queue_index.0].ratio;
         self.set_ratio(
-            place.0,
-            packed.ratio.max(if packed.ratio > guess { guess + 0.05 } else { guess - 0.005 }),
+            queue_index.0,
+            job.ratio.max(if job.ratio > estimate { estimate + 0.05 } else { estimate - 0.005 }),
         );
-        let queue = &mut self.topics[place.0].queues[place.1];
-        let most_bytes = self.settings.request_bytes_max;
-        let Some(index) = queue.index_of(&packed.receipt) else { return };
+        let queue = &mut self.topics[queue_index.0].queues[queue_index.1];
+        let request_bytes_max = self.settings.request_bytes_max;
+        let Some(index) = queue.index_of(&job.receipt) else { return };
         self.needs_poll |= index <= queue.in_flight;
         let batch = &mut queue.batches[index];
-        batch.handle_packed(packed);
-        if batch.size_bytes() > most_bytes && batch.record_count() > 1 {
-            self.split(place, index);
+        batch.handle_compressed(job);
+        if batch.size_bytes() > request_bytes_max && batch.record_count() > 1 {
+            self.split(queue_index, index);
         }
     }
 
@@ -372,22 +386,22 @@ impl Sender {
     fn set_ratio(&mut self, index: usize, ratio: f64) {
         let Settings { batch_bytes, request_bytes_max, memory_bytes, compression, .. } = self.settings;
         let topic = &mut self.topics[index];
-        let plain_bytes = batch_bytes.min(request_bytes_max);
+        let target_bytes = batch_bytes.min(request_bytes_max);
         topic.ratio = if compression.0 == Codec::None { 1.0 } else { ratio.clamp(0.02, 1.0) };
-        topic.limit_bytes = ((plain_bytes as f64 / topic.ratio) as usize)
-            .min((memory_bytes / 4).min(1 << 26).max(plain_bytes));
+        topic.limit_bytes = ((target_bytes as f64 / topic.ratio) as usize)
+            .min((memory_bytes / 4).min(1 << 26).max(target_bytes));
     }
 
-    fn split(&mut self, place: Place, index: usize) {
-        let batches = &mut self.topics[place.0].queues[place.1].batches;
+    fn split(&mut self, queue_index: QueueIndex, index: usize) {
+        let batches = &mut self.topics[queue_index.0].queues[queue_index.1].batches;
         for mut half in
             batches.remove(index).expect("the index refers to a batch in the queue").split().into_iter().rev()
         {
-            self.to_pack.extend(half.close(self.settings.compression));
+            self.to_compress.extend(half.close(self.settings.compression));
             batches.insert(index, half);
         }
         self.counts.splits += 1;
-        self.set_ratio(place.0, 1.0);
+        self.set_ratio(queue_index.0, 1.0);
     }
 
     pub(crate) fn handle_view(&mut self, now: MonoMs, view: Arc<View>) {
@@ -395,24 +409,25 @@ impl Sender {
         for topic in &mut self.topics {
             let is_empty = topic.queues.iter().all(|queue| queue.batches.is_empty());
             has_idle |= topic
-                .used_at
-                .take_if(|at| is_empty && now.since_ms(*at) > self.settings.topic_idle_ms_max)
+                .last_used_at
+                .take_if(|used_at| is_empty && now.since_ms(*used_at) > self.settings.topic_idle_ms_max)
                 .is_some();
-            topic.count = if topic.used_at.is_some() { view.partition_count(&topic.name) } else { 0 };
-            let new = (topic.queues.len() as i32..topic.count)
+            topic.partition_count =
+                if topic.last_used_at.is_some() { view.partition_count(&topic.name) } else { 0 };
+            let new = (topic.queues.len() as i32..topic.partition_count)
                 .map(|partition| TopicPartition { topic: topic.name.clone(), partition });
-            topic.queues.extend(new.map(|at| Queue::new(at, self.backoff.clone())));
+            topic.queues.extend(new.map(|topic_partition| Queue::new(topic_partition, self.backoff.clone())));
             topic.queues.iter_mut().for_each(|queue| queue.leader = view.leader(&queue.partition));
             topic.sticky.take_if(|(partition, _)| topic.queues[*partition].leader.is_none());
         }
         if has_idle {
-            self.want_used_topics();
+            self.track_used_topics();
         }
         self.view = view;
         self.waiting.view_count += 1;
     }
 
-    fn queue(&mut self, (topic, partition): Place) -> &mut Queue {
+    fn queue(&mut self, (topic, partition): QueueIndex) -> &mut Queue {
         &mut self.topics[topic].queues[partition]
     }
 

@@ -4,9 +4,9 @@ use klamm_protocol::records::Codec;
 use klamm_protocol::wire::WireStr;
 
 use super::partitioner::Partitioner;
-use crate::config::Values;
+use crate::config::ConfigValues;
 use crate::error::Error;
-use crate::partition::text;
+use crate::partition::to_wire_str;
 
 /// The number of a producer's most recent batches that a broker remembers for each partition.
 const IDEMPOTENT_IN_FLIGHT_MAX: usize = 5;
@@ -20,7 +20,7 @@ pub(crate) struct Settings {
     pub(crate) batch_bytes: usize,
     pub(crate) linger_ms: u64,
     /// Whether awaiting a record ends its batch's linger. This is the case when `linger.ms` is not set.
-    pub(crate) can_hurry: bool,
+    pub(crate) can_skip_linger: bool,
     pub(crate) memory_bytes: usize,
     pub(crate) request_bytes_max: usize,
     pub(crate) request_timeout_ms: i32,
@@ -35,23 +35,23 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    pub(crate) fn of(values: &Values) -> Result<Self, Error> {
+    pub(crate) fn from_values(values: &ConfigValues) -> Result<Self, Error> {
         let in_flight = "max.in.flight.requests.per.connection";
         let acks = values.text("acks").parse().unwrap_or(-1);
         let retries = values.number("retries");
         let in_flight_max = values.number(in_flight);
-        let transactional_id = values.optional("transactional.id").map(text);
-        let obstacles = [
+        let transactional_id = values.optional("transactional.id").map(to_wire_str);
+        let conflicts = [
             ("enable.idempotence", !values.flag("enable.idempotence"), "true"),
             ("acks", acks != -1, "all"),
             ("retries", retries == 0, "1 or more"),
         ];
-        let obstacle = obstacles.into_iter().find(|obstacle| obstacle.1);
+        let conflict = conflicts.into_iter().find(|conflict| conflict.1);
         // As in Java, conflicting `acks` or `retries` turn idempotence off, unless it was requested
         // explicitly or transactions need it.
-        let is_demanded = transactional_id.is_some()
-            || values.is_given("enable.idempotence") && values.flag("enable.idempotence");
-        let refuse = |key, allowed| {
+        let is_required = transactional_id.is_some()
+            || values.is_set("enable.idempotence") && values.flag("enable.idempotence");
+        let conflict_error = |key, allowed| {
             values.error(
                 key,
                 format!(
@@ -60,25 +60,27 @@ impl Settings {
                 ),
             )
         };
-        match obstacle {
-            Some((key, _, allowed)) if is_demanded => return Err(refuse(key, allowed)),
-            None if in_flight_max > IDEMPOTENT_IN_FLIGHT_MAX => return Err(refuse(in_flight, "1 to 5")),
+        match conflict {
+            Some((key, _, allowed)) if is_required => return Err(conflict_error(key, allowed)),
+            None if in_flight_max > IDEMPOTENT_IN_FLIGHT_MAX => {
+                return Err(conflict_error(in_flight, "1 to 5"));
+            }
             _ => {}
         }
         let linger_ms = values.number::<u64>("linger.ms");
         let delivery_ms = values.number::<u64>("delivery.timeout.ms");
-        let least_ms = linger_ms + values.number::<u64>("request.timeout.ms");
+        let minimum_ms = linger_ms + values.number::<u64>("request.timeout.ms");
         // Users of librdkafka often set only the delivery timeout, which then also bounds each request. So
         // compare it with `request.timeout.ms` only if both are set.
-        let is_given = values.is_given("delivery.timeout.ms");
-        if is_given
-            && (delivery_ms <= linger_ms || delivery_ms < least_ms && values.is_given("request.timeout.ms"))
+        let is_delivery_timeout_set = values.is_set("delivery.timeout.ms");
+        if is_delivery_timeout_set
+            && (delivery_ms <= linger_ms || delivery_ms < minimum_ms && values.is_set("request.timeout.ms"))
         {
             return Err(values.error(
                 "delivery.timeout.ms",
                 format!(
                     "{delivery_ms} must be at least the sum of linger.ms and request.timeout.ms, which is \
-                     {least_ms}"
+                     {minimum_ms}"
                 ),
             ));
         }
@@ -105,17 +107,21 @@ impl Settings {
             in_flight_max,
             linger_ms,
             transactional_id,
-            is_idempotent: obstacle.is_none(),
+            is_idempotent: conflict.is_none(),
             batch_bytes: values.number("batch.size"),
-            can_hurry: !values.is_given("linger.ms"),
+            can_skip_linger: !values.is_set("linger.ms"),
             memory_bytes: usize::try_from(values.number::<u64>("buffer.memory")).unwrap_or(usize::MAX),
             request_bytes_max: values.number("max.request.size"),
             request_timeout_ms: values.number("request.timeout.ms"),
-            delivery_timeout_ms: if is_given { delivery_ms } else { delivery_ms.max(least_ms) },
+            delivery_timeout_ms: if is_delivery_timeout_set {
+                delivery_ms
+            } else {
+                delivery_ms.max(minimum_ms)
+            },
             topic_idle_ms_max: values.number("metadata.max.idle.ms"),
             compression: (codec, level),
             block_ms_max: values.number("max.block.ms"),
-            partitioner: Partitioner::named(partitioner),
+            partitioner: Partitioner::from_name(partitioner),
             is_adaptive: values.flag("partitioner.adaptive.partitioning.enable"),
             transaction_timeout_ms: values.number("transaction.timeout.ms"),
         })

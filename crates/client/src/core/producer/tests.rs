@@ -14,22 +14,22 @@ use klamm_protocol::records::{BatchHeader, RecordIter, check_crc};
 use klamm_protocol::time::MonoMs;
 use proptest::prelude::*;
 
-use super::partitioner::{Partitioner, by_weight, murmur2};
+use super::partitioner::{Partitioner, choose_by_queue_length, murmur2};
 use super::receipt::Delivery;
-use super::sender::{Action, Refusal, Sender, Ticket};
+use super::sender::{Action, AppendError, InFlightProduce, Sender};
 use super::{Settings, batch};
-use crate::config::{Role, Values};
+use crate::config::{ConfigValues, Role};
 use crate::core::metadata::View;
-use crate::core::timing::{Backoff, Dice, Timer};
+use crate::core::timing::{Backoff, Rng, Timer};
 use crate::error::Error;
 use crate::record::EncodedRecord;
 
-struct Rig {
+struct Harness {
     sender: Sender,
     now: MonoMs,
     /// The most recent producer id and epoch that the mock coordinator assigned.
-    given: InitProducerIdResponse,
-    wire: VecDeque<(Ticket, ProduceRequest)>,
+    init_response: InitProducerIdResponse,
+    in_flight: VecDeque<(InFlightProduce, ProduceRequest)>,
     /// The deliveries of all appended records. A record is identified by its index here, which is also its
     /// timestamp.
     deliveries: Vec<Delivery>,
@@ -44,27 +44,27 @@ fn batches(request: &ProduceRequest) -> impl Iterator<Item = (i32, BatchHeader, 
     })
 }
 
-impl Rig {
+impl Harness {
     fn new(properties: &str) -> Self {
-        let values = Values::of(Role::Producer, properties).unwrap();
+        let values = ConfigValues::from_text(Role::Producer, properties).unwrap();
         let mut sender = Sender::new(
-            Settings::of(&values).unwrap(),
-            Backoff::of(&values, "retry.backoff", 1),
+            Settings::from_values(&values).unwrap(),
+            Backoff::from_values(&values, "retry.backoff", 1),
             1,
             Waker::noop().clone(),
         );
         sender.partition_count("t", MonoMs(0)).unwrap_err();
-        sender.handle_view(MonoMs(0), View::of(&[("t", 3)], 0));
+        sender.handle_view(MonoMs(0), View::with_topics(&[("t", 3)], 0));
         Self {
             sender,
             now: MonoMs(0),
-            given: Default::default(),
-            wire: VecDeque::new(),
+            init_response: Default::default(),
+            in_flight: VecDeque::new(),
             deliveries: Vec::new(),
         }
     }
 
-    fn append(&mut self, partition: impl Into<Option<i32>>) -> Result<(), Refusal> {
+    fn append(&mut self, partition: impl Into<Option<i32>>) -> Result<(), AppendError> {
         let record = EncodedRecord {
             topic: "t",
             partition: partition.into(),
@@ -77,20 +77,20 @@ impl Rig {
 
     /// Advances the clock by `ms` and describes each batch that is sent as
     /// `[records]@producer_id.epoch.sequence`.
-    fn pass(&mut self, ms: u64) -> String {
-        let before = self.wire.len();
+    fn advance(&mut self, ms: u64) -> String {
+        let before = self.in_flight.len();
         self.now.0 += ms;
         for _ in 0..2 {
             for action in self.sender.poll(&mut Timer::at(self.now), |_| true) {
                 if let Action::Produce(ticket, request, _) = action {
-                    self.wire.push_back((ticket, request));
+                    self.in_flight.push_back((ticket, request));
                 } else {
-                    self.given.producer_id += 1;
-                    self.sender.transactions.handle_init(self.now, Ok((self.given.clone(), true)));
+                    self.init_response.producer_id += 1;
+                    self.sender.transactions.handle_init(self.now, Ok((self.init_response.clone(), true)));
                 }
             }
         }
-        let sent = self.wire.range(before..).flat_map(|it| batches(&it.1));
+        let sent = self.in_flight.range(before..).flat_map(|it| batches(&it.1));
         sent.map(|(_, it, numbers)| {
             format!("{numbers:?}@{}.{}.{}", it.producer_id, it.producer_epoch, it.base_sequence)
         })
@@ -98,22 +98,22 @@ impl Rig {
         .join(" ")
     }
 
-    fn answer(&mut self, is_lost: bool, mut broker: impl FnMut(i32, BatchHeader, Vec<i64>) -> (Code, i64)) {
-        let Some((ticket, request)) = self.wire.pop_front() else { return };
-        let answers = batches(&request).map(|(index, header, numbers)| {
+    fn respond(&mut self, is_lost: bool, mut broker: impl FnMut(i32, BatchHeader, Vec<i64>) -> (Code, i64)) {
+        let Some((ticket, request)) = self.in_flight.pop_front() else { return };
+        let partition_responses = batches(&request).map(|(index, header, numbers)| {
             let (code, base_offset) = broker(index, header, numbers);
             PartitionProduceResponse { index, error_code: code.code(), base_offset, ..Default::default() }
         });
         let responses = vec![TopicProduceResponse {
             name: "t".into(),
-            partition_responses: answers.collect(),
+            partition_responses: partition_responses.collect(),
             ..Default::default()
         }];
-        self.sender.handle_answer(
+        self.sender.handle_response(
             self.now,
             ticket,
             if is_lost {
-                Err(Error::left_out("all"))
+                Err(Error::missing_from_response("all"))
             } else {
                 Ok(ProduceResponse { responses, ..Default::default() })
             },
@@ -123,10 +123,10 @@ impl Rig {
     /// Checks a transcript. Each step lists the error codes to respond with, and the batches that must be
     /// sent in the following second.
     #[track_caller]
-    fn follows(&mut self, transcript: &[(&[Code], &str)]) {
+    fn assert_transcript(&mut self, transcript: &[(&[Code], &str)]) {
         for (codes, expected) in transcript {
-            codes.iter().for_each(|code| self.answer(false, |_, _, _| (*code, 0)));
-            assert_eq!(self.pass(1_000), *expected, "after {codes:?}");
+            codes.iter().for_each(|code| self.respond(false, |_, _, _| (*code, 0)));
+            assert_eq!(self.advance(1_000), *expected, "after {codes:?}");
         }
     }
 }
@@ -136,9 +136,9 @@ const OUT_OF_ORDER: Code = Code::OutOfOrderSequenceNumber;
 
 #[test]
 fn five_batches_are_in_flight_but_the_first_and_retries_are_sent_alone() {
-    let mut rig = Rig::new("batch.size=1");
-    (0..9).for_each(|_| rig.append(0).unwrap());
-    rig.follows(&[
+    let mut harness = Harness::new("batch.size=1");
+    (0..9).for_each(|_| harness.append(0).unwrap());
+    harness.assert_transcript(&[
         (&[], "[0]@0.0.0"),
         (&[OK], "[1]@0.0.1 [2]@0.0.2 [3]@0.0.3 [4]@0.0.4 [5]@0.0.5"),
         (&[OK, OK, OK, Code::NotEnoughReplicas], ""),
@@ -148,16 +148,16 @@ fn five_batches_are_in_flight_but_the_first_and_retries_are_sent_alone() {
         (&[OK, OUT_OF_ORDER], ""),
         (&[OUT_OF_ORDER], "[7]@0.1.0"),
     ]);
-    assert_eq!(rig.deliveries.remove(4).now_or_never().unwrap().unwrap().offset, -1);
+    assert_eq!(harness.deliveries.remove(4).now_or_never().unwrap().unwrap().offset, -1);
     assert_eq!(batch::sequence_after(i32::MAX - 1, 3), 1);
 }
 
 #[test]
 fn split_batches_keep_their_sequences_and_epoch_overflow_gets_a_new_producer_id() {
-    let mut rig = Rig::new("retries=1");
-    rig.given.producer_epoch = i16::MAX;
-    (0..4).for_each(|_| rig.append(0).unwrap());
-    rig.follows(&[
+    let mut harness = Harness::new("retries=1");
+    harness.init_response.producer_epoch = i16::MAX;
+    (0..4).for_each(|_| harness.append(0).unwrap());
+    harness.assert_transcript(&[
         (&[], "[0, 1, 2, 3]@0.32767.0"),
         (&[Code::MessageTooLarge], "[0, 1]@0.32767.0"),
         (&[OK], "[2, 3]@0.32767.2"),
@@ -167,39 +167,38 @@ fn split_batches_keep_their_sequences_and_epoch_overflow_gets_a_new_producer_id(
 
 #[test]
 fn a_batch_that_expires_in_flight_keeps_its_memory_and_blocks_the_next_batch() {
-    let mut rig = Rig::new("");
-    rig.append(0).unwrap();
-    assert_eq!([rig.pass(5), rig.pass(120_000)], ["[0]@0.0.0", ""]);
+    let mut harness = Harness::new("");
+    harness.append(0).unwrap();
+    assert_eq!([harness.advance(5), harness.advance(120_000)], ["[0]@0.0.0", ""]);
     assert!(
-        (&mut rig.deliveries[0]).now_or_never().unwrap().unwrap_err().may_be_written
-            && rig.sender.used_bytes() > 0
+        (&mut harness.deliveries[0]).now_or_never().unwrap().unwrap_err().may_be_written
+            && harness.sender.used_bytes() > 0
     );
-    rig.append(0).unwrap();
-    rig.follows(&[(&[], ""), (&[OK], "[1]@0.1.0")]);
+    harness.append(0).unwrap();
+    harness.assert_transcript(&[(&[], ""), (&[OK], "[1]@0.1.0")]);
 }
 
 #[test]
 fn partitions_take_turns_when_a_request_fits_only_one_batch() {
-    let mut rig = Rig::new("acks=1 batch.size=1 max.request.size=150");
-    [0, 0, 0, 1, 2].into_iter().for_each(|partition| rig.append(partition).unwrap());
-    assert_eq!(rig.pass(0).replace("@-1.-1.-1", ""), "[0] [3] [4] [1] [2]");
+    let mut harness = Harness::new("acks=1 batch.size=1 max.request.size=150");
+    [0, 0, 0, 1, 2].into_iter().for_each(|partition| harness.append(partition).unwrap());
+    assert_eq!(harness.advance(0).replace("@-1.-1.-1", ""), "[0] [3] [4] [1] [2]");
 }
 
 #[test]
 fn keyless_records_stick_to_a_partition_for_a_batch_and_prefer_short_queues() {
-    let mut rig = Rig::new("batch.size=500");
-    (0..330).for_each(|_| rig.append(None).unwrap());
-    let stays: Vec<_> = rig
+    let mut harness = Harness::new("batch.size=500");
+    (0..330).for_each(|_| harness.append(None).unwrap());
+    let run_lengths: Vec<_> = harness
         .deliveries
         .chunk_by(|one, other| one.receipt.partition == other.receipt.partition)
         .map(<[_]>::len)
         .collect();
-    assert!(stays.len() > 10 && stays.iter().all(|count| count % 11 == 0), "{stays:?}");
-    let mut dice = Dice(1);
-    assert!(
-        (740..860)
-            .contains(&(0..1_000).filter(|_| by_weight(&[(7, 3), (8, 0)], &mut dice) == Some(8)).count())
-    );
+    assert!(run_lengths.len() > 10 && run_lengths.iter().all(|count| count % 11 == 0), "{run_lengths:?}");
+    let mut rng = Rng(1);
+    assert!((740..860).contains(
+        &(0..1_000).filter(|_| choose_by_queue_length(&[(7, 3), (8, 0)], &mut rng) == Some(8)).count()
+    ));
 }
 
 #[test]
@@ -211,20 +210,24 @@ fn keys_hash_as_in_java_and_librdkafka_treats_an_empty_key_as_absent() {
     let empty = EncodedRecord { key: Some(b""), ..Default::default() };
     assert_eq!(
         ["murmur2_random", "consistent_random"]
-            .map(|name| Partitioner::named(name).choose(&empty, 9, &mut 0).is_some()),
+            .map(|name| Partitioner::from_name(name).choose(&empty, 9, &mut 0).is_some()),
         [true, false]
     );
 }
 
 #[test]
 fn conflicting_settings_disable_idempotence_only_if_it_is_not_set_explicitly() {
-    let of = |text| Settings::of(&Values::of(Role::Producer, text).unwrap()).map(|it| it.is_idempotent).ok();
+    let is_idempotent = |text| {
+        Settings::from_values(&ConfigValues::from_text(Role::Producer, text).unwrap())
+            .map(|it| it.is_idempotent)
+            .ok()
+    };
     assert_eq!(
         ["", "acks=1", "acks=1 enable.idempotence=true", "retries=0 transactional.id=x", "max.in.flight=6"]
-            .map(of),
+            .map(is_idempotent),
         [Some(true), Some(false), None, None, None]
     );
-    assert_eq!(of("delivery.timeout.ms=1000 request.timeout.ms=1000"), None);
+    assert_eq!(is_idempotent("delivery.timeout.ms=1000 request.timeout.ms=1000"), None);
 }
 
 /// A model of one partition on a broker. It detects duplicates among the last five batches.
@@ -256,19 +259,19 @@ impl Log {
 proptest! {
     #[test]
     fn each_record_completes_once_in_order_and_within_the_memory_limit(steps in prop::collection::vec(0..16, 0..300), batch_bytes in 1..260) {
-        let mut rig = Rig::new(&format!("batch.size={batch_bytes} buffer.memory=2048 delivery.timeout.ms=1500"));
+        let mut harness = Harness::new(&format!("batch.size={batch_bytes} buffer.memory=2048 delivery.timeout.ms=1500"));
         let mut logs = [Log::default(), Log::default()];
         for step in steps.into_iter().chain([8, 15].repeat(60)) {
             match step {
-                0..8 => prop_assert!(matches!(rig.append(step / 6), Ok(()) | Err(Refusal::NoMemory))),
-                8..12 => rig.answer(step == 11, |index, header, numbers| logs[index as usize].append(header, numbers)),
-                12 => rig.answer(false, |_, _, _| (Code::NotEnoughReplicas, -1)),
-                _ => drop(rig.pass(if step == 15 { 200 } else { 5 })),
+                0..8 => prop_assert!(matches!(harness.append(step / 6), Ok(()) | Err(AppendError::NoMemory))),
+                8..12 => harness.respond(step == 11, |index, header, numbers| logs[index as usize].append(header, numbers)),
+                12 => harness.respond(false, |_, _, _| (Code::NotEnoughReplicas, -1)),
+                _ => drop(harness.advance(if step == 15 { 200 } else { 5 })),
             }
-            prop_assert!(rig.wire.len() <= 5 && (rig.sender.used_bytes() <= 2_048 || rig.sender.metrics()["batch-split-total"] > 0));
+            prop_assert!(harness.in_flight.len() <= 5 && (harness.sender.used_bytes() <= 2_048 || harness.sender.metrics()["batch-split-total"] > 0));
         }
-        prop_assert!(rig.sender.used_bytes() == 0 && logs.iter().all(|log| log.numbers.is_sorted_by(|one, other| one < other)));
-        for (delivery, number) in rig.deliveries.into_iter().zip(0..) {
+        prop_assert!(harness.sender.used_bytes() == 0 && logs.iter().all(|log| log.numbers.is_sorted_by(|one, other| one < other)));
+        for (delivery, number) in harness.deliveries.into_iter().zip(0..) {
             let offset = logs[delivery.receipt.partition.partition as usize].numbers.iter().position(|it| *it == number);
             match delivery.now_or_never().unwrap() {
                 Ok(written) => prop_assert_eq!(Some(written.offset as usize), offset),

@@ -22,21 +22,21 @@ use klamm_protocol::ordered::TryCollectOrdered;
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
 
-use super::batch::Identity;
+use super::batch::ProducerIdAndEpoch;
 use super::settings::Settings;
 use crate::core::promise::Promise;
 use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
-use crate::partition::{Partitions, TopicPartition, numbers_by_topic};
+use crate::partition::{Partitions, TopicPartition, indexes_by_topic};
 
 /// The delay before a retry after `CONCURRENT_TRANSACTIONS`. That error means that the markers of the
 /// previous transaction are still being written, which takes less time than the regular backoff.
 pub(crate) const CONCURRENT_RETRY_MS: u64 = 20;
 
-pub(crate) type Verdict = Arc<Promise<Result<(), Error>>>;
+pub(crate) type TransactionPromise = Arc<Promise<Result<(), Error>>>;
 
 #[derive(Debug)]
-pub(crate) enum Request {
+pub(crate) enum TransactionRequest {
     Init(InitProducerIdRequest),
     AddPartitions(AddPartitionsToTxnRequest),
     AddOffsets(AddOffsetsToTxnRequest),
@@ -44,76 +44,76 @@ pub(crate) enum Request {
     End(EndTxnRequest),
 }
 
-pub(crate) struct Transactions {
+pub(crate) struct TransactionManager {
     id: Option<WireStr>,
     timeout_ms: i32,
-    pub(crate) identity: Identity,
+    pub(crate) identity: ProducerIdAndEpoch,
     pub(crate) is_v2: bool,
     /// Fulfilled when the producer has an id and epoch and no transaction is open.
-    pub(crate) ready: Verdict,
-    pub(crate) failed: Option<Error>,
+    pub(crate) ready: TransactionPromise,
+    pub(crate) fatal_error: Option<Error>,
     pub(crate) last_error: Option<Error>,
-    open: Option<Open>,
-    renewal: Renewal,
-    is_busy: bool,
+    open: Option<OpenTransaction>,
+    epoch_bump: EpochBump,
+    has_request_in_flight: bool,
     backoff: Backoff,
 }
 
 /// Whether to request a new epoch before the next transaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Renewal {
-    No,
+enum EpochBump {
+    NotNeeded,
     /// A request got no response. In version 1 it could still reach the broker during the next transaction
     /// (KAFKA-17754).
-    Wise,
-    Needed,
+    Advisable,
+    Required,
 }
 
 #[derive(Default)]
-struct Open {
+struct OpenTransaction {
     added: Partitions,
     to_add: Partitions,
     offsets: Option<TxnOffsetCommitRequest>,
     has_group: bool,
     /// Whether the coordinator may know about this transaction.
     has_begun: bool,
-    lost: Option<Error>,
+    abort_error: Option<Error>,
     is_ending: bool,
-    verdict: Verdict,
+    outcome: TransactionPromise,
 }
 
-impl Transactions {
+impl TransactionManager {
     pub(crate) fn new(settings: &Settings, backoff: Backoff) -> Self {
         Self {
             id: settings.transactional_id.clone(),
             timeout_ms: settings.transaction_timeout_ms,
-            identity: Identity::NONE,
+            identity: ProducerIdAndEpoch::NONE,
             is_v2: false,
-            ready: Verdict::default(),
-            failed: None,
+            ready: TransactionPromise::default(),
+            fatal_error: None,
             last_error: None,
             open: None,
-            is_busy: false,
+            has_request_in_flight: false,
             backoff,
-            renewal: if settings.is_idempotent { Renewal::Needed } else { Renewal::No },
+            epoch_bump: if settings.is_idempotent { EpochBump::Required } else { EpochBump::NotNeeded },
         }
     }
 
     /// Begins a transaction. Call this only after [`TransactionManager::ready`] is fulfilled.
     pub(crate) fn begin(&mut self) -> Result<(), Error> {
-        self.failed.clone().map_or(Ok(()), Err)?;
-        self.open = Some(Open::default());
-        self.ready = Verdict::default();
+        self.fatal_error.clone().map_or(Ok(()), Err)?;
+        self.open = Some(OpenTransaction::default());
+        self.ready = TransactionPromise::default();
         Ok(())
     }
 
     /// Ends the transaction: commits it, or aborts it if it has failed. The promise resolves to `Ok` after a
     /// commit, and to [`Error::TransactionLost`] after an abort.
-    pub(crate) fn end(&mut self, offsets: Option<TxnOffsetCommitRequest>) -> Verdict {
+    pub(crate) fn end(&mut self, offsets: Option<TxnOffsetCommitRequest>) -> TransactionPromise {
         let Some(open) = &mut self.open else { return self.ready.clone() };
         open.is_ending = true;
         open.offsets = offsets.filter(|offsets| !offsets.topics.is_empty());
-        open.verdict.clone()
+        open.outcome.clone()
     }
 
     pub(crate) fn is_open(&self) -> bool {
@@ -121,34 +121,36 @@ impl Transactions {
     }
 
     /// Returns the error, if any, that prevents records from being accepted or sent.
-    pub(crate) fn obstacle(&self) -> Option<&Error> {
-        self.failed.as_ref().or_else(|| self.open.as_ref()?.lost.as_ref())
+    pub(crate) fn blocking_error(&self) -> Option<&Error> {
+        self.fatal_error.as_ref().or_else(|| self.open.as_ref()?.abort_error.as_ref())
     }
 
     /// Marks the open transaction as failed, so that it can only be aborted.
-    pub(crate) fn lose(&mut self, cause: Error) {
+    pub(crate) fn require_abort(&mut self, cause: Error) {
         if let Some(open) = &mut self.open {
-            open.lost.get_or_insert_with(|| Error::TransactionLost(Box::new(cause)));
+            open.abort_error.get_or_insert_with(|| Error::TransactionLost(Box::new(cause)));
         }
     }
 
     /// Fails the producer permanently, and wakes the callers that wait for the transaction or for readiness.
     pub(crate) fn fail(&mut self, cause: Error) {
-        let error = self.failed.get_or_insert(Error::Failed(Box::new(cause)));
-        let verdicts = self.open.take().map(|open| open.verdict).into_iter().chain([self.ready.clone()]);
-        verdicts
-            .filter(|verdict| verdict.get().is_none())
-            .for_each(|verdict| verdict.keep(Err(error.clone())));
+        let error = self.fatal_error.get_or_insert(Error::Failed(Box::new(cause)));
+        let promises = self.open.take().map(|open| open.outcome).into_iter().chain([self.ready.clone()]);
+        promises
+            .filter(|promise| promise.get().is_none())
+            .for_each(|promise| promise.fulfill(Err(error.clone())));
     }
 
-    pub(crate) fn need_renewal(&mut self) {
-        self.renewal = Renewal::Needed;
+    pub(crate) fn require_epoch_bump(&mut self) {
+        self.epoch_bump = EpochBump::Required;
     }
 
     /// Returns whether batches for `partition` may be sent. If the partition must first be added to the
     /// transaction, this queues it for the next AddPartitionsToTxn request.
-    pub(crate) fn admits(&mut self, partition: &TopicPartition) -> bool {
-        let Some(open) = &mut self.open else { return self.id.is_none() && self.renewal == Renewal::No };
+    pub(crate) fn can_send_to(&mut self, partition: &TopicPartition) -> bool {
+        let Some(open) = &mut self.open else {
+            return self.id.is_none() && self.epoch_bump == EpochBump::NotNeeded;
+        };
         open.has_begun |= self.is_v2;
         let is_added = self.is_v2 || open.added.contains(partition);
         if !is_added {
@@ -159,31 +161,31 @@ impl Transactions {
 
     /// Returns the next request to send, if any. `is_drained` means that no batch is queued and no Produce
     /// request is in flight.
-    pub(crate) fn poll(&mut self, timer: &mut Timer, is_drained: bool) -> Option<Request> {
-        if self.is_busy || self.failed.is_some() || !timer.is_due(self.backoff.until) {
+    pub(crate) fn poll(&mut self, timer: &mut Timer, is_drained: bool) -> Option<TransactionRequest> {
+        if self.has_request_in_flight || self.fatal_error.is_some() || !timer.is_due(self.backoff.until) {
             return None;
         }
         if is_drained
             && self.open.as_ref().is_some_and(|open| {
-                open.is_ending && !open.has_begun && (open.offsets.is_none() || open.lost.is_some())
+                open.is_ending && !open.has_begun && (open.offsets.is_none() || open.abort_error.is_some())
             })
         {
             self.finish();
         }
-        self.next(is_drained).inspect(|_| self.is_busy = true)
+        self.next_request(is_drained).inspect(|_| self.has_request_in_flight = true)
     }
 
-    fn next(&mut self, is_drained: bool) -> Option<Request> {
-        let Identity { id: producer_id, epoch: producer_epoch } =
-            if self.id.is_some() { self.identity } else { Identity::NONE };
+    fn next_request(&mut self, is_drained: bool) -> Option<TransactionRequest> {
+        let ProducerIdAndEpoch { id: producer_id, epoch: producer_epoch } =
+            if self.id.is_some() { self.identity } else { ProducerIdAndEpoch::NONE };
         let Some(open) = &mut self.open else {
-            if self.renewal == Renewal::No {
-                self.ready.get().is_none().then(|| self.ready.keep(Ok(())));
+            if self.epoch_bump == EpochBump::NotNeeded {
+                self.ready.get().is_none().then(|| self.ready.fulfill(Ok(())));
                 return None;
             }
             let transactional_id = self.id.clone();
             let transaction_timeout_ms = self.timeout_ms;
-            return Some(Request::Init(InitProducerIdRequest {
+            return Some(TransactionRequest::Init(InitProducerIdRequest {
                 transactional_id,
                 transaction_timeout_ms,
                 producer_id,
@@ -192,34 +194,39 @@ impl Transactions {
             }));
         };
         let transactional_id = self.id.clone()?;
-        let committed = open.lost.is_none();
+        let committed = open.abort_error.is_none();
         let request = match &open.offsets {
-            _ if committed && !open.to_add.is_empty() => Request::AddPartitions(AddPartitionsToTxnRequest {
-                v3_and_below_transactional_id: transactional_id,
-                v3_and_below_producer_id: producer_id,
-                v3_and_below_producer_epoch: producer_epoch,
-                v3_and_below_topics: numbers_by_topic(&open.to_add, |name, partitions| {
-                    AddPartitionsToTxnTopic { name, partitions }
-                }),
-                ..Default::default()
-            }),
+            _ if committed && !open.to_add.is_empty() => {
+                TransactionRequest::AddPartitions(AddPartitionsToTxnRequest {
+                    v3_and_below_transactional_id: transactional_id,
+                    v3_and_below_producer_id: producer_id,
+                    v3_and_below_producer_epoch: producer_epoch,
+                    v3_and_below_topics: indexes_by_topic(&open.to_add, |name, partitions| {
+                        AddPartitionsToTxnTopic { name, partitions }
+                    }),
+                    ..Default::default()
+                })
+            }
             Some(offsets) if committed && !self.is_v2 && !open.has_group => {
-                Request::AddOffsets(AddOffsetsToTxnRequest {
+                TransactionRequest::AddOffsets(AddOffsetsToTxnRequest {
                     transactional_id,
                     producer_id,
                     producer_epoch,
                     group_id: offsets.group_id.clone(),
                 })
             }
-            Some(offsets) if committed => Request::Offsets(TxnOffsetCommitRequest {
+            Some(offsets) if committed => TransactionRequest::Offsets(TxnOffsetCommitRequest {
                 transactional_id,
                 producer_id,
                 producer_epoch,
                 ..offsets.clone()
             }),
-            _ if open.is_ending && is_drained => {
-                Request::End(EndTxnRequest { transactional_id, producer_id, producer_epoch, committed })
-            }
+            _ if open.is_ending && is_drained => TransactionRequest::End(EndTxnRequest {
+                transactional_id,
+                producer_id,
+                producer_epoch,
+                committed,
+            }),
             _ => return None,
         };
         open.has_begun = true;
@@ -228,28 +235,36 @@ impl Transactions {
 
     /// Handles an InitProducerId response. The flag tells whether the coordinator supports transaction
     /// protocol version 2.
-    pub(crate) fn handle_init(&mut self, now: MonoMs, answer: Result<(InitProducerIdResponse, bool), Error>) {
-        match self.judge(now, answer.and_then(|answer| self.check(answer.0.error_code).map(|()| answer))) {
-            Some(Ok((answer, is_v2))) => {
-                self.identity = Identity { id: answer.producer_id, epoch: answer.producer_epoch };
+    pub(crate) fn handle_init(
+        &mut self,
+        now: MonoMs,
+        response: Result<(InitProducerIdResponse, bool), Error>,
+    ) {
+        match self.complete_request(
+            now,
+            response.and_then(|response| self.check(response.0.error_code).map(|()| response)),
+        ) {
+            Some(Ok((response, is_v2))) => {
+                self.identity =
+                    ProducerIdAndEpoch { id: response.producer_id, epoch: response.producer_epoch };
                 self.is_v2 = is_v2;
-                self.renewal = Renewal::No;
+                self.epoch_bump = EpochBump::NotNeeded;
             }
-            Some(Err(Error::Unsupported { .. })) if self.renewal == Renewal::Wise => {
-                self.renewal = Renewal::No
+            Some(Err(Error::Unsupported { .. })) if self.epoch_bump == EpochBump::Advisable => {
+                self.epoch_bump = EpochBump::NotNeeded
             }
             Some(Err(error)) => self.fail(error),
             None => {}
         }
     }
 
-    pub(crate) fn handle_partitions(
+    pub(crate) fn handle_add_partitions(
         &mut self,
         now: MonoMs,
-        answer: Result<AddPartitionsToTxnResponse, Error>,
+        response: Result<AddPartitionsToTxnResponse, Error>,
     ) {
-        let added = answer.and_then(|answer| {
-            let topics = answer.results_by_topic_v3_and_below.iter();
+        let added = response.and_then(|response| {
+            let topics = response.results_by_topic_v3_and_below.iter();
             let results = topics.flat_map(|topic| {
                 topic
                     .results_by_partition
@@ -260,7 +275,11 @@ impl Transactions {
             let added: Partitions = attempted
                 .map(|(at, code)| Error::check(code, &at, None).map(|()| at))
                 .try_collect_ordered()?;
-            if added.is_empty() { Err(Error::left_out("the transaction's partitions")) } else { Ok(added) }
+            if added.is_empty() {
+                Err(Error::missing_from_response("the transaction's partitions"))
+            } else {
+                Ok(added)
+            }
         });
         self.handle_step(now, added, |open, added| {
             open.to_add = &open.to_add - &added;
@@ -268,19 +287,19 @@ impl Transactions {
         });
     }
 
-    pub(crate) fn handle_group(&mut self, now: MonoMs, code: Result<i16, Error>) {
+    pub(crate) fn handle_add_offsets(&mut self, now: MonoMs, code: Result<i16, Error>) {
         self.handle_step(now, code.and_then(|code| self.check(code)), |open, ()| open.has_group = true);
     }
 
-    pub(crate) fn handle_offsets(&mut self, now: MonoMs, answer: Result<TxnOffsetCommitResponse, Error>) {
-        let done = answer.and_then(|answer| {
-            answer
+    pub(crate) fn handle_offsets(&mut self, now: MonoMs, response: Result<TxnOffsetCommitResponse, Error>) {
+        let result = response.and_then(|response| {
+            response
                 .topics
                 .iter()
                 .flat_map(|topic| &topic.partitions)
                 .try_for_each(|it| self.check(it.error_code))
         });
-        let done = done.map_err(|error| match error.wire_code() {
+        let result = result.map_err(|error| match error.wire_code() {
             // These errors are not retried, because a retry would carry the same generation.
             Code::RebalanceInProgress
             | Code::StaleMemberEpoch
@@ -291,23 +310,26 @@ impl Transactions {
             }
             _ => error,
         });
-        self.handle_step(now, done, |open, ()| open.offsets = None);
+        self.handle_step(now, result, |open, ()| open.offsets = None);
     }
 
-    pub(crate) fn handle_end(&mut self, now: MonoMs, answer: Result<EndTxnResponse, Error>) {
-        let result =
-            self.judge(now, answer.and_then(|answer| self.check(answer.error_code).map(|()| answer)));
+    pub(crate) fn handle_end(&mut self, now: MonoMs, response: Result<EndTxnResponse, Error>) {
+        let result = self.complete_request(
+            now,
+            response.and_then(|response| self.check(response.error_code).map(|()| response)),
+        );
         let (Some(result), Some(open)) = (result, &self.open) else { return };
         match result {
-            Ok(answer) => {
-                if answer.producer_id >= 0 {
-                    self.identity = Identity { id: answer.producer_id, epoch: answer.producer_epoch };
-                    self.renewal = Renewal::No;
+            Ok(response) => {
+                if response.producer_id >= 0 {
+                    self.identity =
+                        ProducerIdAndEpoch { id: response.producer_id, epoch: response.producer_epoch };
+                    self.epoch_bump = EpochBump::NotNeeded;
                 }
                 self.finish();
             }
-            Err(error) => match (error.wire_code(), open.lost.is_some()) {
-                (Code::TransactionAbortable, false) => self.lose(error),
+            Err(error) => match (error.wire_code(), open.abort_error.is_some()) {
+                (Code::TransactionAbortable, false) => self.require_abort(error),
                 // The coordinator never confirmed any part of this transaction, so it has nothing to abort.
                 (Code::InvalidTxnState, true) if !self.is_v2 && open.added.is_empty() && !open.has_group => {
                     self.finish()
@@ -317,11 +339,16 @@ impl Transactions {
         }
     }
 
-    fn handle_step<T>(&mut self, now: MonoMs, answer: Result<T, Error>, apply: impl FnOnce(&mut Open, T)) {
-        match (self.judge(now, answer), &mut self.open) {
-            (Some(Ok(answer)), Some(open)) => apply(open, answer),
+    fn handle_step<T>(
+        &mut self,
+        now: MonoMs,
+        response: Result<T, Error>,
+        apply: impl FnOnce(&mut OpenTransaction, T),
+    ) {
+        match (self.complete_request(now, response), &mut self.open) {
+            (Some(Ok(response)), Some(open)) => apply(open, response),
             // The abort will reveal whether the producer is also fenced.
-            (Some(Err(error)), _) => self.lose(error.root().clone()),
+            (Some(Err(error)), _) => self.require_abort(error.root_cause().clone()),
             _ => {}
         }
     }
@@ -331,31 +358,35 @@ impl Transactions {
             Code::of(code),
             Code::ProducerFenced | Code::InvalidProducerEpoch | Code::InvalidTxnState
         );
-        let why = is_fenced.then_some(
+        let hint = is_fenced.then_some(
             "another producer is using this transactional.id, or the transaction took longer than \
              transaction.timeout.ms",
         );
-        Error::check(code, self.id.as_deref().unwrap_or("the producer"), why)
+        Error::check(code, self.id.as_deref().unwrap_or("the producer"), hint)
     }
 
     /// Completes the request in flight. Returns `None` if it must be retried, and otherwise its result.
-    fn judge<T>(&mut self, now: MonoMs, answer: Result<T, Error>) -> Option<Result<T, Error>> {
-        self.is_busy = false;
+    fn complete_request<T>(&mut self, now: MonoMs, response: Result<T, Error>) -> Option<Result<T, Error>> {
+        self.has_request_in_flight = false;
         // Authentication that failed may succeed later, so the failure must not be fatal to the producer.
-        let may_pass = |error: &&Error| error.is_retriable() || matches!(error, Error::NotLetIn { .. });
-        self.last_error = answer.as_ref().err().filter(may_pass).cloned();
+        let is_transient = |error: &&Error| error.is_retriable() || matches!(error, Error::NotLetIn { .. });
+        self.last_error = response.as_ref().err().filter(is_transient).cloned();
         if let Some(error) = &self.last_error {
             tracing::debug!(%error, "retrying a request to the transaction coordinator");
         }
         match self.last_error.as_ref().map(Error::wire_code) {
             None => {
                 self.backoff.reset();
-                return Some(answer);
+                return Some(response);
             }
             Some(Code::ConcurrentTransactions) => self.backoff.until = now.plus_ms(CONCURRENT_RETRY_MS),
             Some(code) => {
                 self.backoff.fail(now);
-                self.renewal = self.renewal.max(if code == Code::None { Renewal::Wise } else { Renewal::No });
+                self.epoch_bump = self.epoch_bump.max(if code == Code::None {
+                    EpochBump::Advisable
+                } else {
+                    EpochBump::NotNeeded
+                });
             }
         }
         None
@@ -363,7 +394,7 @@ impl Transactions {
 
     fn finish(&mut self) {
         if let Some(open) = self.open.take() {
-            open.verdict.keep(open.lost.map_or(Ok(()), Err));
+            open.outcome.fulfill(open.abort_error.map_or(Ok(()), Err));
         }
     }
 }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use klamm_protocol::time::MonoMs;
 
-use crate::core::consumer::commits::Done;
+use crate::core::consumer::commits::CommitPromise;
 use crate::error::Error;
 use crate::partition::TopicPartition;
 
@@ -28,7 +28,7 @@ pub enum Acknowledge {
 pub(super) const GAP: i8 = 0;
 
 /// The acknowledgements for one request.
-pub(super) struct Said {
+pub(super) struct Acknowledgements {
     /// The first offset, last offset and type of each batch, in the order of acknowledgement.
     pub(super) batches: BTreeMap<TopicPartition, Vec<(i64, i64, i8)>>,
     pub(super) since: MonoMs,
@@ -36,7 +36,7 @@ pub(super) struct Said {
     pub(super) commits: RangeInclusive<u64>,
 }
 
-impl Said {
+impl Acknowledgements {
     pub(super) fn new(now: MonoMs, commit: u64) -> Self {
         Self { batches: BTreeMap::new(), since: now, commits: commit..=commit }
     }
@@ -44,7 +44,7 @@ impl Said {
     pub(super) fn push(&mut self, commit: u64, at: &TopicPartition, batch: (i64, i64, i8)) {
         self.commits = *self.commits.start()..=commit;
         match self.batches.get_mut(at) {
-            Some(batches) => push_joined(batches, batch),
+            Some(batches) => push_merged(batches, batch),
             None => _ = self.batches.insert(at.clone(), vec![batch]),
         }
     }
@@ -60,15 +60,17 @@ impl Said {
     pub(super) fn sort(&mut self) {
         for batches in self.batches.values_mut() {
             batches.sort_unstable();
-            std::mem::take(batches).into_iter().for_each(|batch| push_joined(batches, batch));
+            std::mem::take(batches).into_iter().for_each(|batch| push_merged(batches, batch));
         }
     }
 }
 
-fn push_joined(batches: &mut Vec<(i64, i64, i8)>, (first, last, kind): (i64, i64, i8)) {
+fn push_merged(batches: &mut Vec<(i64, i64, i8)>, (first, last, kind): (i64, i64, i8)) {
     match batches.last_mut() {
-        Some(before) if before.2 == kind && (before.0..=before.1.saturating_add(1)).contains(&first) => {
-            before.1 = before.1.max(last);
+        Some(previous)
+            if previous.2 == kind && (previous.0..=previous.1.saturating_add(1)).contains(&first) =>
+        {
+            previous.1 = previous.1.max(last);
         }
         _ => batches.push((first, last, kind)),
     }
@@ -80,28 +82,29 @@ fn push_joined(batches: &mut Vec<(i64, i64, i8)>, (first, last, kind): (i64, i64
 pub(super) struct Commits {
     /// The number of the next commit, which the application has not requested yet.
     pub(super) next: u64,
-    waiting: VecDeque<(u64, Done)>,
+    waiting: VecDeque<(u64, CommitPromise)>,
     failures: BTreeMap<u64, Error>,
     /// The number of offsets whose acknowledgement a leader has confirmed.
-    pub(super) taken_count: u64,
+    pub(super) confirmed_count: u64,
     pub(super) failed_count: u64,
 }
 
 impl Commits {
-    pub(super) fn begin(&mut self) -> Done {
-        let done = Done::default();
+    pub(super) fn begin(&mut self) -> CommitPromise {
+        let done = CommitPromise::default();
         self.waiting.push_back((self.next, done.clone()));
         self.next += 1;
         done
     }
 
     /// Records that the acknowledgements for one partition have failed.
-    pub(super) fn fail(&mut self, said: &Said, at: &TopicPartition, error: &Error) {
-        self.failed_count += said.count(at);
-        if said.commits.contains(&self.next) {
+    pub(super) fn fail(&mut self, acknowledgements: &Acknowledgements, at: &TopicPartition, error: &Error) {
+        self.failed_count += acknowledgements.count(at);
+        if acknowledgements.commits.contains(&self.next) {
             tracing::warn!("failed to acknowledge records of {at}, so they may be delivered again: {error}");
         }
-        said.commits
+        acknowledgements
+            .commits
             .clone()
             .for_each(|number| _ = self.failures.entry(number).or_insert_with(|| error.clone()));
     }
@@ -118,9 +121,9 @@ impl Commits {
 
     /// Completes all commits before `first_pending`, which is the first commit that still waits for a
     /// response.
-    pub(super) fn finish(&mut self, open: u64) {
-        while let Some((number, done)) = self.waiting.pop_front_if(|(number, _)| *number < open) {
-            done.keep(self.failures.remove(&number).map_or(Ok(()), Err));
+    pub(super) fn finish(&mut self, first_pending: u64) {
+        while let Some((number, done)) = self.waiting.pop_front_if(|(number, _)| *number < first_pending) {
+            done.fulfill(self.failures.remove(&number).map_or(Ok(()), Err));
         }
     }
 }
@@ -136,7 +139,7 @@ mod tests {
         fn sorted_batches_ascend_and_keep_the_type_of_each_offset(
             acks in prop::collection::btree_map(0..60_i64, 0..4_i8, 1..60).prop_map(Vec::from_iter).prop_shuffle()
         ) {
-            let mut all = Said::new(MonoMs(0), 0);
+            let mut all = Acknowledgements::new(MonoMs(0), 0);
             let at = TopicPartition::new("t", 0);
             acks.iter().for_each(|(offset, kind)| all.push(0, &at, (*offset, *offset, *kind)));
             all.sort();

@@ -11,10 +11,10 @@ use klamm_protocol::messages::share_group_heartbeat::{
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
 
-use crate::core::consumer::member::LEAVE_TRIES;
+use crate::core::consumer::member::LEAVE_ATTEMPTS_MAX;
 use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
-use crate::partition::text;
+use crate::partition::to_wire_str;
 
 const JOINING: i32 = 0;
 const LEAVING: i32 = -1;
@@ -27,10 +27,10 @@ pub(super) struct Member {
     /// The member epoch, or `None` if the consumer is not in the group.
     epoch: Option<i32>,
     /// Whether the coordinator knows the subscription and its latest response has arrived.
-    is_in_step: bool,
+    is_in_sync: bool,
     /// The member epoch of the heartbeat that is in flight.
-    asked: Option<i32>,
-    beats_at: MonoMs,
+    in_flight_epoch: Option<i32>,
+    next_heartbeat_at: MonoMs,
     backoff: Backoff,
 }
 
@@ -42,16 +42,16 @@ impl Member {
             topics: BTreeSet::new(),
             assignment: Vec::new(),
             epoch: None,
-            is_in_step: false,
-            asked: None,
-            beats_at: MonoMs(0),
+            is_in_sync: false,
+            in_flight_epoch: None,
+            next_heartbeat_at: MonoMs(0),
             backoff,
         }
     }
 
     pub(super) fn subscribe(&mut self, topics: BTreeSet<Arc<str>>) {
         self.topics = topics;
-        self.is_in_step = false;
+        self.is_in_sync = false;
     }
 
     pub(super) fn is_in_group(&self) -> bool {
@@ -65,14 +65,14 @@ impl Member {
     pub(super) fn join(&mut self) {
         if !self.is_active() {
             self.epoch = Some(JOINING);
-            self.is_in_step = false;
+            self.is_in_sync = false;
         }
     }
 
     pub(super) fn leave(&mut self) {
         if self.is_active() {
             self.epoch = Some(LEAVING);
-            self.is_in_step = false;
+            self.is_in_sync = false;
             self.assignment.clear();
             self.backoff.reset();
         }
@@ -81,62 +81,63 @@ impl Member {
     /// Returns the heartbeat that leaves the group, ignoring the backoff and any heartbeat in flight.
     pub(super) fn leave_request(&mut self, now: MonoMs) -> Option<ShareGroupHeartbeatRequest> {
         self.leave();
-        self.asked = None;
-        self.is_in_step = false;
+        self.in_flight_epoch = None;
+        self.is_in_sync = false;
         self.backoff.reset();
         self.poll(&mut Timer::at(now))
     }
 
     pub(super) fn poll(&mut self, timer: &mut Timer) -> Option<ShareGroupHeartbeatRequest> {
-        let member_epoch = self.epoch.filter(|_| self.asked.is_none())?;
-        if !timer.is_due(if self.is_in_step { self.beats_at } else { self.backoff.until }) {
+        let member_epoch = self.epoch.filter(|_| self.in_flight_epoch.is_none())?;
+        if !timer.is_due(if self.is_in_sync { self.next_heartbeat_at } else { self.backoff.until }) {
             return None;
         }
         // A heartbeat that lists the topics makes the coordinator send the assignment again, which recovers
         // an assignment whose response was lost.
-        let names_topics = !std::mem::replace(&mut self.is_in_step, true) && member_epoch != LEAVING;
-        self.asked = Some(member_epoch);
+        let includes_topics = !std::mem::replace(&mut self.is_in_sync, true) && member_epoch != LEAVING;
+        self.in_flight_epoch = Some(member_epoch);
         Some(ShareGroupHeartbeatRequest {
             group_id: self.group_id.clone(),
             member_id: self.id.clone(),
             member_epoch,
-            subscribed_topic_names: names_topics.then(|| self.topics.iter().map(text).collect()),
+            subscribed_topic_names: includes_topics.then(|| self.topics.iter().map(to_wire_str).collect()),
             ..Default::default()
         })
     }
 
     /// Handles a heartbeat response. Returns the error if a retry will not resolve it.
-    pub(super) fn handle_answer(
+    pub(super) fn handle_response(
         &mut self,
         now: MonoMs,
-        answer: Result<ShareGroupHeartbeatResponse, Error>,
+        response: Result<ShareGroupHeartbeatResponse, Error>,
     ) -> Option<Error> {
-        let asked = self.asked.take().filter(|asked| self.epoch == Some(*asked))?;
-        let answer = answer.and_then(|it| {
+        let sent_epoch = self.in_flight_epoch.take().filter(|sent_epoch| self.epoch == Some(*sent_epoch))?;
+        let response = response.and_then(|it| {
             Error::check(it.error_code, format_args!("group {}", self.group_id), it.error_message.as_deref())
                 .map(|()| it)
         });
-        match answer {
+        match response {
             Err(error)
-                if asked != LEAVING || error.is_retriable() && self.backoff.failures() + 1 < LEAVE_TRIES =>
+                if sent_epoch != LEAVING
+                    || error.is_retriable() && self.backoff.failures() + 1 < LEAVE_ATTEMPTS_MAX =>
             {
                 tracing::info!(group = %self.group_id, %error, "a heartbeat failed and will be retried");
                 self.backoff.fail(now);
-                self.is_in_step = false;
-                let gone = [Code::UnknownMemberId, Code::FencedMemberEpoch, Code::GroupIdNotFound];
-                if asked > JOINING && gone.contains(&error.wire_code()) {
+                self.is_in_sync = false;
+                let rejoin_codes = [Code::UnknownMemberId, Code::FencedMemberEpoch, Code::GroupIdNotFound];
+                if sent_epoch > JOINING && rejoin_codes.contains(&error.wire_code()) {
                     self.epoch = Some(JOINING);
                 } else if !error.is_retriable() {
                     return Some(error);
                 }
             }
-            Ok(answer) if asked != LEAVING => {
+            Ok(response) if sent_epoch != LEAVING => {
                 self.backoff.reset();
-                self.epoch = Some(answer.member_epoch.max(1));
-                self.beats_at = now.plus_ms(answer.heartbeat_interval_ms.max(10) as u64);
-                if let Some(new) = answer.assignment {
+                self.epoch = Some(response.member_epoch.max(1));
+                self.next_heartbeat_at = now.plus_ms(response.heartbeat_interval_ms.max(10) as u64);
+                if let Some(new) = response.assignment {
                     let total: usize = new.topic_partitions.iter().map(|topic| topic.partitions.len()).sum();
-                    tracing::info!(group = %self.group_id, epoch = answer.member_epoch, total, "partitions assigned");
+                    tracing::info!(group = %self.group_id, epoch = response.member_epoch, total, "partitions assigned");
                     self.assignment = new.topic_partitions;
                 }
             }

@@ -2,13 +2,13 @@
 
 use klamm_protocol::wire::WireStr;
 
-use crate::config::Values;
+use crate::config::ConfigValues;
 use crate::core::consumer;
 use crate::error::Error;
 
 /// The properties that do not apply to a share consumer, each with advice on what to do instead. The Java
 /// share consumer rejects them too.
-const FOREIGN: [(&str, &str); 9] = [
+const UNSUPPORTED_PROPERTIES: [(&str, &str); 9] = [
     ("auto.offset.reset", "set share.auto.offset.reset on the group instead"),
     ("isolation.level", "set share.isolation.level on the group instead"),
     ("session.timeout.ms", "set share.session.timeout.ms on the group instead"),
@@ -27,22 +27,22 @@ pub(crate) struct Settings {
     pub(crate) is_implicit: bool,
     /// Whether `share.acquire.mode` is `record_limit`.
     pub(crate) is_strict: bool,
-    pub(crate) renews: bool,
+    pub(crate) auto_renew: bool,
 }
 
 impl Settings {
-    pub(crate) fn of(values: &Values) -> Result<Self, Error> {
-        if let Some((key, mend)) = FOREIGN.iter().find(|(key, _)| values.is_given(key)) {
-            return Err(values.error(key, format!("does not apply to a share group; {mend}")));
+    pub(crate) fn from_values(values: &ConfigValues) -> Result<Self, Error> {
+        if let Some((key, advice)) = UNSUPPORTED_PROPERTIES.iter().find(|(key, _)| values.is_set(key)) {
+            return Err(values.error(key, format!("does not apply to a share group; {advice}")));
         }
-        let consumer = consumer::Settings::of(values)?;
+        let consumer = consumer::Settings::from_values(values)?;
         let missing = || values.error("group.id", "is required for a share consumer");
         Ok(Self {
             group_id: consumer.group_id.clone().ok_or_else(missing)?,
             consumer,
             is_implicit: values.text("share.acknowledgement.mode") == "implicit",
             is_strict: values.text("share.acquire.mode") == "record_limit",
-            renews: values.flag("klamm.share.auto.renew"),
+            auto_renew: values.flag("klamm.share.auto.renew"),
         })
     }
 }

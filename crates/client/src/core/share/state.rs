@@ -22,16 +22,16 @@ use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire;
 
 use super::acknowledgements::{Acknowledge, Commits};
-use super::delivery::{Delivery, Source, Unpacked};
+use super::delivery::{Delivery, SessionId, Unpacked};
 use super::member::Member;
-use super::session::{Request, Session};
+use super::session::{Session, SessionRequest};
 use super::settings::Settings;
-use crate::core::consumer::commits::Done;
-use crate::core::consumer::contact::Contact;
+use crate::core::consumer::commits::CommitPromise;
+use crate::core::consumer::reachability::Reachability;
 use crate::core::metadata::{Address, Hints, View, check_topic_name};
 use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
-use crate::partition::{Partitions, TopicPartition, of_topic};
+use crate::partition::{Partitions, TopicPartition, topic_partitions};
 use crate::records::{Records, RunList};
 
 /// The longest fetch wait while the member holds records from that leader. Acknowledgements cannot be sent
@@ -41,34 +41,34 @@ const WAIT_MS_WITH_RECORDS: i32 = 100;
 #[derive(Debug)]
 pub(crate) enum Action {
     Heartbeat(ShareGroupHeartbeatRequest),
-    Leader(i32, Request),
+    Leader(i32, SessionRequest),
 }
 
 pub(crate) struct Core {
     settings: Arc<Settings>,
     pub(crate) is_implicit: bool,
     pub(crate) is_strict: bool,
-    pub(crate) renews: bool,
+    pub(crate) auto_renew: bool,
     /// The record limit for the next fetch.
     pub(crate) records_max: usize,
     pub(crate) view: Arc<View>,
     pub(crate) hints: Hints,
     member: Member,
     /// The assigned partitions, grouped by leader.
-    wanted: BTreeMap<i32, Partitions>,
+    assignment_by_leader: BTreeMap<i32, Partitions>,
     lacks_metadata: bool,
     sessions: BTreeMap<i32, Session>,
     /// The leader to which the most recent fetch was sent.
-    turn: i32,
+    last_fetched_leader: i32,
     deliveries: Vec<Delivery>,
     commits: Commits,
     errors: VecDeque<Error>,
-    told_missing: BTreeSet<Arc<str>>,
-    contact: Contact,
+    reported_missing_topics: BTreeSet<Arc<str>>,
+    contact: Reachability,
     backoff: Backoff,
     /// The time at which the last poll ended, or `None` during a poll.
     polled_at: Option<MonoMs>,
-    is_gone: bool,
+    is_terminated: bool,
     fetch_count: u64,
     consumed_count: u64,
     pub(crate) is_stopped: bool,
@@ -83,23 +83,23 @@ impl Core {
         Self {
             is_implicit: settings.is_implicit,
             is_strict: settings.is_strict,
-            renews: settings.renews,
+            auto_renew: settings.auto_renew,
             records_max: settings.consumer.poll_records_max,
             view: Arc::default(),
             hints: Hints::default(),
             member: Member::new(settings.group_id.clone(), id, backoff.clone()),
-            wanted: BTreeMap::new(),
+            assignment_by_leader: BTreeMap::new(),
             lacks_metadata: false,
             sessions: BTreeMap::new(),
-            turn: -1,
+            last_fetched_leader: -1,
             deliveries: Vec::new(),
             commits: Commits::default(),
             errors: VecDeque::new(),
-            told_missing: BTreeSet::new(),
-            contact: Contact::new(settings.consumer.api_timeout_ms),
+            reported_missing_topics: BTreeSet::new(),
+            contact: Reachability::new(settings.consumer.api_timeout_ms),
             backoff,
             polled_at: Some(MonoMs(0)),
-            is_gone: false,
+            is_terminated: false,
             fetch_count: 0,
             consumed_count: 0,
             is_stopped: false,
@@ -122,7 +122,7 @@ impl Core {
     }
 
     pub(crate) fn assignment(&self) -> Partitions {
-        self.wanted.values().flatten().cloned().collect_ordered()
+        self.assignment_by_leader.values().flatten().cloned().collect_ordered()
     }
 
     pub(crate) fn metrics(&self) -> BTreeMap<&'static str, u64> {
@@ -130,7 +130,7 @@ impl Core {
             ("assigned-partitions", self.assignment().len() as u64),
             ("fetch-total", self.fetch_count),
             ("records-consumed-total", self.consumed_count),
-            ("acknowledgements-send-total", self.commits.taken_count + self.commits.failed_count),
+            ("acknowledgements-send-total", self.commits.confirmed_count + self.commits.failed_count),
             ("acknowledgements-error-total", self.commits.failed_count),
         ])
     }
@@ -152,7 +152,7 @@ impl Core {
     /// Takes as many buffered responses as one poll may return, and at least one if there is any. The caller
     /// unpacks them and passes them to [`Core::deliver`].
     pub(crate) fn take_deliveries(&mut self, now: MonoMs) -> Result<Vec<Delivery>, Error> {
-        if self.is_gone {
+        if self.is_terminated {
             return Err(Error::Closed);
         }
         self.errors.pop_front().map_or(Ok(()), Err)?;
@@ -175,7 +175,7 @@ impl Core {
 
     /// Returns the unpacked records that are still locked for this member. If there are none, returns `None`
     /// and the poll continues.
-    pub(crate) fn hand_out(&mut self, now: MonoMs, deliveries: Vec<Unpacked>) -> Option<Records> {
+    pub(crate) fn deliver(&mut self, now: MonoMs, deliveries: Vec<Unpacked>) -> Option<Records> {
         self.needs_poll = true;
         let renews_until = self.renews_until(now);
         let mut runs = RunList::default();
@@ -187,7 +187,7 @@ impl Core {
             let Some(session) = session else { continue };
             for (at, batch) in unread {
                 if session.is_buffered(now, &at) {
-                    session.say(now, self.commits.next, &at, batch);
+                    session.queue_ack(now, self.commits.next, &at, batch);
                 }
             }
             for run in records.into_runs() {
@@ -211,7 +211,7 @@ impl Core {
 
     /// Returns the time until which a lock that starts now is renewed automatically.
     fn renews_until(&self, now: MonoMs) -> MonoMs {
-        now.plus_ms(if self.renews { self.settings.consumer.poll_interval_ms_max } else { 0 })
+        now.plus_ms(if self.auto_renew { self.settings.consumer.poll_interval_ms_max } else { 0 })
     }
 
     pub(crate) fn acknowledge(
@@ -221,7 +221,7 @@ impl Core {
         kind: Acknowledge,
     ) -> Result<(), Error> {
         for session in self.sessions.values_mut() {
-            let is_first = session.open_commit().is_none();
+            let is_first = session.first_pending_commit().is_none();
             if session.acknowledge(now, self.commits.next, record, kind) {
                 self.needs_poll |= is_first || kind == Acknowledge::Renew;
                 return Ok(());
@@ -234,19 +234,19 @@ impl Core {
         )))
     }
 
-    pub(crate) fn commit(&mut self, now: MonoMs) -> Done {
+    pub(crate) fn commit(&mut self, now: MonoMs) -> CommitPromise {
         self.accept_if_implicit(now);
-        self.wait_for_answers()
+        self.begin_commit()
     }
 
     /// Starts closing the consumer. Records that are not yet acknowledged are released.
-    pub(crate) fn close(&mut self) -> Done {
+    pub(crate) fn close(&mut self) -> CommitPromise {
         self.is_closing = true;
         self.commits.forget_failures();
-        self.wait_for_answers()
+        self.begin_commit()
     }
 
-    fn wait_for_answers(&mut self) -> Done {
+    fn begin_commit(&mut self) -> CommitPromise {
         let done = self.commits.begin();
         self.finish_commits();
         self.needs_poll = true;
@@ -254,16 +254,17 @@ impl Core {
     }
 
     fn finish_commits(&mut self) {
-        self.commits
-            .finish(self.sessions.values().filter_map(Session::open_commit).min().unwrap_or(u64::MAX));
+        self.commits.finish(
+            self.sessions.values().filter_map(Session::first_pending_commit).min().unwrap_or(u64::MAX),
+        );
     }
 
     fn accept_if_implicit(&mut self, now: MonoMs) {
         for session in self.sessions.values_mut().filter(|_| self.is_implicit) {
             if !session.accept_all(now, self.commits.next) {
-                let why =
+                let reason =
                     "failed to accept records because their locks expired or their connection was closed";
-                self.commits.fail_next(Error::NotAssigned(why.to_owned()));
+                self.commits.fail_next(Error::NotAssigned(reason.to_owned()));
             }
         }
     }
@@ -275,7 +276,7 @@ impl Core {
     }
 
     /// Returns whether a waiting poll has records or an error to return.
-    pub(crate) fn has_news(&self) -> bool {
+    pub(crate) fn has_records_or_errors(&self) -> bool {
         !self.deliveries.is_empty() || !self.errors.is_empty()
     }
 
@@ -285,22 +286,22 @@ impl Core {
 
     /// Stops the consumer immediately. Returns the heartbeat that leaves the group, if the consumer is still
     /// a member.
-    pub(crate) fn give_up(&mut self, now: MonoMs) -> Option<ShareGroupHeartbeatRequest> {
-        self.sessions.values_mut().for_each(|session| session.lose(&mut self.commits, &Error::Closed));
+    pub(crate) fn terminate(&mut self, now: MonoMs) -> Option<ShareGroupHeartbeatRequest> {
+        self.sessions.values_mut().for_each(|session| session.reset(&mut self.commits, &Error::Closed));
         self.finish_commits();
-        self.is_gone = true;
+        self.is_terminated = true;
         self.member.leave_request(now)
     }
 
     pub(crate) fn handle_view(&mut self, view: Arc<View>) {
         view.failure.iter().filter(|error| !error.is_retriable()).for_each(|it| self.report(it.clone()));
-        self.told_missing.retain(|topic| !view.topics.contains_key(topic));
+        self.reported_missing_topics.retain(|topic| !view.topics.contains_key(topic));
         self.view = view;
         self.find_leaders();
     }
 
     fn find_leaders(&mut self) {
-        let Self { member, view, wanted, .. } = self;
+        let Self { member, view, assignment_by_leader: wanted, .. } = self;
         let names: BTreeMap<_, _> =
             member.topics.iter().map(|name| (view.id_of(name), name)).collect_ordered();
         self.lacks_metadata = member.topics.iter().any(|topic| !view.topics.contains_key(topic));
@@ -308,7 +309,9 @@ impl Core {
         for topic in &member.assignment {
             let name = names.get(&topic.topic_id).filter(|_| topic.topic_id != Uuid::ZERO);
             self.lacks_metadata |= name.is_none();
-            for at in name.into_iter().flat_map(|name| of_topic(name, topic.partitions.iter().copied())) {
+            for at in
+                name.into_iter().flat_map(|name| topic_partitions(name, topic.partitions.iter().copied()))
+            {
                 match view.leader(&at) {
                     Some(leader) => _ = wanted.entry(leader.node).or_default().insert(at),
                     None => self.lacks_metadata = true,
@@ -320,23 +323,24 @@ impl Core {
     pub(crate) fn poll(&mut self, timer: &mut Timer) -> Vec<Action> {
         self.poll_membership(timer);
         let mut actions = Vec::from_iter(self.member.poll(timer).map(Action::Heartbeat));
-        for node in self.wanted.keys() {
+        for node in self.assignment_by_leader.keys() {
             self.sessions.entry(*node).or_insert_with(|| Session::new(self.backoff.clone()));
         }
         let commit = self.commits.next;
-        let ended_count: usize = self.sessions.values_mut().map(|it| it.keep_locks(timer, commit)).sum();
-        if ended_count > 0 {
+        let expired_count: usize =
+            self.sessions.values_mut().map(|it| it.maintain_locks(timer, commit)).sum();
+        if expired_count > 0 {
             tracing::warn!(
-                "the locks of {ended_count} records expired before the records were acknowledged (see \
+                "the locks of {expired_count} records expired before the records were acknowledged (see \
                  share.record.lock.duration.ms)"
             );
         }
         actions.extend(self.poll_fetches(timer));
         let group_id = Some(self.settings.group_id.clone());
         let member_id = Some(self.member.id.clone());
-        let bare = ShareAcknowledgeRequest { group_id, member_id, ..Default::default() };
+        let template = ShareAcknowledgeRequest { group_id, member_id, ..Default::default() };
         for (node, session) in &mut self.sessions {
-            let request = session.poll_acknowledge(timer, commit, self.is_closing, bare.clone());
+            let request = session.poll_acknowledge(timer, commit, self.is_closing, template.clone());
             actions.extend(request.map(|request| Action::Leader(*node, request)));
         }
         actions
@@ -355,13 +359,13 @@ impl Core {
         }
         if is_late || self.is_closing {
             self.member.leave();
-            self.wanted.clear();
+            self.assignment_by_leader.clear();
         }
         self.hints.is_stale |= self.lacks_metadata && self.member.is_active();
         for (topic, (error, final_at)) in &self.view.clone().missing {
             if self.member.topics.contains(topic)
                 && timer.is_due(*final_at)
-                && self.told_missing.insert(topic.clone())
+                && self.reported_missing_topics.insert(topic.clone())
             {
                 self.report(error.clone());
             }
@@ -377,10 +381,14 @@ impl Core {
             return actions;
         }
         let mut is_fetching =
-            self.sessions.values().any(|it| it.asked.as_ref().is_some_and(|it| it.is_fetch));
-        let turn = self.turn;
-        let turn_count = if self.is_strict { self.wanted.len() as i32 } else { 1 };
-        for (node, wanted) in self.wanted.range(turn.saturating_add(1)..).chain(self.wanted.range(..=turn)) {
+            self.sessions.values().any(|it| it.in_flight.as_ref().is_some_and(|it| it.is_fetch));
+        let turn = self.last_fetched_leader;
+        let turn_count = if self.is_strict { self.assignment_by_leader.len() as i32 } else { 1 };
+        for (node, wanted) in self
+            .assignment_by_leader
+            .range(turn.saturating_add(1)..)
+            .chain(self.assignment_by_leader.range(..=turn))
+        {
             let session = self.sessions.get_mut(node).expect("every leader has a session");
             if self.is_strict && is_fetching
                 || !session.can_fetch(wanted)
@@ -404,7 +412,7 @@ impl Core {
             let request = session.fetch(timer.now, wanted, |topic| self.view.id_of(topic), request);
             actions.push(Action::Leader(*node, request));
             is_fetching = true;
-            self.turn = *node;
+            self.last_fetched_leader = *node;
             self.fetch_count += 1;
         }
         actions
@@ -417,9 +425,9 @@ impl Core {
     pub(crate) fn handle_heartbeat(
         &mut self,
         now: MonoMs,
-        answer: Result<ShareGroupHeartbeatResponse, Error>,
+        response: Result<ShareGroupHeartbeatResponse, Error>,
     ) {
-        self.member.handle_answer(now, answer).into_iter().for_each(|error| self.report(error));
+        self.member.handle_response(now, response).into_iter().for_each(|error| self.report(error));
         self.find_leaders();
     }
 
@@ -427,37 +435,42 @@ impl Core {
         &mut self,
         now: MonoMs,
         node: i32,
-        answer: Result<ShareAcknowledgeResponse, Error>,
+        response: Result<ShareAcknowledgeResponse, Error>,
     ) {
-        let Some(answer) = self.taken(now, node, answer, |it| (it.error_code, it.error_message.as_deref()))
+        let Some(response) =
+            self.check_response(now, node, response, |it| (it.error_code, it.error_message.as_deref()))
         else {
             return;
         };
-        let verdicts = answer.responses.iter().flat_map(|topic| {
-            let all = topic.partitions.iter();
-            all.map(|it| ((topic.topic_id, it.partition_index), (it.error_code, it.error_message.as_deref())))
+        let results = response.responses.iter().flat_map(|topic| {
+            let partitions = topic.partitions.iter();
+            partitions.map(|it| {
+                ((topic.topic_id, it.partition_index), (it.error_code, it.error_message.as_deref()))
+            })
         });
-        self.judge(node, answer.acquisition_lock_timeout_ms, verdicts.collect_ordered());
+        self.handle_ack_results(node, response.acquisition_lock_timeout_ms, results.collect_ordered());
     }
 
     pub(crate) fn handle_fetched(
         &mut self,
         now: MonoMs,
         node: i32,
-        answer: Result<ShareFetchResponse, Error>,
+        response: Result<ShareFetchResponse, Error>,
     ) {
-        let Some(answer) = self.taken(now, node, answer, |it| (it.error_code, it.error_message.as_deref()))
+        let Some(response) =
+            self.check_response(now, node, response, |it| (it.error_code, it.error_message.as_deref()))
         else {
             return;
         };
-        let verdicts = answer.responses.iter().flat_map(|topic| {
+        let results = response.responses.iter().flat_map(|topic| {
             topic.partitions.iter().map(|it| {
-                let verdict = (it.acknowledge_error_code, it.acknowledge_error_message.as_deref());
-                ((topic.topic_id, it.partition_index), verdict)
+                let result = (it.acknowledge_error_code, it.acknowledge_error_message.as_deref());
+                ((topic.topic_id, it.partition_index), result)
             })
         });
-        self.judge(node, answer.acquisition_lock_timeout_ms, verdicts.collect_ordered());
-        let endpoints = answer.node_endpoints.iter().map(|it| (it.node_id, Address::new(&it.host, it.port)));
+        self.handle_ack_results(node, response.acquisition_lock_timeout_ms, results.collect_ordered());
+        let endpoints =
+            response.node_endpoints.iter().map(|it| (it.node_id, Address::new(&it.host, it.port)));
         self.hints.brokers.extend(endpoints);
         // The application has not seen these records yet, so their locks are renewed even if it has disabled
         // automatic renewal.
@@ -465,13 +478,13 @@ impl Core {
         let session = self.sessions.get_mut(&node).expect("the session that sent the request exists");
         let mut parts = Vec::new();
         let mut errors = Vec::new();
-        for topic in answer.responses {
+        for topic in response.responses {
             let Some(name) = session.topic(topic.topic_id).cloned() else { continue };
             for data in topic.partitions {
                 let at = TopicPartition { topic: name.clone(), partition: data.partition_index };
                 if data.error_code != 0 {
                     let leader = data.current_leader;
-                    self.hints.moved(&self.view, &at, leader.leader_id, leader.leader_epoch);
+                    self.hints.record_leader_change(&self.view, &at, leader.leader_id, leader.leader_epoch);
                     errors.push(Error::refused(data.error_code, &at, data.error_message.as_deref()));
                 } else if let Some(wire::Records::Inline(bytes)) = data.records
                     && !data.acquired_records.is_empty()
@@ -493,27 +506,27 @@ impl Core {
             session.backoff.reset()
         }
         if !parts.is_empty() {
-            self.deliveries.push(Delivery { source: Source { node, session: session.number }, parts });
+            self.deliveries.push(Delivery { source: SessionId { node, session: session.number }, parts });
         }
         errors.into_iter().filter(|error| !error.is_retriable()).for_each(|error| self.report(error));
     }
 
     /// Returns the response if it has no top-level error. Any failure resets the session.
-    fn taken<T>(
+    fn check_response<T>(
         &mut self,
         now: MonoMs,
         node: i32,
-        answer: Result<T, Error>,
-        refusal: impl Fn(&T) -> (i16, Option<&str>),
+        response: Result<T, Error>,
+        top_level_error: impl Fn(&T) -> (i16, Option<&str>),
     ) -> Option<T> {
-        let checked = answer.and_then(|answer| {
-            let (code, message) = refusal(&answer);
+        let checked = response.and_then(|response| {
+            let (code, message) = top_level_error(&response);
             Error::check(code, format_args!("group {} at broker {node}", self.settings.group_id), message)?;
-            Ok(answer)
+            Ok(response)
         });
         let Err(error) = checked else { return checked.ok() };
         let session = self.sessions.get_mut(&node).expect("the session that sent the request exists");
-        session.lose(&mut self.commits, &error);
+        session.reset(&mut self.commits, &error);
         session.backoff.fail(now);
         self.finish_commits();
         if !error.is_retriable() {
@@ -522,12 +535,17 @@ impl Core {
         None
     }
 
-    fn judge(&mut self, node: i32, lock_ms: i32, verdicts: BTreeMap<(Uuid, i32), (i16, Option<&str>)>) {
-        self.hints.is_stale |= verdicts.values().any(|(code, _)| *code != 0);
-        self.sessions.get_mut(&node).expect("the session that sent the request exists").handle_answer(
+    fn handle_ack_results(
+        &mut self,
+        node: i32,
+        lock_ms: i32,
+        results: BTreeMap<(Uuid, i32), (i16, Option<&str>)>,
+    ) {
+        self.hints.is_stale |= results.values().any(|(code, _)| *code != 0);
+        self.sessions.get_mut(&node).expect("the session that sent the request exists").handle_response(
             lock_ms,
             &mut self.commits,
-            &verdicts,
+            &results,
         );
         self.finish_commits();
     }

@@ -8,10 +8,10 @@ use klamm_client::admin::{Broker, GroupDescription};
 use klamm_client::{Admin, Offsets, Partitions, Position, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
-use crate::exit::say;
+use crate::exit::print_stderr;
 use crate::kafka::options::Options;
 use crate::kafka::print::Width::{Fit, Fixed};
-use crate::kafka::print::{cells, joined, or, out, table};
+use crate::kafka::print::{cells, display_or, joined, out, table};
 
 pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Result<()> {
     let groups = super::describe_consumers(admin, ids).await?.all()?;
@@ -27,9 +27,9 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
     }
     for (id, group) in &groups {
         match &*group.state {
-            "Empty" => say(format_args!("\nConsumer group '{id}' has no active members.")),
+            "Empty" => print_stderr(format_args!("\nConsumer group '{id}' has no active members.")),
             "Stable" => {}
-            _ => say(format_args!("\nWarning: Consumer group '{id}' is rebalancing.")),
+            _ => print_stderr(format_args!("\nWarning: Consumer group '{id}' is rebalancing.")),
         }
         if let Some(committed) = committed.get(id) {
             print_offsets(id, group, committed, &ends, is_verbose);
@@ -51,18 +51,32 @@ fn print_offsets(
 ) {
     let mut members = Vec::from_iter(&group.members);
     members.sort_by_key(|it| Reverse(it.assignment.len()));
-    let assigned =
-        members.iter().flat_map(|member| member.assignment.iter().map(move |at| (at, Some(member))));
-    let others = committed.keys().filter(|at| !members.iter().any(|it| it.assignment.contains(at)));
-    let rows = assigned.chain(others.map(|at| (at, None))).map(|(at, member)| {
-        let offset = committed.get(at).map(|it| it.offset);
-        let end = ends.get(at).copied();
-        let mut row =
-            cells![id, at.topic, at.partition, or(committed.get(at).and_then(|it| it.leader_epoch), "-")];
-        row.extend([offset, end, end.zip(offset).map(|it| it.0.saturating_sub(it.1))].map(|it| or(it, "-")));
-        row.extend(member.map_or(["-"; 3], |it| [&it.member_id, &it.host, &it.client_id]).map(str::to_owned));
-        row
+    let assigned = members.iter().flat_map(|member| {
+        member.assignment.iter().map(move |topic_partition| (topic_partition, Some(member)))
     });
+    let others = committed
+        .keys()
+        .filter(|topic_partition| !members.iter().any(|it| it.assignment.contains(topic_partition)));
+    let rows = assigned.chain(others.map(|topic_partition| (topic_partition, None))).map(
+        |(topic_partition, member)| {
+            let offset = committed.get(topic_partition).map(|it| it.offset);
+            let end = ends.get(topic_partition).copied();
+            let mut row = cells![
+                id,
+                topic_partition.topic,
+                topic_partition.partition,
+                display_or(committed.get(topic_partition).and_then(|it| it.leader_epoch), "-")
+            ];
+            row.extend(
+                [offset, end, end.zip(offset).map(|it| it.0.saturating_sub(it.1))]
+                    .map(|it| display_or(it, "-")),
+            );
+            row.extend(
+                member.map_or(["-"; 3], |it| [&it.member_id, &it.host, &it.client_id]).map(str::to_owned),
+            );
+            row
+        },
+    );
     let columns = [
         ("GROUP", Fit(15)),
         ("TOPIC", Fit(15)),
@@ -101,14 +115,14 @@ fn print_members(id: &str, group: &GroupDescription, is_verbose: bool) {
         cells![
             id,
             it.member_id,
-            or(it.instance_id.as_ref(), ""),
+            display_or(it.instance_id.as_ref(), ""),
             it.host,
             it.client_id,
             it.assignment.len(),
-            or(it.epoch, "-"),
+            display_or(it.epoch, "-"),
             assignment(&it.assignment),
-            or(group.epochs.map(|it| it.1), "-"),
-            or(it.target.as_ref().map(assignment), "-"),
+            display_or(group.epochs.map(|it| it.1), "-"),
+            display_or(it.target.as_ref().map(assignment), "-"),
             !it.is_classic
         ]
     });
@@ -120,7 +134,13 @@ fn assignment(partitions: &Partitions) -> String {
     let all = Vec::from_iter(partitions);
     let topics = all.chunk_by(|a, b| a.topic == b.topic);
     let text = joined(
-        topics.map(|it| format!("{}:{}", it[0].topic, joined(it.iter().map(|at| at.partition), ","))),
+        topics.map(|it| {
+            format!(
+                "{}:{}",
+                it[0].topic,
+                joined(it.iter().map(|topic_partition| topic_partition.partition), ",")
+            )
+        }),
         ";",
     );
     if text.is_empty() { "-".to_owned() } else { text }
@@ -144,8 +164,8 @@ fn print_state(id: &str, group: &GroupDescription, coordinator: &Broker, is_verb
         coordinator,
         assignor,
         group.state,
-        or(epochs.0, "-"),
-        or(epochs.1, "-"),
+        display_or(epochs.0, "-"),
+        display_or(epochs.1, "-"),
         group.members.len()
     ];
     out!("\n{}", table(&columns, &[row]));

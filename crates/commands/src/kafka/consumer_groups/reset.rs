@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use klamm_client::{Admin, ErrorCode, Partitions, Position, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
-use crate::exit::{say, wrong_use};
+use crate::exit::{print_stderr, usage_error};
 use crate::kafka::exception::Exception;
 use crate::kafka::java;
 use crate::kafka::options::Options;
@@ -14,7 +14,7 @@ use crate::kafka::print::Width::{Fit, Fixed};
 use crate::kafka::print::{cells, joined, out, table};
 use crate::offsets_file;
 use crate::session::{partitions_of, read_text};
-use crate::spec::{self, Spec};
+use crate::spec::{self, OffsetSpec};
 
 const SCENARIOS: [&str; 8] = [
     "to-offset",
@@ -36,7 +36,7 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
         options.exactly_one(&["topic", "all-topics"])?;
     }
     if !options.has("dry-run") && !options.has("execute") {
-        say("WARN: No action will be performed as the --execute option is missing.");
+        print_stderr("WARN: No action will be performed as the --execute option is missing.");
     }
     for (id, described) in
         java::hash_order(super::describe_consumers(admin, ids).await?, |it| java::hash(&it.0))
@@ -54,12 +54,16 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
         }
         let plan =
             java::hash_order(plan(options, scenario, admin, &id).await?, |it| java::partition_hash(&it.0));
-        rows.extend(plan.iter().map(|(at, offset)| cells![id, at.topic, at.partition, offset]));
+        rows.extend(plan.iter().map(|(topic_partition, offset)| {
+            cells![id, topic_partition.topic, topic_partition.partition, offset]
+        }));
         if options.has("execute") {
             admin
                 .alter_group_offsets(
                     &id,
-                    plan.into_iter().map(|(at, offset)| (at, offset.into())).collect_ordered(),
+                    plan.into_iter()
+                        .map(|(topic_partition, offset)| (topic_partition, offset.into()))
+                        .collect_ordered(),
                 )
                 .await?
                 .all()?;
@@ -86,11 +90,16 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
 async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Result<Plan> {
     let value = options.get(scenario).unwrap_or_default();
     if scenario == "from-file" {
-        let wanted = offsets_file::read(&read_text(value.as_ref())?, id)?.offsets;
-        if wanted.is_empty() {
+        let file_offsets = offsets_file::read(&read_text(value.as_ref())?, id)?.offsets;
+        if file_offsets.is_empty() {
             out!("\nError: No reset plan for group {id} found.");
         }
-        return Ok(spec::within(admin, &wanted.keys().cloned().collect_ordered(), |at, _| wanted[at]).await?);
+        return Ok(spec::clamped_offsets(
+            admin,
+            &file_offsets.keys().cloned().collect_ordered(),
+            |topic_partition, _| file_offsets[topic_partition],
+        )
+        .await?);
     }
     let current = admin.group_offsets([id]).await?.one()?;
     let partitions = if options.has("topic") {
@@ -100,20 +109,23 @@ async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Res
     };
     let offline = joined(&partitions - &super::with_leader(admin, partitions.clone()).await?, ",");
     ensure!(offline.is_empty(), "The partitions \"{offline}\" have no leader");
-    let place = match scenario {
+    let position = match scenario {
         "to-offset" => Position::Offset(options.required(scenario)?),
         "to-earliest" => Position::Beginning,
         "to-latest" | "to-current" => Position::End,
         "shift-by" => {
             let shift = options.required(scenario)?;
-            if let Some(at) = partitions.iter().find(|at| !current.contains_key(at)) {
-                return Err(wrong_use(format!(
-                    "Cannot shift offset for partition {at} since there is no current committed offset"
+            if let Some(topic_partition) =
+                partitions.iter().find(|topic_partition| !current.contains_key(topic_partition))
+            {
+                return Err(usage_error(format!(
+                    "Cannot shift offset for partition {topic_partition} since there is no current committed offset"
                 )));
             }
-            return Ok(
-                spec::within(admin, &partitions, |at, _| current[at].offset.saturating_add(shift)).await?
-            );
+            return Ok(spec::clamped_offsets(admin, &partitions, |topic_partition, _| {
+                current[topic_partition].offset.saturating_add(shift)
+            })
+            .await?);
         }
         _ => {
             let time_ms = if scenario == "by-duration" { ago_ms(value) } else { datetime_ms(value) };
@@ -125,10 +137,13 @@ async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Res
             .await;
         }
     };
-    let mut plan = Spec::At(place).resolve(admin, &partitions).await?;
+    let mut plan = OffsetSpec::At(position).resolve(admin, &partitions).await?;
     if scenario == "to-current" {
         plan.extend(
-            current.into_iter().filter(|it| partitions.contains(&it.0)).map(|(at, it)| (at, it.offset)),
+            current
+                .into_iter()
+                .filter(|it| partitions.contains(&it.0))
+                .map(|(topic_partition, it)| (topic_partition, it.offset)),
         );
     }
     Ok(plan)
@@ -141,10 +156,10 @@ async fn selected(options: &Options, admin: &Admin) -> Result<Partitions> {
         .flat_map(|it| it.partitions.iter().map(|number| TopicPartition::new(&it.topic, *number)));
     let named = Partitions::from_iter(named);
     let existing = crate::moves::current(admin, &named).await?;
-    let missing = joined(named.iter().filter(|at| !existing.contains_key(at)), ",");
+    let missing = joined(named.iter().filter(|topic_partition| !existing.contains_key(topic_partition)), ",");
     ensure!(missing.is_empty(), "The partitions \"{missing}\" do not exist");
     // Kafka prints this error without an exception class.
-    partitions_of(admin, &selections).await.map_err(|error| anyhow!(Exception::behind(&error).message))
+    partitions_of(admin, &selections).await.map_err(|error| anyhow!(Exception::from_error(&error).message))
 }
 
 async fn at_time(admin: &Admin, partitions: Partitions, time_ms: i64) -> Result<Plan> {
@@ -152,15 +167,17 @@ async fn at_time(admin: &Admin, partitions: Partitions, time_ms: i64) -> Result<
     // skipped.
     let mut plan = admin.offsets(partitions.clone(), Position::End).await?.all()?;
     let found = admin
-        .offsets_for_times(partitions.into_iter().map(|at| (at, time_ms.max(0))).collect_ordered())
+        .offsets_for_times(
+            partitions.into_iter().map(|topic_partition| (topic_partition, time_ms.max(0))).collect_ordered(),
+        )
         .await?;
-    for (at, found) in java::hash_order(found.all()?, |it| java::partition_hash(&it.0)) {
+    for (topic_partition, found) in java::hash_order(found.all()?, |it| java::partition_hash(&it.0)) {
         match found {
-            Some(found) => _ = plan.insert(at, found.offset),
+            Some(found) => _ = plan.insert(topic_partition, found.offset),
             None => out!(
                 "\nWarn: Partition {} from topic {} is empty. Falling back to latest known offset.",
-                at.partition,
-                at.topic
+                topic_partition.partition,
+                topic_partition.topic
             ),
         }
     }

@@ -7,11 +7,11 @@ use klamm_client::Error;
 use klamm_client::admin::{Acl, AclFilter, Operation, PatternType, Permission, ResourceType};
 use klamm_protocol::error_code::ErrorCode;
 
+use crate::display::pluralize;
 use crate::page::form::Form;
-use crate::page::input::{Input, Mistake};
+use crate::page::input::{Input, ValidationError};
 use crate::page::model::{Block, Cell, Page, Table, Tone, cells};
-use crate::web::visit::{Shown, Stop, Visit, digest, settle};
-use crate::words::counted;
+use crate::web::context::{EarlyExit, PageResult, RequestContext, digest, wait_until_visible};
 
 const COLUMNS: [&str; 7] = ["Principal", "Permission", "Operation", "Type", "Name", "Pattern", "Host"];
 
@@ -32,38 +32,46 @@ fn row(it: &Acl) -> Vec<Cell> {
 }
 
 fn fields(form: Form) -> Form {
-    form.line("principal", "Principal")
+    form.text("principal", "Principal")
         .hint("User:NAME")
-        .choice("operation", "Operation", Operation::ALL)
+        .select("operation", "Operation", Operation::ALL)
         .value(Operation::Read)
-        .choice("type", "Type", ResourceType::ALL)
-        .line("name", "Name")
+        .select("type", "Type", ResourceType::ALL)
+        .text("name", "Name")
         .hint("The topic or group name. Leave it empty for the cluster.")
 }
 
-fn typed(input: &Input) -> Result<Acl, Mistake> {
-    fn chosen<T: FromStr<Err = Error>>(input: &Input, name: &'static str, usual: T) -> Result<T, Mistake> {
-        Ok(input.parsed(name, str::parse)?.unwrap_or(usual))
+fn acl_from_input(input: &Input) -> Result<Acl, ValidationError> {
+    fn parse_or<T: FromStr<Err = Error>>(
+        input: &Input,
+        name: &'static str,
+        default: T,
+    ) -> Result<T, ValidationError> {
+        Ok(input.parsed(name, str::parse)?.unwrap_or(default))
     }
-    let principal = input.needed("principal")?;
-    let resource_type = chosen(input, "type", ResourceType::Topic)?;
+    let principal = input.required("principal")?;
+    let resource_type = parse_or(input, "type", ResourceType::Topic)?;
     Ok(Acl {
         resource_type,
-        name: if resource_type == ResourceType::Cluster { "kafka-cluster" } else { input.needed("name")? }
-            .to_owned(),
-        pattern_type: chosen(input, "pattern", PatternType::Literal)?,
+        name: if resource_type == ResourceType::Cluster {
+            "kafka-cluster"
+        } else {
+            input.required("name")?
+        }
+        .to_owned(),
+        pattern_type: parse_or(input, "pattern", PatternType::Literal)?,
         principal: if principal.contains(':') { principal.to_owned() } else { format!("User:{principal}") },
         host: input
             .text("host")
-            .map_or("*".to_owned(), |host| host.parse().map_or(host.to_owned(), java_spelling)),
-        operation: chosen(input, "operation", Operation::Read)?,
-        permission: chosen(input, "permission", Permission::Allow)?,
+            .map_or("*".to_owned(), |host| host.parse().map_or(host.to_owned(), java_address_format)),
+        operation: parse_or(input, "operation", Operation::Read)?,
+        permission: parse_or(input, "permission", Permission::Allow)?,
     })
 }
 
-pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
+pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
     "ACLs".clone_into(&mut page.title);
-    let mut all = match visit.admin.describe_acls(&AclFilter::default()).await {
+    let mut acls = match context.admin.describe_acls(&AclFilter::default()).await {
         Err(error) if error.code().is_some_and(|code| code.0 == ErrorCode::SecurityDisabled.code()) => {
             page.note(
                 Tone::Plain,
@@ -72,26 +80,26 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
             );
             return Ok(());
         }
-        all => all?,
+        acls => acls?,
     };
-    let add = visit.may_change.then(|| ("Add an ACL", visit.link(&["acls", "new"])));
+    let add = context.may_change.then(|| ("Add an ACL", context.link(&["acls", "new"])));
     page.add(Block::Actions(
-        add.into_iter().chain([("Check a right", visit.link(&["acls", "check"]))]).collect(),
+        add.into_iter().chain([("Check a right", context.link(&["acls", "check"]))]).collect(),
     ));
-    page.form(Form::ask(visit.here(), "Search").line("q", "Principal or name"));
-    let finds = visit.finder();
-    all.retain(|it| finds(&it.principal) || finds(&it.name));
-    all.sort_by(|a, b| (&a.principal, a).cmp(&(&b.principal, b)));
-    let columns = Vec::from_iter(COLUMNS.into_iter().chain(visit.may_change.then_some("Change")));
-    page.table(visit.paged("acls", &columns, &all, |it| {
-        [row(it), cells![visit.link(&["acls", "delete"]).with("acl", digest(it)).named("Delete")]].concat()
+    page.form(Form::query(context.self_link(), "Search").text("q", "Principal or name"));
+    let matches = context.search_filter();
+    acls.retain(|it| matches(&it.principal) || matches(&it.name));
+    acls.sort_by(|a, b| (&a.principal, a).cmp(&(&b.principal, b)));
+    let columns = Vec::from_iter(COLUMNS.into_iter().chain(context.may_change.then_some("Change")));
+    page.table(context.paginate("acls", &columns, &acls, |it| {
+        [row(it), cells![context.link(&["acls", "delete"]).with("acl", digest(it)).named("Delete")]].concat()
     })?);
-    page.text(counted(all.len(), "ACL"));
+    page.text(pluralize(acls.len(), "ACL"));
     Ok(())
 }
 
 /// Formats an IP address as Java does. The host of an ACL matches only in this format.
-fn java_spelling(ip: IpAddr) -> String {
+fn java_address_format(ip: IpAddr) -> String {
     match ip.to_canonical() {
         IpAddr::V4(ip) => ip.to_string(),
         IpAddr::V6(ip) => ip.segments().map(|part| format!("{part:x}")).join(":"),
@@ -100,41 +108,45 @@ fn java_spelling(ip: IpAddr) -> String {
 
 /// Returns whether `acl` applies to the requested operation, by the rules of Kafka's authorizer. The ACL's
 /// pattern must already cover the resource.
-fn speaks_of(line: &Acl, asked: &Acl, ip: IpAddr) -> bool {
+fn applies_to(acl: &Acl, requested: &Acl, ip: IpAddr) -> bool {
     use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
     let implies = matches!(
-        (line.operation, asked.operation),
+        (acl.operation, requested.operation),
         (Read | Write | Delete | Alter, Describe) | (AlterConfigs, DescribeConfigs)
     );
-    let host = java_spelling(ip);
-    [&*asked.principal, "User:*"].contains(&&*line.principal)
-        && (["*", &host].contains(&&*line.host)
-            || line.host.parse().is_ok_and(|range: ipnet::IpNet| range.contains(&ip)))
-        && ([All, asked.operation].contains(&line.operation)
-            || implies && line.permission == Permission::Allow)
+    let host = java_address_format(ip);
+    [&*requested.principal, "User:*"].contains(&&*acl.principal)
+        && (["*", &host].contains(&&*acl.host)
+            || acl.host.parse().is_ok_and(|range: ipnet::IpNet| range.contains(&ip)))
+        && ([All, requested.operation].contains(&acl.operation)
+            || implies && acl.permission == Permission::Allow)
 }
 
-pub(super) async fn check(visit: &Visit<'_>, page: &mut Page) -> Shown {
-    visit.head(page, "ACLs", None, "Check a permission");
-    page.form(fields(Form::ask(visit.here(), "Check")).line("host", "Client IP address").value(visit.ip));
-    if visit.input.given("principal").is_none() {
+pub(super) async fn check(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
+    context.set_header(page, "ACLs", None, "Check a permission");
+    page.form(
+        fields(Form::query(context.self_link(), "Check")).text("host", "Client IP address").value(context.ip),
+    );
+    if context.input.raw("principal").is_none() {
         return Ok(());
     }
-    let asked = typed(visit.input)?;
-    let ip = visit.input.parsed("host", IpAddr::from_str)?.unwrap_or(visit.ip);
+    let requested = acl_from_input(context.input)?;
+    let ip = context.input.parsed("host", IpAddr::from_str)?.unwrap_or(context.ip);
     let filter = AclFilter {
-        resource_type: Some(asked.resource_type),
-        name: Some(asked.name.clone()),
+        resource_type: Some(requested.resource_type),
+        name: Some(requested.name.clone()),
         pattern_type: Some(PatternType::Match),
         ..AclFilter::default()
     };
-    let covering = visit.admin.describe_acls(&filter).await?;
-    let line = covering
+    let covering = context.admin.describe_acls(&filter).await?;
+    let deciding = covering
         .iter()
-        .filter(|it| speaks_of(it, &asked, ip))
+        .filter(|it| applies_to(it, &requested, ip))
         .min_by_key(|it| it.permission != Permission::Deny);
-    match line {
-        Some(line) if line.permission == Permission::Allow => page.note(Tone::Good, "Allowed by this ACL."),
+    match deciding {
+        Some(deciding) if deciding.permission == Permission::Allow => {
+            page.note(Tone::Good, "Allowed by this ACL.")
+        }
         Some(_) => page.note(Tone::Bad, "Denied by this ACL, unless the principal is in super.users."),
         None if covering.is_empty() => page.note(
             Tone::Warn,
@@ -146,54 +158,54 @@ pub(super) async fn check(visit: &Visit<'_>, page: &mut Page) -> Shown {
             "No ACL allows this operation. Access is denied, unless the principal is in super.users.",
         ),
     }
-    page.table(Table::new("acls", &COLUMNS, line.into_iter().map(row)));
+    page.table(Table::new("acls", &COLUMNS, deciding.into_iter().map(row)));
     Ok(())
 }
 
 /// Waits briefly until the ACL is present or absent. An error ends the wait, because the user may have just
 /// revoked their own access.
-async fn await_presence(visit: &Visit<'_>, acl: &Acl, is_there: bool) {
-    settle(|| async {
-        !visit.admin.describe_acls(&acl.clone().into()).await.is_ok_and(|all| all.is_empty() == is_there)
+async fn await_presence(context: &RequestContext<'_>, acl: &Acl, is_present: bool) {
+    wait_until_visible(|| async {
+        !context.admin.describe_acls(&acl.clone().into()).await.is_ok_and(|all| all.is_empty() == is_present)
     })
     .await;
 }
 
-pub(super) async fn create(visit: &Visit<'_>, page: &mut Page) -> Shown {
-    visit.head(page, "ACLs", None, "Add an ACL");
+pub(super) async fn create(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
+    context.set_header(page, "ACLs", None, "Add an ACL");
     page.text(
         "A producer needs WRITE on its topic. A consumer needs READ on its topic and on its group. Once a \
          resource has an ACL, every principal that no ACL allows is denied access to it.",
     );
     page.form(
-        fields(Form::change(visit.here(), "Add the ACL"))
-            .choice("pattern", "Pattern", [PatternType::Literal, PatternType::Prefixed])
-            .choice("permission", "Permission", [Permission::Allow, Permission::Deny])
-            .line("host", "Client IP address")
+        fields(Form::change(context.self_link(), "Add the ACL"))
+            .select("pattern", "Pattern", [PatternType::Literal, PatternType::Prefixed])
+            .select("permission", "Permission", [Permission::Allow, Permission::Deny])
+            .text("host", "Client IP address")
             .value("*"),
     );
-    if !visit.is_sent {
+    if !context.is_post {
         return Ok(());
     }
-    let acl = typed(visit.input)?;
+    let acl = acl_from_input(context.input)?;
     if acl.host != "*" && acl.host.parse::<IpAddr>().is_err() && acl.host.parse::<ipnet::IpNet>().is_err() {
-        return Err(Mistake(
+        return Err(ValidationError(
             "host",
             "enter an IP address, a CIDR range, or *; a host name would never match".to_owned(),
         )
         .into());
     }
-    visit.admin.create_acls([acl.clone()]).await?.one()?;
-    await_presence(visit, &acl, true).await;
-    Err(Stop::Done(visit.link(&["acls"]), format!("Added: {acl}.")))
+    context.admin.create_acls([acl.clone()]).await?.one()?;
+    await_presence(context, &acl, true).await;
+    Err(EarlyExit::Done(context.link(&["acls"]), format!("Added: {acl}.")))
 }
 
-pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page) -> Shown {
-    visit.head(page, "ACLs", None, "Delete this ACL?");
-    let mut all = visit.admin.describe_acls(&AclFilter::default()).await?.into_iter();
-    let acl = all
-        .find(|it| digest(it) == visit.input.exact("acl"))
-        .ok_or_else(|| Stop::not_found("There is no such ACL."))?;
+pub(super) async fn delete(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
+    context.set_header(page, "ACLs", None, "Delete this ACL?");
+    let mut acls = context.admin.describe_acls(&AclFilter::default()).await?.into_iter();
+    let acl = acls
+        .find(|it| digest(it) == context.input.raw_or_empty("acl"))
+        .ok_or_else(|| EarlyExit::not_found("There is no such ACL."))?;
     let effect = if acl.permission == Permission::Allow {
         "loses this permission immediately, unless another ACL grants it"
     } else {
@@ -201,11 +213,11 @@ pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page) -> Shown {
     };
     page.note(Tone::Warn, format!("{} {effect}.", acl.principal));
     page.table(Table::new("acls", &COLUMNS, [row(&acl)].into_iter()));
-    page.form(Form::destroy(visit.again(&[]), "Delete the ACL"));
-    if !visit.is_sent {
+    page.form(Form::destroy(context.self_link_with_params(&[]), "Delete the ACL"));
+    if !context.is_post {
         return Ok(());
     }
-    visit.admin.delete_acls([acl.clone().into()]).await?.one()?;
-    await_presence(visit, &acl, false).await;
-    Err(Stop::Done(visit.link(&["acls"]), format!("Deleted: {acl}.")))
+    context.admin.delete_acls([acl.clone().into()]).await?.one()?;
+    await_presence(context, &acl, false).await;
+    Err(EarlyExit::Done(context.link(&["acls"]), format!("Deleted: {acl}.")))
 }

@@ -1,14 +1,14 @@
 //! The broker pages: brokers and their log directories, the controller quorum, and feature levels.
 
-use super::pieces::say_missing;
+use super::common::show_missing;
 use crate::page::model::{Block, Cell, Page, Table, Tone, cells};
-use crate::survey::rows::BrokerRow;
-use crate::survey::sight::Missing;
-use crate::web::visit::{Shown, Stop, Visit};
+use crate::snapshot::rows::BrokerRow;
+use crate::snapshot::visibility::MissingData;
+use crate::web::context::{EarlyExit, PageResult, RequestContext};
 
 const COLUMNS: [&str; 6] = ["Address", "Rack", "Leads", "Replicas", "Stored", "State"];
 
-fn facts(row: &BrokerRow) -> Vec<Cell> {
+fn broker_cells(row: &BrokerRow) -> Vec<Cell> {
     let state = match &row.broker {
         None => Cell::Badge(Tone::Bad, "away".to_owned()),
         Some(_) if row.risks.is_empty() => Cell::Badge(Tone::Good, "serving".to_owned()),
@@ -24,43 +24,49 @@ fn facts(row: &BrokerRow) -> Vec<Cell> {
     ]
 }
 
-pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
+pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
     page.title = "Brokers".to_owned();
     page.is_live = true;
-    let (survey, quorum, features) =
-        tokio::join!(visit.survey(), visit.admin.describe_quorum(), visit.admin.describe_features());
-    let survey = survey?;
-    let mut missing = Missing(survey.missing.0.clone());
-    let quorum = missing.note("controllers", quorum);
-    let features = missing.note("features", features);
-    say_missing(page, &missing);
-    page.table(visit.paged(
+    let (snapshot, quorum, features) =
+        tokio::join!(context.snapshot(), context.admin.describe_quorum(), context.admin.describe_features());
+    let snapshot = snapshot?;
+    let mut missing = MissingData(snapshot.missing.0.clone());
+    let quorum = missing.ok_or_record("controllers", quorum);
+    let features = missing.ok_or_record("features", features);
+    show_missing(page, &missing);
+    page.table(context.paginate(
         "brokers",
         &[&["Broker"][..], &COLUMNS].concat(),
-        &Vec::from_iter(&survey.brokers),
+        &Vec::from_iter(&snapshot.brokers),
         |(id, row)| {
-            [cells![visit.link(&["brokers", &id.to_string()]).named(format!("Broker {id}"))], facts(row)]
-                .concat()
+            [
+                cells![context.link(&["brokers", &id.to_string()]).named(format!("Broker {id}"))],
+                broker_cells(row),
+            ]
+            .concat()
         },
     )?);
-    page.add(Block::Actions(vec![("Configuration of all brokers", visit.link(&["configs", "broker", ""]))]));
+    page.add(Block::Actions(vec![(
+        "Configuration of all brokers",
+        context.link(&["configs", "broker", ""]),
+    )]));
     if let Some(quorum) = quorum {
         page.heading("Controllers");
         page.facts(
             ["Cluster id", "Epoch", "High watermark"],
-            cells![Cell::Code(survey.cluster_id.clone()), quorum.leader_epoch, quorum.high_watermark],
+            cells![Cell::Code(snapshot.cluster_id.clone()), quorum.leader_epoch, quorum.high_watermark],
         );
-        let all = Vec::from_iter(
+        let replicas = Vec::from_iter(
             quorum
                 .voters
                 .iter()
                 .map(|it| (it, "voter"))
                 .chain(quorum.observers.iter().map(|it| (it, "observer"))),
         );
-        page.table(visit.paged(
+        page.table(context.paginate(
             "quorum",
             &["Node", "Role", "Caught up at", "Behind"],
-            &all,
+            &replicas,
             |&(it, role)| {
                 cells![
                     format!("Node {}", it.id),
@@ -71,9 +77,9 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
             },
         )?);
     }
-    if let Some(all) = features.map(|it| it.features).filter(|all| !all.is_empty()) {
+    if let Some(levels) = features.map(|it| it.features).filter(|levels| !levels.is_empty()) {
         page.heading("Features");
-        let rows = all.iter().map(|(name, it)| {
+        let rows = levels.iter().map(|(name, it)| {
             cells![name, i32::from(it.level), format!("{} to {}", it.supported.start(), it.supported.end())]
         });
         page.table(Table::new("features", &["Feature", "Level", "Supported"], rows));
@@ -81,19 +87,19 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
     Ok(())
 }
 
-pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, id: &str) -> Shown {
-    visit.head(page, "Brokers", None, format!("Broker {id}"));
+pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, id: &str) -> PageResult {
+    context.set_header(page, "Brokers", None, format!("Broker {id}"));
     page.is_live = true;
-    let survey = visit.survey().await?;
+    let snapshot = context.snapshot().await?;
     let row = id
         .parse()
         .ok()
-        .and_then(|id| survey.brokers.get(&id))
-        .ok_or_else(|| Stop::not_found("There is no broker with this id."))?;
-    page.facts(COLUMNS, facts(row));
-    page.add(Block::Actions(vec![("Configuration", visit.link(&["configs", "broker", id]))]));
+        .and_then(|id| snapshot.brokers.get(&id))
+        .ok_or_else(|| EarlyExit::not_found("There is no broker with this id."))?;
+    page.facts(COLUMNS, broker_cells(row));
+    page.add(Block::Actions(vec![("Configuration", context.link(&["configs", "broker", id]))]));
     page.heading("Log directories");
-    say_missing(page, &survey.missing);
+    show_missing(page, &snapshot.missing);
     let rows = row.directories.iter().map(|(it, bytes)| {
         cells![
             Cell::Code(it.path.clone()),

@@ -6,12 +6,12 @@
 
 mod acls;
 mod brokers;
+mod common;
 mod configs;
 mod groups;
 mod messages;
 pub(super) mod overview;
 pub(super) mod paths;
-mod pieces;
 mod produce;
 mod reset;
 mod schemas;

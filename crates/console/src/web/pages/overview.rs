@@ -1,89 +1,88 @@
 //! The overview page. It shows whether data is at risk, then the unhealthy groups, then the busiest topics.
 
-use super::pieces::{say_missing, tone_of};
+use super::common::{show_missing, tone_of};
+use crate::display::pluralize;
 use crate::lag::pair::Status;
 use crate::page::model::{Cell, Page, Table, Tone, cells};
-use crate::survey::rows::{GroupRow, Survey};
-use crate::web::visit::{Shown, Visit};
-use crate::words::counted;
+use crate::snapshot::rows::{ClusterSnapshot, GroupRow};
+use crate::web::context::{PageResult, RequestContext};
 
 const ROWS_MAX: usize = 10;
 
-fn in_trouble(survey: &Survey) -> &[GroupRow] {
-    &survey.groups[..survey.groups.partition_point(|it| it.status > Some(Status::Ok))]
+fn unhealthy_groups(snapshot: &ClusterSnapshot) -> &[GroupRow] {
+    &snapshot.groups[..snapshot.groups.partition_point(|it| it.status > Some(Status::Ok))]
 }
 
-pub(in crate::web) fn verdict(survey: &Survey) -> (Tone, String) {
-    let (tone, words) = match survey.risks.first_key_value() {
-        Some((risk, count)) => (tone_of(*risk), format!("Data is at risk: {}.", risk.words(*count))),
-        None if survey.is_whole => (Tone::Good, "No data is at risk.".to_owned()),
+pub(in crate::web) fn health_summary(snapshot: &ClusterSnapshot) -> (Tone, String) {
+    let (tone, summary) = match snapshot.risks.first_key_value() {
+        Some((risk, count)) => (tone_of(*risk), format!("Data is at risk: {}.", risk.describe(*count))),
+        None if snapshot.is_complete => (Tone::Good, "No data is at risk.".to_owned()),
         None => (Tone::Plain, "No data is at risk, based on the available information.".to_owned()),
     };
-    match in_trouble(survey).len() {
-        0 => (tone, words),
-        count => (tone.max(Tone::Warn), format!("{words} {} with problems.", counted(count, "group"))),
+    match unhealthy_groups(snapshot).len() {
+        0 => (tone, summary),
+        count => (tone.max(Tone::Warn), format!("{summary} {} with problems.", pluralize(count, "group"))),
     }
 }
 
-pub(super) async fn show(visit: &Visit<'_>, page: &mut Page) -> Shown {
+pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
     page.title = "It is not known whether data is at risk.".to_owned();
     page.is_live = true;
-    let survey = visit.survey().await?;
-    page.title = verdict(&survey).1;
-    for (risk, count) in &survey.risks {
+    let snapshot = context.snapshot().await?;
+    page.title = health_summary(&snapshot).1;
+    for (risk, count) in &snapshot.risks {
         page.note(
             tone_of(*risk),
-            visit.link(&[risk.list()]).with("q", risk.name()).named(risk.words(*count)),
+            context.link(&[risk.list_path()]).with("q", risk.name()).named(risk.describe(*count)),
         );
     }
-    if survey.brokers.len() == 1 {
+    if snapshot.brokers.len() == 1 {
         page.text(
             "This cluster has one broker, so records are not replicated and are lost if its disk fails.",
         );
     }
-    say_missing(page, &survey.missing);
-    visit.say_unwatched(page);
-    if let groups @ [_, ..] = in_trouble(&survey) {
+    show_missing(page, &snapshot.missing);
+    context.show_monitor_gaps(page);
+    if let groups @ [_, ..] = unhealthy_groups(&snapshot) {
         page.heading("Groups with problems");
-        let rows = groups
-            .iter()
-            .take(ROWS_MAX)
-            .map(|it| cells![visit.item("groups", &it.listing.group_id), it.status, it.words.as_ref()]);
+        let rows = groups.iter().take(ROWS_MAX).map(|it| {
+            cells![context.item_link("groups", &it.listing.group_id), it.status, it.description.as_ref()]
+        });
         page.table(Table::new("groups", &["Group", "Status", "Reason"], rows));
         if groups.len() > ROWS_MAX {
-            page.text(visit.link(&["groups"]).named(format!("All {}", counted(groups.len(), "group"))));
+            page.text(context.link(&["groups"]).named(format!("All {}", pluralize(groups.len(), "group"))));
         }
     }
-    let own = &survey.topics[..survey.topics.partition_point(|it| !it.is_internal)];
+    let user_topics = &snapshot.topics[..snapshot.topics.partition_point(|it| !it.is_internal)];
     page.heading("Cluster");
     page.facts(
         ["Topics", "Groups", "Brokers", "Written", "Stored", "As of"],
         cells![
-            visit.link(&["topics"]).named(own.len()),
-            visit.link(&["groups"]).named(survey.groups.len()),
-            visit.link(&["brokers"]).named(survey.brokers.len()),
-            own.iter().filter_map(|it| it.rate).reduce(|a, b| a + b).map(Cell::Rate),
-            survey
+            context.link(&["topics"]).named(user_topics.len()),
+            context.link(&["groups"]).named(snapshot.groups.len()),
+            context.link(&["brokers"]).named(snapshot.brokers.len()),
+            user_topics.iter().filter_map(|it| it.rate).reduce(|a, b| a + b).map(Cell::Rate),
+            snapshot
                 .brokers
                 .values()
                 .flat_map(|it| &it.directories)
                 .map(|it| it.1)
                 .reduce(i64::saturating_add)
                 .map(Cell::Bytes),
-            Cell::Time(survey.time),
+            Cell::Time(snapshot.time),
         ],
     );
-    if own.is_empty() {
-        page.text(if visit.cluster.is_cut {
+    if user_topics.is_empty() {
+        page.text(if context.cluster.needs_filtering {
             "There are no topics that you are authorized to see."
         } else {
             "There are no topics yet."
         });
-        visit.offer(page, vec![("Create a topic", visit.link(&["new-topic"]))]);
+        context.add_change_actions(page, vec![("Create a topic", context.link(&["new-topic"]))]);
         return Ok(());
     }
     let mut busiest = Vec::with_capacity(ROWS_MAX + 1);
-    for topic in own {
+    for topic in user_topics {
         let load = (topic.rate.unwrap_or(0.0), topic.size_bytes);
         if busiest.get(ROWS_MAX - 1).is_none_or(|(least, _)| *least < load) {
             busiest.truncate(ROWS_MAX - 1);
@@ -92,7 +91,7 @@ pub(super) async fn show(visit: &Visit<'_>, page: &mut Page) -> Shown {
     }
     page.heading("Busiest topics");
     let rows = busiest.iter().map(|(_, it)| {
-        cells![visit.item("topics", &it.name), it.rate.map(Cell::Rate), it.size_bytes.map(Cell::Bytes)]
+        cells![context.item_link("topics", &it.name), it.rate.map(Cell::Rate), it.size_bytes.map(Cell::Bytes)]
     });
     page.table(Table::new("topics", &["Topic", "Written", "Size"], rows));
     Ok(())

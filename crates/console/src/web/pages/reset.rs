@@ -8,97 +8,104 @@ use std::collections::BTreeSet;
 use klamm_client::{Offsets, Position};
 use klamm_protocol::ordered::CollectOrdered;
 
+use super::common::{joined, previewed_offsets, require_all_succeeded};
 use super::groups;
-use super::pieces::{all_done, joined, pinned};
+use crate::display::pluralize;
 use crate::page::form::Form;
-use crate::page::input::{self, Mistake};
+use crate::page::input::{self, ValidationError};
 use crate::page::model::{Cell, Page, Tone, cells};
-use crate::web::visit::{Shown, Stop, Visit, digest};
-use crate::words::counted;
+use crate::web::context::{EarlyExit, PageResult, RequestContext, digest};
 
-const PLACES: [&str; 4] = ["earliest", "latest", "time", "offset"];
+const TARGETS: [&str; 4] = ["earliest", "latest", "time", "offset"];
 
-pub(super) async fn show(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
-    visit.head(page, "Groups", Some(name), "Reset offsets");
-    let (group, old) = groups::ask(visit, name).await?;
+pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &str) -> PageResult {
+    context.set_header(page, "Groups", Some(name), "Reset offsets");
+    let (group, old) = groups::fetch_group(context, name).await?;
     let assigned = group.members.iter().flat_map(|it| &it.assignment);
     let topics = old
         .keys()
         .chain(assigned)
         .map(|at| &*at.topic)
         .chain([""])
-        .chain(visit.input.text("topic"))
+        .chain(context.input.text("topic"))
         .collect_ordered::<BTreeSet<_>>();
     page.form(
-        Form::ask(visit.here(), "Preview")
-            .choice("topic", "Topic", topics)
-            .line("p", "Partition")
+        Form::query(context.self_link(), "Preview")
+            .select("topic", "Topic", topics)
+            .text("p", "Partition")
             .value("all")
-            .choice("to", "Reset to", PLACES)
-            .line("at", "Time or offset")
+            .select("to", "Reset to", TARGETS)
+            .text("at", "Time or offset")
             .hint("For example 2026-01-31 12:00 (UTC), 2h ago, or 1500"),
     );
-    if !visit.input.is_set("to") {
+    if !context.input.is_set("to") {
         return Ok(());
     }
-    let position = place(visit)?;
-    let partitions = match (visit.input.text("topic"), visit.input.text("p")) {
-        (Some(topic), _) => visit.chosen("p", &visit.topic(topic).await?)?,
+    let position = target_position(context)?;
+    let partitions = match (context.input.text("topic"), context.input.text("p")) {
+        (Some(topic), _) => context.selected_partitions("p", &context.topic(topic).await?)?,
         (None, None | Some("all")) if !old.is_empty() => old.keys().cloned().collect(),
-        (None, _) => return Err(Mistake("topic", "select a topic".to_owned()).into()),
+        (None, _) => return Err(ValidationError("topic", "select a topic".to_owned()).into()),
     };
-    let bounds = visit.all_bounds(partitions.clone()).await?;
-    let found = visit.admin.offsets(partitions, position).await?.all()?;
+    let bounds = context.all_bounds(partitions.clone()).await?;
+    let targets = context.admin.offsets(partitions, position).await?.all()?;
     let plan: Vec<_> = bounds
         .iter()
         .map(|(at, it)| {
             let old = old.get(at).map(|it| it.offset);
-            let within = |offset: i64| offset.clamp(it.start, it.end);
-            (at, old, within(found[at]), old.map_or(0, |old| within(found[at]) - within(old)))
+            let clamp = |offset: i64| offset.clamp(it.start, it.end);
+            (at, old, clamp(targets[at]), old.map_or(0, |old| clamp(targets[at]) - clamp(old)))
         })
         .collect();
-    let total = |sign: i64| counted(plan.iter().map(|it| (sign * it.3).max(0)).sum::<i64>(), "record");
+    let total = |sign: i64| pluralize(plan.iter().map(|it| (sign * it.3).max(0)).sum::<i64>(), "record");
     let skipped = total(1);
     let repeated = total(-1);
     let state = digest(&Vec::from_iter(plan.iter().map(|it| (it.0, it.1))));
     page.note(Tone::Warn, format!("{name} will skip {skipped} and read {repeated} again."));
-    page.table(visit.paged(
+    page.table(context.paginate(
         "partitions",
         &["Partition", "Old offset", "New offset", "Skipped", "Again"],
         &plan,
-        |&(at, old, new, by)| {
-            cells![at.to_string(), old, new, Cell::Count(by.max(0)), Cell::Count((-by).max(0))]
+        |&(at, old, new, delta)| {
+            cells![at.to_string(), old, new, Cell::Count(delta.max(0)), Cell::Count((-delta).max(0))]
         },
     )?);
-    let empty = groups::insist_on_empty(visit, page, &group);
+    let empty = groups::require_empty(context, page, &group);
     page.form(
-        Form::destroy(visit.again(&["offsets"]), "Reset the offsets")
+        Form::destroy(context.self_link_with_params(&["offsets"]), "Reset the offsets")
             .hidden("shown", &state)
             .hidden("offsets", joined(plan.iter().map(|it| it.2), " ")),
     );
-    if !empty.and(visit.confirms(&state))? {
+    if !empty.and(context.is_confirmed(&state))? {
         return Ok(());
     }
-    let new: Offsets =
-        bounds.keys().cloned().zip(pinned(visit, plan.len())?.into_iter().map(Into::into)).collect_ordered();
+    let new: Offsets = bounds
+        .keys()
+        .cloned()
+        .zip(previewed_offsets(context, plan.len())?.into_iter().map(Into::into))
+        .collect_ordered();
     let moves = joined(
         plan.iter().map(|&(at, old, ..)| {
             format!("{at} from {} to {}", old.map_or("none".to_owned(), |it| it.to_string()), new[at].offset)
         }),
         ", ",
     );
-    all_done(visit.admin.alter_group_offsets(name, new).await?)?;
-    Err(Stop::Done(visit.link(&["groups", name]), format!("Reset the offsets: {moves}.")))
+    require_all_succeeded(context.admin.alter_group_offsets(name, new).await?)?;
+    Err(EarlyExit::Done(context.link(&["groups", name]), format!("Reset the offsets: {moves}.")))
 }
 
-fn place(visit: &Visit<'_>) -> Result<Position, Mistake> {
-    Ok(match visit.input.one_of("to", &PLACES)? {
-        "offset" => Position::Offset(visit.input.needed_number("at", 0..=i64::MAX)?),
+fn target_position(context: &RequestContext<'_>) -> Result<Position, ValidationError> {
+    Ok(match context.input.one_of("to", &TARGETS)? {
+        "offset" => Position::Offset(context.input.required_number("at", 0..=i64::MAX)?),
         "time" => Position::Time(
-            input::time_ms(visit.input.needed("at")?).map_err(|why| Mistake("at", why.to_owned()))?,
+            input::parse_time_ms(context.input.required("at")?)
+                .map_err(|error| ValidationError("at", error.to_owned()))?,
         ),
-        _ if visit.input.text("at").is_some() => {
-            return Err(Mistake("to", "select time or offset, or leave “Time or offset” empty".to_owned()));
+        _ if context.input.text("at").is_some() => {
+            return Err(ValidationError(
+                "to",
+                "select time or offset, or leave “Time or offset” empty".to_owned(),
+            ));
         }
         "earliest" => Position::Beginning,
         _ => Position::End,

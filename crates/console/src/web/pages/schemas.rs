@@ -5,79 +5,81 @@
 //! access.
 
 use axum::http::StatusCode;
-use klamm_registry::{Remote, topic_of};
+use klamm_registry::{RegistryClient, topic_of};
 use serde_json::{Value, json};
 
-use super::pieces::joined;
+use super::common::joined;
+use crate::display::{pluralize, truncate};
 use crate::page::form::Form;
-use crate::page::input::Mistake;
+use crate::page::input::ValidationError;
 use crate::page::model::{Block, Cell, Page, Table, Tone, cells};
-use crate::records::decode::indented;
-use crate::site::RegistryLogin;
-use crate::web::visit::{Shown, Stop, Visit, digest};
-use crate::words::{beginning, counted};
+use crate::records::decode::pretty_json;
+use crate::site::RegistryAuth;
+use crate::web::context::{EarlyExit, PageResult, RequestContext, digest};
 
 const TYPES: [&str; 3] = ["AVRO", "JSON", "PROTOBUF"];
 const LEVELS: [&str; 7] =
     ["BACKWARD", "BACKWARD_TRANSITIVE", "FORWARD", "FORWARD_TRANSITIVE", "FULL", "FULL_TRANSITIVE", "NONE"];
 const SHOWN_BYTES_MAX: usize = 48 << 10;
 
-fn login(visit: &Visit<'_>) -> Option<RegistryLogin> {
-    visit.cluster.registry.as_ref().map(|it| it.login)
+fn registry_auth(context: &RequestContext<'_>) -> Option<RegistryAuth> {
+    context.cluster.registry.as_ref().map(|it| it.auth)
 }
 
-fn is_cut(visit: &Visit<'_>) -> bool {
-    visit.cluster.is_cut && login(visit) != Some(RegistryLogin::Visitor)
+fn needs_filtering(context: &RequestContext<'_>) -> bool {
+    context.cluster.needs_filtering && registry_auth(context) != Some(RegistryAuth::Caller)
 }
 
-fn may_change(visit: &Visit<'_>) -> bool {
-    !is_cut(visit) && login(visit) != Some(RegistryLogin::Configured)
+fn may_change(context: &RequestContext<'_>) -> bool {
+    !needs_filtering(context) && registry_auth(context) != Some(RegistryAuth::Configured)
 }
 
 struct Subject<'a> {
-    registry: &'a Remote,
+    registry: &'a RegistryClient,
     escaped: String,
 }
 
 impl<'a> Subject<'a> {
-    async fn of(visit: &'a Visit<'_>, name: &str, is_to_change: bool) -> Result<Self, Stop> {
-        let registry =
-            visit.registry.as_ref().ok_or_else(|| Stop::not_found("This cluster has no schema registry."))?;
-        if is_to_change && !may_change(visit) {
-            let why = "The console does not call this registry with your credentials, so it cannot make changes \
+    async fn open(context: &'a RequestContext<'_>, name: &str, will_modify: bool) -> Result<Self, EarlyExit> {
+        let registry = context
+            .registry
+            .as_ref()
+            .ok_or_else(|| EarlyExit::not_found("This cluster has no schema registry."))?;
+        if will_modify && !may_change(context) {
+            let reason = "The console does not call this registry with your credentials, so it cannot make changes \
                  to it. See basic.auth.credentials.source=SASL_INHERIT.";
-            return Err(Stop::Failure(StatusCode::FORBIDDEN, why.to_owned()));
+            return Err(EarlyExit::Failure(StatusCode::FORBIDDEN, reason.to_owned()));
         }
-        if is_cut(visit) {
-            visit.topic(topic_of(name)).await?;
+        if needs_filtering(context) {
+            context.topic(topic_of(name)).await?;
         }
         // Another server might resolve these names as path segments.
         let name = Some(name)
             .filter(|it| !["", ".", ".."].contains(it))
-            .ok_or_else(|| Mistake("subject", "this is not a valid subject name".to_owned()))?;
+            .ok_or_else(|| ValidationError("subject", "this is not a valid subject name".to_owned()))?;
         Ok(Self { registry, escaped: klamm_client::schema_registry::escape(name) })
     }
 
     /// Sends a request to the registry. A `*` in `path` is replaced with the subject.
-    async fn call(&self, method: &str, path: &str, body: Option<Value>) -> Result<Value, Stop> {
+    async fn call(&self, method: &str, path: &str, body: Option<Value>) -> Result<Value, EarlyExit> {
         Ok(self.registry.call(method, &path.replace('*', &self.escaped), body).await?)
     }
 
     /// Sends a GET request, and returns null if the resource does not exist.
-    async fn look(&self, path: &str) -> Result<Value, Stop> {
+    async fn get_or_null(&self, path: &str) -> Result<Value, EarlyExit> {
         match self.call("GET", path, None).await {
-            Err(Stop::Failure(StatusCode::NOT_FOUND, _)) => Ok(Value::Null),
+            Err(EarlyExit::Failure(StatusCode::NOT_FOUND, _)) => Ok(Value::Null),
             other => other,
         }
     }
 
-    async fn versions(&self) -> Result<Vec<i64>, Stop> {
+    async fn versions(&self) -> Result<Vec<i64>, EarlyExit> {
         Ok(items(&self.call("GET", "/subjects/*/versions", None).await?).filter_map(Value::as_i64).collect())
     }
 
     async fn level(&self) -> Option<String> {
         Some(
-            self.look("/config/*?defaultToGlobal=true").await.ok()?["compatibilityLevel"]
+            self.get_or_null("/config/*?defaultToGlobal=true").await.ok()?["compatibilityLevel"]
                 .as_str()?
                 .to_owned(),
         )
@@ -88,15 +90,15 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn text(version: &Value) -> String {
+fn schema_text(version: &Value) -> String {
     let schema = version["schema"].as_str().unwrap_or_default();
-    indented(schema).unwrap_or_else(|| schema.trim_end().to_owned())
+    pretty_json(schema).unwrap_or_else(|| schema.trim_end().to_owned())
 }
 
-pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
+pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
     "Schemas".clone_into(&mut page.title);
-    let Some(registry) = &visit.registry else {
-        let key = Cell::Code(format!("klamm.cluster.{}.schema.registry.url", visit.name));
+    let Some(registry) = &context.registry else {
+        let key = Cell::Code(format!("klamm.cluster.{}.schema.registry.url", context.cluster_name));
         page.note(
             Tone::Plain,
             cells![
@@ -107,31 +109,31 @@ pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
         );
         return Ok(());
     };
-    if may_change(visit) {
-        visit.offer(page, vec![("Register a schema", visit.link(&["new-schema"]))]);
+    if may_change(context) {
+        context.add_change_actions(page, vec![("Register a schema", context.link(&["new-schema"]))]);
     }
-    page.form(Form::ask(visit.here(), "Search").line("q", "Subject"));
+    page.form(Form::query(context.self_link(), "Search").text("q", "Subject"));
     let subjects = registry.call("GET", "/subjects", None).await?;
-    let survey = visit.survey().await?;
-    let finds = visit.finder();
-    let all = items(&subjects)
+    let snapshot = context.snapshot().await?;
+    let matches = context.search_filter();
+    let rows = items(&subjects)
         .filter_map(Value::as_str)
-        .filter(|it| finds(it))
-        .map(|it| (it, survey.topic(topic_of(it))));
-    let all: Vec<_> = all.filter(|it| it.1.is_some() || !is_cut(visit)).collect();
-    page.table(visit.paged("subjects", &["Subject", "Topic"], &all, |(name, topic)| {
-        cells![visit.item("schemas", name), topic.map(|it| visit.item("topics", &it.name))]
+        .filter(|it| matches(it))
+        .map(|it| (it, snapshot.topic(topic_of(it))));
+    let rows: Vec<_> = rows.filter(|it| it.1.is_some() || !needs_filtering(context)).collect();
+    page.table(context.paginate("subjects", &["Subject", "Topic"], &rows, |(name, topic)| {
+        cells![context.item_link("schemas", name), topic.map(|it| context.item_link("topics", &it.name))]
     })?);
-    page.text(counted(all.len(), "subject"));
+    page.text(pluralize(rows.len(), "subject"));
     Ok(())
 }
 
-pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
-    visit.head(page, "Schemas", None, name);
-    let subject = Subject::of(visit, name, false).await?;
+pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: &str) -> PageResult {
+    context.set_header(page, "Schemas", None, name);
+    let subject = Subject::open(context, name, false).await?;
     let versions = subject.versions().await?;
     let latest = versions.iter().copied().max().unwrap_or(1);
-    let number = visit.input.number("version", 1..=latest)?.unwrap_or(latest);
+    let number = context.input.number("version", 1..=latest)?.unwrap_or(latest);
     let version = subject.call("GET", &format!("/subjects/*/versions/{number}"), None).await?;
     page.facts(
         ["Version", "Id", "Type", "Compatibility"],
@@ -142,12 +144,12 @@ pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown
             subject.level().await
         ],
     );
-    if may_change(visit) {
-        let to = |path| visit.link(&["schemas", name, path]);
-        visit.offer(
+    if may_change(context) {
+        let to = |path| context.link(&["schemas", name, path]);
+        context.add_change_actions(
             page,
             vec![
-                ("Test a new version", visit.link(&["new-schema"]).with("subject", name)),
+                ("Test a new version", context.link(&["new-schema"]).with("subject", name)),
                 ("Set compatibility", to("compatibility")),
                 ("Delete this version", to("delete").with("version", number)),
                 ("Delete the subject", to("delete")),
@@ -155,27 +157,27 @@ pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown
         );
     }
     if versions.len() > 1 {
-        let before = versions.iter().filter(|it| **it < number).max();
-        let all = || versions.iter().rev().take(500);
+        let previous = versions.iter().filter(|it| **it < number).max();
+        let options = || versions.iter().rev().take(500);
         page.form(
-            Form::ask(visit.here(), "Compare")
-                .choice("version", "Version", all())
-                .choice("with", "With version", all())
-                .value(before.unwrap_or(&number)),
+            Form::query(context.self_link(), "Compare")
+                .select("version", "Version", options())
+                .select("with", "With version", options())
+                .value(previous.unwrap_or(&number)),
         );
     }
-    let own = beginning(&text(&version), SHOWN_BYTES_MAX);
-    match visit.input.number("with", 1..=latest)?.filter(|other| *other != number) {
+    let selected = truncate(&schema_text(&version), SHOWN_BYTES_MAX);
+    match context.input.number("with", 1..=latest)?.filter(|other| *other != number) {
         Some(other) => {
             let other = subject.call("GET", &format!("/subjects/*/versions/{other}"), None).await?;
-            page.add(Block::Difference(beginning(&text(&other), SHOWN_BYTES_MAX), own));
+            page.add(Block::Diff(truncate(&schema_text(&other), SHOWN_BYTES_MAX), selected));
         }
-        None => page.add(Block::Listing("Schema", own)),
+        None => page.add(Block::Listing("Schema", selected)),
     }
     let rows = items(&version["references"]).map(|it| {
         cells![
             it["name"].as_str(),
-            it["subject"].as_str().map(|name| visit.item("schemas", name)),
+            it["subject"].as_str().map(|name| context.item_link("schemas", name)),
             it["version"].as_i64()
         ]
     });
@@ -183,28 +185,28 @@ pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown
     Ok(())
 }
 
-pub(super) async fn register(visit: &Visit<'_>, page: &mut Page) -> Shown {
-    visit.head(page, "Schemas", None, "Register a schema");
-    let input = visit.input;
+pub(super) async fn register(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
+    context.set_header(page, "Schemas", None, "Register a schema");
+    let input = context.input;
     let mut latest = Value::Null;
     if let Some(name) = input.text("subject") {
-        latest = Subject::of(visit, name, true).await?.look("/subjects/*/versions/latest").await?;
+        latest = Subject::open(context, name, true).await?.get_or_null("/subjects/*/versions/latest").await?;
     }
     let line =
         |it: &Value| Some(format!("{}={}:{}", it["name"].as_str()?, it["subject"].as_str()?, it["version"]));
     page.form(
-        Form::change(visit.here(), "Test compatibility")
-            .line("subject", "Subject")
+        Form::change(context.self_link(), "Test compatibility")
+            .text("subject", "Subject")
             .hint("TOPIC-value or TOPIC-key")
-            .choice("type", "Type", TYPES)
+            .select("type", "Type", TYPES)
             .value(latest["schemaType"].as_str().unwrap_or_default())
-            .lines("schema", "Schema")
-            .value(text(&latest))
-            .lines("references", "References")
+            .text_area("schema", "Schema")
+            .value(schema_text(&latest))
+            .text_area("references", "References")
             .hint("One per line, as NAME=SUBJECT:VERSION")
             .value(joined(items(&latest["references"]).filter_map(line), "\n")),
     );
-    if !visit.is_sent {
+    if !context.is_post {
         return Ok(());
     }
     let reference = |(name, target): (&str, &str)| {
@@ -214,43 +216,43 @@ pub(super) async fn register(visit: &Visit<'_>, page: &mut Page) -> Shown {
     };
     let references: Option<Vec<_>> = input.pairs("references")?.into_iter().map(reference).collect();
     let references = references.ok_or_else(|| {
-        Mistake("references", "each line must have the form NAME=SUBJECT:VERSION".to_owned())
+        ValidationError("references", "each line must have the form NAME=SUBJECT:VERSION".to_owned())
     })?;
-    let name = input.needed("subject")?;
-    let schema = input.needed("schema")?;
+    let name = input.required("subject")?;
+    let schema = input.required("schema")?;
     let schema_type = input.one_of("type", &TYPES)?;
-    let subject = Subject::of(visit, name, true).await?;
+    let subject = Subject::open(context, name, true).await?;
     let body = json!({"schema": schema, "schemaType": schema_type, "references": references});
-    test(&subject, &body).await.map_err(|stop| Stop::blame("schema", stop))?;
+    test_compatibility(&subject, &body).await.map_err(|stop| EarlyExit::for_field("schema", stop))?;
     let state = digest(&latest["version"]);
     page.heading(if latest.is_null() {
         "This would be the first version"
     } else {
         "The schema is compatible"
     });
-    page.add(Block::Difference(text(&latest), text(&body)));
-    let form = Form::change(visit.here(), "Register the schema").hidden("shown", &state);
+    page.add(Block::Diff(schema_text(&latest), schema_text(&body)));
+    let form = Form::change(context.self_link(), "Register the schema").hidden("shown", &state);
     page.form(
         ["subject", "type", "schema", "references"]
             .into_iter()
-            .fold(form, |form, name| form.hidden(name, input.exact(name))),
+            .fold(form, |form, name| form.hidden(name, input.raw_or_empty(name))),
     );
-    if !visit.confirms(&state)? {
+    if !context.is_confirmed(&state)? {
         return Ok(());
     }
-    let answer = subject
+    let response = subject
         .call("POST", "/subjects/*/versions", Some(body))
         .await
-        .map_err(|stop| Stop::blame("schema", stop))?;
-    Err(Stop::Done(
-        visit.link(&["schemas", name]),
-        format!("Registered the schema under {name} with id {}.", answer["id"]),
+        .map_err(|stop| EarlyExit::for_field("schema", stop))?;
+    Err(EarlyExit::Done(
+        context.link(&["schemas", name]),
+        format!("Registered the schema under {name} with id {}.", response["id"]),
     ))
 }
 
 /// Tests the schema's compatibility. Older registries can test against only one version, and some return 404
 /// for a new subject.
-async fn test(subject: &Subject<'_>, body: &Value) -> Shown {
+async fn test_compatibility(subject: &Subject<'_>, body: &Value) -> PageResult {
     for against in ["", "/latest"] {
         return match subject
             .call(
@@ -260,12 +262,12 @@ async fn test(subject: &Subject<'_>, body: &Value) -> Shown {
             )
             .await
         {
-            Err(Stop::Failure(StatusCode::NOT_FOUND, _)) => continue,
-            Ok(answer) if answer["is_compatible"] != true => {
-                let why = joined(items(&answer["messages"]).filter_map(Value::as_str), "; ");
-                Err(Mistake(
+            Err(EarlyExit::Failure(StatusCode::NOT_FOUND, _)) => continue,
+            Ok(response) if response["is_compatible"] != true => {
+                let reason = joined(items(&response["messages"]).filter_map(Value::as_str), "; ");
+                Err(ValidationError(
                     "schema",
-                    format!("the registry would reject this schema: {}", beginning(&why, 4 << 10)),
+                    format!("the registry would reject this schema: {}", truncate(&reason, 4 << 10)),
                 )
                 .into())
             }
@@ -275,42 +277,44 @@ async fn test(subject: &Subject<'_>, body: &Value) -> Shown {
     Ok(())
 }
 
-pub(super) async fn set_level(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
-    visit.head(page, "Schemas", Some(name), "Compatibility");
-    let subject = Subject::of(visit, name, true).await?;
+pub(super) async fn set_level(context: &RequestContext<'_>, page: &mut Page, name: &str) -> PageResult {
+    context.set_header(page, "Schemas", Some(name), "Compatibility");
+    let subject = Subject::open(context, name, true).await?;
     let old = subject.level().await.unwrap_or_default();
-    page.form(Form::change(visit.here(), "Set the level").choice("level", "Level", LEVELS).value(old).hint(
-        "BACKWARD: new readers can read old records. FORWARD: old readers can read new records. FULL: \
+    page.form(
+        Form::change(context.self_link(), "Set the level").select("level", "Level", LEVELS).value(old).hint(
+            "BACKWARD: new readers can read old records. FORWARD: old readers can read new records. FULL: \
              both. TRANSITIVE: checked against all earlier versions.",
-    ));
-    if !visit.is_sent {
+        ),
+    );
+    if !context.is_post {
         return Ok(());
     }
-    let level = visit.input.one_of("level", &LEVELS)?;
+    let level = context.input.one_of("level", &LEVELS)?;
     subject.call("PUT", "/config/*", Some(json!({"compatibility": level}))).await?;
-    Err(Stop::Done(
-        visit.link(&["schemas", name]),
+    Err(EarlyExit::Done(
+        context.link(&["schemas", name]),
         format!("Set the compatibility level of {name} to {level}."),
     ))
 }
 
-pub(super) async fn delete(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
-    let (what, path) = match visit.input.number("version", 1..=i32::MAX.into())? {
+pub(super) async fn delete(context: &RequestContext<'_>, page: &mut Page, name: &str) -> PageResult {
+    let (what, path) = match context.input.number("version", 1..=i32::MAX.into())? {
         Some(number) => (format!("version {number} of {name}"), format!("/subjects/*/versions/{number}")),
         None => (format!("all versions of {name}"), "/subjects/*".to_owned()),
     };
-    visit.head(page, "Schemas", Some(name), format!("Delete {what}?"));
-    let subject = Subject::of(visit, name, true).await?;
+    context.set_header(page, "Schemas", Some(name), format!("Delete {what}?"));
+    let subject = Subject::open(context, name, true).await?;
     let state = digest(&subject.versions().await?);
     page.note(
         Tone::Warn,
         "Producers that do not auto-register their schema will no longer find it, and new versions will \
          not be checked against it. Records that were written with it can still be decoded.",
     );
-    page.form(Form::destroy(visit.again(&[]), "Delete").hidden("shown", &state));
-    if !visit.confirms(&state)? {
+    page.form(Form::destroy(context.self_link_with_params(&[]), "Delete").hidden("shown", &state));
+    if !context.is_confirmed(&state)? {
         return Ok(());
     }
     subject.call("DELETE", &path, None).await?;
-    Err(Stop::Done(visit.link(&["schemas"]), format!("Deleted {what}.")))
+    Err(EarlyExit::Done(context.link(&["schemas"]), format!("Deleted {what}.")))
 }

@@ -1,80 +1,84 @@
 //! The read-only topic pages: the list of topics and the details of one topic.
 
-use super::pieces::{Order, joined, say_missing};
+use super::common::{SortColumn, joined, show_missing};
+use crate::display::{format_bytes, format_duration, pluralize};
 use crate::page::form::Form;
 use crate::page::model::{Cell, Page, cells};
-use crate::survey::risk::{Retention, Risk};
-use crate::survey::rows::TopicRow;
-use crate::survey::sight::Missing;
-use crate::web::visit::{Shown, Visit};
-use crate::words::{counted, size, span};
+use crate::snapshot::risk::{Retention, Risk};
+use crate::snapshot::rows::TopicRow;
+use crate::snapshot::visibility::MissingData;
+use crate::web::context::{PageResult, RequestContext};
 
-const ORDERS: [Order<TopicRow>; 4] = [
+const SORT_COLUMNS: [SortColumn<TopicRow>; 4] = [
     ("Partitions", |it| Some(it.sizes_bytes.len() as i64)),
     ("Size", |it| it.size_bytes),
     ("Written", |it| Some((it.rate? * 1e3) as i64)),
-    ("Lag", lag),
+    ("Lag", max_lag),
 ];
 
 /// Returns the lag of the group that is furthest behind.
-fn lag(row: &TopicRow) -> Option<i64> {
+fn max_lag(row: &TopicRow) -> Option<i64> {
     row.lags.values().map(|it| it.1).max()
 }
 
-fn retention(it: Retention) -> String {
-    let parts = [it.is_compacted.then(|| "compacted".to_owned()), it.ms.map(span), it.bytes.map(size)];
+fn format_retention(it: Retention) -> String {
+    let parts = [
+        it.is_compacted.then(|| "compacted".to_owned()),
+        it.ms.map(format_duration),
+        it.bytes.map(format_bytes),
+    ];
     parts.into_iter().flatten().reduce(|a, b| format!("{a}, {b}")).unwrap_or_else(|| "for ever".to_owned())
 }
 
-pub(super) async fn list(visit: &Visit<'_>, page: &mut Page) -> Shown {
+pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
     page.title = "Topics".to_owned();
     page.is_live = true;
-    visit.offer(page, vec![("Create a topic", visit.link(&["new-topic"]))]);
-    page.form(Form::ask(visit.here(), "Search").line("q", "Name"));
-    let survey = visit.survey().await?;
-    let finds = visit.finder();
-    let wanted = visit.input.exact("q");
-    say_missing(page, &survey.missing);
-    let all: Vec<_> = survey
+    context.add_change_actions(page, vec![("Create a topic", context.link(&["new-topic"]))]);
+    page.form(Form::query(context.self_link(), "Search").text("q", "Name"));
+    let snapshot = context.snapshot().await?;
+    let matches = context.search_filter();
+    let query = context.input.raw_or_empty("q");
+    show_missing(page, &snapshot.missing);
+    let topics: Vec<_> = snapshot
         .topics
         .iter()
-        .filter(|it| finds(&it.name) || it.risks.keys().any(|risk| risk.name() == wanted))
+        .filter(|it| matches(&it.name) || it.risks.keys().any(|risk| risk.name() == query))
         .collect();
-    let count = all.len();
+    let count = topics.len();
     let columns = ["Topic", "Partitions", "Copies", "Size", "Written", "Lag", "Retention", "Risks"];
-    page.table(visit.sorted("topics", &columns, ("Topic", "ascending"), &ORDERS, all, |it| {
+    page.table(context.sorted("topics", &columns, ("Topic", "ascending"), &SORT_COLUMNS, topics, |it| {
         cells![
-            visit.item("topics", &it.name),
+            context.item_link("topics", &it.name),
             it.sizes_bytes.len(),
-            it.copy_count,
+            it.replication_factor,
             it.size_bytes.map(Cell::Bytes),
             it.rate.map(Cell::Rate),
-            lag(it).map(Cell::Count),
-            it.retention.map(retention),
+            max_lag(it).map(Cell::Count),
+            it.retention.map(format_retention),
             &it.risks,
         ]
     })?);
-    page.text(cells![counted(count, "topic") + ", as of", Cell::Time(survey.time)]);
+    page.text(cells![pluralize(count, "topic") + ", as of", Cell::Time(snapshot.time)]);
     Ok(())
 }
 
-pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown {
-    visit.topic_head(page, name);
+pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: &str) -> PageResult {
+    context.set_topic_header(page, name);
     page.is_live = true;
-    let topic = visit.topic(name).await?;
-    let mut missing = Missing::default();
-    let unseen = TopicRow::default();
-    let (bounds, survey) =
-        tokio::join!(visit.bounds(topic.topic_partitions().collect(), &mut missing), visit.survey());
-    let survey = missing.note("sizes and groups", survey);
-    let row = survey.as_ref().and_then(|it| it.topic(name)).unwrap_or(&unseen);
+    let topic = context.topic(name).await?;
+    let mut missing = MissingData::default();
+    let empty_row = TopicRow::default();
+    let (bounds, snapshot) =
+        tokio::join!(context.bounds(topic.topic_partitions().collect(), &mut missing), context.snapshot());
+    let snapshot = missing.ok_or_record("sizes and groups", snapshot);
+    let row = snapshot.as_ref().and_then(|it| it.topic(name)).unwrap_or(&empty_row);
     missing.0.extend(
-        survey
+        snapshot
             .iter()
             .filter(|_| row.size_bytes.is_none() || row.retention.is_none())
             .flat_map(|it| it.missing.0.clone()),
     );
-    say_missing(page, &missing);
+    show_missing(page, &missing);
     if !row.risks.is_empty() {
         page.text(&row.risks);
     }
@@ -84,34 +88,37 @@ pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown
             Cell::Count(bounds.values().map(|it| it.end - it.start).sum()),
             row.size_bytes.map(Cell::Bytes),
             row.rate.map(Cell::Rate),
-            row.retention.map(retention),
+            row.retention.map(format_retention),
             Cell::Code(topic.id.clone()),
         ],
     );
     if !row.lags.is_empty() {
         page.heading("Groups");
-        let mut all = Vec::from_iter(&row.lags);
-        all.sort_by_cached_key(|it| std::cmp::Reverse(*it.1));
-        page.table(visit.paged("groups", &["Group", "Status", "Lag"], &all, |(group, (status, lag))| {
-            cells![visit.item("groups", group), *status, Cell::Count(*lag)]
-        })?);
+        let mut groups = Vec::from_iter(&row.lags);
+        groups.sort_by_cached_key(|it| std::cmp::Reverse(*it.1));
+        page.table(context.paginate(
+            "groups",
+            &["Group", "Status", "Lag"],
+            &groups,
+            |(group, (status, lag))| cells![context.item_link("groups", group), *status, Cell::Count(*lag)],
+        )?);
     }
     page.heading("Partitions");
-    let all = Vec::from_iter(topic.topic_partitions().zip(&topic.partitions));
-    page.table(visit.paged(
+    let partitions = Vec::from_iter(topic.topic_partitions().zip(&topic.partitions));
+    page.table(context.paginate(
         "partitions",
         &["Partition", "First offset", "End", "Size", "Leader", "Replicas", "In sync", "Risks"],
-        &all,
+        &partitions,
         |(at, it)| {
             cells![
-                visit.link(&["topics", name, "messages"]).with("p", at.partition).named(at.partition),
+                context.link(&["topics", name, "messages"]).with("p", at.partition).named(at.partition),
                 bounds.get(at).map(|it| it.start),
                 bounds.get(at).map(|it| it.end),
                 row.sizes_bytes.get(at.partition as usize).map(|it| it.map(Cell::Bytes)),
                 it.leader,
                 joined(&it.replicas, ", "),
                 joined(&it.isr, ", "),
-                Vec::from_iter(Risk::of_partition(it, row.in_sync_min).map(Cell::from)),
+                Vec::from_iter(Risk::for_partition(it, row.min_isr).map(Cell::from)),
             ]
         },
     )?);
@@ -121,7 +128,10 @@ pub(super) async fn one(visit: &Visit<'_>, page: &mut Page, name: &str) -> Shown
             ("Delete records", "delete-records"),
             ("Delete the topic", "delete"),
         ];
-        visit.offer(page, actions.map(|(text, path)| (text, visit.link(&["topics", name, path]))).into());
+        context.add_change_actions(
+            page,
+            actions.map(|(text, path)| (text, context.link(&["topics", name, path]))).into(),
+        );
     }
     Ok(())
 }

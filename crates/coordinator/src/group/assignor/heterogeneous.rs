@@ -36,20 +36,20 @@ pub(super) fn assign(group: &GroupSpec) -> BTreeMap<Arc<str>, Assignment> {
 
 /// Like [`assign`], but with `work` as the limit instead of [`WORK_MAX`].
 pub(super) fn assign_within(group: &GroupSpec, mut work: usize) -> BTreeMap<Arc<str>, Assignment> {
-    let mut draft = Draft::new(group);
-    draft.hand_out();
+    let mut builder = AssignmentBuilder::new(group);
+    builder.assign_unowned();
     loop {
-        draft.balance(&mut work);
-        let has_moved = draft.move_back() | draft.straighten();
+        builder.balance(&mut work);
+        let has_moved = builder.move_back() | builder.remove_indirect_moves();
         if work == 0 || !has_moved {
             break;
         }
     }
-    draft.finish(group)
+    builder.finish(group)
 }
 
 /// An assignment under construction. Members are identified by their index in the group's member order.
-struct Draft {
+struct AssignmentBuilder {
     topics: Vec<Topic>,
     /// The number of partitions that each member has.
     loads: Vec<usize>,
@@ -65,12 +65,12 @@ struct Topic {
 #[derive(Clone, Copy, Default)]
 struct Partition {
     /// The previous owner, if it is eligible to keep the partition.
-    former: Option<usize>,
+    previous_owner: Option<usize>,
     /// The new owner. It is `None` only until [`AssignmentBuilder::assign_unowned`] has run.
     owner: Option<usize>,
 }
 
-impl Draft {
+impl AssignmentBuilder {
     fn new(group: &GroupSpec) -> Self {
         let mut subscribers: BTreeMap<TopicId, Vec<usize>> = BTreeMap::new();
         for (member, spec) in group.members.values().enumerate() {
@@ -85,16 +85,16 @@ impl Draft {
         let mut topics: Vec<Topic> = subscribers.into_iter().map(with_partitions).collect();
         topics.retain(|topic| !topic.partitions.is_empty());
 
-        let at: BTreeMap<TopicId, usize> =
+        let topic_indexes: BTreeMap<TopicId, usize> =
             topics.iter().enumerate().map(|(index, topic)| (topic.id, index)).collect();
         let mut loads = vec![0; group.members.len()];
         for (member, spec) in group.members.values().enumerate() {
             for (topic, partition) in group.retained(spec) {
-                let partition = &mut topics[at[&topic]].partitions[partition as usize];
+                let partition = &mut topics[topic_indexes[&topic]].partitions[partition as usize];
                 // Two members never own the same partition, but if the log says they do, the first one keeps
                 // it.
                 if partition.owner.is_none() {
-                    *partition = Partition { former: Some(member), owner: Some(member) };
+                    *partition = Partition { previous_owner: Some(member), owner: Some(member) };
                     loads[member] += 1;
                 }
             }
@@ -110,7 +110,7 @@ impl Draft {
     }
 
     /// Assigns each unowned partition to its least loaded subscriber.
-    fn hand_out(&mut self) {
+    fn assign_unowned(&mut self) {
         let Self { topics, loads } = self;
         for topic in topics {
             let mut free =
@@ -118,10 +118,10 @@ impl Draft {
             if free.peek().is_none() {
                 continue;
             }
-            let mut takers: BinaryHeap<Reverse<(usize, usize)>> =
+            let mut receivers: BinaryHeap<Reverse<(usize, usize)>> =
                 topic.subscribers.iter().map(|member| Reverse((loads[*member], *member))).collect();
             for partition in free {
-                let mut least = takers.peek_mut().expect("every topic in the builder has a subscriber");
+                let mut least = receivers.peek_mut().expect("every topic in the builder has a subscriber");
                 let Reverse((load, member)) = &mut *least;
                 *load += 1;
                 loads[*member] = *load;
@@ -133,21 +133,21 @@ impl Draft {
     /// Balances one topic after another until none has a partition to move or `work` is used up.
     fn balance(&mut self, work: &mut usize) {
         let mut balanced = 0;
-        for at in (0..self.topics.len()).cycle() {
-            let topic = &self.topics[at];
+        for topic_index in (0..self.topics.len()).cycle() {
+            let topic = &self.topics[topic_index];
             *work = work.saturating_sub(topic.subscribers.len() + topic.partitions.len());
             if balanced == self.topics.len() || *work == 0 {
                 return;
             }
-            balanced = if self.balance_topic(at) { 1 } else { balanced + 1 };
+            balanced = if self.balance_topic(topic_index) { 1 } else { balanced + 1 };
         }
     }
 
     /// Moves partitions of one topic from the most loaded subscribers to the least loaded, until their loads
     /// differ by at most one. Returns whether any partition moved.
-    fn balance_topic(&mut self, at: usize) -> bool {
+    fn balance_topic(&mut self, topic_index: usize) -> bool {
         let Self { topics, loads } = self;
-        let Topic { subscribers, partitions, .. } = &mut topics[at];
+        let Topic { subscribers, partitions, .. } = &mut topics[topic_index];
         let owners = || partitions.iter().filter_map(|partition| partition.owner);
         let most = owners().map(|member| loads[member]).max();
         let least = subscribers.iter().map(|member| loads[*member]).min();
@@ -160,24 +160,24 @@ impl Draft {
         held.sort_by_key(|index| (partitions[*index].owner, partitions[*index].has_moved()));
         // A donor's load stays above that of every receiver, so each heap only needs to track the changes on
         // its own side.
-        let mut givers: BinaryHeap<(usize, usize, &[usize])> = held
+        let mut donors: BinaryHeap<(usize, usize, &[usize])> = held
             .chunk_by(|a, b| partitions[*a].owner == partitions[*b].owner)
             .filter_map(|chunk| {
                 let owner = partitions[*chunk.first()?].owner?;
                 Some((loads[owner], owner, chunk))
             })
             .collect();
-        let mut takers: BinaryHeap<Reverse<(usize, usize)>> =
+        let mut receivers: BinaryHeap<Reverse<(usize, usize)>> =
             subscribers.iter().map(|member| Reverse((loads[*member], *member))).collect();
 
-        while let (Some(mut giver), Some(mut taker)) = (givers.peek_mut(), takers.peek_mut()) {
-            let (most, from, chunk) = &mut *giver;
-            let Reverse((least, to)) = &mut *taker;
+        while let (Some(mut donor), Some(mut receiver)) = (donors.peek_mut(), receivers.peek_mut()) {
+            let (most, from, chunk) = &mut *donor;
+            let Reverse((least, to)) = &mut *receiver;
             if *most <= *least + 1 {
                 break;
             }
             let Some((moving, rest)) = chunk.split_last() else {
-                PeekMut::pop(giver);
+                PeekMut::pop(donor);
                 continue;
             };
             *chunk = rest;
@@ -196,11 +196,13 @@ impl Draft {
         let Self { topics, loads } = self;
         let mut has_moved = false;
         for partition in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
-            let (Some(former), Some(owner)) = (partition.former, partition.owner) else { continue };
-            if loads[former] < loads[owner] {
-                loads[former] += 1;
+            let (Some(previous_owner), Some(owner)) = (partition.previous_owner, partition.owner) else {
+                continue;
+            };
+            if loads[previous_owner] < loads[owner] {
+                loads[previous_owner] += 1;
                 loads[owner] -= 1;
-                partition.owner = Some(former);
+                partition.owner = Some(previous_owner);
                 has_moved = true;
             }
         }
@@ -212,36 +214,37 @@ impl Draft {
     /// A member that lost one partition and gained another takes the lost one back. The gained partition goes
     /// directly to the member that had received the lost one, provided that this member subscribes to its
     /// topic.
-    fn straighten(&mut self) -> bool {
+    fn remove_indirect_moves(&mut self) -> bool {
         let topics = &mut self.topics;
         let mut lost: Vec<(usize, usize, usize)> = Vec::new();
         let mut gained: BTreeMap<(usize, usize), Vec<usize>> = BTreeMap::new();
-        for (at, topic) in topics.iter().enumerate() {
+        for (topic_index, topic) in topics.iter().enumerate() {
             for (index, partition) in topic.partitions.iter().enumerate() {
                 let Some(owner) = partition.owner.filter(|_| partition.has_moved()) else { continue };
-                gained.entry((owner, at)).or_default().push(index);
-                lost.extend(partition.former.map(|former| (former, at, index)));
+                gained.entry((owner, topic_index)).or_default().push(index);
+                lost.extend(partition.previous_owner.map(|former| (former, topic_index, index)));
             }
         }
 
         let mut has_moved = false;
-        for (member, at, index) in lost {
-            let Some(other) = topics[at].partitions[index].owner.filter(|owner| *owner != member) else {
+        for (member, topic_index, index) in lost {
+            let Some(other) = topics[topic_index].partitions[index].owner.filter(|owner| *owner != member)
+            else {
                 continue;
             };
-            let mut of_member = gained.range_mut((member, 0)..=(member, usize::MAX));
-            let found = of_member.find_map(|((_, gained_at), indexes)| {
-                let Topic { subscribers, partitions, .. } = &topics[*gained_at];
+            let mut gained_by_member = gained.range_mut((member, 0)..=(member, usize::MAX));
+            let candidate = gained_by_member.find_map(|((_, gained_topic), indexes)| {
+                let Topic { subscribers, partitions, .. } = &topics[*gained_topic];
                 subscribers.binary_search(&other).ok()?;
                 // Some of these partitions may have moved again in the meantime.
                 indexes.retain(|index| partitions[*index].owner == Some(member));
-                Some((*gained_at, indexes.pop()?))
+                Some((*gained_topic, indexes.pop()?))
             });
-            if let Some((gained_at, gained_index)) = found {
-                topics[at].partitions[index].owner = Some(member);
-                topics[gained_at].partitions[gained_index].owner = Some(other);
-                if topics[gained_at].partitions[gained_index].has_moved() {
-                    gained.entry((other, gained_at)).or_default().push(gained_index);
+            if let Some((gained_topic, gained_index)) = candidate {
+                topics[topic_index].partitions[index].owner = Some(member);
+                topics[gained_topic].partitions[gained_index].owner = Some(other);
+                if topics[gained_topic].partitions[gained_index].has_moved() {
+                    gained.entry((other, gained_topic)).or_default().push(gained_index);
                 }
                 has_moved = true;
             }
@@ -264,6 +267,6 @@ impl Draft {
 impl Partition {
     /// Returns whether the owner differs from the previous owner.
     fn has_moved(self) -> bool {
-        self.owner != self.former
+        self.owner != self.previous_owner
     }
 }

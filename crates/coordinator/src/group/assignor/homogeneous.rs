@@ -13,7 +13,7 @@ use klamm_protocol::ids::TopicId;
 use super::{Assignment, GroupSpec, partition_id};
 
 /// A member's new assignment while it is being built.
-struct Draft<'a> {
+struct MemberBuilder<'a> {
     id: &'a Arc<str>,
     /// Indexes into the list of all partitions.
     partitions: Vec<usize>,
@@ -29,13 +29,13 @@ pub(super) fn assign(group: &GroupSpec, subscribed: &BTreeSet<TopicId>) -> BTree
         let count = group.partition_count(*topic) as usize;
         partitions.extend((0..count).map(|index| (*topic, partition_id(index))));
     }
-    let least = partitions.len() / group.members.len();
+    let min_quota = partitions.len() / group.members.len();
     let mut extras = partitions.len() % group.members.len();
 
     let mut is_free = vec![true; partitions.len()];
-    let mut drafts: Vec<Draft<'_>> = Vec::with_capacity(group.members.len());
+    let mut builders: Vec<MemberBuilder<'_>> = Vec::with_capacity(group.members.len());
     for (id, member) in &group.members {
-        let limit = least + usize::from(extras > 0);
+        let limit = min_quota + usize::from(extras > 0);
         let kept: Vec<usize> = group
             .retained(member)
             .map(|(topic, partition)| starts[&topic] + partition as usize)
@@ -46,23 +46,23 @@ pub(super) fn assign(group: &GroupSpec, subscribed: &BTreeSet<TopicId>) -> BTree
         for index in &kept {
             is_free[*index] = false;
         }
-        let quota = kept.len().max(least);
-        extras -= quota - least;
-        drafts.push(Draft { id, partitions: kept, quota });
+        let quota = kept.len().max(min_quota);
+        extras -= quota - min_quota;
+        builders.push(MemberBuilder { id, partitions: kept, quota });
     }
-    for draft in drafts.iter_mut().rev().filter(|draft| draft.quota == least).take(extras) {
-        draft.quota += 1;
+    for builder in builders.iter_mut().rev().filter(|builder| builder.quota == min_quota).take(extras) {
+        builder.quota += 1;
     }
 
     let mut free = (0..partitions.len()).filter(|index| is_free[*index]);
-    let mut finish = |mut draft: Draft<'_>| {
-        let lacking = draft.quota - draft.partitions.len();
-        draft.partitions.extend(free.by_ref().take(lacking));
+    let mut finish = |mut builder: MemberBuilder<'_>| {
+        let missing = builder.quota - builder.partitions.len();
+        builder.partitions.extend(free.by_ref().take(missing));
         let mut assignment = Assignment::new();
-        for (topic, partition) in draft.partitions.into_iter().map(|index| partitions[index]) {
+        for (topic, partition) in builder.partitions.into_iter().map(|index| partitions[index]) {
             assignment.entry(topic).or_default().insert(partition);
         }
-        (draft.id.clone(), assignment)
+        (builder.id.clone(), assignment)
     };
-    drafts.into_iter().map(&mut finish).collect()
+    builders.into_iter().map(&mut finish).collect()
 }

@@ -26,7 +26,7 @@ enum Step {
         count: u32,
     },
     /// Gives a member an arbitrary assignment, which no coordinator would write but a log might contain.
-    Confuse(Index, Vec<(u128, i32)>),
+    Corrupt(Index, Vec<(u128, i32)>),
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -40,9 +40,9 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn confusion() -> impl Strategy<Value = Step> {
+fn step_or_corruption() -> impl Strategy<Value = Step> {
     let partitions = prop::collection::vec((0..TOPICS, -1..14), 0..20);
-    prop_oneof![step(), (any::<Index>(), partitions).prop_map(|(member, had)| Step::Confuse(member, had))]
+    prop_oneof![step(), (any::<Index>(), partitions).prop_map(|(member, had)| Step::Corrupt(member, had))]
 }
 
 fn topics(bits: Topics) -> Arc<BTreeSet<TopicId>> {
@@ -54,7 +54,7 @@ fn pick<'a>(group: &'a mut GroupSpec, index: &Index) -> Option<(Arc<str>, &'a mu
     group.members.iter_mut().nth(at).map(|(id, member)| (id.clone(), member))
 }
 
-fn take(group: &mut GroupSpec, step: &Step) {
+fn apply_step(group: &mut GroupSpec, step: &Step) {
     match step {
         Step::Join { id, is_static, topics: bits } => {
             let member = MemberSpec {
@@ -77,7 +77,7 @@ fn take(group: &mut GroupSpec, step: &Step) {
         Step::Resize { topic, count } => {
             group.partition_counts.insert(TopicId(Uuid(*topic)), *count);
         }
-        Step::Confuse(index, partitions) => {
+        Step::Corrupt(index, partitions) => {
             if let Some((_, member)) = pick(group, index) {
                 member.assigned.clear();
                 for (topic, partition) in partitions {
@@ -97,7 +97,7 @@ fn load(assignment: &Assignment) -> usize {
 }
 
 /// Returns the first member that had the partition and is eligible to keep it.
-fn former(group: &GroupSpec, topic: TopicId, partition: i32) -> Option<&Arc<str>> {
+fn previous_owner(group: &GroupSpec, topic: TopicId, partition: i32) -> Option<&Arc<str>> {
     let had = |member: &MemberSpec| {
         let had = member.assigned.get(&topic).is_some_and(|partitions| partitions.contains(&partition));
         had && member.subscribed.contains(&topic)
@@ -126,14 +126,14 @@ fn check_validity(group: &GroupSpec, assigned: &Assignments) {
 
 /// Checks that no member could take a partition from a member that has at least two more.
 fn check_balance(group: &GroupSpec, assigned: &Assignments) {
-    for (rich, has) in assigned {
-        for (poor, member) in &group.members {
-            if has.keys().any(|topic| member.subscribed.contains(topic)) {
-                let most = load(has);
-                let least = load(&assigned[poor]);
+    for (donor, assignment) in assigned {
+        for (receiver, member) in &group.members {
+            if assignment.keys().any(|topic| member.subscribed.contains(topic)) {
+                let most = load(assignment);
+                let least = load(&assigned[receiver]);
                 assert!(
                     most <= least + 1,
-                    "{poor} has {least} partitions but {rich} has {most}: {assigned:?}"
+                    "{receiver} has {least} partitions but {donor} has {most}: {assigned:?}"
                 );
             }
         }
@@ -146,7 +146,9 @@ fn check_balance(group: &GroupSpec, assigned: &Assignments) {
 fn check_stickiness(group: &GroupSpec, assigned: &Assignments) {
     for (owner, assignment) in assigned {
         for (topic, partition) in partitions(assignment) {
-            let Some(former_owner) = former(group, topic, partition).filter(|former| *former != owner) else {
+            let Some(former_owner) =
+                previous_owner(group, topic, partition).filter(|former| *former != owner)
+            else {
                 continue;
             };
             let owner_load = load(assignment);
@@ -156,7 +158,7 @@ fn check_stickiness(group: &GroupSpec, assigned: &Assignments) {
                 "{topic}:{partition} moved from {former_owner} ({former_load}) to {owner} ({owner_load})"
             );
             let gained = |&(topic, partition): &(TopicId, i32)| {
-                former(group, topic, partition) != Some(former_owner)
+                previous_owner(group, topic, partition) != Some(former_owner)
                     && group.members[owner].subscribed.contains(&topic)
             };
             let instead = partitions(&assigned[former_owner]).find(gained);
@@ -175,14 +177,15 @@ fn check_optimum(group: &GroupSpec, assigned: &Assignments) {
     let least = total / assigned.len();
     let extras = total % assigned.len();
     let had = |id: &Arc<str>| {
-        let has_it = |&(topic, partition): &(TopicId, i32)| former(group, topic, partition) == Some(id);
+        let has_it =
+            |&(topic, partition): &(TopicId, i32)| previous_owner(group, topic, partition) == Some(id);
         assigned.values().flat_map(partitions).filter(has_it).count()
     };
     let had: Vec<usize> = assigned.keys().map(had).collect();
     let with_more = had.iter().filter(|had| **had > least).count();
     let could_keep = had.iter().map(|had| *had.min(&least)).sum::<usize>() + with_more.min(extras);
 
-    let is_kept = |id: &Arc<str>, (topic, partition)| former(group, topic, partition) == Some(id);
+    let is_kept = |id: &Arc<str>, (topic, partition)| previous_owner(group, topic, partition) == Some(id);
     let kept = |(id, has): (&Arc<str>, &Assignment)| partitions(has).filter(|one| is_kept(id, *one)).count();
     assert_eq!(assigned.iter().map(kept).sum::<usize>(), could_keep);
     assert!(assigned.values().map(load).all(|load| load == least || load == least + 1));
@@ -251,7 +254,7 @@ fn run(steps: &[Step]) {
         .partition_counts
         .extend((0..TOPICS - 1).zip([4, 9, 1, 7, 2]).map(|(id, count)| (TopicId(Uuid(id)), count)));
     for step in steps {
-        take(&mut group, step);
+        apply_step(&mut group, step);
         assign(&mut group);
     }
 }
@@ -273,7 +276,7 @@ proptest! {
     }
 
     #[test]
-    fn members_with_corrupt_assignments(steps in prop::collection::vec(confusion(), 1..16)) {
+    fn members_with_corrupt_assignments(steps in prop::collection::vec(step_or_corruption(), 1..16)) {
         run(&steps);
     }
 }

@@ -14,7 +14,7 @@ use super::{Assignment, GroupSpec, MemberSpec, partition_id};
 
 /// The part of a topic that has not been assigned yet.
 #[derive(Default)]
-struct Rest {
+struct Remainder {
     /// The number of subscribers that have not received a range yet.
     subscribers: usize,
     /// The first unassigned partition.
@@ -22,10 +22,10 @@ struct Rest {
     end: usize,
 }
 
-impl Rest {
+impl Remainder {
     /// Returns the next subscriber's range. Ranges differ by at most one partition, and the longer ones come
     /// first.
-    fn cut(&mut self) -> std::ops::Range<usize> {
+    fn next_range(&mut self) -> std::ops::Range<usize> {
         let length = (self.end - self.next).div_ceil(self.subscribers);
         self.subscribers -= 1;
         self.next += length;
@@ -37,7 +37,7 @@ pub(super) fn assign(group: &GroupSpec) -> BTreeMap<Arc<str>, Assignment> {
     let mut members: Vec<(&Arc<str>, &MemberSpec)> = group.members.iter().collect();
     members.sort_by_key(|(id, member)| (member.instance_id.is_none(), &member.instance_id, *id));
 
-    let mut topics: BTreeMap<TopicId, Rest> = BTreeMap::new();
+    let mut topics: BTreeMap<TopicId, Remainder> = BTreeMap::new();
     for topic in group.members.values().flat_map(|member| member.subscribed.iter()) {
         topics.entry(*topic).or_default().subscribers += 1;
     }
@@ -46,11 +46,11 @@ pub(super) fn assign(group: &GroupSpec) -> BTreeMap<Arc<str>, Assignment> {
     }
 
     let mut assign = |member: &MemberSpec| {
-        let cut = |topic: &TopicId| {
-            let range = topics.get_mut(topic)?.cut();
+        let take_range = |topic: &TopicId| {
+            let range = topics.get_mut(topic)?.next_range();
             (!range.is_empty()).then(|| (*topic, range.map(partition_id).collect()))
         };
-        member.subscribed.iter().filter_map(cut).collect()
+        member.subscribed.iter().filter_map(take_range).collect()
     };
     members.into_iter().map(|(id, member)| (id.clone(), assign(member))).collect()
 }

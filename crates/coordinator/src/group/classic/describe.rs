@@ -8,7 +8,7 @@ use bytes::Bytes;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMember};
 
-use super::member::{Member, text};
+use super::member::{Member, wire_str};
 use super::{ClassicGroup, State};
 use crate::group::{Group, GroupCoordinator};
 
@@ -25,10 +25,10 @@ impl GroupCoordinator {
             None => format!("Group {id} not found."),
         };
         let mut described =
-            DescribedGroup { group_id: text(id), group_state: text("Dead"), ..Default::default() };
+            DescribedGroup { group_id: wire_str(id), group_state: wire_str("Dead"), ..Default::default() };
         if version >= NOT_FOUND_VERSION_MIN {
             described.error_code = ErrorCode::GroupIdNotFound.code();
-            described.error_message = Some(text(&reason));
+            described.error_message = Some(wire_str(&reason));
         }
         described
     }
@@ -41,8 +41,8 @@ impl ClassicGroup {
             let (client_id, client_host) = member.client();
             let metadata = protocol.and_then(|protocol| member.metadata(protocol)).unwrap_or_default();
             DescribedGroupMember {
-                member_id: text(id),
-                group_instance_id: member.instance_id.as_deref().map(text),
+                member_id: wire_str(id),
+                group_instance_id: member.instance_id.as_deref().map(wire_str),
                 client_id,
                 client_host,
                 member_metadata: Bytes::copy_from_slice(metadata),
@@ -50,10 +50,10 @@ impl ClassicGroup {
             }
         };
         DescribedGroup {
-            group_id: text(id),
-            group_state: text(self.state.name()),
-            protocol_type: text(self.protocol_type()),
-            protocol_data: text(protocol.unwrap_or_default()),
+            group_id: wire_str(id),
+            group_state: wire_str(self.state.name()),
+            protocol_type: wire_str(self.protocol_type()),
+            protocol_data: wire_str(protocol.unwrap_or_default()),
             members: self.members.iter().map(member).collect(),
             ..Default::default()
         }

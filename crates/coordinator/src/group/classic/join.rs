@@ -16,9 +16,9 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::member::{Member, protocols_of, text, unsigned};
-use super::record::{empty_value, fits_a_batch, group_record};
-use super::{ClassicGroup, ClassicTimer, State, Turn};
+use super::member::{Member, non_negative_ms, protocols_of, wire_str};
+use super::record::{empty_value, fits_in_batch, group_record};
+use super::{CallContext, ClassicGroup, ClassicTimer, State};
 use crate::contract::ReplyKey;
 use crate::group::{Client, Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupReply};
 
@@ -31,14 +31,14 @@ const SKIP_ASSIGNMENT_VERSION_MIN: i16 = 9;
 const NEW_MEMBER_JOIN_TIMEOUT_MS: u64 = 5 * 60 * 1000;
 
 /// A JoinGroup request with its reply key, version and client.
-struct Joiner<'a> {
+struct JoinAttempt<'a> {
     key: ReplyKey,
     request: &'a JoinGroupRequest,
     version: i16,
     client: &'a Client,
 }
 
-impl Joiner<'_> {
+impl JoinAttempt<'_> {
     fn instance_id(&self) -> Option<&str> {
         self.request.group_instance_id.as_deref()
     }
@@ -68,10 +68,10 @@ impl GroupCoordinator {
         client: &Client,
         out: &mut GroupOutcome,
     ) {
-        let mut refuse = |member_id: &str, error: ErrorCode| {
+        let mut reject = |member_id: &str, error: ErrorCode| {
             let response = JoinGroupResponse {
                 error_code: error.code(),
-                member_id: text(member_id),
+                member_id: wire_str(member_id),
                 ..Default::default()
             };
             out.reply(key, GroupReply::JoinGroup(response));
@@ -79,10 +79,10 @@ impl GroupCoordinator {
         let id: &str = &request.group_id;
         let session_timeouts_ms = cx.settings.min_session_timeout_ms..=cx.settings.max_session_timeout_ms;
         if id.is_empty() {
-            return refuse(&request.member_id, ErrorCode::InvalidGroupId);
+            return reject(&request.member_id, ErrorCode::InvalidGroupId);
         }
         if !session_timeouts_ms.contains(&request.session_timeout_ms) {
-            return refuse(&request.member_id, ErrorCode::InvalidSessionTimeout);
+            return reject(&request.member_id, ErrorCode::InvalidSessionTimeout);
         }
         match self.groups.get(id) {
             Some(Group::Classic(_)) => {}
@@ -90,14 +90,14 @@ impl GroupCoordinator {
                 return self.join_consumer_group(cx, key, request, version, client, out);
             }
             Some(Group::Streams(group)) if !group.is_empty() => {
-                return refuse("", ErrorCode::InconsistentGroupProtocol);
+                return reject("", ErrorCode::InconsistentGroupProtocol);
             }
             Some(Group::Share(_)) => {
-                return refuse("", ErrorCode::InconsistentGroupProtocol);
+                return reject("", ErrorCode::InconsistentGroupProtocol);
             }
             // The client got its member id from a group that no longer exists.
             None | Some(Group::Consumer(_) | Group::Streams(_)) if !request.member_id.is_empty() => {
-                return refuse(&request.member_id, ErrorCode::UnknownMemberId);
+                return reject(&request.member_id, ErrorCode::UnknownMemberId);
             }
             empty => {
                 if let Some(group) = empty {
@@ -107,46 +107,46 @@ impl GroupCoordinator {
                 self.groups.insert(id.into(), Group::Classic(Box::default()));
             }
         }
-        if let Some((id, group)) = self.classic(id) {
-            let mut turn = Turn { cx, id: &id, out };
-            group.join(&mut turn, &Joiner { key, request, version, client });
+        if let Some((id, group)) = self.classic_group_mut(id) {
+            let mut call = CallContext { cx, id: &id, out };
+            group.join(&mut call, &JoinAttempt { key, request, version, client });
         }
     }
 }
 
 impl ClassicGroup {
-    fn join(&mut self, turn: &mut Turn<'_, '_>, joiner: &Joiner<'_>) {
-        let request = joiner.request;
+    fn join(&mut self, call: &mut CallContext<'_, '_>, join: &JoinAttempt<'_>) {
+        let request = join.request;
         let member_id: &str = &request.member_id;
         let is_too_large =
-            |listed: &JoinGroupRequestProtocol| listed.metadata.len() > turn.cx.batch_bytes_max;
+            |listed: &JoinGroupRequestProtocol| listed.metadata.len() > call.cx.batch_bytes_max;
         if !request.protocols.is_empty() && request.protocols.iter().all(is_too_large) {
             // No assignment could ever be written, whichever protocol is selected. Kafka returns this error
             // later, when it writes the assignment.
-            turn.refuse_join(joiner.key, member_id, ErrorCode::UnknownServerError);
-        } else if !self.has_room_for(member_id, turn.cx.settings.max_size) {
+            call.reject_join(join.key, member_id, ErrorCode::UnknownServerError);
+        } else if !self.has_capacity_for(member_id, call.cx.settings.max_size) {
             self.remove(member_id);
-            turn.refuse_join(joiner.key, "", ErrorCode::GroupMaxSizeReached);
+            call.reject_join(join.key, "", ErrorCode::GroupMaxSizeReached);
         } else if !self.is_compatible(&request.protocol_type, &request.protocols) {
-            turn.refuse_join(joiner.key, member_id, ErrorCode::InconsistentGroupProtocol);
+            call.reject_join(join.key, member_id, ErrorCode::InconsistentGroupProtocol);
         } else if member_id.is_empty() {
-            self.join_as_new(turn, joiner);
+            self.join_as_new(call, join);
         } else if self.pending_join.contains(member_id) {
             // Static members never get a pending member id, so this id was not issued to this client. Kafka
             // has no specific error code for this case.
-            if joiner.instance_id().is_some() {
-                turn.refuse_join(joiner.key, "", ErrorCode::UnknownServerError);
+            if join.instance_id().is_some() {
+                call.reject_join(join.key, "", ErrorCode::UnknownServerError);
             } else {
-                self.add(turn, joiner, &member_id.into());
+                self.add(call, join, &member_id.into());
             }
         } else {
-            self.join_again(turn, joiner);
+            self.rejoin(call, join);
         }
     }
 
     /// Returns whether the group has capacity for this member. During a rebalance only the members that have
     /// rejoined count, so the last members of an oversized group are rejected.
-    fn has_room_for(&self, member_id: &str, size_max: usize) -> bool {
+    fn has_capacity_for(&self, member_id: &str, size_max: usize) -> bool {
         let member = self.members.get(member_id);
         match self.state {
             State::Empty => true,
@@ -158,69 +158,68 @@ impl ClassicGroup {
         }
     }
 
-    fn join_as_new(&mut self, turn: &mut Turn<'_, '_>, joiner: &Joiner<'_>) {
-        let new_id = joiner.new_member_id(turn.cx);
-        let known = joiner.instance_id().and_then(|instance_id| self.static_members.get(instance_id));
-        if let Some(old_id) = known.cloned() {
-            self.join_in_place_of(turn, joiner, &old_id, &new_id);
-        } else if joiner.instance_id().is_none() && joiner.version >= MEMBER_ID_REQUIRED_VERSION_MIN {
-            let timeout_ms = unsigned(joiner.request.session_timeout_ms);
-            turn.set_timer_in(ClassicTimer::Session(new_id.clone()), timeout_ms);
-            turn.refuse_join(joiner.key, &new_id, ErrorCode::MemberIdRequired);
+    fn join_as_new(&mut self, call: &mut CallContext<'_, '_>, join: &JoinAttempt<'_>) {
+        let new_id = join.new_member_id(call.cx);
+        let existing_id = join.instance_id().and_then(|instance_id| self.static_members.get(instance_id));
+        if let Some(old_id) = existing_id.cloned() {
+            self.rejoin_static_member(call, join, &old_id, &new_id);
+        } else if join.instance_id().is_none() && join.version >= MEMBER_ID_REQUIRED_VERSION_MIN {
+            let timeout_ms = non_negative_ms(join.request.session_timeout_ms);
+            call.set_timer_in(ClassicTimer::Session(new_id.clone()), timeout_ms);
+            call.reject_join(join.key, &new_id, ErrorCode::MemberIdRequired);
             self.pending_join.insert(new_id);
         } else {
-            self.add(turn, joiner, &new_id);
+            self.add(call, join, &new_id);
         }
     }
 
-    fn add(&mut self, turn: &mut Turn<'_, '_>, joiner: &Joiner<'_>, id: &Arc<str>) {
-        let protocols = protocols_of(&joiner.request.protocols);
-        let mut member =
-            Member::joining(joiner.client, joiner.instance_id(), protocols, joiner.timeouts_ms());
-        member.awaiting_join = Some(joiner.key);
-        member.renew_for(turn, id, NEW_MEMBER_JOIN_TIMEOUT_MS);
+    fn add(&mut self, call: &mut CallContext<'_, '_>, join: &JoinAttempt<'_>, id: &Arc<str>) {
+        let protocols = protocols_of(&join.request.protocols);
+        let mut member = Member::joining(join.client, join.instance_id(), protocols, join.timeouts_ms());
+        member.awaiting_join = Some(join.key);
+        member.renew_session_for(call, id, NEW_MEMBER_JOIN_TIMEOUT_MS);
         if let Some(initial) = &mut self.initial_rebalance {
             initial.has_new_member = true;
         }
-        self.insert(id, member, &joiner.request.protocol_type);
-        self.rebalance_or_complete(turn);
+        self.insert(id, member, &join.request.protocol_type);
+        self.rebalance_or_complete(call);
     }
 
     /// Handles a JoinGroup from a member that already has an id.
-    fn join_again(&mut self, turn: &mut Turn<'_, '_>, joiner: &Joiner<'_>) {
-        let id: &str = &joiner.request.member_id;
-        if let Err(error) = self.validate_member(id, joiner.instance_id()) {
+    fn rejoin(&mut self, call: &mut CallContext<'_, '_>, join: &JoinAttempt<'_>) {
+        let id: &str = &join.request.member_id;
+        if let Err(error) = self.validate_member(id, join.instance_id()) {
             let response = JoinGroupResponse {
                 error_code: error.code(),
-                member_id: text(id),
+                member_id: wire_str(id),
                 protocol_name: None,
                 ..Default::default()
             };
-            turn.out.reply(joiner.key, GroupReply::JoinGroup(response));
+            call.out.reply(join.key, GroupReply::JoinGroup(response));
             return;
         }
-        let protocols = protocols_of(&joiner.request.protocols);
-        let says_the_same = self.members.get(id).is_some_and(|member| member.protocols == protocols);
-        let is_told_again = match self.state {
+        let protocols = protocols_of(&join.request.protocols);
+        let protocols_unchanged = self.members.get(id).is_some_and(|member| member.protocols == protocols);
+        let can_resend_response = match self.state {
             // The member may not have received the previous response.
-            State::CompletingRebalance => says_the_same,
+            State::CompletingRebalance => protocols_unchanged,
             // The leader rejoins to trigger a rebalance when an input of its assignment has changed.
-            State::Stable => says_the_same && !self.is_leader(id),
+            State::Stable => protocols_unchanged && !self.is_leader(id),
             State::Empty | State::PreparingRebalance => false,
         };
-        if is_told_again {
-            turn.out.reply(joiner.key, GroupReply::JoinGroup(self.join_response(id)));
+        if can_resend_response {
+            call.out.reply(join.key, GroupReply::JoinGroup(self.join_response(id)));
         } else {
-            self.update(turn, id, protocols, joiner.timeouts_ms(), Some(joiner.key));
-            self.rebalance_or_complete(turn);
+            self.update(call, id, protocols, join.timeouts_ms(), Some(join.key));
+            self.rebalance_or_complete(call);
         }
     }
 
     /// Handles a JoinGroup from a new process of an existing static member.
-    fn join_in_place_of(
+    fn rejoin_static_member(
         &mut self,
-        turn: &mut Turn<'_, '_>,
-        joiner: &Joiner<'_>,
+        call: &mut CallContext<'_, '_>,
+        join: &JoinAttempt<'_>,
         old_id: &Arc<str>,
         new_id: &Arc<str>,
     ) {
@@ -228,41 +227,41 @@ impl ClassicGroup {
         let old = self.members.get(old_id).map(|member| {
             (member.protocols.clone(), (member.rebalance_timeout_ms, member.session_timeout_ms))
         });
-        self.replace(turn, old_id, new_id);
-        let protocols = protocols_of(&joiner.request.protocols);
-        let timeouts_ms = joiner.timeouts_ms();
+        self.replace(call, old_id, new_id);
+        let protocols = protocols_of(&join.request.protocols);
+        let timeouts_ms = join.timeouts_ms();
         if self.state != State::Stable {
             // An assignment that the leader is computing uses the old member id, so all members must rejoin.
-            self.update(turn, new_id, protocols, timeouts_ms, Some(joiner.key));
-            return self.rebalance_or_complete(turn);
+            self.update(call, new_id, protocols, timeouts_ms, Some(join.key));
+            return self.rebalance_or_complete(call);
         }
-        self.update(turn, new_id, protocols, timeouts_ms, None);
+        self.update(call, new_id, protocols, timeouts_ms, None);
         if self.select_protocol() != self.protocol {
-            let protocols = protocols_of(&joiner.request.protocols);
-            self.update(turn, new_id, protocols, timeouts_ms, Some(joiner.key));
-            return self.rebalance_or_complete(turn);
+            let protocols = protocols_of(&join.request.protocols);
+            self.update(call, new_id, protocols, timeouts_ms, Some(join.key));
+            return self.rebalance_or_complete(call);
         }
         let assignments =
             self.members.iter().map(|(id, member)| (&**id, &*member.assignment)).collect_ordered();
-        let record = group_record(turn.id, self.to_value(&assignments));
-        if !fits_a_batch(&record, turn.cx.batch_bytes_max) {
+        let record = group_record(call.id, self.to_value(&assignments));
+        if !fits_in_batch(&record, call.cx.batch_bytes_max) {
             // The new metadata makes the record too large for the topic, so restore the previous member.
-            self.replace(turn, new_id, old_id);
+            self.replace(call, new_id, old_id);
             if let Some((protocols, timeouts_ms)) = old {
-                self.update(turn, old_id, protocols, timeouts_ms, None);
+                self.update(call, old_id, protocols, timeouts_ms, None);
             }
-            return turn.refuse_join(joiner.key, "", ErrorCode::UnknownServerError);
+            return call.reject_join(join.key, "", ErrorCode::UnknownServerError);
         }
-        self.write(turn, record);
+        self.write(call, record);
         let mut response = self.join_response(new_id);
-        if joiner.version >= SKIP_ASSIGNMENT_VERSION_MIN {
+        if join.version >= SKIP_ASSIGNMENT_VERSION_MIN {
             response.skip_assignment = self.is_leader(new_id);
         } else {
             // The member must not compute an assignment, so report the previous leader id.
             response.members = Vec::new();
-            response.leader = text(old_leader.as_deref().unwrap_or_default());
+            response.leader = wire_str(old_leader.as_deref().unwrap_or_default());
         }
-        turn.out.reply(joiner.key, GroupReply::JoinGroup(response));
+        call.out.reply(join.key, GroupReply::JoinGroup(response));
     }
 }
 

@@ -13,7 +13,7 @@ use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
 use std::sync::Arc;
 
-use super::{ClassicTimer, Turn};
+use super::{CallContext, ClassicTimer};
 use crate::contract::ReplyKey;
 use crate::group::Client;
 
@@ -75,7 +75,8 @@ impl Member {
             -1 => record.session_timeout,
             timeout_ms => timeout_ms,
         };
-        let client = Client { id: record.client_id.clone(), host: record.client_host.clone(), sight: None };
+        let client =
+            Client { id: record.client_id.clone(), host: record.client_host.clone(), topic_authorizer: None };
         let protocols =
             vec![Protocol { name: protocol.into(), metadata: record.subscription.as_ref().into() }];
         Self {
@@ -92,10 +93,10 @@ impl Member {
 
     pub(super) fn to_record(&self, id: &str, protocol: &str, assignment: &[u8]) -> MemberMetadata {
         MemberMetadata {
-            member_id: text(id),
-            group_instance_id: self.instance_id.as_deref().map(text),
-            client_id: text(&self.client_id),
-            client_host: text(&self.client_host),
+            member_id: wire_str(id),
+            group_instance_id: self.instance_id.as_deref().map(wire_str),
+            client_id: wire_str(&self.client_id),
+            client_host: wire_str(&self.client_host),
             rebalance_timeout: self.rebalance_timeout_ms,
             session_timeout: self.session_timeout_ms,
             subscription: Bytes::copy_from_slice(self.metadata(protocol).unwrap_or_default()),
@@ -104,49 +105,57 @@ impl Member {
     }
 
     /// Carries over the soft state from `previous`, which is the same member before its record was applied.
-    pub(super) fn continue_from(&mut self, before: Self, protocol: &str) {
-        if before.metadata(protocol) == self.metadata(protocol) {
-            self.protocols = before.protocols;
+    pub(super) fn inherit_soft_state(&mut self, previous: Self, protocol: &str) {
+        if previous.metadata(protocol) == self.metadata(protocol) {
+            self.protocols = previous.protocols;
         }
-        self.awaiting_join = before.awaiting_join;
-        self.awaiting_sync = before.awaiting_sync;
-        self.is_new = before.is_new;
-        self.deadline = before.deadline;
-        self.timer_at = before.timer_at;
+        self.awaiting_join = previous.awaiting_join;
+        self.awaiting_sync = previous.awaiting_sync;
+        self.is_new = previous.is_new;
+        self.deadline = previous.deadline;
+        self.timer_at = previous.timer_at;
     }
 
     pub(super) fn metadata(&self, protocol: &str) -> Option<&[u8]> {
-        self.protocols.iter().find(|known| &*known.name == protocol).map(|known| &*known.metadata)
+        self.protocols
+            .iter()
+            .find(|supported| &*supported.name == protocol)
+            .map(|supported| &*supported.metadata)
     }
 
     /// Returns the member's entry in the leader's JoinGroup response.
     pub(super) fn to_join_response(&self, id: &str, protocol: &str) -> JoinGroupResponseMember {
         JoinGroupResponseMember {
-            member_id: text(id),
-            group_instance_id: self.instance_id.as_deref().map(text),
+            member_id: wire_str(id),
+            group_instance_id: self.instance_id.as_deref().map(wire_str),
             metadata: Bytes::copy_from_slice(self.metadata(protocol).unwrap_or_default()),
         }
     }
 
     pub(super) fn client(&self) -> (WireStr, WireStr) {
-        (text(&self.client_id), text(&self.client_host))
+        (wire_str(&self.client_id), wire_str(&self.client_host))
     }
 
     /// Extends the member's session by its session timeout.
-    pub(super) fn renew(&mut self, turn: &mut Turn<'_, '_>, id: &Arc<str>) {
-        self.renew_for(turn, id, unsigned(self.session_timeout_ms));
+    pub(super) fn renew_session(&mut self, call: &mut CallContext<'_, '_>, id: &Arc<str>) {
+        self.renew_session_for(call, id, non_negative_ms(self.session_timeout_ms));
     }
 
-    pub(super) fn renew_for(&mut self, turn: &mut Turn<'_, '_>, id: &Arc<str>, timeout_ms: u64) {
-        self.note_life(turn.cx.mono, timeout_ms);
+    pub(super) fn renew_session_for(
+        &mut self,
+        call: &mut CallContext<'_, '_>,
+        id: &Arc<str>,
+        timeout_ms: u64,
+    ) {
+        self.extend_deadline(call.cx.mono, timeout_ms);
         if self.timer_at.is_none_or(|at| at > self.deadline) {
-            self.set_timer(turn, id);
+            self.set_timer(call, id);
         }
     }
 
     /// Moves the session deadline without touching the timer. A timer that is already set checks the deadline
     /// when it fires.
-    pub(super) fn note_life(&mut self, now: MonoMs, timeout_ms: u64) {
+    pub(super) fn extend_deadline(&mut self, now: MonoMs, timeout_ms: u64) {
         self.deadline = now.plus_ms(timeout_ms);
     }
 
@@ -154,10 +163,10 @@ impl Member {
     ///
     /// A member that is waiting for other members counts as alive, unless it is new: a client that gave up
     /// and retried may have abandoned that member.
-    pub(super) fn is_expired(&mut self, turn: &mut Turn<'_, '_>, id: &Arc<str>) -> bool {
+    pub(super) fn is_expired(&mut self, call: &mut CallContext<'_, '_>, id: &Arc<str>) -> bool {
         self.timer_at = None;
-        if turn.cx.mono < self.deadline {
-            self.set_timer(turn, id);
+        if call.cx.mono < self.deadline {
+            self.set_timer(call, id);
             return false;
         }
         self.is_new || (self.awaiting_join.is_none() && self.awaiting_sync.is_none())
@@ -168,9 +177,9 @@ impl Member {
         self.timer_at = None;
     }
 
-    fn set_timer(&mut self, turn: &mut Turn<'_, '_>, id: &Arc<str>) {
+    fn set_timer(&mut self, call: &mut CallContext<'_, '_>, id: &Arc<str>) {
         self.timer_at = Some(self.deadline);
-        turn.set_timer(ClassicTimer::Session(id.clone()), self.deadline);
+        call.set_timer(ClassicTimer::Session(id.clone()), self.deadline);
     }
 }
 
@@ -189,11 +198,11 @@ pub(super) fn protocols_of(listed: &[JoinGroupRequestProtocol]) -> Vec<Protocol>
     protocols
 }
 
-pub(super) fn text(value: &str) -> WireStr {
+pub(super) fn wire_str(value: &str) -> WireStr {
     WireStr::from(value.to_owned())
 }
 
 /// Converts a client's timeout to `u64`, treating a negative value as 0.
-pub(super) fn unsigned(timeout_ms: i32) -> u64 {
+pub(super) fn non_negative_ms(timeout_ms: i32) -> u64 {
     u64::try_from(timeout_ms).unwrap_or(0)
 }

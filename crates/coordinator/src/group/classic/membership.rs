@@ -16,8 +16,8 @@ use klamm_protocol::messages::join_group::{JoinGroupRequestProtocol, JoinGroupRe
 use klamm_protocol::messages::sync_group::SyncGroupResponse;
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::member::{Member, Protocol, text};
-use super::{ClassicGroup, ClassicTimer, State, Turn};
+use super::member::{Member, Protocol, wire_str};
+use super::{CallContext, ClassicGroup, ClassicTimer, State};
 use crate::contract::ReplyKey;
 use crate::group::GroupReply;
 
@@ -32,7 +32,7 @@ impl ClassicGroup {
         if let Some(instance_id) = instance_id {
             match self.static_members.get(instance_id) {
                 None => return Err(ErrorCode::UnknownMemberId),
-                Some(known) if &**known != member_id => return Err(ErrorCode::FencedInstanceId),
+                Some(owner) if &**owner != member_id => return Err(ErrorCode::FencedInstanceId),
                 Some(_) => {}
             }
         }
@@ -56,7 +56,7 @@ impl ClassicGroup {
     /// Returns the largest rebalance timeout of any member.
     pub(super) fn rebalance_timeout_ms(&self) -> u64 {
         let longest = self.members.values().map(|member| member.rebalance_timeout_ms).max();
-        super::unsigned(longest.unwrap_or(0))
+        super::non_negative_ms(longest.unwrap_or(0))
     }
 
     /// Returns whether a member with this protocol type and these protocols is compatible with the group.
@@ -64,7 +64,8 @@ impl ClassicGroup {
         if self.state == State::Empty {
             return !protocol_type.is_empty() && !protocols.is_empty();
         }
-        let is_common = |name: &str| self.supporters.get(name).copied().unwrap_or(0) == self.members.len();
+        let is_common =
+            |name: &str| self.supported_protocols.get(name).copied().unwrap_or(0) == self.members.len();
         self.protocol_type.as_deref() == Some(protocol_type)
             && protocols.iter().any(|protocol| is_common(&protocol.name))
     }
@@ -79,7 +80,7 @@ impl ClassicGroup {
             self.static_members.insert(instance_id.clone(), id.clone());
         }
         self.pending_join.remove(id);
-        self.count(&member.protocols);
+        self.add_protocol_support(&member.protocols);
         self.awaiting_join_count += usize::from(member.awaiting_join.is_some());
         self.members.insert(id.clone(), member);
     }
@@ -89,7 +90,7 @@ impl ClassicGroup {
         self.pending_join.remove(id);
         self.pending_sync.remove(id);
         let member = self.members.remove(id)?;
-        self.uncount(&member.protocols);
+        self.remove_protocol_support(&member.protocols);
         self.awaiting_join_count -= usize::from(member.awaiting_join.is_some());
         if let Some(instance_id) = &member.instance_id {
             self.static_members.remove(instance_id);
@@ -101,40 +102,40 @@ impl ClassicGroup {
     }
 
     /// Like [`Self::remove`], but also cancels the member's session timer and fails its pending requests.
-    pub(super) fn dismiss(&mut self, turn: &mut Turn<'_, '_>, id: &Arc<str>) {
-        turn.cancel_timer(ClassicTimer::Session(id.clone()));
+    pub(super) fn evict(&mut self, call: &mut CallContext<'_, '_>, id: &Arc<str>) {
+        call.cancel_timer(ClassicTimer::Session(id.clone()));
         let Some(member) = self.remove(id) else { return };
         if let Some(key) = member.awaiting_join {
             // If the client is still running, it must rejoin as a new member.
-            turn.refuse_join(key, "", ErrorCode::UnknownMemberId);
+            call.reject_join(key, "", ErrorCode::UnknownMemberId);
         }
         if let Some(key) = member.awaiting_sync {
-            turn.refuse_sync(key, ErrorCode::UnknownMemberId);
+            call.reject_sync(key, ErrorCode::UnknownMemberId);
         }
     }
 
     /// Moves a static member to the member id of its new process. The old process is fenced, including any
     /// request that it is waiting on.
-    pub(super) fn replace(&mut self, turn: &mut Turn<'_, '_>, old_id: &Arc<str>, new_id: &Arc<str>) {
+    pub(super) fn replace(&mut self, call: &mut CallContext<'_, '_>, old_id: &Arc<str>, new_id: &Arc<str>) {
         let was_leader = self.is_leader(old_id);
         let was_pending_sync = self.pending_sync.contains(old_id);
         let Some(mut member) = self.remove(old_id) else { return };
         if let Some(key) = member.awaiting_join.take() {
             let fenced = JoinGroupResponse {
                 error_code: ErrorCode::FencedInstanceId.code(),
-                member_id: text(old_id),
+                member_id: wire_str(old_id),
                 protocol_name: None,
                 ..Default::default()
             };
-            turn.out.reply(key, GroupReply::JoinGroup(fenced));
+            call.out.reply(key, GroupReply::JoinGroup(fenced));
         }
         if let Some(key) = member.awaiting_sync.take() {
-            turn.refuse_sync(key, ErrorCode::FencedInstanceId);
+            call.reject_sync(key, ErrorCode::FencedInstanceId);
         }
-        turn.cancel_timer(ClassicTimer::Session(old_id.clone()));
+        call.cancel_timer(ClassicTimer::Session(old_id.clone()));
         member.is_new = false;
         member.forget_timer();
-        member.renew(turn, new_id);
+        member.renew_session(call, new_id);
         let protocol_type = self.protocol_type().to_owned();
         self.insert(new_id, member, &protocol_type);
         if was_leader {
@@ -149,7 +150,7 @@ impl ClassicGroup {
     /// fails with an error that makes its client retry.
     pub(super) fn update(
         &mut self,
-        turn: &mut Turn<'_, '_>,
+        call: &mut CallContext<'_, '_>,
         id: &str,
         protocols: Vec<Protocol>,
         (rebalance_timeout_ms, session_timeout_ms): (i32, i32),
@@ -162,12 +163,12 @@ impl ClassicGroup {
         let old_key = std::mem::replace(&mut member.awaiting_join, awaiting_join);
         if let Some(key) = old_key {
             self.awaiting_join_count -= 1;
-            turn.refuse_join(key, id, ErrorCode::RebalanceInProgress);
+            call.reject_join(key, id, ErrorCode::RebalanceInProgress);
         }
         self.awaiting_join_count += usize::from(awaiting_join.is_some());
         let new_protocols = member.protocols.clone();
-        self.uncount(&old_protocols);
-        self.count(&new_protocols);
+        self.remove_protocol_support(&old_protocols);
+        self.add_protocol_support(&new_protocols);
     }
 
     /// Ensures that the leader, which receives the other members' metadata, has rejoined. If the current
@@ -188,14 +189,14 @@ impl ClassicGroup {
     /// first by name. Returns `None` if the group has no members.
     pub(super) fn select_protocol(&self) -> Option<Arc<str>> {
         let candidates: BTreeSet<&Arc<str>> = self
-            .supporters
+            .supported_protocols
             .iter()
             .filter_map(|(name, count)| (*count == self.members.len()).then_some(name))
             .collect_ordered();
         let mut votes: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
         for member in self.members.values() {
-            let liked = member.protocols.iter().find(|protocol| candidates.contains(&protocol.name));
-            if let Some(protocol) = liked {
+            let preferred = member.protocols.iter().find(|protocol| candidates.contains(&protocol.name));
+            if let Some(protocol) = preferred {
                 *votes.entry(&protocol.name).or_default() += 1;
             }
         }
@@ -214,10 +215,10 @@ impl ClassicGroup {
         };
         JoinGroupResponse {
             generation_id: self.generation,
-            protocol_type: self.protocol_type.as_deref().map(text),
-            protocol_name: protocol.map(text),
-            leader: text(self.leader.as_deref().unwrap_or_default()),
-            member_id: text(member_id),
+            protocol_type: self.protocol_type.as_deref().map(wire_str),
+            protocol_name: protocol.map(wire_str),
+            leader: wire_str(self.leader.as_deref().unwrap_or_default()),
+            member_id: wire_str(member_id),
             members,
             ..Default::default()
         }
@@ -226,39 +227,42 @@ impl ClassicGroup {
     /// Builds the SyncGroup response that carries a member's assignment.
     pub(super) fn sync_response(&self, assignment: &[u8]) -> SyncGroupResponse {
         SyncGroupResponse {
-            protocol_type: self.protocol_type.as_deref().map(text),
-            protocol_name: self.protocol.as_deref().map(text),
+            protocol_type: self.protocol_type.as_deref().map(wire_str),
+            protocol_name: self.protocol.as_deref().map(wire_str),
             assignment: bytes::Bytes::copy_from_slice(assignment),
             ..Default::default()
         }
     }
 
-    fn count(&mut self, protocols: &[Protocol]) {
+    fn add_protocol_support(&mut self, protocols: &[Protocol]) {
         for protocol in protocols {
-            *self.supporters.entry(protocol.name.clone()).or_default() += 1;
+            *self.supported_protocols.entry(protocol.name.clone()).or_default() += 1;
         }
     }
 
-    fn uncount(&mut self, protocols: &[Protocol]) {
+    fn remove_protocol_support(&mut self, protocols: &[Protocol]) {
         for protocol in protocols {
-            if let Some(count) = self.supporters.get_mut(&protocol.name) {
+            if let Some(count) = self.supported_protocols.get_mut(&protocol.name) {
                 *count -= 1;
                 if *count == 0 {
-                    self.supporters.remove(&protocol.name);
+                    self.supported_protocols.remove(&protocol.name);
                 }
             }
         }
     }
 }
 
-impl Turn<'_, '_> {
-    pub(super) fn refuse_join(&mut self, key: ReplyKey, member_id: &str, error: ErrorCode) {
-        let response =
-            JoinGroupResponse { error_code: error.code(), member_id: text(member_id), ..Default::default() };
+impl CallContext<'_, '_> {
+    pub(super) fn reject_join(&mut self, key: ReplyKey, member_id: &str, error: ErrorCode) {
+        let response = JoinGroupResponse {
+            error_code: error.code(),
+            member_id: wire_str(member_id),
+            ..Default::default()
+        };
         self.out.reply(key, GroupReply::JoinGroup(response));
     }
 
-    pub(super) fn refuse_sync(&mut self, key: ReplyKey, error: ErrorCode) {
+    pub(super) fn reject_sync(&mut self, key: ReplyKey, error: ErrorCode) {
         let response = SyncGroupResponse { error_code: error.code(), ..Default::default() };
         self.out.reply(key, GroupReply::SyncGroup(response));
     }

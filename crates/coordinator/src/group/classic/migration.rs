@@ -8,21 +8,21 @@ use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
 
-use super::{ClassicGroup, Turn};
+use super::{CallContext, ClassicGroup};
 use crate::group::{Group, GroupCoordinator, GroupCtx, GroupOutcome};
 
 /// The state that a consumer group inherits from a classic group (KIP-848).
-pub(in crate::group) struct Takeover {
+pub(in crate::group) struct UpgradeSnapshot {
     /// The generation, which becomes the group epoch.
     pub(in crate::group) generation: i32,
     /// The selected protocol, or `None` before the first rebalance completes.
     pub(in crate::group) protocol: Option<Arc<str>>,
     /// The members that have joined.
-    pub(in crate::group) members: Vec<TakenOver>,
+    pub(in crate::group) members: Vec<UpgradeMember>,
 }
 
 /// A member in an [`UpgradeSnapshot`].
-pub(in crate::group) struct TakenOver {
+pub(in crate::group) struct UpgradeMember {
     pub(in crate::group) member_id: Arc<str>,
     pub(in crate::group) instance_id: Option<Arc<str>>,
     pub(in crate::group) client_id: Arc<str>,
@@ -38,38 +38,44 @@ pub(in crate::group) struct TakenOver {
 impl ClassicGroup {
     /// Returns the state that the consumer group inherits when a member that uses the consumer protocol
     /// joins.
-    pub(in crate::group) fn takeover(&self) -> Takeover {
+    pub(in crate::group) fn upgrade_snapshot(&self) -> UpgradeSnapshot {
         let members = self.members.iter().map(|(id, member)| {
             let (client_id, client_host) = member.client();
             let protocols = member.protocols.iter();
-            TakenOver {
+            UpgradeMember {
                 member_id: id.clone(),
                 instance_id: member.instance_id.clone(),
                 client_id: Arc::from(&*client_id),
                 client_host: Arc::from(&*client_host),
                 session_timeout_ms: member.session_timeout_ms,
                 rebalance_timeout_ms: member.rebalance_timeout_ms,
-                protocols: protocols.map(|one| (one.name.clone(), one.metadata.clone())).collect(),
+                protocols: protocols
+                    .map(|protocol| (protocol.name.clone(), protocol.metadata.clone()))
+                    .collect(),
                 assignment: member.assignment.clone(),
             }
         });
-        Takeover { generation: self.generation, protocol: self.protocol.clone(), members: members.collect() }
+        UpgradeSnapshot {
+            generation: self.generation,
+            protocol: self.protocol.clone(),
+            members: members.collect(),
+        }
     }
 
     /// Fails all pending requests so that the members rejoin. By then the group is a consumer group.
-    pub(in crate::group) fn refuse_waiting(
+    pub(in crate::group) fn reject_pending_requests(
         &mut self,
         cx: &GroupCtx<'_>,
         id: &Arc<str>,
         out: &mut GroupOutcome,
     ) {
-        let mut turn = Turn { cx, id, out };
+        let mut call = CallContext { cx, id, out };
         for (member_id, member) in &mut self.members {
             if let Some(key) = member.awaiting_join.take() {
-                turn.refuse_join(key, member_id, ErrorCode::RebalanceInProgress);
+                call.reject_join(key, member_id, ErrorCode::RebalanceInProgress);
             }
             if let Some(key) = member.awaiting_sync.take() {
-                turn.refuse_sync(key, ErrorCode::RebalanceInProgress);
+                call.reject_sync(key, ErrorCode::RebalanceInProgress);
             }
         }
         self.awaiting_join_count = 0;

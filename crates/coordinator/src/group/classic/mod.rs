@@ -37,9 +37,9 @@ use klamm_protocol::time::MonoMs;
 use super::offsets::{Committer, Expiration};
 use super::record::GroupRecord;
 use super::{Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
-pub(super) use migration::Takeover;
+pub(super) use migration::UpgradeSnapshot;
 
-use member::{Member, text, unsigned};
+use member::{Member, non_negative_ms, wire_str};
 use rebalance::InitialRebalance;
 
 /// The delay before retrying to write a group that has lost its last member, after the log rejected the
@@ -104,7 +104,7 @@ pub struct ClassicGroup {
     /// Member ids by instance id.
     static_members: BTreeMap<Arc<str>, Arc<str>>,
     /// The number of members that support each protocol.
-    supporters: BTreeMap<Arc<str>, usize>,
+    supported_protocols: BTreeMap<Arc<str>, usize>,
     awaiting_join_count: usize,
     /// Member ids that have been handed out but that their clients have not joined with yet.
     pending_join: BTreeSet<Arc<str>>,
@@ -116,18 +116,18 @@ pub struct ClassicGroup {
     subscribed_topics: Option<BTreeSet<Box<str>>>,
     /// Tombstones that the log rejected for the group of another type that this group replaced. They are
     /// written with this group's next record.
-    owed_tombstones: Vec<GroupRecord>,
+    pending_tombstones: Vec<GroupRecord>,
 }
 
 /// The context of one call into the state machine for one group.
-struct Turn<'a, 'cx> {
+struct CallContext<'a, 'cx> {
     cx: &'a GroupCtx<'cx>,
     /// The group's id.
     id: &'a Arc<str>,
     out: &'a mut GroupOutcome,
 }
 
-impl Turn<'_, '_> {
+impl CallContext<'_, '_> {
     fn set_timer(&mut self, timer: ClassicTimer, at: MonoMs) {
         self.out.set_timer(GroupTimer::Classic(self.id.clone(), timer), at);
     }
@@ -156,13 +156,13 @@ impl ClassicGroup {
     /// One also starts if the group exceeds the current maximum size, and the last members to rejoin are then
     /// rejected.
     pub(super) fn loaded(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
-        let mut turn = Turn { cx, id, out };
+        let mut call = CallContext { cx, id, out };
         for (member_id, member) in &mut self.members {
-            member.renew(&mut turn, member_id);
+            member.renew_session(&mut call, member_id);
         }
-        let has_nobody_to_assign = self.leader.is_none() && !self.members.is_empty();
-        if has_nobody_to_assign || self.members.len() > cx.settings.max_size {
-            self.prepare_rebalance(&mut turn);
+        let lacks_leader = self.leader.is_none() && !self.members.is_empty();
+        if lacks_leader || self.members.len() > cx.settings.max_size {
+            self.prepare_rebalance(&mut call);
         }
     }
 
@@ -173,23 +173,23 @@ impl ClassicGroup {
     }
 
     pub(super) fn write_tombstones(&self, id: &str, out: &mut GroupOutcome) {
-        out.records.extend(self.owed_tombstones.iter().cloned());
-        out.write(GroupRecord::GroupMetadata(GroupMetadataKey { group: text(id) }, None));
+        out.records.extend(self.pending_tombstones.iter().cloned());
+        out.write(GroupRecord::GroupMetadata(GroupMetadataKey { group: wire_str(id) }, None));
     }
 
     /// Saves the tombstones among `rejected`, which are records of a group of another type with the same id,
     /// to be written later.
-    pub(super) fn owe_tombstones(&mut self, refused: &[&GroupRecord]) {
-        for record in refused {
-            if record.is_tombstone() && !self.owed_tombstones.contains(record) {
-                self.owed_tombstones.push((*record).clone());
+    pub(super) fn defer_tombstones(&mut self, rejected: &[&GroupRecord]) {
+        for record in rejected {
+            if record.is_tombstone() && !self.pending_tombstones.contains(record) {
+                self.pending_tombstones.push((*record).clone());
             }
         }
     }
 
-    fn write(&mut self, turn: &mut Turn<'_, '_>, record: GroupRecord) {
-        turn.out.records.append(&mut self.owed_tombstones);
-        turn.out.write(record);
+    fn write(&mut self, call: &mut CallContext<'_, '_>, record: GroupRecord) {
+        call.out.records.append(&mut self.pending_tombstones);
+        call.out.write(record);
     }
 
     /// Checks whether `committer` may commit offsets.
@@ -220,11 +220,11 @@ impl ClassicGroup {
     }
 
     /// Extends the member's session, because a commit shows that it is alive.
-    pub(super) fn note_commit(&mut self, cx: &GroupCtx<'_>, member_id: &str) {
+    pub(super) fn extend_session_on_commit(&mut self, cx: &GroupCtx<'_>, member_id: &str) {
         if matches!(self.state, State::Stable | State::PreparingRebalance)
             && let Some(member) = self.members.get_mut(member_id)
         {
-            member.note_life(cx.mono, unsigned(member.session_timeout_ms));
+            member.extend_deadline(cx.mono, non_negative_ms(member.session_timeout_ms));
         }
     }
 
@@ -234,7 +234,7 @@ impl ClassicGroup {
         match self.state {
             _ if self.protocol_type.is_none() => Some(Expiration::SinceCommit),
             State::Empty => Some(self.state_since.map_or(Expiration::SinceCommit, Expiration::SinceEmpty)),
-            State::Stable if self.is_of_consumers() && self.subscribed_topics.is_some() => {
+            State::Stable if self.uses_consumer_protocol() && self.subscribed_topics.is_some() => {
                 Some(Expiration::SinceCommit)
             }
             _ => None,
@@ -246,7 +246,7 @@ impl ClassicGroup {
     pub(super) fn is_subscribed_to(&self, topic: &str) -> bool {
         match &self.subscribed_topics {
             Some(topics) => topics.contains(topic),
-            None => self.is_of_consumers(),
+            None => self.uses_consumer_protocol(),
         }
     }
 
@@ -255,12 +255,12 @@ impl ClassicGroup {
         self.state == State::Empty
     }
 
-    fn is_of_consumers(&self) -> bool {
+    fn uses_consumer_protocol(&self) -> bool {
         self.protocol_type.as_deref() == Some(CONSUMER)
     }
 
     /// Moves the group to `state` and records the time.
-    fn enter(&mut self, cx: &GroupCtx<'_>, state: State) {
+    fn transition_to(&mut self, cx: &GroupCtx<'_>, state: State) {
         self.state = state;
         self.state_since = Some(cx.wall.0);
     }
@@ -268,7 +268,7 @@ impl ClassicGroup {
 
 impl GroupCoordinator {
     /// Returns the classic group with this id, together with the shared id that keys it.
-    fn classic(&mut self, id: &str) -> Option<(Arc<str>, &mut ClassicGroup)> {
+    fn classic_group_mut(&mut self, id: &str) -> Option<(Arc<str>, &mut ClassicGroup)> {
         let key = self.groups.get_key_value(id)?.0.clone();
         match self.groups.get_mut(id) {
             Some(Group::Classic(group)) => Some((key, group)),
@@ -284,25 +284,25 @@ impl GroupCoordinator {
         out: &mut GroupOutcome,
     ) {
         // A timer may outlive its group.
-        let Some((_, group)) = self.classic(id) else { return };
-        let mut turn = Turn { cx, id, out };
+        let Some((_, group)) = self.classic_group_mut(id) else { return };
+        let mut call = CallContext { cx, id, out };
         match timer {
-            ClassicTimer::Join => group.end_join(&mut turn),
-            ClassicTimer::Sync => group.expire_sync(&mut turn),
-            ClassicTimer::Session(member_id) => group.expire_session(&mut turn, &member_id),
+            ClassicTimer::Join => group.expire_join(&mut call),
+            ClassicTimer::Sync => group.expire_sync(&mut call),
+            ClassicTimer::Session(member_id) => group.expire_session(&mut call, &member_id),
         }
     }
 
     /// Handles the rejection of the group's metadata record. Its members have either not received a response
     /// yet or received an error, and they will rejoin.
-    pub(super) fn refused_classic(&mut self, cx: &GroupCtx<'_>, id: &str, out: &mut GroupOutcome) {
-        let Some((id, group)) = self.classic(id) else { return };
-        let mut turn = Turn { cx, id: &id, out };
+    pub(super) fn on_classic_append_rejected(&mut self, cx: &GroupCtx<'_>, id: &str, out: &mut GroupOutcome) {
+        let Some((id, group)) = self.classic_group_mut(id) else { return };
+        let mut call = CallContext { cx, id: &id, out };
         match group.state {
-            State::CompletingRebalance | State::Stable => group.prepare_rebalance(&mut turn),
+            State::CompletingRebalance | State::Stable => group.prepare_rebalance(&mut call),
             // The retry writes that the group is empty.
             State::PreparingRebalance if group.members.is_empty() => {
-                turn.set_timer_in(ClassicTimer::Join, EMPTY_RETRY_MS);
+                call.set_timer_in(ClassicTimer::Join, EMPTY_RETRY_MS);
             }
             // The first member is joining, and the group is written when that rebalance completes.
             State::Empty | State::PreparingRebalance => {}

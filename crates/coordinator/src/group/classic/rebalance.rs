@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode;
 
-use super::member::{Member, unsigned};
+use super::member::{Member, non_negative_ms};
 use super::record::{empty_value, group_record};
-use super::{ClassicGroup, ClassicTimer, State, Turn};
+use super::{CallContext, ClassicGroup, ClassicTimer, State};
 use crate::group::GroupReply;
 
 /// The state of the initial rebalance delay.
@@ -34,109 +34,109 @@ pub(super) struct InitialRebalance {
 impl ClassicGroup {
     /// Reacts to a member joining or leaving: starts a rebalance, or completes the current one if it was only
     /// waiting for that member.
-    pub(super) fn rebalance_or_complete(&mut self, turn: &mut Turn<'_, '_>) {
+    pub(super) fn rebalance_or_complete(&mut self, call: &mut CallContext<'_, '_>) {
         if self.state == State::PreparingRebalance {
             // The initial delay applies even if all known members have joined.
             if self.initial_rebalance.is_none() {
-                self.complete_join_if_all_have_joined(turn);
+                self.complete_join_if_all_have_joined(call);
             }
         } else {
-            self.prepare_rebalance(turn);
+            self.prepare_rebalance(call);
         }
     }
 
-    pub(super) fn complete_join_if_all_have_joined(&mut self, turn: &mut Turn<'_, '_>) {
+    pub(super) fn complete_join_if_all_have_joined(&mut self, call: &mut CallContext<'_, '_>) {
         if self.have_all_joined() {
-            self.complete_join(turn);
+            self.complete_join(call);
         }
     }
 
     /// Starts a rebalance, which requires all members to rejoin.
-    pub(super) fn prepare_rebalance(&mut self, turn: &mut Turn<'_, '_>) {
+    pub(super) fn prepare_rebalance(&mut self, call: &mut CallContext<'_, '_>) {
         if self.state == State::CompletingRebalance {
             for (id, member) in &mut self.members {
                 member.assignment = Box::default();
                 if let Some(key) = member.awaiting_sync.take() {
-                    turn.refuse_sync(key, ErrorCode::RebalanceInProgress);
-                    member.renew(turn, id);
+                    call.reject_sync(key, ErrorCode::RebalanceInProgress);
+                    member.renew_session(call, id);
                 }
             }
         }
         self.pending_sync.clear();
-        turn.cancel_timer(ClassicTimer::Sync);
+        call.cancel_timer(ClassicTimer::Sync);
         let is_initial = self.state == State::Empty;
-        self.enter(turn.cx, State::PreparingRebalance);
+        self.transition_to(call.cx, State::PreparingRebalance);
         if is_initial {
-            let delay_ms = unsigned(turn.cx.settings.initial_rebalance_delay_ms);
+            let delay_ms = non_negative_ms(call.cx.settings.initial_rebalance_delay_ms);
             let remaining_ms = self.rebalance_timeout_ms().saturating_sub(delay_ms);
             self.initial_rebalance = Some(InitialRebalance { delay_ms, remaining_ms, has_new_member: false });
-            turn.set_timer_in(ClassicTimer::Join, delay_ms);
+            call.set_timer_in(ClassicTimer::Join, delay_ms);
         } else if self.have_all_joined() {
-            self.complete_join(turn);
+            self.complete_join(call);
         } else {
-            turn.set_timer_in(ClassicTimer::Join, self.rebalance_timeout_ms());
+            call.set_timer_in(ClassicTimer::Join, self.rebalance_timeout_ms());
         }
     }
 
     /// Handles the join timer. Completes the join phase, unless the initial delay is extended because new
     /// members keep arriving.
-    pub(super) fn end_join(&mut self, turn: &mut Turn<'_, '_>) {
+    pub(super) fn expire_join(&mut self, call: &mut CallContext<'_, '_>) {
         if self.state != State::PreparingRebalance {
             return;
         }
         match &mut self.initial_rebalance {
             Some(initial) if initial.has_new_member && initial.remaining_ms > 0 => {
                 let delay_ms =
-                    unsigned(turn.cx.settings.initial_rebalance_delay_ms).min(initial.remaining_ms);
+                    non_negative_ms(call.cx.settings.initial_rebalance_delay_ms).min(initial.remaining_ms);
                 let remaining_ms = initial.remaining_ms.saturating_sub(initial.delay_ms);
                 *initial = InitialRebalance { delay_ms, remaining_ms, has_new_member: false };
-                turn.set_timer_in(ClassicTimer::Join, delay_ms);
+                call.set_timer_in(ClassicTimer::Join, delay_ms);
             }
-            _ => self.complete_join(turn),
+            _ => self.complete_join(call),
         }
     }
 
     /// Starts the next generation with the members that have rejoined and all static members.
-    fn complete_join(&mut self, turn: &mut Turn<'_, '_>) {
-        turn.cancel_timer(ClassicTimer::Join);
+    fn complete_join(&mut self, call: &mut CallContext<'_, '_>) {
+        call.cancel_timer(ClassicTimer::Join);
         let is_absent = |member: &Member| member.awaiting_join.is_none() && member.instance_id.is_none();
         let absent: Vec<Arc<str>> =
             self.members.iter().filter(|(_, member)| is_absent(member)).map(|(id, _)| id.clone()).collect();
         for id in &absent {
-            self.dismiss(turn, id);
+            self.evict(call, id);
         }
         if self.members.is_empty() {
             self.initial_rebalance = None;
-            let value = empty_value(self.protocol_type(), self.next_generation(), turn.cx.wall);
-            self.write(turn, group_record(turn.id, value));
+            let value = empty_value(self.protocol_type(), self.next_generation(), call.cx.wall);
+            self.write(call, group_record(call.id, value));
         } else if self.elect_joined_leader() {
             self.initial_rebalance = None;
-            self.begin_generation(turn);
+            self.begin_generation(call);
         } else {
             // Only static members remain, and none of them has rejoined yet.
-            turn.set_timer_in(ClassicTimer::Join, self.rebalance_timeout_ms());
+            call.set_timer_in(ClassicTimer::Join, self.rebalance_timeout_ms());
         }
     }
 
-    fn begin_generation(&mut self, turn: &mut Turn<'_, '_>) {
+    fn begin_generation(&mut self, call: &mut CallContext<'_, '_>) {
         self.generation = self.next_generation();
         self.protocol = self.select_protocol();
-        self.subscribed_topics = self.read_topics();
-        self.enter(turn.cx, State::CompletingRebalance);
+        self.subscribed_topics = self.compute_subscribed_topics();
+        self.transition_to(call.cx, State::CompletingRebalance);
         let ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
         for id in ids {
             let response = self.join_response(&id);
             if let Some(member) = self.members.get_mut(&id) {
                 if let Some(key) = member.awaiting_join.take() {
                     self.awaiting_join_count -= 1;
-                    turn.out.reply(key, GroupReply::JoinGroup(response));
+                    call.out.reply(key, GroupReply::JoinGroup(response));
                 }
                 member.is_new = false;
-                member.renew(turn, &id);
+                member.renew_session(call, &id);
             }
             self.pending_sync.insert(id);
         }
-        turn.set_timer_in(ClassicTimer::Sync, self.rebalance_timeout_ms());
+        call.set_timer_in(ClassicTimer::Sync, self.rebalance_timeout_ms());
     }
 
     fn next_generation(&self) -> i32 {

@@ -13,7 +13,7 @@ use klamm_protocol::records::{BATCH_HEADER_BYTES, BatchBuilder};
 use klamm_protocol::time::WallMs;
 use klamm_protocol::wire::{DecodeError, Decoder, Source, Structure};
 
-use super::member::{Member, text};
+use super::member::{Member, wire_str};
 use super::{ClassicGroup, State};
 use crate::group::record::GroupRecord;
 use crate::record::Codec;
@@ -22,11 +22,11 @@ use crate::record::Codec;
 const NO_TIMESTAMP: i64 = -1;
 
 pub(super) fn group_record(id: &str, value: GroupMetadataValue) -> GroupRecord {
-    GroupRecord::GroupMetadata(GroupMetadataKey { group: text(id) }, Some(value))
+    GroupRecord::GroupMetadata(GroupMetadataKey { group: wire_str(id) }, Some(value))
 }
 
 /// Returns whether `record` fits in a batch of `bytes_max` bytes.
-pub(super) fn fits_a_batch(record: &GroupRecord, bytes_max: usize) -> bool {
+pub(super) fn fits_in_batch(record: &GroupRecord, bytes_max: usize) -> bool {
     record.encode().is_ok_and(|(key, value)| {
         BATCH_HEADER_BYTES + BatchBuilder::record_bytes_max(Some(&key), value.as_deref(), &[]) <= bytes_max
     })
@@ -35,7 +35,7 @@ pub(super) fn fits_a_batch(record: &GroupRecord, bytes_max: usize) -> bool {
 /// Returns the record value for a group without members.
 pub(super) fn empty_value(protocol_type: &str, generation: i32, since: WallMs) -> GroupMetadataValue {
     GroupMetadataValue {
-        protocol_type: text(protocol_type),
+        protocol_type: wire_str(protocol_type),
         generation,
         protocol: None,
         leader: None,
@@ -52,10 +52,10 @@ impl ClassicGroup {
             member.to_record(id, protocol, assignments.get(&**id).copied().unwrap_or_default())
         });
         GroupMetadataValue {
-            protocol_type: text(self.protocol_type()),
+            protocol_type: wire_str(self.protocol_type()),
             generation: self.generation,
-            protocol: self.protocol.as_deref().map(text),
-            leader: self.leader.as_deref().map(text),
+            protocol: self.protocol.as_deref().map(wire_str),
+            leader: self.leader.as_deref().map(wire_str),
             current_state_timestamp: self.state_since.unwrap_or(NO_TIMESTAMP),
             members: members.collect(),
         }
@@ -69,36 +69,36 @@ impl ClassicGroup {
             return;
         }
         let protocol = value.protocol.as_deref().unwrap_or_default();
-        let mut before = std::mem::take(&mut self.members);
+        let mut previous_members = std::mem::take(&mut self.members);
         self.static_members.clear();
-        self.supporters.clear();
+        self.supported_protocols.clear();
         self.awaiting_join_count = 0;
         for record in &value.members {
             let mut member = Member::from_record(record, protocol);
-            let id: Arc<str> = match before.remove_entry(&*record.member_id) {
-                Some((id, known)) => {
-                    member.continue_from(known, protocol);
+            let id: Arc<str> = match previous_members.remove_entry(&*record.member_id) {
+                Some((id, previous)) => {
+                    member.inherit_soft_state(previous, protocol);
                     id
                 }
                 None => record.member_id.as_str().into(),
             };
             self.insert(&id, member, &value.protocol_type);
         }
-        let some = |text: &str| (!text.is_empty()).then(|| text.into());
+        let non_empty = |text: &str| (!text.is_empty()).then(|| text.into());
         self.state = if self.members.is_empty() { State::Empty } else { State::Stable };
         self.state_since = Some(value.current_state_timestamp).filter(|since| *since != NO_TIMESTAMP);
         self.generation = value.generation;
-        self.protocol_type = some(&value.protocol_type);
-        self.protocol = value.protocol.as_deref().and_then(some);
+        self.protocol_type = non_empty(&value.protocol_type);
+        self.protocol = value.protocol.as_deref().and_then(non_empty);
         let leader = value.leader.as_deref().and_then(|leader| self.members.get_key_value(leader));
         self.leader = leader.map(|(id, _)| id.clone());
-        self.subscribed_topics = self.read_topics();
+        self.subscribed_topics = self.compute_subscribed_topics();
     }
 
     /// Returns the topics that the members subscribe to, or `None` if they cannot be determined or the
     /// members are not consumers.
-    pub(super) fn read_topics(&self) -> Option<BTreeSet<Box<str>>> {
-        if !self.is_of_consumers() {
+    pub(super) fn compute_subscribed_topics(&self) -> Option<BTreeSet<Box<str>>> {
+        if !self.uses_consumer_protocol() {
             return None;
         }
         let mut topics = BTreeSet::new();

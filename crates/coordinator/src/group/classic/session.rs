@@ -11,7 +11,7 @@ use klamm_protocol::messages::leave_group::{
     LeaveGroupRequest, LeaveGroupResponse, MemberIdentity, MemberResponse,
 };
 
-use super::{ClassicGroup, State, Turn};
+use super::{CallContext, ClassicGroup, State};
 use crate::group::{Group, GroupCoordinator, GroupCtx, GroupOutcome};
 
 impl GroupCoordinator {
@@ -25,8 +25,8 @@ impl GroupCoordinator {
             ErrorCode::InvalidGroupId
         } else if let Some(Group::Consumer(_)) = self.groups.get(&*request.group_id) {
             return self.heartbeat_consumer_group(cx, request, out);
-        } else if let Some((id, group)) = self.classic(&request.group_id) {
-            group.heartbeat(&mut Turn { cx, id: &id, out }, request)
+        } else if let Some((id, group)) = self.classic_group_mut(&request.group_id) {
+            group.heartbeat(&mut CallContext { cx, id: &id, out }, request)
         } else {
             ErrorCode::UnknownMemberId
         };
@@ -46,8 +46,8 @@ impl GroupCoordinator {
         if let Some(Group::Consumer(_)) = self.groups.get(&*request.group_id) {
             return self.leave_consumer_group(cx, request, out);
         }
-        let errors = match self.classic(&request.group_id) {
-            Some((id, group)) => group.leave(&mut Turn { cx, id: &id, out }, &request.members),
+        let errors = match self.classic_group_mut(&request.group_id) {
+            Some((id, group)) => group.leave(&mut CallContext { cx, id: &id, out }, &request.members),
             None => vec![ErrorCode::UnknownMemberId; request.members.len()],
         };
         let members = request.members.iter().zip(errors).map(|(member, error)| MemberResponse {
@@ -60,7 +60,7 @@ impl GroupCoordinator {
 }
 
 impl ClassicGroup {
-    fn heartbeat(&mut self, turn: &mut Turn<'_, '_>, request: &HeartbeatRequest) -> ErrorCode {
+    fn heartbeat(&mut self, call: &mut CallContext<'_, '_>, request: &HeartbeatRequest) -> ErrorCode {
         let id: &str = &request.member_id;
         if let Err(error) = self.validate_member(id, request.group_instance_id.as_deref()) {
             return error;
@@ -69,7 +69,7 @@ impl ClassicGroup {
             return ErrorCode::IllegalGeneration;
         }
         if let Some((id, member)) = self.member_mut(id) {
-            member.renew(turn, &id);
+            member.renew_session(call, &id);
         }
         match self.state {
             State::PreparingRebalance => ErrorCode::RebalanceInProgress,
@@ -77,43 +77,47 @@ impl ClassicGroup {
         }
     }
 
-    fn leave(&mut self, turn: &mut Turn<'_, '_>, members: &[MemberIdentity]) -> Vec<ErrorCode> {
-        let results: Vec<_> = members.iter().map(|member| self.leave_one(turn, member)).collect();
+    fn leave(&mut self, call: &mut CallContext<'_, '_>, members: &[MemberIdentity]) -> Vec<ErrorCode> {
+        let results: Vec<_> = members.iter().map(|member| self.leave_one(call, member)).collect();
         if results.iter().any(Result::is_ok) && self.state != State::Empty {
-            self.rebalance_or_complete(turn);
+            self.rebalance_or_complete(call);
         }
         results.into_iter().map(|result| result.err().unwrap_or(ErrorCode::None)).collect()
     }
 
-    fn leave_one(&mut self, turn: &mut Turn<'_, '_>, member: &MemberIdentity) -> Result<(), ErrorCode> {
+    fn leave_one(
+        &mut self,
+        call: &mut CallContext<'_, '_>,
+        member: &MemberIdentity,
+    ) -> Result<(), ErrorCode> {
         let instance_id = member.group_instance_id.as_deref();
         let id: Arc<str> = if member.member_id.is_empty() {
-            let known = instance_id.and_then(|instance_id| self.static_members.get(instance_id));
-            known.ok_or(ErrorCode::UnknownMemberId)?.clone()
+            let static_member_id = instance_id.and_then(|instance_id| self.static_members.get(instance_id));
+            static_member_id.ok_or(ErrorCode::UnknownMemberId)?.clone()
         } else {
             if !self.pending_join.contains(&*member.member_id) {
                 self.validate_member(&member.member_id, instance_id)?;
             }
             member.member_id.as_str().into()
         };
-        self.dismiss(turn, &id);
+        self.evict(call, &id);
         Ok(())
     }
 
     /// Handles the session timer of a member or of a pending member id.
-    pub(super) fn expire_session(&mut self, turn: &mut Turn<'_, '_>, id: &Arc<str>) {
-        let is_over = match self.members.get_mut(id) {
-            Some(member) => member.is_expired(turn, id),
+    pub(super) fn expire_session(&mut self, call: &mut CallContext<'_, '_>, id: &Arc<str>) {
+        let is_expired = match self.members.get_mut(id) {
+            Some(member) => member.is_expired(call, id),
             None => self.pending_join.contains(id),
         };
-        if !is_over {
+        if !is_expired {
             return;
         }
         let was_member = self.members.contains_key(id);
-        self.dismiss(turn, id);
+        self.evict(call, id);
         match self.state {
-            State::PreparingRebalance => self.complete_join_if_all_have_joined(turn),
-            State::CompletingRebalance | State::Stable if was_member => self.prepare_rebalance(turn),
+            State::PreparingRebalance => self.complete_join_if_all_have_joined(call),
+            State::CompletingRebalance | State::Stable if was_member => self.prepare_rebalance(call),
             _ => {}
         }
     }

@@ -13,8 +13,8 @@ use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAss
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
-use super::record::{fits_a_batch, group_record};
-use super::{ClassicGroup, ClassicTimer, State, Turn};
+use super::record::{fits_in_batch, group_record};
+use super::{CallContext, ClassicGroup, ClassicTimer, State};
 use crate::contract::ReplyKey;
 use crate::group::{Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupReply};
 
@@ -30,8 +30,8 @@ impl GroupCoordinator {
             Err(ErrorCode::InvalidGroupId)
         } else if let Some(Group::Consumer(_)) = self.groups.get(&*request.group_id) {
             return self.sync_consumer_group(cx, key, request, out);
-        } else if let Some((id, group)) = self.classic(&request.group_id) {
-            group.sync(&mut Turn { cx, id: &id, out }, key, request)
+        } else if let Some((id, group)) = self.classic_group_mut(&request.group_id) {
+            group.sync(&mut CallContext { cx, id: &id, out }, key, request)
         } else {
             Err(ErrorCode::UnknownMemberId)
         };
@@ -45,7 +45,7 @@ impl GroupCoordinator {
 impl ClassicGroup {
     fn sync(
         &mut self,
-        turn: &mut Turn<'_, '_>,
+        call: &mut CallContext<'_, '_>,
         key: ReplyKey,
         request: &SyncGroupRequest,
     ) -> Result<(), ErrorCode> {
@@ -54,8 +54,11 @@ impl ClassicGroup {
         if request.generation_id != self.generation {
             return Err(ErrorCode::IllegalGeneration);
         }
-        let differs = |said: &Option<WireStr>, known: &Option<Arc<str>>| {
-            said.as_deref().zip(known.as_deref()).is_some_and(|(said, known)| said != known)
+        let differs = |requested: &Option<WireStr>, current: &Option<Arc<str>>| {
+            requested
+                .as_deref()
+                .zip(current.as_deref())
+                .is_some_and(|(requested, current)| requested != current)
         };
         if differs(&request.protocol_type, &self.protocol_type)
             || differs(&request.protocol_name, &self.protocol)
@@ -66,20 +69,20 @@ impl ClassicGroup {
             State::Empty => Err(ErrorCode::UnknownMemberId),
             State::PreparingRebalance => Err(ErrorCode::RebalanceInProgress),
             State::CompletingRebalance => {
-                self.note_sync(turn, id);
+                self.mark_synced(call, id);
                 let member = self.members.get_mut(id).ok_or(ErrorCode::UnknownMemberId)?;
                 if let Some(earlier) = member.awaiting_sync.replace(key) {
-                    turn.refuse_sync(earlier, ErrorCode::RebalanceInProgress);
+                    call.reject_sync(earlier, ErrorCode::RebalanceInProgress);
                 }
                 if self.is_leader(id) {
-                    self.assign(turn, &request.assignments);
+                    self.assign(call, &request.assignments);
                 }
                 Ok(())
             }
             State::Stable => {
-                self.note_sync(turn, id);
+                self.mark_synced(call, id);
                 let member = self.members.get(id).ok_or(ErrorCode::UnknownMemberId)?;
-                turn.out.reply(key, GroupReply::SyncGroup(self.sync_response(&member.assignment)));
+                call.out.reply(key, GroupReply::SyncGroup(self.sync_response(&member.assignment)));
                 Ok(())
             }
         }
@@ -87,16 +90,16 @@ impl ClassicGroup {
 
     /// Writes the assignment and responds to the waiting members. Members that the leader omitted get an
     /// empty assignment.
-    fn assign(&mut self, turn: &mut Turn<'_, '_>, assignments: &[SyncGroupRequestAssignment]) {
+    fn assign(&mut self, call: &mut CallContext<'_, '_>, assignments: &[SyncGroupRequestAssignment]) {
         let by_member: BTreeMap<&str, &[u8]> = assignments
             .iter()
             .map(|assignment| (assignment.member_id.as_str(), &*assignment.assignment))
             .collect_ordered();
-        let record = group_record(turn.id, self.to_value(&by_member));
-        if !fits_a_batch(&record, turn.cx.batch_bytes_max) {
-            return self.refuse_assignments(turn);
+        let record = group_record(call.id, self.to_value(&by_member));
+        if !fits_in_batch(&record, call.cx.batch_bytes_max) {
+            return self.reject_assignments(call);
         }
-        self.write(turn, record);
+        self.write(call, record);
         let waiting: Vec<_> = self
             .members
             .iter_mut()
@@ -104,40 +107,40 @@ impl ClassicGroup {
             .collect();
         for (id, key) in waiting {
             let assignment = by_member.get(&*id).copied().unwrap_or_default();
-            turn.out.reply(key, GroupReply::SyncGroup(self.sync_response(assignment)));
+            call.out.reply(key, GroupReply::SyncGroup(self.sync_response(assignment)));
             if let Some(member) = self.members.get_mut(&id) {
-                member.renew(turn, &id);
+                member.renew_session(call, &id);
             }
         }
     }
 
     /// Fails the pending SyncGroup requests and starts another rebalance, because the assignment and the
     /// member metadata together are too large for the topic.
-    fn refuse_assignments(&mut self, turn: &mut Turn<'_, '_>) {
+    fn reject_assignments(&mut self, call: &mut CallContext<'_, '_>) {
         for (id, member) in &mut self.members {
             if let Some(key) = member.awaiting_sync.take() {
-                turn.refuse_sync(key, ErrorCode::UnknownServerError);
-                member.renew(turn, id);
+                call.reject_sync(key, ErrorCode::UnknownServerError);
+                member.renew_session(call, id);
             }
         }
-        self.prepare_rebalance(turn);
+        self.prepare_rebalance(call);
     }
 
-    fn note_sync(&mut self, turn: &mut Turn<'_, '_>, id: &str) {
+    fn mark_synced(&mut self, call: &mut CallContext<'_, '_>, id: &str) {
         if self.pending_sync.remove(id) && self.pending_sync.is_empty() {
-            turn.cancel_timer(ClassicTimer::Sync);
+            call.cancel_timer(ClassicTimer::Sync);
         }
     }
 
     /// Handles the sync timer: members that have not requested their assignment are considered dead.
-    pub(super) fn expire_sync(&mut self, turn: &mut Turn<'_, '_>) {
-        let is_awaited = matches!(self.state, State::CompletingRebalance | State::Stable);
-        if !is_awaited || self.pending_sync.is_empty() {
+    pub(super) fn expire_sync(&mut self, call: &mut CallContext<'_, '_>) {
+        let expects_sync = matches!(self.state, State::CompletingRebalance | State::Stable);
+        if !expects_sync || self.pending_sync.is_empty() {
             return;
         }
         for id in std::mem::take(&mut self.pending_sync) {
-            self.dismiss(turn, &id);
+            self.evict(call, &id);
         }
-        self.prepare_rebalance(turn);
+        self.prepare_rebalance(call);
     }
 }

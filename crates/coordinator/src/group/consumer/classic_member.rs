@@ -21,13 +21,13 @@ use klamm_protocol::wire::WireStr;
 
 use super::super::settings::MigrationPolicy;
 use super::super::{Client, Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupReply, GroupTimer};
-use super::configs::Configs;
+use super::configs::ConsumerGroupConfig;
 use super::group::ConsumerGroup;
-use super::heartbeat::Visit;
+use super::heartbeat::RequestContext;
 use super::member::{ClassicMember, Member, MemberState};
 use super::request::NO_TIMEOUT;
-use super::target::Updated;
-use super::{ConsumerTimer, Refusal, embedded, migration, new_member_id, records, set_timer};
+use super::target::MemberUpdate;
+use super::{ConsumerTimer, Rejection, embedded, migration, new_member_id, records, set_timer};
 use crate::contract::ReplyKey;
 
 /// The first JoinGroup version in which a dynamic member must rejoin with the member id it was given.
@@ -44,14 +44,14 @@ impl GroupCoordinator {
         client: &Client,
         out: &mut GroupOutcome,
     ) {
-        let records = out.records.len();
-        let timers = out.timers.len();
+        let records_len = out.records.len();
+        let timers_len = out.timers.len();
         let joined = self.join_classic_member(cx, request, version, client, out);
-        let response = joined.unwrap_or_else(|refusal| {
-            out.records.truncate(records);
-            out.timers.truncate(timers);
-            self.forget_checked_topics(&request.group_id);
-            JoinGroupResponse { error_code: refusal.error.code(), ..Default::default() }
+        let response = joined.unwrap_or_else(|rejection| {
+            out.records.truncate(records_len);
+            out.timers.truncate(timers_len);
+            self.request_metadata_refresh(&request.group_id);
+            JoinGroupResponse { error_code: rejection.error.code(), ..Default::default() }
         });
         out.reply(key, GroupReply::JoinGroup(response));
     }
@@ -77,7 +77,7 @@ impl GroupCoordinator {
         request: &HeartbeatRequest,
         out: &mut GroupOutcome,
     ) -> HeartbeatResponse {
-        let error = self.beat_classic_member(cx, request, out).err().unwrap_or_default();
+        let error = self.heartbeat_classic_member(cx, request, out).err().unwrap_or_default();
         HeartbeatResponse { error_code: error.code(), ..Default::default() }
     }
 
@@ -98,7 +98,7 @@ impl GroupCoordinator {
         let mut leaving = BTreeSet::new();
         let mut members = Vec::with_capacity(request.members.len());
         for identity in &request.members {
-            let found = match identity.group_instance_id.as_deref() {
+            let entry = match identity.group_instance_id.as_deref() {
                 None => group.member_entry(&identity.member_id).ok_or(ErrorCode::UnknownMemberId),
                 // An administrator can identify a static member without its member id.
                 Some(instance_id) => match group.static_member(instance_id) {
@@ -106,16 +106,16 @@ impl GroupCoordinator {
                     Some((owner, _)) if !identity.member_id.is_empty() && **owner != *identity.member_id => {
                         Err(ErrorCode::FencedInstanceId)
                     }
-                    Some(found) => Ok(found),
+                    Some(entry) => Ok(entry),
                 },
             };
             members.push(MemberResponse {
                 member_id: records::wire(&identity.member_id),
                 group_instance_id: identity.group_instance_id.as_deref().map(records::wire),
-                error_code: found.err().unwrap_or_default().code(),
+                error_code: entry.err().unwrap_or_default().code(),
                 ..Default::default()
             });
-            leaving.extend(found.ok().map(|(member_id, _)| member_id.clone()));
+            leaving.extend(entry.ok().map(|(member_id, _)| member_id.clone()));
         }
         self.fence_members(cx, &id, &leaving, out);
         LeaveGroupResponse { members, ..Default::default() }
@@ -128,28 +128,28 @@ impl GroupCoordinator {
         version: i16,
         client: &Client,
         out: &mut GroupOutcome,
-    ) -> Result<JoinGroupResponse, Refusal> {
+    ) -> Result<JoinGroupResponse, Rejection> {
         let Some((id, Group::Consumer(_))) = self.groups.get_key_value(&*request.group_id) else {
-            return Err(Refusal::not_a_consumer_group(&request.group_id));
+            return Err(Rejection::not_a_consumer_group(&request.group_id));
         };
         let id = id.clone();
         let Some(Group::Consumer(group)) = self.groups.get_mut(&id) else {
-            return Err(Refusal::not_a_consumer_group(&id));
+            return Err(Rejection::not_a_consumer_group(&id));
         };
-        let inconsistent = |message: &str| Refusal::new(ErrorCode::InconsistentGroupProtocol, message);
+        let inconsistent = |message: &str| Rejection::new(ErrorCode::InconsistentGroupProtocol, message);
         if cx.settings.consumer.migration_policy == MigrationPolicy::Disabled {
             return Err(inconsistent("The group migration is disabled."));
         }
         let is_unknown = request.member_id.is_empty();
         let member_id = match group.member_entry(&request.member_id) {
-            Some((known, _)) => known.clone(),
+            Some((existing_id, _)) => existing_id.clone(),
             None if is_unknown => new_member_id(cx),
             None => Arc::from(&*request.member_id),
         };
-        let configs = Configs::of(cx, &id);
-        let mut visit = Visit { cx, id: &id, configs: &configs, topics: &mut self.topics, out };
-        visit.throw_if_full(group, &member_id, request.group_instance_id.as_deref())?;
-        if !knows_common_protocol(group, request) {
+        let configs = ConsumerGroupConfig::for_group(cx, &id);
+        let mut context = RequestContext { cx, id: &id, configs: &configs, topics: &mut self.topics, out };
+        context.check_capacity(group, &member_id, request.group_instance_id.as_deref())?;
+        if !supports_common_protocol(group, request) {
             return Err(inconsistent("The member's protocols are not supported."));
         }
         let instance_id = request.group_instance_id.as_deref();
@@ -162,17 +162,17 @@ impl GroupCoordinator {
         }
         let owner = instance_id.and_then(|id| group.static_member(id));
         let (old, is_new) = match (instance_id, owner) {
-            (Some(instance_id), None) if !is_unknown => return Err(Refusal::unknown_instance(instance_id)),
+            (Some(instance_id), None) if !is_unknown => return Err(Rejection::unknown_instance(instance_id)),
             (Some(instance_id), Some((owner, _))) if !is_unknown && *owner != member_id => {
-                return Err(Refusal::fenced_instance(&member_id, instance_id, owner));
+                return Err(Rejection::fenced_instance(&member_id, instance_id, owner));
             }
             (Some(_), Some((owner_id, owner))) if is_unknown => {
-                (visit.replace(group, owner_id, owner, &member_id), false)
+                (context.replace(group, owner_id, owner, &member_id), false)
             }
             _ => (group.member(&member_id).cloned().unwrap_or_default(), group.member(&member_id).is_none()),
         };
         let downgraded = owner
-            .filter(|(_, owner)| migration::may_downgrade_with(cx, group, owner))
+            .filter(|(_, owner)| migration::can_downgrade_on_replace(cx, group, owner))
             .map(|(owner_id, _)| owner_id.clone());
         let subscription = embedded::subscription(&request.protocols[0].metadata).map_err(|_| {
             inconsistent("Malformed embedded consumer protocol in subscription deserialization.")
@@ -181,21 +181,22 @@ impl GroupCoordinator {
         let rebalance_timeout_ms =
             if version == 0 { request.session_timeout_ms } else { request.rebalance_timeout_ms };
         let updated = updated_member(&old, request, &subscription, rebalance_timeout_ms, client);
-        let seen = (!is_new).then_some(&old);
-        let (epoch, has_changed) = visit.subscribe(group, &member_id, &old, seen, &updated)?;
+        let existing = (!is_new).then_some(&old);
+        let (epoch, has_changed) =
+            context.update_subscription(group, &member_id, &old, existing, &updated)?;
         let owned = embedded::owned(cx.image, &subscription);
         let updated = match &downgraded {
             None => {
-                let now = Updated { id: &member_id, old: seen, member: &updated };
-                let target = visit.target(group, now, epoch);
-                visit.lead(group, &member_id, updated, &target, has_changed, Some(&owned))?
+                let update = MemberUpdate { id: &member_id, old: existing, member: &updated };
+                let target = context.target(group, update, epoch);
+                context.reconcile(group, &member_id, updated, &target, has_changed, Some(&owned))?
             }
             // The member has to rejoin anyway, so skip reconciliation.
             Some(_) if group.assignment_epoch < epoch => updated,
             Some(_) => {
-                let now = Updated { id: &member_id, old: seen, member: &updated };
-                let target = visit.target(group, now, group.assignment_epoch);
-                visit.lead(group, &member_id, updated, &target, has_changed, Some(&owned))?
+                let update = MemberUpdate { id: &member_id, old: existing, member: &updated };
+                let target = context.target(group, update, group.assignment_epoch);
+                context.reconcile(group, &member_id, updated, &target, has_changed, Some(&owned))?
             }
         };
         let response = JoinGroupResponse {
@@ -211,11 +212,11 @@ impl GroupCoordinator {
             Some(old_id) => {
                 let must_rebalance = group.assignment_epoch < epoch;
                 let replaced = (&*old_id, &*member_id, &updated);
-                migration::downgrade_with(cx, &id, group, replaced, must_rebalance, out)?;
+                migration::downgrade_on_replace(cx, &id, group, replaced, must_rebalance, out)?;
             }
             None => {
                 let session_timeout_ms = u64::try_from(request.session_timeout_ms).unwrap_or(0);
-                group.soft.touch(cx, &id, &member_id, session_timeout_ms, out);
+                group.soft.renew_session(cx, &id, &member_id, session_timeout_ms, out);
                 set_timer(cx, &id, ConsumerTimer::Sync(member_id), rebalance_timeout_ms, out);
             }
         }
@@ -229,32 +230,34 @@ impl GroupCoordinator {
         out: &mut GroupOutcome,
     ) -> Result<SyncGroupResponse, ErrorCode> {
         let instance_id = request.group_instance_id.as_deref();
-        let mut found = self.classic_member(&request.group_id, &request.member_id, instance_id)?;
-        if found.member.member_epoch != request.generation_id {
+        let mut lookup = self.classic_member(&request.group_id, &request.member_id, instance_id)?;
+        if lookup.member.member_epoch != request.generation_id {
             return Err(ErrorCode::IllegalGeneration);
         }
         let (protocol, metadata) =
-            found.classic.protocols.first().ok_or(ErrorCode::InconsistentGroupProtocol)?;
-        let is_other = |said: Option<&str>, known: &str| said.is_some_and(|said| said != known);
-        if is_other(request.protocol_type.as_deref(), embedded::PROTOCOL_TYPE)
-            || is_other(request.protocol_name.as_deref(), protocol)
+            lookup.classic.protocols.first().ok_or(ErrorCode::InconsistentGroupProtocol)?;
+        let differs = |requested: Option<&str>, expected: &str| {
+            requested.is_some_and(|requested| requested != expected)
+        };
+        if differs(request.protocol_type.as_deref(), embedded::PROTOCOL_TYPE)
+            || differs(request.protocol_name.as_deref(), protocol)
         {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
         // A member that still has partitions to revoke has already joined, and is required to rejoin once it
         // has revoked them.
-        let is_behind = found.group.assignment_epoch > found.member.member_epoch;
-        if is_behind && found.member.state != MemberState::UnrevokedPartitions {
-            found.ask_to_join(cx, out);
+        let is_behind = lookup.group.assignment_epoch > lookup.member.member_epoch;
+        if is_behind && lookup.member.state != MemberState::UnrevokedPartitions {
+            lookup.require_rejoin(cx, out);
             return Err(ErrorCode::RebalanceInProgress);
         }
-        let assigned = found.member.assigned.iter();
+        let assigned = lookup.member.assigned.iter();
         let assigned = assigned.map(|(id, of)| (*id, of.keys().copied().collect_ordered())).collect_ordered();
         let assignment = embedded::assignment_for(cx.image, metadata, &assigned)
             .map_err(|_| ErrorCode::UnknownServerError)?;
-        let timer = ConsumerTimer::Sync(found.member_id.clone());
-        out.cancel_timer(GroupTimer::Consumer(found.id.clone(), timer));
-        found.touch(cx, out);
+        let timer = ConsumerTimer::Sync(lookup.member_id.clone());
+        out.cancel_timer(GroupTimer::Consumer(lookup.id.clone(), timer));
+        lookup.renew_session(cx, out);
         Ok(SyncGroupResponse {
             protocol_type: request.protocol_type.as_deref().map(records::wire),
             protocol_name: request.protocol_name.as_deref().map(records::wire),
@@ -263,32 +266,32 @@ impl GroupCoordinator {
         })
     }
 
-    fn beat_classic_member(
+    fn heartbeat_classic_member(
         &mut self,
         cx: &GroupCtx<'_>,
         request: &HeartbeatRequest,
         out: &mut GroupOutcome,
     ) -> Result<(), ErrorCode> {
         let instance_id = request.group_instance_id.as_deref();
-        let mut found = self.classic_member(&request.group_id, &request.member_id, instance_id)?;
-        if found.member.member_epoch != request.generation_id {
+        let mut lookup = self.classic_member(&request.group_id, &request.member_id, instance_id)?;
+        if lookup.member.member_epoch != request.generation_id {
             return Err(ErrorCode::IllegalGeneration);
         }
-        found.touch(cx, out);
-        let group = &found.group;
+        lookup.renew_session(cx, out);
+        let group = &lookup.group;
         // No member uses the consumer protocol, so a classic member must rejoin to trigger the computation of
         // the assignment.
         let is_unassigned =
             group.epoch > group.assignment_epoch && group.classic_count() == group.members().len();
-        let has_step = is_unassigned
-            || found.member.member_epoch < group.assignment_epoch
-            || match found.member.state {
+        let must_rejoin = is_unassigned
+            || lookup.member.member_epoch < group.assignment_epoch
+            || match lookup.member.state {
                 MemberState::UnrevokedPartitions => true,
-                MemberState::UnreleasedPartitions => !found.waits_for_others(),
+                MemberState::UnreleasedPartitions => !lookup.waits_on_unreleased_partition(),
                 MemberState::Stable | MemberState::Unknown(_) => false,
             };
-        if has_step {
-            found.ask_to_join(cx, out);
+        if must_rejoin {
+            lookup.require_rejoin(cx, out);
             return Err(ErrorCode::RebalanceInProgress);
         }
         Ok(())
@@ -299,28 +302,28 @@ impl GroupCoordinator {
         group_id: &str,
         member_id: &str,
         instance_id: Option<&str>,
-    ) -> Result<Found<'_>, ErrorCode> {
+    ) -> Result<ClassicMemberLookup<'_>, ErrorCode> {
         let id = self.groups.get_key_value(group_id).ok_or(ErrorCode::UnknownMemberId)?.0.clone();
         let Some(Group::Consumer(group)) = self.groups.get_mut(group_id) else {
             return Err(ErrorCode::UnknownMemberId);
         };
-        let found = match instance_id {
+        let entry = match instance_id {
             None => group.member_entry(member_id),
             Some(instance_id) => group.static_member(instance_id),
         };
-        let (owner_id, member) = found.ok_or(ErrorCode::UnknownMemberId)?;
+        let (owner_id, member) = entry.ok_or(ErrorCode::UnknownMemberId)?;
         if **owner_id != *member_id {
             return Err(ErrorCode::FencedInstanceId);
         }
         let member_id = owner_id.clone();
         let member = member.clone();
         let classic = member.classic.clone().ok_or(ErrorCode::UnknownMemberId)?;
-        Ok(Found { id, group, member_id, member, classic })
+        Ok(ClassicMemberLookup { id, group, member_id, member, classic })
     }
 }
 
 /// A classic member together with its group.
-struct Found<'a> {
+struct ClassicMemberLookup<'a> {
     id: Arc<str>,
     group: &'a mut ConsumerGroup,
     member_id: Arc<str>,
@@ -328,15 +331,15 @@ struct Found<'a> {
     classic: Arc<ClassicMember>,
 }
 
-impl Found<'_> {
-    fn touch(&mut self, cx: &GroupCtx<'_>, out: &mut GroupOutcome) {
+impl ClassicMemberLookup<'_> {
+    fn renew_session(&mut self, cx: &GroupCtx<'_>, out: &mut GroupOutcome) {
         let timeout_ms = u64::try_from(self.classic.session_timeout_ms).unwrap_or(0);
-        self.group.soft.touch(cx, &self.id, &self.member_id, timeout_ms, out);
+        self.group.soft.renew_session(cx, &self.id, &self.member_id, timeout_ms, out);
     }
 
     /// Starts the join timer. The member must rejoin within its rebalance timeout, counted from the first
     /// time it is required to.
-    fn ask_to_join(&mut self, cx: &GroupCtx<'_>, out: &mut GroupOutcome) {
+    fn require_rejoin(&mut self, cx: &GroupCtx<'_>, out: &mut GroupOutcome) {
         if self.group.soft.joining.insert(self.member_id.clone()) {
             let timer = ConsumerTimer::Join(self.member_id.clone());
             set_timer(cx, &self.id, timer, self.member.rebalance_timeout_ms, out);
@@ -344,7 +347,7 @@ impl Found<'_> {
     }
 
     /// Returns whether other members still hold partitions in this member's target assignment.
-    fn waits_for_others(&self) -> bool {
+    fn waits_on_unreleased_partition(&self) -> bool {
         let target = self.group.targets().get(&self.member_id);
         target.into_iter().flatten().any(|(topic, partitions)| {
             let own = self.member.assigned.get(topic);
@@ -356,8 +359,8 @@ impl Found<'_> {
 }
 
 /// Returns whether all classic members support one of the request's protocols.
-fn knows_common_protocol(group: &ConsumerGroup, request: &JoinGroupRequest) -> bool {
-    let is_common = |name: &str| group.classic_protocols().of(name) == group.classic_count();
+fn supports_common_protocol(group: &ConsumerGroup, request: &JoinGroupRequest) -> bool {
+    let is_common = |name: &str| group.classic_protocols().count(name) == group.classic_count();
     request.protocol_type == embedded::PROTOCOL_TYPE
         && request.protocols.iter().any(|protocol| is_common(&protocol.name))
 }

@@ -2,26 +2,26 @@
 
 use std::sync::Arc;
 
-use klamm_cluster::config::group_number;
+use klamm_cluster::config::clamped_group_override;
 use klamm_cluster::image::{ConfigResource, ConfigResourceType};
 
 use super::super::GroupCtx;
 
 /// The configuration values of one group. Durations are in milliseconds.
-pub(super) struct Configs {
+pub(super) struct ConsumerGroupConfig {
     pub session_timeout_ms: u64,
     pub heartbeat_interval_ms: i32,
     pub assignment_interval_ms: i32,
 }
 
-impl Configs {
+impl ConsumerGroupConfig {
     /// Looks up the configuration of the group `id`.
-    pub fn of(cx: &GroupCtx<'_>, id: &Arc<str>) -> Self {
+    pub fn for_group(cx: &GroupCtx<'_>, id: &Arc<str>) -> Self {
         let broker = &cx.settings.consumer;
         let own = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone()));
-        let number = |name, otherwise: i32| {
-            let own = own.and_then(|own| group_number(own, name, &cx.settings.layers));
-            own.map_or(otherwise, |own| i32::try_from(own).unwrap_or(i32::MAX))
+        let number = |name, default: i32| {
+            let own = own.and_then(|own| clamped_group_override(own, name, &cx.settings.layers));
+            own.map_or(default, |own| i32::try_from(own).unwrap_or(i32::MAX))
         };
         let session_timeout_ms = number("consumer.session.timeout.ms", broker.session_timeout_ms);
         Self {

@@ -12,7 +12,7 @@ use klamm_protocol::messages::consumer_group_describe::{
 use klamm_protocol::wire::WireStr;
 
 use super::super::{Group, GroupCoordinator, GroupCtx};
-use super::Refusal;
+use super::Rejection;
 use super::group::ConsumerGroup;
 use super::member::Member;
 use super::records::wire;
@@ -23,22 +23,22 @@ const CONSUMER_MEMBER: i8 = 1;
 
 impl GroupCoordinator {
     pub(in super::super) fn describe_consumer(&self, cx: &GroupCtx<'_>, id: &str) -> DescribedGroup {
-        let refusal = match self.groups.get(id) {
+        let rejection = match self.groups.get(id) {
             Some(Group::Consumer(group)) => return describe(cx, id, group),
-            Some(_) => Refusal::not_a_consumer_group(id),
-            None => Refusal::group_not_found(id),
+            Some(_) => Rejection::not_a_consumer_group(id),
+            None => Rejection::group_not_found(id),
         };
         DescribedGroup {
             group_id: wire(id),
-            error_code: refusal.error.code(),
-            error_message: Some(WireStr::from(refusal.message)),
+            error_code: rejection.error.code(),
+            error_message: Some(WireStr::from(rejection.message)),
             ..Default::default()
         }
     }
 }
 
 fn describe(cx: &GroupCtx<'_>, id: &str, group: &ConsumerGroup) -> DescribedGroup {
-    let assignor = preferred(&cx.settings.consumer.assignors, |name| group.assignors().of(name));
+    let assignor = preferred(&cx.settings.consumer.assignors, |name| group.assignors().count(name));
     let members = group.members().iter();
     DescribedGroup {
         group_id: wire(id),
@@ -77,14 +77,17 @@ fn describe_member(
         client_host: wire(&member.client_host),
         subscribed_topic_names: member.subscribed.iter().map(|name| wire(name)).collect(),
         subscribed_topic_regex: member.regex.as_deref().map(wire),
-        assignment: named(image, held),
-        target_assignment: named(image, target),
+        assignment: with_topic_names(image, held),
+        target_assignment: with_topic_names(image, target),
         member_type: if member.is_classic() { CLASSIC_MEMBER } else { CONSUMER_MEMBER },
     }
 }
 
 /// Adds topic names to an assignment. Deleted topics have no name and are omitted.
-fn named(image: &MetadataImage, topics: impl IntoIterator<Item = (TopicId, Vec<i32>)>) -> Assignment {
+fn with_topic_names(
+    image: &MetadataImage,
+    topics: impl IntoIterator<Item = (TopicId, Vec<i32>)>,
+) -> Assignment {
     let topics = topics.into_iter().filter_map(|(id, partitions)| {
         let topic_name = wire(&image.topic(id)?.name);
         Some(TopicPartitions { topic_id: id.0, topic_name, partitions })

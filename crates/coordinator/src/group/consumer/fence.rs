@@ -22,7 +22,7 @@ impl GroupCoordinator {
     ) {
         let member_id = match timer {
             ConsumerTimer::Session(member_id) => {
-                if self.has_session(cx, id, &member_id, out) {
+                if self.reschedule_if_session_alive(cx, id, &member_id, out) {
                     return;
                 }
                 member_id
@@ -60,7 +60,7 @@ impl GroupCoordinator {
         out: &mut GroupOutcome,
     ) {
         let Some(Group::Consumer(group)) = self.groups.get_mut(id) else { return };
-        if leaving.is_empty() || migration::downgrade_without(cx, id, group, leaving, out) {
+        if leaving.is_empty() || migration::try_downgrade_on_leave(cx, id, group, leaving, out) {
             return;
         }
         let members = || leaving.iter().filter_map(|member_id| group.member(member_id));
@@ -72,9 +72,9 @@ impl GroupCoordinator {
         let regexes: BTreeSet<&Arc<str>> = members().filter_map(Member::regex).collect_ordered();
         for regex in regexes {
             let leaving_count = members().filter(|member| member.regex() == Some(regex)).count();
-            if group.regexes().of(regex) == leaving_count {
+            if group.regexes().count(regex) == leaving_count {
                 out.write(records::regex_tombstone(id, regex));
-                group.forget_resolved(&mut names, regex);
+                group.remove_resolved_topics(&mut names, regex);
             }
         }
         let hash = self.topics.hash(cx.image, names.keys());
@@ -99,7 +99,7 @@ impl GroupCoordinator {
 
     /// Returns whether the member has sent a heartbeat since its timer was set, and sets the timer again if
     /// so. A member that has not been seen since it joined has no session entry.
-    fn has_session(
+    fn reschedule_if_session_alive(
         &mut self,
         cx: &GroupCtx<'_>,
         id: &Arc<str>,

@@ -39,7 +39,7 @@ pub struct ConsumerGroup {
     pub(super) assignment_timestamp: i64,
     /// Whether the log has a partition metadata record from Kafka 4.0, which must be deleted.
     pub(super) has_partition_metadata: bool,
-    pub(super) soft: Soft,
+    pub(super) soft: SoftState,
     members: BTreeMap<Arc<str>, Member>,
     targets: BTreeMap<Arc<str>, Assignment>,
     resolved: BTreeMap<Arc<str>, ResolvedRegex>,
@@ -59,12 +59,12 @@ pub struct ConsumerGroup {
 
 /// The state that a reload discards.
 #[derive(Debug, Default)]
-pub(super) struct Soft {
+pub(super) struct SoftState {
     /// The version of the topic metadata that the metadata hash was last compared with.
     pub checked_topics: Option<u64>,
     /// The authorizer of the member that sent the latest heartbeat. As in Kafka, regular expressions match
     /// only the topics that this member may describe.
-    pub sight: Option<crate::group::Sight>,
+    pub topic_authorizer: Option<crate::group::TopicAuthorizer>,
     /// The sessions, by member id.
     pub sessions: BTreeMap<Arc<str>, Session>,
     /// Classic members that have been required to rejoin.
@@ -81,7 +81,7 @@ pub(super) struct Session {
 
 impl Session {
     /// Moves the deadline and returns `true`, unless the timer would fire after the new deadline.
-    pub fn prolong(&mut self, deadline: MonoMs) -> bool {
+    pub fn try_extend(&mut self, deadline: MonoMs) -> bool {
         let is_in_time = self.timer_at <= deadline;
         if is_in_time {
             self.deadline = deadline;
@@ -108,7 +108,7 @@ impl Counts {
         }
     }
 
-    pub fn of(&self, key: &str) -> usize {
+    pub fn count(&self, key: &str) -> usize {
         self.0.get(key).copied().unwrap_or(0)
     }
 
@@ -134,7 +134,7 @@ impl Default for ConsumerGroup {
             assignment_epoch: 1,
             assignment_timestamp: 0,
             has_partition_metadata: false,
-            soft: Soft::default(),
+            soft: SoftState::default(),
             members: BTreeMap::new(),
             targets: BTreeMap::new(),
             resolved: BTreeMap::new(),
@@ -226,15 +226,15 @@ impl ConsumerGroup {
         let old_regex = old.and_then(Member::regex);
         if let Some(regex) = old_regex
             && old_regex != new.and_then(Member::regex)
-            && self.regexes.of(regex) == 1
+            && self.regexes.count(regex) == 1
         {
-            self.forget_resolved(&mut names, regex);
+            self.remove_resolved_topics(&mut names, regex);
         }
         names
     }
 
     /// Removes the topics of a resolved regular expression from `names`.
-    pub(super) fn forget_resolved(&self, names: &mut Counts, regex: &str) {
+    pub(super) fn remove_resolved_topics(&self, names: &mut Counts, regex: &str) {
         for name in self.resolved.get(regex).iter().flat_map(|resolved| &resolved.topics) {
             names.remove(name);
         }

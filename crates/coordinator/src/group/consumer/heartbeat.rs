@@ -19,14 +19,14 @@ use klamm_protocol::ordered::{CollectOrdered, singleton};
 use klamm_protocol::wire::WireStr;
 
 use super::super::{Client, Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
-use super::configs::Configs;
-use super::group::{ConsumerGroup, Session, Soft};
+use super::configs::ConsumerGroupConfig;
+use super::group::{ConsumerGroup, Session, SoftState};
 use super::member::{LEAVE_EPOCH, Member, MemberState, Partitions, STATIC_LEAVE_EPOCH};
-use super::reconcile::Step;
+use super::reconcile::ReconciliationStep;
 use super::request::{NO_TIMEOUT, check_epoch, updated_member, validate};
-use super::target::{Computation, Target, Updated, assignor_with};
-use super::topics::Topics;
-use super::{ConsumerTimer, Refusal, new_member_id, records, set_timer};
+use super::target::{MemberUpdate, Target, TargetComputation, assignor_with};
+use super::topics::TopicCache;
+use super::{ConsumerTimer, Rejection, new_member_id, records, set_timer};
 
 impl GroupCoordinator {
     pub(in super::super) fn consumer_group_heartbeat(
@@ -37,101 +37,110 @@ impl GroupCoordinator {
         client: &Client,
         out: &mut GroupOutcome,
     ) -> ConsumerGroupHeartbeatResponse {
-        let records = out.records.len();
-        let timers = out.timers.len();
-        let answered = validate(cx, request, version).and_then(|()| match request.member_epoch {
+        let records_len = out.records.len();
+        let timers_len = out.timers.len();
+        let result = validate(cx, request, version).and_then(|()| match request.member_epoch {
             LEAVE_EPOCH | STATIC_LEAVE_EPOCH => self.leave(cx, request, out),
-            _ => match self.steady_beat(cx, request, client) {
-                Some(answer) => {
-                    debug_assert_eq!(self.beat(cx, request, client, out).ok().as_ref(), Some(&answer));
-                    debug_assert_eq!((out.records.len(), out.timers.len()), (records, timers));
-                    Ok(answer)
+            _ => match self.try_steady_heartbeat(cx, request, client) {
+                Some(response) => {
+                    debug_assert_eq!(
+                        self.handle_consumer_heartbeat(cx, request, client, out).ok().as_ref(),
+                        Some(&response)
+                    );
+                    debug_assert_eq!((out.records.len(), out.timers.len()), (records_len, timers_len));
+                    Ok(response)
                 }
-                None => self.beat(cx, request, client, out),
+                None => self.handle_consumer_heartbeat(cx, request, client, out),
             },
         });
-        answered.unwrap_or_else(|refusal| {
-            out.records.truncate(records);
-            out.timers.truncate(timers);
-            self.forget_checked_topics(&request.group_id);
+        result.unwrap_or_else(|rejection| {
+            out.records.truncate(records_len);
+            out.timers.truncate(timers_len);
+            self.request_metadata_refresh(&request.group_id);
             ConsumerGroupHeartbeatResponse {
-                error_code: refusal.error.code(),
-                error_message: Some(WireStr::from(refusal.message)),
+                error_code: rejection.error.code(),
+                error_message: Some(WireStr::from(rejection.message)),
                 ..Default::default()
             }
         })
     }
 
-    fn beat(
+    fn handle_consumer_heartbeat(
         &mut self,
         cx: &GroupCtx<'_>,
         request: &ConsumerGroupHeartbeatRequest,
         client: &Client,
         out: &mut GroupOutcome,
-    ) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
+    ) -> Result<ConsumerGroupHeartbeatResponse, Rejection> {
         let is_joining = request.member_epoch == 0;
-        let converted =
-            if is_joining { self.become_consumer_group(cx, &request.group_id, out)? } else { None };
+        let converted = if is_joining {
+            self.create_or_upgrade_consumer_group(cx, &request.group_id, out)?
+        } else {
+            None
+        };
         let mut built;
         let id: Arc<str>;
         let group = match (converted, self.groups.get_key_value(&*request.group_id)) {
-            (Some(group), found) => {
-                id = found.map_or_else(|| Arc::from(&*request.group_id), |(id, _)| id.clone());
+            (Some(group), entry) => {
+                id = entry.map_or_else(|| Arc::from(&*request.group_id), |(id, _)| id.clone());
                 built = group;
                 &mut built
             }
-            (None, Some((known, Group::Consumer(_)))) => {
-                id = known.clone();
+            (None, Some((existing_id, Group::Consumer(_)))) => {
+                id = existing_id.clone();
                 let Some(Group::Consumer(group)) = self.groups.get_mut(&id) else {
                     unreachable!("the group was just looked up")
                 };
                 group
             }
-            (None, Some(_)) => return Err(Refusal::not_a_consumer_group(&request.group_id)),
+            (None, Some(_)) => return Err(Rejection::not_a_consumer_group(&request.group_id)),
             (None, None) => {
                 let message = format!("Consumer group {} not found.", request.group_id);
-                return Err(Refusal::new(ErrorCode::GroupIdNotFound, message));
+                return Err(Rejection::new(ErrorCode::GroupIdNotFound, message));
             }
         };
-        let configs = Configs::of(cx, &id);
-        let mut visit = Visit { cx, id: &id, configs: &configs, topics: &mut self.topics, out };
-        visit.throw_if_full(group, &request.member_id, request.instance_id.as_deref())?;
+        let configs = ConsumerGroupConfig::for_group(cx, &id);
+        let mut context = RequestContext { cx, id: &id, configs: &configs, topics: &mut self.topics, out };
+        context.check_capacity(group, &request.member_id, request.instance_id.as_deref())?;
         let member_id = match group.member_entry(&request.member_id) {
-            Some((known, _)) => known.clone(),
+            Some((existing_id, _)) => existing_id.clone(),
             None if request.member_id.is_empty() => new_member_id(cx),
             None => Arc::from(&*request.member_id),
         };
         let (old, is_new) = match request.instance_id.as_deref() {
-            None => visit.dynamic_member(group, &member_id, is_joining, request)?,
-            Some(instance_id) => visit.static_member(group, &member_id, instance_id, is_joining, request)?,
+            None => context.dynamic_member(group, &member_id, is_joining, request)?,
+            Some(instance_id) => {
+                context.static_member(group, &member_id, instance_id, is_joining, request)?
+            }
         };
         let updated = updated_member(&old, request, client);
-        let seen = (!is_new).then_some(&old);
-        let (epoch, has_changed) = visit.subscribe(group, &member_id, &old, seen, &updated)?;
-        let now = Updated { id: &member_id, old: seen, member: &updated };
-        let target = visit.target(group, now, epoch);
+        let existing = (!is_new).then_some(&old);
+        let (epoch, has_changed) =
+            context.update_subscription(group, &member_id, &old, existing, &updated)?;
+        let update = MemberUpdate { id: &member_id, old: existing, member: &updated };
+        let target = context.target(group, update, epoch);
         let owned = request.topic_partitions.as_deref();
-        let updated = visit.lead(group, &member_id, updated, &target, has_changed, owned)?;
+        let updated = context.reconcile(group, &member_id, updated, &target, has_changed, owned)?;
         if is_joining {
             // A static member may rejoin with the same member id, and its timer was cancelled when the
             // previous process was replaced.
             group.soft.sessions.remove(&member_id);
         }
-        group.soft.sight.clone_from(&client.sight);
-        group.soft.touch(cx, &id, &member_id, configs.session_timeout_ms, out);
+        group.soft.topic_authorizer.clone_from(&client.topic_authorizer);
+        group.soft.renew_session(cx, &id, &member_id, configs.session_timeout_ms, out);
 
         if let Some(Group::Classic(upgraded)) = self.groups.get_mut(&id) {
-            upgraded.refuse_waiting(cx, &id, out);
+            upgraded.reject_pending_requests(cx, &id, out);
         }
         let is_full = request.rebalance_timeout_ms != NO_TIMEOUT
             && (request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some())
             && request.topic_partitions.is_some();
-        let shows_assignment = is_joining || is_full || old.assigned != updated.assigned;
+        let include_assignment = is_joining || is_full || old.assigned != updated.assigned;
         Ok(ConsumerGroupHeartbeatResponse {
             member_id: Some(records::wire(&member_id)),
             member_epoch: updated.member_epoch,
             heartbeat_interval_ms: configs.heartbeat_interval_ms,
-            assignment: shows_assignment.then(|| wire_assignment(&updated.assigned)),
+            assignment: include_assignment.then(|| wire_assignment(&updated.assigned)),
             ..Default::default()
         })
     }
@@ -141,11 +150,11 @@ impl GroupCoordinator {
         cx: &GroupCtx<'_>,
         request: &ConsumerGroupHeartbeatRequest,
         out: &mut GroupOutcome,
-    ) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
+    ) -> Result<ConsumerGroupHeartbeatResponse, Rejection> {
         let (id, group) = match self.groups.get_key_value(&*request.group_id) {
             Some((id, Group::Consumer(group))) => (id.clone(), group),
-            Some(_) => return Err(Refusal::not_a_consumer_group(&request.group_id)),
-            None => return Err(Refusal::group_not_found(&request.group_id)),
+            Some(_) => return Err(Rejection::not_a_consumer_group(&request.group_id)),
+            None => return Err(Rejection::group_not_found(&request.group_id)),
         };
         let response = ConsumerGroupHeartbeatResponse {
             member_id: Some(records::wire(&request.member_id)),
@@ -154,17 +163,17 @@ impl GroupCoordinator {
         };
         let member_id = match request.instance_id.as_deref() {
             None => {
-                let found = group.member_entry(&request.member_id);
-                found.ok_or_else(|| Refusal::unknown_member(&request.member_id, &id))?.0.clone()
+                let entry = group.member_entry(&request.member_id);
+                entry.ok_or_else(|| Rejection::unknown_member(&request.member_id, &id))?.0.clone()
             }
             Some(instance_id) => {
-                let found = group.static_member(instance_id);
-                let (member_id, member) = found.ok_or_else(|| Refusal::unknown_instance(instance_id))?;
+                let entry = group.static_member(instance_id);
+                let (member_id, member) = entry.ok_or_else(|| Rejection::unknown_instance(instance_id))?;
                 if **member_id != *request.member_id {
-                    return Err(Refusal::fenced_instance(&request.member_id, instance_id, member_id));
+                    return Err(Rejection::fenced_instance(&request.member_id, instance_id, member_id));
                 }
                 if request.member_epoch == STATIC_LEAVE_EPOCH {
-                    out.write(records::current(&id, member_id, &left_static(member)));
+                    out.write(records::current(&id, member_id, &after_static_leave(member)));
                     return Ok(response);
                 }
                 member_id.clone()
@@ -176,30 +185,30 @@ impl GroupCoordinator {
 }
 
 /// The context for handling one request from a member, apart from the group itself.
-pub(super) struct Visit<'a, 'c> {
+pub(super) struct RequestContext<'a, 'c> {
     pub cx: &'a GroupCtx<'c>,
     pub id: &'a Arc<str>,
-    pub configs: &'a Configs,
-    pub topics: &'a mut Topics,
+    pub configs: &'a ConsumerGroupConfig,
+    pub topics: &'a mut TopicCache,
     pub out: &'a mut GroupOutcome,
 }
 
-impl Visit<'_, '_> {
+impl RequestContext<'_, '_> {
     /// Fails if the group is full. Existing members, including a static member that rejoins, need no
     /// additional capacity.
-    pub fn throw_if_full(
+    pub fn check_capacity(
         &self,
         group: &ConsumerGroup,
         member_id: &str,
         instance_id: Option<&str>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let max = self.cx.settings.consumer.max_size;
         let is_member = group.member(member_id).is_some()
             || instance_id.is_some_and(|instance_id| group.static_member(instance_id).is_some());
         if group.members().len() < max || is_member {
             return Ok(());
         }
-        Err(Refusal::full("consumer", max))
+        Err(Rejection::full("consumer", max))
     }
 
     /// Returns the member and whether it is new.
@@ -209,14 +218,14 @@ impl Visit<'_, '_> {
         member_id: &Arc<str>,
         is_joining: bool,
         request: &ConsumerGroupHeartbeatRequest,
-    ) -> Result<(Member, bool), Refusal> {
+    ) -> Result<(Member, bool), Rejection> {
         match group.member(member_id) {
             Some(member) => {
                 check_epoch(member, request)?;
                 Ok((member.clone(), false))
             }
             None if is_joining => Ok((Member::default(), true)),
-            None => Err(Refusal::unknown_member(member_id, self.id)),
+            None => Err(Rejection::unknown_member(member_id, self.id)),
         }
     }
 
@@ -227,12 +236,12 @@ impl Visit<'_, '_> {
         instance_id: &str,
         is_joining: bool,
         request: &ConsumerGroupHeartbeatRequest,
-    ) -> Result<(Member, bool), Refusal> {
+    ) -> Result<(Member, bool), Rejection> {
         let owner = group.static_member(instance_id);
         if !is_joining {
-            let (owner_id, owner) = owner.ok_or_else(|| Refusal::unknown_instance(instance_id))?;
+            let (owner_id, owner) = owner.ok_or_else(|| Rejection::unknown_instance(instance_id))?;
             if owner_id != member_id {
-                return Err(Refusal::fenced_instance(member_id, instance_id, owner_id));
+                return Err(Rejection::fenced_instance(member_id, instance_id, owner_id));
             }
             check_epoch(owner, request)?;
             return Ok((owner.clone(), false));
@@ -243,7 +252,7 @@ impl Visit<'_, '_> {
             }
             Some((owner_id, owner)) => {
                 if !owner.is_classic() && owner.member_epoch != STATIC_LEAVE_EPOCH {
-                    return Err(Refusal::unreleased_instance(member_id, instance_id, owner_id));
+                    return Err(Rejection::unreleased_instance(member_id, instance_id, owner_id));
                 }
                 Ok((self.replace(group, owner_id, owner, member_id), false))
             }
@@ -272,15 +281,15 @@ impl Visit<'_, '_> {
     /// whether the member's subscription changed.
     ///
     /// `existing` is the member as the group's indexes currently count it, if they do.
-    pub fn subscribe(
+    pub fn update_subscription(
         &mut self,
         group: &mut ConsumerGroup,
         id: &Arc<str>,
         old: &Member,
-        seen: Option<&Member>,
+        existing: Option<&Member>,
         updated: &Member,
-    ) -> Result<(i32, bool), Refusal> {
-        if updated != old || seen.is_none() {
+    ) -> Result<(i32, bool), Rejection> {
+        if updated != old || existing.is_none() {
             self.out.write(records::subscription(self.id, id, updated));
         }
         let has_topics_changed = updated.subscribed != old.subscribed;
@@ -290,10 +299,10 @@ impl Visit<'_, '_> {
         let must_bump = has_topics_changed
             || regex.is_resolved
             || (regex.is_updated && updated.is_classic())
-            || self.is_assignor_replaced(group, seen, updated);
+            || self.changes_preferred_assignor(group, existing, updated);
         let is_checked = group.soft.checked_topics == Some(self.topics.version());
         let epoch = if must_bump || !is_checked {
-            self.update_metadata(group, seen, updated, must_bump)
+            self.update_metadata(group, existing, updated, must_bump)
         } else {
             group.epoch
         };
@@ -301,22 +310,29 @@ impl Visit<'_, '_> {
     }
 
     /// Returns whether the update changes the assignor that most members prefer.
-    fn is_assignor_replaced(&self, group: &ConsumerGroup, seen: Option<&Member>, updated: &Member) -> bool {
-        let Some(seen) = seen.filter(|seen| seen.assignor != updated.assignor) else { return false };
+    fn changes_preferred_assignor(
+        &self,
+        group: &ConsumerGroup,
+        existing: Option<&Member>,
+        updated: &Member,
+    ) -> bool {
+        let Some(existing) = existing.filter(|existing| existing.assignor != updated.assignor) else {
+            return false;
+        };
         let configured = &self.cx.settings.consumer.assignors;
-        assignor_with(configured, group, Some(seen), seen)
-            != assignor_with(configured, group, Some(seen), updated)
+        assignor_with(configured, group, Some(existing), existing)
+            != assignor_with(configured, group, Some(existing), updated)
     }
 
     /// Returns the member's target assignment, first recomputing it for all members if that is due.
-    pub fn target(&mut self, group: &ConsumerGroup, now: Updated<'_>, epoch: i32) -> Target {
-        let computation = Computation {
+    pub fn target(&mut self, group: &ConsumerGroup, update: MemberUpdate<'_>, epoch: i32) -> Target {
+        let computation = TargetComputation {
             cx: self.cx,
             group_id: self.id,
             group_epoch: epoch,
             interval_ms: self.configs.assignment_interval_ms,
         };
-        computation.target_of(group, now, &mut self.out.records)
+        computation.target_of(group, update, &mut self.out.records)
     }
 
     /// Compares the hash of the subscribed topics' metadata with the group's, and bumps the group epoch if
@@ -324,16 +340,16 @@ impl Visit<'_, '_> {
     fn update_metadata(
         &mut self,
         group: &mut ConsumerGroup,
-        seen: Option<&Member>,
+        existing: Option<&Member>,
         updated: &Member,
         must_bump: bool,
     ) -> i32 {
-        let hash = if seen
-            .is_some_and(|seen| seen.subscribed == updated.subscribed && seen.regex == updated.regex)
-        {
+        let hash = if existing.is_some_and(|existing| {
+            existing.subscribed == updated.subscribed && existing.regex == updated.regex
+        }) {
             self.topics.hash(self.cx.image, group.topic_names().keys())
         } else {
-            let names = group.topic_names_with(seen, Some(updated));
+            let names = group.topic_names_with(existing, Some(updated));
             self.topics.hash(self.cx.image, names.keys())
         };
         let mut epoch = group.epoch;
@@ -349,7 +365,7 @@ impl Visit<'_, '_> {
     }
 
     /// Moves the member one step towards its target assignment.
-    pub fn lead(
+    pub fn reconcile(
         &mut self,
         group: &ConsumerGroup,
         id: &Arc<str>,
@@ -357,12 +373,12 @@ impl Visit<'_, '_> {
         target: &Target,
         has_subscription_changed: bool,
         owned: Option<&[RequestTopicPartitions]>,
-    ) -> Result<Member, Refusal> {
+    ) -> Result<Member, Rejection> {
         if !has_subscription_changed && member.is_reconciled_to(target.epoch) {
             return Ok(member);
         }
         let is_subscribed = |topic: TopicId| is_subscribed(self.cx.image, group, &member, topic);
-        let step = Step {
+        let step = ReconciliationStep {
             target_epoch: target.epoch,
             target: &target.assignment,
             has_subscription_changed,
@@ -370,7 +386,7 @@ impl Visit<'_, '_> {
             is_subscribed: &is_subscribed,
             is_held: &|topic, partition| group.is_held(topic, partition),
         };
-        let updated = step.take(&member)?;
+        let updated = step.apply(&member)?;
         if updated != member {
             self.out.write(records::current(self.id, id, &updated));
             if !updated.is_classic() {
@@ -390,10 +406,10 @@ impl Visit<'_, '_> {
     }
 }
 
-impl Soft {
+impl SoftState {
     /// Extends the member's session by `timeout_ms` from now. The timer is only set again if it would
     /// otherwise fire too late.
-    pub fn touch(
+    pub fn renew_session(
         &mut self,
         cx: &GroupCtx<'_>,
         group_id: &Arc<str>,
@@ -402,7 +418,7 @@ impl Soft {
         out: &mut GroupOutcome,
     ) {
         let deadline = cx.mono.plus_ms(timeout_ms);
-        if self.sessions.get_mut(member_id).is_some_and(|session| session.prolong(deadline)) {
+        if self.sessions.get_mut(member_id).is_some_and(|session| session.try_extend(deadline)) {
             return;
         }
         self.sessions.insert(member_id.clone(), Session { deadline, timer_at: deadline });
@@ -421,15 +437,19 @@ pub(super) fn cancel_timers(group_id: &Arc<str>, member_id: &Arc<str>, out: &mut
 
 /// Returns the state of a static member that has left. It keeps its partitions for the next process with its
 /// instance id.
-fn left_static(member: &Member) -> Member {
-    let at_zero = |partitions: &std::collections::BTreeMap<i32, i32>| {
-        partitions.keys().map(|one| (*one, 0)).collect_ordered()
+fn after_static_leave(member: &Member) -> Member {
+    let with_zero_epochs = |partitions: &std::collections::BTreeMap<i32, i32>| {
+        partitions.keys().map(|partition| (*partition, 0)).collect_ordered()
     };
     Member {
         member_epoch: STATIC_LEAVE_EPOCH,
         pending_revocation: Arc::default(),
         assigned: Arc::new(
-            member.assigned.iter().map(|(topic, partitions)| (*topic, at_zero(partitions))).collect_ordered(),
+            member
+                .assigned
+                .iter()
+                .map(|(topic, partitions)| (*topic, with_zero_epochs(partitions)))
+                .collect_ordered(),
         ),
         ..member.clone()
     }
@@ -439,8 +459,9 @@ fn left_static(member: &Member) -> Member {
 /// it.
 fn is_subscribed(image: &MetadataImage, group: &ConsumerGroup, member: &Member, topic: TopicId) -> bool {
     let Some(topic) = image.topic(topic) else { return false };
-    let of_regex = || member.regex().and_then(|regex| group.resolved().get(regex));
-    member.subscribed.contains(&topic.name) || of_regex().is_some_and(|one| one.topics.contains(&topic.name))
+    let resolved_regex = || member.regex().and_then(|regex| group.resolved().get(regex));
+    member.subscribed.contains(&topic.name)
+        || resolved_regex().is_some_and(|resolved| resolved.topics.contains(&topic.name))
 }
 
 fn wire_assignment(assigned: &Partitions) -> WireAssignment {

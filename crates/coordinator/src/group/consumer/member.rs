@@ -127,8 +127,8 @@ impl Member {
     /// Returns the epoch at which the partition was assigned to the member, or `None` if the member does not
     /// hold it.
     pub fn assignment_epoch(&self, topic: TopicId, partition: i32) -> Option<i32> {
-        let of = |partitions: &Partitions| partitions.get(&topic)?.get(&partition).copied();
-        of(&self.assigned).or_else(|| of(&self.pending_revocation))
+        let epoch_in = |partitions: &Partitions| partitions.get(&topic)?.get(&partition).copied();
+        epoch_in(&self.assigned).or_else(|| epoch_in(&self.pending_revocation))
     }
 
     /// Returns the partitions that are assigned to the member or pending revocation. No other member may be
@@ -159,7 +159,7 @@ impl Member {
     }
 
     /// Applies a member metadata record.
-    pub fn subscribe(&mut self, value: &ConsumerGroupMemberMetadataValue) {
+    pub fn apply_metadata(&mut self, value: &ConsumerGroupMemberMetadataValue) {
         self.instance_id = value.instance_id.as_deref().map(Arc::from);
         self.rack_id = value.rack_id.as_deref().map(Arc::from);
         self.client_id = Arc::from(&*value.client_id);
@@ -182,7 +182,7 @@ impl Member {
     }
 
     /// Applies a current assignment record.
-    pub fn assign(&mut self, value: &ConsumerGroupCurrentMemberAssignmentValue) {
+    pub fn apply_current_assignment(&mut self, value: &ConsumerGroupCurrentMemberAssignmentValue) {
         self.member_epoch = value.member_epoch;
         self.previous_member_epoch = value.previous_member_epoch;
         self.state = MemberState::from_code(value.state);
@@ -266,9 +266,9 @@ mod tests {
                 pending_revocation: Arc::new([(TopicId(Uuid(8)), [(1, 3)].into())].into()),
                 ..Member::default()
             };
-            let mut again = Member::default();
-            again.assign(&member.current_assignment());
-            assert_eq!(again, member);
+            let mut restored = Member::default();
+            restored.apply_current_assignment(&member.current_assignment());
+            assert_eq!(restored, member);
         }
     }
 }

@@ -21,23 +21,23 @@ use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::DecodeError;
 
 use super::super::assignor::Assignment;
-use super::super::classic::{ClassicGroup, Takeover};
+use super::super::classic::{ClassicGroup, UpgradeSnapshot};
 use super::super::record::GroupRecord;
 use super::super::{Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
 use super::group::ConsumerGroup;
 use super::heartbeat::cancel_timers;
 use super::member::{ClassicMember, Member};
-use super::{ConsumerTimer, Refusal, embedded, records, set_timer};
+use super::{ConsumerTimer, Rejection, embedded, records, set_timer};
 
 impl GroupCoordinator {
     /// Returns the consumer group that a joining member creates, either from scratch or by upgrading a
     /// classic group. Returns `None` if the consumer group already exists.
-    pub(super) fn become_consumer_group(
+    pub(super) fn create_or_upgrade_consumer_group(
         &mut self,
         cx: &GroupCtx<'_>,
         id: &str,
         out: &mut GroupOutcome,
-    ) -> Result<Option<Box<ConsumerGroup>>, Refusal> {
+    ) -> Result<Option<Box<ConsumerGroup>>, Rejection> {
         match self.groups.get_key_value(id) {
             None => Ok(Some(Box::default())),
             Some((_, Group::Consumer(_))) => Ok(None),
@@ -46,43 +46,43 @@ impl GroupCoordinator {
                 Ok(Some(Box::default()))
             }
             Some((id, Group::Classic(group))) => {
-                let members = self.taken_over(cx, id, group)?;
+                let members = self.convert_classic_members(cx, id, group)?;
                 let id = id.clone();
                 group.write_tombstones(&id, out);
                 Ok(Some(self.upgrade(cx, &id, members, out)))
             }
-            Some((_, Group::Share(_) | Group::Streams(_))) => Err(Refusal::not_a_consumer_group(id)),
+            Some((_, Group::Share(_) | Group::Streams(_))) => Err(Rejection::not_a_consumer_group(id)),
         }
     }
 
     /// Converts the members of a classic group into consumer group members, and returns their epoch with
     /// them.
-    fn taken_over(
+    fn convert_classic_members(
         &self,
         cx: &GroupCtx<'_>,
         id: &str,
         group: &ClassicGroup,
-    ) -> Result<(i32, BTreeMap<Arc<str>, Member>), Refusal> {
-        let refuse = |because: &str| {
+    ) -> Result<(i32, BTreeMap<Arc<str>, Member>), Rejection> {
+        let reject = |because: &str| {
             let message = format!("Cannot upgrade classic group {id} to consumer group because {because}");
-            Refusal::new(ErrorCode::GroupIdNotFound, message)
+            Rejection::new(ErrorCode::GroupIdNotFound, message)
         };
-        let Takeover { generation, protocol, members } = group.takeover();
+        let UpgradeSnapshot { generation, protocol, members } = group.upgrade_snapshot();
         if !cx.settings.consumer.migration_policy.allows_upgrade() {
-            return Err(refuse("online upgrade is disabled."));
+            return Err(reject("online upgrade is disabled."));
         }
         if group.protocol_type() != embedded::PROTOCOL_TYPE {
-            return Err(refuse("the group does not use the consumer embedded protocol."));
+            return Err(reject("the group does not use the consumer embedded protocol."));
         }
         if members.len() > cx.settings.consumer.max_size {
-            return Err(refuse("the group size exceeds the consumer group maximum size."));
+            return Err(reject("the group size exceeds the consumer group maximum size."));
         }
-        let malformed = |_: DecodeError| refuse("the embedded consumer protocol is malformed.");
+        let malformed = |_: DecodeError| reject("the embedded consumer protocol is malformed.");
         let mut upgraded = BTreeMap::new();
         for member in members {
             let chosen = member.protocols.iter().find(|(name, _)| Some(name) == protocol.as_ref());
             let Some((_, metadata)) = chosen.or(member.protocols.first()) else {
-                return Err(refuse("the embedded consumer protocol is malformed."));
+                return Err(reject("the embedded consumer protocol is malformed."));
             };
             let subscription = embedded::subscription(metadata).map_err(malformed)?;
             // A member that has not fetched an assignment yet has none.
@@ -91,7 +91,7 @@ impl GroupCoordinator {
             } else {
                 let assignment = embedded::assignment(&member.assignment).map_err(malformed)?;
                 if assignment.user_data.as_ref().is_some_and(|data| !data.is_empty()) {
-                    return Err(refuse(
+                    return Err(reject(
                         "an unsupported custom assignor is in use. Please refer to the documentation or switch \
                          to a default assignor before re-attempting the upgrade.",
                     ));
@@ -99,7 +99,7 @@ impl GroupCoordinator {
                 embedded::with_ids(cx.image, &assignment)
             };
             let with_epoch = |partitions: &BTreeSet<i32>| {
-                partitions.iter().map(|one| (*one, generation)).collect_ordered()
+                partitions.iter().map(|partition| (*partition, generation)).collect_ordered()
             };
             let rack_id = subscription.rack_id.as_deref().filter(|rack| !rack.is_empty());
             upgraded.insert(
@@ -114,7 +114,10 @@ impl GroupCoordinator {
                     client_host: member.client_host,
                     subscribed: Arc::new(embedded::names(&subscription)),
                     assigned: Arc::new(
-                        assigned.iter().map(|(id, of)| (*id, with_epoch(of))).collect_ordered(),
+                        assigned
+                            .iter()
+                            .map(|(id, partitions)| (*id, with_epoch(partitions)))
+                            .collect_ordered(),
                     ),
                     classic: Some(Arc::new(ClassicMember {
                         session_timeout_ms: member.session_timeout_ms,
@@ -146,8 +149,9 @@ impl GroupCoordinator {
         out.write(records::epoch(id, epoch, hash));
         for (member_id, member) in &members {
             let assigned = member.assigned.iter();
-            let target =
-                assigned.map(|(id, of)| (*id, of.keys().copied().collect_ordered())).collect_ordered();
+            let target = assigned
+                .map(|(id, partitions)| (*id, partitions.keys().copied().collect_ordered()))
+                .collect_ordered();
             out.write(records::target(id, member_id, &target));
         }
         out.write(records::target_epoch(id, epoch, 0));
@@ -158,9 +162,9 @@ impl GroupCoordinator {
                 set_timer(cx, id, timer, classic.session_timeout_ms, out);
             }
         }
-        let mut apart = Self::default();
-        out.records[start..].iter().for_each(|record| apart.apply_consumer(record));
-        match apart.groups.remove(id) {
+        let mut scratch = Self::default();
+        out.records[start..].iter().for_each(|record| scratch.apply_consumer(record));
+        match scratch.groups.remove(id) {
             Some(Group::Consumer(group)) => group,
             _ => Box::default(),
         }
@@ -169,32 +173,33 @@ impl GroupCoordinator {
 
 /// Downgrades the group to a classic group if the leaving members are the last that use the consumer
 /// protocol. Returns `false`, without writing anything, if the group is not downgraded.
-pub(super) fn downgrade_without(
+pub(super) fn try_downgrade_on_leave(
     cx: &GroupCtx<'_>,
     id: &Arc<str>,
     group: &ConsumerGroup,
     leaving: &BTreeSet<Arc<str>>,
     out: &mut GroupOutcome,
 ) -> bool {
-    let stay = || group.members().iter().filter(|(member_id, _)| !leaving.contains(*member_id));
-    let is_possible = stay().next().is_some()
-        && stay().all(|(_, member)| member.is_classic())
+    let remaining = || group.members().iter().filter(|(member_id, _)| !leaving.contains(*member_id));
+    let is_possible = remaining().next().is_some()
+        && remaining().all(|(_, member)| member.is_classic())
         && cx.settings.consumer.migration_policy.allows_downgrade()
-        && stay().count() <= cx.settings.max_size;
+        && remaining().count() <= cx.settings.max_size;
     if !is_possible {
         return false;
     }
-    let members = stay().map(|(member_id, member)| (&**member_id, member, group.targets().get(member_id)));
+    let members =
+        remaining().map(|(member_id, member)| (&**member_id, member, group.targets().get(member_id)));
     // If a subscription cannot be decoded, the group stays a consumer group.
-    let Ok(record) = classic_group(cx, id, group, members.collect(), true) else { return false };
+    let Ok(record) = classic_group_record(cx, id, group, members.collect(), true) else { return false };
     out.records.extend(records::group_tombstones(id, group, None));
     out.write(record);
-    finish(cx, id, group, out);
+    finish_downgrade(cx, id, group, out);
     true
 }
 
 /// Returns whether the group can be downgraded once a classic member replaces this static member.
-pub(super) fn may_downgrade_with(cx: &GroupCtx<'_>, group: &ConsumerGroup, replaced: &Member) -> bool {
+pub(super) fn can_downgrade_on_replace(cx: &GroupCtx<'_>, group: &ConsumerGroup, replaced: &Member) -> bool {
     !replaced.is_classic()
         && group.classic_count() + 1 == group.members().len()
         && cx.settings.consumer.migration_policy.allows_downgrade()
@@ -202,29 +207,29 @@ pub(super) fn may_downgrade_with(cx: &GroupCtx<'_>, group: &ConsumerGroup, repla
 }
 
 /// Downgrades the group after a classic member has replaced the last member that used the consumer protocol.
-pub(super) fn downgrade_with(
+pub(super) fn downgrade_on_replace(
     cx: &GroupCtx<'_>,
     id: &Arc<str>,
     group: &ConsumerGroup,
     (old_id, new_id, joining): (&str, &str, &Member),
     must_rebalance: bool,
     out: &mut GroupOutcome,
-) -> Result<(), Refusal> {
-    let stay = group.members().iter().filter(|(member_id, _)| ***member_id != *old_id);
+) -> Result<(), Rejection> {
+    let remaining = group.members().iter().filter(|(member_id, _)| ***member_id != *old_id);
     let mut members: Vec<_> =
-        stay.map(|(member_id, member)| (&**member_id, member, group.targets().get(member_id))).collect();
+        remaining.map(|(member_id, member)| (&**member_id, member, group.targets().get(member_id))).collect();
     members.push((new_id, joining, group.targets().get(old_id)));
-    let record = classic_group(cx, id, group, members, must_rebalance).map_err(|error| {
+    let record = classic_group_record(cx, id, group, members, must_rebalance).map_err(|error| {
         let message = format!("Cannot downgrade the classic group {id}: {error}.");
-        Refusal::new(ErrorCode::GroupIdNotFound, message)
+        Rejection::new(ErrorCode::GroupIdNotFound, message)
     })?;
     out.records.extend(records::group_tombstones(id, group, Some((old_id, new_id))));
     out.write(record);
-    finish(cx, id, group, out);
+    finish_downgrade(cx, id, group, out);
     Ok(())
 }
 
-fn finish(cx: &GroupCtx<'_>, id: &Arc<str>, group: &ConsumerGroup, out: &mut GroupOutcome) {
+fn finish_downgrade(cx: &GroupCtx<'_>, id: &Arc<str>, group: &ConsumerGroup, out: &mut GroupOutcome) {
     for member_id in group.members().keys() {
         cancel_timers(id, member_id, out);
     }
@@ -232,7 +237,7 @@ fn finish(cx: &GroupCtx<'_>, id: &Arc<str>, group: &ConsumerGroup, out: &mut Gro
 }
 
 /// Builds the record of a classic group with these members, each of which is assigned its target.
-fn classic_group(
+fn classic_group_record(
     cx: &GroupCtx<'_>,
     id: &str,
     group: &ConsumerGroup,
@@ -240,13 +245,13 @@ fn classic_group(
     must_rebalance: bool,
 ) -> Result<GroupRecord, DecodeError> {
     let protocol = select_protocol(&members);
-    let nothing = Assignment::new();
-    let mut written = Vec::with_capacity(members.len());
+    let empty_assignment = Assignment::new();
+    let mut member_records = Vec::with_capacity(members.len());
     for (member_id, member, target) in &members {
         let Some(classic) = &member.classic else { continue };
         let chosen = classic.protocols.iter().find(|(name, _)| Some(&**name) == protocol);
         let metadata = chosen.map_or(&[][..], |(_, metadata)| metadata);
-        written.push(MemberMetadata {
+        member_records.push(MemberMetadata {
             member_id: records::wire(member_id),
             group_instance_id: member.instance_id.as_deref().map(records::wire),
             client_id: records::wire(&member.client_id),
@@ -254,16 +259,16 @@ fn classic_group(
             rebalance_timeout: member.rebalance_timeout_ms,
             session_timeout: classic.session_timeout_ms,
             subscription: Bytes::copy_from_slice(metadata),
-            assignment: embedded::assignment_for(cx.image, metadata, target.unwrap_or(&nothing))?,
+            assignment: embedded::assignment_for(cx.image, metadata, target.unwrap_or(&empty_assignment))?,
         });
     }
     let value = GroupMetadataValue {
         protocol_type: records::wire(embedded::PROTOCOL_TYPE),
         generation: group.epoch,
         protocol: protocol.map(records::wire),
-        leader: written.first().filter(|_| !must_rebalance).map(|leader| leader.member_id.clone()),
+        leader: member_records.first().filter(|_| !must_rebalance).map(|leader| leader.member_id.clone()),
         current_state_timestamp: cx.wall.0,
-        members: written,
+        members: member_records,
     };
     Ok((GroupMetadataKey { group: records::wire(id) }, Some(value)).into())
 }
@@ -271,12 +276,13 @@ fn classic_group(
 /// Selects the protocol that most members prefer among those that all members support.
 fn select_protocol<'a>(members: &[(&str, &'a Member, Option<&Assignment>)]) -> Option<&'a str> {
     let classic = || members.iter().filter_map(|(_, member, _)| member.classic.as_deref());
-    let knows =
-        |member: &ClassicMember, name: &str| member.protocols.iter().any(|(known, _)| **known == *name);
+    let supports = |member: &ClassicMember, name: &str| {
+        member.protocols.iter().any(|(supported, _)| **supported == *name)
+    };
     let mut votes = BTreeMap::<&str, usize>::new();
     for member in classic() {
         let names = member.protocols.iter().map(|(name, _)| &**name);
-        if let Some(name) = names.into_iter().find(|name| classic().all(|other| knows(other, name))) {
+        if let Some(name) = names.into_iter().find(|name| classic().all(|other| supports(other, name))) {
             *votes.entry(name).or_default() += 1;
         }
     }

@@ -37,10 +37,10 @@ use klamm_protocol::ids::{TopicId, Uuid};
 
 pub use self::group::ConsumerGroup;
 pub(super) use self::records::member_of;
-pub(super) use self::topics::Topics;
+pub(super) use self::topics::TopicCache;
 
 use super::offsets::{Committer, EPOCH_COMMIT_VERSION_MIN, Expiration};
-use super::refusal::Refusal;
+use super::rejection::Rejection;
 use super::{Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
 use member::{Member, MemberState};
 
@@ -78,18 +78,24 @@ impl ConsumerGroup {
     pub(super) fn loaded(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let members: Vec<Arc<str>> = self.members().keys().cloned().collect();
         for member_id in &members {
-            self.watch(cx, id, member_id, out);
+            self.restart_timers(cx, id, member_id, out);
         }
     }
 
     /// Restarts a member's session timer and, if it is revoking partitions, its rebalance timer. Does nothing
     /// if the member does not exist.
-    fn watch(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome) {
+    fn restart_timers(
+        &mut self,
+        cx: &GroupCtx<'_>,
+        id: &Arc<str>,
+        member_id: &Arc<str>,
+        out: &mut GroupOutcome,
+    ) {
         let Some(member) = self.member(member_id) else { return };
         let is_revoking = member.state == MemberState::UnrevokedPartitions && !member.is_classic();
         let rebalance_timeout_ms = is_revoking.then_some(member.rebalance_timeout_ms);
-        let session_timeout_ms = configs::Configs::of(cx, id).session_timeout_ms;
-        self.soft.touch(cx, id, member_id, session_timeout_ms, out);
+        let session_timeout_ms = configs::ConsumerGroupConfig::for_group(cx, id).session_timeout_ms;
+        self.soft.renew_session(cx, id, member_id, session_timeout_ms, out);
         if let Some(timeout_ms) = rebalance_timeout_ms {
             set_timer(cx, id, ConsumerTimer::Rebalance(member_id.clone()), timeout_ms, out);
         }
@@ -122,11 +128,11 @@ impl ConsumerGroup {
         }
         // A commit that was in flight when the epoch was bumped is valid for the partitions that the member
         // kept (KIP-1251).
-        let is_late = committer.generation < member.member_epoch;
-        let keeps = |(topic, partition)| {
+        let has_older_epoch = committer.generation < member.member_epoch;
+        let still_owns = |(topic, partition)| {
             member.assignment_epoch(topic, partition).is_some_and(|epoch| committer.generation >= epoch)
         };
-        if is_late && partitions.all(keeps) { Ok(()) } else { Err(stale(member)) }
+        if has_older_epoch && partitions.all(still_owns) { Ok(()) } else { Err(stale_epoch_error(member)) }
     }
 
     /// Checks whether a member may fetch offsets. A request that names no member is always allowed.
@@ -135,7 +141,7 @@ impl ConsumerGroup {
             return Ok(());
         }
         let member = member_id.and_then(|id| self.member(id)).ok_or(ErrorCode::UnknownMemberId)?;
-        if member.member_epoch == epoch { Ok(()) } else { Err(stale(member)) }
+        if member.member_epoch == epoch { Ok(()) } else { Err(stale_epoch_error(member)) }
     }
 
     /// Returns the expiration rule for offsets of unsubscribed topics. It is never `None` for this group
@@ -151,7 +157,7 @@ impl ConsumerGroup {
     /// Returns whether a member subscribes to `topic`. Offsets of such topics do not expire and cannot be
     /// deleted.
     pub(super) fn is_subscribed_to(&self, topic: &str) -> bool {
-        self.topic_names().of(topic) > 0
+        self.topic_names().count(topic) > 0
     }
 
     /// Returns whether the group has no members.
@@ -161,7 +167,7 @@ impl ConsumerGroup {
 }
 
 /// Returns the error for a member that sent the wrong epoch.
-fn stale(member: &Member) -> ErrorCode {
+fn stale_epoch_error(member: &Member) -> ErrorCode {
     if member.is_classic() { ErrorCode::IllegalGeneration } else { ErrorCode::StaleMemberEpoch }
 }
 
@@ -193,7 +199,7 @@ impl GroupCoordinator {
     ///
     /// The timers of those members are restarted as after a load, because it is unknown which of them are
     /// still set. Other members get no extra time.
-    pub(super) fn refused_consumer<'a>(
+    pub(super) fn on_consumer_append_rejected<'a>(
         &mut self,
         cx: &GroupCtx<'_>,
         id: &str,
@@ -209,26 +215,26 @@ impl GroupCoordinator {
                 heartbeat::cancel_timers(&id, &member_id, out);
                 group.soft.sessions.remove(&member_id);
                 group.soft.joining.remove(&member_id);
-                group.watch(cx, &id, &member_id, out);
+                group.restart_timers(cx, &id, &member_id, out);
             }
         }
     }
 
     /// Forces the group's topic metadata to be compared again, because the result of the last comparison was
     /// not written.
-    fn forget_checked_topics(&mut self, id: &str) {
+    fn request_metadata_refresh(&mut self, id: &str) {
         if let Some(Group::Consumer(group)) = self.groups.get_mut(id) {
             group.soft.checked_topics = None;
         }
     }
 
     /// Handles topics that were created, deleted or given more partitions.
-    pub(super) fn follow_topics(
+    pub(super) fn update_topics(
         &mut self,
         cx: &GroupCtx<'_>,
         delta: &MetadataDelta,
         _out: &mut GroupOutcome,
     ) {
-        self.topics.follow(cx.image, delta);
+        self.topics.update(cx.image, delta);
     }
 }

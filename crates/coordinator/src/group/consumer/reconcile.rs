@@ -16,11 +16,11 @@ use klamm_protocol::messages::consumer_group_heartbeat::RequestTopicPartitions;
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::assignor::Assignment;
-use super::Refusal;
+use super::Rejection;
 use super::member::{Member, MemberState, Partitions};
 
 /// The inputs to a reconciliation step, apart from the member.
-pub(super) struct Step<'a> {
+pub(super) struct ReconciliationStep<'a> {
     /// The epoch of the target assignment.
     pub target_epoch: i32,
     /// The member's target assignment.
@@ -35,9 +35,9 @@ pub(super) struct Step<'a> {
     pub is_held: &'a dyn Fn(TopicId, i32) -> bool,
 }
 
-impl Step<'_> {
+impl ReconciliationStep<'_> {
     /// Returns the member after the step, which is unchanged if there is nothing to do.
-    pub fn take(&self, member: &Member) -> Result<Member, Refusal> {
+    pub fn apply(&self, member: &Member) -> Result<Member, Rejection> {
         match member.state {
             MemberState::Stable if member.member_epoch != self.target_epoch => {
                 Ok(self.advance(member, member.member_epoch))
@@ -53,7 +53,7 @@ impl Step<'_> {
             MemberState::Unknown(_) if self.owned.is_some_and(<[_]>::is_empty) => {
                 Ok(self.advance(member, self.target_epoch))
             }
-            MemberState::Unknown(_) => Err(Refusal::new(
+            MemberState::Unknown(_) => Err(Rejection::new(
                 ErrorCode::FencedMemberEpoch,
                 "The consumer group member is in a unknown state. The member must abandon all its partitions and rejoin.",
             )),
@@ -65,21 +65,23 @@ impl Step<'_> {
     fn owns_any_of(&self, partitions: &Partitions) -> bool {
         let Some(owned) = self.owned else { return true };
         owned.iter().any(|topic| {
-            let of_topic = partitions.get(&TopicId(topic.topic_id));
-            of_topic.is_some_and(|of_topic| topic.partitions.iter().any(|one| of_topic.contains_key(one)))
+            let topic_partitions = partitions.get(&TopicId(topic.topic_id));
+            topic_partitions.is_some_and(|topic_partitions| {
+                topic.partitions.iter().any(|partition| topic_partitions.contains_key(partition))
+            })
         })
     }
 
     /// Removes the topics that the member no longer subscribes to, without waiting for a new target
     /// assignment.
     fn unsubscribe_if_changed(&self, member: &Member) -> Member {
-        let is_gone = |topic: &TopicId| !(self.is_subscribed)(*topic);
-        if !self.has_subscription_changed || !member.assigned.keys().any(is_gone) {
+        let is_unsubscribed = |topic: &TopicId| !(self.is_subscribed)(*topic);
+        if !self.has_subscription_changed || !member.assigned.keys().any(is_unsubscribed) {
             return member.clone();
         }
         let mut assigned = Partitions::clone(&member.assigned);
         let mut pending = Partitions::clone(&member.pending_revocation);
-        for topic in member.assigned.keys().filter(|topic| is_gone(topic)) {
+        for topic in member.assigned.keys().filter(|topic| is_unsubscribed(topic)) {
             if let Some(partitions) = assigned.remove(topic) {
                 pending.entry(*topic).or_default().extend(partitions);
             }
@@ -111,8 +113,8 @@ impl Step<'_> {
             let current = member.assigned.get(&topic).unwrap_or(&no_partitions);
             for (partition, epoch) in current {
                 let stays = target.contains(partition);
-                let of = if stays { &mut assigned } else { &mut revoked };
-                of.entry(topic).or_default().insert(*partition, *epoch);
+                let destination = if stays { &mut assigned } else { &mut revoked };
+                destination.entry(topic).or_default().insert(*partition, *epoch);
             }
             let pending = member.pending_revocation.get(&topic).unwrap_or(&no_partitions);
             for partition in target.iter().filter(|partition| !current.contains_key(partition)) {
@@ -151,14 +153,15 @@ mod tests {
     const A: TopicId = TopicId(Uuid(1));
     const B: TopicId = TopicId(Uuid(2));
 
-    fn partitions(of: &[(TopicId, &[(i32, i32)])]) -> Arc<Partitions> {
+    fn partitions(topics: &[(TopicId, &[(i32, i32)])]) -> Arc<Partitions> {
         Arc::new(
-            of.iter().map(|(topic, partitions)| (*topic, partitions.iter().copied().collect())).collect(),
+            topics.iter().map(|(topic, partitions)| (*topic, partitions.iter().copied().collect())).collect(),
         )
     }
 
-    fn owned(of: &[(TopicId, &[i32])]) -> Vec<RequestTopicPartitions> {
-        of.iter()
+    fn owned(topics: &[(TopicId, &[i32])]) -> Vec<RequestTopicPartitions> {
+        topics
+            .iter()
             .map(|(topic, partitions)| RequestTopicPartitions {
                 topic_id: topic.0,
                 partitions: partitions.to_vec(),
@@ -166,8 +169,8 @@ mod tests {
             .collect()
     }
 
-    fn target(of: &[(TopicId, &[i32])]) -> Assignment {
-        of.iter().map(|(topic, partitions)| (*topic, partitions.iter().copied().collect())).collect()
+    fn target(topics: &[(TopicId, &[i32])]) -> Assignment {
+        topics.iter().map(|(topic, partitions)| (*topic, partitions.iter().copied().collect())).collect()
     }
 
     fn member(epoch: i32, state: MemberState, assigned: &[(TopicId, &[(i32, i32)])]) -> Member {
@@ -185,8 +188,8 @@ mod tests {
     }
 
     impl Case<'_> {
-        fn take(&self, member: &Member) -> Result<Member, Refusal> {
-            Step {
+        fn apply(&self, member: &Member) -> Result<Member, Rejection> {
+            ReconciliationStep {
                 target_epoch: self.target_epoch,
                 target: &self.target,
                 has_subscription_changed: self.changed,
@@ -194,12 +197,19 @@ mod tests {
                 is_subscribed: &|topic| self.subscribed.contains(&topic),
                 is_held: &|topic, partition| self.held.contains(&(topic, partition)),
             }
-            .take(member)
+            .apply(member)
         }
     }
 
-    fn case<'a>(target_epoch: i32, of: &[(TopicId, &[i32])]) -> Case<'a> {
-        Case { target_epoch, target: target(of), changed: false, owned: None, subscribed: &[A, B], held: &[] }
+    fn case<'a>(target_epoch: i32, topics: &[(TopicId, &[i32])]) -> Case<'a> {
+        Case {
+            target_epoch,
+            target: target(topics),
+            changed: false,
+            owned: None,
+            subscribed: &[A, B],
+            held: &[],
+        }
     }
 
     #[test]
@@ -207,19 +217,19 @@ mod tests {
         let fresh = member(0, MemberState::Stable, &[]);
         let mut case = case(5, &[(A, &[0, 1, 2])]);
         case.held = &[(A, 1)];
-        let waiting = case.take(&fresh).unwrap();
+        let waiting = case.apply(&fresh).unwrap();
         assert_eq!(waiting.state, MemberState::UnreleasedPartitions);
         assert_eq!((waiting.member_epoch, waiting.previous_member_epoch), (5, 0));
         assert_eq!(waiting.assigned, partitions(&[(A, &[(0, 5), (2, 5)])]));
 
         case.held = &[(A, 0), (A, 1), (A, 2)];
-        let still_waiting = case.take(&waiting).unwrap();
+        let still_waiting = case.apply(&waiting).unwrap();
         assert_eq!(still_waiting.assigned, waiting.assigned);
         assert_eq!(still_waiting.previous_member_epoch, 5);
 
         case.held = &[(A, 0), (A, 2)];
         case.target_epoch = 6;
-        let stable = case.take(&waiting).unwrap();
+        let stable = case.apply(&waiting).unwrap();
         assert_eq!(stable.state, MemberState::Stable);
         assert_eq!(stable.assigned, partitions(&[(A, &[(0, 5), (1, 6), (2, 5)])]));
     }
@@ -228,7 +238,7 @@ mod tests {
     fn member_keeps_its_epoch_until_it_has_revoked() {
         let full = member(5, MemberState::Stable, &[(A, &[(0, 3), (1, 5)]), (B, &[(0, 4)])]);
         let mut case = case(6, &[(A, &[0]), (B, &[1])]);
-        let revoking = case.take(&full).unwrap();
+        let revoking = case.apply(&full).unwrap();
         assert_eq!(revoking.state, MemberState::UnrevokedPartitions);
         assert_eq!((revoking.member_epoch, revoking.previous_member_epoch), (5, 5));
         assert_eq!(revoking.assigned, partitions(&[(A, &[(0, 3)])]));
@@ -236,12 +246,12 @@ mod tests {
 
         // Neither a heartbeat without owned partitions nor one that still owns a revoked partition changes
         // anything.
-        assert_eq!(case.take(&revoking).unwrap(), revoking);
+        assert_eq!(case.apply(&revoking).unwrap(), revoking);
         case.owned = Some(owned(&[(A, &[0, 1])]));
-        assert_eq!(case.take(&revoking).unwrap(), revoking);
+        assert_eq!(case.apply(&revoking).unwrap(), revoking);
 
         case.owned = Some(owned(&[(A, &[0])]));
-        let stable = case.take(&revoking).unwrap();
+        let stable = case.apply(&revoking).unwrap();
         assert_eq!(stable.state, MemberState::Stable);
         assert_eq!(stable.assigned, partitions(&[(A, &[(0, 3)]), (B, &[(1, 6)])]));
         assert!(stable.pending_revocation.is_empty());
@@ -253,7 +263,7 @@ mod tests {
         let full = member(5, MemberState::Stable, &[(A, &[(0, 3), (1, 5)])]);
         let mut case = case(6, &[(A, &[0])]);
         case.owned = Some(Vec::new());
-        let stable = case.take(&full).unwrap();
+        let stable = case.apply(&full).unwrap();
         assert_eq!(stable.state, MemberState::Stable);
         assert_eq!(stable.assigned, partitions(&[(A, &[(0, 3)])]));
     }
@@ -265,7 +275,7 @@ mod tests {
         let mut case = case(7, &[(A, &[0])]);
         case.held = &[(A, 0)];
         case.owned = Some(Vec::new());
-        let stable = case.take(&revoking).unwrap();
+        let stable = case.apply(&revoking).unwrap();
         assert_eq!(stable.state, MemberState::Stable);
         assert_eq!(stable.assigned, partitions(&[(A, &[(0, 7)])]));
     }
@@ -276,27 +286,27 @@ mod tests {
         let mut case = case(5, &[(A, &[0]), (B, &[0])]);
         case.subscribed = &[A];
         assert_eq!(
-            case.take(&full).unwrap(),
+            case.apply(&full).unwrap(),
             full,
             "only a heartbeat that changes the subscription triggers the revocation"
         );
         case.changed = true;
-        let revoking = case.take(&full).unwrap();
+        let revoking = case.apply(&full).unwrap();
         assert_eq!(revoking.state, MemberState::UnrevokedPartitions);
         assert_eq!(revoking.assigned, partitions(&[(A, &[(0, 5)])]));
         assert_eq!(revoking.pending_revocation, partitions(&[(B, &[(0, 5)])]));
         case.owned = Some(owned(&[(A, &[0])]));
-        let shrunk = case.take(&full).unwrap();
+        let shrunk = case.apply(&full).unwrap();
         assert_eq!(shrunk.state, MemberState::Stable);
         assert!(shrunk.pending_revocation.is_empty());
     }
 
     #[test]
     fn member_in_an_unknown_state_must_start_over_without_partitions() {
-        let strange = member(5, MemberState::Unknown(127), &[]);
+        let unknown = member(5, MemberState::Unknown(127), &[]);
         let mut case = case(6, &[(A, &[0])]);
-        assert_eq!(case.take(&strange).unwrap_err().error, ErrorCode::FencedMemberEpoch);
+        assert_eq!(case.apply(&unknown).unwrap_err().error, ErrorCode::FencedMemberEpoch);
         case.owned = Some(Vec::new());
-        assert_eq!(case.take(&strange).unwrap().state, MemberState::Stable);
+        assert_eq!(case.apply(&unknown).unwrap().state, MemberState::Stable);
     }
 }

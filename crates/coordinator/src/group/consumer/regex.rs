@@ -16,11 +16,11 @@ use regex::Regex;
 
 use super::super::{Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
 use super::group::{ConsumerGroup, ResolvedRegex};
-use super::heartbeat::Visit;
+use super::heartbeat::RequestContext;
 use super::member::Member;
 use super::topics::version_of;
-use super::{ConsumerTimer, Refusal, records};
-use crate::re2::compile_whole;
+use super::{ConsumerTimer, Rejection, records};
+use crate::re2::compile_anchored;
 
 /// The minimum time between two resolutions of a group's expressions. This is Kafka's
 /// `REGEX_BATCH_REFRESH_MIN_INTERVAL_MS`.
@@ -35,7 +35,7 @@ pub(super) struct RegexChange {
     pub is_resolved: bool,
 }
 
-impl Visit<'_, '_> {
+impl RequestContext<'_, '_> {
     /// Handles a change to a member's regular expression, and schedules the resolution of the group's
     /// expressions if that is due.
     pub fn update_regex(
@@ -43,18 +43,18 @@ impl Visit<'_, '_> {
         group: &ConsumerGroup,
         old: &Member,
         updated: &Member,
-    ) -> Result<RegexChange, Refusal> {
+    ) -> Result<RegexChange, Rejection> {
         let mut change = RegexChange::default();
         let mut must_refresh = false;
         if old.regex != updated.regex {
             change.is_updated = true;
             if let Some(regex) = old.regex()
-                && group.regexes().of(regex) == 1
+                && group.regexes().count(regex) == 1
             {
                 self.out.write(records::regex_tombstone(self.id, regex));
             }
             match updated.regex() {
-                Some(regex) if group.regexes().of(regex) == 0 => {
+                Some(regex) if group.regexes().count(regex) == 0 => {
                     compile(regex)?;
                     must_refresh = true;
                 }
@@ -80,7 +80,7 @@ impl Visit<'_, '_> {
         let refresh_ms =
             i64::try_from(self.cx.settings.consumer.regex_refresh_interval_ms).unwrap_or(i64::MAX);
         must_refresh |= regexes.len() != group.resolved().len()
-            || last.map_or(0, |last| last.version) < self.topics.newest_at(self.cx.image)
+            || last.map_or(0, |last| last.version) < self.topics.last_creation_version(self.cx.image)
             || since_last.is_none_or(|ms| ms > refresh_ms);
         if must_refresh && !regexes.is_empty() {
             let timer = GroupTimer::Consumer(self.id.clone(), ConsumerTimer::Regex);
@@ -94,7 +94,7 @@ impl GroupCoordinator {
     /// Resolves all regular expressions of a group.
     pub(super) fn resolve_regexes(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let Some(Group::Consumer(group)) = self.groups.get_mut(id) else { return };
-        if group.soft.sight.is_none() && !cx.image.acls().is_empty() {
+        if group.soft.topic_authorizer.is_none() && !cx.image.acls().is_empty() {
             // The group is new or was just loaded, so it is unknown which topics the ACLs hide. The next
             // heartbeat triggers the resolution.
             return;
@@ -103,11 +103,13 @@ impl GroupCoordinator {
         let mut must_bump = false;
         for regex in group.regexes().keys() {
             let mut resolved = resolve(cx.image, regex, cx.wall.0);
-            resolved.topics.retain(|name| group.soft.sight.as_ref().is_none_or(|sees| sees.0(name)));
-            let known = group.resolved().get(regex);
-            if known.map_or(!resolved.topics.is_empty(), |known| known.topics != resolved.topics) {
+            resolved.topics.retain(|name| {
+                group.soft.topic_authorizer.as_ref().is_none_or(|authorizer| authorizer.0(name))
+            });
+            let previous = group.resolved().get(regex);
+            if previous.map_or(!resolved.topics.is_empty(), |previous| previous.topics != resolved.topics) {
                 must_bump = true;
-                group.forget_resolved(&mut names, regex);
+                group.remove_resolved_topics(&mut names, regex);
                 resolved.topics.iter().for_each(|name| names.add(name));
             }
             out.write(records::resolved_regex(id, regex, &resolved));
@@ -131,10 +133,10 @@ fn resolve(image: &MetadataImage, regex: &str, now: i64) -> ResolvedRegex {
 }
 
 /// Compiles the expression so that it must match an entire name.
-fn compile(regex: &str) -> Result<Regex, Refusal> {
-    compile_whole(regex).map_err(|reason| {
+fn compile(regex: &str) -> Result<Regex, Rejection> {
+    compile_anchored(regex).map_err(|reason| {
         let message = format!("SubscribedTopicRegex `{regex}` is not a valid regular expression: {reason}.");
-        Refusal::new(ErrorCode::InvalidRegularExpression, message)
+        Rejection::new(ErrorCode::InvalidRegularExpression, message)
     })
 }
 
@@ -166,11 +168,11 @@ mod tests {
             ("(?z)a", "invalid or unsupported Perl syntax"),
             ("(?=x)", "invalid or unsupported Perl syntax"),
         ] {
-            let refusal = compile(regex).unwrap_err();
-            assert_eq!(refusal.error, ErrorCode::InvalidRegularExpression, "{regex}");
+            let rejection = compile(regex).unwrap_err();
+            assert_eq!(rejection.error, ErrorCode::InvalidRegularExpression, "{regex}");
             let message =
                 format!("SubscribedTopicRegex `{regex}` is not a valid regular expression: {reason}.");
-            assert_eq!(refusal.message, message);
+            assert_eq!(rejection.message, message);
         }
     }
 }

@@ -21,7 +21,7 @@ impl GroupCoordinator {
                 }
             }
             GroupRecord::ConsumerGroupMetadata(key, value) => {
-                self.consumer(&key.group_id, value.is_some(), |group| {
+                self.update_consumer_group(&key.group_id, value.is_some(), |group| {
                     if let Some(value) = value {
                         group.epoch = value.epoch;
                         group.metadata_hash = value.metadata_hash;
@@ -29,22 +29,22 @@ impl GroupCoordinator {
                 })
             }
             GroupRecord::ConsumerGroupPartitionMetadata(key, value) => {
-                self.consumer(&key.group_id, value.is_some(), |group| {
+                self.update_consumer_group(&key.group_id, value.is_some(), |group| {
                     group.has_partition_metadata = value.is_some();
                 });
             }
             GroupRecord::ConsumerGroupMemberMetadata(key, value) => {
-                self.consumer(&key.group_id, value.is_some(), |group| match value {
+                self.update_consumer_group(&key.group_id, value.is_some(), |group| match value {
                     Some(value) => {
                         let mut member = group.member(&key.member_id).cloned().unwrap_or_default();
-                        member.subscribe(value);
+                        member.apply_metadata(value);
                         group.put_member(&key.member_id, member);
                     }
                     None => group.remove_member(&key.member_id),
                 });
             }
             GroupRecord::ConsumerGroupTargetAssignmentMetadata(key, value) => {
-                self.consumer(&key.group_id, value.is_some(), |group| {
+                self.update_consumer_group(&key.group_id, value.is_some(), |group| {
                     (group.assignment_epoch, group.assignment_timestamp) = value
                         .as_ref()
                         .map_or((-1, 0), |value| (value.assignment_epoch, value.assignment_timestamp));
@@ -54,20 +54,20 @@ impl GroupCoordinator {
                 let target = value.as_ref().map(|value| {
                     let topics = value.topic_partitions.iter();
                     topics
-                        .map(|one| (TopicId(one.topic_id), one.partitions.iter().copied().collect()))
+                        .map(|topic| (TopicId(topic.topic_id), topic.partitions.iter().copied().collect()))
                         .collect()
                 });
-                self.consumer(&key.group_id, value.is_some(), |group| {
+                self.update_consumer_group(&key.group_id, value.is_some(), |group| {
                     group.put_target(&key.member_id, target)
                 });
             }
             GroupRecord::ConsumerGroupCurrentMemberAssignment(key, value) => {
-                self.consumer(&key.group_id, value.is_some(), |group| {
-                    let known = group.member(&key.member_id).cloned();
-                    match (value, known) {
-                        (Some(value), known) => {
-                            let mut member = known.unwrap_or_default();
-                            member.assign(value);
+                self.update_consumer_group(&key.group_id, value.is_some(), |group| {
+                    let existing = group.member(&key.member_id).cloned();
+                    match (value, existing) {
+                        (Some(value), existing) => {
+                            let mut member = existing.unwrap_or_default();
+                            member.apply_current_assignment(value);
                             group.put_member(&key.member_id, member);
                         }
                         (None, Some(member)) => {
@@ -90,7 +90,7 @@ impl GroupCoordinator {
                     version: value.version,
                     timestamp: value.timestamp,
                 });
-                self.consumer(&key.group_id, value.is_some(), |group| {
+                self.update_consumer_group(&key.group_id, value.is_some(), |group| {
                     group.put_resolved(&key.regular_expression, resolved);
                 });
             }
@@ -102,9 +102,14 @@ impl GroupCoordinator {
     ///
     /// If there is no such group, a tombstone has no effect. A record with a value creates the group,
     /// replacing any group of another type that precedes it in the log.
-    fn consumer(&mut self, id: &str, makes_it: bool, change: impl FnOnce(&mut ConsumerGroup)) {
+    fn update_consumer_group(
+        &mut self,
+        id: &str,
+        create_if_missing: bool,
+        change: impl FnOnce(&mut ConsumerGroup),
+    ) {
         if !matches!(self.groups.get(id), Some(Group::Consumer(_))) {
-            if !makes_it {
+            if !create_if_missing {
                 return;
             }
             self.groups.insert(id.into(), Group::Consumer(Box::default()));

@@ -12,7 +12,7 @@ use klamm_protocol::messages::consumer_group_heartbeat::{
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::{Client, GroupCtx};
-use super::Refusal;
+use super::Rejection;
 use super::member::{LEAVE_EPOCH, Member, Partitions, STATIC_LEAVE_EPOCH};
 
 /// The first version in which the member generates its own id.
@@ -25,53 +25,53 @@ pub(super) fn validate(
     cx: &GroupCtx<'_>,
     request: &ConsumerGroupHeartbeatRequest,
     version: i16,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     if !cx.settings.serves_consumer_groups {
-        return Err(Refusal::unsupported_version());
+        return Err(Rejection::unsupported_version());
     }
-    let refuse = |message: &str| Err(Refusal::new(ErrorCode::InvalidRequest, message));
+    let reject = |message: &str| Err(Rejection::new(ErrorCode::InvalidRequest, message));
     let is_blank = |text: Option<&str>| text.is_some_and(|text| text.trim().is_empty());
     let needs_member_id =
         version >= MEMBER_ID_VERSION_MIN || request.member_epoch > 0 || request.member_epoch == LEAVE_EPOCH;
     if needs_member_id && is_blank(Some(&*request.member_id)) {
-        return refuse("MemberId can't be empty.");
+        return reject("MemberId can't be empty.");
     }
     if is_blank(Some(&*request.group_id)) {
-        return refuse("GroupId can't be empty.");
+        return reject("GroupId can't be empty.");
     }
     if is_blank(request.instance_id.as_deref()) {
-        return refuse("InstanceId can't be empty.");
+        return reject("InstanceId can't be empty.");
     }
     if is_blank(request.rack_id.as_deref()) {
-        return refuse("RackId can't be empty.");
+        return reject("RackId can't be empty.");
     }
     if request.member_epoch == 0 {
         if request.rebalance_timeout_ms == NO_TIMEOUT {
-            return refuse("RebalanceTimeoutMs must be provided in first request.");
+            return reject("RebalanceTimeoutMs must be provided in first request.");
         }
         if request.topic_partitions.as_ref().is_none_or(|owned| !owned.is_empty()) {
-            return refuse("TopicPartitions must be empty when (re-)joining.");
+            return reject("TopicPartitions must be empty when (re-)joining.");
         }
         if request.subscribed_topic_names.is_none() && request.subscribed_topic_regex.is_none() {
-            return refuse(
+            return reject(
                 "Either SubscribedTopicNames or SubscribedTopicRegex must be non-null when (re-)joining.",
             );
         }
     } else if request.member_epoch == STATIC_LEAVE_EPOCH {
         if request.instance_id.is_none() {
-            return refuse("InstanceId can't be null.");
+            return reject("InstanceId can't be null.");
         }
     } else if request.member_epoch < STATIC_LEAVE_EPOCH {
-        return refuse("MemberEpoch is invalid.");
+        return reject("MemberEpoch is invalid.");
     }
     let supported = &cx.settings.consumer.assignors;
     match request.server_assignor.as_deref() {
-        Some(assignor) if !supported.iter().any(|one| one == assignor) => {
+        Some(assignor) if !supported.iter().any(|name| name == assignor) => {
             let message = format!(
                 "ServerAssignor {assignor} is not supported. Supported assignors: {}.",
                 supported.join(", ")
             );
-            Err(Refusal::new(ErrorCode::UnsupportedAssignor, message))
+            Err(Rejection::new(ErrorCode::UnsupportedAssignor, message))
         }
         _ => Ok(()),
     }
@@ -79,26 +79,31 @@ pub(super) fn validate(
 
 /// Checks that the request has the member's current epoch. The previous epoch is also accepted, because the
 /// response that bumped it may have been lost.
-pub(super) fn check_epoch(member: &Member, request: &ConsumerGroupHeartbeatRequest) -> Result<(), Refusal> {
+pub(super) fn check_epoch(member: &Member, request: &ConsumerGroupHeartbeatRequest) -> Result<(), Rejection> {
     let received = request.member_epoch;
     let known = member.member_epoch;
     if received == 0 || received == known {
         return Ok(());
     }
     let owned = request.topic_partitions.as_deref();
-    if received < known && received == member.previous_member_epoch && owns_no_more(owned, &member.assigned) {
+    if received < known
+        && received == member.previous_member_epoch
+        && owns_only_assigned(owned, &member.assigned)
+    {
         return Ok(());
     }
-    Err(Refusal::fenced_epoch("consumer", received, known))
+    Err(Rejection::fenced_epoch("consumer", received, known))
 }
 
 /// Returns whether `owned` is a subset of `assigned`. A member that did not report its partitions may own
 /// more.
-fn owns_no_more(owned: Option<&[RequestTopicPartitions]>, assigned: &Partitions) -> bool {
+fn owns_only_assigned(owned: Option<&[RequestTopicPartitions]>, assigned: &Partitions) -> bool {
     owned.is_some_and(|owned| {
         owned.iter().all(|topic| {
-            let of_topic = assigned.get(&TopicId(topic.topic_id));
-            of_topic.is_some_and(|of_topic| topic.partitions.iter().all(|one| of_topic.contains_key(one)))
+            let topic_partitions = assigned.get(&TopicId(topic.topic_id));
+            topic_partitions.is_some_and(|topic_partitions| {
+                topic.partitions.iter().all(|partition| topic_partitions.contains_key(partition))
+            })
         })
     })
 }

@@ -14,19 +14,19 @@ use klamm_protocol::messages::consumer_group_heartbeat::{
 };
 
 use super::super::{Client, Group, GroupCoordinator, GroupCtx};
-use super::configs::Configs;
+use super::configs::ConsumerGroupConfig;
 use super::group::ConsumerGroup;
 use super::member::Member;
 use super::request::NO_TIMEOUT;
 
 impl GroupCoordinator {
-    pub(super) fn steady_beat(
+    pub(super) fn try_steady_heartbeat(
         &mut self,
         cx: &GroupCtx<'_>,
         request: &ConsumerGroupHeartbeatRequest,
         client: &Client,
     ) -> Option<ConsumerGroupHeartbeatResponse> {
-        if !says_nothing_new(request) {
+        if !has_no_updates(request) {
             return None;
         }
         // A single tree walk yields both the key and a mutable value. An upper bound would cost a second
@@ -37,17 +37,17 @@ impl GroupCoordinator {
             return None;
         }
         let member = group.member(&request.member_id)?;
-        let has_nothing_to_hear = member.member_epoch == request.member_epoch
-            && speaks(member, client)
+        let is_up_to_date = member.member_epoch == request.member_epoch
+            && is_same_client(member, client)
             && is_settled(group, member)
             && group.soft.checked_topics == Some(self.topics.version());
-        if !has_nothing_to_hear {
+        if !is_up_to_date {
             return None;
         }
-        let configs = Configs::of(cx, id);
+        let configs = ConsumerGroupConfig::for_group(cx, id);
         let deadline = cx.mono.plus_ms(configs.session_timeout_ms);
         let session = group.soft.sessions.get_mut(&*request.member_id)?;
-        if !session.prolong(deadline) {
+        if !session.try_extend(deadline) {
             return None;
         }
         Some(ConsumerGroupHeartbeatResponse {
@@ -59,7 +59,7 @@ impl GroupCoordinator {
     }
 }
 
-fn says_nothing_new(request: &ConsumerGroupHeartbeatRequest) -> bool {
+fn has_no_updates(request: &ConsumerGroupHeartbeatRequest) -> bool {
     request.member_epoch > 0
         && request.instance_id.is_none()
         && request.rack_id.is_none()
@@ -78,6 +78,6 @@ fn is_settled(group: &ConsumerGroup, member: &Member) -> bool {
         && !group.has_partition_metadata
 }
 
-fn speaks(member: &Member, client: &Client) -> bool {
+fn is_same_client(member: &Member, client: &Client) -> bool {
     !member.is_classic() && *member.client_id == *client.id && *member.client_host == *client.host
 }

@@ -28,7 +28,7 @@ pub(super) struct Target {
 
 /// The member that sent a heartbeat, before and after the update. It may not be in the group yet.
 #[derive(Clone, Copy)]
-pub(super) struct Updated<'a> {
+pub(super) struct MemberUpdate<'a> {
     /// The member id.
     pub id: &'a Arc<str>,
     /// The member as the group currently stores it.
@@ -38,7 +38,7 @@ pub(super) struct Updated<'a> {
 }
 
 /// The inputs that determine whether and how a target assignment is computed.
-pub(super) struct Computation<'a, 'c> {
+pub(super) struct TargetComputation<'a, 'c> {
     pub cx: &'a GroupCtx<'c>,
     pub group_id: &'a str,
     /// The group epoch after this heartbeat.
@@ -46,12 +46,12 @@ pub(super) struct Computation<'a, 'c> {
     pub interval_ms: i32,
 }
 
-impl Computation<'_, '_> {
+impl TargetComputation<'_, '_> {
     /// Returns the member's target assignment, first recomputing it for the whole group if that is due.
     pub fn target_of(
         &self,
         group: &ConsumerGroup,
-        updated: Updated<'_>,
+        updated: MemberUpdate<'_>,
         out: &mut Vec<GroupRecord>,
     ) -> Target {
         let last = group.target(updated.id, updated.member.instance_id.as_deref());
@@ -61,7 +61,7 @@ impl Computation<'_, '_> {
         let replaced = updated.member.instance_id.as_deref().and_then(|id| group.static_member(id));
         let replaced = replaced.map(|(id, _)| id).filter(|id| *id != updated.id);
         let mut spec = GroupSpec::default();
-        let mut subscriptions = Subscriptions { image: self.cx.image, group, known: BTreeMap::new() };
+        let mut subscriptions = SubscriptionResolver { image: self.cx.image, group, cache: BTreeMap::new() };
         for (id, member) in group.members() {
             if id != updated.id && Some(id) != replaced {
                 let assigned = group.targets().get(id).cloned().unwrap_or_default();
@@ -104,9 +104,9 @@ pub(super) fn assignor_with<'a>(
     old: Option<&Member>,
     new: &Member,
 ) -> &'a str {
-    let is = |member: &Member, name: &str| usize::from(member.assignor.as_deref() == Some(name));
+    let vote = |member: &Member, name: &str| usize::from(member.assignor.as_deref() == Some(name));
     preferred(configured, |name| {
-        (group.assignors().of(name) + is(new, name)).saturating_sub(old.map_or(0, |old| is(old, name)))
+        (group.assignors().count(name) + vote(new, name)).saturating_sub(old.map_or(0, |old| vote(old, name)))
     })
 }
 
@@ -122,17 +122,17 @@ pub(super) fn preferred(assignors: &[String], votes: impl Fn(&str) -> usize) -> 
 }
 
 /// Resolves subscriptions to topic ids, looking up each distinct subscription once.
-struct Subscriptions<'a> {
+struct SubscriptionResolver<'a> {
     image: &'a MetadataImage,
     group: &'a ConsumerGroup,
     /// Keyed by the address of the shared set of names and by the regular expression.
-    known: BTreeMap<(usize, Option<Arc<str>>), TopicIds>,
+    cache: BTreeMap<(usize, Option<Arc<str>>), TopicIds>,
 }
 
 /// A subscription in the form that assignors take.
 type TopicIds = Arc<BTreeSet<TopicId>>;
 
-impl Subscriptions<'_> {
+impl SubscriptionResolver<'_> {
     fn spec(
         &mut self,
         member: &Member,
@@ -140,11 +140,14 @@ impl Subscriptions<'_> {
         partition_counts: &mut BTreeMap<TopicId, u32>,
     ) -> MemberSpec {
         let key = (Arc::as_ptr(&member.subscribed).addr(), member.regex().cloned());
-        let subscribed = match self.known.get(&key) {
-            Some(known) => known.clone(),
+        let subscribed = match self.cache.get(&key) {
+            Some(cached) => cached.clone(),
             None => {
-                let of_regex = member.regex().and_then(|regex| self.group.resolved().get(regex));
-                let names = member.subscribed.iter().chain(of_regex.iter().flat_map(|one| &one.topics));
+                let resolved_regex = member.regex().and_then(|regex| self.group.resolved().get(regex));
+                let names = member
+                    .subscribed
+                    .iter()
+                    .chain(resolved_regex.iter().flat_map(|resolved| &resolved.topics));
                 let topics = names.filter_map(|name| self.image.topic_by_name(name));
                 let ids = topics.map(|topic| {
                     let count = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
@@ -152,7 +155,7 @@ impl Subscriptions<'_> {
                     topic.id
                 });
                 let ids = Arc::new(ids.collect_ordered());
-                self.known.insert(key, Arc::clone(&ids));
+                self.cache.insert(key, Arc::clone(&ids));
                 ids
             }
         };

@@ -18,17 +18,17 @@ const HASH_VERSION: u8 = 0;
 
 /// A cache of topic hashes, with versions that track topic changes.
 #[derive(Debug, Default)]
-pub(in crate::group) struct Topics {
+pub(in crate::group) struct TopicCache {
     /// Incremented whenever a topic or a rack may have changed.
     version: u64,
     /// The version of the latest image that created a topic, or of the first image seen if none has.
-    newest_at: Option<i64>,
+    last_creation_version: Option<i64>,
     hashes: BTreeMap<TopicId, (Arc<TopicImage>, u64)>,
 }
 
-impl Topics {
+impl TopicCache {
     /// Updates the cache for a new image.
-    pub fn follow(&mut self, image: &MetadataImage, delta: &MetadataDelta) {
+    pub fn update(&mut self, image: &MetadataImage, delta: &MetadataDelta) {
         let have_brokers_changed = !delta.brokers_changed.is_empty();
         let have_topics_changed = !delta.topics_created.is_empty()
             || !delta.topics_deleted.is_empty()
@@ -36,11 +36,11 @@ impl Topics {
         if have_brokers_changed || have_topics_changed {
             self.version += 1;
             self.hashes.retain(|id, (topic, _)| {
-                !have_brokers_changed && image.topic(*id).is_some_and(|now| Arc::ptr_eq(now, topic))
+                !have_brokers_changed && image.topic(*id).is_some_and(|current| Arc::ptr_eq(current, topic))
             });
         }
         if !delta.topics_created.is_empty() {
-            self.newest_at = Some(version_of(image));
+            self.last_creation_version = Some(version_of(image));
         }
     }
 
@@ -50,17 +50,17 @@ impl Topics {
     }
 
     /// Returns the version of the latest image that created a topic.
-    pub fn newest_at(&mut self, image: &MetadataImage) -> i64 {
-        *self.newest_at.get_or_insert(version_of(image))
+    pub fn last_creation_version(&mut self, image: &MetadataImage) -> i64 {
+        *self.last_creation_version.get_or_insert(version_of(image))
     }
 
     /// Returns the combined hash of the named topics in the given order, skipping those that do not exist.
     pub fn hash<'a>(&mut self, image: &MetadataImage, names: impl Iterator<Item = &'a Arc<str>>) -> i64 {
         let mut bytes = Vec::new();
         for topic in names.filter_map(|name| image.topic_by_name(name)) {
-            let known = self.hashes.get(&topic.id).filter(|(hashed, _)| Arc::ptr_eq(hashed, topic));
-            let hash = known.map_or_else(|| topic_hash(image, topic), |(_, hash)| *hash);
-            if known.is_none() {
+            let cached = self.hashes.get(&topic.id).filter(|(hashed, _)| Arc::ptr_eq(hashed, topic));
+            let hash = cached.map_or_else(|| topic_hash(image, topic), |(_, hash)| *hash);
+            if cached.is_none() {
                 self.hashes.insert(topic.id, (topic.clone(), hash));
             }
             bytes.extend_from_slice(&hash.to_le_bytes());
@@ -145,7 +145,7 @@ mod tests {
 
     fn hash(image: &MetadataImage, names: &[&str]) -> i64 {
         let names: Vec<Arc<str>> = names.iter().map(|name| Arc::from(*name)).collect();
-        Topics::default().hash(image, names.iter())
+        TopicCache::default().hash(image, names.iter())
     }
 
     /// The expected values were computed with Kafka's algorithm and hash4j 0.22, which Kafka 4.3 uses.
@@ -175,12 +175,12 @@ mod tests {
 
     #[test]
     fn version_changes_only_when_topics_or_racks_change() {
-        let mut topics = Topics::default();
+        let mut topics = TopicCache::default();
         let image = image(topic(1, "t", 1));
-        topics.follow(&image, &MetadataDelta::default());
+        topics.update(&image, &MetadataDelta::default());
         assert_eq!(topics.version(), 0);
         let delta = MetadataDelta { topics_created: [TopicId(Uuid(1))].into(), ..Default::default() };
-        topics.follow(&image, &delta);
-        assert_eq!((topics.version(), topics.newest_at(&image)), (1, version_of(&image)));
+        topics.update(&image, &delta);
+        assert_eq!((topics.version(), topics.last_creation_version(&image)), (1, version_of(&image)));
     }
 }

@@ -65,17 +65,17 @@ impl GroupCoordinator {
                 .iter()
                 .map(|partition| (&*topic.name, TopicId(topic.topic_id), partition.partition_index))
         });
-        let refused = self.validate_commit(&request.group_id, &committer, partitions).err();
-        if refused.is_none()
+        let request_error = self.validate_commit(&request.group_id, &committer, partitions).err();
+        if request_error.is_none()
             && let Some(Group::Classic(group)) = self.groups.get_mut(&*request.group_id)
         {
-            group.note_commit(cx, &request.member_id);
+            group.extend_session_on_commit(cx, &request.member_id);
         }
-        let wanted = request.topics.iter().flat_map(|topic| {
+        let entries = request.topics.iter().flat_map(|topic| {
             let metadata = topic.partitions.iter().map(|partition| partition.committed_metadata.as_ref());
             metadata.map(|metadata| (&*topic.name, metadata))
         });
-        let refused = refused.or_else(|| refuse_too_large(cx, &request.group_id, wanted));
+        let request_error = request_error.or_else(|| batch_size_error(cx, &request.group_id, entries));
         let expire_timestamp = match request.retention_time_ms {
             DEFAULT_RETENTION => -1,
             retention_ms => cx.wall.0.saturating_add(retention_ms),
@@ -93,7 +93,7 @@ impl GroupCoordinator {
                     metadata: partition.committed_metadata.as_ref(),
                     expire_timestamp,
                 };
-                let error = refused.unwrap_or_else(|| write(cx, &request.group_id, &commit, out));
+                let error = request_error.unwrap_or_else(|| write(cx, &request.group_id, &commit, out));
                 partitions.push(OffsetCommitResponsePartition {
                     partition_index: partition.partition_index,
                     error_code: error.code(),
@@ -129,7 +129,7 @@ impl GroupCoordinator {
             let id = topic_id(&topic.name);
             topic.partitions.iter().map(move |partition| (&*topic.name, id, partition.partition_index))
         });
-        let refused = match self.validate_commit(&request.group_id, &committer, partitions) {
+        let request_error = match self.validate_commit(&request.group_id, &committer, partitions) {
             Ok(()) => None,
             Err(ErrorCode::StaleMemberEpoch | ErrorCode::GroupIdNotFound)
                 if version < TRANSACTIONAL_EPOCHS_VERSION_MIN =>
@@ -138,11 +138,11 @@ impl GroupCoordinator {
             }
             Err(error) => Some(error),
         };
-        let wanted = request.topics.iter().flat_map(|topic| {
+        let entries = request.topics.iter().flat_map(|topic| {
             let metadata = topic.partitions.iter().map(|partition| partition.committed_metadata.as_ref());
             metadata.map(|metadata| (&*topic.name, metadata))
         });
-        let refused = refused.or_else(|| refuse_too_large(cx, &request.group_id, wanted));
+        let request_error = request_error.or_else(|| batch_size_error(cx, &request.group_id, entries));
         out.transaction = Some((ProducerId(request.producer_id), ProducerEpoch(request.producer_epoch)));
         let mut topics = Vec::with_capacity(request.topics.len());
         for topic in &request.topics {
@@ -158,7 +158,7 @@ impl GroupCoordinator {
                     metadata: partition.committed_metadata.as_ref(),
                     expire_timestamp: -1,
                 };
-                let error = refused.unwrap_or_else(|| write(cx, &request.group_id, &commit, out));
+                let error = request_error.unwrap_or_else(|| write(cx, &request.group_id, &commit, out));
                 partitions.push(TxnOffsetCommitResponsePartition {
                     partition_index: partition.partition_index,
                     error_code: error.code(),
@@ -201,12 +201,12 @@ impl GroupCoordinator {
 
 /// Returns the error for the whole request if its `entries`, each a topic name and its metadata, might not
 /// fit in one batch.
-fn refuse_too_large<'a>(
+fn batch_size_error<'a>(
     cx: &GroupCtx<'_>,
     group: &str,
-    wanted: impl Iterator<Item = (&'a str, Option<&'a WireStr>)>,
+    entries: impl Iterator<Item = (&'a str, Option<&'a WireStr>)>,
 ) -> Option<ErrorCode> {
-    let sizes = wanted.filter(|(_, metadata)| !metadata.is_some_and(|text| is_too_long(cx, text))).map(
+    let sizes = entries.filter(|(_, metadata)| !metadata.is_some_and(|text| is_too_long(cx, text))).map(
         |(topic, metadata)| {
             RECORD_BYTES_MAX + group.len() + topic.len() + metadata.map_or(0, |text| text.len())
         },
@@ -246,8 +246,8 @@ mod tests {
 
     #[test]
     fn offset_record_never_exceeds_its_estimated_size() {
-        for (expire_timestamp, names) in [(-1, 0), (5, 0), (-1, 249), (5, 249), (-1, 30_000)] {
-            let text = WireStr::from("n".repeat(names));
+        for (expire_timestamp, name_len) in [(-1, 0), (5, 0), (-1, 249), (5, 249), (-1, 30_000)] {
+            let text = WireStr::from("n".repeat(name_len));
             let value = OffsetCommitValue {
                 offset: i64::MAX,
                 leader_epoch: i32::MAX,
@@ -261,7 +261,7 @@ mod tests {
             let mut batch = BatchBuilder::new();
             (0..1_000).for_each(|_| batch.push(1, Some(&key), value.as_deref(), &[]));
             let bytes = batch.build().len();
-            let estimate = BATCH_HEADER_BYTES + 1_000 * (RECORD_BYTES_MAX + 3 * names);
+            let estimate = BATCH_HEADER_BYTES + 1_000 * (RECORD_BYTES_MAX + 3 * name_len);
             assert!(
                 bytes <= estimate && estimate - bytes < 40_000,
                 "{bytes} bytes, but the estimate is {estimate}"

@@ -45,57 +45,57 @@ impl GroupCoordinator {
     ) -> bool {
         let Some(offsets) = self.offsets.group(id) else { return true };
         let Some(expiration) = expiration else { return offsets.is_empty() };
-        let is_due = |offset: &CommittedOffset| {
+        let is_expired = |offset: &CommittedOffset| {
             let is_older = |then, retention_ms| cx.ms_since(then).is_some_and(|ms| ms >= retention_ms);
             if offset.expire_timestamp != -1 {
                 let retention_ms = offset.expire_timestamp.saturating_sub(offset.commit_timestamp);
                 return is_older(offset.commit_timestamp, retention_ms);
             }
             let retention_ms = cx.settings.offsets_retention_ms;
-            let is_left = match expiration {
+            let group_allows_expiry = match expiration {
                 Expiration::SinceCommit => true,
                 Expiration::SinceEmpty(since) => is_older(since, retention_ms),
             };
-            is_left && is_older(offset.commit_timestamp, retention_ms)
+            group_allows_expiry && is_older(offset.commit_timestamp, retention_ms)
         };
-        let mut is_all = offsets.open.is_empty();
+        let mut all_expired = offsets.open_transactions.is_empty();
         for (topic, partitions) in offsets.committed.topics() {
             if group.is_subscribed_to(topic) {
-                is_all = false;
+                all_expired = false;
                 continue;
             }
             for (partition, offset) in partitions {
-                if is_due(offset) && !offsets.open.contains(topic, *partition) {
+                if is_expired(offset) && !offsets.open_transactions.contains(topic, *partition) {
                     out.write(tombstone(id, topic, *partition));
                 } else {
-                    is_all = false;
+                    all_expired = false;
                 }
             }
         }
-        is_all
+        all_expired
     }
 
     /// Deletes the offsets of deleted topics.
-    pub(in super::super) fn delete_offsets_of<'a>(
+    pub(in super::super) fn delete_offsets_of_topics<'a>(
         &mut self,
         topics: impl Iterator<Item = &'a Arc<TopicImage>> + Clone,
         out: &mut GroupOutcome,
     ) {
         out.is_divisible = true;
-        let is_of = |offset: &CommittedOffset, topic: &TopicImage| {
+        let belongs_to = |offset: &CommittedOffset, topic: &TopicImage| {
             offset.topic_id == TopicId::default() || offset.topic_id == topic.id
         };
         for topic in topics {
             for (id, offsets) in &self.offsets.by_group {
                 for (partition, offset) in offsets.committed.topic(&topic.name).into_iter().flatten() {
-                    if is_of(offset, topic) {
+                    if belongs_to(offset, topic) {
                         out.write(tombstone(id, &topic.name, *partition));
                     }
                 }
             }
             for (id, offsets) in self.offsets.pending.values().flatten() {
                 for (partition, offset) in offsets.topic(&topic.name).into_iter().flatten() {
-                    if is_of(offset, topic) {
+                    if belongs_to(offset, topic) {
                         out.write(tombstone(id, &topic.name, *partition));
                     }
                 }
@@ -106,11 +106,15 @@ impl GroupCoordinator {
     /// Deletes the offsets of topics that are missing from the image. Their tombstones may have been
     /// rejected, or a crash may have happened before they were written. A client that fetches by name would
     /// otherwise get the offset for a later topic with the same name.
-    pub(in super::super) fn delete_offsets_of_lost_topics(&self, cx: &GroupCtx<'_>, out: &mut GroupOutcome) {
+    pub(in super::super) fn delete_offsets_of_missing_topics(
+        &self,
+        cx: &GroupCtx<'_>,
+        out: &mut GroupOutcome,
+    ) {
         out.is_divisible = true;
         let mut last = (TopicId::default(), false);
         // Consecutive offsets usually belong to the same topic, so cache the last lookup.
-        let mut is_lost = |id: TopicId| {
+        let mut is_missing = |id: TopicId| {
             if id != last.0 {
                 last = (id, id != TopicId::default() && cx.image.topic(id).is_none());
             }
@@ -119,7 +123,7 @@ impl GroupCoordinator {
         for (id, offsets) in &self.offsets.by_group {
             for (topic, partition, offset) in offsets.committed.iter() {
                 // A tombstone would also remove the offset that an open transaction is about to commit.
-                if is_lost(offset.topic_id) && !offsets.open.contains(topic, partition) {
+                if is_missing(offset.topic_id) && !offsets.open_transactions.contains(topic, partition) {
                     out.write(tombstone(id, topic, partition));
                 }
             }
@@ -146,19 +150,19 @@ impl GroupCoordinator {
         let offsets = self.offsets.group(id);
         out.is_divisible = true;
         // A request may name a partition any number of times.
-        let mut gone = BTreeSet::new();
+        let mut deleted = BTreeSet::new();
         let topics = request.topics.iter().map(|topic| {
-            let is_read = group.is_subscribed_to(&topic.name);
+            let is_subscribed = group.is_subscribed_to(&topic.name);
             let partitions = topic.partitions.iter().map(|partition| {
                 let index = partition.partition_index;
-                let is_there = offsets.is_some_and(|offsets| {
+                let exists = offsets.is_some_and(|offsets| {
                     offsets.committed.contains(&topic.name, index)
-                        || offsets.open.contains(&topic.name, index)
+                        || offsets.open_transactions.contains(&topic.name, index)
                 });
-                if !is_read && is_there && gone.insert((topic.name.as_str(), index)) {
+                if !is_subscribed && exists && deleted.insert((topic.name.as_str(), index)) {
                     out.write(tombstone(id, &topic.name, index));
                 }
-                let error = if is_read { ErrorCode::GroupSubscribedToTopic } else { ErrorCode::None };
+                let error = if is_subscribed { ErrorCode::GroupSubscribedToTopic } else { ErrorCode::None };
                 OffsetDeleteResponsePartition {
                     partition_index: index,
                     error_code: error.code(),

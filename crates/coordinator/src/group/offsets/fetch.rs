@@ -36,14 +36,14 @@ impl GroupCoordinator {
             response.error_code = error.code();
             return response;
         }
-        let none = GroupOffsets::default();
-        let offsets = self.offsets.group(&request.group_id).unwrap_or(&none);
-        let answer = |topic: &str, partition: i32, committed: Option<&CommittedOffset>| {
-            if require_stable && offsets.open.contains(topic, partition) {
-                return unknown(partition, ErrorCode::UnstableOffsetCommit);
+        let no_offsets = GroupOffsets::default();
+        let offsets = self.offsets.group(&request.group_id).unwrap_or(&no_offsets);
+        let partition_response = |topic: &str, partition: i32, committed: Option<&CommittedOffset>| {
+            if require_stable && offsets.open_transactions.contains(topic, partition) {
+                return no_offset_response(partition, ErrorCode::UnstableOffsetCommit);
             }
             match committed {
-                None => unknown(partition, ErrorCode::None),
+                None => no_offset_response(partition, ErrorCode::None),
                 Some(committed) => OffsetFetchResponsePartitions {
                     partition_index: partition,
                     committed_offset: committed.offset,
@@ -64,8 +64,9 @@ impl GroupCoordinator {
                         .iter()
                         .map(|partition| {
                             let committed = offsets.committed.get(&topic.name, *partition);
-                            let is_of_topic = |one: &&CommittedOffset| is_same(one.topic_id, topic.topic_id);
-                            answer(&topic.name, *partition, committed.filter(is_of_topic))
+                            let belongs_to_topic =
+                                |offset: &&CommittedOffset| is_same_topic(offset.topic_id, topic.topic_id);
+                            partition_response(&topic.name, *partition, committed.filter(belongs_to_topic))
                         })
                         .collect(),
                     ..Default::default()
@@ -79,7 +80,9 @@ impl GroupCoordinator {
                         name: WireStr::from(name.to_owned()),
                         partitions: partitions
                             .iter()
-                            .map(|(partition, committed)| answer(name, *partition, Some(committed)))
+                            .map(|(partition, committed)| {
+                                partition_response(name, *partition, Some(committed))
+                            })
                             .collect(),
                         ..Default::default()
                     }
@@ -92,11 +95,11 @@ impl GroupCoordinator {
 
 /// Returns whether the topic ids match, treating zero as unknown. An offset of a deleted topic does not apply
 /// to a new topic with the same name.
-fn is_same(committed: TopicId, asked: Uuid) -> bool {
-    committed.0 == Uuid::ZERO || asked == Uuid::ZERO || committed.0 == asked
+fn is_same_topic(committed: TopicId, requested: Uuid) -> bool {
+    committed.0 == Uuid::ZERO || requested == Uuid::ZERO || committed.0 == requested
 }
 
-fn unknown(partition: i32, error: ErrorCode) -> OffsetFetchResponsePartitions {
+fn no_offset_response(partition: i32, error: ErrorCode) -> OffsetFetchResponsePartitions {
     OffsetFetchResponsePartitions {
         partition_index: partition,
         committed_offset: NO_OFFSET,

@@ -21,7 +21,7 @@ use klamm_protocol::wire::WireStr;
 
 use super::record::GroupRecord;
 use super::{Group, GroupCoordinator, GroupOutcome};
-use crate::contract::At;
+use crate::contract::RecordPosition;
 use partition_map::PartitionMap;
 
 /// The identity of the client that commits, as given in the request.
@@ -82,19 +82,19 @@ struct CommittedOffset {
 struct GroupOffsets {
     committed: PartitionMap<CommittedOffset>,
     /// The producers whose open transactions may replace each offset.
-    open: PartitionMap<BTreeSet<ProducerId>>,
+    open_transactions: PartitionMap<BTreeSet<ProducerId>>,
 }
 
 impl GroupOffsets {
     fn is_empty(&self) -> bool {
-        self.committed.is_empty() && self.open.is_empty()
+        self.committed.is_empty() && self.open_transactions.is_empty()
     }
 
-    fn close(&mut self, topic: &str, partition: i32, producer: ProducerId) {
-        let producers = self.open.or_default(topic, partition);
+    fn remove_open_transaction(&mut self, topic: &str, partition: i32, producer: ProducerId) {
+        let producers = self.open_transactions.or_default(topic, partition);
         producers.remove(&producer);
         if producers.is_empty() {
-            self.open.remove(topic, partition);
+            self.open_transactions.remove(topic, partition);
         }
     }
 }
@@ -112,7 +112,7 @@ impl Offsets {
         self.by_group.get(id)
     }
 
-    fn put(&mut self, at: At, key: &OffsetCommitKey, value: &OffsetCommitValue) {
+    fn put(&mut self, at: RecordPosition, key: &OffsetCommitKey, value: &OffsetCommitValue) {
         let committed = CommittedOffset {
             record_offset: at.offset,
             offset: value.offset,
@@ -122,27 +122,31 @@ impl Offsets {
             expire_timestamp: value.expire_timestamp,
             topic_id: TopicId(value.topic_id),
         };
-        let of_group = or_default(&mut self.by_group, &key.group);
+        let group_offsets = or_default(&mut self.by_group, &key.group);
         match at.transaction {
-            None => of_group.committed.insert(&key.topic, key.partition, committed),
+            None => group_offsets.committed.insert(&key.topic, key.partition, committed),
             Some(producer) => {
-                of_group.open.or_default(&key.topic, key.partition).insert(producer);
-                let of_producer = self.pending.entry(producer).or_default();
-                or_default(of_producer, &key.group).insert(&key.topic, key.partition, committed);
+                group_offsets.open_transactions.or_default(&key.topic, key.partition).insert(producer);
+                let producer_offsets = self.pending.entry(producer).or_default();
+                or_default(producer_offsets, &key.group).insert(&key.topic, key.partition, committed);
             }
         }
     }
 
     /// Applies a tombstone, which also removes the partition's pending transactional offsets.
     fn remove(&mut self, key: &OffsetCommitKey) {
-        let Some(of_group) = self.by_group.get_mut(&*key.group) else { return };
-        of_group.committed.remove(&key.topic, key.partition);
-        for producer in of_group.open.remove(&key.topic, key.partition).into_iter().flatten() {
-            if let Some(pending) = self.pending.get_mut(&producer).and_then(|of| of.get_mut(&*key.group)) {
+        let Some(group_offsets) = self.by_group.get_mut(&*key.group) else { return };
+        group_offsets.committed.remove(&key.topic, key.partition);
+        for producer in
+            group_offsets.open_transactions.remove(&key.topic, key.partition).into_iter().flatten()
+        {
+            if let Some(pending) =
+                self.pending.get_mut(&producer).and_then(|by_group| by_group.get_mut(&*key.group))
+            {
                 pending.remove(&key.topic, key.partition);
             }
         }
-        if of_group.is_empty() {
+        if group_offsets.is_empty() {
             self.by_group.remove(&*key.group);
         }
     }
@@ -150,15 +154,16 @@ impl Offsets {
     /// Applies a transaction marker.
     pub(super) fn end_transaction(&mut self, producer: ProducerId, is_committed: bool) {
         for (group, pending) in self.pending.remove(&producer).into_iter().flatten() {
-            let of_group = self.by_group.entry(group.clone()).or_default();
+            let group_offsets = self.by_group.entry(group.clone()).or_default();
             for (topic, partition, offset) in pending.iter() {
-                of_group.close(topic, partition, producer);
-                let known = of_group.committed.get(topic, partition);
-                if is_committed && known.is_none_or(|known| known.record_offset < offset.record_offset) {
-                    of_group.committed.insert(topic, partition, offset.clone());
+                group_offsets.remove_open_transaction(topic, partition, producer);
+                let current = group_offsets.committed.get(topic, partition);
+                if is_committed && current.is_none_or(|current| current.record_offset < offset.record_offset)
+                {
+                    group_offsets.committed.insert(topic, partition, offset.clone());
                 }
             }
-            if of_group.is_empty() {
+            if group_offsets.is_empty() {
                 self.by_group.remove(&group);
             }
         }
@@ -166,12 +171,12 @@ impl Offsets {
 
     /// Writes tombstones for all offsets of a group.
     pub(super) fn write_tombstones(&self, group: &str, out: &mut GroupOutcome) {
-        let Some(of_group) = self.group(group) else { return };
-        for (topic, partition, _) in of_group.committed.iter() {
+        let Some(group_offsets) = self.group(group) else { return };
+        for (topic, partition, _) in group_offsets.committed.iter() {
             out.write(tombstone(group, topic, partition));
         }
-        for (topic, partition, _) in of_group.open.iter() {
-            if !of_group.committed.contains(topic, partition) {
+        for (topic, partition, _) in group_offsets.open_transactions.iter() {
+            if !group_offsets.committed.contains(topic, partition) {
                 out.write(tombstone(group, topic, partition));
             }
         }
@@ -181,7 +186,7 @@ impl Offsets {
 impl GroupCoordinator {
     pub(super) fn apply_offset_commit(
         &mut self,
-        at: At,
+        at: RecordPosition,
         key: &OffsetCommitKey,
         value: Option<&OffsetCommitValue>,
     ) {
@@ -223,60 +228,61 @@ mod tests {
 
     const P: ProducerId = ProducerId(7);
 
-    fn at(offset: i64, transaction: Option<ProducerId>) -> At {
-        At { offset: Offset(offset), transaction }
+    fn at(offset: i64, transaction: Option<ProducerId>) -> RecordPosition {
+        RecordPosition { offset: Offset(offset), transaction }
     }
 
-    fn commit(machine: &mut GroupCoordinator, at: At, offset: i64) {
+    fn commit(coordinator: &mut GroupCoordinator, at: RecordPosition, offset: i64) {
         let value = OffsetCommitValue { offset, ..Default::default() };
-        machine.apply_offset_commit(at, &key("g", "t", 0), Some(&value));
+        coordinator.apply_offset_commit(at, &key("g", "t", 0), Some(&value));
     }
 
-    fn committed(machine: &GroupCoordinator) -> Option<i64> {
-        Some(machine.offsets.group("g")?.committed.get("t", 0)?.offset)
+    fn committed(coordinator: &GroupCoordinator) -> Option<i64> {
+        Some(coordinator.offsets.group("g")?.committed.get("t", 0)?.offset)
     }
 
     #[test]
     fn transactional_offset_takes_effect_when_its_transaction_commits() {
         for is_committed in [false, true] {
-            let mut machine = GroupCoordinator::default();
-            commit(&mut machine, at(0, None), 10);
-            commit(&mut machine, at(1, Some(P)), 20);
-            assert_eq!(committed(&machine), Some(10));
-            assert!(machine.offsets.group("g").unwrap().open.contains("t", 0));
-            machine.offsets.end_transaction(P, is_committed);
-            assert_eq!(committed(&machine), Some(if is_committed { 20 } else { 10 }));
+            let mut coordinator = GroupCoordinator::default();
+            commit(&mut coordinator, at(0, None), 10);
+            commit(&mut coordinator, at(1, Some(P)), 20);
+            assert_eq!(committed(&coordinator), Some(10));
+            assert!(coordinator.offsets.group("g").unwrap().open_transactions.contains("t", 0));
+            coordinator.offsets.end_transaction(P, is_committed);
+            assert_eq!(committed(&coordinator), Some(if is_committed { 20 } else { 10 }));
             assert!(
-                machine.offsets.group("g").unwrap().open.is_empty() && machine.offsets.pending.is_empty()
+                coordinator.offsets.group("g").unwrap().open_transactions.is_empty()
+                    && coordinator.offsets.pending.is_empty()
             );
         }
     }
 
     #[test]
     fn a_later_plain_commit_wins_over_an_earlier_transactional_one() {
-        let mut machine = GroupCoordinator::default();
-        commit(&mut machine, at(1, Some(P)), 20);
-        commit(&mut machine, at(2, None), 30);
-        machine.offsets.end_transaction(P, true);
-        assert_eq!(committed(&machine), Some(30));
+        let mut coordinator = GroupCoordinator::default();
+        commit(&mut coordinator, at(1, Some(P)), 20);
+        commit(&mut coordinator, at(2, None), 30);
+        coordinator.offsets.end_transaction(P, true);
+        assert_eq!(committed(&coordinator), Some(30));
     }
 
     #[test]
     fn tombstone_also_removes_pending_offsets() {
-        let mut machine = GroupCoordinator::default();
-        commit(&mut machine, at(1, Some(P)), 20);
-        machine.apply_offset_commit(at(2, None), &key("g", "t", 0), None);
-        machine.offsets.end_transaction(P, true);
-        assert_eq!(committed(&machine), None);
-        assert!(machine.offsets.by_group.is_empty());
+        let mut coordinator = GroupCoordinator::default();
+        commit(&mut coordinator, at(1, Some(P)), 20);
+        coordinator.apply_offset_commit(at(2, None), &key("g", "t", 0), None);
+        coordinator.offsets.end_transaction(P, true);
+        assert_eq!(committed(&coordinator), None);
+        assert!(coordinator.offsets.by_group.is_empty());
     }
 
     #[test]
     fn aborting_the_only_commit_leaves_no_offsets() {
-        let mut machine = GroupCoordinator::default();
-        commit(&mut machine, at(1, Some(P)), 20);
-        machine.offsets.end_transaction(P, false);
-        assert!(machine.offsets.by_group.is_empty());
-        assert!(machine.groups.contains_key("g"), "the group remains until it expires, as in Kafka");
+        let mut coordinator = GroupCoordinator::default();
+        commit(&mut coordinator, at(1, Some(P)), 20);
+        coordinator.offsets.end_transaction(P, false);
+        assert!(coordinator.offsets.by_group.is_empty());
+        assert!(coordinator.groups.contains_key("g"), "the group remains until it expires, as in Kafka");
     }
 }

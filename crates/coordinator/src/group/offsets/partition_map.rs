@@ -25,13 +25,13 @@ impl<T> PartitionMap<T> {
     }
 
     pub(super) fn insert(&mut self, topic: &str, partition: i32, value: T) {
-        self.of_topic(topic).insert(partition, value);
+        self.topic_entry(topic).insert(partition, value);
     }
 
     pub(super) fn remove(&mut self, topic: &str, partition: i32) -> Option<T> {
-        let of_topic = self.0.get_mut(topic)?;
-        let removed = of_topic.remove(&partition);
-        if of_topic.is_empty() {
+        let partitions = self.0.get_mut(topic)?;
+        let removed = partitions.remove(&partition);
+        if partitions.is_empty() {
             self.0.remove(topic);
         }
         removed
@@ -55,7 +55,7 @@ impl<T> PartitionMap<T> {
         })
     }
 
-    fn of_topic(&mut self, topic: &str) -> &mut BTreeMap<i32, T> {
+    fn topic_entry(&mut self, topic: &str) -> &mut BTreeMap<i32, T> {
         if !self.0.contains_key(topic) {
             self.0.insert(topic.into(), BTreeMap::new());
         }
@@ -65,6 +65,6 @@ impl<T> PartitionMap<T> {
 
 impl<T: Default> PartitionMap<T> {
     pub(super) fn or_default(&mut self, topic: &str, partition: i32) -> &mut T {
-        self.of_topic(topic).entry(partition).or_default()
+        self.topic_entry(topic).entry(partition).or_default()
     }
 }

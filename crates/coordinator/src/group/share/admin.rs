@@ -21,11 +21,11 @@ use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::wire::WireStr;
 
 use super::super::record::wire;
-use super::super::refusal::Refusal;
+use super::super::rejection::Rejection;
 use super::super::{GroupCoordinator, GroupCtx, GroupOutcome, GroupReply};
 use super::group::ShareGroup;
-use super::state::{Change, Failures};
-use super::target::Turn;
+use super::state::{Failures, StateChange};
+use super::target::CallContext;
 use super::{check_served, find, records};
 use crate::contract::ReplyKey;
 
@@ -35,7 +35,7 @@ const UNKNOWN_PARTITION: &str = "This server does not host this topic-partition.
 
 /// An admin request for a share group.
 #[derive(Debug)]
-pub(in crate::group) enum Admin {
+pub(in crate::group) enum AdminRequest {
     Alter(AlterShareGroupOffsetsRequest),
     DeleteOffsets(DeleteShareGroupOffsetsRequest),
     DeleteGroup(WireStr),
@@ -43,7 +43,7 @@ pub(in crate::group) enum Admin {
 
 /// The part of the response to an [`AdminRequest`] that is known before the state changes.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum PendingResponse {
     Alter(Vec<AlterShareGroupOffsetsResponseTopic>),
     DeleteOffsets(Vec<DeleteShareGroupOffsetsResponseTopic>),
     DeleteGroup,
@@ -54,18 +54,18 @@ impl GroupCoordinator {
         &mut self,
         cx: &GroupCtx<'_>,
         key: ReplyKey,
-        admin: Admin,
+        admin: AdminRequest,
         out: &mut GroupOutcome,
     ) {
         let id = Arc::from(admin.group_id());
         match self.share_work.get_mut(&id).filter(|work| work.is_running() || !work.queue.is_empty()) {
             Some(work) if work.queue.len() < QUEUED_MAX => work.queue.push_back((key, admin)),
             Some(_) => {
-                let busy = Refusal::new(
+                let busy = Rejection::new(
                     ErrorCode::CoordinatorLoadInProgress,
                     "Too many requests are queued for this group. Try again later.",
                 );
-                out.reply(key, admin.blank_answer().refuse(&id, busy));
+                out.reply(key, admin.empty_response().reject(&id, busy));
             }
             None => self.begin_admin(cx, &id, key, &admin, out),
         }
@@ -76,80 +76,84 @@ impl GroupCoordinator {
         cx: &GroupCtx<'_>,
         id: &Arc<str>,
         key: ReplyKey,
-        admin: &Admin,
+        admin: &AdminRequest,
         out: &mut GroupOutcome,
     ) {
         let new_group = ShareGroup::default();
-        let found = admin.validate(cx).and_then(|()| match find(&self.groups, id)? {
+        let validated = admin.validate(cx).and_then(|()| match find(&self.groups, id)? {
             Some(group) if group.is_empty() => Ok(group),
-            Some(_) => Err(Refusal::new(ErrorCode::NonEmptyGroup, "The group is not empty.")),
-            None if matches!(admin, Admin::Alter(_)) => Ok(&new_group),
-            None => Err(Refusal::group_not_found(id)),
+            Some(_) => Err(Rejection::new(ErrorCode::NonEmptyGroup, "The group is not empty.")),
+            None if matches!(admin, AdminRequest::Alter(_)) => Ok(&new_group),
+            None => Err(Rejection::group_not_found(id)),
         });
-        let turn = match found {
-            Ok(group) => Turn { cx, id, group },
-            Err(refusal) => return out.reply(key, admin.blank_answer().refuse(id, refusal)),
+        let call = match validated {
+            Ok(group) => CallContext { cx, id, group },
+            Err(rejection) => return out.reply(key, admin.empty_response().reject(id, rejection)),
         };
-        let (change, answer) = match admin {
-            Admin::Alter(request) => turn.alter(request, out),
-            Admin::DeleteOffsets(request) => turn.delete_offsets(request, out),
-            Admin::DeleteGroup(_) => (turn.delete(turn.group.partitions.topics(), out), Answer::DeleteGroup),
+        let (change, response) = match admin {
+            AdminRequest::Alter(request) => call.alter(request, out),
+            AdminRequest::DeleteOffsets(request) => call.delete_offsets(request, out),
+            AdminRequest::DeleteGroup(_) => {
+                (call.delete(call.group.partitions.topics(), out), PendingResponse::DeleteGroup)
+            }
         };
         match change {
-            Some(change) => self.share_work.entry(id.clone()).or_default().begin(change, Some((key, answer))),
+            Some(change) => {
+                self.share_work.entry(id.clone()).or_default().begin(change, Some((key, response)))
+            }
             None => {
-                let reply = answer.finish(turn, &Failures::new(), out);
+                let reply = response.finish(call, &Failures::new(), out);
                 out.reply(key, reply);
             }
         }
     }
 }
 
-impl Turn<'_, '_> {
+impl CallContext<'_, '_> {
     fn alter(
         self,
         request: &AlterShareGroupOffsetsRequest,
         out: &mut GroupOutcome,
-    ) -> (Option<Change>, Answer) {
+    ) -> (Option<StateChange>, PendingResponse) {
         let mut start_offsets = BTreeMap::new();
         let mut topics = Vec::new();
         for topic in &request.topics {
             let id = self.cx.image.topic_by_name(&topic.topic_name).map(|topic| topic.id).unwrap_or_default();
             let partitions = topic.partitions.iter().map(|partition| {
                 let partition_index = partition.partition_index;
-                let mut told =
+                let mut result =
                     AlterShareGroupOffsetsResponsePartition { partition_index, ..Default::default() };
                 if self.cx.image.partition(id, PartitionIndex(partition_index)).is_some() {
                     start_offsets.insert((id, partition_index), partition.start_offset);
                 } else {
-                    told.error_code = ErrorCode::UnknownTopicOrPartition.code();
-                    told.error_message = Some(WireStr::from_static(UNKNOWN_PARTITION));
+                    result.error_code = ErrorCode::UnknownTopicOrPartition.code();
+                    result.error_message = Some(WireStr::from_static(UNKNOWN_PARTITION));
                 }
-                told
+                result
             });
             let topic_name = topic.topic_name.clone();
             let partitions = partitions.collect();
             topics.push(AlterShareGroupOffsetsResponseTopic { topic_name, topic_id: id.0, partitions });
         }
         let change =
-            (!start_offsets.is_empty()).then(|| self.initialize(self.raise_epoch(out), start_offsets, out));
-        (change, Answer::Alter(topics))
+            (!start_offsets.is_empty()).then(|| self.initialize(self.bump_epoch(out), start_offsets, out));
+        (change, PendingResponse::Alter(topics))
     }
 
     fn delete_offsets(
         self,
         request: &DeleteShareGroupOffsetsRequest,
         out: &mut GroupOutcome,
-    ) -> (Option<Change>, Answer) {
-        let known: BTreeSet<TopicId> = self.group.partitions.topics().collect_ordered();
+    ) -> (Option<StateChange>, PendingResponse) {
+        let topics_with_state: BTreeSet<TopicId> = self.group.partitions.topics().collect_ordered();
         let topics = request.topics.iter().map(|topic| {
-            let told = DeleteShareGroupOffsetsResponseTopic {
+            let result = DeleteShareGroupOffsetsResponseTopic {
                 topic_name: topic.topic_name.clone(),
                 ..Default::default()
             };
             let message = match self.cx.image.topic_by_name(&topic.topic_name) {
-                Some(topic) if known.contains(&topic.id) => {
-                    return DeleteShareGroupOffsetsResponseTopic { topic_id: topic.id.0, ..told };
+                Some(topic) if topics_with_state.contains(&topic.id) => {
+                    return DeleteShareGroupOffsetsResponseTopic { topic_id: topic.id.0, ..result };
                 }
                 Some(_) => "There is no offset information to delete.",
                 None => UNKNOWN_PARTITION,
@@ -158,16 +162,16 @@ impl Turn<'_, '_> {
             DeleteShareGroupOffsetsResponseTopic {
                 error_code,
                 error_message: Some(WireStr::from_static(message)),
-                ..told
+                ..result
             }
         });
         let topics: Vec<_> = topics.collect();
         let ids = topics.iter().filter(|topic| topic.error_code == 0).map(|topic| TopicId(topic.topic_id));
-        (self.delete(ids, out), Answer::DeleteOffsets(topics))
+        (self.delete(ids, out), PendingResponse::DeleteOffsets(topics))
     }
 }
 
-impl Admin {
+impl AdminRequest {
     fn group_id(&self) -> &str {
         match self {
             Self::Alter(request) => &request.group_id,
@@ -176,29 +180,29 @@ impl Admin {
         }
     }
 
-    fn validate(&self, cx: &GroupCtx<'_>) -> Result<(), Refusal> {
+    fn validate(&self, cx: &GroupCtx<'_>) -> Result<(), Rejection> {
         if matches!(self, Self::DeleteGroup(_)) {
             return Ok(());
         }
         check_served(cx)?;
         if self.group_id().is_empty() {
-            return Err(Refusal::new(ErrorCode::InvalidGroupId, "The group id is invalid."));
+            return Err(Rejection::new(ErrorCode::InvalidGroupId, "The group id is invalid."));
         }
         Ok(())
     }
 
-    pub(super) fn blank_answer(&self) -> Answer {
+    pub(super) fn empty_response(&self) -> PendingResponse {
         match self {
-            Self::Alter(_) => Answer::Alter(Vec::new()),
-            Self::DeleteOffsets(_) => Answer::DeleteOffsets(Vec::new()),
-            Self::DeleteGroup(_) => Answer::DeleteGroup,
+            Self::Alter(_) => PendingResponse::Alter(Vec::new()),
+            Self::DeleteOffsets(_) => PendingResponse::DeleteOffsets(Vec::new()),
+            Self::DeleteGroup(_) => PendingResponse::DeleteGroup,
         }
     }
 }
 
-impl Answer {
+impl PendingResponse {
     /// Completes the response after the state has changed for all partitions except those in `failed`.
-    pub fn finish(self, turn: Turn<'_, '_>, failed: &Failures, out: &mut GroupOutcome) -> GroupReply {
+    pub fn finish(self, call: CallContext<'_, '_>, failed: &Failures, out: &mut GroupOutcome) -> GroupReply {
         match self {
             Self::Alter(mut responses) => {
                 for topic in &mut responses {
@@ -225,20 +229,20 @@ impl Answer {
             }
             Self::DeleteGroup => {
                 // A member may have joined in the meantime.
-                let joined = (!turn.group.is_empty()).then_some(ErrorCode::NonEmptyGroup);
+                let joined = (!call.group.is_empty()).then_some(ErrorCode::NonEmptyGroup);
                 let error = failed.values().next().copied().or(joined);
                 if error.is_none() {
-                    out.records.extend(records::group_tombstones(turn.id));
+                    out.records.extend(records::group_tombstones(call.id));
                 }
-                deletion(turn.id, error.unwrap_or_default())
+                delete_group_reply(call.id, error.unwrap_or_default())
             }
         }
     }
 
     /// Builds the error response for a request that changed nothing.
-    pub fn refuse(self, id: &str, refusal: Refusal) -> GroupReply {
-        let error_code = refusal.error.code();
-        let error_message = Some(refusal.message.into());
+    pub fn reject(self, id: &str, rejection: Rejection) -> GroupReply {
+        let error_code = rejection.error.code();
+        let error_message = Some(rejection.message.into());
         match self {
             Self::Alter(_) => GroupReply::AlterShareGroupOffsets(AlterShareGroupOffsetsResponse {
                 error_code,
@@ -250,12 +254,12 @@ impl Answer {
                 error_message,
                 ..Default::default()
             }),
-            Self::DeleteGroup => deletion(id, refusal.error),
+            Self::DeleteGroup => delete_group_reply(id, rejection.error),
         }
     }
 }
 
-fn deletion(id: &str, error: ErrorCode) -> GroupReply {
+fn delete_group_reply(id: &str, error: ErrorCode) -> GroupReply {
     GroupReply::DeleteGroup(DeletableGroupResult {
         group_id: wire(id),
         error_code: error.code(),

@@ -14,7 +14,7 @@ use super::{assignor, check_served, existing, records};
 
 impl GroupCoordinator {
     pub(in crate::group) fn describe_share(&self, cx: &GroupCtx<'_>, id: &str) -> DescribedGroup {
-        let named = DescribedGroup { group_id: wire(id), ..Default::default() };
+        let base = DescribedGroup { group_id: wire(id), ..Default::default() };
         match check_served(cx).and_then(|()| existing(&self.groups, id)) {
             Ok(group) => DescribedGroup {
                 group_state: WireStr::from_static(group.state_name()),
@@ -22,26 +22,26 @@ impl GroupCoordinator {
                 assignment_epoch: group.assignment_epoch,
                 assignor_name: WireStr::from_static(assignor::NAME),
                 members: group.members.iter().map(|(id, member)| describe(cx.image, id, member)).collect(),
-                ..named
+                ..base
             },
-            Err(refusal) => DescribedGroup {
-                error_code: refusal.error.code(),
-                error_message: Some(refusal.message.into()),
-                ..named
+            Err(rejection) => DescribedGroup {
+                error_code: rejection.error.code(),
+                error_message: Some(rejection.message.into()),
+                ..base
             },
         }
     }
 
     pub(in crate::group) fn share_partitions(&self, cx: &GroupCtx<'_>, id: &str) -> Assignment {
         existing(&self.groups, id)
-            .map(|group| group.partitions.within(cx.image).initialized)
+            .map(|group| group.partitions.without_deleted_topics(cx.image).initialized)
             .unwrap_or_default()
     }
 }
 
 fn describe(image: &MetadataImage, id: &str, member: &Member) -> described::Member {
     // Deleted topics have no name and are omitted.
-    let topics = records::listed(&member.assigned).filter_map(|(topic_id, partitions)| {
+    let topics = records::to_topic_lists(&member.assigned).filter_map(|(topic_id, partitions)| {
         Some(TopicPartitions {
             topic_id,
             topic_name: wire(&image.topic(TopicId(topic_id))?.name),

@@ -93,15 +93,15 @@ impl StatePartitions {
     }
 
     /// Returns a copy without deleted topics, whose state the share coordinator deletes on its own.
-    pub fn within(&self, image: &MetadataImage) -> Self {
-        let mut left = self.clone();
-        left.initializing.retain(|topic, _| image.topic(*topic).is_some());
-        left.initialized.retain(|topic, _| image.topic(*topic).is_some());
-        left.deleting.retain(|topic| image.topic(*topic).is_some());
-        left
+    pub fn without_deleted_topics(&self, image: &MetadataImage) -> Self {
+        let mut remaining = self.clone();
+        remaining.initializing.retain(|topic, _| image.topic(*topic).is_some());
+        remaining.initialized.retain(|topic, _| image.topic(*topic).is_some());
+        remaining.deleting.retain(|topic| image.topic(*topic).is_some());
+        remaining
     }
 
-    pub fn note_initialized(&mut self, (topic, partition): (TopicId, i32)) {
+    pub fn mark_initialized(&mut self, (topic, partition): (TopicId, i32)) {
         self.initialized.entry(topic).or_default().insert(partition);
         if let Some(partitions) = self.initializing.get_mut(&topic) {
             partitions.remove(&partition);
@@ -113,7 +113,7 @@ impl StatePartitions {
 }
 
 /// Iterates over the partitions of an assignment.
-pub(super) fn each(assignment: &Assignment) -> impl Iterator<Item = (TopicId, i32)> {
+pub(super) fn iter_partitions(assignment: &Assignment) -> impl Iterator<Item = (TopicId, i32)> {
     assignment.iter().flat_map(|(topic, partitions)| partitions.iter().map(|partition| (*topic, *partition)))
 }
 

@@ -27,18 +27,18 @@ use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::TopicId;
 
-pub(super) use self::admin::Admin;
+pub(super) use self::admin::AdminRequest;
 pub use self::group::ShareGroup;
-pub(super) use self::state::Work;
+pub(super) use self::state::PendingWork;
 
 use super::record::GroupRecord;
-use super::refusal::Refusal;
+use super::rejection::Rejection;
 use super::settings::Timing;
 use super::{Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
 
 /// Identifies one [`super::GroupEffect`], regardless of which instance of the state machine requested it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ticket(pub u128);
+pub struct EffectId(pub u128);
 
 /// The result of a [`super::GroupEffect`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct ShareStateOutcome {
     /// The effect's group.
     pub group_id: Arc<str>,
     /// The effect's id.
-    pub ticket: Ticket,
+    pub ticket: EffectId,
     /// The partitions for which the effect is not known to have succeeded.
     pub failed: BTreeMap<(TopicId, i32), ErrorCode>,
 }
@@ -58,9 +58,9 @@ pub enum ShareTimer {
     Session(Arc<str>),
     /// The deadline for responding to members that are waiting for their first partitions, even if they have
     /// none yet.
-    Held,
+    DelayedJoin,
     /// Abandons the state change in progress, or starts the next one if none is in progress.
-    Work,
+    StateChange,
 }
 
 /// Returns whether the cluster's `share.version` enables share groups.
@@ -69,13 +69,13 @@ pub fn is_served(image: &MetadataImage) -> bool {
     image.feature_level(SHARE_VERSION) >= 1
 }
 
-fn check_served(cx: &GroupCtx<'_>) -> Result<(), Refusal> {
-    if is_served(cx.image) { Ok(()) } else { Err(Refusal::unsupported_version()) }
+fn check_served(cx: &GroupCtx<'_>) -> Result<(), Rejection> {
+    if is_served(cx.image) { Ok(()) } else { Err(Rejection::unsupported_version()) }
 }
 
 fn timing(cx: &GroupCtx<'_>, id: &Arc<str>) -> Timing {
     let keys = ["share.session.timeout.ms", "share.heartbeat.interval.ms", "share.assignment.interval.ms"];
-    cx.settings.share.timing.of_group(cx, id, keys)
+    cx.settings.share.timing.with_group_overrides(cx, id, keys)
 }
 
 fn set_timer(cx: &GroupCtx<'_>, id: &Arc<str>, timer: ShareTimer, in_ms: i32, out: &mut GroupOutcome) {
@@ -83,27 +83,29 @@ fn set_timer(cx: &GroupCtx<'_>, id: &Arc<str>, timer: ShareTimer, in_ms: i32, ou
 }
 
 /// Restarts the member's session timer.
-fn watch(cx: &GroupCtx<'_>, id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome) {
+fn renew_session(cx: &GroupCtx<'_>, id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome) {
     set_timer(cx, id, ShareTimer::Session(member_id.clone()), timing(cx, id).session_timeout_ms, out);
 }
 
 /// Returns the share group with this id, or `None` if no group has the id.
-fn find<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<Option<&'a ShareGroup>, Refusal> {
+fn find<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<Option<&'a ShareGroup>, Rejection> {
     match groups.get(id) {
         Some(Group::Share(group)) => Ok(Some(group)),
-        Some(_) => Err(Refusal::new(ErrorCode::GroupIdNotFound, format!("Group {id} is not a share group."))),
+        Some(_) => {
+            Err(Rejection::new(ErrorCode::GroupIdNotFound, format!("Group {id} is not a share group.")))
+        }
         None => Ok(None),
     }
 }
 
-fn existing<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<&'a ShareGroup, Refusal> {
-    find(groups, id)?.ok_or_else(|| Refusal::group_not_found(id))
+fn existing<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<&'a ShareGroup, Rejection> {
+    find(groups, id)?.ok_or_else(|| Rejection::group_not_found(id))
 }
 
 impl ShareGroup {
     pub(super) fn loaded(&self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
-        self.members.keys().for_each(|member_id| watch(cx, id, member_id, out));
-        set_timer(cx, id, ShareTimer::Work, 0, out);
+        self.members.keys().for_each(|member_id| renew_session(cx, id, member_id, out));
+        set_timer(cx, id, ShareTimer::StateChange, 0, out);
     }
 }
 
@@ -120,13 +122,13 @@ impl GroupCoordinator {
                 // Ignore the error: if the log rejected the member's join, it is not a member.
                 let _ = self.remove_share_member(cx, id, &member_id, out);
             }
-            ShareTimer::Held => self.answer_held(cx, id, None, out),
-            ShareTimer::Work => self.go_on_with_state(cx, id, out),
+            ShareTimer::DelayedJoin => self.complete_delayed_joins(cx, id, None, out),
+            ShareTimer::StateChange => self.advance_state_change(cx, id, out),
         }
     }
 
     /// Handles the rejection of these records of the group.
-    pub(super) fn refused_share(
+    pub(super) fn on_share_append_rejected(
         &mut self,
         cx: &GroupCtx<'_>,
         id: &str,
@@ -134,27 +136,27 @@ impl GroupCoordinator {
         out: &mut GroupOutcome,
     ) {
         let id = Arc::from(id);
-        self.note_share_topics(&id, None);
-        let mut stayed = BTreeSet::new();
-        let mut is_about_state = false;
+        self.set_checked_share_topics(&id, None);
+        let mut not_removed = BTreeSet::new();
+        let mut has_state_record = false;
         for record in records {
             match record {
                 GroupRecord::ShareGroupMemberMetadata(key, None) => {
-                    stayed.extend([Arc::from(&*key.member_id)])
+                    not_removed.extend([Arc::from(&*key.member_id)])
                 }
-                GroupRecord::ShareGroupStatePartitionMetadata(..) => is_about_state = true,
+                GroupRecord::ShareGroupStatePartitionMetadata(..) => has_state_record = true,
                 _ => {}
             }
         }
-        stayed.iter().for_each(|member_id| watch(cx, &id, member_id, out));
-        self.refuse_held(&id, out);
-        if is_about_state {
-            self.withdraw_change(cx, &id, out);
+        not_removed.iter().for_each(|member_id| renew_session(cx, &id, member_id, out));
+        self.reject_delayed_joins(&id, out);
+        if has_state_record {
+            self.abort_state_change(cx, &id, out);
         }
     }
 
     /// Records the topic metadata version for which the group has no topic changes to handle.
-    fn note_share_topics(&mut self, id: &str, version: Option<u64>) {
+    fn set_checked_share_topics(&mut self, id: &str, version: Option<u64>) {
         if let Some(Group::Share(group)) = self.groups.get_mut(id) {
             group.checked_topics = version;
         }

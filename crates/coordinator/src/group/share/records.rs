@@ -17,7 +17,7 @@ use klamm_protocol::ordered::CollectOrdered;
 use super::super::assignor::Assignment;
 use super::super::record::{GroupRecord, wire};
 use super::super::{Group, GroupCoordinator};
-use super::group::{Member, ShareGroup, StatePartitions, each};
+use super::group::{Member, ShareGroup, StatePartitions, iter_partitions};
 
 /// The only state that a share group member can be in.
 const STABLE: i8 = 0;
@@ -44,7 +44,7 @@ pub(super) fn target_epoch(group: &str, assignment_epoch: i32, assignment_timest
 
 pub(super) fn target(group: &str, id: &str, target: Option<&Assignment>) -> GroupRecord {
     let value = target.map(|target| ShareGroupTargetAssignmentMemberValue {
-        topic_partitions: listed(target)
+        topic_partitions: to_topic_lists(target)
             .map(|(topic_id, partitions)| TopicPartition { topic_id, partitions })
             .collect(),
     });
@@ -56,7 +56,7 @@ pub(super) fn current(group: &str, id: &str, member: Option<&Member>) -> GroupRe
         member_epoch: member.epoch,
         previous_member_epoch: member.previous_epoch,
         state: STABLE,
-        assigned_partitions: listed(&member.assigned)
+        assigned_partitions: to_topic_lists(&member.assigned)
             .map(|(topic_id, partitions)| TopicPartitions { topic_id, partitions })
             .collect(),
     });
@@ -71,8 +71,8 @@ pub(super) fn state_partitions(image: &MetadataImage, group: &str, state: &State
     };
     let deleting = |id: &TopicId| Some(TopicInfo { topic_id: id.0, topic_name: name(id.0)? });
     let value = ShareGroupStatePartitionMetadataValue {
-        initializing_topics: listed(&state.initializing).filter_map(info).collect(),
-        initialized_topics: listed(&state.initialized).filter_map(info).collect(),
+        initializing_topics: to_topic_lists(&state.initializing).filter_map(info).collect(),
+        initialized_topics: to_topic_lists(&state.initialized).filter_map(info).collect(),
         deleting_topics: state.deleting.iter().filter_map(deleting).collect(),
     };
     (ShareGroupStatePartitionMetadataKey { group_id: wire(group) }, Some(value)).into()
@@ -93,11 +93,11 @@ pub(super) fn group_tombstones(group: &str) -> [GroupRecord; 3] {
 }
 
 /// Converts an assignment to the form used in records and messages.
-pub(super) fn listed(assignment: &Assignment) -> impl Iterator<Item = (Uuid, Vec<i32>)> {
+pub(super) fn to_topic_lists(assignment: &Assignment) -> impl Iterator<Item = (Uuid, Vec<i32>)> {
     assignment.iter().map(|(topic, partitions)| (topic.0, partitions.iter().copied().collect()))
 }
 
-fn gathered<'a>(topics: impl Iterator<Item = (Uuid, &'a Vec<i32>)>) -> Assignment {
+fn collect_assignment<'a>(topics: impl Iterator<Item = (Uuid, &'a Vec<i32>)>) -> Assignment {
     let topics = topics.filter(|(_, partitions)| !partitions.is_empty());
     topics
         .map(|(id, partitions)| (TopicId(id), partitions.iter().copied().collect_ordered()))
@@ -150,8 +150,9 @@ impl ShareGroup {
                     .map_or((-1, 0), |value| (value.assignment_epoch, value.assignment_timestamp));
             }
             GroupRecord::ShareGroupTargetAssignmentMember(key, Some(value)) => {
-                let target =
-                    gathered(value.topic_partitions.iter().map(|one| (one.topic_id, &one.partitions)));
+                let target = collect_assignment(
+                    value.topic_partitions.iter().map(|topic| (topic.topic_id, &topic.partitions)),
+                );
                 self.targets.insert(Arc::from(&*key.member_id), target);
             }
             GroupRecord::ShareGroupTargetAssignmentMember(key, None) => {
@@ -162,7 +163,8 @@ impl ShareGroup {
                 member.epoch = value.member_epoch;
                 member.previous_epoch = value.previous_member_epoch;
                 let topics = value.assigned_partitions.iter();
-                member.assigned = Arc::new(gathered(topics.map(|one| (one.topic_id, &one.partitions))));
+                member.assigned =
+                    Arc::new(collect_assignment(topics.map(|topic| (topic.topic_id, &topic.partitions))));
             }
             GroupRecord::ShareGroupCurrentMemberAssignment(key, None) => {
                 if let Some(member) = self.members.get_mut(&*key.member_id) {
@@ -181,14 +183,15 @@ impl ShareGroup {
 }
 
 fn read_partitions(value: &ShareGroupStatePartitionMetadataValue) -> StatePartitions {
-    let read =
-        |topics: &[TopicPartitionsInfo]| gathered(topics.iter().map(|one| (one.topic_id, &one.partitions)));
+    let read = |topics: &[TopicPartitionsInfo]| {
+        collect_assignment(topics.iter().map(|topic| (topic.topic_id, &topic.partitions)))
+    };
     let mut state = StatePartitions {
         initializing: read(&value.initializing_topics),
         initialized: Assignment::new(),
         deleting: value.deleting_topics.iter().map(|topic| TopicId(topic.topic_id)).collect_ordered(),
     };
     // A partition that is in both lists has state and must not be initialized again.
-    each(&read(&value.initialized_topics)).for_each(|partition| state.note_initialized(partition));
+    iter_partitions(&read(&value.initialized_topics)).for_each(|partition| state.mark_initialized(partition));
     state
 }

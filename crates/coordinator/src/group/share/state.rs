@@ -18,16 +18,16 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::TopicId;
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::super::refusal::Refusal;
+use super::super::rejection::Rejection;
 use super::super::{Group, GroupCoordinator, GroupCtx, GroupEffect, GroupOutcome};
-use super::admin::{Admin, Answer};
-use super::group::{StatePartitions, each, partitions_of};
-use super::target::Turn;
-use super::{ShareStateOutcome, ShareTimer, Ticket, existing, records, set_timer};
+use super::admin::{AdminRequest, PendingResponse};
+use super::group::{StatePartitions, iter_partitions, partitions_of};
+use super::target::CallContext;
+use super::{EffectId, ShareStateOutcome, ShareTimer, existing, records, set_timer};
 use crate::contract::ReplyKey;
 
 /// The start offset that defers to `share.auto.offset.reset`.
-const BY_RESET: i64 = -1;
+const UNINITIALIZED_START_OFFSET: i64 = -1;
 
 /// Errors by partition.
 pub(super) type Failures = BTreeMap<(TopicId, i32), ErrorCode>;
@@ -37,45 +37,51 @@ pub(super) type Failures = BTreeMap<(TopicId, i32), ErrorCode>;
 /// This is soft state. It is stored separately from the group, because it starts before the group's first
 /// record is applied and may outlive the last.
 #[derive(Debug, Default)]
-pub(in crate::group) struct Work {
-    running: Option<(Change, Option<(ReplyKey, Answer)>)>,
-    pub(super) queue: VecDeque<(ReplyKey, Admin)>,
+pub(in crate::group) struct PendingWork {
+    running: Option<(StateChange, Option<(ReplyKey, PendingResponse)>)>,
+    pub(super) queue: VecDeque<(ReplyKey, AdminRequest)>,
     /// Members that have joined and have not received a response yet.
-    pub(super) held: Vec<(ReplyKey, Arc<str>)>,
+    pub(super) delayed_joins: Vec<(ReplyKey, Arc<str>)>,
 }
 
 /// An initialization or deletion whose effect has been dispatched.
 #[derive(Debug)]
-pub(super) struct Change {
-    ticket: Ticket,
+pub(super) struct StateChange {
+    ticket: EffectId,
     is_deletion: bool,
     partitions: BTreeSet<(TopicId, i32)>,
 }
 
-impl Work {
+impl PendingWork {
     pub(super) fn is_running(&self) -> bool {
         self.running.is_some()
     }
 
-    pub(super) fn begin(&mut self, change: Change, asker: Option<(ReplyKey, Answer)>) {
+    pub(super) fn begin(&mut self, change: StateChange, waiter: Option<(ReplyKey, PendingResponse)>) {
         assert!(!self.is_running(), "a group can only have one state change in progress");
-        self.running = Some((change, asker));
+        self.running = Some((change, waiter));
     }
 }
 
-impl Turn<'_, '_> {
+impl CallContext<'_, '_> {
     /// Returns the start offsets for partitions that are new to the group. A partition that was added to a
     /// topic the group already consumes starts at 0, because `latest` would skip its first records.
-    pub fn first_offsets(
+    pub fn initial_offsets(
         self,
         partitions: impl IntoIterator<Item = (TopicId, i32)>,
     ) -> BTreeMap<(TopicId, i32), i64> {
-        let start = |topic| if self.group.partitions.initialized.contains_key(&topic) { 0 } else { BY_RESET };
+        let start = |topic| {
+            if self.group.partitions.initialized.contains_key(&topic) {
+                0
+            } else {
+                UNINITIALIZED_START_OFFSET
+            }
+        };
         partitions.into_iter().map(|partition| (partition, start(partition.0))).collect_ordered()
     }
 
     /// Bumps the group epoch and returns the new value.
-    pub fn raise_epoch(self, out: &mut GroupOutcome) -> i32 {
+    pub fn bump_epoch(self, out: &mut GroupOutcome) -> i32 {
         out.write(records::epoch(self.id, self.group.epoch + 1, self.group.metadata_hash));
         self.group.epoch + 1
     }
@@ -87,7 +93,7 @@ impl Turn<'_, '_> {
         state_epoch: i32,
         start_offsets: BTreeMap<(TopicId, i32), i64>,
         out: &mut GroupOutcome,
-    ) -> Change {
+    ) -> StateChange {
         let mut state = self.group.partitions.clone();
         for &(topic, partition) in start_offsets.keys() {
             state.deleting.remove(&topic);
@@ -95,15 +101,19 @@ impl Turn<'_, '_> {
                 state.initializing.entry(topic).or_default().insert(partition);
             }
         }
-        let ticket = self.intend(&state, out);
+        let ticket = self.write_intent(&state, out);
         let partitions = start_offsets.keys().copied().collect_ordered();
         let group_id = self.id.clone();
         out.effects.push(GroupEffect::InitializeShareState { group_id, ticket, state_epoch, start_offsets });
-        Change { ticket, is_deletion: false, partitions }
+        StateChange { ticket, is_deletion: false, partitions }
     }
 
     /// Starts deleting the state of these topics. Returns `None` if they have no partitions.
-    pub fn delete(self, topics: impl Iterator<Item = TopicId>, out: &mut GroupOutcome) -> Option<Change> {
+    pub fn delete(
+        self,
+        topics: impl Iterator<Item = TopicId>,
+        out: &mut GroupOutcome,
+    ) -> Option<StateChange> {
         let mut state = self.group.partitions.clone();
         let mut partitions = BTreeSet::new();
         for topic in topics.collect_ordered::<BTreeSet<_>>() {
@@ -115,34 +125,34 @@ impl Turn<'_, '_> {
         if partitions.is_empty() {
             return None;
         }
-        let ticket = self.intend(&state, out);
+        let ticket = self.write_intent(&state, out);
         let group_id = self.id.clone();
         out.effects.push(GroupEffect::DeleteShareState { group_id, ticket, partitions: partitions.clone() });
-        Some(Change { ticket, is_deletion: true, partitions })
+        Some(StateChange { ticket, is_deletion: true, partitions })
     }
 
-    fn intend(self, state: &StatePartitions, out: &mut GroupOutcome) -> Ticket {
+    fn write_intent(self, state: &StatePartitions, out: &mut GroupOutcome) -> EffectId {
         out.write(records::state_partitions(self.cx.image, self.id, state));
         set_timer(
             self.cx,
             self.id,
-            ShareTimer::Work,
+            ShareTimer::StateChange,
             self.cx.settings.share.initialize_retry_interval_ms,
             out,
         );
-        Ticket((self.cx.random)())
+        EffectId((self.cx.random)())
     }
 
     /// Resumes the changes that the record lists as unfinished.
-    fn resume(self, out: &mut GroupOutcome) -> Option<Change> {
-        let state = self.group.partitions.within(self.cx.image);
+    fn resume(self, out: &mut GroupOutcome) -> Option<StateChange> {
+        let state = self.group.partitions.without_deleted_topics(self.cx.image);
         if !state.deleting.is_empty() {
             return self.delete(state.deleting.into_iter(), out);
         }
         if !state.initializing.is_empty() {
             return Some(self.initialize(
-                self.raise_epoch(out),
-                self.first_offsets(each(&state.initializing)),
+                self.bump_epoch(out),
+                self.initial_offsets(iter_partitions(&state.initializing)),
                 out,
             ));
         }
@@ -153,19 +163,26 @@ impl Turn<'_, '_> {
     }
 }
 
-impl Change {
+impl StateChange {
     /// Returns `state` with the result of this change applied.
     ///
     /// Unless a response reports each partition's result, a topic succeeds or fails as a whole. Otherwise,
     /// its partitions that are initialized later would be mistaken for newly added ones.
-    fn settle(&self, mut state: StatePartitions, failed: &Failures, is_told: bool) -> StatePartitions {
+    fn apply_result(
+        &self,
+        mut state: StatePartitions,
+        failed: &Failures,
+        reports_partitions: bool,
+    ) -> StatePartitions {
         let failed_topics: BTreeSet<TopicId> = failed.keys().map(|(topic, _)| *topic).collect_ordered();
         for partition in &self.partitions {
             let is_topic_done = !failed_topics.contains(&partition.0);
             if self.is_deletion && is_topic_done {
                 state.deleting.remove(&partition.0);
-            } else if !self.is_deletion && (is_topic_done || is_told && !failed.contains_key(partition)) {
-                state.note_initialized(*partition);
+            } else if !self.is_deletion
+                && (is_topic_done || reports_partitions && !failed.contains_key(partition))
+            {
+                state.mark_initialized(*partition);
             }
         }
         state
@@ -182,43 +199,46 @@ impl GroupCoordinator {
     ) {
         let ShareStateOutcome { group_id: ref id, ticket, mut failed } = outcome;
         let Some(work) = self.share_work.get_mut(id) else { return };
-        let Some((change, asker)) = work.running.take_if(|(change, _)| change.ticket == ticket) else {
+        let Some((change, waiter)) = work.running.take_if(|(change, _)| change.ticket == ticket) else {
             return;
         };
         // The state of a deleted topic is deleted together with the topic.
         failed.retain(|_, error| !(change.is_deletion && *error == ErrorCode::UnknownTopicOrPartition));
         let is_paused = !failed.is_empty() && work.queue.is_empty();
         let pause_ms = if is_paused { cx.settings.share.initialize_retry_interval_ms } else { 0 };
-        set_timer(cx, id, ShareTimer::Work, pause_ms, out);
+        set_timer(cx, id, ShareTimer::StateChange, pause_ms, out);
 
         let group = existing(&self.groups, id).expect("a group is not removed while its state is changing");
-        let turn = Turn { cx, id, group };
-        let state = change.settle(group.partitions.clone(), &failed, asker.is_some());
+        let call = CallContext { cx, id, group };
+        let state = change.apply_result(group.partitions.clone(), &failed, waiter.is_some());
         if state != group.partitions {
             out.write(records::state_partitions(cx.image, id, &state));
         }
         let target = (state.initialized != group.partitions.initialized && !group.is_empty())
-            .then(|| turn.assign(turn.raise_epoch(out), group.members.iter(), &state.initialized, out));
-        if let Some((key, answer)) = asker {
-            let reply = answer.finish(turn, &failed, out);
+            .then(|| call.assign(call.bump_epoch(out), group.members.iter(), &state.initialized, out));
+        if let Some((key, response)) = waiter {
+            let reply = response.finish(call, &failed, out);
             out.reply(key, reply);
         }
-        self.answer_held(cx, id, target.as_ref(), out);
+        self.complete_delayed_joins(cx, id, target.as_ref(), out);
     }
 
     /// Handles [`ShareTimer::StateChange`].
-    pub(super) fn go_on_with_state(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
+    pub(super) fn advance_state_change(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let work = self.share_work.entry(id.clone()).or_default();
         if let Some((change, _)) = &work.running {
-            let failed =
-                change.partitions.iter().map(|one| (*one, ErrorCode::RequestTimedOut)).collect_ordered();
+            let failed = change
+                .partitions
+                .iter()
+                .map(|partition| (*partition, ErrorCode::RequestTimedOut))
+                .collect_ordered();
             let outcome = ShareStateOutcome { group_id: id.clone(), ticket: change.ticket, failed };
             self.share_state_changed(cx, outcome, out);
         } else if let Some((key, admin)) = work.queue.pop_front() {
-            set_timer(cx, id, ShareTimer::Work, 0, out);
+            set_timer(cx, id, ShareTimer::StateChange, 0, out);
             self.begin_admin(cx, id, key, &admin, out);
         } else if let Some(change) =
-            existing(&self.groups, id).ok().and_then(|group| Turn { cx, id, group }.resume(out))
+            existing(&self.groups, id).ok().and_then(|group| CallContext { cx, id, group }.resume(out))
         {
             work.begin(change, None);
         } else {
@@ -228,18 +248,18 @@ impl GroupCoordinator {
 
     /// Handles the rejection of the record of the group's partitions. If that record started a change, the
     /// effect has not been dispatched.
-    pub(super) fn withdraw_change(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
+    pub(super) fn abort_state_change(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let work = self.share_work.remove(id).unwrap_or_default();
-        let queued = work.queue.into_iter().map(|(key, admin)| (key, admin.blank_answer()));
-        for (key, answer) in work.running.and_then(|(_, asker)| asker).into_iter().chain(queued) {
-            out.reply(key, answer.refuse(id, Refusal::not_written()));
+        let queued = work.queue.into_iter().map(|(key, admin)| (key, admin.empty_response()));
+        for (key, response) in work.running.and_then(|(_, waiter)| waiter).into_iter().chain(queued) {
+            out.reply(key, response.reject(id, Rejection::not_written()));
         }
-        set_timer(cx, id, ShareTimer::Work, cx.settings.share.initialize_retry_interval_ms, out);
+        set_timer(cx, id, ShareTimer::StateChange, cx.settings.share.initialize_retry_interval_ms, out);
     }
 
     /// Schedules the removal of deleted topics from the groups' records. A group with pending work removes
     /// them when that work is done.
-    pub(in crate::group) fn forget_share_topics(
+    pub(in crate::group) fn remove_deleted_share_topics(
         &self,
         cx: &GroupCtx<'_>,
         delta: &MetadataDelta,
@@ -253,7 +273,7 @@ impl GroupCoordinator {
                 && group.partitions.topics().any(|topic| cx.image.topic(topic).is_none())
                 && !self.share_work.contains_key(id)
             {
-                set_timer(cx, id, ShareTimer::Work, 0, out);
+                set_timer(cx, id, ShareTimer::StateChange, 0, out);
             }
         }
     }

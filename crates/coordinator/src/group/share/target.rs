@@ -19,13 +19,13 @@ pub(super) struct NewTarget {
 
 /// The context of one call into the state machine for one share group.
 #[derive(Clone, Copy)]
-pub(super) struct Turn<'a, 'c> {
+pub(super) struct CallContext<'a, 'c> {
     pub cx: &'a GroupCtx<'c>,
     pub id: &'a Arc<str>,
     pub group: &'a ShareGroup,
 }
 
-impl Turn<'_, '_> {
+impl CallContext<'_, '_> {
     /// Computes and writes the target assignment for `epoch`.
     pub fn assign<'m>(
         self,
@@ -37,7 +37,7 @@ impl Turn<'_, '_> {
         let subscriber = |(id, member): (&Arc<str>, &Member)| {
             let topics = member.subscribed.iter().filter_map(|name| self.cx.image.topic_by_name(name));
             let topics = topics.map(|topic| topic.id).collect_ordered();
-            (id.clone(), Subscriber { topics, had: self.group.targets.get(id) })
+            (id.clone(), Subscriber { topics, previous: self.group.targets.get(id) })
         };
         let (ids, subscribers): (Vec<_>, Vec<_>) = members.map(subscriber).unzip();
         let by_member: BTreeMap<_, _> =
@@ -52,7 +52,7 @@ impl Turn<'_, '_> {
     }
 
     /// Assigns the member its target, limited to the topics that it still subscribes to.
-    pub fn lead(self, id: &str, member: &mut Member, new: Option<&NewTarget>, out: &mut GroupOutcome) {
+    pub fn reconcile(self, id: &str, member: &mut Member, new: Option<&NewTarget>, out: &mut GroupOutcome) {
         let (epoch, targets) =
             new.map_or((self.group.assignment_epoch, &self.group.targets), |new| (new.epoch, &new.by_member));
         let mut target = targets.get(id).cloned().unwrap_or_default();

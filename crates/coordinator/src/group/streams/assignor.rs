@@ -23,31 +23,31 @@ pub(super) const NAME: &str = "sticky";
 const COMPARED_MAX: usize = 256;
 
 /// The assignor's view of a member.
-pub(super) struct Worker<'a> {
+pub(super) struct MemberSpec<'a> {
     pub process_id: &'a str,
     /// The member's value for each tag that the group spreads standbys over.
     pub tags: Vec<Option<&'a str>>,
     /// The member's current target assignment.
-    pub had: Option<&'a Tasks>,
+    pub previous: Option<&'a Tasks>,
     /// The offset up to which the member has each task's state on disk.
-    pub restored: Option<&'a BTreeMap<Task, i64>>,
+    pub task_offsets: Option<&'a BTreeMap<Task, i64>>,
 }
 
 /// Returns the target assignment of each of `members`, in the same order. `tasks` gives the desired number of
 /// standbys for each task.
-pub(super) fn assign(workers: &[Worker<'_>], tasks: &BTreeMap<Task, usize>) -> Vec<Tasks> {
-    if workers.is_empty() {
+pub(super) fn assign(members: &[MemberSpec<'_>], tasks: &BTreeMap<Task, usize>) -> Vec<Tasks> {
+    if members.is_empty() {
         return Vec::new();
     }
-    let mut table = Table::new(workers);
-    let mut slots = slots(workers, tasks, table.processes.len());
-    table.deal_active(&mut slots);
-    table.deal_standbys(&mut slots);
-    table.hands
+    let mut builder = AssignmentBuilder::new(members);
+    let mut slots = slots(members, tasks, builder.processes.len());
+    builder.assign_active(&mut slots);
+    builder.assign_standbys(&mut slots);
+    builder.assignments
 }
 
 /// A task while it is being assigned.
-struct Slot<'a> {
+struct TaskSlot<'a> {
     task: &'a Task,
     holders_wanted: usize,
     /// The members that have the task's state, best first, with their previous role.
@@ -57,24 +57,24 @@ struct Slot<'a> {
 }
 
 fn slots<'a>(
-    workers: &[Worker<'_>],
+    members: &[MemberSpec<'_>],
     tasks: &'a BTreeMap<Task, usize>,
     process_count: usize,
-) -> Vec<Slot<'a>> {
+) -> Vec<TaskSlot<'a>> {
     let mut claims = BTreeMap::<&Task, Vec<_>>::new();
-    for (index, worker) in workers.iter().enumerate() {
-        let had = worker.had.into_iter().flatten().map(|(task, role)| (task, *role));
+    for (index, member) in members.iter().enumerate() {
+        let previous = member.previous.into_iter().flatten().map(|(task, role)| (task, *role));
         // State that is only on disk ranks below state that is kept up to date.
-        let on_disk = worker.restored.into_iter().flatten().map(|(task, _)| (task, Role::Warmup));
-        for (task, role) in had.chain(on_disk) {
-            let offset = worker.restored.and_then(|offsets| offsets.get(task)).copied().unwrap_or(0);
+        let on_disk = member.task_offsets.into_iter().flatten().map(|(task, _)| (task, Role::Warmup));
+        for (task, role) in previous.chain(on_disk) {
+            let offset = member.task_offsets.and_then(|offsets| offsets.get(task)).copied().unwrap_or(0);
             claims.entry(task).or_default().push((role, Reverse(offset), index));
         }
     }
     let slot = |(task, standby_count): (&'a Task, &usize)| {
         let mut claims = claims.remove(task).unwrap_or_default();
         claims.sort_unstable();
-        Slot {
+        TaskSlot {
             task,
             holders_wanted: standby_count.saturating_add(1).min(process_count),
             claims,
@@ -88,19 +88,19 @@ fn slots<'a>(
 struct Process {
     task_count: usize,
     /// The process's members, ordered by their task count.
-    workers: BTreeSet<(usize, usize)>,
+    members: BTreeSet<(usize, usize)>,
 }
 
 impl Process {
     /// Returns the number of tasks per member, in fixed point.
     fn load(&self) -> u64 {
-        ((self.task_count as u64) << 32) / self.workers.len() as u64
+        ((self.task_count as u64) << 32) / self.members.len() as u64
     }
 }
 
-struct Table<'a> {
-    workers: &'a [Worker<'a>],
-    hands: Vec<Tasks>,
+struct AssignmentBuilder<'a> {
+    members: &'a [MemberSpec<'a>],
+    assignments: Vec<Tasks>,
     process_of: Vec<usize>,
     processes: Vec<Process>,
     by_load: BTreeSet<(u64, usize)>,
@@ -110,23 +110,23 @@ struct Table<'a> {
     extra_count: usize,
 }
 
-impl<'a> Table<'a> {
-    fn new(workers: &'a [Worker<'a>]) -> Self {
-        let mut places = BTreeMap::new();
+impl<'a> AssignmentBuilder<'a> {
+    fn new(members: &'a [MemberSpec<'a>]) -> Self {
+        let mut process_indexes = BTreeMap::new();
         let mut processes = Vec::new();
         let mut process_of = Vec::new();
-        for (index, worker) in workers.iter().enumerate() {
-            let place = *places.entry(worker.process_id).or_insert(processes.len());
-            processes.resize_with(places.len(), Process::default);
-            processes[place].workers.insert((0, index));
-            process_of.push(place);
+        for (index, member) in members.iter().enumerate() {
+            let process_index = *process_indexes.entry(member.process_id).or_insert(processes.len());
+            processes.resize_with(process_indexes.len(), Process::default);
+            processes[process_index].members.insert((0, index));
+            process_of.push(process_index);
         }
-        let by_load = (0..processes.len()).map(|place| (0, place)).collect_ordered();
-        let hands = vec![Tasks::new(); workers.len()];
-        Self { workers, hands, process_of, processes, by_load, quota: 0, extra_count: 0 }
+        let by_load = (0..processes.len()).map(|process_index| (0, process_index)).collect_ordered();
+        let assignments = vec![Tasks::new(); members.len()];
+        Self { members, assignments, process_of, processes, by_load, quota: 0, extra_count: 0 }
     }
 
-    fn deal_active(&mut self, slots: &mut [Slot<'_>]) {
+    fn assign_active(&mut self, slots: &mut [TaskSlot<'_>]) {
         self.set_quota(slots.len());
         // A member over its quota keeps some tasks of each subtopology, because subtopologies differ in their
         // workload.
@@ -134,104 +134,108 @@ impl<'a> Table<'a> {
         for rank in [Role::Active, Role::Standby, Role::Warmup] {
             for slot in slots.iter_mut().filter(|slot| slot.holders.is_empty()) {
                 let claim =
-                    slot.claims.iter().find(|(role, _, worker)| *role == rank && self.has_room(*worker));
-                if let Some(&(.., worker)) = claim {
-                    self.give(slot, worker);
+                    slot.claims.iter().find(|(role, _, member)| *role == rank && self.has_capacity(*member));
+                if let Some(&(.., member)) = claim {
+                    self.assign_task(slot, member);
                 }
             }
         }
         slots.sort_by_key(|slot| slot.task);
         for slot in slots.iter_mut().filter(|slot| slot.holders.is_empty()) {
-            let worker =
-                self.neighbours(slot).chain(self.least_loaded()).find(|worker| self.has_room(*worker));
-            self.give(slot, worker.expect("the quotas add up to the number of tasks"));
+            let member = self
+                .colocated_with_state(slot)
+                .chain(self.least_loaded())
+                .find(|member| self.has_capacity(*member));
+            self.assign_task(slot, member.expect("the quotas add up to the number of tasks"));
         }
     }
 
-    fn deal_standbys(&mut self, slots: &mut [Slot<'_>]) {
+    fn assign_standbys(&mut self, slots: &mut [TaskSlot<'_>]) {
         self.set_quota(slots.iter().map(|slot| slot.holders_wanted).sum());
         for slot in slots.iter_mut() {
             while let Some(best) = self.best_standby(slot) {
-                let mut claims = slot.claims.iter().map(|(.., worker)| *worker);
-                let Some(worker) = claims.find(|&worker| {
-                    self.has_room(worker)
-                        && self.is_apart(slot, worker)
-                        && self.clashes(slot, worker) <= self.clashes(slot, best)
+                let mut claims = slot.claims.iter().map(|(.., member)| *member);
+                let Some(member) = claims.find(|&member| {
+                    self.has_capacity(member)
+                        && self.is_on_other_process(slot, member)
+                        && self.tag_conflicts(slot, member) <= self.tag_conflicts(slot, best)
                 }) else {
                     break;
                 };
-                self.give(slot, worker);
+                self.assign_task(slot, member);
             }
         }
         // Exceed the quota if necessary, because a standby matters more than an even load (KAFKA-20899).
         for slot in slots {
-            while let Some(worker) = self.best_standby(slot) {
-                self.give(slot, worker);
+            while let Some(member) = self.best_standby(slot) {
+                self.assign_task(slot, member);
             }
         }
     }
 
     /// Returns the best member for the task's next standby if no member has its state, or `None` if the task
     /// has all of its standbys.
-    fn best_standby(&self, slot: &Slot<'_>) -> Option<usize> {
+    fn best_standby(&self, slot: &TaskSlot<'_>) -> Option<usize> {
         if slot.holders.len() >= slot.holders_wanted {
             return None;
         }
-        let apart = || self.least_loaded().filter(|worker| self.is_apart(slot, *worker)).take(COMPARED_MAX);
-        let clashes = |worker: &usize| self.clashes(slot, *worker);
-        apart().find(|worker| clashes(worker) == 0).or_else(|| apart().min_by_key(clashes))
+        let candidates = || {
+            self.least_loaded().filter(|member| self.is_on_other_process(slot, *member)).take(COMPARED_MAX)
+        };
+        let conflicts = |member: &usize| self.tag_conflicts(slot, *member);
+        candidates().find(|member| conflicts(member) == 0).or_else(|| candidates().min_by_key(conflicts))
     }
 
-    fn is_apart(&self, slot: &Slot<'_>, worker: usize) -> bool {
-        slot.holders.iter().all(|holder| self.process_of[*holder] != self.process_of[worker])
+    fn is_on_other_process(&self, slot: &TaskSlot<'_>, member: usize) -> bool {
+        slot.holders.iter().all(|holder| self.process_of[*holder] != self.process_of[member])
     }
 
     /// Counts how often one of the member's tags is not known to differ from that of a holder of the task.
-    fn clashes(&self, slot: &Slot<'_>, worker: usize) -> usize {
+    fn tag_conflicts(&self, slot: &TaskSlot<'_>, member: usize) -> usize {
         let pairs = slot
             .holders
             .iter()
-            .flat_map(|holder| self.workers[*holder].tags.iter().zip(&self.workers[worker].tags));
+            .flat_map(|holder| self.members[*holder].tags.iter().zip(&self.members[member].tags));
         pairs.filter(|(theirs, own)| own.is_none() || theirs == own).count()
     }
 
     /// Returns one member of each process that has the task's state. The members of a process share a disk.
-    fn neighbours(&self, slot: &Slot<'_>) -> impl Iterator<Item = usize> {
-        slot.claims.iter().filter_map(|(.., worker)| self.idlest_of(self.process_of[*worker]))
+    fn colocated_with_state(&self, slot: &TaskSlot<'_>) -> impl Iterator<Item = usize> {
+        slot.claims.iter().filter_map(|(.., member)| self.least_loaded_member_of(self.process_of[*member]))
     }
 
     /// Returns one member of each process, starting with the least loaded process.
     fn least_loaded(&self) -> impl Iterator<Item = usize> {
-        self.by_load.iter().filter_map(|(_, place)| self.idlest_of(*place))
+        self.by_load.iter().filter_map(|(_, process_index)| self.least_loaded_member_of(*process_index))
     }
 
-    fn idlest_of(&self, place: usize) -> Option<usize> {
-        self.processes[place].workers.first().map(|(_, worker)| *worker)
+    fn least_loaded_member_of(&self, process_index: usize) -> Option<usize> {
+        self.processes[process_index].members.first().map(|(_, member)| *member)
     }
 
     fn set_quota(&mut self, total: usize) {
-        self.quota = total / self.hands.len();
-        let above_count = self.hands.iter().filter(|hand| hand.len() > self.quota).count();
-        self.extra_count = (total % self.hands.len()).saturating_sub(above_count);
+        self.quota = total / self.assignments.len();
+        let above_count = self.assignments.iter().filter(|assignment| assignment.len() > self.quota).count();
+        self.extra_count = (total % self.assignments.len()).saturating_sub(above_count);
     }
 
-    fn has_room(&self, worker: usize) -> bool {
-        self.hands[worker].len() < self.quota + usize::from(self.extra_count > 0)
+    fn has_capacity(&self, member: usize) -> bool {
+        self.assignments[member].len() < self.quota + usize::from(self.extra_count > 0)
     }
 
-    fn give(&mut self, slot: &mut Slot<'_>, worker: usize) {
-        let count = self.hands[worker].len();
-        let place = self.process_of[worker];
+    fn assign_task(&mut self, slot: &mut TaskSlot<'_>, member: usize) {
+        let count = self.assignments[member].len();
+        let process_index = self.process_of[member];
         let role = if slot.holders.is_empty() { Role::Active } else { Role::Standby };
-        self.hands[worker].insert((slot.task.clone(), role));
-        slot.holders.push(worker);
+        self.assignments[member].insert((slot.task.clone(), role));
+        slot.holders.push(member);
         self.extra_count = self.extra_count.saturating_sub(usize::from(count >= self.quota));
-        let process = &mut self.processes[place];
-        self.by_load.remove(&(process.load(), place));
-        process.workers.remove(&(count, worker));
-        process.workers.insert((count + 1, worker));
+        let process = &mut self.processes[process_index];
+        self.by_load.remove(&(process.load(), process_index));
+        process.members.remove(&(count, member));
+        process.members.insert((count + 1, member));
         process.task_count += 1;
-        self.by_load.insert((process.load(), place));
+        self.by_load.insert((process.load(), process_index));
     }
 }
 
@@ -250,18 +254,18 @@ mod tests {
         (0..count).map(|partition| (task(partition), standby_count)).collect()
     }
 
-    fn workers<'a>(processes: &[&'a str], had: &'a [Tasks]) -> Vec<Worker<'a>> {
-        let worker = |(index, id): (usize, &&'a str)| Worker {
+    fn members<'a>(processes: &[&'a str], previous: &'a [Tasks]) -> Vec<MemberSpec<'a>> {
+        let member = |(index, id): (usize, &&'a str)| MemberSpec {
             process_id: id,
             tags: Vec::new(),
-            had: had.get(index),
-            restored: None,
+            previous: previous.get(index),
+            task_offsets: None,
         };
-        processes.iter().enumerate().map(worker).collect()
+        processes.iter().enumerate().map(member).collect()
     }
 
-    fn active(hand: &Tasks) -> Vec<i32> {
-        hand.iter().filter(|(_, role)| *role == Role::Active).map(|(task, _)| task.partition).collect()
+    fn active(assignment: &Tasks) -> Vec<i32> {
+        assignment.iter().filter(|(_, role)| *role == Role::Active).map(|(task, _)| task.partition).collect()
     }
 
     proptest! {
@@ -274,58 +278,58 @@ mod tests {
         ) {
             let processes: Vec<_> = drawn.iter().map(|(process, _)| ["a", "b", "c", "d"][*process]).collect();
             let held = |one: &(i32, bool)| (task(one.0), if one.1 { Role::Active } else { Role::Standby });
-            let had: Vec<Tasks> = drawn.iter().map(|(_, had)| had.iter().map(held).collect()).collect();
-            let hands = assign(&workers(&processes, &had), &tasks(count, standby_count));
+            let previous: Vec<Tasks> = drawn.iter().map(|(_, previous)| previous.iter().map(held).collect()).collect();
+            let assignments = assign(&members(&processes, &previous), &tasks(count, standby_count));
 
-            let mut all: Vec<_> = hands.iter().flat_map(active).collect();
+            let mut all: Vec<_> = assignments.iter().flat_map(active).collect();
             all.sort_unstable();
             prop_assert_eq!(all, Vec::from_iter(0..count));
-            let sizes = || hands.iter().map(|hand| active(hand).len());
+            let sizes = || assignments.iter().map(|assignment| active(assignment).len());
             prop_assert!(sizes().max().unwrap() - sizes().min().unwrap() <= 1);
             let wanted = BTreeSet::from_iter(&processes).len().min(standby_count + 1);
             for partition in 0..count {
-                let holders = hands.iter().zip(&processes).flat_map(|(hand, process)| {
-                    hand.iter().filter(|(task, _)| task.partition == partition).map(move |_| process)
+                let holders = assignments.iter().zip(&processes).flat_map(|(assignment, process)| {
+                    assignment.iter().filter(|(task, _)| task.partition == partition).map(move |_| process)
                 });
                 prop_assert_eq!((holders.clone().count(), BTreeSet::from_iter(holders).len()), (wanted, wanted));
             }
-            let again = assign(&workers(&processes, &hands), &tasks(count, standby_count));
-            prop_assert!(again.iter().map(active).eq(hands.iter().map(active)));
+            let again = assign(&members(&processes, &assignments), &tasks(count, standby_count));
+            prop_assert!(again.iter().map(active).eq(assignments.iter().map(active)));
         }
     }
 
     #[test]
     fn task_of_a_departed_member_goes_to_its_standby_and_other_standbys_stay() {
-        let had = [[(task(0), Role::Standby)].into(), Tasks::new(), [(task(0), Role::Standby)].into()];
-        let hands = assign(&workers(&["a", "b", "c"], &had), &tasks(1, 1));
-        assert_eq!(hands, [[(task(0), Role::Active)].into(), Tasks::new(), had[2].clone()]);
-        assert_eq!(active(&assign(&workers(&["b", "c"], &had[1..]), &tasks(1, 0))[1]), [0]);
+        let previous = [[(task(0), Role::Standby)].into(), Tasks::new(), [(task(0), Role::Standby)].into()];
+        let assignments = assign(&members(&["a", "b", "c"], &previous), &tasks(1, 1));
+        assert_eq!(assignments, [[(task(0), Role::Active)].into(), Tasks::new(), previous[2].clone()]);
+        assert_eq!(active(&assign(&members(&["b", "c"], &previous[1..]), &tasks(1, 0))[1]), [0]);
     }
 
     #[test]
     fn after_a_restart_a_task_goes_to_the_member_with_most_of_its_state() {
         let little = [(task(0), 5)].into();
         let much = [(task(0), 50)].into();
-        let mut workers = workers(&["a", "b", "c"], &[]);
-        workers[1].restored = Some(&little);
-        workers[2].restored = Some(&much);
-        assert_eq!(active(&assign(&workers, &tasks(1, 0))[2]), [0]);
+        let mut members = members(&["a", "b", "c"], &[]);
+        members[1].task_offsets = Some(&little);
+        members[2].task_offsets = Some(&much);
+        assert_eq!(active(&assign(&members, &tasks(1, 0))[2]), [0]);
     }
 
     #[test]
     fn new_tasks_are_spread_over_processes() {
-        let hands = assign(&workers(&["a", "a", "b", "b"], &[]), &tasks(2, 0));
-        assert_eq!(Vec::from_iter(hands.iter().map(Tasks::len)), [1, 0, 1, 0]);
+        let assignments = assign(&members(&["a", "a", "b", "b"], &[]), &tasks(2, 0));
+        assert_eq!(Vec::from_iter(assignments.iter().map(Tasks::len)), [1, 0, 1, 0]);
     }
 
     #[test]
     fn standby_moves_to_another_zone() {
-        let had = [[(task(0), Role::Active)].into(), [(task(0), Role::Standby)].into()];
-        let mut workers = workers(&["a", "b", "c"], &had);
-        workers
+        let previous = [[(task(0), Role::Active)].into(), [(task(0), Role::Standby)].into()];
+        let mut members = members(&["a", "b", "c"], &previous);
+        members
             .iter_mut()
             .zip(["east", "east", "west"])
-            .for_each(|(worker, zone)| worker.tags.push(Some(zone)));
-        assert_eq!(assign(&workers, &tasks(1, 1)), [had[0].clone(), Tasks::new(), had[1].clone()]);
+            .for_each(|(member, zone)| member.tags.push(Some(zone)));
+        assert_eq!(assign(&members, &tasks(1, 1)), [previous[0].clone(), Tasks::new(), previous[1].clone()]);
     }
 }

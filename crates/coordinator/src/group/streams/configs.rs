@@ -6,10 +6,10 @@ use std::sync::Arc;
 use klamm_cluster::image::{ConfigResource, ConfigResourceType};
 
 use super::super::GroupCtx;
-use super::super::settings::{StreamsGroupSettings, own_number};
+use super::super::settings::{StreamsGroupSettings, group_override};
 
 /// Returns the configuration of the group `id`.
-pub(super) fn of(cx: &GroupCtx<'_>, id: &Arc<str>) -> StreamsGroupSettings {
+pub(super) fn for_group(cx: &GroupCtx<'_>, id: &Arc<str>) -> StreamsGroupSettings {
     let broker = &cx.settings.streams;
     let Some(own) = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone())) else {
         return broker.clone();
@@ -20,24 +20,25 @@ pub(super) fn of(cx: &GroupCtx<'_>, id: &Arc<str>) -> StreamsGroupSettings {
         text.split(',').map(str::trim).filter(|tag| !tag.is_empty()).map(str::to_owned).collect()
     });
     StreamsGroupSettings {
-        timing: broker.timing.of_group(cx, id, keys),
+        timing: broker.timing.with_group_overrides(cx, id, keys),
         max_size: broker.max_size,
-        initial_rebalance_delay_ms: own_number(cx, id, "streams.initial.rebalance.delay.ms")
+        initial_rebalance_delay_ms: group_override(cx, id, "streams.initial.rebalance.delay.ms")
             .unwrap_or(broker.initial_rebalance_delay_ms),
-        standby_count: own_number(cx, id, "streams.num.standby.replicas").unwrap_or(broker.standby_count),
+        standby_count: group_override(cx, id, "streams.num.standby.replicas").unwrap_or(broker.standby_count),
         rack_tags: tags.unwrap_or_else(|| broker.rack_tags.clone()),
-        task_offset_interval_ms: own_number(cx, id, "streams.task.offset.interval.ms")
+        task_offset_interval_ms: group_override(cx, id, "streams.task.offset.interval.ms")
             .unwrap_or(broker.task_offset_interval_ms),
-        acceptable_recovery_lag: own_number(cx, id, "streams.acceptable.recovery.lag")
+        acceptable_recovery_lag: group_override(cx, id, "streams.acceptable.recovery.lag")
             .unwrap_or(broker.acceptable_recovery_lag),
     }
 }
 
 /// Returns the settings that the target assignment depends on, as they are stored in the group's record.
-pub(super) fn of_assignment(configs: &StreamsGroupSettings) -> BTreeMap<String, String> {
-    let mut noted = BTreeMap::from([("num.standby.replicas".to_owned(), configs.standby_count.to_string())]);
+pub(super) fn assignment_configs(configs: &StreamsGroupSettings) -> BTreeMap<String, String> {
+    let mut entries =
+        BTreeMap::from([("num.standby.replicas".to_owned(), configs.standby_count.to_string())]);
     if !configs.rack_tags.is_empty() {
-        noted.insert("rack.aware.assignment.tags".to_owned(), configs.rack_tags.join(","));
+        entries.insert("rack.aware.assignment.tags".to_owned(), configs.rack_tags.join(","));
     }
-    noted
+    entries
 }

@@ -11,31 +11,36 @@ use klamm_protocol::wire::WireStr;
 
 use super::super::record::wire;
 use super::super::{GroupCoordinator, GroupCtx};
-use super::group::{Member, Restored};
+use super::group::{Member, TaskOffsets};
 use super::layout::partition_count;
-use super::tasks::{Task, Tasks, listed};
+use super::tasks::{Task, Tasks, to_task_lists};
 use super::topology::Topology;
 use super::{assignor, existing};
 
 impl GroupCoordinator {
     pub(in crate::group) fn describe_streams(&self, cx: &GroupCtx<'_>, id: &str) -> DescribedGroup {
-        let named = DescribedGroup { group_id: wire(id), ..Default::default() };
+        let base = DescribedGroup { group_id: wire(id), ..Default::default() };
         let group = match existing(&self.groups, id) {
             Ok(group) => group,
-            Err(refusal) => {
+            Err(rejection) => {
                 return DescribedGroup {
-                    error_code: refusal.error.code(),
-                    error_message: Some(refusal.message.into()),
-                    ..named
+                    error_code: rejection.error.code(),
+                    error_message: Some(rejection.message.into()),
+                    ..base
                 };
             }
         };
         let soft = self.streams_soft.get(id);
         let members = group.members().iter().map(|(id, member)| {
-            describe_member(id, member, group.targets.get(id), soft.and_then(|soft| soft.restored.get(id)))
+            describe_member(
+                id,
+                member,
+                group.targets.get(id),
+                soft.and_then(|soft| soft.task_offsets.get(id)),
+            )
         });
         let topology = group.topology.as_ref().map(|topology| {
-            let is_ready = topology.epoch() == group.basis.validated_topology_epoch;
+            let is_ready = topology.epoch() == group.inputs.validated_topology_epoch;
             describe_topology(topology, is_ready.then_some(cx.image))
         });
         DescribedGroup {
@@ -45,7 +50,7 @@ impl GroupCoordinator {
             topology,
             members: members.collect(),
             assignor_name: Some(WireStr::from_static(assignor::NAME)),
-            ..named
+            ..base
         }
     }
 }
@@ -57,21 +62,25 @@ fn describe_topology(topology: &Topology, image: Option<&MetadataImage>) -> desc
         name: topic.name.clone(),
         partitions: image.and_then(|image| partition_count(image, &topic.name)).unwrap_or(topic.partitions),
         replication_factor: topic.replication_factor,
-        topic_configs: topic.topic_configs.iter().map(|one| key_value(&one.key, &one.value)).collect(),
+        topic_configs: topic
+            .topic_configs
+            .iter()
+            .map(|config| key_value(&config.key, &config.value))
+            .collect(),
     };
-    let subtopologies = topology.subtopologies().map(|part| {
-        let mut told = described::Subtopology {
-            subtopology_id: part.subtopology_id.clone(),
-            source_topics: part.source_topics.clone(),
-            repartition_sink_topics: part.repartition_sink_topics.clone(),
-            state_changelog_topics: part.state_changelog_topics.iter().map(describe).collect(),
-            repartition_source_topics: part.repartition_source_topics.iter().map(describe).collect(),
+    let subtopologies = topology.subtopologies().map(|subtopology| {
+        let mut result = described::Subtopology {
+            subtopology_id: subtopology.subtopology_id.clone(),
+            source_topics: subtopology.source_topics.clone(),
+            repartition_sink_topics: subtopology.repartition_sink_topics.clone(),
+            state_changelog_topics: subtopology.state_changelog_topics.iter().map(describe).collect(),
+            repartition_source_topics: subtopology.repartition_source_topics.iter().map(describe).collect(),
         };
-        told.source_topics.sort();
-        told.repartition_sink_topics.sort();
-        told.state_changelog_topics.sort_by(|one, other| one.name.cmp(&other.name));
-        told.repartition_source_topics.sort_by(|one, other| one.name.cmp(&other.name));
-        told
+        result.source_topics.sort();
+        result.repartition_sink_topics.sort();
+        result.state_changelog_topics.sort_by(|a, b| a.name.cmp(&b.name));
+        result.repartition_source_topics.sort_by(|a, b| a.name.cmp(&b.name));
+        result
     });
     described::Topology { epoch: topology.epoch(), subtopologies: Some(subtopologies.collect()) }
 }
@@ -80,7 +89,7 @@ fn describe_member(
     id: &str,
     member: &Member,
     target: Option<&Tasks>,
-    restored: Option<&Restored>,
+    restored: Option<&TaskOffsets>,
 ) -> described::Member {
     let profile = member.profile.clone();
     described::Member {
@@ -106,17 +115,17 @@ fn describe_member(
 
 fn assignment(tasks: &Tasks) -> Assignment {
     let [active_tasks, standby_tasks, warmup_tasks] =
-        listed(tasks, |subtopology_id, partitions| TaskIds { subtopology_id, partitions });
+        to_task_lists(tasks, |subtopology_id, partitions| TaskIds { subtopology_id, partitions });
     Assignment { active_tasks, standby_tasks, warmup_tasks }
 }
 
 fn offsets(by_task: &BTreeMap<Task, i64>) -> Vec<TaskOffset> {
-    let told = |(task, offset): (&Task, &i64)| TaskOffset {
+    let to_task_offset = |(task, offset): (&Task, &i64)| TaskOffset {
         subtopology_id: wire(&task.subtopology),
         partition: task.partition,
         offset: *offset,
     };
-    by_task.iter().map(told).collect()
+    by_task.iter().map(to_task_offset).collect()
 }
 
 fn key_value(key: &WireStr, value: &WireStr) -> KeyValue {

@@ -14,11 +14,11 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::super::record::wire;
 use super::group::Member;
 use super::layout::partition_count;
-use super::target::Plan;
+use super::target::AssignmentContext;
 use super::tasks::Role;
 use super::topology::sources;
 
-impl Plan<'_, '_> {
+impl AssignmentContext<'_, '_> {
     /// Returns one entry per endpoint, which covers all threads of an instance. Clients before KAFKA-20782
     /// only keep an endpoint's last entry.
     pub fn endpoints<'m>(&self, members: impl Iterator<Item = &'m Member>) -> Vec<EndpointToPartitions> {

@@ -9,7 +9,7 @@ use klamm_protocol::messages::streams_group_heartbeat::{
 };
 
 use super::super::record::{GroupRecord, wire};
-use super::super::refusal::Refusal;
+use super::super::rejection::Rejection;
 use super::super::{GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
 use super::group::{Member, StreamsGroup};
 use super::reconcile::STATIC_LEAVE_EPOCH;
@@ -21,12 +21,12 @@ impl GroupCoordinator {
         cx: &GroupCtx<'_>,
         request: &StreamsGroupHeartbeatRequest,
         out: &mut GroupOutcome,
-    ) -> Result<StreamsHeartbeat, Refusal> {
+    ) -> Result<StreamsHeartbeat, Rejection> {
         let id = Arc::<str>::from(&*request.group_id);
         let group = existing(&self.groups, &id)?;
         let (member_id, member) = request::identify(group, request)?;
         if request.member_epoch == STATIC_LEAVE_EPOCH {
-            out.write(records::progress(&id, member_id, Some(&member.progress.left_for_a_while())));
+            out.write(records::progress(&id, member_id, Some(&member.progress.after_static_leave())));
         } else {
             group.fence(cx, &id, member_id, out);
         }
@@ -34,7 +34,7 @@ impl GroupCoordinator {
         if request.shutdown_application {
             soft.shutdown_by.get_or_insert_with(|| member_id.clone());
         }
-        soft.shutdown_by.take_if(|_| group.have_all_stopped_but(member_id));
+        soft.shutdown_by.take_if(|_| group.have_all_others_stopped(member_id));
         let response = StreamsGroupHeartbeatResponse {
             member_id: wire(member_id),
             member_epoch: request.member_epoch,
@@ -51,7 +51,7 @@ impl GroupCoordinator {
         timer: StreamsTimer,
         out: &mut GroupOutcome,
     ) {
-        let (member_id, is_silent) = match timer {
+        let (member_id, is_session_expired) = match timer {
             StreamsTimer::InitialDelay => return self.end_initial_delay(cx, id, out),
             StreamsTimer::Session(member_id) => (member_id, true),
             StreamsTimer::Rebalance(member_id) => (member_id, false),
@@ -60,18 +60,18 @@ impl GroupCoordinator {
             && group
                 .members()
                 .get(&member_id)
-                .is_some_and(|member| is_silent || !member.progress.revoking.is_empty())
+                .is_some_and(|member| is_session_expired || !member.progress.revoking.is_empty())
         {
             group.fence(cx, id, &member_id, out);
             if let Some(soft) = self.streams_soft.get_mut(id) {
-                soft.shutdown_by.take_if(|_| group.have_all_stopped_but(&member_id));
+                soft.shutdown_by.take_if(|_| group.have_all_others_stopped(&member_id));
             }
         }
     }
 
     /// Handles the rejection of these records of the group. The timers of the affected members are restarted
     /// as after a load.
-    pub(in crate::group) fn refused_streams(
+    pub(in crate::group) fn on_streams_append_rejected(
         &mut self,
         cx: &GroupCtx<'_>,
         id: &str,
@@ -84,14 +84,14 @@ impl GroupCoordinator {
             return;
         };
         let soft = self.streams_soft.entry(id.clone()).or_default();
-        soft.survey = None;
+        soft.cached_layout = None;
         soft.endpoint_epoch = None;
         for record in records {
             let GroupRecord::StreamsGroupCurrentMemberAssignment(key, _) = record else { continue };
             if let Some((member_id, member)) = group.members().get_key_value(&*key.member_id) {
-                watch(cx, &id, member_id, member, out);
+                restart_timers(cx, &id, member_id, member, out);
             } else {
-                soft.restored.remove(&*key.member_id);
+                soft.task_offsets.remove(&*key.member_id);
             }
         }
     }
@@ -99,18 +99,18 @@ impl GroupCoordinator {
 
 impl StreamsGroup {
     pub(in crate::group) fn loaded(&self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
-        self.members().iter().for_each(|(member_id, member)| watch(cx, id, member_id, member, out));
+        self.members().iter().for_each(|(member_id, member)| restart_timers(cx, id, member_id, member, out));
     }
 
     /// Returns whether all members other than `member_id` have stopped. Static members stay in the group
     /// after they stop, and must be able to start again.
-    fn have_all_stopped_but(&self, member_id: &Arc<str>) -> bool {
+    fn have_all_others_stopped(&self, member_id: &Arc<str>) -> bool {
         self.members().iter().all(|(id, other)| id == member_id || other.progress.epoch == STATIC_LEAVE_EPOCH)
     }
 
     fn fence(&self, cx: &GroupCtx<'_>, id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome) {
         remove(id, member_id, out);
-        out.write(records::epoch(id, self.epoch + 1, &self.basis));
+        out.write(records::epoch(id, self.epoch + 1, &self.inputs));
         if self.members().len() == 1 {
             // This is the only record with a timestamp, and offset expiration counts from it.
             out.write(records::target_epoch(id, self.epoch + 1, cx.wall.0));
@@ -127,18 +127,24 @@ pub(super) fn remove(id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome
 }
 
 /// Restarts the member's session timer and, if it is revoking tasks, its rebalance timer.
-fn watch(cx: &GroupCtx<'_>, id: &Arc<str>, member_id: &Arc<str>, member: &Member, out: &mut GroupOutcome) {
+fn restart_timers(
+    cx: &GroupCtx<'_>,
+    id: &Arc<str>,
+    member_id: &Arc<str>,
+    member: &Member,
+    out: &mut GroupOutcome,
+) {
     set_timer(
         cx,
         id,
         StreamsTimer::Session(member_id.clone()),
-        configs::of(cx, id).timing.session_timeout_ms,
+        configs::for_group(cx, id).timing.session_timeout_ms,
         out,
     );
-    watch_revocation(cx, id, member_id, member, out);
+    update_rebalance_timer(cx, id, member_id, member, out);
 }
 
-pub(super) fn watch_revocation(
+pub(super) fn update_rebalance_timer(
     cx: &GroupCtx<'_>,
     id: &Arc<str>,
     member_id: &Arc<str>,

@@ -24,7 +24,7 @@ pub(super) const NOT_VALIDATED: i32 = -1;
 pub struct StreamsGroup {
     /// The group epoch, which is bumped whenever the target assignment must be recomputed.
     pub(super) epoch: i32,
-    pub(super) basis: Basis,
+    pub(super) inputs: AssignmentInputs,
     pub(super) topology: Option<Arc<Topology>>,
     /// The group epoch that the target assignment was computed for.
     pub(super) assignment_epoch: i32,
@@ -42,7 +42,7 @@ pub struct StreamsGroup {
 
 /// The inputs of a target assignment, apart from the members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Basis {
+pub(super) struct AssignmentInputs {
     pub metadata_hash: i64,
     /// The topology's epoch, as long as all topics exist and are partitioned as the topology requires.
     pub validated_topology_epoch: i32,
@@ -62,10 +62,10 @@ pub(super) struct Member {
 /// The state that is discarded by a reload or when the last member leaves. It is stored separately from the
 /// group, because it starts before the group's first record is applied.
 #[derive(Debug, Default)]
-pub(in crate::group) struct Soft {
-    pub(super) survey: Option<Survey>,
+pub(in crate::group) struct SoftState {
+    pub(super) cached_layout: Option<CachedLayout>,
     /// Whether the initial rebalance delay is still running.
-    pub(super) is_gathering: bool,
+    pub(super) is_in_initial_delay: bool,
     /// The member that requested the shutdown of the application.
     pub(super) shutdown_by: Option<Arc<str>>,
     /// Why the internal topics could not be created, and the earliest time for another attempt.
@@ -73,12 +73,12 @@ pub(in crate::group) struct Soft {
     /// The endpoint epoch for the members as currently applied, or `None` if it must be recomputed.
     pub(super) endpoint_epoch: Option<i32>,
     /// The reported task offsets, by member id.
-    pub(super) restored: BTreeMap<Arc<str>, Restored>,
+    pub(super) task_offsets: BTreeMap<Arc<str>, TaskOffsets>,
 }
 
 /// The topology's layout for one version of the cluster's topics.
 #[derive(Clone, Debug)]
-pub(super) struct Survey {
+pub(super) struct CachedLayout {
     pub topics_version: u64,
     pub metadata_hash: i64,
     pub layout: Arc<Layout>,
@@ -87,7 +87,7 @@ pub(super) struct Survey {
 /// How far a member has restored each task's state, and where each task's changelogs end. Both are sums of
 /// offsets.
 #[derive(Debug, Default)]
-pub(super) struct Restored {
+pub(super) struct TaskOffsets {
     pub offsets: BTreeMap<Task, i64>,
     pub end_offsets: BTreeMap<Task, i64>,
 }
@@ -96,7 +96,7 @@ impl Default for StreamsGroup {
     fn default() -> Self {
         Self {
             epoch: FIRST_EPOCH,
-            basis: Basis {
+            inputs: AssignmentInputs {
                 metadata_hash: 0,
                 validated_topology_epoch: NOT_VALIDATED,
                 configs: BTreeMap::new(),

@@ -11,7 +11,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::streams_group_records::{CopartitionGroup, Subtopology, TopicInfo};
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::super::refusal::Refusal;
+use super::super::rejection::Rejection;
 use super::status::StatusCode;
 use super::tasks::TASKS_MAX;
 use super::topology::{Topology, names, sources};
@@ -22,7 +22,7 @@ const NAMED_MAX: usize = 3;
 #[derive(Debug, Default)]
 pub(super) struct Layout {
     /// The reason why no tasks can be assigned, if any.
-    pub obstacle: Option<(StatusCode, String)>,
+    pub not_ready_reason: Option<(StatusCode, String)>,
     /// The number of tasks of each subtopology. It is empty if the layout is not ready.
     pub task_counts: BTreeMap<String, i32>,
     pub missing_topics: Vec<NewTopic>,
@@ -31,23 +31,26 @@ pub(super) struct Layout {
 impl Layout {
     /// Computes the layout. A topology that can never run is rejected even while its source topics are
     /// missing, because the group would otherwise keep it permanently.
-    pub fn of(topology: &Topology, image: &MetadataImage) -> Result<Self, Refusal> {
-        check_form(topology)?;
-        let parts = in_kafkas_order(topology);
-        let mut counts = Counts { image, decided: BTreeMap::new(), fixed: BTreeSet::new() };
-        counts.decide_repartitions(&parts)?;
-        let external = parts.iter().flat_map(|part| &part.source_topics).map(|name| &**name);
+    pub fn compute(topology: &Topology, image: &MetadataImage) -> Result<Self, Rejection> {
+        validate_structure(topology)?;
+        let subtopologies = in_kafka_order(topology);
+        let mut counts = PartitionCounts { image, decided: BTreeMap::new(), fixed: BTreeSet::new() };
+        counts.decide_repartitions(&subtopologies)?;
+        let external =
+            subtopologies.iter().flat_map(|subtopology| &subtopology.source_topics).map(|name| &**name);
         let missing: BTreeSet<&str> =
             external.filter(|name| partition_count(image, name).is_none()).collect_ordered();
         if !missing.is_empty() {
             let detail = format!("Source topics {} are missing.", summary(missing.into_iter()));
-            return Ok(Self::hindered(StatusCode::MissingSourceTopics, detail));
+            return Ok(Self::not_ready(StatusCode::MissingSourceTopics, detail));
         }
-        let missing_topics = match counts.settle(&parts) {
+        let missing_topics = match counts.find_missing_topics(&subtopologies) {
             Ok(topics) => topics,
-            Err(detail) => return Ok(Self::hindered(StatusCode::IncorrectlyPartitionedTopics, detail)),
+            Err(detail) => return Ok(Self::not_ready(StatusCode::IncorrectlyPartitionedTopics, detail)),
         };
-        if parts.iter().map(|part| i64::from(counts.tasks_of(part))).sum::<i64>() > TASKS_MAX as i64 {
+        if subtopologies.iter().map(|subtopology| i64::from(counts.task_count(subtopology))).sum::<i64>()
+            > TASKS_MAX as i64
+        {
             return Err(invalid(format!("The topology has more than {TASKS_MAX} tasks.")));
         }
         if !missing_topics.is_empty() {
@@ -55,18 +58,20 @@ impl Layout {
                 "Internal topics are missing: {}",
                 summary(missing_topics.iter().map(|topic| &*topic.name))
             );
-            return Ok(Self { missing_topics, ..Self::hindered(StatusCode::MissingInternalTopics, detail) });
+            return Ok(Self { missing_topics, ..Self::not_ready(StatusCode::MissingInternalTopics, detail) });
         }
-        let task_counts = parts.iter().map(|part| (part.subtopology_id.to_string(), counts.tasks_of(part)));
+        let task_counts = subtopologies
+            .iter()
+            .map(|subtopology| (subtopology.subtopology_id.to_string(), counts.task_count(subtopology)));
         Ok(Self { task_counts: task_counts.collect_ordered(), ..Self::default() })
     }
 
     pub fn is_ready(&self) -> bool {
-        self.obstacle.is_none()
+        self.not_ready_reason.is_none()
     }
 
-    fn hindered(code: StatusCode, detail: String) -> Self {
-        Self { obstacle: Some((code, detail)), ..Self::default() }
+    fn not_ready(code: StatusCode, detail: String) -> Self {
+        Self { not_ready_reason: Some((code, detail)), ..Self::default() }
     }
 }
 
@@ -75,12 +80,12 @@ pub(super) fn partition_count(image: &MetadataImage, topic: &str) -> Option<i32>
     image.topic_by_name(topic).map(|topic| i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX))
 }
 
-pub(super) fn invalid(message: String) -> Refusal {
-    Refusal::new(ErrorCode::StreamsInvalidTopology, message)
+pub(super) fn invalid(message: String) -> Rejection {
+    Rejection::new(ErrorCode::StreamsInvalidTopology, message)
 }
 
 /// Partition counts while they are being computed.
-struct Counts<'a> {
+struct PartitionCounts<'a> {
     image: &'a MetadataImage,
     /// The required partition count of each repartition topic.
     decided: BTreeMap<&'a str, i32>,
@@ -88,14 +93,14 @@ struct Counts<'a> {
     fixed: BTreeSet<&'a str>,
 }
 
-impl<'a> Counts<'a> {
+impl<'a> PartitionCounts<'a> {
     /// Returns the topic's current partition count, or the count that it will be created with.
-    fn of(&self, topic: &str) -> i32 {
+    fn count(&self, topic: &str) -> i32 {
         partition_count(self.image, topic).or_else(|| self.decided.get(topic).copied()).unwrap_or(0)
     }
 
-    fn tasks_of(&self, part: &Subtopology) -> i32 {
-        sources(part).map(|topic| self.of(topic)).max().unwrap_or(0)
+    fn task_count(&self, subtopology: &Subtopology) -> i32 {
+        sources(subtopology).map(|topic| self.count(topic)).max().unwrap_or(0)
     }
 
     /// Determines the partition counts of the repartition topics.
@@ -103,60 +108,67 @@ impl<'a> Counts<'a> {
     /// A repartition topic gets the largest known partition count among the sources of the first subtopology
     /// that writes to it. The subtopologies are processed in rounds, and one is only revisited when one of
     /// its sources has become known.
-    fn decide_repartitions(&mut self, parts: &[&'a Subtopology]) -> Result<(), Refusal> {
+    fn decide_repartitions(&mut self, subtopologies: &[&'a Subtopology]) -> Result<(), Rejection> {
         let mut readers = BTreeMap::<&str, Vec<usize>>::new();
-        for (place, part) in parts.iter().enumerate() {
-            for topic in &part.repartition_source_topics {
-                readers.entry(&topic.name).or_default().push(place);
+        for (index, subtopology) in subtopologies.iter().enumerate() {
+            for topic in &subtopology.repartition_source_topics {
+                readers.entry(&topic.name).or_default().push(index);
                 if topic.partitions != 0 {
                     self.decided.insert(&topic.name, topic.partitions);
                     self.fixed.insert(&topic.name);
                 }
             }
         }
-        let mut due: BTreeSet<(usize, usize)> = (0..parts.len()).map(|place| (0, place)).collect_ordered();
-        let mut is_done = vec![false; parts.len()];
-        while let Some((round, place)) = due.pop_first() {
-            let part = parts[place];
-            let known =
-                names(&part.repartition_source_topics).filter_map(|name| self.decided.get(name).copied());
-            let Some(widest) = known.chain(part.source_topics.iter().map(|name| self.of(name))).max() else {
+        let mut due: BTreeSet<(usize, usize)> =
+            (0..subtopologies.len()).map(|index| (0, index)).collect_ordered();
+        let mut is_done = vec![false; subtopologies.len()];
+        while let Some((round, index)) = due.pop_first() {
+            let subtopology = subtopologies[index];
+            let known = names(&subtopology.repartition_source_topics)
+                .filter_map(|name| self.decided.get(name).copied());
+            let Some(widest) =
+                known.chain(subtopology.source_topics.iter().map(|name| self.count(name))).max()
+            else {
                 continue;
             };
-            is_done[place] = true;
-            for sink in &part.repartition_sink_topics {
+            is_done[index] = true;
+            for sink in &subtopology.repartition_sink_topics {
                 self.decided.entry(sink).or_insert(widest);
                 let waiting =
                     readers.remove(&**sink).into_iter().flatten().filter(|reader| !is_done[*reader]);
-                due.extend(waiting.map(|reader| (round + usize::from(reader < place), reader)));
+                due.extend(waiting.map(|reader| (round + usize::from(reader < index), reader)));
             }
         }
-        let is_open = |topic: &str| !self.decided.contains_key(topic);
-        let why = if parts.iter().flat_map(|part| &part.repartition_sink_topics).any(|sink| is_open(sink)) {
+        let is_undecided = |topic: &str| !self.decided.contains_key(topic);
+        let reason = if subtopologies
+            .iter()
+            .flat_map(|subtopology| &subtopology.repartition_sink_topics)
+            .any(|sink| is_undecided(sink))
+        {
             ". There may be loops in the topology that cannot be resolved."
-        } else if readers.into_keys().any(is_open) {
+        } else if readers.into_keys().any(is_undecided) {
             ", because a repartition source topic is never used as a sink topic."
         } else {
             return Ok(());
         };
-        Err(invalid(format!("Failed to compute number of partitions for all repartition topics{why}")))
+        Err(invalid(format!("Failed to compute number of partitions for all repartition topics{reason}")))
     }
 
     /// Returns the missing internal topics, or an error that says which topics are incorrectly partitioned.
-    fn settle(&mut self, parts: &[&'a Subtopology]) -> Result<Vec<NewTopic>, String> {
-        for part in parts {
-            for group in &part.copartition_groups {
-                self.copartition(&members_of(part, group).unwrap_or_default())?;
+    fn find_missing_topics(&mut self, subtopologies: &[&'a Subtopology]) -> Result<Vec<NewTopic>, String> {
+        for subtopology in subtopologies {
+            for group in &subtopology.copartition_groups {
+                self.copartition(&copartitioned_topics(subtopology, group).unwrap_or_default())?;
             }
         }
         let mut missing = BTreeMap::new();
-        for part in parts {
-            let task_count = self.tasks_of(part);
-            let repartitions = part.repartition_source_topics.iter().map(|topic| {
+        for subtopology in subtopologies {
+            let task_count = self.task_count(subtopology);
+            let repartitions = subtopology.repartition_source_topics.iter().map(|topic| {
                 (topic, if topic.partitions == 0 { self.decided[&*topic.name] } else { topic.partitions })
             });
             for (topic, expected) in
-                repartitions.chain(part.state_changelog_topics.iter().map(|topic| (topic, task_count)))
+                repartitions.chain(subtopology.state_changelog_topics.iter().map(|topic| (topic, task_count)))
             {
                 let name = &*topic.name;
                 match partition_count(self.image, name) {
@@ -176,7 +188,7 @@ impl<'a> Counts<'a> {
     /// Gives copartitioned topics the same partition count. The count comes from the external topics, or else
     /// from the fixed ones, or else from the largest.
     fn copartition(&mut self, topics: &BTreeSet<&'a str>) -> Result<(), String> {
-        let counted = topics.iter().map(|topic| (*topic, self.of(topic)));
+        let counted = topics.iter().map(|topic| (*topic, self.count(topic)));
         let (internal, external): (Vec<_>, Vec<_>) =
             counted.partition(|(topic, _)| self.decided.contains_key(topic));
         let fixed: Vec<_> =
@@ -205,21 +217,25 @@ impl<'a> Counts<'a> {
     }
 }
 
-fn check_form(topology: &Topology) -> Result<(), Refusal> {
+fn validate_structure(topology: &Topology) -> Result<(), Rejection> {
     if topology.subtopologies().len() < topology.record().subtopologies.len() {
         return Err(invalid("Two subtopologies have the same id.".to_owned()));
     }
-    for part in topology.subtopologies() {
-        let fault = if sources(part).next().is_none() {
+    for subtopology in topology.subtopologies() {
+        let fault = if sources(subtopology).next().is_none() {
             "No source topics found for"
-        } else if part.repartition_source_topics.iter().any(|topic| topic.partitions < 0) {
+        } else if subtopology.repartition_source_topics.iter().any(|topic| topic.partitions < 0) {
             "A negative number of partitions is given in"
-        } else if part.copartition_groups.iter().any(|group| members_of(part, group).is_none()) {
+        } else if subtopology
+            .copartition_groups
+            .iter()
+            .any(|group| copartitioned_topics(subtopology, group).is_none())
+        {
             "A copartition group names a topic that is not in"
         } else {
             continue;
         };
-        return Err(invalid(format!("{fault} subtopology {}", part.subtopology_id)));
+        return Err(invalid(format!("{fault} subtopology {}", subtopology.subtopology_id)));
     }
     Ok(())
 }
@@ -228,24 +244,30 @@ fn check_form(topology: &Topology) -> Result<(), Refusal> {
 ///
 /// The order matters when a topic has several writers or a writer has several sources. With any other order,
 /// topics that Kafka created could count as incorrectly partitioned.
-fn in_kafkas_order(topology: &Topology) -> Vec<&Subtopology> {
-    let mut parts: Vec<_> = topology.record().subtopologies.iter().collect();
-    let bucket_count = (parts.len() * 4).div_ceil(3).next_power_of_two().max(16);
-    parts.sort_by_cached_key(|part| {
-        let units = part.subtopology_id.encode_utf16();
+fn in_kafka_order(topology: &Topology) -> Vec<&Subtopology> {
+    let mut subtopologies: Vec<_> = topology.record().subtopologies.iter().collect();
+    let bucket_count = (subtopologies.len() * 4).div_ceil(3).next_power_of_two().max(16);
+    subtopologies.sort_by_cached_key(|subtopology| {
+        let units = subtopology.subtopology_id.encode_utf16();
         let hash = units.fold(0_u32, |hash, unit| hash.wrapping_mul(31).wrapping_add(unit.into()));
         (hash ^ (hash >> 16)) as usize % bucket_count
     });
-    parts
+    subtopologies
 }
 
 /// Returns the topics of a copartition group, or `None` if one of its indexes is out of range.
-fn members_of<'a>(part: &'a Subtopology, group: &CopartitionGroup) -> Option<BTreeSet<&'a str>> {
-    let place = |index: &i16| usize::try_from(*index).ok();
-    let external = group.source_topics.iter().map(|index| Some(&**part.source_topics.get(place(index)?)?));
+fn copartitioned_topics<'a>(
+    subtopology: &'a Subtopology,
+    group: &CopartitionGroup,
+) -> Option<BTreeSet<&'a str>> {
+    let to_usize = |index: &i16| usize::try_from(*index).ok();
+    let external =
+        group.source_topics.iter().map(|index| Some(&**subtopology.source_topics.get(to_usize(index)?)?));
     let internal = group.repartition_source_topics.iter();
     external
-        .chain(internal.map(|index| Some(&*part.repartition_source_topics.get(place(index)?)?.name)))
+        .chain(
+            internal.map(|index| Some(&*subtopology.repartition_source_topics.get(to_usize(index)?)?.name)),
+        )
         .collect()
 }
 
@@ -258,7 +280,7 @@ fn new_topic(topic: &TopicInfo, partition_count: i32) -> NewTopic {
         configs: topic
             .topic_configs
             .iter()
-            .map(|one| (one.key.to_string(), Some(one.value.to_string())))
+            .map(|config| (config.key.to_string(), Some(config.value.to_string())))
             .collect(),
     }
 }

@@ -39,12 +39,12 @@ use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatResponse;
 
-pub(super) use self::group::Soft;
+pub(super) use self::group::SoftState;
 pub use self::group::StreamsGroup;
-pub use self::request::topics_named;
+pub use self::request::topology_topic_names;
 
 use super::offsets::{Committer, EPOCH_COMMIT_VERSION_MIN, Expiration};
-use super::refusal::Refusal;
+use super::rejection::Rejection;
 use super::settings::GroupSettings;
 use super::{Group, GroupCtx, GroupOutcome, GroupTimer};
 use tasks::Task;
@@ -86,7 +86,7 @@ impl StreamsGroup {
         } else if self
             .topology
             .as_ref()
-            .is_none_or(|topology| topology.epoch() != self.basis.validated_topology_epoch)
+            .is_none_or(|topology| topology.epoch() != self.inputs.validated_topology_epoch)
         {
             "NotReady"
         } else if self.epoch > self.assignment_epoch {
@@ -121,14 +121,14 @@ impl StreamsGroup {
             return Err(ErrorCode::UnsupportedVersion);
         }
         // A commit that was in flight when the epoch was bumped is valid for the tasks that the member kept.
-        let keeps = |(topic, partition)| {
+        let still_owns = |(topic, partition)| {
             let reader = self.topology.as_ref().and_then(|topology| topology.reader_of(topic));
             let since =
                 reader.and_then(|id| progress.active_since.get(&Task { subtopology: id.clone(), partition }));
             since.is_some_and(|epoch| committer.generation >= *epoch)
         };
-        let is_late = committer.generation < progress.epoch;
-        if committer.generation == progress.epoch || is_late && partitions.all(keeps) {
+        let has_older_epoch = committer.generation < progress.epoch;
+        if committer.generation == progress.epoch || has_older_epoch && partitions.all(still_owns) {
             Ok(())
         } else {
             Err(ErrorCode::StaleMemberEpoch)
@@ -160,13 +160,13 @@ impl StreamsGroup {
     }
 }
 
-fn existing<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<&'a StreamsGroup, Refusal> {
+fn existing<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<&'a StreamsGroup, Rejection> {
     match groups.get(id) {
         Some(Group::Streams(group)) => Ok(group),
         Some(_) => {
-            Err(Refusal::new(ErrorCode::GroupIdNotFound, format!("Group {id} is not a streams group.")))
+            Err(Rejection::new(ErrorCode::GroupIdNotFound, format!("Group {id} is not a streams group.")))
         }
-        None => Err(Refusal::group_not_found(id)),
+        None => Err(Rejection::group_not_found(id)),
     }
 }
 

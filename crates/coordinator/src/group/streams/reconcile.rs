@@ -42,7 +42,7 @@ pub(super) struct Progress {
 }
 
 /// The inputs of one reconciliation step.
-pub(super) struct Step<'a> {
+pub(super) struct ReconciliationStep<'a> {
     pub target_epoch: i32,
     pub target: &'a Tasks,
     /// The tasks that the member reports as owned, if its heartbeat includes them.
@@ -62,34 +62,36 @@ impl Progress {
 
     /// Returns the state of a static member that has left temporarily. Its tasks are kept for the next member
     /// that joins with its instance id.
-    pub fn left_for_a_while(&self) -> Self {
+    pub fn after_static_leave(&self) -> Self {
         let mut left = Self { epoch: STATIC_LEAVE_EPOCH, assigned: self.assigned.clone(), ..Self::default() };
-        left.date_active_tasks(|_| 0);
+        left.set_assignment_epochs(|_| 0);
         left
     }
 
-    pub fn date_active_tasks(&mut self, since: impl Fn(&Task) -> i32) {
+    pub fn set_assignment_epochs(&mut self, since: impl Fn(&Task) -> i32) {
         let active = self.held().filter(|(_, role)| *role == Role::Active);
         self.active_since = active.map(|(task, _)| (task.clone(), since(task))).collect_ordered();
     }
 }
 
-impl Step<'_> {
+impl ReconciliationStep<'_> {
     /// Returns the member's next state, or `None` if it does not change.
-    pub fn take(&self, from: &Progress) -> Option<Progress> {
-        if from.is_at(self.target_epoch) || self.may_have(&from.revoking, &from.assigned) {
+    pub fn apply(&self, from: &Progress) -> Option<Progress> {
+        if from.is_at(self.target_epoch) || self.may_still_own(&from.revoking, &from.assigned) {
             return None;
         }
         let (mut assigned, mut revoking): (Tasks, Tasks) =
-            from.assigned.iter().cloned().partition(|one| self.target.contains(one));
+            from.assigned.iter().cloned().partition(|entry| self.target.contains(entry));
         let wanted = self.target.difference(&from.assigned).cloned();
         let (free, blocked): (Tasks, Tasks) = wanted.partition(|(task, role)| (self.is_free)(task, *role));
         // A standby or warm-up task is retained until the member receives that task in its new role.
-        let is_kept_up = |(task, role): &(Task, Role)| *role != Role::Active && has(self.target, task);
-        let kept_up: Tasks = revoking.extract_if(.., is_kept_up).collect_ordered();
-        let (state, epoch) = if self.may_have(&revoking, &free) {
+        let is_retained =
+            |(task, role): &(Task, Role)| *role != Role::Active && contains_task(self.target, task);
+        let retained: Tasks = revoking.extract_if(.., is_retained).collect_ordered();
+        let (state, epoch) = if self.may_still_own(&revoking, &free) {
             assigned.extend(
-                free.into_iter().filter(|(task, role)| *role != Role::Active && has(&from.assigned, task)),
+                free.into_iter()
+                    .filter(|(task, role)| *role != Role::Active && contains_task(&from.assigned, task)),
             );
             // A second consecutive revocation gets a new epoch, so that the member's reports for the two can
             // be distinguished.
@@ -99,15 +101,15 @@ impl Step<'_> {
             assigned.extend(free);
             (if blocked.is_empty() { State::Stable } else { State::UnreleasedTasks }, self.target_epoch)
         };
-        for copy in kept_up {
-            if !has(&assigned, &copy.0) {
+        for copy in retained {
+            if !contains_task(&assigned, &copy.0) {
                 assigned.insert(copy);
             }
         }
         let previous_epoch = if epoch == from.epoch { from.previous_epoch } else { from.epoch };
         let mut next =
             Progress { epoch, previous_epoch, state, assigned, revoking, active_since: BTreeMap::new() };
-        next.date_active_tasks(|task| {
+        next.set_assignment_epochs(|task| {
             let is_kept = from.assigned.contains(&(task.clone(), Role::Active));
             from.active_since.get(task).copied().filter(|_| is_kept).unwrap_or(epoch)
         });
@@ -116,13 +118,14 @@ impl Step<'_> {
 
     /// Returns whether the member may still own one of the `revoked` tasks. It may own the task in the
     /// revoked role or, if it missed a response, in any other role that is not in `remaining`.
-    fn may_have(&self, revoked: &Tasks, left: &Tasks) -> bool {
-        let mut forms = revoked.iter().flat_map(|(task, _)| ROLES.map(|role| (task.clone(), role)));
-        forms.any(|one| !left.contains(&one) && self.owned.is_none_or(|owned| owned.contains(&one)))
+    fn may_still_own(&self, revoked: &Tasks, remaining: &Tasks) -> bool {
+        let mut candidates = revoked.iter().flat_map(|(task, _)| ROLES.map(|role| (task.clone(), role)));
+        candidates
+            .any(|entry| !remaining.contains(&entry) && self.owned.is_none_or(|owned| owned.contains(&entry)))
     }
 }
 
 /// Returns whether `tasks` contains `task` in any role.
-fn has(tasks: &Tasks, task: &Task) -> bool {
+fn contains_task(tasks: &Tasks, task: &Task) -> bool {
     ROLES.into_iter().any(|role| tasks.contains(&(task.clone(), role)))
 }

@@ -10,12 +10,12 @@ use klamm_protocol::messages::streams_group_records::{
 };
 
 use super::super::record::{GroupRecord, wire};
-use super::group::{Basis, Profile};
+use super::group::{AssignmentInputs, Profile};
 use super::reconcile::Progress;
-use super::tasks::{Tasks, listed, of_subtopology};
+use super::tasks::{Tasks, subtopology_tasks, to_task_lists};
 use super::topology::Topology;
 
-pub(super) fn epoch(group: &str, epoch: i32, basis: &Basis) -> GroupRecord {
+pub(super) fn epoch(group: &str, epoch: i32, basis: &AssignmentInputs) -> GroupRecord {
     let configs =
         basis.configs.iter().map(|(key, value)| LastAssignmentConfig { key: wire(key), value: wire(value) });
     let value = StreamsGroupMetadataValue {
@@ -43,7 +43,7 @@ pub(super) fn target_epoch(group: &str, assignment_epoch: i32, assignment_timest
 pub(super) fn target(group: &str, id: &str, target: Option<&Tasks>) -> GroupRecord {
     let value = target.map(|target| {
         let [active_tasks, standby_tasks, warmup_tasks] =
-            listed(target, |subtopology_id, partitions| TargetIds { subtopology_id, partitions });
+            to_task_lists(target, |subtopology_id, partitions| TargetIds { subtopology_id, partitions });
         StreamsGroupTargetAssignmentMemberValue { active_tasks, standby_tasks, warmup_tasks }
     });
     (StreamsGroupTargetAssignmentMemberKey { group_id: wire(group), member_id: wire(id) }, value).into()
@@ -51,8 +51,9 @@ pub(super) fn target(group: &str, id: &str, target: Option<&Tasks>) -> GroupReco
 
 pub(super) fn progress(group: &str, id: &str, progress: Option<&Progress>) -> GroupRecord {
     let value = progress.map(|progress| {
-        let [active_tasks, standby_tasks, warmup_tasks] = dated(&progress.assigned, progress);
-        let [active, standby, warmup] = dated(&progress.revoking, progress);
+        let [active_tasks, standby_tasks, warmup_tasks] =
+            task_lists_with_epochs(&progress.assigned, progress);
+        let [active, standby, warmup] = task_lists_with_epochs(&progress.revoking, progress);
         StreamsGroupCurrentMemberAssignmentValue {
             member_epoch: progress.epoch,
             previous_member_epoch: progress.previous_epoch,
@@ -83,14 +84,14 @@ pub(super) fn group_tombstones(group: &str) -> [GroupRecord; 3] {
 }
 
 /// Converts `tasks` to one list per role. Active tasks carry the epochs in which the member received them.
-fn dated(tasks: &Tasks, progress: &Progress) -> [Vec<HeldIds>; 3] {
-    let [mut active, standby, warmup] = listed(tasks, |subtopology_id, partitions| HeldIds {
+fn task_lists_with_epochs(tasks: &Tasks, progress: &Progress) -> [Vec<HeldIds>; 3] {
+    let [mut active, standby, warmup] = to_task_lists(tasks, |subtopology_id, partitions| HeldIds {
         subtopology_id,
         partitions,
         ..Default::default()
     });
     for ids in &mut active {
-        let tasks = of_subtopology(&ids.subtopology_id, ids.partitions.iter().copied());
+        let tasks = subtopology_tasks(&ids.subtopology_id, ids.partitions.iter().copied());
         ids.assignment_epochs = tasks.map(|task| progress.active_since.get(&task).copied()).collect();
     }
     [active, standby, warmup]

@@ -11,10 +11,10 @@ use klamm_protocol::wire::{self, Message};
 use super::super::record::GroupRecord;
 use super::super::{Group, GroupCoordinator};
 use super::existing;
-use super::group::{Basis, FIRST_EPOCH, StreamsGroup};
+use super::group::{AssignmentInputs, FIRST_EPOCH, StreamsGroup};
 use super::reconcile::{Progress, State};
-use super::request::in_order;
-use super::tasks::{gathered, of_subtopology};
+use super::request::sorted_tags;
+use super::tasks::{from_task_lists, subtopology_tasks};
 use super::topology::Topology;
 
 impl GroupCoordinator {
@@ -40,7 +40,7 @@ impl GroupCoordinator {
         soft.endpoint_epoch = None;
         match record {
             GroupRecord::StreamsGroupMemberMetadata(key, None) => {
-                soft.restored.remove(&*key.member_id);
+                soft.task_offsets.remove(&*key.member_id);
             }
             // Drop the soft state on this record, which follows the removal of the last member. Doing it on
             // the member's tombstone would also drop it when a static member only changes its id.
@@ -60,11 +60,11 @@ impl StreamsGroup {
             GroupRecord::StreamsGroupMetadata(_, Some(value)) => {
                 let configs = value.last_assignment_configs.iter().flatten();
                 self.epoch = value.epoch;
-                self.basis = Basis {
+                self.inputs = AssignmentInputs {
                     metadata_hash: value.metadata_hash,
                     validated_topology_epoch: value.validated_topology_epoch,
                     configs: configs
-                        .map(|one| (one.key.to_string(), one.value.to_string()))
+                        .map(|config| (config.key.to_string(), config.value.to_string()))
                         .collect_ordered(),
                 };
             }
@@ -73,7 +73,8 @@ impl StreamsGroup {
             }
             GroupRecord::StreamsGroupMemberMetadata(key, Some(value)) => {
                 let mut profile = detached(value);
-                profile.client_tags = in_order(profile.client_tags.iter().map(|tag| (&tag.key, &tag.value)));
+                profile.client_tags =
+                    sorted_tags(profile.client_tags.iter().map(|tag| (&tag.key, &tag.value)));
                 self.change_member(&key.member_id, |member| member.profile = profile);
             }
             GroupRecord::StreamsGroupMemberMetadata(key, None) => {
@@ -86,7 +87,7 @@ impl StreamsGroup {
             }
             GroupRecord::StreamsGroupTargetAssignmentMember(key, Some(value)) => {
                 let lists = [&value.active_tasks, &value.standby_tasks, &value.warmup_tasks];
-                let target = gathered(lists, |ids| (&ids.subtopology_id, &ids.partitions));
+                let target = from_task_lists(lists, |ids| (&ids.subtopology_id, &ids.partitions));
                 self.targets.insert(Arc::from(&*key.member_id), target);
             }
             GroupRecord::StreamsGroupTargetAssignmentMember(key, None) => {
@@ -118,14 +119,15 @@ fn read_progress(value: &StreamsGroupCurrentMemberAssignmentValue) -> Progress {
         // Kafka 4.1 did not write assignment epochs.
         let epochs =
             ids.assignment_epochs.iter().flatten().copied().chain(std::iter::repeat(value.member_epoch));
-        active_since.extend(of_subtopology(&ids.subtopology_id, ids.partitions.iter().copied()).zip(epochs));
+        active_since
+            .extend(subtopology_tasks(&ids.subtopology_id, ids.partitions.iter().copied()).zip(epochs));
     }
     Progress {
         epoch: value.member_epoch,
         previous_epoch: value.previous_member_epoch,
         state: state.unwrap_or(State::UnreleasedTasks),
-        assigned: gathered(assigned, |ids| (&ids.subtopology_id, &ids.partitions)),
-        revoking: gathered(revoking, |ids| (&ids.subtopology_id, &ids.partitions)),
+        assigned: from_task_lists(assigned, |ids| (&ids.subtopology_id, &ids.partitions)),
+        revoking: from_task_lists(revoking, |ids| (&ids.subtopology_id, &ids.partitions)),
         active_since,
     }
 }

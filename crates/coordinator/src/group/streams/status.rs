@@ -5,8 +5,8 @@ use std::sync::Arc;
 use klamm_protocol::messages::streams_group_heartbeat::Status;
 
 use super::super::{GroupCoordinator, GroupCtx};
-use super::group::{Profile, Soft};
-use super::target::Plan;
+use super::group::{Profile, SoftState};
+use super::target::AssignmentContext;
 use super::{StreamsHeartbeat, configs};
 
 /// The size limit for a reason that is appended to a status. The reason may quote a member's input, and the
@@ -37,7 +37,7 @@ impl StreamsHeartbeat {
         }
     }
 
-    fn tell(&mut self, code: StatusCode, detail: String) {
+    fn add_status(&mut self, code: StatusCode, detail: String) {
         self.response
             .status
             .get_or_insert_default()
@@ -45,44 +45,45 @@ impl StreamsHeartbeat {
     }
 }
 
-impl Plan<'_, '_> {
+impl AssignmentContext<'_, '_> {
     /// Returns a response that contains only the statuses. `delay` names the setting that is delaying the
     /// target assignment.
     pub fn statuses(
         &self,
-        soft: &Soft,
+        soft: &SoftState,
         member: &Profile,
         delay: Option<&str>,
         version: i16,
     ) -> StreamsHeartbeat {
-        let mut answer = StreamsHeartbeat::default();
-        answer.response.status = Some(Vec::new());
-        let has = member.topology_epoch;
+        let mut result = StreamsHeartbeat::default();
+        result.response.status = Some(Vec::new());
+        let member_topology_epoch = member.topology_epoch;
         let current = self.topology.epoch();
-        if has < current {
-            let detail =
-                format!("The member's topology epoch {has} is behind the group's topology epoch {current}.");
-            answer.tell(StatusCode::StaleTopology, detail);
+        if member_topology_epoch < current {
+            let detail = format!(
+                "The member's topology epoch {member_topology_epoch} is behind the group's topology epoch {current}."
+            );
+            result.add_status(StatusCode::StaleTopology, detail);
         }
         if let Some(delay) = delay {
-            answer.tell(
+            result.add_status(
                 StatusCode::AssignmentDelayed,
                 format!("Assignment delayed due to the configured {delay}."),
             );
         }
-        if let Some((code, detail)) = &self.layout.obstacle {
-            answer.tell(*code, detail.clone());
+        if let Some((code, detail)) = &self.layout.not_ready_reason {
+            result.add_status(*code, detail.clone());
         }
         match &soft.creation_failure {
-            Some((reason, until)) if self.cx.mono < *until => answer.explain_missing_topics(reason),
-            _ => answer.missing_topics.clone_from(&self.layout.missing_topics),
+            Some((reason, until)) if self.cx.mono < *until => result.explain_missing_topics(reason),
+            _ => result.missing_topics.clone_from(&self.layout.missing_topics),
         }
         if let Some(id) = &soft.shutdown_by {
             let detail = format!(
                 "Streams group member {id:.256} encountered a fatal error and requested a shutdown for the entire \
                  application."
             );
-            answer.tell(StatusCode::ShutdownApplication, detail);
+            result.add_status(StatusCode::ShutdownApplication, detail);
         }
         let tags = self.configs.rack_tags.iter().map(String::as_str);
         let missing: Vec<_> =
@@ -93,18 +94,18 @@ impl Plan<'_, '_> {
                  'client.tag.<tagKey>' in your Streams config.",
                 missing.join(", ")
             );
-            answer.tell(StatusCode::MissingClientTags, detail);
+            result.add_status(StatusCode::MissingClientTags, detail);
         }
-        answer
+        result
     }
 }
 
 impl GroupCoordinator {
     /// Records why internal topics could not be created. The reason is kept for two heartbeat intervals, so
     /// that every member receives it.
-    pub(in crate::group) fn note_creation_failure(&mut self, cx: &GroupCtx<'_>, id: &str, reason: String) {
+    pub(in crate::group) fn record_creation_failure(&mut self, cx: &GroupCtx<'_>, id: &str, reason: String) {
         let interval_ms =
-            u64::try_from(configs::of(cx, &Arc::from(id)).timing.heartbeat_interval_ms).unwrap_or(0);
+            u64::try_from(configs::for_group(cx, &Arc::from(id)).timing.heartbeat_interval_ms).unwrap_or(0);
         if let Some(soft) = self.streams_soft.get_mut(id) {
             soft.creation_failure = Some((reason, cx.mono.plus_ms(2 * interval_ms)));
         }

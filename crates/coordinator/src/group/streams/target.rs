@@ -8,15 +8,15 @@ use std::sync::Arc;
 
 use super::super::settings::StreamsGroupSettings;
 use super::super::{GroupCoordinator, GroupCtx, GroupOutcome};
-use super::assignor::{self, Worker};
-use super::group::{Profile, Soft, StreamsGroup};
+use super::assignor::{self, MemberSpec};
+use super::group::{Profile, SoftState, StreamsGroup};
 use super::layout::Layout;
-use super::tasks::{Task, Tasks, of_subtopology};
+use super::tasks::{Task, Tasks, subtopology_tasks};
 use super::topology::Topology;
 use super::{configs, existing, records};
 
 /// A group together with all the inputs that determine its tasks.
-pub(super) struct Plan<'a, 'c> {
+pub(super) struct AssignmentContext<'a, 'c> {
     pub cx: &'a GroupCtx<'c>,
     pub id: &'a Arc<str>,
     pub group: &'a StreamsGroup,
@@ -26,10 +26,10 @@ pub(super) struct Plan<'a, 'c> {
 }
 
 /// A member's id, metadata and previous target assignment.
-pub(super) type Entrant<'a> = (&'a Arc<str>, &'a Profile, Option<&'a Tasks>);
+pub(super) type AssignorMember<'a> = (&'a Arc<str>, &'a Profile, Option<&'a Tasks>);
 
-impl<'a> Plan<'a, '_> {
-    pub fn entrants(&self) -> impl Iterator<Item = Entrant<'a>> {
+impl<'a> AssignmentContext<'a, '_> {
+    pub fn members(&self) -> impl Iterator<Item = AssignorMember<'a>> {
         let group = self.group;
         group.members().iter().map(|(id, member)| (id, &member.profile, group.targets.get(id)))
     }
@@ -38,21 +38,21 @@ impl<'a> Plan<'a, '_> {
     pub fn assign(
         &self,
         epoch: i32,
-        entrants: &[Entrant<'_>],
-        soft: &Soft,
+        members: &[AssignorMember<'_>],
+        soft: &SoftState,
         out: &mut GroupOutcome,
     ) -> Vec<Tasks> {
-        let workers = entrants.iter().map(|&(id, profile, had)| {
+        let specs = members.iter().map(|&(id, profile, previous)| {
             let value = |key: &String| {
                 profile.client_tags.iter().find(|tag| *tag.key == **key).map(|tag| &*tag.value)
             };
             let tags = self.configs.rack_tags.iter().map(value).collect();
-            let restored = soft.restored.get(id).map(|restored| &restored.offsets);
-            Worker { process_id: &profile.process_id, tags, had, restored }
+            let task_offsets = soft.task_offsets.get(id).map(|task_offsets| &task_offsets.offsets);
+            MemberSpec { process_id: &profile.process_id, tags, previous, task_offsets }
         });
-        let targets = assignor::assign(&workers.collect::<Vec<_>>(), &self.tasks());
-        for ((id, _, had), target) in entrants.iter().zip(&targets) {
-            if had.unwrap_or(&Tasks::new()) != target {
+        let targets = assignor::assign(&specs.collect::<Vec<_>>(), &self.tasks());
+        for ((id, _, previous), target) in members.iter().zip(&targets) {
+            if previous.unwrap_or(&Tasks::new()) != target {
                 out.write(records::target(self.id, id, Some(target)));
             }
         }
@@ -64,10 +64,12 @@ impl<'a> Plan<'a, '_> {
     fn tasks(&self) -> BTreeMap<Task, usize> {
         let mut tasks = BTreeMap::new();
         for (id, count) in &self.layout.task_counts {
-            let has_state =
-                self.topology.subtopology(id).is_some_and(|part| !part.state_changelog_topics.is_empty());
+            let has_state = self
+                .topology
+                .subtopology(id)
+                .is_some_and(|subtopology| !subtopology.state_changelog_topics.is_empty());
             let standby_count = if has_state { self.configs.standby_count } else { 0 };
-            tasks.extend(of_subtopology(id, 0..*count).map(|task| (task, standby_count)));
+            tasks.extend(subtopology_tasks(id, 0..*count).map(|task| (task, standby_count)));
         }
         tasks
     }
@@ -78,16 +80,22 @@ impl GroupCoordinator {
     /// the last heartbeat, this is left to the next heartbeat.
     pub(super) fn end_initial_delay(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let Some(soft) = self.streams_soft.get_mut(id) else { return };
-        soft.is_gathering = false;
+        soft.is_in_initial_delay = false;
         if let Ok(group) = existing(&self.groups, id)
-            && let (Some(topology), Some(survey)) = (&group.topology, &soft.survey)
-            && survey.topics_version == self.topics.version()
+            && let (Some(topology), Some(cached_layout)) = (&group.topology, &soft.cached_layout)
+            && cached_layout.topics_version == self.topics.version()
             && group.epoch > group.assignment_epoch
         {
-            let plan =
-                Plan { cx, id, group, configs: &configs::of(cx, id), topology, layout: &survey.layout };
-            if configs::of_assignment(plan.configs) == group.basis.configs {
-                plan.assign(group.epoch, &plan.entrants().collect::<Vec<_>>(), soft, out);
+            let plan = AssignmentContext {
+                cx,
+                id,
+                group,
+                configs: &configs::for_group(cx, id),
+                topology,
+                layout: &cached_layout.layout,
+            };
+            if configs::assignment_configs(plan.configs) == group.inputs.configs {
+                plan.assign(group.epoch, &plan.members().collect::<Vec<_>>(), soft, out);
             }
         }
     }

@@ -34,27 +34,31 @@ pub(super) const ROLES: [Role; 3] = [Role::Active, Role::Standby, Role::Warmup];
 pub(super) type Tasks = BTreeSet<(Task, Role)>;
 
 /// Converts `tasks` to one list for each of [`ROLES`], with one entry per subtopology.
-pub(super) fn listed<T>(tasks: &Tasks, entry: impl Fn(WireStr, Vec<i32>) -> T) -> [Vec<T>; 3] {
+pub(super) fn to_task_lists<T>(tasks: &Tasks, entry: impl Fn(WireStr, Vec<i32>) -> T) -> [Vec<T>; 3] {
     ROLES.map(|role| {
-        let tasks: Vec<&Task> = tasks.iter().filter(|(_, has)| *has == role).map(|(task, _)| task).collect();
-        let runs = tasks.chunk_by(|one, next| one.subtopology == next.subtopology);
+        let tasks: Vec<&Task> =
+            tasks.iter().filter(|(_, task_role)| *task_role == role).map(|(task, _)| task).collect();
+        let runs = tasks.chunk_by(|task, next| task.subtopology == next.subtopology);
         runs.map(|run| entry(wire(&run[0].subtopology), run.iter().map(|task| task.partition).collect()))
             .collect()
     })
 }
 
 /// The inverse of [`to_task_lists`].
-pub(super) fn gathered<T>(lists: [&Vec<T>; 3], entry: impl Fn(&T) -> (&str, &[i32])) -> Tasks {
+pub(super) fn from_task_lists<T>(lists: [&Vec<T>; 3], entry: impl Fn(&T) -> (&str, &[i32])) -> Tasks {
     let mut tasks = Tasks::new();
     for (role, list) in ROLES.into_iter().zip(lists) {
         for (id, partitions) in list.iter().map(&entry) {
-            tasks.extend(of_subtopology(id, partitions.iter().copied()).map(|task| (task, role)));
+            tasks.extend(subtopology_tasks(id, partitions.iter().copied()).map(|task| (task, role)));
         }
     }
     tasks
 }
 
-pub(super) fn of_subtopology(id: &str, partitions: impl Iterator<Item = i32>) -> impl Iterator<Item = Task> {
+pub(super) fn subtopology_tasks(
+    id: &str,
+    partitions: impl Iterator<Item = i32>,
+) -> impl Iterator<Item = Task> {
     let id = Arc::<str>::from(id);
     partitions.map(move |partition| Task { subtopology: id.clone(), partition })
 }

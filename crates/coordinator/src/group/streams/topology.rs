@@ -12,7 +12,7 @@ use klamm_protocol::messages::streams_group_records::{
 pub(super) struct Topology {
     record: StreamsGroupTopologyValue,
     /// The index of each subtopology in `record`, by subtopology id.
-    places: BTreeMap<Arc<str>, usize>,
+    indexes: BTreeMap<Arc<str>, usize>,
     /// The id of the subtopology that reads each topic.
     readers: BTreeMap<Arc<str>, Arc<str>>,
     /// The topics that must exist.
@@ -21,28 +21,30 @@ pub(super) struct Topology {
 
 impl Topology {
     pub fn new(record: StreamsGroupTopologyValue) -> Self {
-        let mut places = BTreeMap::new();
+        let mut indexes = BTreeMap::new();
         let mut readers = BTreeMap::new();
         let mut required = BTreeSet::new();
-        for (place, part) in record.subtopologies.iter().enumerate() {
-            let id = Arc::<str>::from(&*part.subtopology_id);
-            readers.extend(sources(part).map(|topic| (Arc::from(topic), id.clone())));
-            required.extend(sources(part).chain(names(&part.state_changelog_topics)).map(Arc::from));
-            places.insert(id, place);
+        for (index, subtopology) in record.subtopologies.iter().enumerate() {
+            let id = Arc::<str>::from(&*subtopology.subtopology_id);
+            readers.extend(sources(subtopology).map(|topic| (Arc::from(topic), id.clone())));
+            required.extend(
+                sources(subtopology).chain(names(&subtopology.state_changelog_topics)).map(Arc::from),
+            );
+            indexes.insert(id, index);
         }
-        Self { record, places, readers, required }
+        Self { record, indexes, readers, required }
     }
 
     /// Converts the topology in a request. The result references the request's buffer.
-    pub fn of_request(topology: &sent::Topology) -> Self {
-        let subtopologies = topology.subtopologies.iter().map(|part| Subtopology {
-            subtopology_id: part.subtopology_id.clone(),
-            source_topics: part.source_topics.clone(),
-            source_topic_regex: part.source_topic_regex.clone(),
-            state_changelog_topics: part.state_changelog_topics.iter().map(topic_info).collect(),
-            repartition_sink_topics: part.repartition_sink_topics.clone(),
-            repartition_source_topics: part.repartition_source_topics.iter().map(topic_info).collect(),
-            copartition_groups: part.copartition_groups.iter().map(copartition_group).collect(),
+    pub fn from_request(topology: &sent::Topology) -> Self {
+        let subtopologies = topology.subtopologies.iter().map(|subtopology| Subtopology {
+            subtopology_id: subtopology.subtopology_id.clone(),
+            source_topics: subtopology.source_topics.clone(),
+            source_topic_regex: subtopology.source_topic_regex.clone(),
+            state_changelog_topics: subtopology.state_changelog_topics.iter().map(topic_info).collect(),
+            repartition_sink_topics: subtopology.repartition_sink_topics.clone(),
+            repartition_source_topics: subtopology.repartition_source_topics.iter().map(topic_info).collect(),
+            copartition_groups: subtopology.copartition_groups.iter().map(copartition_group).collect(),
         });
         Self::new(StreamsGroupTopologyValue { epoch: topology.epoch, subtopologies: subtopologies.collect() })
     }
@@ -57,11 +59,11 @@ impl Topology {
 
     /// Returns the subtopologies, sorted by id.
     pub fn subtopologies(&self) -> impl ExactSizeIterator<Item = &Subtopology> + Clone {
-        self.places.values().map(|place| &self.record.subtopologies[*place])
+        self.indexes.values().map(|index| &self.record.subtopologies[*index])
     }
 
     pub fn subtopology(&self, id: &str) -> Option<&Subtopology> {
-        self.places.get(id).map(|place| &self.record.subtopologies[*place])
+        self.indexes.get(id).map(|index| &self.record.subtopologies[*index])
     }
 
     /// Returns the id of the subtopology that reads `topic`.
@@ -81,8 +83,8 @@ impl PartialEq for Topology {
 }
 
 /// Returns all topics that the subtopology reads.
-pub(super) fn sources(part: &Subtopology) -> impl Iterator<Item = &str> {
-    part.source_topics.iter().map(|name| &**name).chain(names(&part.repartition_source_topics))
+pub(super) fn sources(subtopology: &Subtopology) -> impl Iterator<Item = &str> {
+    subtopology.source_topics.iter().map(|name| &**name).chain(names(&subtopology.repartition_source_topics))
 }
 
 pub(super) fn names(topics: &[TopicInfo]) -> impl Iterator<Item = &str> {
@@ -90,8 +92,10 @@ pub(super) fn names(topics: &[TopicInfo]) -> impl Iterator<Item = &str> {
 }
 
 fn topic_info(topic: &sent::TopicInfo) -> TopicInfo {
-    let configs =
-        topic.topic_configs.iter().map(|one| TopicConfig { key: one.key.clone(), value: one.value.clone() });
+    let configs = topic
+        .topic_configs
+        .iter()
+        .map(|config| TopicConfig { key: config.key.clone(), value: config.value.clone() });
     TopicInfo {
         name: topic.name.clone(),
         partitions: topic.partitions,

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::draw::Draw;
+use super::rng::SeededRng;
 
 /// The unit that a device writes atomically.
 const SECTOR_BYTES: usize = 512;
@@ -30,7 +30,7 @@ pub(super) struct Content {
     /// The number of write failures on the device. Each handle reports the latest failure once. A handle that
     /// is opened after the failure reports it only if no other handle has.
     failures: u64,
-    is_failure_told: bool,
+    is_failure_reported: bool,
 }
 
 #[derive(Clone)]
@@ -56,15 +56,15 @@ impl Content {
     }
 
     /// Returns the number of failures that a new handle treats as already reported.
-    pub(super) fn told_failures(&self) -> u64 {
-        self.failures - u64::from(self.failures > 0 && !self.is_failure_told)
+    pub(super) fn reported_failures(&self) -> u64 {
+        self.failures - u64::from(self.failures > 0 && !self.is_failure_reported)
     }
 
     /// Returns whether a failure has occurred since the handle last checked, and marks it as reported.
     /// `seen_failures` is the handle's counter.
-    pub(super) fn tell_failure(&mut self, heard: &AtomicU64) -> bool {
-        let is_new = heard.swap(self.failures, Ordering::Relaxed) < self.failures;
-        self.is_failure_told |= is_new;
+    pub(super) fn report_failure(&mut self, seen_failures: &AtomicU64) -> bool {
+        let is_new = seen_failures.swap(self.failures, Ordering::Relaxed) < self.failures;
+        self.is_failure_reported |= is_new;
         is_new
     }
 
@@ -74,35 +74,35 @@ impl Content {
             let rest = bytes.split_off(bytes.len().min(PAGE_BYTES - position % PAGE_BYTES));
             let is_lost = self.lost_pages.contains(&(position / PAGE_BYTES));
             let next = position + bytes.len();
-            self.change(Change::Write { position, bytes, is_lost });
+            self.record_change(Change::Write { position, bytes, is_lost });
             position = next;
             bytes = rest;
         }
         if !bytes.is_empty() {
-            self.change(Change::Write { position, bytes, is_lost: false });
+            self.record_change(Change::Write { position, bytes, is_lost: false });
         }
     }
 
-    fn change(&mut self, change: Change) {
+    fn record_change(&mut self, record_change: Change) {
         // Reads also see changes that will never reach the device.
-        let is_seen = match &change {
+        let visible = match &record_change {
             Change::Write { position, bytes, .. } => {
                 Change::Write { position: *position, bytes: bytes.clone(), is_lost: false }
             }
             Change::SetLen(len) => Change::SetLen(*len),
         };
-        is_seen.apply(&mut self.bytes);
-        self.pending.push(change);
+        visible.apply(&mut self.bytes);
+        self.pending.push(record_change);
     }
 
     pub(super) fn set_len(&mut self, len: usize) {
         self.lost_pages.split_off(&len.div_ceil(PAGE_BYTES));
-        self.change(Change::SetLen(len));
+        self.record_change(Change::SetLen(len));
     }
 
     /// Evicts the clean pages that lie entirely within `range`. Reads of these pages then return the device's
     /// content.
-    pub(super) fn forget_clean(&mut self, range: Range<usize>) {
+    pub(super) fn evict_clean_pages(&mut self, range: Range<usize>) {
         let pages = range.start.div_ceil(PAGE_BYTES)..match range.end >= self.bytes.len() {
             true => self.bytes.len().div_ceil(PAGE_BYTES),
             false => range.end / PAGE_BYTES,
@@ -134,45 +134,45 @@ impl Content {
     /// file system records it in its own journal.
     pub(super) fn fail_sync(&mut self) {
         self.failures += 1;
-        self.is_failure_told = false;
-        let mut waiting: Vec<Change> = Vec::with_capacity(self.pending.len());
+        self.is_failure_reported = false;
+        let mut still_pending: Vec<Change> = Vec::with_capacity(self.pending.len());
         for change in std::mem::take(&mut self.pending) {
             match change {
                 Change::Write { position, bytes, .. } => {
                     let pages = position / PAGE_BYTES..(position + bytes.len()).div_ceil(PAGE_BYTES);
                     self.lost_pages.extend(pages);
-                    waiting.push(Change::Write { position, bytes, is_lost: true });
+                    still_pending.push(Change::Write { position, bytes, is_lost: true });
                 }
                 Change::SetLen(len) => {
                     self.durable.truncate(len);
-                    for earlier in &mut waiting {
+                    for earlier in &mut still_pending {
                         if let Change::Write { position, bytes, .. } = earlier {
                             bytes.truncate(len.saturating_sub(*position));
                         }
                     }
-                    waiting
+                    still_pending
                         .retain(|change| !matches!(change, Change::Write { bytes, .. } if bytes.is_empty()));
-                    waiting.push(Change::SetLen(len));
+                    still_pending.push(Change::SetLen(len));
                 }
             }
         }
-        self.pending = waiting;
+        self.pending = still_pending;
     }
 
     /// Returns a possible content of the device after a power cut. Only flushed bytes are certain to survive.
-    pub(super) fn after_power_cut(&self, draw: &mut Draw) -> Vec<u8> {
+    pub(super) fn after_power_cut(&self, rng: &mut SeededRng) -> Vec<u8> {
         let count = self.pending.len();
         if count == 0 {
             return self.durable.clone();
         }
-        let fate = draw.below(4);
-        let versions = |draw: &mut Draw, low: usize, high: usize| match fate {
+        let mode = rng.below(4);
+        let pick_version = |rng: &mut SeededRng, low: usize, high: usize| match mode {
             0 => low,
             1 => high,
-            _ => low + draw.below((high - low + 1) as u64) as usize,
+            _ => low + rng.below((high - low + 1) as u64) as usize,
         };
         // Version k of the length or of a sector is the result of the first k changes.
-        let len_version = versions(draw, 0, count);
+        let len_version = pick_version(rng, 0, count);
         let mut len = self.durable.len();
         let mut longest = len;
         for (index, change) in self.pending.iter().enumerate() {
@@ -186,10 +186,12 @@ impl Content {
         let chosen: Vec<usize> = (0..longest.div_ceil(SECTOR_BYTES))
             .map(|sector| {
                 let start = sector * SECTOR_BYTES;
-                let takes_away = |change: &Change| matches!(change, Change::SetLen(len) if *len <= start);
-                let low = self.pending[..len_version].iter().rposition(takes_away).map_or(0, |at| at + 1);
-                let high = self.pending[len_version..].iter().position(takes_away);
-                versions(draw, low, high.map_or(count, |at| len_version + at))
+                let truncates_sector =
+                    |change: &Change| matches!(change, Change::SetLen(len) if *len <= start);
+                let low =
+                    self.pending[..len_version].iter().rposition(truncates_sector).map_or(0, |at| at + 1);
+                let high = self.pending[len_version..].iter().position(truncates_sector);
+                pick_version(rng, low, high.map_or(count, |at| len_version + at))
             })
             .collect();
         for (index, change) in self.pending.iter().enumerate() {
@@ -244,9 +246,9 @@ impl Change {
 mod tests {
     use super::*;
 
-    fn cuts(content: &Content) -> Vec<Vec<u8>> {
+    fn power_cut_outcomes(content: &Content) -> Vec<Vec<u8>> {
         let mut seen: Vec<Vec<u8>> =
-            (0..400).map(|seed| content.after_power_cut(&mut Draw::new(seed))).collect();
+            (0..400).map(|seed| content.after_power_cut(&mut SeededRng::new(seed))).collect();
         seen.sort();
         seen.dedup();
         seen
@@ -257,9 +259,9 @@ mod tests {
         let mut content = Content::default();
         content.write(0, vec![1; 600]);
         content.sync();
-        assert_eq!(cuts(&content), [vec![1; 600]]);
+        assert_eq!(power_cut_outcomes(&content), [vec![1; 600]]);
         content.write(600, vec![2; 600]);
-        let seen = cuts(&content);
+        let seen = power_cut_outcomes(&content);
         assert!(seen.contains(&vec![1; 600]));
         assert!(seen.contains(&content.bytes().to_vec()));
         assert!(seen.iter().any(|bytes| bytes.len() == 1200 && bytes[600] == 2 && bytes[1199] == 0));
@@ -272,12 +274,12 @@ mod tests {
         let mut content = Content::durable(vec![1; 2048]);
         content.set_len(0);
         content.write(0, vec![2; 1024]);
-        for bytes in cuts(&content) {
+        for bytes in power_cut_outcomes(&content) {
             let is_old = bytes == [1; 2048];
             assert!(is_old || bytes.iter().all(|byte| *byte != 1), "{bytes:?}");
         }
         content.sync();
-        assert_eq!(cuts(&content), [vec![2; 1024]]);
+        assert_eq!(power_cut_outcomes(&content), [vec![2; 1024]]);
     }
 
     #[test]
@@ -293,28 +295,28 @@ mod tests {
         content.sync();
         let seen = [&old[..], &lost, &vec![0; page - 4], &new].concat();
         let kept = [&old[..], &vec![0; 2 * page - 4], &new].concat();
-        assert_eq!((content.bytes(), cuts(&content)), (&seen[..], vec![kept.clone()]));
+        assert_eq!((content.bytes(), power_cut_outcomes(&content)), (&seen[..], vec![kept.clone()]));
         content.write(4, lost.clone());
         content.sync();
         assert_eq!(
-            (content.bytes(), cuts(&content)),
+            (content.bytes(), power_cut_outcomes(&content)),
             (&seen[..], vec![kept.clone()]),
             "rewriting lost pages does not make them durable"
         );
-        content.forget_clean(0..page + 5);
+        content.evict_clean_pages(0..page + 5);
         assert_eq!(content.bytes()[..page], kept[..page]);
-        content.forget_clean(page..3 * page);
+        content.evict_clean_pages(page..3 * page);
         assert_eq!(content.bytes(), kept);
         content.write(4, lost);
         content.sync();
-        assert_eq!(cuts(&content), [seen]);
+        assert_eq!(power_cut_outcomes(&content), [seen]);
     }
 
     #[test]
     fn dirty_pages_are_not_evicted() {
         let mut content = Content::durable(vec![1; 3 * PAGE_BYTES]);
         content.write(PAGE_BYTES, vec![2]);
-        content.forget_clean(0..3 * PAGE_BYTES);
+        content.evict_clean_pages(0..3 * PAGE_BYTES);
         assert_eq!(content.bytes()[PAGE_BYTES], 2);
     }
 }

@@ -21,7 +21,7 @@ pub enum Fault {
     /// The read fails.
     Read(io::ErrorKind),
     /// A direct read returns one flipped bit, although the data on the disk is correct.
-    FlippedPastCache,
+    DirectReadBitFlip,
     /// The `open` that creates a file fails.
     Create(io::ErrorKind),
     /// The rename fails.
@@ -38,13 +38,13 @@ pub(super) enum Call {
     SyncDir,
     SetLen,
     Read,
-    ReadPastCache,
+    ReadDirect,
     Create,
     Rename,
 }
 
 /// An injected fault that has not fired yet.
-struct Armed {
+struct ArmedFault {
     /// The number of matching calls that succeed before the fault fires.
     calls_left: u32,
     /// The fault only applies to paths that contain this string.
@@ -55,7 +55,7 @@ struct Armed {
 /// All one-time and persistent faults.
 #[derive(Default)]
 pub(super) struct Faults {
-    armed: Vec<Armed>,
+    armed: Vec<ArmedFault>,
     /// Path substrings, each with the number of milliseconds that a sync of a matching path takes.
     slow: Vec<(String, u64)>,
     has_no_descriptors: bool,
@@ -69,7 +69,7 @@ impl Fault {
             Self::SyncDir(_) => Call::SyncDir,
             Self::SetLen(_) => Call::SetLen,
             Self::Read(_) => Call::Read,
-            Self::FlippedPastCache => Call::ReadPastCache,
+            Self::DirectReadBitFlip => Call::ReadDirect,
             Self::Create(_) => Call::Create,
             Self::Rename(_) => Call::Rename,
         }
@@ -78,7 +78,7 @@ impl Fault {
 
 impl Faults {
     pub(super) fn arm(&mut self, part: &str, calls_left: u32, fault: Fault) {
-        self.armed.push(Armed { calls_left, part: part.to_owned(), fault });
+        self.armed.push(ArmedFault { calls_left, part: part.to_owned(), fault });
     }
 
     pub(super) fn set_slow(&mut self, part: &str, ms: u64) {
@@ -101,7 +101,7 @@ impl Faults {
     }
 
     /// Fails if the process has no file descriptors left. Called before every call that needs one.
-    pub(super) fn refuse_without_descriptor(&self) -> io::Result<()> {
+    pub(super) fn check_descriptors(&self) -> io::Result<()> {
         /// The error code for "too many open files" on every Unix.
         const EMFILE: i32 = 24;
         if self.has_no_descriptors { Err(io::Error::from_raw_os_error(EMFILE)) } else { Ok(()) }
@@ -112,20 +112,20 @@ impl Faults {
             return None;
         }
         let path = path.to_string_lossy();
-        let mut found = None;
+        let mut fired = None;
         for (index, armed) in self.armed.iter_mut().enumerate() {
-            let is_meant = match call {
+            let matches_path = match call {
                 Call::SyncDir => path.ends_with(&armed.part),
                 _ => path.contains(&armed.part),
             };
-            if armed.fault.call() != call || !is_meant {
+            if armed.fault.call() != call || !matches_path {
             } else if armed.calls_left > 0 {
                 armed.calls_left -= 1;
-            } else if found.is_none() {
-                found = Some(index);
+            } else if fired.is_none() {
+                fired = Some(index);
             }
         }
-        found.map(|index| self.armed.remove(index).fault)
+        fired.map(|index| self.armed.remove(index).fault)
     }
 }
 
@@ -140,25 +140,25 @@ mod tests {
         let disk = MemoryDisk::new();
         disk.create_dir_all(Path::new("/a")).unwrap();
         disk.create_dir_all(Path::new("/b")).unwrap();
-        let here = Path::new("/a/f");
-        let there = Path::new("/b/f");
+        let path_a = Path::new("/a/f");
+        let path_b = Path::new("/b/f");
         let open = |path| disk.open(path, OpenMode::Create);
-        let one = open(here).unwrap();
-        let other = open(there).unwrap();
+        let file_a = open(path_a).unwrap();
+        let file_b = open(path_b).unwrap();
         disk.set_slow("/a", 7);
         disk.inject_at("/a", 0, Fault::Sync(io::ErrorKind::Other));
-        other.sync_data().unwrap();
+        file_b.sync_data().unwrap();
         assert_eq!(disk.take_busy_ms(), 0);
-        assert!(one.sync_data().is_err());
+        assert!(file_a.sync_data().is_err());
         assert_eq!(disk.take_busy_ms(), 7);
         disk.set_capacity_bytes_of(Path::new("/a"), Some(0));
-        assert_eq!(write_all_at(&*one, b"x", 0).unwrap_err().kind(), io::ErrorKind::StorageFull);
-        write_all_at(&*other, b"x", 0).unwrap();
+        assert_eq!(write_all_at(&*file_a, b"x", 0).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        write_all_at(&*file_b, b"x", 0).unwrap();
         disk.deny_descriptors(true);
-        assert_eq!(open(here).err().and_then(|error| error.raw_os_error()), Some(24));
+        assert_eq!(open(path_a).err().and_then(|error| error.raw_os_error()), Some(24));
         assert!(disk.sync_dir(Path::new("/b")).is_err());
-        disk.rename(there, Path::new("/b/g")).unwrap();
+        disk.rename(path_b, Path::new("/b/g")).unwrap();
         disk.clear_faults();
-        open(here).unwrap();
+        open(path_a).unwrap();
     }
 }

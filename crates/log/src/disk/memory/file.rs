@@ -17,18 +17,18 @@ pub(super) struct MemoryFile {
     pub(super) content: File,
     pub(super) writable: bool,
     /// The number of device failures that this handle has reported or that occurred before it was opened.
-    pub(super) heard: AtomicU64,
+    pub(super) seen_failures: AtomicU64,
 }
 
 impl MemoryFile {
-    fn read(&self, buf: &mut [u8], position: u64, leaves_hot: bool) -> io::Result<usize> {
+    fn read(&self, buf: &mut [u8], position: u64, fills_cache: bool) -> io::Result<usize> {
         let slow_ms = self.disk.state().faults.slow_ms(&self.path);
         if slow_ms > 0 && self.disk.state().is_cold(&self.path, position, buf.len() as u64) {
             self.disk.wait(slow_ms)?;
         }
         let mut state = self.disk.state();
-        state.refuse_if_off()?;
-        state.failure(Call::Read, &self.path)?;
+        state.check_power()?;
+        state.apply_fault(Call::Read, &self.path)?;
         let content = self.content.lock().expect("mutex poisoned");
         let bytes = content.bytes();
         let start = usize::try_from(position).unwrap_or(usize::MAX).min(bytes.len());
@@ -38,7 +38,7 @@ impl MemoryFile {
         if state.is_cold(&path, position, count as u64) && state.is_wait_forbidden {
             return Err(io::Error::other("the read would block on the device, but blocking is forbidden"));
         }
-        if leaves_hot && let Some(hot) = state.evicted.get_mut(&path) {
+        if fills_cache && let Some(hot) = state.evicted.get_mut(&path) {
             hot.extend(pages_of(position, count as u64));
         }
         state.journal.push(DiskOperation::Read { path, position, len_bytes: count as u64 });
@@ -53,7 +53,7 @@ impl ReadAt for MemoryFile {
 }
 
 impl DiskFile for MemoryFile {
-    fn read_at_now(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
+    fn read_at_nonblocking(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
         match self.residency(position, buf.len() as u64) {
             Residency::Cold => {
                 // The kernel starts the device read even though the call fails.
@@ -65,11 +65,11 @@ impl DiskFile for MemoryFile {
         }
     }
 
-    fn read_past_cache(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
+    fn read_direct(&self, buf: &mut [u8], position: u64) -> io::Result<usize> {
         let aligned = |number: usize| number.is_multiple_of(DIRECT_ALIGN_BYTES);
         assert!(aligned(buf.len()) && aligned(buf.as_ptr().addr()) && aligned(position as usize));
         let count = self.read(buf, position, false)?;
-        if self.disk.state().faults.take(Call::ReadPastCache, &self.path).is_some() {
+        if self.disk.state().faults.take(Call::ReadDirect, &self.path).is_some() {
             buf[count / 2] ^= 1;
         }
         Ok(count)
@@ -82,7 +82,7 @@ impl DiskFile for MemoryFile {
         assert!(slices.len() <= IO_SLICES_MAX, "a vectored write must not exceed `IOV_MAX` slices");
         self.disk.wait(0)?;
         let mut state = self.disk.state();
-        state.step()?;
+        state.begin_step()?;
         let mut bytes = slices.iter().map(|s| &**s).collect::<Vec<_>>().concat();
         match state.faults.take(Call::Write, &self.path) {
             Some(Fault::Write(kind)) => return Err(kind.into()),
@@ -91,10 +91,10 @@ impl DiskFile for MemoryFile {
         }
         let start = usize::try_from(position).map_err(io::Error::other)?;
         let growth = (start + bytes.len()).saturating_sub(names::len_of(&self.content) as usize) as u64;
-        state.refuse_if_full(&self.path, growth)?;
+        state.check_capacity(&self.path, growth)?;
         let len = bytes.len();
         self.content.lock().expect("mutex poisoned").write(start, bytes);
-        state.done(DiskOperation::Write {
+        state.finish_step(DiskOperation::Write {
             path: self.path.clone(),
             position,
             len_bytes: len as u64,
@@ -106,62 +106,62 @@ impl DiskFile for MemoryFile {
     fn write_out(&self, position: u64, len_bytes: u64) -> io::Result<()> {
         self.disk.wait_for_sync(&self.path)?;
         let mut state = self.disk.state();
-        state.step()?;
+        state.begin_step()?;
         // The device may keep all or none of the data. A power cut chooses that at random anyway.
         state
-            .failure(Call::Sync, &self.path)
+            .apply_fault(Call::Sync, &self.path)
             .inspect_err(|_| self.content.lock().expect("mutex poisoned").fail_sync())?;
-        state.done(DiskOperation::WriteOut { path: self.path.clone(), position, len_bytes })
+        state.finish_step(DiskOperation::WriteOut { path: self.path.clone(), position, len_bytes })
     }
 
     fn sync_data(&self) -> io::Result<()> {
         self.disk.wait_for_sync(&self.path)?;
         let mut state = self.disk.state();
-        if state.step()? {
-            return state.done(DiskOperation::Sync(self.path.clone()));
+        if state.begin_step()? {
+            return state.finish_step(DiskOperation::Sync(self.path.clone()));
         }
-        let failure = state.failure(Call::Sync, &self.path);
+        let failure = state.apply_fault(Call::Sync, &self.path);
         let mut content = self.content.lock().expect("mutex poisoned");
         match failure {
             Err(_) => content.fail_sync(),
             Ok(()) => content.sync(),
         }
-        let has_failed = content.tell_failure(&self.heard);
+        let has_failed = content.report_failure(&self.seen_failures);
         failure?;
         if has_failed {
             return Err(io::Error::other("an earlier write failed"));
         }
-        state.done(DiskOperation::Sync(self.path.clone()))
+        state.finish_step(DiskOperation::Sync(self.path.clone()))
     }
 
     fn sync_all(&self) -> io::Result<()> {
         self.sync_data()
     }
 
-    fn is_on_device_alone(&self, _position: u64, _len_bytes: u64) -> bool {
+    fn is_uncached(&self, _position: u64, _len_bytes: u64) -> bool {
         false
     }
 
-    fn forget_clean(&self, position: u64, len_bytes: u64) -> io::Result<()> {
-        self.disk.state().refuse_if_off()?;
+    fn evict_clean_pages(&self, position: u64, len_bytes: u64) -> io::Result<()> {
+        self.disk.state().check_power()?;
         let start = position as usize;
         let end = (position + len_bytes) as usize;
-        self.content.lock().expect("mutex poisoned").forget_clean(start..end);
+        self.content.lock().expect("mutex poisoned").evict_clean_pages(start..end);
         Ok(())
     }
 
     fn set_len(&self, len_bytes: u64) -> io::Result<()> {
         self.disk.wait(0)?;
         let mut state = self.disk.state();
-        state.step()?;
-        state.failure(Call::SetLen, &self.path)?;
+        state.begin_step()?;
+        state.apply_fault(Call::SetLen, &self.path)?;
         let len = usize::try_from(len_bytes).map_err(io::Error::other)?;
         self.content.lock().expect("mutex poisoned").set_len(len);
-        state.done(DiskOperation::SetLen(self.path.clone(), len_bytes))
+        state.finish_step(DiskOperation::SetLen(self.path.clone(), len_bytes))
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.disk.state().refuse_if_off()?;
+        self.disk.state().check_power()?;
         Ok(names::len_of(&self.content))
     }
 

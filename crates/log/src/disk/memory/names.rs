@@ -13,12 +13,12 @@ use std::sync::{Arc, Mutex};
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::content::Content;
-use super::draw::Draw;
+use super::rng::SeededRng;
 
 pub(super) type File = Arc<Mutex<Content>>;
 type DirId = u64;
 /// A directory entry, identified by its directory and its name.
-type Place = (DirId, String);
+type EntryKey = (DirId, String);
 
 const ROOT: DirId = 0;
 
@@ -31,22 +31,22 @@ pub(super) enum Node {
 type Tree = BTreeMap<DirId, BTreeMap<String, Node>>;
 
 #[derive(Default)]
-pub(super) struct Names {
+pub(super) struct Namespace {
     live: Tree,
     durable: Tree,
     pending: Vec<NameChange>,
-    dirs_made: DirId,
+    last_dir_id: DirId,
 }
 
 #[derive(Clone)]
 struct NameChange {
-    from: Option<Place>,
-    to: Option<(Place, Node)>,
+    from: Option<EntryKey>,
+    to: Option<(EntryKey, Node)>,
 }
 
 impl NameChange {
-    fn places(&self) -> impl Iterator<Item = &Place> {
-        self.from.iter().chain(self.to.iter().map(|(place, _)| place))
+    fn entry_keys(&self) -> impl Iterator<Item = &EntryKey> {
+        self.from.iter().chain(self.to.iter().map(|(entry_key, _)| entry_key))
     }
 
     fn apply(&self, tree: &mut Tree) {
@@ -61,14 +61,14 @@ impl NameChange {
     }
 }
 
-impl Names {
+impl Namespace {
     pub(super) fn find(&self, path: &Path) -> Option<Node> {
-        let mut found = Node::Dir(ROOT);
+        let mut node = Node::Dir(ROOT);
         for part in parts(path) {
-            let Node::Dir(dir) = found else { return None };
-            found = self.live.get(&dir)?.get(part)?.clone();
+            let Node::Dir(dir) = node else { return None };
+            node = self.live.get(&dir)?.get(part)?.clone();
         }
-        Some(found)
+        Some(node)
     }
 
     pub(super) fn file(&self, path: &Path) -> Option<File> {
@@ -86,31 +86,31 @@ impl Names {
     }
 
     pub(super) fn create_file(&mut self, path: &Path, content: Content) -> io::Result<File> {
-        let place = self.place(path)?;
+        let entry_key = self.entry_key(path)?;
         let file = Arc::new(Mutex::new(content));
-        self.change(None, Some((place, Node::File(Arc::clone(&file)))));
+        self.record_change(None, Some((entry_key, Node::File(Arc::clone(&file)))));
         Ok(file)
     }
 
     pub(super) fn create_dir(&mut self, path: &Path) -> io::Result<()> {
-        let place = self.place(path)?;
-        self.dirs_made += 1;
-        let id = self.dirs_made;
+        let entry_key = self.entry_key(path)?;
+        self.last_dir_id += 1;
+        let id = self.last_dir_id;
         self.live.entry(id).or_default();
-        self.change(None, Some((place, Node::Dir(id))));
+        self.record_change(None, Some((entry_key, Node::Dir(id))));
         Ok(())
     }
 
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         let node = self.find(from).ok_or(io::ErrorKind::NotFound)?;
-        let from = self.place(from)?;
-        let target = self.place(to)?;
+        let from = self.entry_key(from)?;
+        let target = self.entry_key(to)?;
         match (&node, self.find(to)) {
             (Node::Dir(_), Some(_)) | (Node::File(_), Some(Node::Dir(_))) => {
                 Err(io::ErrorKind::AlreadyExists.into())
             }
             _ => {
-                self.change(Some(from), Some((target, node)));
+                self.record_change(Some(from), Some((target, node)));
                 Ok(())
             }
         }
@@ -118,21 +118,21 @@ impl Names {
 
     pub(super) fn remove_file(&mut self, path: &Path) -> io::Result<()> {
         self.file(path).ok_or(io::ErrorKind::NotFound)?;
-        let place = self.place(path)?;
-        self.change(Some(place), None);
+        let entry_key = self.entry_key(path)?;
+        self.record_change(Some(entry_key), None);
         Ok(())
     }
 
     pub(super) fn remove_dir_all(&mut self, path: &Path) -> io::Result<()> {
         for (name, node) in self.list(path)? {
-            let below = path.join(name);
+            let child = path.join(name);
             match node {
-                Node::File(_) => self.remove_file(&below)?,
-                Node::Dir(_) => self.remove_dir_all(&below)?,
+                Node::File(_) => self.remove_file(&child)?,
+                Node::Dir(_) => self.remove_dir_all(&child)?,
             }
         }
-        let place = self.place(path)?;
-        self.change(Some(place), None);
+        let entry_key = self.entry_key(path)?;
+        self.record_change(Some(entry_key), None);
         Ok(())
     }
 
@@ -172,10 +172,10 @@ impl Names {
         self.take_touching(|dir| below.contains_key(&dir))
     }
 
-    fn each_named_file(&self, path: &Path, mut act: impl FnMut(&mut Content)) {
+    fn each_named_file(&self, path: &Path, mut action: impl FnMut(&mut Content)) {
         let Ok(dir) = self.dir(path) else { return };
         for tree in [&self.live, &self.durable] {
-            each_file(tree, dir, &mut |file| act(&mut file.lock().expect("mutex poisoned")));
+            each_file(tree, dir, &mut |file| action(&mut file.lock().expect("mutex poisoned")));
         }
     }
 
@@ -189,37 +189,37 @@ impl Names {
 
     /// Returns the same tree with copies of the files, in the same state of durability.
     pub(super) fn fork(&self) -> Self {
-        let mut copies = Copies::new(|content: &Content| content.clone());
+        let mut copies = FileCopier::new(|content: &Content| content.clone());
         Self {
             live: copies.tree(&self.live),
             durable: copies.tree(&self.durable),
             pending: self.pending.iter().map(|change| copies.change(change)).collect(),
-            dirs_made: self.dirs_made,
+            last_dir_id: self.last_dir_id,
         }
     }
 
     /// Returns a tree that a restart could find after a power cut.
-    pub(super) fn after_power_cut(&self, draw: &mut Draw) -> Self {
+    pub(super) fn after_power_cut(&self, rng: &mut SeededRng) -> Self {
         let mut tree = self.durable.clone();
         let mut dirs: BTreeMap<DirId, usize> = BTreeMap::new();
-        for (dir, _) in self.pending.iter().flat_map(NameChange::places) {
+        for (dir, _) in self.pending.iter().flat_map(NameChange::entry_keys) {
             *dirs.entry(*dir).or_default() += 1;
         }
         // Choose how many pending changes each directory keeps, with a bias towards all or none.
-        for waiting in dirs.values_mut() {
-            *waiting = match draw.below(4) {
+        for keep_count in dirs.values_mut() {
+            *keep_count = match rng.below(4) {
                 0 => 0,
-                1 => *waiting,
-                _ => draw.below(*waiting as u64 + 1) as usize,
+                1 => *keep_count,
+                _ => rng.below(*keep_count as u64 + 1) as usize,
             };
         }
         for change in &self.pending {
-            let touched: BTreeSet<DirId> = change.places().map(|(dir, _)| *dir).collect_ordered();
+            let touched: BTreeSet<DirId> = change.entry_keys().map(|(dir, _)| *dir).collect_ordered();
             if touched.iter().all(|dir| dirs[dir] > 0) {
                 change.apply(&mut tree);
-                for (dir, _) in change.places() {
-                    let left = dirs.get_mut(dir).expect("every touched directory was counted");
-                    *left = left.saturating_sub(1);
+                for (dir, _) in change.entry_keys() {
+                    let remaining = dirs.get_mut(dir).expect("every touched directory was counted");
+                    *remaining = remaining.saturating_sub(1);
                 }
             } else {
                 for dir in touched {
@@ -227,12 +227,12 @@ impl Names {
                 }
             }
         }
-        let mut copies = Copies::new(|content: &Content| Content::durable(content.after_power_cut(draw)));
+        let mut copies = FileCopier::new(|content: &Content| Content::durable(content.after_power_cut(rng)));
         let live = copies.tree(&reachable(&tree, ROOT));
-        Self { durable: live.clone(), live, pending: Vec::new(), dirs_made: self.dirs_made }
+        Self { durable: live.clone(), live, pending: Vec::new(), last_dir_id: self.last_dir_id }
     }
 
-    fn change(&mut self, from: Option<Place>, to: Option<(Place, Node)>) {
+    fn record_change(&mut self, from: Option<EntryKey>, to: Option<(EntryKey, Node)>) {
         let change = NameChange { from, to };
         change.apply(&mut self.live);
         self.pending.push(change);
@@ -240,13 +240,13 @@ impl Names {
 
     /// Removes and returns the pending changes in the selected directories, together with the earlier changes
     /// that they depend on.
-    fn take_touching(&mut self, is_meant: impl Fn(DirId) -> bool) -> Vec<NameChange> {
-        let mut needed: BTreeSet<Place> = BTreeSet::new();
+    fn take_touching(&mut self, is_selected: impl Fn(DirId) -> bool) -> Vec<NameChange> {
+        let mut needed: BTreeSet<EntryKey> = BTreeSet::new();
         let mut is_taken = vec![false; self.pending.len()];
         for (index, change) in self.pending.iter().enumerate().rev() {
-            if change.places().any(|place| is_meant(place.0) || needed.contains(place)) {
+            if change.entry_keys().any(|entry_key| is_selected(entry_key.0) || needed.contains(entry_key)) {
                 is_taken[index] = true;
-                needed.extend(change.places().cloned());
+                needed.extend(change.entry_keys().cloned());
             }
         }
         let all = std::mem::take(&mut self.pending);
@@ -263,7 +263,7 @@ impl Names {
         }
     }
 
-    fn place(&self, path: &Path) -> io::Result<Place> {
+    fn entry_key(&self, path: &Path) -> io::Result<EntryKey> {
         let name = parts(path).last().ok_or(io::ErrorKind::InvalidInput)?;
         let dir = self.dir(path.parent().unwrap_or(Path::new("")))?;
         Ok((dir, name.to_owned()))
@@ -271,29 +271,29 @@ impl Names {
 }
 
 /// Copies each file once, even if it has several names.
-struct Copies<F> {
+struct FileCopier<F> {
     copy: F,
-    made: BTreeMap<usize, File>,
+    copies: BTreeMap<usize, File>,
 }
 
-impl<F: FnMut(&Content) -> Content> Copies<F> {
+impl<F: FnMut(&Content) -> Content> FileCopier<F> {
     fn new(copy: F) -> Self {
-        Self { copy, made: BTreeMap::new() }
+        Self { copy, copies: BTreeMap::new() }
     }
 
     fn node(&mut self, node: &Node) -> Node {
         let Node::File(file) = node else { return node.clone() };
-        if let Some(made) = self.made.get(&Arc::as_ptr(file).addr()) {
-            return Node::File(Arc::clone(made));
+        if let Some(existing) = self.copies.get(&Arc::as_ptr(file).addr()) {
+            return Node::File(Arc::clone(existing));
         }
         let copied = (self.copy)(&file.lock().expect("mutex poisoned"));
         let copied = Arc::new(Mutex::new(copied));
-        self.made.insert(Arc::as_ptr(file).addr(), Arc::clone(&copied));
+        self.copies.insert(Arc::as_ptr(file).addr(), Arc::clone(&copied));
         Node::File(copied)
     }
 
     fn change(&mut self, change: &NameChange) -> NameChange {
-        let to = change.to.as_ref().map(|(place, node)| (place.clone(), self.node(node)));
+        let to = change.to.as_ref().map(|(entry_key, node)| (entry_key.clone(), self.node(node)));
         NameChange { from: change.from.clone(), to }
     }
 
@@ -309,17 +309,17 @@ impl<F: FnMut(&Content) -> Content> Copies<F> {
 }
 
 fn reachable(tree: &Tree, from: DirId) -> Tree {
-    let mut found = Tree::new();
-    let mut waiting = vec![from];
-    while let Some(dir) = waiting.pop() {
+    let mut subtree = Tree::new();
+    let mut to_visit = vec![from];
+    while let Some(dir) = to_visit.pop() {
         let entries = tree.get(&dir).cloned().unwrap_or_default();
-        waiting.extend(entries.values().filter_map(|node| match node {
+        to_visit.extend(entries.values().filter_map(|node| match node {
             Node::Dir(dir) => Some(*dir),
             Node::File(_) => None,
         }));
-        found.insert(dir, entries);
+        subtree.insert(dir, entries);
     }
-    found
+    subtree
 }
 
 fn each_file(tree: &Tree, dir: DirId, visit: &mut impl FnMut(&File)) {
@@ -346,30 +346,30 @@ fn parts(path: &Path) -> impl Iterator<Item = &str> {
 mod tests {
     use super::*;
 
-    fn written(names: &mut Names, path: &str, byte: u8) {
+    fn create_synced_file(names: &mut Namespace, path: &str, byte: u8) {
         let file = names.create_file(Path::new(path), Content::default()).unwrap();
         let mut content = file.lock().unwrap();
         content.write(0, vec![byte]);
         content.sync();
     }
 
-    fn after_cuts(names: &Names) -> BTreeSet<Vec<String>> {
-        let listed = |names: &Names| {
-            let mut found = Vec::new();
+    fn power_cut_outcomes(names: &Namespace) -> BTreeSet<Vec<String>> {
+        let listed = |names: &Namespace| {
+            let mut paths = Vec::new();
             let mut visit = vec!["/".to_owned()];
             while let Some(path) = visit.pop() {
                 for (name, node) in names.list(Path::new(&path)).unwrap() {
-                    let below = format!("{path}{name}");
+                    let child = format!("{path}{name}");
                     match node {
-                        Node::Dir(_) => visit.push(format!("{below}/")),
-                        Node::File(_) => found.push(below),
+                        Node::Dir(_) => visit.push(format!("{child}/")),
+                        Node::File(_) => paths.push(child),
                     }
                 }
             }
-            found.sort();
-            found
+            paths.sort();
+            paths
         };
-        (0..200).map(|seed| listed(&names.after_power_cut(&mut Draw::new(seed)))).collect()
+        (0..200).map(|seed| listed(&names.after_power_cut(&mut SeededRng::new(seed)))).collect()
     }
 
     fn list(names: &[&[&str]]) -> BTreeSet<Vec<String>> {
@@ -378,69 +378,69 @@ mod tests {
 
     #[test]
     fn entry_is_durable_only_after_its_directory_is_synced() {
-        let mut names = Names::default();
+        let mut names = Namespace::default();
         names.create_dir(Path::new("/d")).unwrap();
-        written(&mut names, "/d/a", 1);
+        create_synced_file(&mut names, "/d/a", 1);
         names.sync(Path::new("/d")).unwrap();
         assert_eq!(
-            after_cuts(&names),
+            power_cut_outcomes(&names),
             list(&[&[], &["/d/a"]]),
             "the directory's own entry is not durable yet"
         );
         names.sync(Path::new("/")).unwrap();
-        assert_eq!(after_cuts(&names), list(&[&["/d/a"]]));
+        assert_eq!(power_cut_outcomes(&names), list(&[&["/d/a"]]));
         names.remove_file(Path::new("/d/a")).unwrap();
-        written(&mut names, "/d/b", 1);
-        assert_eq!(after_cuts(&names), list(&[&[], &["/d/a"], &["/d/b"]]));
+        create_synced_file(&mut names, "/d/b", 1);
+        assert_eq!(power_cut_outcomes(&names), list(&[&[], &["/d/a"], &["/d/b"]]));
     }
 
     #[test]
     fn directory_rename_is_atomic_and_moves_its_contents() {
-        let mut names = Names::default();
+        let mut names = Namespace::default();
         names.create_dir(Path::new("/d")).unwrap();
         names.sync(Path::new("/")).unwrap();
-        written(&mut names, "/d/a", 1);
+        create_synced_file(&mut names, "/d/a", 1);
         names.sync(Path::new("/d")).unwrap();
         names.rename(Path::new("/d"), Path::new("/e")).unwrap();
-        written(&mut names, "/e/b", 1);
+        create_synced_file(&mut names, "/e/b", 1);
         let expected: &[&[&str]] = &[&["/d/a"], &["/d/a", "/d/b"], &["/e/a"], &["/e/a", "/e/b"]];
-        assert_eq!(after_cuts(&names), list(expected));
+        assert_eq!(power_cut_outcomes(&names), list(expected));
         names.sync(Path::new("/e")).unwrap();
         names.sync(Path::new("/")).unwrap();
-        assert_eq!(after_cuts(&names), list(&[&["/e/a", "/e/b"]]));
+        assert_eq!(power_cut_outcomes(&names), list(&[&["/e/a", "/e/b"]]));
     }
 
     #[test]
     fn file_system_sync_makes_everything_durable() {
-        let mut names = Names::default();
+        let mut names = Namespace::default();
         names.create_dir(Path::new("/d")).unwrap();
         let file = names.create_file(Path::new("/d/a"), Content::default()).unwrap();
         file.lock().unwrap().write(0, vec![7]);
         names.sync_all(Path::new("/"));
-        assert_eq!(after_cuts(&names), list(&[&["/d/a"]]));
-        assert_eq!(file.lock().unwrap().after_power_cut(&mut Draw::new(1)), [7]);
+        assert_eq!(power_cut_outcomes(&names), list(&[&["/d/a"]]));
+        assert_eq!(file.lock().unwrap().after_power_cut(&mut SeededRng::new(1)), [7]);
     }
 
     #[test]
     fn file_system_sync_does_not_affect_other_file_systems() {
-        let mut names = Names::default();
+        let mut names = Namespace::default();
         for dir in ["/d", "/e"] {
             names.create_dir(Path::new(dir)).unwrap();
         }
         names.sync(Path::new("/")).unwrap();
-        written(&mut names, "/d/a", 1);
-        written(&mut names, "/e/a", 1);
+        create_synced_file(&mut names, "/d/a", 1);
+        create_synced_file(&mut names, "/e/a", 1);
         names.sync_all(Path::new("/d"));
-        assert_eq!(after_cuts(&names), list(&[&["/d/a"], &["/d/a", "/e/a"]]));
+        assert_eq!(power_cut_outcomes(&names), list(&[&["/d/a"], &["/d/a", "/e/a"]]));
     }
 
     #[test]
     fn failed_directory_sync_loses_the_pending_entries() {
-        let mut names = Names::default();
-        written(&mut names, "/a", 1);
+        let mut names = Namespace::default();
+        create_synced_file(&mut names, "/a", 1);
         names.fail_sync(Path::new("/")).unwrap();
         names.sync(Path::new("/")).unwrap();
         assert!(names.file(Path::new("/a")).is_some());
-        assert_eq!(after_cuts(&names), list(&[&[]]));
+        assert_eq!(power_cut_outcomes(&names), list(&[&[]]));
     }
 }

@@ -9,7 +9,7 @@ use crate::records::scratch::Window;
 
 const NAME: &str = "gzip";
 /// The number of bytes to decompress at a time.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// The header to write: magic, deflate method, no flags, no timestamp, no extra flags and an unknown
 /// operating system.
 const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
@@ -24,13 +24,13 @@ pub(super) struct Reader<'a> {
     inflate: &'a mut Decompress,
     input: &'a [u8],
     digest: Digest,
-    member: Member,
+    member: MemberPosition,
 }
 
 /// The reader's position relative to the gzip members of the stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Member {
-    First,
+enum MemberPosition {
+    BeforeFirst,
     Within,
     Between,
 }
@@ -41,7 +41,7 @@ impl<'a> Reader<'a> {
             inflate: inflate.get_or_insert_with(|| Decompress::new(false)),
             input,
             digest: Digest::new(CrcAlgorithm::Crc32IsoHdlc),
-            member: Member::First,
+            member: MemberPosition::BeforeFirst,
         }
     }
 
@@ -49,16 +49,16 @@ impl<'a> Reader<'a> {
     /// accepted, as in Java's reader.
     pub(super) fn fill(&mut self, window: &mut Window) -> Result<usize, CodecError> {
         loop {
-            if self.member != Member::Within {
-                if self.member == Member::Between && self.input.is_empty() {
+            if self.member != MemberPosition::Within {
+                if self.member == MemberPosition::Between && self.input.is_empty() {
                     return Ok(0);
                 }
                 self.input = skip_header(self.input)?;
                 self.inflate.reset(false);
                 self.digest.reset();
-                self.member = Member::Within;
+                self.member = MemberPosition::Within;
             }
-            let space = &mut window.space(PIECE_BYTES)[..PIECE_BYTES];
+            let space = &mut window.space(CHUNK_BYTES)[..CHUNK_BYTES];
             let in_before = self.inflate.total_in();
             let out_before = self.inflate.total_out();
             let status = self
@@ -71,7 +71,7 @@ impl<'a> Reader<'a> {
             self.input = &self.input[read..];
             if status == Status::StreamEnd {
                 self.check_trailer()?;
-                self.member = Member::Between;
+                self.member = MemberPosition::Between;
             } else if read == 0 && filled == 0 {
                 return Err(CodecError::Truncated(NAME));
             }

@@ -10,17 +10,17 @@ use super::{Codec, snappy};
 /// immediately.
 #[must_use]
 pub fn decompressed_bytes_hint(codec: Codec, payload: &[u8]) -> u64 {
-    let claimed = match codec {
+    let estimate = match codec {
         Codec::None => None,
         // The trailer holds the size of the last member, modulo 4 GiB.
         Codec::Gzip => payload.last_chunk::<4>().map(|size| u64::from(u32::from_le_bytes(*size))),
-        Codec::Snappy => snappy::claimed_bytes(payload),
+        Codec::Snappy => snappy::decompressed_bytes_bound(payload),
         #[cfg(feature = "lz4")]
-        Codec::Lz4 => super::lz4::claimed_bytes(payload),
+        Codec::Lz4 => super::lz4::decompressed_bytes_bound(payload),
         #[cfg(feature = "zstd")]
-        Codec::Zstd => super::zstd::claimed_bytes(payload),
+        Codec::Zstd => super::zstd::decompressed_bytes_bound(payload),
         #[cfg(not(all(feature = "lz4", feature = "zstd")))]
         _ => None,
     };
-    claimed.unwrap_or(payload.len() as u64)
+    estimate.unwrap_or(payload.len() as u64)
 }

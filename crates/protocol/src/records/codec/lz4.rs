@@ -19,7 +19,7 @@ const FLAG_CONTENT_SIZE: u8 = 0x08;
 const FLAG_CONTENT_CHECKSUM: u8 = 0x04;
 const FLAGS_VERSION_MASK: u8 = 0xc0;
 /// One reserved bit and the dictionary id flag, which Kafka also treats as reserved.
-const FLAGS_REFUSED: u8 = 0x03;
+const FLAGS_RESERVED: u8 = 0x03;
 
 /// The bit in a block's length field that marks the block as uncompressed.
 const STORED: u32 = 1 << 31;
@@ -30,16 +30,16 @@ const WRITE_BLOCK_BYTES: usize = 64 << 10;
 const LEVEL_FAST: i32 = 9;
 
 /// The parsed header of a frame.
-pub(super) struct Frame {
+pub(super) struct FrameHeader {
     flags: u8,
     pub(super) block_bytes_max: usize,
     pub(super) content_bytes: Option<u64>,
 }
 
 pub(super) struct Reader<'a> {
-    frame: Frame,
+    frame: FrameHeader,
     input: &'a [u8],
-    content: Option<Xxh32>,
+    content_hasher: Option<Xxh32>,
     content_bytes: u64,
     is_done: bool,
 }
@@ -47,8 +47,8 @@ pub(super) struct Reader<'a> {
 impl<'a> Reader<'a> {
     pub(super) fn new(payload: &'a [u8]) -> Result<Self, CodecError> {
         let (frame, input) = read_header(payload)?;
-        let content = (frame.flags & FLAG_CONTENT_CHECKSUM != 0).then(Xxh32::new);
-        Ok(Self { frame, input, content, content_bytes: 0, is_done: false })
+        let content_hasher = (frame.flags & FLAG_CONTENT_CHECKSUM != 0).then(Xxh32::new);
+        Ok(Self { frame, input, content_hasher, content_bytes: 0, is_done: false })
     }
 
     pub(super) fn fill(&mut self, window: &mut Window) -> Result<usize, CodecError> {
@@ -69,8 +69,8 @@ impl<'a> Reader<'a> {
                 block::decompress_to_buffer(data, Some(space.len() as i32), space)
                     .map_err(|_| CodecError::Corrupt(NAME, "bad block"))?
             };
-            if let Some(content) = &mut self.content {
-                content.update(&space[..filled]);
+            if let Some(content_hasher) = &mut self.content_hasher {
+                content_hasher.update(&space[..filled]);
             }
             self.content_bytes += filled as u64;
             if filled > 0 {
@@ -82,12 +82,12 @@ impl<'a> Reader<'a> {
     }
 
     fn finish(&mut self) -> Result<(), CodecError> {
-        if let Some(content) = &self.content
-            && take_u32(&mut self.input)? != content.finish()
+        if let Some(content_hasher) = &self.content_hasher
+            && take_u32(&mut self.input)? != content_hasher.finish()
         {
             return Err(CodecError::Corrupt(NAME, "content checksum mismatch"));
         }
-        if self.frame.content_bytes.is_some_and(|claimed| claimed != self.content_bytes) {
+        if self.frame.content_bytes.is_some_and(|declared| declared != self.content_bytes) {
             return Err(CodecError::Corrupt(NAME, "content size mismatch"));
         }
         if !self.input.is_empty() {
@@ -97,15 +97,15 @@ impl<'a> Reader<'a> {
     }
 }
 
-pub(super) fn read_header(payload: &[u8]) -> Result<(Frame, &[u8]), CodecError> {
-    let corrupt = |what| CodecError::Corrupt(NAME, what);
+pub(super) fn read_header(payload: &[u8]) -> Result<(FrameHeader, &[u8]), CodecError> {
+    let corrupt = |reason| CodecError::Corrupt(NAME, reason);
     let (head, _) = payload.split_first_chunk::<6>().ok_or(CodecError::Truncated(NAME))?;
     let flags = head[4];
     let descriptor = head[5];
     if head[..4] != MAGIC {
         return Err(corrupt("bad magic"));
     }
-    if flags & FLAGS_VERSION_MASK != FLAG_VERSION || flags & FLAGS_REFUSED != 0 {
+    if flags & FLAGS_VERSION_MASK != FLAG_VERSION || flags & FLAGS_RESERVED != 0 {
         return Err(corrupt("unsupported flags"));
     }
     if flags & FLAG_INDEPENDENT == 0 {
@@ -126,12 +126,12 @@ pub(super) fn read_header(payload: &[u8]) -> Result<(Frame, &[u8]), CodecError> 
     }
     let content_bytes = has_size
         .then(|| u64::from_le_bytes(payload[6..14].try_into().expect("the slice is eight bytes long")));
-    Ok((Frame { flags, block_bytes_max, content_bytes }, &payload[end + 1..]))
+    Ok((FrameHeader { flags, block_bytes_max, content_bytes }, &payload[end + 1..]))
 }
 
 /// Returns whether the next block is uncompressed and its data, or `None` at the end mark. The block's
 /// checksum, if it has one, is left in `input`.
-fn next_block<'a>(frame: &Frame, input: &mut &'a [u8]) -> Result<Option<(bool, &'a [u8])>, CodecError> {
+fn next_block<'a>(frame: &FrameHeader, input: &mut &'a [u8]) -> Result<Option<(bool, &'a [u8])>, CodecError> {
     let word = take_u32(input)?;
     if word == 0 {
         return Ok(None);
@@ -153,18 +153,18 @@ fn take_u32(input: &mut &[u8]) -> Result<u32, CodecError> {
 
 /// Returns an upper bound on the decompressed size of `payload`: the smaller of its declared content size and
 /// the most that its blocks can hold.
-pub(super) fn claimed_bytes(payload: &[u8]) -> Option<u64> {
+pub(super) fn decompressed_bytes_bound(payload: &[u8]) -> Option<u64> {
     let (frame, mut input) = read_header(payload).ok()?;
     let mut sum = 0u64;
     while let Ok(Some((is_stored, data))) = next_block(&frame, &mut input) {
         // Each byte of an LZ4 sequence produces at most 255 bytes of output.
-        let most = data.len().saturating_mul(255).min(frame.block_bytes_max);
-        sum += if is_stored { data.len() as u64 } else { most as u64 };
+        let output_bytes_max = data.len().saturating_mul(255).min(frame.block_bytes_max);
+        sum += if is_stored { data.len() as u64 } else { output_bytes_max as u64 };
         if frame.flags & FLAG_BLOCK_CHECKSUM != 0 {
             take_u32(&mut input).ok()?;
         }
     }
-    Some(frame.content_bytes.map_or(sum, |claimed| claimed.min(sum)))
+    Some(frame.content_bytes.map_or(sum, |declared| declared.min(sum)))
 }
 
 pub(super) fn compress(level: i32, payload: &[u8], out: &mut Vec<u8>) {

@@ -175,12 +175,12 @@ impl Contexts {
 
 /// A streaming decompressor for one payload, with a limit on its output.
 pub(super) struct Stream<'a> {
-    kind: Kind<'a>,
+    codec_reader: CodecReader<'a>,
     bytes_out: u64,
     bytes_max: usize,
 }
 
-enum Kind<'a> {
+enum CodecReader<'a> {
     Gzip(Box<gzip::Reader<'a>>),
     Snappy(snappy::Reader<'a>),
     #[cfg(feature = "lz4")]
@@ -196,35 +196,37 @@ impl<'a> Stream<'a> {
         bytes_max: usize,
         contexts: &'a mut Contexts,
     ) -> Result<Self, CodecError> {
-        let kind = match codec {
-            Codec::Gzip => Kind::Gzip(Box::new(gzip::Reader::new(payload, &mut contexts.inflate))),
-            Codec::Snappy => Kind::Snappy(snappy::Reader::new(payload)?),
+        let codec_reader = match codec {
+            Codec::Gzip => CodecReader::Gzip(Box::new(gzip::Reader::new(payload, &mut contexts.inflate))),
+            Codec::Snappy => CodecReader::Snappy(snappy::Reader::new(payload)?),
             #[cfg(feature = "lz4")]
-            Codec::Lz4 => Kind::Lz4(Box::new(lz4::Reader::new(payload)?)),
+            Codec::Lz4 => CodecReader::Lz4(Box::new(lz4::Reader::new(payload)?)),
             #[cfg(feature = "zstd")]
-            Codec::Zstd => Kind::Zstd(zstd::Reader::new(payload, &mut contexts.zstd_decompress)?),
+            Codec::Zstd => CodecReader::Zstd(zstd::Reader::new(payload, &mut contexts.zstd_decompress)?),
             Codec::None => unreachable!("callers read uncompressed payloads in place"),
             #[cfg(not(all(feature = "lz4", feature = "zstd")))]
             absent => return Err(CodecError::Unavailable(absent.name())),
         };
-        Ok(Self { kind, bytes_out: 0, bytes_max })
+        Ok(Self { codec_reader, bytes_out: 0, bytes_max })
     }
 
     /// Appends the next decompressed chunk to `window`. Returns false at the end of a complete stream.
     pub(super) fn fill(&mut self, window: &mut Window) -> Result<bool, CodecError> {
-        let room = self.bytes_max - self.bytes_out as usize;
-        let filled = match &mut self.kind {
-            Kind::Gzip(reader) => reader.fill(window)?,
-            Kind::Snappy(reader) => match reader.fill(window, room)? {
-                snappy::Filled::Bytes(filled) => filled,
-                snappy::Filled::NoRoom => return Err(CodecError::TooLarge { bytes_max: self.bytes_max }),
+        let remaining_bytes = self.bytes_max - self.bytes_out as usize;
+        let filled = match &mut self.codec_reader {
+            CodecReader::Gzip(reader) => reader.fill(window)?,
+            CodecReader::Snappy(reader) => match reader.fill(window, remaining_bytes)? {
+                snappy::FillOutcome::Bytes(filled) => filled,
+                snappy::FillOutcome::LimitExceeded => {
+                    return Err(CodecError::TooLarge { bytes_max: self.bytes_max });
+                }
             },
             #[cfg(feature = "lz4")]
-            Kind::Lz4(reader) => reader.fill(window)?,
+            CodecReader::Lz4(reader) => reader.fill(window)?,
             #[cfg(feature = "zstd")]
-            Kind::Zstd(reader) => reader.fill(window)?,
+            CodecReader::Zstd(reader) => reader.fill(window)?,
         };
-        if filled > room {
+        if filled > remaining_bytes {
             return Err(CodecError::TooLarge { bytes_max: self.bytes_max });
         }
         self.bytes_out += filled as u64;

@@ -21,10 +21,10 @@ pub(super) struct Reader<'a> {
     is_framed: bool,
 }
 
-pub(super) enum Filled {
+pub(super) enum FillOutcome {
     Bytes(usize),
     /// The next block would exceed the limit on decompressed bytes.
-    NoRoom,
+    LimitExceeded,
 }
 
 impl<'a> Reader<'a> {
@@ -37,10 +37,14 @@ impl<'a> Reader<'a> {
         Ok(Self { input, is_framed })
     }
 
-    pub(super) fn fill(&mut self, window: &mut Window, room: usize) -> Result<Filled, CodecError> {
+    pub(super) fn fill(
+        &mut self,
+        window: &mut Window,
+        remaining_bytes: usize,
+    ) -> Result<FillOutcome, CodecError> {
         loop {
             if self.input.is_empty() {
-                return Ok(Filled::Bytes(0));
+                return Ok(FillOutcome::Bytes(0));
             }
             // Streams may be concatenated.
             if self.is_framed && self.input.starts_with(&MAGIC) {
@@ -53,15 +57,15 @@ impl<'a> Reader<'a> {
             if len > block.len().saturating_mul(EXPANSION_MAX) {
                 return Err(CodecError::Corrupt(NAME, "bad decompressed length"));
             }
-            if len > room {
-                return Ok(Filled::NoRoom);
+            if len > remaining_bytes {
+                return Ok(FillOutcome::LimitExceeded);
             }
             let filled = snap::raw::Decoder::new()
                 .decompress(block, window.space(len))
                 .map_err(|_| CodecError::Corrupt(NAME, "bad block"))?;
             if filled > 0 {
                 window.commit(filled);
-                return Ok(Filled::Bytes(filled));
+                return Ok(FillOutcome::Bytes(filled));
             }
         }
     }
@@ -88,7 +92,7 @@ fn skip_header(input: &[u8]) -> Result<&[u8], CodecError> {
 }
 
 /// Returns the sum of the decompressed sizes that the blocks of `payload` declare.
-pub(super) fn claimed_bytes(payload: &[u8]) -> Option<u64> {
+pub(super) fn decompressed_bytes_bound(payload: &[u8]) -> Option<u64> {
     let mut reader = Reader::new(payload).ok()?;
     let mut sum = 0u64;
     while !reader.input.is_empty() {

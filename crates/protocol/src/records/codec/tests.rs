@@ -2,12 +2,12 @@
 //! malicious input.
 
 use super::*;
-use crate::records::scratch::KEPT_BYTES_MAX;
+use crate::records::scratch::RETAINED_BYTES_MAX;
 use proptest::prelude::*;
 
-const COMPRESSING: [Codec; 4] = [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
+const COMPRESSING_CODECS: [Codec; 4] = [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
 
-fn squeezed(codec: Codec, level: i32, plain: &[u8], scratch: &mut Scratch) -> Bytes {
+fn compressed(codec: Codec, level: i32, plain: &[u8], scratch: &mut Scratch) -> Bytes {
     let mut out = b"kept".to_vec();
     compress(codec, level, plain, &mut out, scratch);
     assert_eq!(&out[..4], b"kept", "`compress` should append to the buffer");
@@ -28,12 +28,12 @@ fn text(len: usize) -> Vec<u8> {
 fn every_codec_and_level_round_trips() {
     let mut scratch = Scratch::new();
     let plain = text(300_000);
-    for codec in COMPRESSING {
+    for codec in COMPRESSING_CODECS {
         for level in [-1, 1, 3, 6, 9, 12, 17, 22, codec.level_default()] {
-            let squeezed = squeezed(codec, level, &plain, &mut scratch);
-            assert!(squeezed.len() < plain.len() * 2 / 3, "{codec:?} {level}: {}", squeezed.len());
-            let back = decompress(codec, &squeezed, plain.len(), &mut scratch).unwrap();
-            assert!(back == plain, "{codec:?} {level}");
+            let compressed = compressed(codec, level, &plain, &mut scratch);
+            assert!(compressed.len() < plain.len() * 2 / 3, "{codec:?} {level}: {}", compressed.len());
+            let decompressed = decompress(codec, &compressed, plain.len(), &mut scratch).unwrap();
+            assert!(decompressed == plain, "{codec:?} {level}");
         }
     }
 }
@@ -41,9 +41,9 @@ fn every_codec_and_level_round_trips() {
 #[test]
 fn an_empty_payload_round_trips() {
     let mut scratch = Scratch::new();
-    for codec in COMPRESSING {
-        let squeezed = squeezed(codec, codec.level_default(), b"", &mut scratch);
-        assert_eq!(decompress(codec, &squeezed, 0, &mut scratch).unwrap(), "", "{codec:?}");
+    for codec in COMPRESSING_CODECS {
+        let compressed = compressed(codec, codec.level_default(), b"", &mut scratch);
+        assert_eq!(decompress(codec, &compressed, 0, &mut scratch).unwrap(), "", "{codec:?}");
     }
 }
 
@@ -52,9 +52,9 @@ fn higher_levels_compress_better() {
     let mut scratch = Scratch::new();
     let plain = text(200_000);
     for (codec, low, high) in [(Codec::Gzip, 1, 9), (Codec::Lz4, 9, 12), (Codec::Zstd, 1, 19)] {
-        let weak = squeezed(codec, low, &plain, &mut scratch).len();
-        let strong = squeezed(codec, high, &plain, &mut scratch).len();
-        assert!(strong < weak, "{codec:?}: {strong} {weak}");
+        let low_level_bytes = compressed(codec, low, &plain, &mut scratch).len();
+        let high_level_bytes = compressed(codec, high, &plain, &mut scratch).len();
+        assert!(high_level_bytes < low_level_bytes, "{codec:?}: {high_level_bytes} {low_level_bytes}");
     }
 }
 
@@ -62,13 +62,13 @@ fn higher_levels_compress_better() {
 fn output_at_the_limit_is_accepted_and_one_more_byte_is_rejected() {
     let mut scratch = Scratch::new();
     let plain = text(200_001);
-    for codec in COMPRESSING {
-        let squeezed = squeezed(codec, codec.level_default(), &plain, &mut scratch);
-        assert!(decompress(codec, &squeezed, 200_001, &mut scratch).is_ok());
-        let refused = decompress(codec, &squeezed, 200_000, &mut scratch);
-        assert_eq!(refused, Err(CodecError::TooLarge { bytes_max: 200_000 }), "{codec:?}");
+    for codec in COMPRESSING_CODECS {
+        let compressed = compressed(codec, codec.level_default(), &plain, &mut scratch);
+        assert!(decompress(codec, &compressed, 200_001, &mut scratch).is_ok());
+        let result = decompress(codec, &compressed, 200_000, &mut scratch);
+        assert_eq!(result, Err(CodecError::TooLarge { bytes_max: 200_000 }), "{codec:?}");
         // A context that was abandoned mid-stream still works for the next batch.
-        assert!(decompress(codec, &squeezed, 200_001, &mut scratch).is_ok(), "{codec:?}");
+        assert!(decompress(codec, &compressed, 200_001, &mut scratch).is_ok(), "{codec:?}");
     }
 }
 
@@ -76,14 +76,14 @@ fn output_at_the_limit_is_accepted_and_one_more_byte_is_rejected() {
 fn a_stream_truncated_at_any_byte_is_an_error() {
     let mut scratch = Scratch::new();
     let plain = text(3_000);
-    for codec in COMPRESSING {
-        let squeezed = squeezed(codec, codec.level_default(), &plain, &mut scratch);
-        for cut in 0..squeezed.len() {
-            let result = decompress(codec, &squeezed.slice(..cut), 10_000, &mut scratch);
+    for codec in COMPRESSING_CODECS {
+        let compressed = compressed(codec, codec.level_default(), &plain, &mut scratch);
+        for end in 0..compressed.len() {
+            let result = decompress(codec, &compressed.slice(..end), 10_000, &mut scratch);
             // Snappy's framing has no end mark, so a stream that is truncated at a block boundary is still
             // complete.
-            let is_whole = codec == Codec::Snappy && cut == 16;
-            assert_eq!(result.is_err(), !is_whole, "{codec:?} {cut}");
+            let is_complete = codec == Codec::Snappy && end == 16;
+            assert_eq!(result.is_err(), !is_complete, "{codec:?} {end}");
         }
     }
 }
@@ -91,8 +91,8 @@ fn a_stream_truncated_at_any_byte_is_an_error() {
 #[test]
 fn trailing_bytes_after_the_stream_are_an_error() {
     let mut scratch = Scratch::new();
-    for codec in COMPRESSING {
-        let mut longer = squeezed(codec, codec.level_default(), b"payload", &mut scratch).to_vec();
+    for codec in COMPRESSING_CODECS {
+        let mut longer = compressed(codec, codec.level_default(), b"payload", &mut scratch).to_vec();
         longer.push(7);
         let result = decompress(codec, &Bytes::from(longer), 1_000, &mut scratch);
         assert!(result.is_err(), "{codec:?}");
@@ -103,8 +103,8 @@ fn trailing_bytes_after_the_stream_are_an_error() {
 fn concatenated_streams_are_accepted_where_java_accepts_them() {
     let mut scratch = Scratch::new();
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Zstd] {
-        let one = squeezed(codec, codec.level_default(), b"one,", &mut scratch);
-        let two = squeezed(codec, codec.level_default(), b"two", &mut scratch);
+        let one = compressed(codec, codec.level_default(), b"one,", &mut scratch);
+        let two = compressed(codec, codec.level_default(), b"two", &mut scratch);
         let both = Bytes::from([one, two].concat());
         assert_eq!(decompress(codec, &both, 100, &mut scratch).unwrap(), "one,two", "{codec:?}");
     }
@@ -113,8 +113,8 @@ fn concatenated_streams_are_accepted_where_java_accepts_them() {
 #[test]
 fn raw_snappy_is_read() {
     let raw = snap::raw::Encoder::new().compress_vec(&text(70_000)).unwrap();
-    let back = decompress(Codec::Snappy, &Bytes::from(raw), 70_000, &mut Scratch::new()).unwrap();
-    assert!(back == text(70_000));
+    let decompressed = decompress(Codec::Snappy, &Bytes::from(raw), 70_000, &mut Scratch::new()).unwrap();
+    assert!(decompressed == text(70_000));
 }
 
 #[test]
@@ -122,26 +122,26 @@ fn a_snappy_block_that_declares_gigabytes_allocates_nothing() {
     let mut scratch = Scratch::new();
     // A declared length of 2^32 - 1, followed by a few bytes.
     let raw = Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 0x0f, 0, 0]);
-    let refused = decompress(Codec::Snappy, &raw, usize::MAX, &mut scratch);
-    assert_eq!(refused, Err(CodecError::Corrupt("snappy", "bad decompressed length")));
+    let result = decompress(Codec::Snappy, &raw, usize::MAX, &mut scratch);
+    assert_eq!(result, Err(CodecError::Corrupt("snappy", "bad decompressed length")));
 }
 
 #[test]
 fn every_byte_of_a_gzip_trailer_is_checked() {
     let mut scratch = Scratch::new();
-    let member = squeezed(Codec::Gzip, 6, b"payload", &mut scratch);
-    for at in member.len() - 8..member.len() {
-        let mut broken = member.to_vec();
-        broken[at] ^= 1;
-        let refused = decompress(Codec::Gzip, &Bytes::from(broken), 100, &mut scratch);
-        assert_eq!(refused, Err(CodecError::Corrupt("gzip", "checksum mismatch")), "{at}");
+    let member = compressed(Codec::Gzip, 6, b"payload", &mut scratch);
+    for index in member.len() - 8..member.len() {
+        let mut corrupted = member.to_vec();
+        corrupted[index] ^= 1;
+        let result = decompress(Codec::Gzip, &Bytes::from(corrupted), 100, &mut scratch);
+        assert_eq!(result, Err(CodecError::Corrupt("gzip", "checksum mismatch")), "{index}");
     }
 }
 
 #[test]
 fn gzip_members_may_carry_every_optional_field() {
     let mut scratch = Scratch::new();
-    let plain = squeezed(Codec::Gzip, 6, b"payload", &mut scratch);
+    let plain = compressed(Codec::Gzip, 6, b"payload", &mut scratch);
     let mut member = vec![0x1f, 0x8b, 8, 0x1e, 0, 0, 0, 0, 0, 3, 2, 0, b'x', b'y'];
     member.extend_from_slice(b"name\0comment\0\x12\x34");
     member.extend_from_slice(&plain[10..]);
@@ -172,12 +172,12 @@ fn lz4_frames_from_the_c_library_are_read_unless_their_blocks_are_linked() {
         use ::lz4::liblz4::BlockChecksum::{BlockChecksumEnabled, NoBlockChecksum};
         for (checksum, content) in [(NoBlockChecksum, 0), (BlockChecksumEnabled, plain.len() as u64)] {
             let frame = frame(size.clone(), BlockMode::Independent, checksum, content);
-            let back = decompress(Codec::Lz4, &frame, plain.len(), &mut scratch).unwrap();
-            assert!(back == plain);
-            let mut broken = frame.to_vec();
-            *broken.last_mut().unwrap() ^= 1;
-            let refused = decompress(Codec::Lz4, &Bytes::from(broken), plain.len(), &mut scratch);
-            assert_eq!(refused, Err(CodecError::Corrupt("lz4", "content checksum mismatch")));
+            let decompressed = decompress(Codec::Lz4, &frame, plain.len(), &mut scratch).unwrap();
+            assert!(decompressed == plain);
+            let mut corrupted = frame.to_vec();
+            *corrupted.last_mut().unwrap() ^= 1;
+            let result = decompress(Codec::Lz4, &Bytes::from(corrupted), plain.len(), &mut scratch);
+            assert_eq!(result, Err(CodecError::Corrupt("lz4", "content checksum mismatch")));
         }
     }
     let linked =
@@ -190,10 +190,10 @@ fn the_c_library_reads_our_lz4_frames() {
     use std::io::Read;
     for len in [1, 100, 65_536, 65_537, 300_000] {
         let plain = text(len);
-        let frame = squeezed(Codec::Lz4, 9, &plain, &mut Scratch::new());
-        let mut back = Vec::new();
-        ::lz4::Decoder::new(&frame[..]).unwrap().read_to_end(&mut back).unwrap();
-        assert!(back == plain, "{len}");
+        let frame = compressed(Codec::Lz4, 9, &plain, &mut Scratch::new());
+        let mut decompressed = Vec::new();
+        ::lz4::Decoder::new(&frame[..]).unwrap().read_to_end(&mut decompressed).unwrap();
+        assert!(decompressed == plain, "{len}");
     }
 }
 
@@ -201,11 +201,11 @@ fn the_c_library_reads_our_lz4_frames() {
 fn decompression_bombs_stop_at_the_limit_with_constant_memory() {
     let mut scratch = Scratch::new();
     let zeros = vec![0u8; 64 << 20];
-    for codec in COMPRESSING {
-        let bomb = squeezed(codec, codec.level_default(), &zeros, &mut scratch);
-        let cap = 1 << 20;
+    for codec in COMPRESSING_CODECS {
+        let bomb = compressed(codec, codec.level_default(), &zeros, &mut scratch);
+        let limit = 1 << 20;
         let mut window_bytes_max = 0;
-        let mut stream = Stream::open(codec, &bomb, cap, &mut scratch.contexts).unwrap();
+        let mut stream = Stream::open(codec, &bomb, limit, &mut scratch.contexts).unwrap();
         let mut window = Window::default();
         let error = loop {
             match stream.fill(&mut window) {
@@ -215,7 +215,7 @@ fn decompression_bombs_stop_at_the_limit_with_constant_memory() {
             }
             window_bytes_max = window_bytes_max.max(window.space(0).len());
         };
-        assert_eq!(error, CodecError::TooLarge { bytes_max: cap }, "{codec:?}");
+        assert_eq!(error, CodecError::TooLarge { bytes_max: limit }, "{codec:?}");
         assert!(window_bytes_max <= 256 << 10, "{codec:?}: {window_bytes_max}");
         assert!(decompressed_bytes_hint(codec, &bomb) >= 64 << 20, "{codec:?}");
     }
@@ -225,10 +225,10 @@ fn decompression_bombs_stop_at_the_limit_with_constant_memory() {
 fn large_buffers_and_contexts_are_released() {
     let mut scratch = Scratch::new();
     let zeros = vec![0u8; 8 << 20];
-    for codec in COMPRESSING {
-        let squeezed = squeezed(codec, 22, &zeros, &mut scratch);
-        decompress(codec, &squeezed, zeros.len(), &mut scratch).unwrap();
-        assert!(scratch.window.space(0).len() <= KEPT_BYTES_MAX);
+    for codec in COMPRESSING_CODECS {
+        let compressed = compressed(codec, 22, &zeros, &mut scratch);
+        decompress(codec, &compressed, zeros.len(), &mut scratch).unwrap();
+        assert!(scratch.window.space(0).len() <= RETAINED_BYTES_MAX);
     }
     scratch.trim();
     assert!(scratch.contexts.zstd_compress.is_none(), "level 22 takes hundreds of megabytes");
@@ -239,9 +239,9 @@ proptest! {
     fn hints_are_never_below_the_decompressed_size(plain in proptest::collection::vec(0u8..4, 0..100_000), codec in 1u8..5) {
         let codec = Codec::from_id(codec).unwrap();
         let mut scratch = Scratch::new();
-        let squeezed = squeezed(codec, codec.level_default(), &plain, &mut scratch);
-        prop_assert!(decompressed_bytes_hint(codec, &squeezed) >= plain.len() as u64);
-        prop_assert_eq!(decompress(codec, &squeezed, plain.len(), &mut scratch).unwrap(), plain);
+        let compressed = compressed(codec, codec.level_default(), &plain, &mut scratch);
+        prop_assert!(decompressed_bytes_hint(codec, &compressed) >= plain.len() as u64);
+        prop_assert_eq!(decompress(codec, &compressed, plain.len(), &mut scratch).unwrap(), plain);
     }
 
     #[test]
@@ -253,9 +253,9 @@ proptest! {
         let codec = Codec::from_id(codec).unwrap();
         let mut scratch = Scratch::new();
         // Most cases start with a prefix of a valid stream.
-        let real = squeezed(codec, codec.level_default(), &text(200), &mut scratch);
-        let kept = (real.len() * start / 4).min(bytes.len());
-        bytes[..kept].copy_from_slice(&real[..kept]);
+        let real = compressed(codec, codec.level_default(), &text(200), &mut scratch);
+        let prefix_len = (real.len() * start / 4).min(bytes.len());
+        bytes[..prefix_len].copy_from_slice(&real[..prefix_len]);
         let bytes = Bytes::from(bytes);
         let _ = decompressed_bytes_hint(codec, &bytes);
         if let Ok(plain) = decompress(codec, &bytes, 5_000, &mut scratch) {

@@ -104,11 +104,11 @@ mod tests {
     #[test]
     fn splitting_the_input_does_not_change_the_hash() {
         let bytes: Vec<u8> = (0..100).collect();
-        for cut in 0..100 {
+        for split in 0..100 {
             let mut state = Xxh32::new();
-            state.update(&bytes[..cut]);
-            state.update(&bytes[cut..]);
-            assert_eq!(state.finish(), xxh32(&bytes), "{cut}");
+            state.update(&bytes[..split]);
+            state.update(&bytes[split..]);
+            assert_eq!(state.finish(), xxh32(&bytes), "{split}");
         }
     }
 }

@@ -6,11 +6,11 @@ use ::zstd::zstd_safe::{
 };
 
 use super::CodecError;
-use crate::records::scratch::{KEPT_BYTES_MAX, Window};
+use crate::records::scratch::{RETAINED_BYTES_MAX, Window};
 
 const NAME: &str = "zstd";
 /// The number of bytes to decompress at a time, which is zstd's largest block size.
-const PIECE_BYTES: usize = 128 << 10;
+const CHUNK_BYTES: usize = 128 << 10;
 /// Limits the window to 128 MiB. That is the largest window produced by any level that Kafka allows, and also
 /// the limit of Kafka's readers.
 const WINDOW_LOG_MAX: u32 = 27;
@@ -53,7 +53,7 @@ impl<'a> Reader<'a> {
             if is_input_read && self.is_between_frames {
                 return Ok(0);
             }
-            let space = &mut window.space(PIECE_BYTES)[..PIECE_BYTES];
+            let space = &mut window.space(CHUNK_BYTES)[..CHUNK_BYTES];
             let mut out = OutBuffer::around(space);
             let hint = self
                 .context
@@ -88,17 +88,17 @@ pub(super) fn compress(level: i32, payload: &[u8], out: &mut Vec<u8>, context: &
 
 /// Drops any context that has grown large because of a large window or a high level.
 pub(super) fn trim(decompress: &mut Option<DecompressContext>, compress: &mut Option<CompressContext>) {
-    if decompress.as_ref().is_some_and(|context| context.sizeof() > 8 * KEPT_BYTES_MAX) {
+    if decompress.as_ref().is_some_and(|context| context.sizeof() > 8 * RETAINED_BYTES_MAX) {
         *decompress = None;
     }
-    if compress.as_ref().is_some_and(|context| context.sizeof() > 8 * KEPT_BYTES_MAX) {
+    if compress.as_ref().is_some_and(|context| context.sizeof() > 8 * RETAINED_BYTES_MAX) {
         *compress = None;
     }
 }
 
 /// Returns an upper bound on the decompressed size of `payload`. Each frame counts as the smaller of its
 /// declared content size and the most that its blocks can hold.
-pub(super) fn claimed_bytes(mut payload: &[u8]) -> Option<u64> {
+pub(super) fn decompressed_bytes_bound(mut payload: &[u8]) -> Option<u64> {
     const MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
     const CHECKSUM: u8 = 0x04;
     let mut sum = 0u64;
@@ -107,29 +107,29 @@ pub(super) fn claimed_bytes(mut payload: &[u8]) -> Option<u64> {
             return None;
         }
         let descriptor = *payload.get(4)?;
-        let is_single = descriptor & 0x20 != 0;
+        let is_single_segment = descriptor & 0x20 != 0;
         let size_bytes = match descriptor >> 6 {
-            0 => usize::from(is_single),
+            0 => usize::from(is_single_segment),
             log => 1 << log,
         };
         let dictionary_bytes = [0, 1, 2, 4][usize::from(descriptor & 3)];
-        let size_at = 5 + usize::from(!is_single) + dictionary_bytes;
-        let mut claimed = [0; 8];
-        claimed[..size_bytes].copy_from_slice(payload.get(size_at..size_at + size_bytes)?);
-        let claimed = u64::from_le_bytes(claimed) + if size_bytes == 2 { 256 } else { 0 };
-        payload = &payload[size_at + size_bytes..];
-        let mut most = 0u64;
+        let size_position = 5 + usize::from(!is_single_segment) + dictionary_bytes;
+        let mut declared = [0; 8];
+        declared[..size_bytes].copy_from_slice(payload.get(size_position..size_position + size_bytes)?);
+        let declared = u64::from_le_bytes(declared) + if size_bytes == 2 { 256 } else { 0 };
+        payload = &payload[size_position + size_bytes..];
+        let mut output_bytes_max = 0u64;
         loop {
             let (head, rest) = payload.split_first_chunk::<3>()?;
             let head = u32::from_le_bytes([head[0], head[1], head[2], 0]);
             let size = (head >> 3) as usize;
-            let (stored, holds) = match head >> 1 & 3 {
+            let (stored_bytes, output_bytes) = match head >> 1 & 3 {
                 0 => (size, size),
                 1 => (1, size),
-                _ => (size, PIECE_BYTES),
+                _ => (size, CHUNK_BYTES),
             };
-            most += holds as u64;
-            payload = rest.get(stored..)?;
+            output_bytes_max += output_bytes as u64;
+            payload = rest.get(stored_bytes..)?;
             if head & 1 != 0 {
                 break;
             }
@@ -137,7 +137,11 @@ pub(super) fn claimed_bytes(mut payload: &[u8]) -> Option<u64> {
         if descriptor & CHECKSUM != 0 {
             payload = payload.get(4..)?;
         }
-        sum = sum.saturating_add(if size_bytes > 0 { claimed.min(most) } else { most });
+        sum = sum.saturating_add(if size_bytes > 0 {
+            declared.min(output_bytes_max)
+        } else {
+            output_bytes_max
+        });
     }
     Some(sum)
 }

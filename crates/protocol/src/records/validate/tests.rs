@@ -31,7 +31,7 @@ fn batch(codec: Codec) -> Bytes {
 }
 
 /// Returns `batch` with a modified header and a recomputed CRC.
-fn altered(batch: &Bytes, change: impl FnOnce(&mut BatchHeader)) -> Bytes {
+fn with_header_change(batch: &Bytes, change: impl FnOnce(&mut BatchHeader)) -> Bytes {
     let mut header = BatchHeader::parse(batch).unwrap();
     change(&mut header);
     let mut bytes = batch.to_vec();
@@ -45,15 +45,15 @@ fn validate(bytes: &Bytes, rules: &ProduceRules) -> Result<ValidatedBatch, Produ
 }
 
 #[track_caller]
-fn refused(bytes: &Bytes, rules: &ProduceRules, kind: Kind) -> ProduceReject {
+fn assert_rejected(bytes: &Bytes, rules: &ProduceRules, kind: Kind) -> ProduceReject {
     let reject = validate(bytes, rules).unwrap_err();
     assert_eq!(reject.kind, kind, "{reject}");
     reject
 }
 
-type Plain = (Option<Vec<u8>>, Option<Vec<u8>>, i64, i64);
+type RecordFields = (Option<Vec<u8>>, Option<Vec<u8>>, i64, i64);
 
-fn records(validated: &ValidatedBatch) -> Vec<Plain> {
+fn records(validated: &ValidatedBatch) -> Vec<RecordFields> {
     let codec = validated.header.attributes.compression().unwrap();
     let body = validated.bytes.slice(BATCH_HEADER_BYTES..);
     let plain = decompress(codec, &body, 1 << 20, &mut Scratch::new()).unwrap();
@@ -88,10 +88,10 @@ fn a_valid_batch_is_not_copied_or_changed() {
 #[test]
 fn a_request_must_contain_exactly_one_magic_2_batch() {
     let one = batch(Codec::None);
-    refused(&Bytes::new(), &rules(), Kind::InvalidRecord);
-    refused(&Bytes::from([&one[..], &one[..]].concat()), &rules(), Kind::InvalidRecord);
-    for cut in 0..one.len() {
-        refused(&one.slice(..cut), &rules(), Kind::InvalidRecord);
+    assert_rejected(&Bytes::new(), &rules(), Kind::InvalidRecord);
+    assert_rejected(&Bytes::from([&one[..], &one[..]].concat()), &rules(), Kind::InvalidRecord);
+    for end in 0..one.len() {
+        assert_rejected(&one.slice(..end), &rules(), Kind::InvalidRecord);
     }
     for (magic, kind) in [
         (0, Kind::InvalidRecord),
@@ -99,10 +99,14 @@ fn a_request_must_contain_exactly_one_magic_2_batch() {
         (3, Kind::CorruptMessage),
         (-1, Kind::CorruptMessage),
     ] {
-        refused(&altered(&one, |h| h.magic = magic), &rules(), kind);
+        assert_rejected(&with_header_change(&one, |h| h.magic = magic), &rules(), kind);
     }
     for batch_bytes in [12, 25, 26, 60] {
-        refused(&altered(&one, |h| h.batch_bytes = batch_bytes), &rules(), Kind::CorruptMessage);
+        assert_rejected(
+            &with_header_change(&one, |h| h.batch_bytes = batch_bytes),
+            &rules(),
+            Kind::CorruptMessage,
+        );
     }
 }
 
@@ -118,38 +122,42 @@ fn a_trailing_partial_batch_is_dropped() {
 #[test]
 fn zstd_needs_version_seven() {
     let bytes = batch(Codec::Zstd);
-    refused(&bytes, &ProduceRules { api_version: 6, ..rules() }, Kind::UnsupportedCompressionType);
+    assert_rejected(&bytes, &ProduceRules { api_version: 6, ..rules() }, Kind::UnsupportedCompressionType);
     assert!(validate(&bytes, &ProduceRules { api_version: 7, ..rules() }).is_ok());
-    let unknown = altered(&batch(Codec::None), |h| h.attributes.0 |= 5);
-    refused(&unknown, &rules(), Kind::UnsupportedCompressionType);
+    let unknown = with_header_change(&batch(Codec::None), |h| h.attributes.0 |= 5);
+    assert_rejected(&unknown, &rules(), Kind::UnsupportedCompressionType);
 }
 
 #[test]
 fn headers_that_a_producer_may_not_send_are_rejected() {
     let one = batch(Codec::None);
-    refused(&altered(&one, |h| h.base_offset = Offset(1)), &rules(), Kind::InvalidRecord);
+    assert_rejected(&with_header_change(&one, |h| h.base_offset = Offset(1)), &rules(), Kind::InvalidRecord);
     for delta in [-1, 0, 1, 3, i32::MAX, i32::MIN] {
-        refused(&altered(&one, |h| h.last_offset_delta = delta), &rules(), Kind::InvalidRecord);
+        assert_rejected(
+            &with_header_change(&one, |h| h.last_offset_delta = delta),
+            &rules(),
+            Kind::InvalidRecord,
+        );
     }
     for count in [0, -1, 2, 4, i32::MAX] {
-        refused(&altered(&one, |h| h.record_count = count), &rules(), Kind::InvalidRecord);
+        assert_rejected(&with_header_change(&one, |h| h.record_count = count), &rules(), Kind::InvalidRecord);
     }
-    refused(
-        &altered(&one, |h| h.attributes = h.attributes.with_control(true)),
+    assert_rejected(
+        &with_header_change(&one, |h| h.attributes = h.attributes.with_control(true)),
         &rules(),
         Kind::InvalidRecord,
     );
     let idempotent = |sequence| {
-        altered(&one, |h| {
+        with_header_change(&one, |h| {
             h.producer_id = ProducerId(4);
             h.producer_epoch = ProducerEpoch(0);
             h.base_sequence = sequence;
         })
     };
-    refused(&idempotent(-1), &rules(), Kind::InvalidRecord);
+    assert_rejected(&idempotent(-1), &rules(), Kind::InvalidRecord);
     assert!(validate(&idempotent(0), &rules()).is_ok());
     let small = ProduceRules { max_message_bytes: one.len() as u32 - 1, ..rules() };
-    refused(&one, &small, Kind::MessageTooLarge);
+    assert_rejected(&one, &small, Kind::MessageTooLarge);
     assert!(validate(&one, &ProduceRules { max_message_bytes: one.len() as u32, ..rules() }).is_ok());
 }
 
@@ -158,8 +166,9 @@ fn the_record_count_must_match_the_records() {
     for codec in Codec::ALL {
         let one = batch(codec);
         for count in [1, 2, 4, 1_000_000] {
-            let other = altered(&one, |h| (h.record_count, h.last_offset_delta) = (count, count - 1));
-            refused(&other, &rules(), Kind::InvalidRecord);
+            let other =
+                with_header_change(&one, |h| (h.record_count, h.last_offset_delta) = (count, count - 1));
+            assert_rejected(&other, &rules(), Kind::InvalidRecord);
         }
     }
 }
@@ -182,7 +191,7 @@ fn every_bit_flip_covered_by_the_crc_is_detected_and_none_panics() {
             }
             // With a matching CRC, validation goes on to parse the corrupted bytes. It must not panic.
             if bit / 8 >= 21 {
-                let _ = validate_produce(&altered(&flipped, |_| ()), &rules(), &mut scratch);
+                let _ = validate_produce(&with_header_change(&flipped, |_| ()), &rules(), &mut scratch);
             }
         }
     }
@@ -192,7 +201,7 @@ fn every_bit_flip_covered_by_the_crc_is_detected_and_none_panics() {
 fn a_compacted_topic_requires_keys_and_reports_the_invalid_records() {
     let compacted = ProduceRules { is_compacted: true, ..rules() };
     for codec in Codec::ALL {
-        let reject = refused(&batch(codec), &compacted, Kind::InvalidRecord);
+        let reject = assert_rejected(&batch(codec), &compacted, Kind::InvalidRecord);
         assert_eq!(reject.record_errors.len(), 1);
         assert_eq!(reject.record_errors[0].0, 2);
     }
@@ -200,7 +209,7 @@ fn a_compacted_topic_requires_keys_and_reports_the_invalid_records() {
     for _ in 0..2_000 {
         builder.push(NOW, None, None, &[]);
     }
-    let reject = refused(&builder.build(), &compacted, Kind::InvalidRecord);
+    let reject = assert_rejected(&builder.build(), &compacted, Kind::InvalidRecord);
     assert_eq!(reject.record_errors.len(), ProduceReject::RECORD_ERRORS_MAX);
     assert!(reject.message.contains("2000 of 2000"), "{reject}");
 }
@@ -210,14 +219,14 @@ fn timestamps_must_be_within_the_topic_limits() {
     let strict = ProduceRules { timestamp_before_max_ms: 5, timestamp_after_max_ms: 7, ..rules() };
     assert!(validate(&batch(Codec::Lz4), &strict).is_ok());
     let early = ProduceRules { timestamp_before_max_ms: 4, ..strict.clone() };
-    assert_eq!(refused(&batch(Codec::Lz4), &early, Kind::InvalidTimestamp).record_errors[0].0, 0);
+    assert_eq!(assert_rejected(&batch(Codec::Lz4), &early, Kind::InvalidTimestamp).record_errors[0].0, 0);
     let late = ProduceRules { timestamp_after_max_ms: 6, is_compacted: true, ..strict.clone() };
-    let places: Vec<i32> = refused(&batch(Codec::None), &late, Kind::InvalidTimestamp)
+    let indexes: Vec<i32> = assert_rejected(&batch(Codec::None), &late, Kind::InvalidTimestamp)
         .record_errors
         .iter()
         .map(|e| e.0)
         .collect();
-    assert_eq!(places, [1, 2], "the third record lacks a key");
+    assert_eq!(indexes, [1, 2], "the third record lacks a key");
     // A missing timestamp is not checked, and no timestamp is checked with `LogAppendTime`.
     let mut builder = BatchBuilder::new();
     builder.push(NO_TIMESTAMP, None, None, &[]);
@@ -226,14 +235,15 @@ fn timestamps_must_be_within_the_topic_limits() {
     let append = ProduceRules { timestamp_type: TimestampType::LogAppendTime, ..late };
     assert!(validate(&batch(Codec::None), &ProduceRules { is_compacted: false, ..append }).is_ok());
     // The base timestamp plus a delta overflows.
-    let huge = altered(&batch(Codec::None), |h| (h.base_timestamp, h.max_timestamp) = (i64::MAX, 0));
-    refused(&huge, &strict, Kind::InvalidTimestamp);
+    let huge =
+        with_header_change(&batch(Codec::None), |h| (h.base_timestamp, h.max_timestamp) = (i64::MAX, 0));
+    assert_rejected(&huge, &strict, Kind::InvalidTimestamp);
 }
 
 #[test]
 fn a_wrong_max_timestamp_is_corrected_and_the_crc_recomputed() {
     for codec in Codec::ALL {
-        let wrong = altered(&batch(codec), |h| h.max_timestamp = NOW + 1_000);
+        let wrong = with_header_change(&batch(codec), |h| h.max_timestamp = NOW + 1_000);
         let validated = validate(&wrong, &rules()).unwrap();
         assert_eq!(validated.header.max_timestamp, NOW + 7);
         assert_eq!(validated.bytes, wrong, "the bytes should be unchanged");
@@ -250,12 +260,12 @@ fn with_log_append_time_the_header_has_the_broker_time() {
     assert_eq!((validated.header.max_timestamp, validated.max_timestamp), (NOW, NOW));
     assert_eq!(validated.offset_delta_of_max_timestamp, 2);
     assert!(records(&validated).iter().all(|record| record.2 == NOW));
-    let set = altered(&batch(Codec::None), |h| {
+    let flagged_by_producer = with_header_change(&batch(Codec::None), |h| {
         h.attributes = h.attributes.with_timestamp_type(TimestampType::LogAppendTime);
     });
-    assert_eq!(refused(&set, &append, Kind::InvalidTimestamp).record_errors.len(), 3);
+    assert_eq!(assert_rejected(&flagged_by_producer, &append, Kind::InvalidTimestamp).record_errors.len(), 3);
     // A `CreateTime` topic uses the records' own timestamps and clears the timestamp type bit.
-    let cleared = validate(&set, &rules()).unwrap();
+    let cleared = validate(&flagged_by_producer, &rules()).unwrap();
     assert_eq!(cleared.header.attributes.timestamp_type(), TimestampType::CreateTime);
     assert_eq!(cleared.max_timestamp, NOW + 7);
 }
@@ -266,9 +276,9 @@ fn the_topic_codec_overrides_the_producer_codec() {
         let bytes = batch(source);
         let expected = records(&validate(&bytes, &rules()).unwrap());
         for target in Codec::ALL {
-            let to =
+            let target_rules =
                 ProduceRules { compression: TopicCompression::To(target, target.level_default()), ..rules() };
-            let validated = validate(&bytes, &to).unwrap();
+            let validated = validate(&bytes, &target_rules).unwrap();
             assert_eq!(validated.header.attributes.compression(), Ok(target));
             assert_eq!(validated.bytes.as_ptr() == bytes.as_ptr(), source == target);
             assert_eq!(records(&validated), expected, "{source:?} to {target:?}");
@@ -284,7 +294,7 @@ fn a_batch_that_exceeds_the_limit_after_recompression_is_rejected() {
     builder.push(NOW, None, Some(&[0; 2_000_000]), &[]);
     let bytes = builder.build();
     let plain = ProduceRules { compression: TopicCompression::To(Codec::None, 0), ..rules() };
-    refused(&bytes, &plain, Kind::MessageTooLarge);
+    assert_rejected(&bytes, &plain, Kind::MessageTooLarge);
     assert!(validate(&bytes, &rules()).is_ok());
 }
 
@@ -295,19 +305,19 @@ fn offset_deltas_with_gaps_are_made_consecutive() {
         builder.push_at(0, NOW, Some(b"a"), Some(b"one"), &[(b"h", Some(b"x")), (b"h", None)]);
         builder.push_at(500, NOW + 9, Some(b"b"), None, &[]);
         builder.push_at(500, NOW + 1, None, Some(b"three"), &[]);
-        let bytes = altered(&builder.build(), |h| h.last_offset_delta = 2);
+        let bytes = with_header_change(&builder.build(), |h| h.last_offset_delta = 2);
         let validated = validate(&bytes, &rules()).unwrap();
         assert_ne!(validated.bytes, bytes);
         assert!(check_crc(&validated.bytes));
         assert_eq!(validated.offset_delta_of_max_timestamp, 1);
         assert_eq!((validated.header.producer_id, validated.header.base_sequence), (ProducerId(1), 30));
-        let found = records(&validated);
-        let expected: [Plain; 3] = [
+        let actual = records(&validated);
+        let expected: [RecordFields; 3] = [
             (Some(b"a".to_vec()), Some(b"one".to_vec()), NOW, 0),
             (Some(b"b".to_vec()), None, NOW + 9, 1),
             (None, Some(b"three".to_vec()), NOW + 1, 2),
         ];
-        assert_eq!(found, expected, "{codec:?}");
+        assert_eq!(actual, expected, "{codec:?}");
     }
 }
 
@@ -328,14 +338,14 @@ fn a_decompression_bomb_is_rejected_with_little_memory() {
         );
         bomb[..BATCH_HEADER_BYTES].copy_from_slice(&plain[..BATCH_HEADER_BYTES]);
         let bytes = bomb.len() as u32;
-        let bomb = altered(&Bytes::from(bomb), |h| {
+        let bomb = with_header_change(&Bytes::from(bomb), |h| {
             h.attributes = h.attributes.with_compression(codec);
             h.batch_bytes = bytes;
         });
-        let roomy = ProduceRules { max_message_bytes: u32::MAX, ..rules() };
-        let reject = validate_produce(&bomb, &roomy, &mut scratch).unwrap_err();
+        let no_size_limit = ProduceRules { max_message_bytes: u32::MAX, ..rules() };
+        let reject = validate_produce(&bomb, &no_size_limit, &mut scratch).unwrap_err();
         assert_eq!(reject.kind, Kind::DecompressedTooLarge, "{codec:?}: {reject}");
-        let enough = ProduceRules { decompressed_bytes_max: 65 << 20, ..roomy };
+        let enough = ProduceRules { decompressed_bytes_max: 65 << 20, ..no_size_limit };
         assert!(validate_produce(&bomb, &enough, &mut scratch).is_ok(), "{codec:?}");
         assert!(
             scratch.window.space(0).len() < 1 << 20,
@@ -347,8 +357,9 @@ fn a_decompression_bomb_is_rejected_with_little_memory() {
 #[test]
 fn an_invalid_compressed_payload_is_an_invalid_record() {
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
-        let garbage = altered(&batch(Codec::None), |h| h.attributes = h.attributes.with_compression(codec));
-        refused(&garbage, &rules(), Kind::InvalidRecord);
+        let garbage =
+            with_header_change(&batch(Codec::None), |h| h.attributes = h.attributes.with_compression(codec));
+        assert_rejected(&garbage, &rules(), Kind::InvalidRecord);
     }
 }
 
@@ -357,7 +368,7 @@ fn the_crc_is_checked_before_the_other_fields() {
     let mut bytes = batch(Codec::None).to_vec();
     bytes[59] ^= 0xff;
     assert_ne!(crc32c(&bytes[21..]), BatchHeader::parse(&bytes).unwrap().crc);
-    refused(&Bytes::from(bytes), &rules(), Kind::CorruptMessage);
+    assert_rejected(&Bytes::from(bytes), &rules(), Kind::CorruptMessage);
 }
 
 /// As in Kafka 4.4, the limit applies to the length that a record declares. Uncompressed records are exempt,
@@ -365,14 +376,14 @@ fn the_crc_is_checked_before_the_other_fields() {
 #[test]
 fn a_compressed_record_over_the_decompressed_size_limit_is_rejected() {
     for codec in [Codec::None, Codec::Gzip, Codec::Lz4, Codec::Snappy, Codec::Zstd] {
-        for (value_bytes, is_taken) in [(993, true), (994, codec == Codec::None)] {
+        for (value_bytes, is_accepted) in [(993, true), (994, codec == Codec::None)] {
             let mut builder = BatchBuilder::new().codec(codec);
             builder.push(NOW, None, Some(&vec![b'a'; value_bytes]), &[]);
             let strict = ProduceRules { decompressed_record_bytes_max: 1_000, ..rules() };
             let outcome = validate(&builder.build(), &strict);
-            assert_eq!(outcome.is_ok(), is_taken, "{codec:?} {value_bytes}");
-            if let Err(refused) = outcome {
-                assert_eq!(refused.kind, Kind::InvalidRecord);
+            assert_eq!(outcome.is_ok(), is_accepted, "{codec:?} {value_bytes}");
+            if let Err(reject) = outcome {
+                assert_eq!(reject.kind, Kind::InvalidRecord);
             }
         }
     }

@@ -6,13 +6,13 @@ use klamm_log::{FlushJob, LogError};
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 use klamm_protocol::time::MonoMs;
 
-use super::IsDirty;
+use super::DirtyFlags;
 use crate::log_dir::DirState;
 
 /// A log that receives appends and must be flushed.
 pub(crate) trait Flushable: Send + Sync {
     /// Returns the flags that record which of the directory's dirty lists contain this log.
-    fn is_dirty(&self) -> &IsDirty;
+    fn dirty_flags(&self) -> &DirtyFlags;
     /// Returns the topic ID and partition index of the log.
     fn key(&self) -> (TopicId, PartitionIndex);
     /// Returns the directory that currently holds the log. It changes when the log is moved.
@@ -34,7 +34,7 @@ pub(crate) trait Flushable: Send + Sync {
     fn begin_write_back(&self) -> (u64, FlushJob);
     /// Writes most of a write-back's data to the device ahead of the flush, `chunk_bytes` at a time. Does
     /// nothing if commits would have to wait for it.
-    fn write_out(&self, job: &FlushJob, piece_bytes: u32) -> Result<(), LogError>;
+    fn write_out(&self, job: &FlushJob, chunk_bytes: u32) -> Result<(), LogError>;
     /// Called after a flush that covered `bytes` has published its end offset.
     fn flushed(&self, bytes: u64);
     /// Called when a flush could not start. The `bytes` carry over to the next flush, and waiters keep

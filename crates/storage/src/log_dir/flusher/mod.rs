@@ -34,7 +34,7 @@ use klamm_protocol::time::MonoMs;
 use tokio::sync::Notify;
 
 use crate::log_dir::DirState;
-use crate::turn::{Found, Turn};
+use crate::turn::{CombiningLock, TakeResult};
 pub(crate) use flushable::Flushable;
 use klamm_host::{DirPressure, Host, Pool};
 
@@ -55,23 +55,23 @@ const INLINE_BYTES_MAX: u64 = 64 << 10;
 /// Flags that record which lists of the dirty set contain a partition. A round clears them before it fixes
 /// its target offset, so that a later append adds the partition again.
 #[derive(Default)]
-pub(crate) struct IsDirty {
+pub(crate) struct DirtyFlags {
     pub(crate) for_commit: AtomicBool,
     pub(crate) for_write_back: AtomicBool,
     /// Set only by commit rounds, which run one at a time.
-    copied: AtomicBool,
+    journaled: AtomicBool,
 }
 
 /// The partitions with unflushed appends.
 #[derive(Default)]
-struct Dirty {
+struct DirtySet {
     /// Partitions whose readers see only durable data, or that have a waiting producer.
     commit: Vec<Arc<dyn Flushable>>,
     commit_due: Option<MonoMs>,
     /// Partitions with no waiter, which are flushed only to keep recovery short.
     write_back: Vec<Arc<dyn Flushable>>,
     /// Partitions whose new batches are in the commit journal but whose segments have not been flushed.
-    copied: Vec<Arc<dyn Flushable>>,
+    journaled: Vec<Arc<dyn Flushable>>,
     write_back_due: Option<MonoMs>,
 }
 
@@ -80,32 +80,32 @@ pub(crate) struct DirFlusher {
     /// The file system handle for commit rounds. Write-back has its own, because each handle reports a write
     /// error only once.
     file_system: Option<Arc<dyn FileSystem>>,
-    file_system_of_write_back: Option<Arc<dyn FileSystem>>,
+    write_back_file_system: Option<Arc<dyn FileSystem>>,
     /// Tracks flush latency only, because a disk with slow flushes may still have fast appends.
     pressure: DirPressure,
-    dirty: Mutex<Dirty>,
+    dirty: Mutex<DirtySet>,
     /// The number of bytes appended since the last write-back.
     write_back_bytes: AtomicU64,
     /// Whether a waiter needs a round that has not started yet.
-    is_wanted: AtomicBool,
+    is_round_requested: AtomicBool,
     /// Held by the thread that runs a round. A queued item requests that the flusher task is woken when the
     /// round ends.
-    round: Turn<(), ()>,
+    round: CombiningLock<(), ()>,
     changed: Notify,
     write_back_changed: Notify,
     /// The commit journal, which stores copies of new batches from several partitions. It is created once a
     /// round covers more than one partition.
     journal: OnceLock<CommitJournal>,
-    wants_journal: AtomicBool,
+    is_journal_requested: AtomicBool,
     /// The earliest time, in milliseconds, to retry creating the journal after there was no space for it.
-    journal_after_ms: AtomicU64,
+    journal_retry_at_ms: AtomicU64,
     /// Whether a write-back is in progress.
     is_writing_back: AtomicBool,
     /// `false` while the previous process's journal is still needed.
     may_have_journal: AtomicBool,
     round_count: AtomicU64,
     /// The number of commit rounds and their total duration in microseconds.
-    commits: [AtomicU64; 2],
+    commit_stats: [AtomicU64; 2],
     is_stopped: AtomicBool,
 }
 
@@ -115,82 +115,82 @@ impl DirFlusher {
     pub fn new(disk: &dyn Disk, path: &Path) -> Self {
         Self {
             file_system: disk.file_system(path).ok(),
-            file_system_of_write_back: disk.file_system(path).ok(),
-            pressure: DirPressure::of_flushes(),
+            write_back_file_system: disk.file_system(path).ok(),
+            pressure: DirPressure::for_flushes(),
             dirty: Mutex::default(),
             write_back_bytes: AtomicU64::new(0),
-            is_wanted: AtomicBool::new(false),
-            round: Turn::new(()),
+            is_round_requested: AtomicBool::new(false),
+            round: CombiningLock::new(()),
             changed: Notify::new(),
             write_back_changed: Notify::new(),
             journal: OnceLock::new(),
-            wants_journal: AtomicBool::new(false),
-            journal_after_ms: AtomicU64::new(0),
+            is_journal_requested: AtomicBool::new(false),
+            journal_retry_at_ms: AtomicU64::new(0),
             is_writing_back: AtomicBool::new(false),
             may_have_journal: AtomicBool::new(false),
             round_count: AtomicU64::new(0),
-            commits: Default::default(),
+            commit_stats: Default::default(),
             is_stopped: AtomicBool::new(false),
         }
     }
 
     /// Tries to start a round on behalf of the flusher task. If another round is running, returns `false` and
     /// arranges for the task to be woken when that round ends.
-    fn begin_round(&self) -> bool {
+    fn try_begin_round(&self) -> bool {
         match self.round.take() {
-            Found::Free(()) => true,
-            Found::Taken(left) => {
-                left.push(());
+            TakeResult::Free(()) => true,
+            TakeResult::Taken(queue) => {
+                queue.push(());
                 false
             }
-            Found::Closed => false,
+            TakeResult::Closed => false,
         }
     }
 
     /// Ends the caller's round, and wakes the flusher task if another round is needed.
     fn end_round(&self) {
         let mut is_awaited = false;
-        while self.round.give_back(()).is_some() {
+        while self.round.release(()).is_some() {
             is_awaited = true;
         }
-        if is_awaited || self.is_wanted.load(Ordering::SeqCst) {
+        if is_awaited || self.is_round_requested.load(Ordering::SeqCst) {
             self.changed.notify_one();
         }
     }
 
     /// Returns the time at which the next round should start.
-    fn due<H: Host>(&self, host: &H) -> Option<MonoMs> {
-        if self.is_wanted.load(Ordering::SeqCst) {
+    fn next_round_at<H: Host>(&self, host: &H) -> Option<MonoMs> {
+        if self.is_round_requested.load(Ordering::SeqCst) {
             return Some(host.mono());
         }
-        self.locked().commit_due
+        self.lock_dirty().commit_due
     }
 
     /// Takes the partitions that await a commit, if the flush is small enough to run inline.
-    fn take_little(&self) -> Option<Vec<Arc<dyn Flushable>>> {
-        let mut dirty = self.locked();
+    fn take_inline_commits(&self) -> Option<Vec<Arc<dyn Flushable>>> {
+        let mut dirty = self.lock_dirty();
         // A write-back in progress may be flushing the same segment, and a network worker must not wait for
         // that.
-        let is_little = dirty.commit.len() == 1
+        let can_run_inline = dirty.commit.len() == 1
             && dirty.commit[0].unflushed_bytes() <= INLINE_BYTES_MAX
             && !self.is_writing_back.load(Ordering::SeqCst);
-        is_little.then(|| self.take_commits(&mut dirty))
+        can_run_inline.then(|| self.take_commits(&mut dirty))
     }
 
     /// Takes the partitions that await a commit. A later waiter must request another round.
-    fn take_commits(&self, dirty: &mut Dirty) -> Vec<Arc<dyn Flushable>> {
-        self.is_wanted.store(false, Ordering::SeqCst);
+    fn take_commits(&self, dirty: &mut DirtySet) -> Vec<Arc<dyn Flushable>> {
+        self.is_round_requested.store(false, Ordering::SeqCst);
         dirty.commit_due = None;
         let partitions = std::mem::take(&mut dirty.commit);
         // Use a swap instead of a store to synchronize with an appender that found the flag already set. This
         // round must see that appender's data.
         for partition in &partitions {
-            partition.is_dirty().for_commit.swap(false, Ordering::SeqCst);
+            partition.dirty_flags().for_commit.swap(false, Ordering::SeqCst);
         }
         partitions
     }
 
-    fn locked(&self) -> MutexGuard<'_, Dirty> {
+    fn lock_dirty(&self) -> MutexGuard<'_, DirtySet> {
         self.dirty.lock().expect("mutex poisoned")
     }
 }
@@ -205,20 +205,20 @@ impl DirState {
     pub(crate) fn add_for_commit<H: Host, F: Flushable + 'static>(&self, host: &H, partition: &Arc<F>) {
         // The partition is almost always listed already, so the fast path touches only a flag and no
         // reference count.
-        if !partition.is_dirty().for_commit.swap(true, Ordering::SeqCst) {
+        if !partition.dirty_flags().for_commit.swap(true, Ordering::SeqCst) {
             self.list_for_commit(host, partition.clone());
         }
     }
 
     /// Like [`DirState::add_for_commit`], for a partition that the flusher itself requeues.
-    fn add_again<H: Host>(&self, host: &H, partition: Arc<dyn Flushable>) {
-        if !partition.is_dirty().for_commit.swap(true, Ordering::SeqCst) {
+    fn requeue_for_commit<H: Host>(&self, host: &H, partition: Arc<dyn Flushable>) {
+        if !partition.dirty_flags().for_commit.swap(true, Ordering::SeqCst) {
             self.list_for_commit(host, partition);
         }
     }
 
     fn list_for_commit<H: Host>(&self, host: &H, partition: Arc<dyn Flushable>) {
-        let mut dirty = self.flusher.locked();
+        let mut dirty = self.flusher.lock_dirty();
         dirty.commit.push(partition);
         if dirty.commit_due.is_none() {
             dirty.commit_due = Some(host.mono().plus_ms(COMMIT_DELAY_MS));
@@ -238,33 +238,33 @@ impl DirState {
     /// two of them.
     pub async fn commit<H: Host>(&self, host: &H) {
         tokio::task::yield_now().await;
-        if self.flusher.locked().commit.is_empty() {
+        if self.flusher.lock_dirty().commit.is_empty() {
             // A round has already taken the partition, or another appender is about to list it, in which case
             // a round is due soon.
             return;
         }
         match self.flusher.round.take() {
-            Found::Free(()) => {
-                match self.flusher.take_little() {
+            TakeResult::Free(()) => {
+                match self.flusher.take_inline_commits() {
                     Some(partitions) => {
                         host.maybe_slow(&self.flusher.pressure, || self.commit_round(host, partitions));
                     }
-                    None => self.flusher.is_wanted.store(true, Ordering::SeqCst),
+                    None => self.flusher.is_round_requested.store(true, Ordering::SeqCst),
                 }
                 self.flusher.end_round();
             }
-            Found::Taken(left) => {
-                self.flusher.is_wanted.store(true, Ordering::SeqCst);
-                left.push(());
+            TakeResult::Taken(queue) => {
+                self.flusher.is_round_requested.store(true, Ordering::SeqCst);
+                queue.push(());
             }
             // The lock is never closed.
-            Found::Closed => {}
+            TakeResult::Closed => {}
         }
     }
 
     /// Requests that the flusher task runs a commit round as soon as possible.
-    pub fn want_round(&self) {
-        self.flusher.is_wanted.store(true, Ordering::SeqCst);
+    pub fn request_round(&self) {
+        self.flusher.is_round_requested.store(true, Ordering::SeqCst);
         self.flusher.changed.notify_one();
     }
 
@@ -276,17 +276,17 @@ impl DirState {
     async fn run_commits<H: Host>(self: &Arc<Self>, host: &H) {
         let mut not_before = MonoMs(0);
         while !self.flusher.is_stopped.load(Ordering::SeqCst) {
-            let due = self.flusher.due(host).map(|due| due.max(not_before));
+            let due = self.flusher.next_round_at(host).map(|due| due.max(not_before));
             if due.is_none_or(|due| due > host.mono()) {
                 changed_or_due(host, &self.flusher.changed, due).await;
                 continue;
             }
-            if !self.flusher.begin_round() {
+            if !self.flusher.try_begin_round() {
                 self.flusher.changed.notified().await;
                 continue;
             }
             let now = host.mono();
-            let partitions = self.flusher.take_commits(&mut self.flusher.locked());
+            let partitions = self.flusher.take_commits(&mut self.flusher.lock_dirty());
             if unflushed_bytes(&partitions) > BULK_BYTES {
                 not_before = now.plus_ms(BULK_ROUND_MS);
             }
@@ -301,15 +301,15 @@ impl DirState {
         partitions: Vec<Arc<dyn Flushable>>,
     ) -> impl FnOnce() + Send + 'static {
         move || {
-            let began = host.mono();
+            let started = host.mono();
             self.commit_round(&host, partitions);
-            self.flusher.pressure.note_write(began, host.mono(), Some(true));
+            self.flusher.pressure.record_write(started, host.mono(), Some(true));
         }
     }
 
     /// Returns the number of commit rounds and their total duration in microseconds.
-    pub fn flushes(&self) -> [u64; 2] {
-        self.flusher.commits.each_ref().map(|it| it.load(Ordering::Relaxed))
+    pub fn commit_stats(&self) -> [u64; 2] {
+        self.flusher.commit_stats.each_ref().map(|it| it.load(Ordering::Relaxed))
     }
 
     /// Stops the flusher task. Any remaining dirty data is flushed when the logs are closed.

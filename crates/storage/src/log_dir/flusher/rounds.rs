@@ -33,25 +33,25 @@ impl DirState {
     /// Runs a round for partitions that readers or producers are waiting for.
     pub(super) fn commit_round<H: Host>(&self, host: &H, partitions: Vec<Arc<dyn Flushable>>) {
         let _guard = RoundGuard(self);
-        let began_us = host.mono_us();
-        let mut jobs = self.begin(host, partitions, |one| one.begin_commit());
-        let copies = jobs.iter().filter_map(|(_, _, job)| job.copy_bytes());
+        let started_us = host.mono_us();
+        let mut jobs = self.begin_jobs(host, partitions, |partition| partition.begin_commit());
+        let journal_bytes = jobs.iter().filter_map(|(_, _, job)| job.copy_bytes());
         // Flushing a single partition is as fast as journaling it, unless a write-back may be holding its
         // flush lock.
-        let is_worth_it = jobs.len() > 1 || self.flusher.is_writing_back.load(Ordering::SeqCst);
-        if is_worth_it && copies.map(u64::from).sum::<u64>() <= JOURNALED_BYTES_MAX {
+        let should_journal = jobs.len() > 1 || self.flusher.is_writing_back.load(Ordering::SeqCst);
+        if should_journal && journal_bytes.map(u64::from).sum::<u64>() <= JOURNALED_BYTES_MAX {
             match self.flusher.journal.get() {
-                Some(journal) => jobs = self.copy(host, journal, jobs),
-                None if jobs.len() > 1 => self.flusher.want_journal(host),
+                Some(journal) => jobs = self.commit_via_journal(host, journal, jobs),
+                None if jobs.len() > 1 => self.flusher.request_journal(host),
                 None => {}
             }
         }
-        for partition in self.run(host, jobs, self.flusher.file_system.as_deref()) {
-            self.add_again(host, partition);
+        for partition in self.flush_jobs(host, jobs, self.flusher.file_system.as_deref()) {
+            self.requeue_for_commit(host, partition);
         }
-        let [count, took_us] = &self.flusher.commits;
+        let [count, total_us] = &self.flusher.commit_stats;
         count.fetch_add(1, Ordering::Relaxed);
-        took_us.fetch_add(host.mono_us() - began_us, Ordering::Relaxed);
+        total_us.fetch_add(host.mono_us() - started_us, Ordering::Relaxed);
     }
 
     /// Runs a round that fully flushes `partitions`, and returns those whose flush was postponed.
@@ -61,18 +61,17 @@ impl DirState {
         partitions: Vec<Arc<dyn Flushable>>,
     ) -> Vec<Arc<dyn Flushable>> {
         let _guard = RoundGuard(self);
-        let jobs = self.begin(host, partitions, |one| one.begin_write_back());
-        if let Err(error) = jobs
-            .iter()
-            .try_for_each(|(partition, _, job)| partition.write_out(job, WRITE_OUT_BYTES / H::SMALLER_BY))
-        {
+        let jobs = self.begin_jobs(host, partitions, |partition| partition.begin_write_back());
+        if let Err(error) = jobs.iter().try_for_each(|(partition, _, job)| {
+            partition.write_out(job, WRITE_OUT_BYTES / H::SCALE_DOWN_FACTOR)
+        }) {
             self.fail_all(error, &jobs);
             return Vec::new();
         }
-        self.run(host, jobs, self.flusher.file_system_of_write_back.as_deref())
+        self.flush_jobs(host, jobs, self.flusher.write_back_file_system.as_deref())
     }
 
-    fn begin<H: Host>(
+    fn begin_jobs<H: Host>(
         &self,
         host: &H,
         partitions: Vec<Arc<dyn Flushable>>,
@@ -83,8 +82,8 @@ impl DirState {
             let dir = partition.dir();
             if !std::ptr::eq(&*dir, self) {
                 // The partition has moved to another directory, which may be on a different file system.
-                dir.add_again(host, partition);
-                dir.want_round();
+                dir.requeue_for_commit(host, partition);
+                dir.request_round();
             } else if let Some(failure) = self.failure() {
                 // Do not flush again: the flush could succeed even though the failed one lost data.
                 partition.flush_failed(failure.clone());
@@ -97,29 +96,30 @@ impl DirState {
     }
 
     /// Writes to the journal the jobs for which that is sufficient, and returns the other jobs.
-    fn copy<H: Host>(&self, host: &H, journal: &CommitJournal, jobs: Vec<Job>) -> Vec<Job> {
+    fn commit_via_journal<H: Host>(&self, host: &H, journal: &CommitJournal, jobs: Vec<Job>) -> Vec<Job> {
         let mut round = JournalRound::new();
-        let (copied, mut others): (Vec<Job>, Vec<Job>) = jobs.into_iter().partition(|(partition, _, job)| {
-            let (topic_id, index) = partition.key();
-            // If the batches cannot be read, fall back to a flush, which reports the error.
-            partition.may_be_journaled() && round.add(topic_id, index, job).unwrap_or(false)
-        });
-        if copied.is_empty() {
+        let (journaled, mut others): (Vec<Job>, Vec<Job>) =
+            jobs.into_iter().partition(|(partition, _, job)| {
+                let (topic_id, index) = partition.key();
+                // If the batches cannot be read, fall back to a flush, which reports the error.
+                partition.may_be_journaled() && round.add(topic_id, index, job).unwrap_or(false)
+            });
+        if journaled.is_empty() {
             return others;
         }
-        self.list_copied(host, copied.iter().map(|(partition, ..)| partition));
+        self.add_journaled(host, journaled.iter().map(|(partition, ..)| partition));
         match journal.write(round) {
             Ok(true) => {
                 if journal.is_nearly_full() {
-                    self.hurry_write_back(host);
+                    self.expedite_write_back(host);
                 }
-                for (partition, bytes, job) in copied {
-                    self.finish(host, partition, bytes, job.journaled().map(drop));
+                for (partition, bytes, job) in journaled {
+                    self.finish_job(host, partition, bytes, job.finish_journaled().map(drop));
                 }
             }
-            Ok(false) => others.extend(copied),
+            Ok(false) => others.extend(journaled),
             Err(error) => {
-                others.extend(copied);
+                others.extend(journaled);
                 self.fail_all(error, &others);
                 others.clear();
             }
@@ -138,7 +138,7 @@ impl DirState {
 
     /// Flushes the segments, and returns the partitions that were postponed for lack of file descriptors.
     /// Those lose no data, and their waiters keep waiting.
-    fn run<H: Host>(
+    fn flush_jobs<H: Host>(
         &self,
         host: &H,
         jobs: Vec<Job>,
@@ -149,14 +149,16 @@ impl DirState {
         }
         let sync_count: usize = jobs.iter().map(|(_, _, job)| job.sync_count()).sum();
         let postponed = match file_system {
-            Some(file_system) if sync_count > FILE_SYNCS_MAX => self.flush_all(host, jobs, file_system),
+            Some(file_system) if sync_count > FILE_SYNCS_MAX => {
+                self.flush_file_system(host, jobs, file_system)
+            }
             _ => self.flush_files(host, jobs, sync_count),
         };
         self.flusher.round_count.fetch_add(1, Ordering::SeqCst);
         postponed
     }
 
-    fn flush_all<H: Host>(
+    fn flush_file_system<H: Host>(
         &self,
         host: &H,
         jobs: Vec<Job>,
@@ -186,8 +188,8 @@ impl DirState {
                     self.fail(error);
                 }
                 for (partition, bytes, job) in jobs {
-                    let result = job.covered(&outcome).map(drop);
-                    self.finish(host, partition, bytes, result);
+                    let result = job.finish_after_syncfs(&outcome).map(drop);
+                    self.finish_job(host, partition, bytes, result);
                 }
                 Vec::new()
             }
@@ -196,7 +198,8 @@ impl DirState {
 
     fn flush_files<H: Host>(&self, host: &H, jobs: Vec<Job>, sync_count: usize) -> Vec<Arc<dyn Flushable>> {
         let threads = (sync_count / FILE_SYNCS_PER_THREAD).max(1).min(jobs.len());
-        let flush = |(partition, bytes, job): Job| self.finish(host, partition, bytes, job.run().map(drop));
+        let flush =
+            |(partition, bytes, job): Job| self.finish_job(host, partition, bytes, job.run().map(drop));
         if threads == 1 {
             return jobs.into_iter().filter_map(flush).collect();
         }
@@ -217,7 +220,7 @@ impl DirState {
 
     /// Reports the result of a flush to its partition. Returns the partition if it must wait for another
     /// round.
-    fn finish<H: Host>(
+    fn finish_job<H: Host>(
         &self,
         host: &H,
         partition: Arc<dyn Flushable>,

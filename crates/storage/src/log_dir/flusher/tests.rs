@@ -15,8 +15,8 @@ use crate::partition::waker::ProduceWaker;
 use crate::testing::{append_one, append_value, directory_on, partition_in};
 use klamm_host::RealHost;
 
-fn commits(dir: &DirState) -> Vec<Arc<dyn Flushable>> {
-    dir.flusher.take_commits(&mut dir.flusher.locked())
+fn take_commits(dir: &DirState) -> Vec<Arc<dyn Flushable>> {
+    dir.flusher.take_commits(&mut dir.flusher.lock_dirty())
 }
 
 fn is_sync(operation: &DiskOperation) -> bool {
@@ -39,7 +39,7 @@ async fn partition_deleted_before_its_flush_does_not_take_the_directory_offline(
         .expect("the snapshot should be written");
     drop(partition.close(&host).await.expect("closing should return the log"));
     disk.rename(Path::new("/d/t-0"), Path::new("/d/t-0.x-delete")).expect("the rename should succeed");
-    let dirty = commits(&dir);
+    let dirty = take_commits(&dir);
     assert_eq!(dirty.len(), 1);
     dir.commit_round(&host, dirty);
     assert!(!dir.is_offline());
@@ -47,7 +47,7 @@ async fn partition_deleted_before_its_flush_does_not_take_the_directory_offline(
     dir.write_back_round(&host, vec![partition]);
     assert!(!dir.is_offline());
     assert!(
-        waker.take().iter().all(|answer| answer.result.is_err()),
+        waker.take().iter().all(|completion| completion.result.is_err()),
         "appends to a deleted partition should fail"
     );
 }
@@ -60,19 +60,19 @@ async fn after_a_failed_round_nothing_is_flushed_and_every_append_fails() {
     let wakers: [Arc<ProduceWaker>; 2] = Default::default();
     let partitions = [0, 1].map(|index| partition_in(&dir, &disk, index, Durability::Flushed));
     assert!(append_one(&host, &partitions[0], &wakers[0]));
-    let first = commits(&dir);
+    let first = take_commits(&dir);
     // This append arrives while the first round is failing.
     assert!(append_one(&host, &partitions[1], &wakers[1]));
     disk.inject(Fault::Sync(ErrorKind::Other));
     dir.commit_round(&host, first);
     assert!(dir.is_offline());
     let _ = disk.take_journal();
-    dir.commit_round(&host, commits(&dir));
+    dir.commit_round(&host, take_commits(&dir));
     assert!(!disk.take_journal().iter().any(is_sync), "nothing should be flushed after a failed flush");
     for (partition, waker) in partitions.iter().zip(&wakers) {
         assert_eq!(partition.view.limits().flushed.offset.0, 0);
-        let answers = waker.take();
-        assert!(answers.len() == 1 && answers[0].result.is_err());
+        let completions = waker.take();
+        assert!(completions.len() == 1 && completions[0].result.is_err());
     }
 }
 
@@ -85,7 +85,7 @@ async fn after_a_failed_journal_flush_no_log_in_the_round_is_flushed() {
     let partitions = [0, 1].map(|index| partition_in(&dir, &disk, index, Durability::Flushed));
     // Only the first partition can use the journal, because the other one has never been flushed.
     assert!(append_one(&host, &partitions[0], &wakers[0]));
-    dir.commit_round(&host, commits(&dir));
+    dir.commit_round(&host, take_commits(&dir));
     assert!(wakers[0].take()[0].result.is_ok());
     let journal = CommitJournal::create(&disk, &dir.path, 4_096).expect("the journal should fit on the disk");
     assert!(dir.flusher.journal.set(journal).is_ok());
@@ -94,13 +94,13 @@ async fn after_a_failed_journal_flush_no_log_in_the_round_is_flushed() {
     }
     let _ = disk.take_journal();
     disk.inject(Fault::Sync(ErrorKind::Other));
-    dir.commit_round(&host, commits(&dir));
+    dir.commit_round(&host, take_commits(&dir));
     assert!(dir.is_offline());
     // The disk does not record the sync that failed.
     assert!(!disk.take_journal().iter().any(is_sync), "nothing should be flushed after a failed flush");
     for waker in &wakers {
-        let answers = waker.take();
-        assert!(answers.len() == 1 && answers[0].result.is_err());
+        let completions = waker.take();
+        assert!(completions.len() == 1 && completions[0].result.is_err());
     }
 }
 
@@ -116,20 +116,28 @@ async fn write_back_writes_in_chunks_and_stops_at_the_first_failure() {
             assert!(!append_value(&host, partition, &waker, &[b'v'; 530_000]));
         }
         let _ = disk.take_journal();
-        dir.write_back_round(&host, partitions.iter().map(|one| one.clone() as Arc<dyn Flushable>).collect());
+        dir.write_back_round(
+            &host,
+            partitions.iter().map(|partition| partition.clone() as Arc<dyn Flushable>).collect(),
+        );
         disk.take_journal()
     };
-    let pieces = |journal: &[DiskOperation]| {
-        let is_piece = |one: &&DiskOperation| matches!(one, DiskOperation::WriteOut { .. });
-        journal.iter().filter(is_piece).count()
+    let chunk_count = |journal: &[DiskOperation]| {
+        let is_chunk = |operation: &&DiskOperation| matches!(operation, DiskOperation::WriteOut { .. });
+        journal.iter().filter(is_chunk).count()
     };
     let journal = write_back();
-    assert_eq!(pieces(&journal), 8, "{journal:?}");
-    assert!(!journal.iter().skip_while(|one| !is_sync(one)).any(|one| !is_sync(one)), "{journal:?}");
-    assert!(partitions.iter().all(|one| one.view.limits().flushed == one.view.limits().end));
+    assert_eq!(chunk_count(&journal), 8, "{journal:?}");
+    assert!(
+        !journal.iter().skip_while(|operation| !is_sync(operation)).any(|operation| !is_sync(operation)),
+        "{journal:?}"
+    );
+    assert!(
+        partitions.iter().all(|partition| partition.view.limits().flushed == partition.view.limits().end)
+    );
     disk.inject_after(1, Fault::Sync(ErrorKind::Other));
     let journal = write_back();
-    assert_eq!((pieces(&journal), journal.iter().any(is_sync)), (1, false), "{journal:?}");
+    assert_eq!((chunk_count(&journal), journal.iter().any(is_sync)), (1, false), "{journal:?}");
     assert!(dir.is_offline());
 }
 
@@ -141,18 +149,18 @@ async fn round_that_becomes_due_during_an_inline_flush_runs_after_it() {
     let dir = directory_on(&disk);
     let partition = partition_in(&dir, &disk, 0, Durability::Flushed);
     // Simulate a waiter that is running a round and has already taken its partitions.
-    assert!(dir.flusher.begin_round());
+    assert!(dir.flusher.try_begin_round());
     assert!(append_one(&host, &partition, &waker));
     tokio::spawn(dir.clone().run_flusher(host.clone()));
     let awaited = loop {
-        if let Some(((), left)) = dir.flusher.round.give_back(()) {
-            break left;
+        if let Some(((), queued)) = dir.flusher.round.release(()) {
+            break queued;
         }
         // The runtime has one thread, so no other task has run in between.
-        assert!(dir.flusher.begin_round());
+        assert!(dir.flusher.try_begin_round());
         tokio::task::yield_now().await;
     };
-    dir.flusher.round.put_back(awaited);
+    dir.flusher.round.requeue(awaited);
     dir.flusher.end_round();
     let flushed = async {
         while partition.view.limits().flushed.offset.0 == 0 {
@@ -171,12 +179,12 @@ async fn single_waiter_flushes_inline_even_on_a_slow_directory() {
     let dir = directory_on(&disk);
     let partition = partition_in(&dir, &disk, 0, Durability::Flushed);
     let slow_ms = DirPressure::SLOW_WRITE_MS;
-    dir.flusher.pressure.note_write(host.mono(), host.mono().plus_ms(slow_ms), Some(true));
+    dir.flusher.pressure.record_write(host.mono(), host.mono().plus_ms(slow_ms), Some(true));
     assert!(append_one(&host, &partition, &waker));
     // The flusher task is not running, so the append can complete only through an inline flush.
     dir.commit(&host).await;
-    let answers = waker.take();
-    assert!(answers.len() == 1 && answers[0].result.is_ok());
+    let completions = waker.take();
+    assert!(completions.len() == 1 && completions[0].result.is_ok());
 }
 
 #[tokio::test]

@@ -24,16 +24,16 @@ use klamm_host::{Host, Pool};
 /// segments directly.
 const JOURNAL_HALF_BYTES: u32 = 16 << 20;
 /// The journal is created only if the free disk space is at least this many times its size.
-const JOURNAL_ROOM_FACTOR: u64 = 16;
+const JOURNAL_FREE_SPACE_FACTOR: u64 = 16;
 /// The delay before checking again whether there is enough space for the journal.
 const JOURNAL_RETRY_MS: u64 = 60_000;
 
 impl DirFlusher {
     /// Requests the creation of a journal, because rounds are covering several partitions.
-    pub(super) fn want_journal<H: Host>(&self, host: &H) {
-        let is_due = host.mono().0 >= self.journal_after_ms.load(Ordering::Relaxed);
-        let may_have_one = is_due && self.may_have_journal.load(Ordering::Relaxed);
-        if may_have_one && !self.wants_journal.swap(true, Ordering::SeqCst) {
+    pub(super) fn request_journal<H: Host>(&self, host: &H) {
+        let is_due = host.mono().0 >= self.journal_retry_at_ms.load(Ordering::Relaxed);
+        let may_create = is_due && self.may_have_journal.load(Ordering::Relaxed);
+        if may_create && !self.is_journal_requested.swap(true, Ordering::SeqCst) {
             self.set_write_back_due(host.mono());
         }
     }
@@ -44,8 +44,8 @@ impl DirFlusher {
     }
 
     fn set_write_back_due(&self, due: MonoMs) {
-        let mut dirty = self.locked();
-        if dirty.write_back_due.is_none_or(|known| due < known) {
+        let mut dirty = self.lock_dirty();
+        if dirty.write_back_due.is_none_or(|current| due < current) {
             dirty.write_back_due = Some(due);
             drop(dirty);
             self.write_back_changed.notify_one();
@@ -53,14 +53,14 @@ impl DirFlusher {
     }
 
     fn take_write_backs(&self) -> Vec<Arc<dyn Flushable>> {
-        let mut dirty = self.locked();
+        let mut dirty = self.lock_dirty();
         dirty.write_back_due = None;
         self.write_back_bytes.store(0, Ordering::Relaxed);
         let mut partitions = std::mem::take(&mut dirty.write_back);
-        partitions.append(&mut dirty.copied);
+        partitions.append(&mut dirty.journaled);
         for partition in &partitions {
-            partition.is_dirty().for_write_back.swap(false, Ordering::SeqCst);
-            partition.is_dirty().copied.store(false, Ordering::SeqCst);
+            partition.dirty_flags().for_write_back.swap(false, Ordering::SeqCst);
+            partition.dirty_flags().journaled.store(false, Ordering::SeqCst);
         }
         partitions
     }
@@ -76,66 +76,68 @@ impl DirState {
         bytes: u64,
         delay_ms: u64,
     ) {
-        let is_new = !partition.is_dirty().for_write_back.swap(true, Ordering::SeqCst);
+        let is_new = !partition.dirty_flags().for_write_back.swap(true, Ordering::SeqCst);
         let total_bytes = self.flusher.write_back_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let is_much = total_bytes > WRITE_BACK_BYTES_MAX;
+        let exceeds_limit = total_bytes > WRITE_BACK_BYTES_MAX;
         if is_new {
-            self.flusher.locked().write_back.push(partition.clone());
+            self.flusher.lock_dirty().write_back.push(partition.clone());
         }
-        if is_much {
-            self.hurry_write_back(host);
+        if exceeds_limit {
+            self.expedite_write_back(host);
         } else if is_new {
             self.flusher.set_write_back_due(host.mono().plus_ms(delay_ms.min(WRITE_BACK_DELAY_MS)));
         }
     }
 
     /// Requeues a partition that could not be flushed for the next write-back.
-    fn write_back_again<H: Host>(&self, host: &H, partition: Arc<dyn Flushable>) {
-        if !partition.is_dirty().for_write_back.swap(true, Ordering::SeqCst) {
-            self.flusher.locked().write_back.push(partition);
+    fn requeue_for_write_back<H: Host>(&self, host: &H, partition: Arc<dyn Flushable>) {
+        if !partition.dirty_flags().for_write_back.swap(true, Ordering::SeqCst) {
+            self.flusher.lock_dirty().write_back.push(partition);
         }
         self.flusher.set_write_back_due(host.mono().plus_ms(WRITE_BACK_DELAY_MS));
     }
 
     /// Lists `partitions` for write-back before their batches are written to the journal.
-    pub(super) fn list_copied<'a, H: Host>(
+    pub(super) fn add_journaled<'a, H: Host>(
         &self,
         host: &H,
         partitions: impl Iterator<Item = &'a Arc<dyn Flushable>>,
     ) {
         {
-            let mut dirty = self.flusher.locked();
-            let is_new = |one: &&Arc<dyn Flushable>| !one.is_dirty().copied.swap(true, Ordering::SeqCst);
-            dirty.copied.extend(partitions.filter(is_new).cloned());
+            let mut dirty = self.flusher.lock_dirty();
+            let is_new = |partition: &&Arc<dyn Flushable>| {
+                !partition.dirty_flags().journaled.swap(true, Ordering::SeqCst)
+            };
+            dirty.journaled.extend(partitions.filter(is_new).cloned());
         }
         self.flusher.set_write_back_due(host.mono().plus_ms(WRITE_BACK_DELAY_MS));
     }
 
-    pub(super) fn hurry_write_back<H: Host>(&self, host: &H) {
+    pub(super) fn expedite_write_back<H: Host>(&self, host: &H) {
         self.flusher.set_write_back_due(host.mono());
     }
 
     pub(super) async fn run_write_backs<H: Host>(self: &Arc<Self>, host: &H) {
-        let mut unemptied = None;
+        let mut uncleared = None;
         while !self.flusher.is_stopped.load(Ordering::SeqCst) {
-            let due = self.flusher.locked().write_back_due;
+            let due = self.flusher.lock_dirty().write_back_due;
             if due.is_none_or(|due| due > host.mono()) {
                 super::changed_or_due(host, &self.flusher.write_back_changed, due).await;
                 continue;
             }
             let dir = self.clone();
-            let host_of_job = host.clone();
-            let full = unemptied.take();
-            unemptied = host.offload(Pool::Flush, move || dir.write_back(&host_of_job, full)).await;
+            let job_host = host.clone();
+            let full = uncleared.take();
+            uncleared = host.offload(Pool::Flush, move || dir.write_back(&job_host, full)).await;
         }
     }
 
     /// Runs one write-back. `uncleared` and the return value are a full journal half that could not be
     /// cleared yet.
-    fn write_back<H: Host>(&self, host: &H, unemptied: Option<FullHalf>) -> Option<FullHalf> {
+    fn write_back<H: Host>(&self, host: &H, uncleared: Option<FullHalf>) -> Option<FullHalf> {
         let journal = self.flusher.journal.get();
         // Switch halves first, so that anything journaled from now on belongs to the next write-back.
-        let full = unemptied.or_else(|| journal.map(CommitJournal::turn));
+        let full = uncleared.or_else(|| journal.map(CommitJournal::switch_half));
         let partitions = self.flusher.take_write_backs();
         self.flusher.is_writing_back.store(true, Ordering::SeqCst);
         let postponed = self.write_back_round(host, partitions);
@@ -145,39 +147,39 @@ impl DirState {
         }
         if !postponed.is_empty() {
             for partition in postponed {
-                self.write_back_again(host, partition);
+                self.requeue_for_write_back(host, partition);
             }
             return full;
         }
         if let (Some(journal), Some(full)) = (journal, full)
-            && let Err(error) = journal.empty(full)
+            && let Err(error) = journal.clear(full)
         {
             self.fail(&error);
         }
-        if journal.is_none() && self.flusher.wants_journal.swap(false, Ordering::SeqCst) {
-            self.make_journal(host);
+        if journal.is_none() && self.flusher.is_journal_requested.swap(false, Ordering::SeqCst) {
+            self.create_journal(host);
         }
         None
     }
 
     /// Creates the commit journal if there is enough disk space. Without it, a commit of many partitions
     /// flushes many files.
-    fn make_journal<H: Host>(&self, host: &H) {
+    fn create_journal<H: Host>(&self, host: &H) {
         let disk = host.disk();
-        let half_bytes = JOURNAL_HALF_BYTES / H::SMALLER_BY;
-        let room_bytes = 2 * u64::from(half_bytes) * JOURNAL_ROOM_FACTOR;
-        let has_room = !disk.available_bytes(&self.path).is_ok_and(|available| available < room_bytes);
-        if has_room {
+        let half_bytes = JOURNAL_HALF_BYTES / H::SCALE_DOWN_FACTOR;
+        let room_bytes = 2 * u64::from(half_bytes) * JOURNAL_FREE_SPACE_FACTOR;
+        let has_space = !disk.available_bytes(&self.path).is_ok_and(|available| available < room_bytes);
+        if has_space {
             match CommitJournal::create(&*disk, &self.path, half_bytes) {
                 Ok(journal) => {
                     let _ = self.flusher.journal.set(journal);
                     return;
                 }
-                Err(error) => self.note(&error),
+                Err(error) => self.record_error(&error),
             }
         }
         tracing::info!(directory = %self.path.display(), room_bytes, "not enough disk space for a commit journal; retrying later");
         let retry = host.mono().plus_ms(JOURNAL_RETRY_MS);
-        self.flusher.journal_after_ms.store(retry.0, Ordering::Relaxed);
+        self.flusher.journal_retry_at_ms.store(retry.0, Ordering::Relaxed);
     }
 }

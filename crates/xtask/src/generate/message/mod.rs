@@ -11,18 +11,18 @@ use std::fmt::Write as _;
 use anyhow::{Context as _, Result};
 
 use super::names;
-use super::schema::{Base, Field, Message, Struct, Versions};
+use super::schema::{BaseType, Field, Message, Struct, Versions};
 
 /// Generates the structs of one message and their impls. A struct whose name is in `clashes` gets `prefix`.
 pub fn code(message: &Message, clashes: &BTreeSet<String>, prefix: &str) -> Result<String> {
     let name = &message.body.name;
     let cx = MessageCode { message, clashes, prefix };
     let mut text = String::new();
-    let mut doc = format!("`{name}`, versions {}, {}.", message.body.versions, flexible_words(message));
+    let mut doc = format!("`{name}`, versions {}, {}.", message.body.versions, describe_flexibility(message));
     if let Some(unstable) = message.unstable {
         write!(doc, " Version {unstable} is unstable.")?;
     }
-    cx.structure(&mut text, &message.body, &doc)?;
+    cx.write_struct(&mut text, &message.body, &doc)?;
     writeln!(
         text,
         "\nmessage!({name}, {}..={});\n",
@@ -35,13 +35,13 @@ pub fn code(message: &Message, clashes: &BTreeSet<String>, prefix: &str) -> Resu
              pub const API_KEY: i16 = {key};\n}}\n\n"
         )?;
     }
-    for part in &message.structs {
+    for structure in &message.structs {
         let mut doc = format!("Part of [`{name}`]");
-        if part.versions != message.body.versions {
-            write!(doc, ", versions {}", part.versions)?;
+        if structure.versions != message.body.versions {
+            write!(doc, ", versions {}", structure.versions)?;
         }
         doc.push('.');
-        cx.structure(&mut text, part, &doc)?;
+        cx.write_struct(&mut text, structure, &doc)?;
     }
     Ok(text)
 }
@@ -49,11 +49,11 @@ pub fn code(message: &Message, clashes: &BTreeSet<String>, prefix: &str) -> Resu
 /// The names of the structs that [`code`] generates.
 pub fn structures(message: &Message, clashes: &BTreeSet<String>, prefix: &str) -> Vec<String> {
     let cx = MessageCode { message, clashes, prefix };
-    let parts = message.structs.iter().map(|part| cx.rust_name(&part.name));
+    let parts = message.structs.iter().map(|structure| cx.rust_name(&structure.name));
     std::iter::once(message.body.name.clone()).chain(parts).collect()
 }
 
-pub fn flexible_words(message: &Message) -> String {
+pub fn describe_flexibility(message: &Message) -> String {
     match message.flexible_from {
         Some(first) if first == message.body.versions.first => "flexible".to_owned(),
         Some(first) => format!("flexible from {first}"),
@@ -68,32 +68,39 @@ struct MessageCode<'a> {
 }
 
 impl MessageCode<'_> {
-    fn structure(&self, text: &mut String, part: &Struct, doc: &str) -> Result<()> {
-        let name = self.rust_name(&part.name);
-        let derives_default = part.fields.iter().all(|field| self.default_value(field).1);
+    fn write_struct(&self, text: &mut String, structure: &Struct, doc: &str) -> Result<()> {
+        let name = self.rust_name(&structure.name);
+        let derives_default = structure.fields.iter().all(|field| self.default_value(field).1);
         let default = if derives_default { ", Default" } else { "" };
         write!(text, "\n/// {doc}\n#[derive(Clone, Debug, PartialEq{default})]\npub struct {name} {{\n")?;
-        for field in &part.fields {
-            let doc = field_doc(field, part.versions);
+        for field in &structure.fields {
+            let doc = field_doc(field, structure.versions);
             let name = names::field(&field.name);
             write!(text, "/// {doc}\npub {name}: {},\n", self.rust_type(field))?;
         }
         text.push_str("}\n");
         if !derives_default {
             write!(text, "\nimpl Default for {name} {{\nfn default() -> Self {{\nSelf {{\n")?;
-            for field in &part.fields {
+            for field in &structure.fields {
                 writeln!(text, "{}: {},", names::field(&field.name), self.default_value(field).0)?;
             }
             text.push_str("}\n}\n}\n");
         }
-        let size_min = self.size_min(part).with_context(|| part.name.clone())?;
+        let size_min = self.size_min(structure).with_context(|| structure.name.clone())?;
         write!(text, "\nimpl Structure for {name} {{\nconst SIZE_MIN: usize = {size_min};\n")?;
-        let read = self.read_body(part)?;
-        self.function(text, part, "read<D: Source>(d: &mut D, ", "Result<Self, DecodeError>", "d", &read)?;
-        let write = self.write_body(part)?;
-        self.function(
+        let read = self.read_body(structure)?;
+        self.write_method(
             text,
-            part,
+            structure,
+            "read<D: Source>(d: &mut D, ",
+            "Result<Self, DecodeError>",
+            "d",
+            &read,
+        )?;
+        let write = self.write_body(structure)?;
+        self.write_method(
+            text,
+            structure,
             "write<S: Sink>(&self, s: &mut S, ",
             "Result<(), EncodeError>",
             "s",
@@ -104,21 +111,21 @@ impl MessageCode<'_> {
     }
 
     /// Writes one method. Parameters that the body does not use get a leading underscore.
-    fn function(
+    fn write_method(
         &self,
         text: &mut String,
-        part: &Struct,
-        head: &str,
+        structure: &Struct,
+        signature: &str,
         result: &str,
-        device: &str,
+        stream_param: &str,
         body: &str,
     ) -> Result<()> {
-        let (_, flexible_line) = self.flexible(part.versions);
+        let (_, flexible_line) = self.flexible(structure.versions);
         let line = if mentions(body, "flexible") { flexible_line.as_str() } else { "" };
         let version = if !line.is_empty() || mentions(body, "version") { "version" } else { "_version" };
-        let head = match mentions(body, device) {
-            true => head.to_owned(),
-            false => head.replace(&format!("{device}: &mut"), &format!("_{device}: &mut")),
+        let head = match mentions(body, stream_param) {
+            true => signature.to_owned(),
+            false => signature.replace(&format!("{stream_param}: &mut"), &format!("_{stream_param}: &mut")),
         };
         write!(text, "\nfn {head}{version}: i16) -> {result} {{\n{line}{body}}}\n")?;
         Ok(())
@@ -130,31 +137,31 @@ impl MessageCode<'_> {
 
     fn rust_type(&self, field: &Field) -> String {
         let base = match &field.base {
-            Base::Uuid => "Uuid".to_owned(),
-            Base::String => "WireStr".to_owned(),
-            Base::Bytes => "Bytes".to_owned(),
-            Base::Records => "Records".to_owned(),
-            Base::Struct(name) => self.rust_name(name),
+            BaseType::Uuid => "Uuid".to_owned(),
+            BaseType::String => "WireStr".to_owned(),
+            BaseType::Bytes => "Bytes".to_owned(),
+            BaseType::Records => "Records".to_owned(),
+            BaseType::Struct(name) => self.rust_name(name),
             scalar => scalar_name(scalar).to_owned(),
         };
-        let whole = if field.is_array { format!("Vec<{base}>") } else { base };
-        if is_option(field) { format!("Option<{whole}>") } else { whole }
+        let full_type = if field.is_array { format!("Vec<{base}>") } else { base };
+        if is_option(field) { format!("Option<{full_type}>") } else { full_type }
     }
 
     /// Returns the expression for the field's default, and whether `derive(Default)` gives the same value.
     fn default_value(&self, field: &Field) -> (String, bool) {
         let empty = match &field.base {
             _ if field.is_array => "Vec::new()".to_owned(),
-            Base::Bool => "false".to_owned(),
-            Base::Uuid => "Uuid::ZERO".to_owned(),
-            Base::String => "WireStr::default()".to_owned(),
-            Base::Bytes => "Bytes::new()".to_owned(),
-            Base::Float64 => "0.0".to_owned(),
-            Base::Struct(name) => format!("{}::default()", self.rust_name(name)),
+            BaseType::Bool => "false".to_owned(),
+            BaseType::Uuid => "Uuid::ZERO".to_owned(),
+            BaseType::String => "WireStr::default()".to_owned(),
+            BaseType::Bytes => "Bytes::new()".to_owned(),
+            BaseType::Float64 => "0.0".to_owned(),
+            BaseType::Struct(name) => format!("{}::default()", self.rust_name(name)),
             _ => "0".to_owned(),
         };
         match field.default.as_deref() {
-            _ if matches!(field.base, Base::Records) => ("None".to_owned(), true),
+            _ if matches!(field.base, BaseType::Records) => ("None".to_owned(), true),
             Some("null") => ("None".to_owned(), true),
             None if is_option(field) => (format!("Some({empty})"), false),
             None => (empty, true),
@@ -183,21 +190,23 @@ impl MessageCode<'_> {
 }
 
 fn is_option(field: &Field) -> bool {
-    field.nullable.is_some() || matches!(field.base, Base::Records)
+    field.nullable.is_some() || matches!(field.base, BaseType::Records)
 }
 
-fn scalar_name(base: &Base) -> &'static str {
+fn scalar_name(base: &BaseType) -> &'static str {
     match base {
-        Base::Bool => "bool",
-        Base::Int8 => "i8",
-        Base::Int16 => "i16",
-        Base::Uint16 => "u16",
-        Base::Int32 => "i32",
-        Base::Uint32 => "u32",
-        Base::Int64 => "i64",
-        Base::Float64 => "f64",
-        Base::Uuid => "uuid",
-        Base::String | Base::Bytes | Base::Records | Base::Struct(_) => unreachable!("not a scalar type"),
+        BaseType::Bool => "bool",
+        BaseType::Int8 => "i8",
+        BaseType::Int16 => "i16",
+        BaseType::Uint16 => "u16",
+        BaseType::Int32 => "i32",
+        BaseType::Uint32 => "u32",
+        BaseType::Int64 => "i64",
+        BaseType::Float64 => "f64",
+        BaseType::Uuid => "uuid",
+        BaseType::String | BaseType::Bytes | BaseType::Records | BaseType::Struct(_) => {
+            unreachable!("not a scalar type")
+        }
     }
 }
 

@@ -5,15 +5,15 @@ use std::fmt::Write as _;
 use anyhow::{Context as _, Result, ensure};
 
 use super::super::names;
-use super::super::schema::{Base, Field, Struct};
+use super::super::schema::{BaseType, Field, Struct};
 use super::condition::condition;
 use super::{MessageCode, is_option, scalar_name};
 
 impl MessageCode<'_> {
     /// The body of `Structure::read`.
-    pub(super) fn read_body(&self, part: &Struct) -> Result<String> {
-        let (flexible, _) = self.flexible(part.versions);
-        let tagged: Vec<&Field> = part.fields.iter().filter(|field| field.tag.is_some()).collect();
+    pub(super) fn read_body(&self, structure: &Struct) -> Result<String> {
+        let (flexible, _) = self.flexible(structure.versions);
+        let tagged: Vec<&Field> = structure.fields.iter().filter(|field| field.tag.is_some()).collect();
         let mut body = String::new();
         let has_tags = flexible != "false";
         let binding = match (has_tags, tagged.is_empty()) {
@@ -22,10 +22,10 @@ impl MessageCode<'_> {
             (false, _) => "Ok(Self {\n",
         };
         body.push_str(binding);
-        for field in &part.fields {
+        for field in &structure.fields {
             let name = names::field(&field.name);
             let default = self.default_value(field).0;
-            let value = match condition(field.versions, part.versions) {
+            let value = match condition(field.versions, structure.versions) {
                 _ if field.tag.is_some() => default,
                 None => self.read_value(field, flexible),
                 Some(condition) => {
@@ -35,7 +35,7 @@ impl MessageCode<'_> {
             writeln!(body, "{name}: {value},")?;
         }
         if !has_tags {
-            ensure!(tagged.is_empty(), "{} has tagged fields but no flexible version", part.name);
+            ensure!(tagged.is_empty(), "{} has tagged fields but no flexible version", structure.name);
             body.push_str("})\n");
             return Ok(body);
         }
@@ -46,12 +46,12 @@ impl MessageCode<'_> {
         } else {
             tags.push_str("d.tagged_fields(|d, tag| {\nmatch tag {\n");
             for field in tagged {
-                let guard = condition(field.versions, part.versions.and(self.flexible_versions()));
+                let guard = condition(field.versions, structure.versions.intersect(self.flexible_versions()));
                 let guard = guard.map(|text| format!(" if {text}")).unwrap_or_default();
                 let tag = field.tag.context("the field has no tag")?;
                 let name = names::field(&field.name);
                 let value = match field.base {
-                    Base::Struct(_) if is_option(field) && !field.is_array => {
+                    BaseType::Struct(_) if is_option(field) && !field.is_array => {
                         "Value::get(d, true, version)?".to_owned()
                     }
                     _ => self.read_value(field, "true"),
@@ -72,7 +72,7 @@ impl MessageCode<'_> {
     fn read_value(&self, field: &Field, flexible: &str) -> String {
         let Some(nullable) = field.nullable else {
             let plain = self.read_call(field, "", flexible);
-            return if matches!(field.base, Base::Records) { format!("Some({plain})") } else { plain };
+            return if matches!(field.base, BaseType::Records) { format!("Some({plain})") } else { plain };
         };
         match condition(nullable, field.versions) {
             None => self.read_call(field, "nullable_", flexible),
@@ -89,11 +89,11 @@ impl MessageCode<'_> {
             return format!("d.{nullable}array({flexible}, version)?");
         }
         match &field.base {
-            Base::String => format!("d.{nullable}string({flexible})?"),
-            Base::Bytes => format!("d.{nullable}bytes({flexible})?"),
-            Base::Records => format!("d.{nullable}records({flexible})?"),
-            Base::Struct(_) if !nullable.is_empty() => "d.nullable_struct(version)?".to_owned(),
-            Base::Struct(name) => format!("{}::read(d, version)?", self.rust_name(name)),
+            BaseType::String => format!("d.{nullable}string({flexible})?"),
+            BaseType::Bytes => format!("d.{nullable}bytes({flexible})?"),
+            BaseType::Records => format!("d.{nullable}records({flexible})?"),
+            BaseType::Struct(_) if !nullable.is_empty() => "d.nullable_struct(version)?".to_owned(),
+            BaseType::Struct(name) => format!("{}::read(d, version)?", self.rust_name(name)),
             scalar => format!("d.{}()?", scalar_name(scalar)),
         }
     }

@@ -3,22 +3,22 @@
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::super::schema::{Base, Struct};
+use super::super::schema::{BaseType, Struct};
 use super::MessageCode;
 
 impl MessageCode<'_> {
     /// The smallest encoded size across all versions of the struct.
-    pub(super) fn size_min(&self, part: &Struct) -> Result<usize> {
-        let sizes =
-            (part.versions.first..=part.versions.last).map(|version| self.struct_size(part, version, 0));
+    pub(super) fn size_min(&self, structure: &Struct) -> Result<usize> {
+        let sizes = (structure.versions.first..=structure.versions.last)
+            .map(|version| self.struct_size(structure, version, 0));
         sizes.collect::<Result<Vec<_>>>()?.into_iter().min().context("the struct has no versions")
     }
 
-    fn struct_size(&self, part: &Struct, version: i16, depth: usize) -> Result<usize> {
-        ensure!(depth < 16, "{} contains itself", part.name);
+    fn struct_size(&self, structure: &Struct, version: i16, depth: usize) -> Result<usize> {
+        ensure!(depth < 16, "{} contains itself", structure.name);
         let is_flexible = self.flexible_versions().contains(version);
         let mut size = usize::from(is_flexible);
-        for field in &part.fields {
+        for field in &structure.fields {
             if field.tag.is_some() || !field.versions.contains(version) {
                 continue;
             }
@@ -31,30 +31,30 @@ impl MessageCode<'_> {
                         4
                     }
                 }
-                Base::Bool | Base::Int8 => 1,
-                Base::Int16 | Base::Uint16 => 2,
-                Base::Int32 | Base::Uint32 => 4,
-                Base::Int64 | Base::Float64 => 8,
-                Base::Uuid => 16,
-                Base::String => {
+                BaseType::Bool | BaseType::Int8 => 1,
+                BaseType::Int16 | BaseType::Uint16 => 2,
+                BaseType::Int32 | BaseType::Uint32 => 4,
+                BaseType::Int64 | BaseType::Float64 => 8,
+                BaseType::Uuid => 16,
+                BaseType::String => {
                     if is_flexible {
                         1
                     } else {
                         2
                     }
                 }
-                Base::Bytes | Base::Records => {
+                BaseType::Bytes | BaseType::Records => {
                     if is_flexible {
                         1
                     } else {
                         4
                     }
                 }
-                Base::Struct(_) if is_null => 1,
-                Base::Struct(name) => {
-                    let part = self.message.structs.iter().find(|part| part.name == *name);
+                BaseType::Struct(_) if is_null => 1,
+                BaseType::Struct(name) => {
+                    let structure = self.message.structs.iter().find(|structure| structure.name == *name);
                     self.struct_size(
-                        part.with_context(|| format!("unknown struct {name}"))?,
+                        structure.with_context(|| format!("unknown struct {name}"))?,
                         version,
                         depth + 1,
                     )?

@@ -5,21 +5,21 @@ use std::fmt::Write as _;
 use anyhow::{Context as _, Result};
 
 use super::super::names;
-use super::super::schema::{Base, Field, Struct};
+use super::super::schema::{BaseType, Field, Struct};
 use super::condition::{condition, negate};
 use super::{MessageCode, is_option, scalar_name};
 
 impl MessageCode<'_> {
     /// The body of `Structure::write`.
-    pub(super) fn write_body(&self, part: &Struct) -> Result<String> {
-        let (flexible, _) = self.flexible(part.versions);
+    pub(super) fn write_body(&self, structure: &Struct) -> Result<String> {
+        let (flexible, _) = self.flexible(structure.versions);
         let mut body = String::new();
-        for field in &part.fields {
-            let condition = condition(field.versions, part.versions);
-            let refusal = self.refusal(field);
+        for field in &structure.fields {
+            let condition = condition(field.versions, structure.versions);
+            let default_check = self.default_check(field);
             if field.tag.is_some() {
                 if let (Some(condition), false) = (condition, field.is_ignorable) {
-                    write!(body, "if {} {{\n{refusal}}}\n", negate(&condition))?;
+                    write!(body, "if {} {{\n{default_check}}}\n", negate(&condition))?;
                 }
                 continue;
             }
@@ -28,11 +28,11 @@ impl MessageCode<'_> {
                 None => body.push_str(&value),
                 Some(condition) if field.is_ignorable => write!(body, "if {condition} {{\n{value}}}\n")?,
                 Some(condition) => {
-                    write!(body, "if {condition} {{\n{value}}} else {{\n{refusal}}}\n")?;
+                    write!(body, "if {condition} {{\n{value}}} else {{\n{default_check}}}\n")?;
                 }
             }
         }
-        let tags = self.write_tags(part)?;
+        let tags = self.write_tags(structure)?;
         match flexible {
             "true" => body.push_str(&tags),
             "false" => {}
@@ -42,8 +42,8 @@ impl MessageCode<'_> {
         Ok(body)
     }
 
-    fn write_tags(&self, part: &Struct) -> Result<String> {
-        let mut tagged: Vec<&Field> = part.fields.iter().filter(|field| field.tag.is_some()).collect();
+    fn write_tags(&self, structure: &Struct) -> Result<String> {
+        let mut tagged: Vec<&Field> = structure.fields.iter().filter(|field| field.tag.is_some()).collect();
         tagged.sort_by_key(|field| field.tag);
         if tagged.is_empty() {
             return Ok("s.tag_count([]);\n".to_owned());
@@ -52,7 +52,7 @@ impl MessageCode<'_> {
         let mut writes = String::new();
         for (index, field) in tagged.iter().enumerate() {
             let is_set = self.is_set(field);
-            let guard = condition(field.versions, part.versions.and(self.flexible_versions()));
+            let guard = condition(field.versions, structure.versions.intersect(self.flexible_versions()));
             present.push(guard.map(|guard| format!("{guard} && {is_set}")).unwrap_or(is_set));
             let tag = field.tag.context("the field has no tag")?;
             let name = names::field(&field.name);
@@ -64,15 +64,15 @@ impl MessageCode<'_> {
     fn write_value(&self, field: &Field, flexible: &str) -> Result<String> {
         let name = names::field(&field.name);
         let Some(nullable) = field.nullable else {
-            let by_option = matches!(field.base, Base::Records) && !field.is_array;
-            let value = if by_option { format!("self.{name}.as_ref()") } else { format!("self.{name}") };
-            return Ok(self.write_call(field, "", flexible, &value, !by_option));
+            let is_optional = matches!(field.base, BaseType::Records) && !field.is_array;
+            let value = if is_optional { format!("self.{name}.as_ref()") } else { format!("self.{name}") };
+            return Ok(self.write_call(field, "", flexible, &value, !is_optional));
         };
         let as_nullable =
             self.write_call(field, "nullable_", flexible, &format!("self.{name}.as_ref()"), false);
         Ok(match condition(nullable, field.versions) {
             None => as_nullable,
-            Some(condition) if matches!(field.base, Base::Records) => {
+            Some(condition) if matches!(field.base, BaseType::Records) => {
                 let plain = self.write_call(field, "", flexible, &format!("self.{name}.as_ref()"), false);
                 format!("if {condition} {{\n{as_nullable}}} else {{\n{plain}}}\n")
             }
@@ -85,26 +85,26 @@ impl MessageCode<'_> {
     }
 
     fn write_call(&self, field: &Field, nullable: &str, flexible: &str, value: &str, borrow: bool) -> String {
-        let by = if borrow { "&" } else { "" };
+        let reference = if borrow { "&" } else { "" };
         if field.is_array {
-            return format!("s.{nullable}array({by}{value}, {flexible}, version)?;\n");
+            return format!("s.{nullable}array({reference}{value}, {flexible}, version)?;\n");
         }
         match &field.base {
-            Base::String if field.name.ends_with("ErrorMessage") || field.name == "StatusDetail" => {
-                format!("s.{nullable}message({by}{value}, {flexible})?;\n")
+            BaseType::String if field.name.ends_with("ErrorMessage") || field.name == "StatusDetail" => {
+                format!("s.{nullable}message({reference}{value}, {flexible})?;\n")
             }
-            Base::String => format!("s.{nullable}string({by}{value}, {flexible})?;\n"),
-            Base::Bytes => format!("s.{nullable}bytes({by}{value}, {flexible})?;\n"),
-            Base::Records => format!("s.{nullable}records({value}, {flexible})?;\n"),
-            Base::Struct(_) if !nullable.is_empty() => format!("s.nullable_struct({value}, version)?;\n"),
-            Base::Struct(_) => format!("{value}.write(s, version)?;\n"),
-            Base::Int32 if field.name == "ThrottleTimeMs" => format!("s.throttle_time_ms({value});\n"),
-            Base::Int16 if field.name.ends_with("ErrorCode") => format!("s.error_code({value});\n"),
+            BaseType::String => format!("s.{nullable}string({reference}{value}, {flexible})?;\n"),
+            BaseType::Bytes => format!("s.{nullable}bytes({reference}{value}, {flexible})?;\n"),
+            BaseType::Records => format!("s.{nullable}records({value}, {flexible})?;\n"),
+            BaseType::Struct(_) if !nullable.is_empty() => format!("s.nullable_struct({value}, version)?;\n"),
+            BaseType::Struct(_) => format!("{value}.write(s, version)?;\n"),
+            BaseType::Int32 if field.name == "ThrottleTimeMs" => format!("s.throttle_time_ms({value});\n"),
+            BaseType::Int16 if field.name.ends_with("ErrorCode") => format!("s.error_code({value});\n"),
             scalar => format!("s.{}({value});\n", scalar_name(scalar)),
         }
     }
 
-    fn refusal(&self, field: &Field) -> String {
+    fn default_check(&self, field: &Field) -> String {
         format!("EncodeError::unless_default({}, {:?}, version)?;\n", self.is_set(field), field.name)
     }
 
@@ -112,11 +112,11 @@ impl MessageCode<'_> {
     fn is_set(&self, field: &Field) -> String {
         let value = format!("self.{}", names::field(&field.name));
         if is_option(field) {
-            let by_default_null =
-                field.default.as_deref() == Some("null") || matches!(field.base, Base::Records);
+            let defaults_to_null =
+                field.default.as_deref() == Some("null") || matches!(field.base, BaseType::Records);
             return match (&field.base, field.is_array) {
-                _ if by_default_null => format!("{value}.is_some()"),
-                (Base::Struct(_), false) => format!("{value} != Some(Default::default())"),
+                _ if defaults_to_null => format!("{value}.is_some()"),
+                (BaseType::Struct(_), false) => format!("{value} != Some(Default::default())"),
                 _ => format!("{value}.as_ref().is_none_or(|all| !all.is_empty())"),
             };
         }
@@ -124,9 +124,9 @@ impl MessageCode<'_> {
             return format!("!{value}.is_empty()");
         }
         match &field.base {
-            Base::Bool if field.default.as_deref() == Some("true") => format!("!{value}"),
-            Base::Bool => value,
-            Base::String | Base::Bytes => format!("!{value}.is_empty()"),
+            BaseType::Bool if field.default.as_deref() == Some("true") => format!("!{value}"),
+            BaseType::Bool => value,
+            BaseType::String | BaseType::Bytes => format!("!{value}.is_empty()"),
             _ => format!("{value} != {}", self.default_value(field).0),
         }
     }

@@ -11,13 +11,13 @@ use klamm_protocol::wire::Request;
 
 use super::ledger::Ledger;
 use crate::peers::connection::Peer;
-use crate::security::Caller;
-use crate::simulation::cluster::{Cluster, NODES, Phase, Presence, name};
+use crate::security::OutboundIdentity;
+use crate::simulation::cluster::{Cluster, NODES, Phase, ProcessStatus, host_name};
 use crate::simulation::fetch_request;
-use crate::simulation::share::{finding, message};
+use crate::simulation::share::{find_coordinator_request, message};
 
 /// How long a client waits for a node that is down, paused or restarting.
-const PATIENCE_MS: u64 = 2_000;
+const OUTAGE_TIMEOUT_MS: u64 = 2_000;
 /// A node that is running without interruption must respond within this time. The wait time in every client
 /// request is less than half of it.
 const HANG_MS: u64 = 16_000;
@@ -52,14 +52,14 @@ struct IdleConnection {
 pub(super) struct Clients {
     pub(super) host: SimHost,
     pub(super) ledger: RefCell<Ledger>,
-    presences: [Rc<Presence>; 3],
+    statuses: [Rc<ProcessStatus>; 3],
     idle: RefCell<Vec<IdleConnection>>,
 }
 
 impl Clients {
     pub(super) fn new(cluster: &mut Cluster) -> Self {
-        let presences = NODES.map(|node| cluster.machine(node).presence.clone());
-        Self { host: cluster.client.clone(), ledger: RefCell::default(), presences, idle: RefCell::default() }
+        let statuses = NODES.map(|node| cluster.machine(node).status.clone());
+        Self { host: cluster.client.clone(), ledger: RefCell::default(), statuses, idle: RefCell::default() }
     }
 
     pub(super) fn below(&self, bound: u64) -> u64 {
@@ -78,54 +78,66 @@ impl Clients {
         self.host.sleep_until(self.host.mono().plus_ms(1 + self.below(ms_max))).await;
     }
 
-    fn presence(&self, node: i32) -> &Presence {
-        &self.presences[node as usize - 1]
+    fn status(&self, node: i32) -> &ProcessStatus {
+        &self.statuses[node as usize - 1]
     }
 
     fn take_connection(&self, node: i32) -> Option<Peer<SimTransport>> {
         let mut idle = self.idle.borrow_mut();
-        idle.retain(|connection| connection.changes == self.presence(connection.node).changes.get());
+        idle.retain(|connection| connection.changes == self.status(connection.node).changes.get());
         let position = idle.iter().position(|connection| connection.node == node)?;
         Some(idle.swap_remove(position).peer)
     }
 
     /// Sends `request` to `node` and returns the response, or `None` if the node is out of service. Panics if
     /// a node that is in service does not respond.
-    pub(super) async fn ask<R: Request>(&self, node: i32, request: &R, version: i16) -> Option<R::Response> {
-        let presence = self.presence(node);
-        let began = self.host.mono();
-        let changes = presence.changes.get();
-        let mut asking = pin!(async {
+    pub(super) async fn send_request<R: Request>(
+        &self,
+        node: i32,
+        request: &R,
+        version: i16,
+    ) -> Option<R::Response> {
+        let status = self.status(node);
+        let start = self.host.mono();
+        let changes = status.changes.get();
+        let mut exchange = pin!(async {
             let peer = match self.take_connection(node) {
                 Some(peer) => peer,
                 None => {
-                    Peer::connect(&self.host, &name(node), 9092, &Caller::plain("client".to_owned())).await?
+                    Peer::connect(
+                        &self.host,
+                        &host_name(node),
+                        9092,
+                        &OutboundIdentity::plain("client".to_owned()),
+                    )
+                    .await?
                 }
             };
-            peer.ask_in_version(request, version).await
+            peer.send_in_version(request, version).await
         });
         loop {
             tokio::select! { biased;
-                result = &mut asking => {
+                result = &mut exchange => {
                     let (peer, response) = result.ok()?;
                     self.idle.borrow_mut().push(IdleConnection { node, changes, peer });
                     return Some(response);
                 }
-                () = self.host.sleep_until(self.host.mono().plus_ms(PATIENCE_MS)) => {}
+                () = self.host.sleep_until(self.host.mono().plus_ms(OUTAGE_TIMEOUT_MS)) => {}
             }
-            if !presence.is_serving() || presence.changes.get() != changes {
+            if !status.is_serving() || status.changes.get() != changes {
                 return None;
             }
-            let waited_ms = self.host.mono().since_ms(began);
-            assert!(waited_ms < HANG_MS, "node {node} has not responded to {:?} since {began:?}", R::API_KEY);
+            let waited_ms = self.host.mono().since_ms(start);
+            assert!(waited_ms < HANG_MS, "node {node} has not responded to {:?} since {start:?}", R::API_KEY);
         }
     }
 
     /// Returns all partitions according to the metadata of `node`.
     pub(super) async fn partitions(&self, node: i32) -> Option<Vec<PartitionState>> {
-        let metadata = self.ask(node, &message!(metadata::MetadataRequest { topics = None }), 12).await?;
+        let metadata =
+            self.send_request(node, &message!(metadata::MetadataRequest { topics = None }), 12).await?;
         let is_listed = metadata.brokers.iter().any(|broker| broker.node_id == node);
-        let is_starting = self.presence(node).phase.get() == Phase::Starting;
+        let is_starting = self.status(node).phase.get() == Phase::Starting;
         assert!(
             is_listed || !is_starting,
             "node {node} responds to clients before it has joined the cluster"
@@ -152,8 +164,12 @@ impl Clients {
     }
 
     pub(super) async fn coordinator(&self, kind: i8, key: &str) -> Option<i32> {
-        let found = self.ask(self.pick(&NODES), &finding(kind, key), 4).await?.coordinators.remove(0);
-        (found.error_code == 0).then_some(found.node_id)
+        let coordinator = self
+            .send_request(self.pick(&NODES), &find_coordinator_request(kind, key), 4)
+            .await?
+            .coordinators
+            .remove(0);
+        (coordinator.error_code == 0).then_some(coordinator.node_id)
     }
 
     /// Fetches with `read_committed` from the leader of exactly the partition's leader epoch. Returns `None`
@@ -161,10 +177,11 @@ impl Clients {
     pub(super) async fn fetch(&self, partition: &PartitionState, offset: i64) -> Option<PartitionData> {
         let mut request = fetch_request(&partition.topic, partition.index, offset, 0);
         request.isolation_level = 1;
-        let wanted = &mut request.topics[0].partitions[0];
-        wanted.current_leader_epoch = partition.leader_epoch;
-        wanted.partition_max_bytes = 4_000;
-        let fetched = self.ask(partition.leader, &request, 12).await?.responses.pop()?.partitions.pop()?;
+        let fetch_partition = &mut request.topics[0].partitions[0];
+        fetch_partition.current_leader_epoch = partition.leader_epoch;
+        fetch_partition.partition_max_bytes = 4_000;
+        let fetched =
+            self.send_request(partition.leader, &request, 12).await?.responses.pop()?.partitions.pop()?;
         (fetched.error_code == 0).then_some(fetched)
     }
 
@@ -178,7 +195,8 @@ impl Clients {
                     current_leader_epoch = partition.leader_epoch
                 ]]
             });
-            let listed = self.ask(partition.leader, &request, 7).await?.topics.pop()?.partitions.pop()?;
+            let listed =
+                self.send_request(partition.leader, &request, 7).await?.topics.pop()?.partitions.pop()?;
             (listed.error_code == 0).then_some(listed.offset)
         };
         Some((list(-2).await?, list(-1).await?))
@@ -191,7 +209,8 @@ impl Clients {
                 message!(offset_fetch::OffsetFetchRequestTopic { name = topic.into(), partition_indexes = vec![0] })
             ])
         });
-        let mut response = self.ask(self.coordinator(GROUP_COORDINATOR, group).await?, &request, 7).await?;
+        let mut response =
+            self.send_request(self.coordinator(GROUP_COORDINATOR, group).await?, &request, 7).await?;
         let fetched = response.topics.pop()?.partitions.pop()?;
         (response.error_code == 0 && fetched.error_code == 0).then_some(fetched.committed_offset)
     }

@@ -5,7 +5,7 @@ use klamm_log::disk;
 
 use super::operator::{Election, Operator};
 use super::plan::LOG_DIRS;
-use crate::simulation::cluster::name;
+use crate::simulation::cluster::host_name;
 
 const STEPS: usize = 24;
 
@@ -14,10 +14,10 @@ pub(super) enum Fault {
     Kill,
     CleanStop,
     PowerCut,
-    PowerCutOfAll,
+    ClusterPowerCut,
     Pause,
-    OneWayCut,
-    TwoWayCut,
+    OneWayDisconnect,
+    TwoWayDisconnect,
     FullDisk,
     FullDirectory,
     FailedFlush,
@@ -33,10 +33,10 @@ impl Fault {
         Self::Kill,
         Self::CleanStop,
         Self::PowerCut,
-        Self::PowerCutOfAll,
+        Self::ClusterPowerCut,
         Self::Pause,
-        Self::OneWayCut,
-        Self::TwoWayCut,
+        Self::OneWayDisconnect,
+        Self::TwoWayDisconnect,
         Self::FullDisk,
         Self::FullDirectory,
         Self::FailedFlush,
@@ -50,10 +50,10 @@ impl Fault {
 
 impl Operator<'_> {
     /// Injects the plan's faults and incidents, mixed with repairs. The cluster is healthy when this returns.
-    pub(super) async fn cause_faults(&mut self) {
+    pub(super) async fn inject_faults(&mut self) {
         for _ in 0..STEPS {
             let ms_max = self.clients.pick(&[100, 4_000, 4_000, 15_000]);
-            self.pass(0, ms_max).await;
+            self.sleep_between(0, ms_max).await;
             match self.clients.below(12) {
                 0 | 1 => {
                     self.log(format_args!("ending all faults"));
@@ -63,15 +63,15 @@ impl Operator<'_> {
                     self.log(format_args!("starting all nodes"));
                     self.cluster.start_all();
                 }
-                5 | 6 => Box::pin(self.cause_incident(self.clients.pick(&self.plan.incidents))).await,
+                5 | 6 => Box::pin(self.run_incident(self.clients.pick(&self.plan.incidents))).await,
                 _ if self.plan.faults.is_empty() => {}
-                _ => self.cause_fault(self.clients.pick(&self.plan.faults)).await,
+                _ => self.inject_fault(self.clients.pick(&self.plan.faults)).await,
             }
         }
         self.settle().await;
     }
 
-    async fn cause_fault(&mut self, fault: Fault) {
+    async fn inject_fault(&mut self, fault: Fault) {
         let mut nodes = self.cluster.nodes.clone();
         let node = nodes.remove(self.clients.below(nodes.len() as u64) as usize);
         let other = self.clients.pick(&nodes);
@@ -81,12 +81,12 @@ impl Operator<'_> {
             Fault::Kill => self.cluster.kill(node),
             Fault::CleanStop => self.cluster.terminate(node),
             Fault::PowerCut => self.cut_power(node),
-            Fault::PowerCutOfAll => {
+            Fault::ClusterPowerCut => {
                 self.cluster.nodes.clone().into_iter().for_each(|node| self.cut_power(node))
             }
             Fault::Pause => self.cluster.set_suspended(node, true),
-            Fault::OneWayCut => self.cluster.world.cut(&name(node), &name(other)),
-            Fault::TwoWayCut => self.cluster.separate(node, other),
+            Fault::OneWayDisconnect => self.cluster.world.cut(&host_name(node), &host_name(other)),
+            Fault::TwoWayDisconnect => self.cluster.disconnect(node, other),
             Fault::FullDisk => disk.set_capacity_bytes(Some(disk.used_bytes())),
             Fault::FullDirectory => self.fill_directory(node, self.clients.pick(&LOG_DIRS)),
             Fault::FailedFlush if self.plan.is_flushed => {
@@ -102,7 +102,7 @@ impl Operator<'_> {
             }
             Fault::DeleteRecords => drop(self.delete_records(0).await),
             Fault::MoveBetweenDirectories | Fault::Reassignment | Fault::PreferredElection => {
-                self.change_a_partition(fault).await;
+                self.alter_random_partition(fault).await;
             }
         }
     }
@@ -112,7 +112,7 @@ impl Operator<'_> {
         disk.set_capacity_bytes_of(dir.as_ref(), Some(disk.used_bytes_of(dir.as_ref())));
     }
 
-    async fn change_a_partition(&mut self, fault: Fault) {
+    async fn alter_random_partition(&mut self, fault: Fault) {
         let partitions = self.partitions().await;
         if partitions.is_empty() {
             return;

@@ -15,7 +15,7 @@ use super::loads::{Load, PLAIN_TOPIC};
 use super::operator::{Election, Operator};
 use super::plan::LOG_DIRS;
 use super::transactions::TRANSACTIONAL_TOPIC;
-use crate::simulation::cluster::{NODES, name};
+use crate::simulation::cluster::{NODES, host_name};
 
 const TRANSACTION_STATE: &str = "__transaction_state";
 /// Enough time for a broker session to expire and for the leader election that follows.
@@ -30,9 +30,9 @@ pub(super) enum Incident {
     UncleanElection,
     TotalOutage,
     FullNode,
-    FollowersCutOff,
+    FollowersDisconnected,
     ShrinkToOneReplica,
-    CoordinatorCutOff,
+    CoordinatorDisconnected,
     CoordinatorDeposed,
 }
 
@@ -45,35 +45,36 @@ impl Incident {
         Self::UncleanElection,
         Self::TotalOutage,
         Self::FullNode,
-        Self::FollowersCutOff,
+        Self::FollowersDisconnected,
         Self::ShrinkToOneReplica,
-        Self::CoordinatorCutOff,
+        Self::CoordinatorDisconnected,
         Self::CoordinatorDeposed,
     ];
 }
 
 impl Operator<'_> {
-    pub(super) async fn cause_incident(&mut self, incident: Incident) {
+    pub(super) async fn run_incident(&mut self, incident: Incident) {
         self.settle().await;
         let partitions = self.partitions().await;
-        let of_topic = |topic: &str| partitions.iter().find(|it| it.topic == topic).cloned();
-        let plain = of_topic(PLAIN_TOPIC).expect("a healthy cluster should describe its topics");
-        let any = if self.clients.one_in(2) { plain.clone() } else { self.clients.pick(&partitions) };
+        let partition_of = |topic: &str| partitions.iter().find(|it| it.topic == topic).cloned();
+        let plain = partition_of(PLAIN_TOPIC).expect("a healthy cluster should describe its topics");
+        let random_partition =
+            if self.clients.one_in(2) { plain.clone() } else { self.clients.pick(&partitions) };
         self.log(format_args!("starting {incident:?} with {partitions:?}"));
         match incident {
             Incident::LostDisk => self.lose_a_disk().await,
-            Incident::LoneLeader => self.leave_leader_alone(&any).await,
-            Incident::LostDiskUnderMinIsr => self.lose_a_disk_under_min_isr(&any).await,
+            Incident::LoneLeader => self.run_leader_without_followers(&random_partition).await,
+            Incident::LostDiskUnderMinIsr => self.lose_a_disk_under_min_isr(&random_partition).await,
             Incident::DivergedLeader => self.let_leader_diverge(&plain).await,
-            Incident::UncleanElection => self.elect_a_laggard(&plain).await,
+            Incident::UncleanElection => self.elect_lagging_replica(&plain).await,
             Incident::TotalOutage => self.stop_everything().await,
             Incident::FullNode => self.fill_a_node(&plain).await,
-            Incident::FollowersCutOff => self.cut_off_followers(&any).await,
-            Incident::ShrinkToOneReplica => self.shrink_to_one_replica(&any).await,
-            Incident::CoordinatorCutOff | Incident::CoordinatorDeposed => {
-                let Some(state) = of_topic(TRANSACTION_STATE) else { return };
-                if incident == Incident::CoordinatorCutOff {
-                    self.cut_off_coordinator(&state).await;
+            Incident::FollowersDisconnected => self.disconnect_followers(&random_partition).await,
+            Incident::ShrinkToOneReplica => self.shrink_to_one_replica(&random_partition).await,
+            Incident::CoordinatorDisconnected | Incident::CoordinatorDeposed => {
+                let Some(state) = partition_of(TRANSACTION_STATE) else { return };
+                if incident == Incident::CoordinatorDisconnected {
+                    self.disconnect_coordinator(&state).await;
                 } else {
                     self.depose_coordinator(&state).await;
                 }
@@ -83,7 +84,7 @@ impl Operator<'_> {
 
     /// Destroys data on a stopped node: replaces all of its disks, replaces one disk, or removes one from
     /// `log.dirs`.
-    fn take_data_from(&mut self, node: i32) {
+    fn destroy_data(&mut self, node: i32) {
         let lost = self.clients.below(2) as usize;
         let kind = self.clients.pick(&["all disks are replaced", "a disk is replaced", "a disk is removed"]);
         self.log(format_args!("{kind} on node {node} ({})", LOG_DIRS[lost]));
@@ -103,25 +104,25 @@ impl Operator<'_> {
     async fn lose_a_disk(&mut self) {
         let node = self.clients.pick(&NODES);
         self.stop(node).await;
-        self.take_data_from(node);
-        self.pass(0, 12_000).await;
+        self.destroy_data(node);
+        self.sleep_between(0, 12_000).await;
         self.settle().await;
     }
 
     async fn stop_followers(&mut self, partition: &PartitionState) {
         for follower in partition.followers() {
             self.stop(follower).await;
-            self.pass(0, 8_000).await;
+            self.sleep_between(0, 8_000).await;
         }
     }
 
     /// A leader without followers accumulates uncommitted records. It is then restarted or its log is moved
     /// to another directory, and finally another replica may take over.
-    async fn leave_leader_alone(&mut self, partition: &PartitionState) {
+    async fn run_leader_without_followers(&mut self, partition: &PartitionState) {
         let leader = partition.leader;
         self.stop_followers(partition).await;
         for _ in 0..=self.clients.below(2) {
-            self.pass(2_000, 20_000).await;
+            self.sleep_between(2_000, 20_000).await;
             if self.clients.one_in(2) {
                 self.move_replica(partition, leader).await;
             } else {
@@ -129,10 +130,10 @@ impl Operator<'_> {
                 self.start(leader).await;
             }
         }
-        self.pass(2_000, 10_000).await;
+        self.sleep_between(2_000, 10_000).await;
         self.stop(leader).await;
         partition.followers().into_iter().for_each(|follower| self.cluster.start(follower));
-        self.pass(2_000, FAILOVER_MS).await;
+        self.sleep_between(2_000, FAILOVER_MS).await;
     }
 
     /// The replicas stop one by one. One of them loses data and is the first to restart.
@@ -146,9 +147,9 @@ impl Operator<'_> {
         self.stop_followers(partition).await;
         self.stop(partition.leader).await;
         let victim = self.clients.pick(&partition.replicas);
-        self.take_data_from(victim);
+        self.destroy_data(victim);
         self.start(victim).await;
-        self.pass(0, FAILOVER_MS).await;
+        self.sleep_between(0, FAILOVER_MS).await;
         self.cluster.start_all();
         if !self.plan.has_elr {
             self.elect_survivors(victim).await;
@@ -159,9 +160,9 @@ impl Operator<'_> {
     /// Elects a leader for each partition whose last in-sync replica was on the lost disk, following the
     /// manual.
     async fn elect_survivors(&mut self, victim: i32) {
-        self.cluster.pass(FAILOVER_MS).await;
+        self.cluster.sleep(FAILOVER_MS).await;
         self.stop_cleanly(victim).await;
-        self.cluster.pass(FAILOVER_MS).await;
+        self.cluster.sleep(FAILOVER_MS).await;
         for partition in self.partitions().await.iter().filter(|it| it.leader < 0) {
             self.elect(Election::Unclean, partition).await;
         }
@@ -172,13 +173,13 @@ impl Operator<'_> {
     async fn let_leader_diverge(&mut self, partition: &PartitionState) {
         let leader = partition.leader;
         for other in self.cluster.nodes.clone().into_iter().filter(|node| *node != leader) {
-            self.cluster.separate(leader, other);
+            self.cluster.disconnect(leader, other);
         }
-        let diverged_at = self.clients.ledger.borrow().log.end();
-        self.pass(14_000, 30_000).await;
+        let diverged_at = self.clients.ledger.borrow().log.end_offset();
+        self.sleep_between(14_000, 30_000).await;
         if self.clients.one_in(2) {
             self.cluster.kill(leader);
-            self.pass(2_000, 6_000).await;
+            self.sleep_between(2_000, 6_000).await;
             self.delete_records(diverged_at).await;
         }
         self.heal();
@@ -189,7 +190,7 @@ impl Operator<'_> {
             disk.cut_power_after(self.clients.below(12));
             let deadline = self.clients.host.mono().plus_ms(1_000);
             while !disk.is_off() && self.clients.host.mono() < deadline {
-                self.cluster.pass(1).await;
+                self.cluster.sleep(1).await;
             }
             self.cut_power(leader);
             // The process may already have exited when its disk lost power.
@@ -201,7 +202,7 @@ impl Operator<'_> {
             for fault in [torn, Fault::Write(ErrorKind::Other), Fault::SetLen(ErrorKind::Other)] {
                 disk.inject_at(&segment.to_string_lossy(), 0, fault);
             }
-            self.pass(20, 200).await;
+            self.sleep_between(20, 200).await;
             self.cluster.kill(leader);
             disk.clear_faults();
         }
@@ -214,7 +215,7 @@ impl Operator<'_> {
                 && path.extension().is_some_and(|extension| extension == "log")
         };
         for _ in 0..FAILOVER_MS {
-            self.cluster.pass(1).await;
+            self.cluster.sleep(1).await;
             for operation in self.cluster.machine(node).disk.take_journal() {
                 if let DiskOperation::SetLen(path, _) = operation
                     && is_segment(&path)
@@ -228,27 +229,29 @@ impl Operator<'_> {
 
     /// A lagging replica is elected while the others are down. The records that it commits from then on must
     /// not be lost.
-    async fn elect_a_laggard(&mut self, partition: &PartitionState) {
-        let laggard = self.clients.pick(&partition.followers());
-        self.stop(laggard).await;
-        let fell_behind_at = self.clients.ledger.borrow().log.end();
-        self.pass(5_000, FAILOVER_MS).await;
+    async fn elect_lagging_replica(&mut self, partition: &PartitionState) {
+        let lagging_node = self.clients.pick(&partition.followers());
+        self.stop(lagging_node).await;
+        let fell_behind_at = self.clients.ledger.borrow().log.end_offset();
+        self.sleep_between(5_000, FAILOVER_MS).await;
         self.delete_records(fell_behind_at).await;
-        self.pass(0, 5_000).await;
-        for node in partition.replicas.iter().filter(|node| **node != laggard) {
+        self.sleep_between(0, 5_000).await;
+        for node in partition.replicas.iter().filter(|node| **node != lagging_node) {
             self.stop(*node).await;
         }
         self.clients.ledger.borrow_mut().log.suspend();
-        self.start(laggard).await;
-        let is_elected = self.wait(FAILOVER_MS, async |this| {
+        self.start(lagging_node).await;
+        let is_elected = self.wait_until(FAILOVER_MS, async |this| {
             this.elect(Election::Unclean, partition).await;
-            this.look_up(PLAIN_TOPIC, 0).await.is_some_and(|now| now.leader == laggard)
+            this.describe_partition(PLAIN_TOPIC, 0)
+                .await
+                .is_some_and(|current| current.leader == lagging_node)
         });
         if !is_elected.await {
             self.settle().await;
         }
         self.clients.ledger.borrow_mut().log.resume();
-        self.pass(0, 5_000).await;
+        self.sleep_between(0, 5_000).await;
     }
 
     /// All nodes die at once. One restarts late, possibly without its data, and the others must serve in the
@@ -261,16 +264,16 @@ impl Operator<'_> {
         }
         let absent = self.clients.pick(&NODES);
         for node in nodes.into_iter().filter(|node| *node != absent) {
-            self.pass(0, 3_000).await;
+            self.sleep_between(0, 3_000).await;
             self.cluster.start(node);
         }
-        self.expect("the surviving replicas are the leaders", async |this| {
+        self.assert_eventually("the surviving replicas are the leaders", async |this| {
             let partitions = this.partitions().await;
             !partitions.is_empty() && partitions.iter().all(|it| it.leader >= 0 && it.leader != absent)
         })
         .await;
         if self.clients.one_in(2) {
-            self.take_data_from(absent);
+            self.destroy_data(absent);
             self.settle().await;
         }
     }
@@ -280,65 +283,67 @@ impl Operator<'_> {
         let node = self.clients.pick(&partition.replicas);
         self.log(format_args!("node {node} runs out of space"));
         LOG_DIRS.iter().for_each(|dir| self.fill_directory(node, dir));
-        self.pass(20_000, 60_000).await;
+        self.sleep_between(20_000, 60_000).await;
         if self.plan.replication_factor > self.plan.min_isr {
             self.expect_progress_of(Load::DurableProducer).await;
         }
     }
 
     /// Followers that cannot reach their leader leave the ISR and must not rejoin it.
-    async fn cut_off_followers(&mut self, partition: &PartitionState) {
+    async fn disconnect_followers(&mut self, partition: &PartitionState) {
         let leader = partition.leader;
         let mut dropped = Vec::new();
         for follower in partition.followers() {
-            self.cluster.separate(leader, follower);
+            self.cluster.disconnect(leader, follower);
         }
         for _ in 0..60 {
-            self.cluster.pass(500).await;
-            let seen = self.partitions_at(leader).await;
-            let now = seen.iter().find(|it| (&it.topic, it.index) == (&partition.topic, partition.index));
-            let Some(now) = now.filter(|now| now.leader == leader) else { return };
+            self.cluster.sleep(500).await;
+            let partitions = self.partitions_at(leader).await;
+            let current =
+                partitions.iter().find(|it| (&it.topic, it.index) == (&partition.topic, partition.index));
+            let Some(current) = current.filter(|current| current.leader == leader) else { return };
             assert!(
-                !now.isr.iter().any(|node| dropped.contains(node)),
-                "a follower rejoined the ISR although it cannot reach the leader: {now:?}"
+                !current.isr.iter().any(|node| dropped.contains(node)),
+                "a follower rejoined the ISR although it cannot reach the leader: {current:?}"
             );
-            dropped = partition.followers().into_iter().filter(|node| !now.isr.contains(node)).collect();
+            dropped = partition.followers().into_iter().filter(|node| !current.isr.contains(node)).collect();
         }
     }
 
     /// Producers are waiting for followers when a reassignment removes those followers.
     async fn shrink_to_one_replica(&mut self, partition: &PartitionState) {
         let slow = self.clients.pick(&partition.followers());
-        self.cluster.world.cut(&name(partition.leader), &name(slow));
-        self.pass(300, 1_000).await;
+        self.cluster.world.cut(&host_name(partition.leader), &host_name(slow));
+        self.sleep_between(300, 1_000).await;
         self.reassign(partition, vec![partition.leader]).await;
-        self.pass(5_000, 25_000).await;
+        self.sleep_between(5_000, 25_000).await;
         self.settle().await;
-        self.expect("the original replicas are restored", async |this| {
+        self.assert_eventually("the original replicas are restored", async |this| {
             this.reassign(partition, partition.replicas.clone()).await;
-            this.cluster.pass(2_000).await;
-            this.look_up(&partition.topic, partition.index)
+            this.cluster.sleep(2_000).await;
+            this.describe_partition(&partition.topic, partition.index)
                 .await
-                .is_some_and(|now| now.replicas == partition.replicas)
+                .is_some_and(|current| current.replicas == partition.replicas)
         })
         .await;
     }
 
     /// The transaction coordinator cannot reach a partition's leader. Its requests to write markers time out,
     /// and it resends them later.
-    async fn cut_off_coordinator(&mut self, state: &PartitionState) {
+    async fn disconnect_coordinator(&mut self, state: &PartitionState) {
         for _ in 0..4 {
-            let coordinator = self.look_up(TRANSACTION_STATE, 0).await.map_or(state.leader, |it| it.leader);
+            let coordinator =
+                self.describe_partition(TRANSACTION_STATE, 0).await.map_or(state.leader, |it| it.leader);
             let index = self.clients.below(2) as i32;
-            let Some(target) = self.look_up(TRANSACTIONAL_TOPIC, index).await else { return };
+            let Some(target) = self.describe_partition(TRANSACTIONAL_TOPIC, index).await else { return };
             if coordinator < 0 || target.leader < 0 || target.leader == coordinator {
                 continue;
             }
             self.log(format_args!("node {coordinator} cannot reach node {}", target.leader));
-            self.cluster.world.cut(&name(coordinator), &name(target.leader));
-            self.pass(7_000, 25_000).await;
+            self.cluster.world.cut(&host_name(coordinator), &host_name(target.leader));
+            self.sleep_between(7_000, 25_000).await;
             self.heal();
-            self.pass(10_000, 25_000).await;
+            self.sleep_between(10_000, 25_000).await;
         }
     }
 
@@ -347,21 +352,21 @@ impl Operator<'_> {
     async fn depose_coordinator(&mut self, state: &PartitionState) {
         let coordinator = state.leader;
         for follower in state.followers() {
-            self.cluster.world.cut(&name(coordinator), &name(follower));
+            self.cluster.world.cut(&host_name(coordinator), &host_name(follower));
         }
-        self.pass(2_000, 10_000).await;
+        self.sleep_between(2_000, 10_000).await;
         for follower in state.followers() {
             self.stop(follower).await;
         }
         self.stop(coordinator).await;
         self.start(coordinator).await;
-        self.pass(0, 3_000).await;
+        self.sleep_between(0, 3_000).await;
         self.heal();
         for other in self.cluster.nodes.clone().into_iter().filter(|node| *node != coordinator) {
-            self.cluster.separate(coordinator, other);
+            self.cluster.disconnect(coordinator, other);
         }
         self.cluster.start_all();
-        self.pass(12_000, 25_000).await;
+        self.sleep_between(12_000, 25_000).await;
         self.heal();
     }
 }

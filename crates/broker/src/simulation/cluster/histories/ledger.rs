@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_protocol::messages::fetch::PartitionData;
-use klamm_protocol::records::{BATCH_HEADER_BYTES, RecordIter, Scanned, scan_batches};
+use klamm_protocol::records::{BATCH_HEADER_BYTES, RecordIter, ScannedEntry, scan_batches};
 use klamm_protocol::wire::Records;
 
 use super::Totals;
 use super::loads::Load;
-use crate::simulation::transactional_client::Level;
+use crate::simulation::transactional_client::TransactionVersion;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
@@ -20,59 +20,59 @@ pub(super) struct Record {
 
 /// Returns the records of a fetch response that a consumer would pass to its application, and the next offset
 /// to fetch.
-pub(super) fn records_of(fetched: &PartitionData) -> (Vec<Record>, Option<i64>) {
+pub(super) fn visible_records(fetched: &PartitionData) -> (Vec<Record>, Option<i64>) {
     let Some(bytes) = fetched.records.as_ref().and_then(Records::as_inline) else {
         return (Vec::new(), None);
     };
     let text = |bytes: Option<&[u8]>| String::from_utf8(bytes.unwrap_or_default().to_vec()).unwrap();
     let mut aborted = fetched.aborted_transactions.clone().unwrap_or_default();
-    let mut aborting = BTreeSet::new();
+    let mut aborted_producers = BTreeSet::new();
     let mut records = Vec::new();
-    let mut next = None;
+    let mut next_offset = None;
     for scanned in scan_batches(bytes) {
-        let Ok(Scanned::Batch(batch)) = scanned else { break };
+        let Ok(ScannedEntry::Batch(batch)) = scanned else { break };
         let header = &batch.header;
-        next = Some(header.next_offset().0);
-        let begun = aborted.extract_if(.., |it| it.first_offset <= header.last_offset().0);
-        aborting.extend(begun.map(|it| it.producer_id));
-        let within = RecordIter::new(header, &batch.bytes[BATCH_HEADER_BYTES..]).map(Result::unwrap);
+        next_offset = Some(header.next_offset().0);
+        let started = aborted.extract_if(.., |it| it.first_offset <= header.last_offset().0);
+        aborted_producers.extend(started.map(|it| it.producer_id));
+        let batch_records = RecordIter::new(header, &batch.bytes[BATCH_HEADER_BYTES..]).map(Result::unwrap);
         if header.attributes.is_control() {
-            aborting.remove(&header.producer_id.0);
-        } else if !aborting.contains(&header.producer_id.0) {
-            records.extend(within.map(|it| Record {
+            aborted_producers.remove(&header.producer_id.0);
+        } else if !aborted_producers.contains(&header.producer_id.0) {
+            records.extend(batch_records.map(|it| Record {
                 offset: it.offset.0,
                 key: text(it.key),
                 value: text(it.value),
             }));
         }
     }
-    (records, next)
+    (records, next_offset)
 }
 
 /// The guarantees for the plain topic: a record that was acknowledged with `acks=all`, or that a consumer has
 /// read, stays at its offset until it is deleted.
 #[derive(Default)]
-pub(super) struct LogPromises {
+pub(super) struct LogGuarantees {
     values: BTreeMap<i64, String>,
     /// The highest offset in any DeleteRecords request.
     deleted_below: i64,
     deletions: u64,
     /// An unclean election starts a new generation and voids the guarantees of the previous one.
-    era: u64,
+    generation: u64,
     /// Whether an unclean election may be in progress.
     is_suspended: bool,
 }
 
-impl LogPromises {
+impl LogGuarantees {
     /// Returns the current generation, or `None` while the guarantees are suspended. A client reads it before
     /// sending a request, and the response counts only if the generation is unchanged.
-    pub(super) fn era(&self) -> Option<u64> {
-        (!self.is_suspended).then_some(self.era)
+    pub(super) fn generation(&self) -> Option<u64> {
+        (!self.is_suspended).then_some(self.generation)
     }
 
     pub(super) fn suspend(&mut self) {
         self.values.clear();
-        self.era += 1;
+        self.generation += 1;
         self.is_suspended = true;
     }
 
@@ -91,7 +91,7 @@ impl LogPromises {
         if deletions_before == self.deletions {
             self.deleted_below = self.deleted_below.min(offset);
         }
-        self.promise(offset, value);
+        self.record_committed(offset, value);
     }
 
     /// Returns the number of DeleteRecords requests so far.
@@ -99,9 +99,9 @@ impl LogPromises {
         self.deletions
     }
 
-    fn promise(&mut self, offset: i64, value: &str) {
-        let promised = self.values.entry(offset).or_insert_with(|| value.to_owned());
-        assert_eq!(promised, value, "two different records were committed at offset {offset}");
+    fn record_committed(&mut self, offset: i64, value: &str) {
+        let committed = self.values.entry(offset).or_insert_with(|| value.to_owned());
+        assert_eq!(committed, value, "two different records were committed at offset {offset}");
     }
 
     /// Checks the response to a fetch from `offset`. Its records are guaranteed from then on.
@@ -112,19 +112,19 @@ impl LogPromises {
             "the log starts at {}, but the record at {first_kept:?} was never deleted",
             fetched.log_start_offset
         );
-        let (records, next) = records_of(fetched);
-        let covered = offset..next.unwrap_or(fetched.high_watermark).max(offset);
-        for (promised, value) in self.values.range(covered) {
-            let is_there = records.iter().any(|record| record.offset == *promised);
-            assert!(is_there, "the committed record {value} is missing at offset {promised}");
+        let (records, next_offset) = visible_records(fetched);
+        let covered = offset..next_offset.unwrap_or(fetched.high_watermark).max(offset);
+        for (committed_offset, value) in self.values.range(covered) {
+            let is_present = records.iter().any(|record| record.offset == *committed_offset);
+            assert!(is_present, "the committed record {value} is missing at offset {committed_offset}");
         }
         for record in records.iter().filter(|record| record.offset >= offset) {
-            self.promise(record.offset, &record.value);
+            self.record_committed(record.offset, &record.value);
         }
     }
 
     /// Returns the offset after the last guaranteed record that has not been deleted.
-    pub(super) fn end(&self) -> i64 {
+    pub(super) fn end_offset(&self) -> i64 {
         self.values.range(self.deleted_below..).next_back().map_or(0, |(offset, _)| offset + 1)
     }
 }
@@ -141,11 +141,11 @@ pub(super) enum Outcome {
 
 #[derive(Default)]
 pub(super) struct Ledger {
-    pub(super) log: LogPromises,
+    pub(super) log: LogGuarantees,
     /// For each key of the compacted topic, the last record that was acknowledged with `acks=all`.
     pub(super) latest_by_key: BTreeMap<String, Record>,
     /// The outcomes of each producer's transactions, indexed by transaction number.
-    pub(super) transactions: BTreeMap<Level, Vec<Outcome>>,
+    pub(super) transactions: BTreeMap<TransactionVersion, Vec<Outcome>>,
     /// The last offset that the group member committed successfully.
     pub(super) committed_offset: Option<i64>,
     /// The number of operations that each load has completed.
@@ -153,7 +153,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn note_progress(&mut self, load: Load) {
+    pub(super) fn record_progress(&mut self, load: Load) {
         *self.progress.entry(load).or_default() += 1;
     }
 
@@ -162,7 +162,8 @@ impl Ledger {
     }
 
     pub(super) fn totals(&self) -> Totals {
-        let transactions = [Level::One, Level::Two].map(|level| self.progress(Load::Transactions(level)));
+        let transactions = [TransactionVersion::V1, TransactionVersion::V2]
+            .map(|level| self.progress(Load::Transactions(level)));
         Totals {
             records: self.progress(Load::DurableProducer) + self.progress(Load::KeyedProducer),
             transactions: transactions.iter().sum(),
@@ -173,16 +174,17 @@ impl Ledger {
 
     /// Checks that compaction has replaced an acknowledged value only with a later value of the same key.
     pub(super) fn check_compacted(&self, records: &[Record]) {
-        for (key, promised) in &self.latest_by_key {
+        for (key, acknowledged) in &self.latest_by_key {
             let latest = records.iter().rfind(|record| record.key == *key);
-            let is_kept = latest.is_some_and(|latest| latest == promised || latest.offset > promised.offset);
-            assert!(is_kept, "{promised:?} was acknowledged, but the key's latest record is {latest:?}");
+            let is_kept =
+                latest.is_some_and(|latest| latest == acknowledged || latest.offset > acknowledged.offset);
+            assert!(is_kept, "{acknowledged:?} was acknowledged, but the key's latest record is {latest:?}");
         }
     }
 
     /// Checks that the stable offset is not before the last committed one. An application that resumed from
     /// such an offset would process records twice.
-    pub(super) fn check_resume_offset(&self, level: Level, offset: i64) {
+    pub(super) fn check_resume_offset(&self, level: TransactionVersion, offset: i64) {
         let outcomes = self.transactions.get(&level).map_or(&[][..], Vec::as_slice);
         let committed = outcomes.iter().rposition(|outcome| *outcome == Outcome::Committed);
         let is_current = committed.is_none_or(|number| offset >= number as i64);
@@ -191,21 +193,26 @@ impl Ledger {
 
     /// Checks what `read_committed` consumers read from the two partitions that every transaction writes to,
     /// and the offset that the transactions committed. Each transaction commits its own number as the offset.
-    pub(super) fn check_transactions(&self, level: Level, partitions: &[Vec<Record>; 2], offset: i64) {
+    pub(super) fn check_transactions(
+        &self,
+        level: TransactionVersion,
+        partitions: &[Vec<Record>; 2],
+        offset: i64,
+    ) {
         let numbers = partitions.each_ref().map(|records| {
-            let own = records.iter().filter(|record| record.key == format!("{level:?}"));
-            own.map(|record| record.value.parse().unwrap()).collect::<Vec<usize>>()
+            let producer_records = records.iter().filter(|record| record.key == format!("{level:?}"));
+            producer_records.map(|record| record.value.parse().unwrap()).collect::<Vec<usize>>()
         });
         let visible = &numbers[0];
         for (number, outcome) in self.transactions.get(&level).into_iter().flatten().enumerate() {
             let counts = numbers.each_ref().map(|numbers| numbers.iter().filter(|it| **it == number).count());
-            let is_right = match outcome {
+            let is_consistent = match outcome {
                 Outcome::Aborted => counts == [0, 0],
                 Outcome::Unknown => counts == [0, 0] || counts == [1, 1],
                 Outcome::Committed => counts == [1, 1],
             };
             assert!(
-                is_right,
+                is_consistent,
                 "transaction {number} of {level:?} is {outcome:?}, but its records were read \
                  {counts:?} times"
             );

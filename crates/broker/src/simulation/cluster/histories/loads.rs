@@ -5,10 +5,10 @@ use klamm_host::sim::WALL_START_MS;
 use klamm_protocol::records::BatchBuilder;
 
 use super::clients::{Clients, GROUP_COORDINATOR, PartitionState};
-use super::ledger::{Record, records_of};
+use super::ledger::{Record, visible_records};
 use crate::simulation::produce_request;
 use crate::simulation::share::message;
-use crate::simulation::transactional_client::Level;
+use crate::simulation::transactional_client::TransactionVersion;
 
 pub(super) const PLAIN_TOPIC: &str = "plain";
 pub(super) const COMPACTED_TOPIC: &str = "compacted";
@@ -21,7 +21,7 @@ pub(super) enum Load {
     /// Writes to the plain topic with `acks=all`.
     DurableProducer,
     /// Writes to the plain topic with `acks=1`, which leaves uncommitted records on isolated leaders.
-    HastyProducer,
+    LeaderAckProducer,
     /// Reads the end of the plain topic, and occasionally rereads older records.
     Consumer,
     /// Lists offsets, as a lag monitor does.
@@ -30,7 +30,7 @@ pub(super) enum Load {
     KeyedProducer,
     /// A member of a consumer group that commits offsets.
     GroupMember,
-    Transactions(Level),
+    Transactions(TransactionVersion),
 }
 
 impl Clients {
@@ -40,7 +40,7 @@ impl Clients {
         loop {
             self.pause(400).await;
             match load {
-                Load::DurableProducer | Load::HastyProducer => self.produce(load, &mut counter).await,
+                Load::DurableProducer | Load::LeaderAckProducer => self.produce(load, &mut counter).await,
                 Load::Consumer => self.consume().await,
                 Load::Monitor => self.monitor().await,
                 Load::KeyedProducer => self.overwrite_keys(&mut counter).await,
@@ -51,15 +51,26 @@ impl Clients {
     }
 
     /// Sends one batch, and returns its base offset if it was acknowledged.
-    async fn send(&self, partition: &PartitionState, acks: i16, key: &str, values: &[String]) -> Option<i64> {
+    async fn send_batch(
+        &self,
+        partition: &PartitionState,
+        acks: i16,
+        key: &str,
+        values: &[String],
+    ) -> Option<i64> {
         let mut builder = BatchBuilder::new();
         for value in values {
             builder.push(WALL_START_MS, Some(key.as_bytes()), Some(value.as_bytes()), &[]);
         }
         let mut request = produce_request(&partition.topic, partition.index, builder.build());
         request.acks = acks;
-        let response =
-            self.ask(partition.leader, &request, 12).await?.responses.pop()?.partition_responses.pop()?;
+        let response = self
+            .send_request(partition.leader, &request, 12)
+            .await?
+            .responses
+            .pop()?
+            .partition_responses
+            .pop()?;
         (response.error_code == 0).then_some(response.base_offset)
     }
 
@@ -70,13 +81,13 @@ impl Clients {
             *counter += 1;
             let size = self.pick(&[1, 1, 1, 2, 6]);
             let values: Vec<_> = (0..size).map(|index| format!("{acks}/{counter}/{index}")).collect();
-            let era = self.ledger.borrow().log.era();
+            let generation = self.ledger.borrow().log.generation();
             let deletions = self.ledger.borrow().log.deletions();
-            let base_offset = self.send(&partition, acks, "", &values).await?;
+            let base_offset = self.send_batch(&partition, acks, "", &values).await?;
             {
                 let mut ledger = self.ledger.borrow_mut();
-                ledger.note_progress(load);
-                if acks == ACKS_ALL && era.is_some() && era == ledger.log.era() {
+                ledger.record_progress(load);
+                if acks == ACKS_ALL && generation.is_some() && generation == ledger.log.generation() {
                     (base_offset..)
                         .zip(&values)
                         .for_each(|(offset, value)| ledger.log.acknowledge(offset, value, deletions));
@@ -87,11 +98,11 @@ impl Clients {
     }
 
     async fn consume(&self) -> Option<()> {
-        let era = self.ledger.borrow().log.era()?;
+        let generation = self.ledger.borrow().log.generation()?;
         let partition = self.locate(PLAIN_TOPIC, 0).await?;
         // ListOffsets may fail after an election, so start from a known position, as a running consumer
         // would.
-        let mut position = (self.ledger.borrow().log.end() - 1).max(0);
+        let mut position = (self.ledger.borrow().log.end_offset() - 1).max(0);
         let mut high_watermark = 0;
         loop {
             let Some(fetched) = self.fetch(&partition, position).await else {
@@ -101,11 +112,11 @@ impl Clients {
             };
             {
                 let mut ledger = self.ledger.borrow_mut();
-                if ledger.log.era() != Some(era) {
+                if ledger.log.generation() != Some(generation) {
                     return None;
                 }
                 ledger.log.check_fetch(position, &fetched);
-                ledger.note_progress(Load::Consumer);
+                ledger.record_progress(Load::Consumer);
             }
             assert!(
                 fetched.high_watermark >= high_watermark,
@@ -114,7 +125,7 @@ impl Clients {
                 fetched.high_watermark
             );
             high_watermark = fetched.high_watermark;
-            position = records_of(&fetched).1.unwrap_or(position);
+            position = visible_records(&fetched).1.unwrap_or(position);
             if self.one_in(20) {
                 position = (position - self.below(300) as i64).max(fetched.log_start_offset);
             }
@@ -124,7 +135,7 @@ impl Clients {
 
     async fn monitor(&self) -> Option<()> {
         self.offsets(&self.locate(PLAIN_TOPIC, 0).await?).await?;
-        self.ledger.borrow_mut().note_progress(Load::Monitor);
+        self.ledger.borrow_mut().record_progress(Load::Monitor);
         self.pause(1_000).await;
         Some(())
     }
@@ -136,11 +147,11 @@ impl Clients {
             let key = format!("key-{}", self.below(5));
             let value = counter.to_string();
             let acks = self.pick(&[ACKS_ALL, ACKS_LEADER]);
-            let offset = self.send(&partition, acks, &key, std::slice::from_ref(&value)).await?;
+            let offset = self.send_batch(&partition, acks, &key, std::slice::from_ref(&value)).await?;
             if acks == ACKS_ALL {
                 let mut ledger = self.ledger.borrow_mut();
                 ledger.latest_by_key.insert(key.clone(), Record { offset, key, value });
-                ledger.note_progress(Load::KeyedProducer);
+                ledger.record_progress(Load::KeyedProducer);
             }
             self.pause(400).await;
         }
@@ -153,7 +164,8 @@ impl Clients {
             subscribed_topic_names = Some(vec![PLAIN_TOPIC.into()]), topic_partitions = Some(Vec::new())
         });
         loop {
-            let response = self.ask(coordinator, &heartbeat, 1).await.filter(|it| it.error_code == 0)?;
+            let response =
+                self.send_request(coordinator, &heartbeat, 1).await.filter(|it| it.error_code == 0)?;
             heartbeat.member_epoch = response.member_epoch;
             heartbeat.topic_partitions = None;
             *counter += 1;
@@ -162,11 +174,11 @@ impl Clients {
                 generation_id_or_member_epoch = response.member_epoch,
                 topics [name = PLAIN_TOPIC.into(), partitions [committed_offset = *counter]]
             });
-            self.ask(coordinator, &request, 9)
+            self.send_request(coordinator, &request, 9)
                 .await
                 .filter(|it| it.topics[0].partitions[0].error_code == 0)?;
             self.ledger.borrow_mut().committed_offset = Some(*counter);
-            self.ledger.borrow_mut().note_progress(Load::GroupMember);
+            self.ledger.borrow_mut().record_progress(Load::GroupMember);
             self.pause(1_500).await;
         }
     }

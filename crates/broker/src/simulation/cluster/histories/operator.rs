@@ -12,7 +12,7 @@ use super::clients::{Clients, PartitionState};
 use super::loads::{COMPACTED_TOPIC, PLAIN_TOPIC};
 use super::plan::{LOG_DIRS, Plan, Topology};
 use super::transactions::TRANSACTIONAL_TOPIC;
-use crate::simulation::cluster::{CALM_MS_MAX, Cluster, NODES, Phase};
+use crate::simulation::cluster::{Cluster, NODES, Phase, RECOVERY_MS_MAX};
 use crate::simulation::share::message;
 
 const POLL_MS: u64 = 200;
@@ -44,50 +44,58 @@ impl<'a> Operator<'a> {
     }
 
     /// Lets the cluster run for a random time between the two bounds.
-    pub(super) async fn pass(&mut self, ms_min: u64, ms_max: u64) {
-        self.cluster.pass(ms_min + self.clients.below(ms_max - ms_min + 1)).await;
+    pub(super) async fn sleep_between(&mut self, ms_min: u64, ms_max: u64) {
+        self.cluster.sleep(ms_min + self.clients.below(ms_max - ms_min + 1)).await;
     }
 
     /// Waits until `condition` holds. Returns false if it does not hold within `ms_max`.
-    pub(super) async fn wait(&mut self, ms_max: u64, mut holds: impl AsyncFnMut(&mut Self) -> bool) -> bool {
-        let began = self.clients.host.mono();
-        while !holds(self).await {
-            if self.clients.host.mono().since_ms(began) > ms_max {
+    pub(super) async fn wait_until(
+        &mut self,
+        ms_max: u64,
+        mut condition: impl AsyncFnMut(&mut Self) -> bool,
+    ) -> bool {
+        let start = self.clients.host.mono();
+        while !condition(self).await {
+            if self.clients.host.mono().since_ms(start) > ms_max {
                 return false;
             }
-            self.cluster.pass(POLL_MS).await;
+            self.cluster.sleep(POLL_MS).await;
         }
         true
     }
 
     /// Waits until `condition` holds. On a timeout, prints the state of the cluster and panics.
-    pub(super) async fn expect(&mut self, what: &str, holds: impl AsyncFnMut(&mut Self) -> bool) {
-        if self.wait(CALM_MS_MAX, holds).await {
+    pub(super) async fn assert_eventually(
+        &mut self,
+        description: &str,
+        condition: impl AsyncFnMut(&mut Self) -> bool,
+    ) {
+        if self.wait_until(RECOVERY_MS_MAX, condition).await {
             return;
         }
         for node in self.cluster.nodes.clone() {
             let machine = self.cluster.machine(node);
             let progress = machine.process.as_ref().map(|process| process.progress.text());
-            println!("node {node}: {:?}, {progress:?}, {}", machine.presence.phase.get(), machine.last_words);
+            println!("node {node}: {:?}, {progress:?}, {}", machine.status.phase.get(), machine.exit_reason);
         }
         self.partitions().await.iter().for_each(|partition| println!("{partition:?}"));
-        panic!("timed out waiting until {what}");
+        panic!("timed out waiting until {description}");
     }
 
     /// Returns a random broker that is in service.
     fn any_broker(&mut self) -> Option<i32> {
         let serving: Vec<_> =
-            NODES.into_iter().filter(|node| self.cluster.machine(*node).presence.is_serving()).collect();
+            NODES.into_iter().filter(|node| self.cluster.machine(*node).status.is_serving()).collect();
         (!serving.is_empty()).then(|| self.clients.pick(&serving))
     }
 
-    pub(super) async fn administer<R: Request>(&mut self, request: &R) -> Option<R::Response> {
+    pub(super) async fn send_admin_request<R: Request>(&mut self, request: &R) -> Option<R::Response> {
         let node = self.any_broker()?;
-        self.cluster.ask(node, request).await
+        self.cluster.send_request(node, request).await
     }
 
     pub(super) async fn partitions_at(&mut self, node: i32) -> Vec<PartitionState> {
-        self.cluster.during(self.clients.partitions(node)).await.unwrap_or_default()
+        self.cluster.drive(self.clients.partitions(node)).await.unwrap_or_default()
     }
 
     /// Returns all partitions according to a random broker, or an empty list if it does not respond or no
@@ -98,7 +106,7 @@ impl<'a> Operator<'a> {
     }
 
     /// Returns the current state of a partition according to a random broker.
-    pub(super) async fn look_up(&mut self, topic: &str, index: i32) -> Option<PartitionState> {
+    pub(super) async fn describe_partition(&mut self, topic: &str, index: i32) -> Option<PartitionState> {
         self.partitions().await.into_iter().find(|it| it.topic == topic && it.index == index)
     }
 
@@ -112,7 +120,7 @@ impl<'a> Operator<'a> {
 
     pub(super) async fn set_up(&mut self) {
         self.cluster.start_all();
-        self.expect("all nodes are synced", async |this| {
+        self.assert_eventually("all nodes are synced", async |this| {
             NODES.into_iter().all(|node| this.cluster.is_synced(node))
         })
         .await;
@@ -120,7 +128,7 @@ impl<'a> Operator<'a> {
             let request = message!(update_features::UpdateFeaturesRequest {
                 feature_updates [feature = "eligible.leader.replicas.version".into(), upgrade_type = 2]
             });
-            assert_eq!(self.administer(&request).await.unwrap().error_code, 0);
+            assert_eq!(self.send_admin_request(&request).await.unwrap().error_code, 0);
         }
         let compaction = [("cleanup.policy", "compact"), ("min.cleanable.dirty.ratio", "0.01")];
         self.create_topic(PLAIN_TOPIC, 1, &[("internal.segment.bytes", "20000")]).await;
@@ -150,7 +158,7 @@ impl<'a> Operator<'a> {
             name: (*name).into(),
             value: Some((*value).into()),
         }));
-        let created = self.administer(&request).await.unwrap().topics.remove(0);
+        let created = self.send_admin_request(&request).await.unwrap().topics.remove(0);
         assert_eq!(created.error_code, 0, "{:?}", created.error_message);
     }
 
@@ -160,16 +168,16 @@ impl<'a> Operator<'a> {
             timeout_ms = 4_000,
             topics [name = partition.topic.clone().into(), partitions [partition_index = partition.index, replicas = Some(replicas)]]
         });
-        self.administer(&request).await;
+        self.send_admin_request(&request).await;
     }
 
     pub(super) async fn elect(&mut self, election: Election, partition: &PartitionState) {
-        let wanted =
+        let target =
             TopicPartitions { topic: partition.topic.clone().into(), partitions: vec![partition.index] };
         let request = message!(elect_leaders::ElectLeadersRequest {
-            election_type = election as i8, topic_partitions = Some(vec![wanted]), timeout_ms = 4_000
+            election_type = election as i8, topic_partitions = Some(vec![target]), timeout_ms = 4_000
         });
-        self.administer(&request).await;
+        self.send_admin_request(&request).await;
     }
 
     /// Moves a replica to a random log directory of its node.
@@ -179,13 +187,13 @@ impl<'a> Operator<'a> {
         let request = message!(alter_replica_log_dirs::AlterReplicaLogDirsRequest {
             dirs [path = path.into(), topics [name = partition.topic.clone().into(), partitions = vec![partition.index]]]
         });
-        self.cluster.ask(node, &request).await;
+        self.cluster.send_request(node, &request).await;
     }
 
     /// Deletes the records of the plain topic below a random offset that is at least `offset_min`.
     pub(super) async fn delete_records(&mut self, offset_min: i64) -> Option<()> {
-        let partition = self.look_up(PLAIN_TOPIC, 0).await.filter(|it| it.leader >= 0)?;
-        let (start, end) = self.cluster.during(self.clients.offsets(&partition)).await?;
+        let partition = self.describe_partition(PLAIN_TOPIC, 0).await.filter(|it| it.leader >= 0)?;
+        let (start, end) = self.cluster.drive(self.clients.offsets(&partition)).await?;
         let lowest = offset_min.clamp(start.min(end), end);
         let offset = lowest + self.clients.below((end - lowest + 1) as u64) as i64;
         self.log(format_args!("deleting the records below {offset}"));
@@ -193,7 +201,7 @@ impl<'a> Operator<'a> {
         let request = message!(delete_records::DeleteRecordsRequest {
             timeout_ms = 1_000, topics [name = PLAIN_TOPIC.into(), partitions [offset = offset]]
         });
-        self.cluster.during(self.clients.ask(partition.leader, &request, 2)).await.map(drop)
+        self.cluster.drive(self.clients.send_request(partition.leader, &request, 2)).await.map(drop)
     }
 
     /// Cuts a node's power. If the plan does not flush, a power cut would lose records, so this only kills
@@ -207,7 +215,7 @@ impl<'a> Operator<'a> {
     pub(super) async fn stop_cleanly(&mut self, node: i32) {
         self.log(format_args!("stopping node {node}"));
         self.cluster.terminate(node);
-        self.wait(40_000, async |this| this.cluster.machine(node).process.is_none()).await;
+        self.wait_until(40_000, async |this| this.cluster.machine(node).process.is_none()).await;
         self.cluster.kill(node);
     }
 
@@ -228,7 +236,7 @@ impl<'a> Operator<'a> {
     pub(super) async fn start(&mut self, node: i32) {
         self.log(format_args!("starting node {node}"));
         self.cluster.start(node);
-        self.wait(15_000, async |this| this.cluster.machine(node).presence.phase.get() == Phase::Serving)
+        self.wait_until(15_000, async |this| this.cluster.machine(node).status.phase.get() == Phase::Serving)
             .await;
     }
 
@@ -246,8 +254,11 @@ impl<'a> Operator<'a> {
 
     async fn is_healthy(&mut self) -> bool {
         for node in NODES {
-            let is_whole = |it: &PartitionState| it.leader >= 0 && it.isr.len() == it.replicas.len();
-            if !self.cluster.is_synced(node) || !self.partitions_at(node).await.iter().all(is_whole) {
+            let is_fully_replicated =
+                |it: &PartitionState| it.leader >= 0 && it.isr.len() == it.replicas.len();
+            if !self.cluster.is_synced(node)
+                || !self.partitions_at(node).await.iter().all(is_fully_replicated)
+            {
                 return false;
             }
         }
@@ -259,12 +270,12 @@ impl<'a> Operator<'a> {
         self.log(format_args!("repairing everything"));
         self.heal();
         for wait_ms in [SETTLE_MS, 0] {
-            self.expect("the cluster is healthy", async |this| {
+            self.assert_eventually("the cluster is healthy", async |this| {
                 this.cluster.start_all();
                 this.is_healthy().await
             })
             .await;
-            self.cluster.pass(wait_ms).await;
+            self.cluster.sleep(wait_ms).await;
         }
         self.log(format_args!("the cluster is healthy"));
     }

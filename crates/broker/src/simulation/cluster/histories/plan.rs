@@ -3,13 +3,13 @@
 //! Each run uses only a few kinds of faults and clients. This makes rare sequences far more likely than an
 //! even mix of all kinds would.
 
-use klamm_log::disk::Draw;
+use klamm_log::disk::SeededRng;
 
 use super::faults::Fault;
 use super::incidents::Incident;
 use super::loads::Load;
-use crate::simulation::cluster::{Cluster, DYNAMIC, STATIC};
-use crate::simulation::transactional_client::Level;
+use crate::simulation::cluster::{Cluster, DYNAMIC_QUORUM, STATIC_QUORUM};
+use crate::simulation::transactional_client::TransactionVersion;
 
 pub(super) const LOG_DIRS: [&str; 2] = ["/a", "/b"];
 
@@ -53,36 +53,36 @@ pub(super) struct Plan {
     pub(super) incidents: Vec<Incident>,
 }
 
-fn pick<T: Copy>(draw: &mut Draw, choices: &[T]) -> T {
-    choices[draw.below(choices.len() as u64) as usize]
+fn pick<T: Copy>(rng: &mut SeededRng, choices: &[T]) -> T {
+    choices[rng.below(choices.len() as u64) as usize]
 }
 
 /// Returns a random subset with about one in `rarity` of `choices`.
-fn sample<T: Copy>(draw: &mut Draw, rarity: u64, choices: &[T]) -> Vec<T> {
-    choices.iter().copied().filter(|_| draw.below(rarity) == 0).collect()
+fn sample<T: Copy>(rng: &mut SeededRng, rarity: u64, choices: &[T]) -> Vec<T> {
+    choices.iter().copied().filter(|_| rng.below(rarity) == 0).collect()
 }
 
 impl Plan {
-    pub(super) fn of(seed: u64) -> Self {
+    pub(super) fn from_seed(seed: u64) -> Self {
         use Topology::{DedicatedController, DynamicQuorum, StaticQuorum};
-        let draw = &mut Draw::new(seed);
-        let mut loads = vec![Load::DurableProducer, Load::HastyProducer, Load::Consumer, Load::Monitor];
+        let rng = &mut SeededRng::new(seed);
+        let mut loads = vec![Load::DurableProducer, Load::LeaderAckProducer, Load::Consumer, Load::Monitor];
         let optional = [
             Load::KeyedProducer,
             Load::GroupMember,
-            Load::Transactions(Level::One),
-            Load::Transactions(Level::Two),
+            Load::Transactions(TransactionVersion::V1),
+            Load::Transactions(TransactionVersion::V2),
         ];
-        loads.extend(sample(draw, 2, &optional));
+        loads.extend(sample(rng, 2, &optional));
         Self {
-            topology: pick(draw, &[StaticQuorum, DynamicQuorum, DedicatedController, DedicatedController]),
-            replication_factor: pick(draw, &[2, 3]),
-            min_isr: pick(draw, &[1, 2, 2]),
-            has_elr: pick(draw, &[true, true, false]),
-            is_flushed: draw.below(6) != 0,
+            topology: pick(rng, &[StaticQuorum, DynamicQuorum, DedicatedController, DedicatedController]),
+            replication_factor: pick(rng, &[2, 3]),
+            min_isr: pick(rng, &[1, 2, 2]),
+            has_elr: pick(rng, &[true, true, false]),
+            is_flushed: rng.below(6) != 0,
             loads,
-            faults: sample(draw, 2, &Fault::ALL),
-            incidents: (0..2).map(|_| pick(draw, &Incident::ALL)).collect(),
+            faults: sample(rng, 2, &Fault::ALL),
+            incidents: (0..2).map(|_| pick(rng, &Incident::ALL)).collect(),
         }
     }
 
@@ -97,8 +97,8 @@ impl Plan {
             format!("transaction.state.log.min.isr={}", self.min_isr),
         ]);
         match self.topology {
-            Topology::StaticQuorum => cluster.settings.push(STATIC.to_owned()),
-            Topology::DynamicQuorum => cluster.settings.push(DYNAMIC.to_owned()),
+            Topology::StaticQuorum => cluster.settings.push(STATIC_QUORUM.to_owned()),
+            Topology::DynamicQuorum => cluster.settings.push(DYNAMIC_QUORUM.to_owned()),
             Topology::DedicatedController => cluster.use_dedicated_controller(),
         }
     }

@@ -10,7 +10,7 @@ use super::ledger::Outcome;
 use super::loads::Load;
 use crate::simulation::produce_request;
 use crate::simulation::share::message;
-use crate::simulation::transactional_client::Level;
+use crate::simulation::transactional_client::TransactionVersion;
 
 pub(super) const TRANSACTIONAL_TOPIC: &str = "transactional";
 const ATTEMPTS_MAX: usize = 40;
@@ -29,17 +29,17 @@ const RETRIABLE: [ErrorCode; 10] = [
 
 /// Returns the transactional id of the producer for this transaction protocol version. Its group has the same
 /// name.
-pub(super) fn id_of(level: Level) -> &'static str {
+pub(super) fn transactional_id_of(level: TransactionVersion) -> &'static str {
     match level {
-        Level::One => "version-1",
-        Level::Two => "version-2",
+        TransactionVersion::V1 => "version-1",
+        TransactionVersion::V2 => "version-2",
     }
 }
 
 /// A producer session, which lasts from one InitProducerId request to the first fatal error.
 pub(super) struct Producer<'a> {
     clients: &'a Clients,
-    level: Level,
+    level: TransactionVersion,
     id: i64,
     epoch: i16,
     sequences: [i32; 2],
@@ -59,36 +59,36 @@ impl Clients {
     }
 
     /// Starts a producer. This also ends any transaction that the previous producer left open.
-    pub(super) async fn init_producer(&self, level: Level) -> Option<Producer<'_>> {
+    pub(super) async fn init_producer(&self, level: TransactionVersion) -> Option<Producer<'_>> {
         let request = message!(init_producer_id::InitProducerIdRequest {
-            transactional_id = Some(id_of(level).into()), transaction_timeout_ms = 60_000
+            transactional_id = Some(transactional_id_of(level).into()), transaction_timeout_ms = 60_000
         });
-        let coordinator = self.coordinator(TRANSACTION_COORDINATOR, id_of(level)).await?;
-        let response = self.ask(coordinator, &request, 4).await.filter(|it| it.error_code == 0)?;
+        let coordinator = self.coordinator(TRANSACTION_COORDINATOR, transactional_id_of(level)).await?;
+        let response = self.send_request(coordinator, &request, 4).await.filter(|it| it.error_code == 0)?;
         let id = response.producer_id;
         let epoch = response.producer_epoch;
         Some(Producer { clients: self, level, id, epoch, sequences: [0, 0] })
     }
 
-    pub(super) async fn run_transactions(&self, level: Level) -> Option<()> {
+    pub(super) async fn run_transactions(&self, level: TransactionVersion) -> Option<()> {
         let mut producer = self.init_producer(level).await?;
         loop {
             producer.run_transaction().await?;
-            self.ledger.borrow_mut().note_progress(Load::Transactions(level));
+            self.ledger.borrow_mut().record_progress(Load::Transactions(level));
         }
     }
 }
 
 impl Producer<'_> {
-    fn version(&self, one: i16, two: i16) -> i16 {
-        if self.level == Level::One { one } else { two }
+    fn version(&self, for_v1: i16, for_v2: i16) -> i16 {
+        if self.level == TransactionVersion::V1 { for_v1 } else { for_v2 }
     }
 
     async fn coordinator(&self) -> Option<i32> {
-        self.clients.coordinator(TRANSACTION_COORDINATOR, id_of(self.level)).await
+        self.clients.coordinator(TRANSACTION_COORDINATOR, transactional_id_of(self.level)).await
     }
 
-    fn note(&self, number: usize, outcome: Outcome) {
+    fn record_outcome(&self, number: usize, outcome: Outcome) {
         let mut ledger = self.clients.ledger.borrow_mut();
         let outcomes = ledger.transactions.entry(self.level).or_default();
         outcomes.truncate(number);
@@ -97,11 +97,13 @@ impl Producer<'_> {
 
     async fn run_transaction(&mut self) -> Option<()> {
         let number = self.clients.ledger.borrow().transactions.get(&self.level).map_or(0, Vec::len);
-        if let Some(offset) = self.clients.committed_offset(id_of(self.level), TRANSACTIONAL_TOPIC).await {
+        if let Some(offset) =
+            self.clients.committed_offset(transactional_id_of(self.level), TRANSACTIONAL_TOPIC).await
+        {
             self.clients.ledger.borrow().check_resume_offset(self.level, offset);
         }
-        self.note(number, Outcome::Aborted);
-        if self.level == Level::One {
+        self.record_outcome(number, Outcome::Aborted);
+        if self.level == TransactionVersion::V1 {
             self.add_partitions_and_group().await?;
         }
         for index in 0..2 {
@@ -112,14 +114,14 @@ impl Producer<'_> {
         if self.clients.one_in(2) {
             return self.end(false, ATTEMPTS_MAX).await;
         }
-        self.note(number, Outcome::Unknown);
+        self.record_outcome(number, Outcome::Unknown);
         // An abort that is acknowledged after a failed commit proves that the commit never took effect.
         let attempts = self.clients.pick(&[1, ATTEMPTS_MAX]);
         if self.end(true, attempts).await.is_some() {
-            self.note(number, Outcome::Committed);
-        } else if self.level == Level::One {
+            self.record_outcome(number, Outcome::Committed);
+        } else if self.level == TransactionVersion::V1 {
             self.end(false, ATTEMPTS_MAX).await?;
-            self.note(number, Outcome::Aborted);
+            self.record_outcome(number, Outcome::Aborted);
         } else {
             return None;
         }
@@ -128,21 +130,22 @@ impl Producer<'_> {
 
     async fn add_partitions_and_group(&self) -> Option<()> {
         let clients = self.clients;
-        let id = id_of(self.level);
+        let id = transactional_id_of(self.level);
         let partitions = message!(add_partitions_to_txn::AddPartitionsToTxnRequest {
             v3_and_below_transactional_id = id.into(), v3_and_below_producer_id = self.id,
             v3_and_below_producer_epoch = self.epoch,
             v3_and_below_topics [name = TRANSACTIONAL_TOPIC.into(), partitions = vec![0, 1]]
         });
         let add_partitions = async || {
-            let response = clients.ask(self.coordinator().await?, &partitions, 3).await?;
+            let response = clients.send_request(self.coordinator().await?, &partitions, 3).await?;
             Some(response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code)
         };
         clients.retry(ATTEMPTS_MAX, add_partitions).await?;
         let group = message!(add_offsets_to_txn::AddOffsetsToTxnRequest {
             transactional_id = id.into(), producer_id = self.id, producer_epoch = self.epoch, group_id = id.into()
         });
-        let add_group = async || Some(clients.ask(self.coordinator().await?, &group, 3).await?.error_code);
+        let add_group =
+            async || Some(clients.send_request(self.coordinator().await?, &group, 3).await?.error_code);
         clients.retry(ATTEMPTS_MAX, add_group).await
     }
 
@@ -156,24 +159,24 @@ impl Producer<'_> {
         let value = number.to_string();
         builder.push(WALL_START_MS, Some(key.as_bytes()), Some(value.as_bytes()), &[]);
         let mut request = produce_request(TRANSACTIONAL_TOPIC, index, builder.build());
-        request.transactional_id = Some(id_of(self.level).into());
+        request.transactional_id = Some(transactional_id_of(self.level).into());
         let attempt = async || {
             let leader = self.clients.locate(TRANSACTIONAL_TOPIC, index).await?.leader;
-            let response = self.clients.ask(leader, &request, self.version(9, 12)).await?;
+            let response = self.clients.send_request(leader, &request, self.version(9, 12)).await?;
             Some(response.responses[0].partition_responses[0].error_code)
         };
         self.clients.retry(ATTEMPTS_MAX, attempt).await
     }
 
     async fn commit_offset(&self, number: usize) -> Option<()> {
-        let id = id_of(self.level);
+        let id = transactional_id_of(self.level);
         let request = message!(txn_offset_commit::TxnOffsetCommitRequest {
             transactional_id = id.into(), group_id = id.into(), producer_id = self.id, producer_epoch = self.epoch,
             topics [name = TRANSACTIONAL_TOPIC.into(), partitions [committed_offset = number as i64]]
         });
         let attempt = async || {
             let coordinator = self.clients.coordinator(GROUP_COORDINATOR, id).await?;
-            let response = self.clients.ask(coordinator, &request, self.version(3, 5)).await?;
+            let response = self.clients.send_request(coordinator, &request, self.version(3, 5)).await?;
             Some(response.topics[0].partitions[0].error_code)
         };
         self.clients.retry(ATTEMPTS_MAX, attempt).await
@@ -181,18 +184,19 @@ impl Producer<'_> {
 
     async fn end(&mut self, is_commit: bool, attempts: usize) -> Option<()> {
         let request = message!(end_txn::EndTxnRequest {
-            transactional_id = id_of(self.level).into(), producer_id = self.id, producer_epoch = self.epoch,
+            transactional_id = transactional_id_of(self.level).into(), producer_id = self.id, producer_epoch = self.epoch,
             committed = is_commit
         });
-        let mut next = None;
+        let mut next_id_and_epoch = None;
         let attempt = async || {
-            let response = self.clients.ask(self.coordinator().await?, &request, self.version(4, 5)).await?;
-            next = Some((response.producer_id, response.producer_epoch));
+            let response =
+                self.clients.send_request(self.coordinator().await?, &request, self.version(4, 5)).await?;
+            next_id_and_epoch = Some((response.producer_id, response.producer_epoch));
             Some(response.error_code)
         };
         self.clients.retry(attempts, attempt).await?;
-        if self.level == Level::Two {
-            (self.id, self.epoch) = next?;
+        if self.level == TransactionVersion::V2 {
+            (self.id, self.epoch) = next_id_and_epoch?;
             self.sequences = [0, 0];
         }
         Some(())

@@ -16,7 +16,7 @@ use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
 use super::{Member, Request, Target};
-use crate::core::consumer::assignor::{Applicant, Assignor, Counts};
+use crate::core::consumer::assignor::{Assignor, MemberSubscription, PartitionCounts};
 use crate::core::consumer::embedded;
 use crate::core::metadata::View;
 use crate::core::timing::Timer;
@@ -28,12 +28,12 @@ const PROTOCOL_TYPE: &str = "consumer";
 pub(super) struct State {
     phase: Phase,
     pub(super) must_rejoin: bool,
-    joined_with: BTreeSet<Arc<str>>,
+    joined_topics: BTreeSet<Arc<str>>,
     /// The generation of the last assignment.
-    synced_in: Option<i32>,
+    synced_generation: Option<i32>,
     /// If this member is the leader, the topics of all members, with the partition counts that it used for
     /// the assignment.
-    pub(super) led: Counts,
+    pub(super) group_topics: PartitionCounts,
 }
 
 #[derive(Default)]
@@ -44,7 +44,7 @@ enum Phase {
     /// The member is joining or syncing. If either step fails, it joins again.
     Joining,
     /// The member has joined. The list holds the group's members if this member must compute the assignment.
-    Joined(Assignor, Vec<Applicant>),
+    Joined(Assignor, Vec<MemberSubscription>),
     Stable,
 }
 
@@ -70,7 +70,10 @@ impl Member {
             Phase::Stable if is_settled && self.is_outdated(view) => {
                 let is_cooperative =
                     self.settings.assignors.iter().all(|it| *it == Assignor::CooperativeSticky);
-                let kept = self.owned.iter().filter(|at| is_cooperative && self.topics.contains(&at.topic));
+                let kept = self
+                    .owned
+                    .iter()
+                    .filter(|topic_partition| is_cooperative && self.topics.contains(&topic_partition.topic));
                 self.target =
                     Some(Target { partitions: kept.cloned().collect_ordered(), is_assignment: false });
                 self.classic.phase = Phase::Preparing;
@@ -79,8 +82,8 @@ impl Member {
             Phase::Joined(..) if is_settled => return self.sync(view),
             _ => {}
         }
-        let is_due =
-            self.generation >= 0 && timer.is_due(self.seen_at.plus_ms(self.settings.heartbeat_interval_ms));
+        let is_due = self.generation >= 0
+            && timer.is_due(self.last_heartbeat_at.plus_ms(self.settings.heartbeat_interval_ms));
         is_due.then(|| {
             Request::Heartbeat(HeartbeatRequest {
                 group_id,
@@ -92,7 +95,7 @@ impl Member {
     }
 
     fn is_outdated(&self, view: &View) -> bool {
-        let State { must_rejoin, joined_with, led, .. } = &self.classic;
+        let State { must_rejoin, joined_topics: joined_with, group_topics: led, .. } = &self.classic;
         *must_rejoin
             || *joined_with != self.topics
             || led.iter().any(|(topic, count)| view.partition_count(topic) != *count)
@@ -101,11 +104,15 @@ impl Member {
     fn join(&mut self) -> Request {
         self.classic.phase = Phase::Joining;
         self.classic.must_rejoin = false;
-        self.classic.joined_with = self.topics.clone();
+        self.classic.joined_topics = self.topics.clone();
         let claims = self.assigned.clone().unwrap_or_default();
-        let generation = self.classic.synced_in.unwrap_or(-1);
-        let subscription =
-            Applicant { topics: self.topics.clone(), claims, generation, ..Applicant::default() };
+        let generation = self.classic.synced_generation.unwrap_or(-1);
+        let subscription = MemberSubscription {
+            topics: self.topics.clone(),
+            claimed_partitions: claims,
+            generation,
+            ..MemberSubscription::default()
+        };
         let settings = &self.settings;
         let protocol = |it: &Assignor| JoinGroupRequestProtocol {
             name: it.name().into(),
@@ -123,36 +130,36 @@ impl Member {
         })
     }
 
-    pub(super) fn handle_joined(&mut self, now: MonoMs, answer: JoinGroupResponse) -> Result<(), Error> {
+    pub(super) fn handle_joined(&mut self, now: MonoMs, response: JoinGroupResponse) -> Result<(), Error> {
         // The coordinator has assigned a member ID, with which the member must join again (KIP-394).
-        if answer.error_code == Code::MemberIdRequired.code()
+        if response.error_code == Code::MemberIdRequired.code()
             && self.member_id.is_empty()
-            && !answer.member_id.is_empty()
+            && !response.member_id.is_empty()
         {
-            self.member_id = answer.member_id;
+            self.member_id = response.member_id;
             return Ok(());
         }
-        self.check(answer.error_code, None)?;
-        let assignor = answer
+        self.check(response.error_code, None)?;
+        let assignor = response
             .protocol_name
             .as_deref()
-            .and_then(Assignor::named)
-            .ok_or_else(|| Error::left_out("the group's assignor"))?;
-        let members = answer.members.into_iter().map(|it| Applicant {
+            .and_then(Assignor::from_name)
+            .ok_or_else(|| Error::missing_from_response("the group's assignor"))?;
+        let members = response.members.into_iter().map(|it| MemberSubscription {
             member_id: it.member_id.to_string(),
             instance_id: it.group_instance_id.as_ref().map(String::from),
             ..embedded::decode_subscription(assignor, it.metadata)
         });
         let members: Vec<_> = members.collect();
-        self.classic.led =
+        self.classic.group_topics =
             members.iter().flat_map(|it| &it.topics).map(|topic| (topic.clone(), 0)).collect_ordered();
         // A static leader that rejoins watches the group's topics, but leaves the assignment unchanged
         // (KIP-814).
         self.classic.phase =
-            Phase::Joined(assignor, if answer.skip_assignment { Vec::new() } else { members });
-        self.member_id = answer.member_id;
-        self.generation = answer.generation_id;
-        self.seen_at = now;
+            Phase::Joined(assignor, if response.skip_assignment { Vec::new() } else { members });
+        self.member_id = response.member_id;
+        self.generation = response.generation_id;
+        self.last_heartbeat_at = now;
         self.classic.must_rejoin = false;
         Ok(())
     }
@@ -162,12 +169,13 @@ impl Member {
         else {
             return None;
         };
-        self.classic.led.iter_mut().for_each(|(topic, count)| *count = view.partition_count(topic));
-        let shares = assignor.assign(&mut members, &self.classic.led);
-        let assignments = members.into_iter().zip(shares).map(|(it, share)| SyncGroupRequestAssignment {
-            member_id: it.member_id.into(),
-            assignment: embedded::encode_assignment(&share),
-        });
+        self.classic.group_topics.iter_mut().for_each(|(topic, count)| *count = view.partition_count(topic));
+        let member_partitions = assignor.assign(&mut members, &self.classic.group_topics);
+        let assignments =
+            members.into_iter().zip(member_partitions).map(|(it, partitions)| SyncGroupRequestAssignment {
+                member_id: it.member_id.into(),
+                assignment: embedded::encode_assignment(&partitions),
+            });
         Some(Request::Sync(SyncGroupRequest {
             group_id: self.group_id(),
             generation_id: self.generation,
@@ -179,19 +187,19 @@ impl Member {
         }))
     }
 
-    pub(super) fn handle_synced(&mut self, now: MonoMs, answer: SyncGroupResponse) -> Result<(), Error> {
-        self.check(answer.error_code, None)?;
-        let mut partitions = embedded::decode_assignment(answer.assignment).ok_or_else(|| {
+    pub(super) fn handle_synced(&mut self, now: MonoMs, response: SyncGroupResponse) -> Result<(), Error> {
+        self.check(response.error_code, None)?;
+        let mut partitions = embedded::decode_assignment(response.assignment).ok_or_else(|| {
             Error::Invalid("the group leader sent an assignment that cannot be decoded".to_owned())
         })?;
-        partitions.retain(|at| self.topics.contains(&at.topic));
+        partitions.retain(|topic_partition| self.topics.contains(&topic_partition.topic));
         // The partitions that this member gives up are only reassigned in the next round, so it must rejoin.
         self.classic.must_rejoin |= !self.owned.is_subset(&partitions);
         self.classic.phase = Phase::Stable;
-        self.classic.synced_in = Some(self.generation);
+        self.classic.synced_generation = Some(self.generation);
         self.assigned = None;
-        self.seen_at = now;
-        self.aim_at(partitions);
+        self.last_heartbeat_at = now;
+        self.set_assignment(partitions);
         Ok(())
     }
 

@@ -16,9 +16,9 @@ use super::{Member, Request};
 use crate::core::metadata::View;
 use crate::core::timing::Timer;
 use crate::error::Error;
-use crate::partition::{of_topic, text};
+use crate::partition::{to_wire_str, topic_partitions};
 
-type ById = BTreeMap<Uuid, BTreeSet<i32>>;
+type PartitionsByTopicId = BTreeMap<Uuid, BTreeSet<i32>>;
 
 #[derive(Default)]
 pub(super) struct State {
@@ -26,7 +26,7 @@ pub(super) struct State {
     pub(super) sent: Option<Heartbeat>,
     pub(super) interval_ms: u64,
     pub(super) has_unknown_ids: bool,
-    assignment: Option<ById>,
+    assignment: Option<PartitionsByTopicId>,
     /// The ID of each assigned topic. These are cached because a deleted topic disappears from the metadata
     /// before it disappears from the assignment.
     ids: BTreeMap<Arc<str>, Uuid>,
@@ -37,44 +37,46 @@ impl Member {
         let group_id = self.group_id();
         let member_id = self.member_id.clone();
         let instance_id = self.settings.instance_id.clone();
-        let bare = Heartbeat { group_id, member_id, instance_id, ..Default::default() };
+        let minimal = Heartbeat { group_id, member_id, instance_id, ..Default::default() };
         if self.is_leaving {
             return Some(Request::Consumer(Heartbeat {
-                member_epoch: if bare.instance_id.is_some() { -2 } else { -1 },
-                ..bare
+                member_epoch: if minimal.instance_id.is_some() { -2 } else { -1 },
+                ..minimal
             }));
         }
-        let whole = self.whole(bare.clone())?;
-        if self.consumer.sent.as_ref() == Some(&whole)
-            && !timer.is_due(self.seen_at.plus_ms(self.consumer.interval_ms))
+        let full = self.full_heartbeat(minimal.clone())?;
+        if self.consumer.sent.as_ref() == Some(&full)
+            && !timer.is_due(self.last_heartbeat_at.plus_ms(self.consumer.interval_ms))
         {
             return None;
         }
-        let request = match self.consumer.sent.replace(whole.clone()) {
+        let request = match self.consumer.sent.replace(full.clone()) {
             Some(sent) if self.generation > 0 => Heartbeat {
-                subscribed_topic_names: whole
+                subscribed_topic_names: full
                     .subscribed_topic_names
                     .filter(|it| Some(it) != sent.subscribed_topic_names.as_ref()),
-                subscribed_topic_regex: whole
+                subscribed_topic_regex: full
                     .subscribed_topic_regex
                     .filter(|it| Some(it) != sent.subscribed_topic_regex.as_ref()),
-                topic_partitions: whole
+                topic_partitions: full
                     .topic_partitions
                     .filter(|it| Some(it) != sent.topic_partitions.as_ref()),
-                ..bare
+                ..minimal
             },
-            _ => whole,
+            _ => full,
         };
         Some(Request::Consumer(Heartbeat { member_epoch: self.generation.max(0), ..request }))
     }
 
-    fn whole(&self, bare: Heartbeat) -> Option<Heartbeat> {
+    fn full_heartbeat(&self, minimal: Heartbeat) -> Option<Heartbeat> {
         let subscription = self.subscription.as_ref()?;
         // The consumer may start reading an assigned partition at any moment, so claim the assignment as well
         // as the partitions that are still owned.
         let mut claimed = self.consumer.assignment.clone().unwrap_or_default();
-        for (id, at) in self.owned.iter().filter_map(|at| Some((self.consumer.ids.get(&at.topic)?, at))) {
-            claimed.entry(*id).or_default().insert(at.partition);
+        for (id, topic_partition) in self.owned.iter().filter_map(|topic_partition| {
+            Some((self.consumer.ids.get(&topic_partition.topic)?, topic_partition))
+        }) {
+            claimed.entry(*id).or_default().insert(topic_partition.partition);
         }
         let claimed = claimed.into_iter().map(|(topic_id, all)| RequestTopicPartitions {
             topic_id,
@@ -83,23 +85,23 @@ impl Member {
         Some(Heartbeat {
             rack_id: self.settings.rack.clone(),
             rebalance_timeout_ms: self.settings.poll_interval_ms_max as i32,
-            subscribed_topic_names: Some(subscription.topics.iter().map(text).collect()),
-            subscribed_topic_regex: Some(text(subscription.pattern.as_ref().map_or("", |it| &it.0))),
+            subscribed_topic_names: Some(subscription.topics.iter().map(to_wire_str).collect()),
+            subscribed_topic_regex: Some(to_wire_str(subscription.pattern.as_ref().map_or("", |it| &it.0))),
             server_assignor: self.settings.remote_assignor.clone(),
             topic_partitions: Some(claimed.collect()),
-            ..bare
+            ..minimal
         })
     }
 
-    pub(super) fn handle_consumer(
+    pub(super) fn handle_consumer_heartbeat(
         &mut self,
-        answer: ConsumerGroupHeartbeatResponse,
+        response: ConsumerGroupHeartbeatResponse,
         view: &View,
     ) -> Result<(), Error> {
-        self.check(answer.error_code, answer.error_message.as_deref())?;
-        self.generation = answer.member_epoch;
-        self.consumer.interval_ms = answer.heartbeat_interval_ms.max(10) as u64;
-        if let Some(assignment) = answer.assignment {
+        self.check(response.error_code, response.error_message.as_deref())?;
+        self.generation = response.member_epoch;
+        self.consumer.interval_ms = response.heartbeat_interval_ms.max(10) as u64;
+        if let Some(assignment) = response.assignment {
             self.consumer.assignment = Some(
                 assignment
                     .topic_partitions
@@ -107,7 +109,7 @@ impl Member {
                     .map(|it| (it.topic_id, it.partitions.into_iter().collect_ordered()))
                     .collect_ordered(),
             );
-            self.resolve(view);
+            self.resolve_assignment(view);
         }
         Ok(())
     }
@@ -116,7 +118,7 @@ impl Member {
     ///
     /// A topic is accepted even if the member's own pattern does not match it. Topics with an unknown ID wait
     /// for metadata.
-    pub(super) fn resolve(&mut self, view: &View) {
+    pub(super) fn resolve_assignment(&mut self, view: &View) {
         let State { assignment: Some(assignment), ids, has_unknown_ids, .. } = &mut self.consumer else {
             return;
         };
@@ -126,11 +128,13 @@ impl Member {
                 .filter(|(_, topic)| assignment.contains_key(&topic.id))
                 .map(|(name, topic)| (name.clone(), topic.id)),
         );
-        let named: Vec<_> =
-            ids.iter().filter_map(|(name, id)| Some(of_topic(name, assignment.get(id)?.clone()))).collect();
+        let named: Vec<_> = ids
+            .iter()
+            .filter_map(|(name, id)| Some(topic_partitions(name, assignment.get(id)?.clone())))
+            .collect();
         *has_unknown_ids = named.len() < assignment.len();
         if !(named.is_empty() && *has_unknown_ids && self.assigned.is_none()) {
-            self.aim_at(named.into_iter().flatten().collect_ordered());
+            self.set_assignment(named.into_iter().flatten().collect_ordered());
         }
     }
 }

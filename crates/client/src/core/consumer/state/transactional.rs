@@ -4,15 +4,15 @@ use klamm_protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
 
-use super::{Core, gone_on};
-use crate::core::consumer::chunk::Mark;
+use super::{Core, partitions_lost_error};
+use crate::core::consumer::chunk::OffsetAndEpoch;
 use crate::core::consumer::positions::Stage;
 use crate::error::Error;
-use crate::partition::{Offsets, by_topic, text};
+use crate::partition::{Offsets, by_topic, to_wire_str};
 
 /// The outcome of a transaction.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Ending<'a> {
+pub(crate) enum TransactionOutcome<'a> {
     /// The transaction committed the offsets that the application passed, or, if `None`, those of all
     /// returned records.
     Committed(Option<&'a Offsets>),
@@ -39,38 +39,41 @@ impl Core {
     /// commit (KIP-447).
     pub(crate) fn transaction_offsets(
         &mut self,
-        named: Option<&Offsets>,
+        explicit: Option<&Offsets>,
     ) -> Result<TxnOffsetCommitRequest, Error> {
-        self.positions().is_held = true;
+        self.positions().is_committing_transaction = true;
         if self.is_rewound {
             return Err(Error::NotAssigned(
                 "the consumer was rewound, so its last records will be delivered again".to_owned(),
             ));
         }
         if self.is_tainted {
-            return Err(gone_on());
+            return Err(partitions_lost_error());
         }
-        let offsets = match named {
-            Some(named) => named.clone(),
-            None => self.fetcher.positions.offsets(|_, cursor| cursor.dirty_from.and(cursor.next)),
+        let offsets = match explicit {
+            Some(explicit) => explicit.clone(),
+            None => self.fetcher.positions.offsets(|_, cursor| cursor.uncommitted_from.and(cursor.next)),
         };
-        if let Some(at) = offsets.keys().find(|at| !self.fetcher.positions.cursors.contains_key(at)) {
-            return Err(Error::NotAssigned(format!("{at} is not assigned to this consumer")));
+        if let Some(topic_partition) = offsets
+            .keys()
+            .find(|topic_partition| !self.fetcher.positions.cursors.contains_key(topic_partition))
+        {
+            return Err(Error::NotAssigned(format!("{topic_partition} is not assigned to this consumer")));
         }
-        let partitions = offsets.iter().map(|(at, it)| {
+        let partitions = offsets.iter().map(|(topic_partition, it)| {
             (
-                at,
+                topic_partition,
                 TxnOffsetCommitRequestPartition {
-                    partition_index: at.partition,
+                    partition_index: topic_partition.partition,
                     committed_offset: it.offset,
                     committed_leader_epoch: it.leader_epoch.unwrap_or(-1),
-                    committed_metadata: Some(text(&it.metadata)),
+                    committed_metadata: Some(to_wire_str(&it.metadata)),
                     ..Default::default()
                 },
             )
         });
         let (member_id, generation_id) =
-            self.member.credentials().unwrap_or((self.member.member_id.clone(), self.member.generation));
+            self.member.commit_identity().unwrap_or((self.member.member_id.clone(), self.member.generation));
         Ok(TxnOffsetCommitRequest {
             group_id: self.group_id()?,
             group_instance_id: self.settings.instance_id.clone().filter(|_| !member_id.is_empty()),
@@ -87,32 +90,35 @@ impl Core {
 
     /// After an abort, the transaction's records are delivered again. If the outcome is unknown, the committed
     /// offsets are fetched again, and a lookup that is already in flight is discarded.
-    pub(crate) fn handle_transaction_ended(&mut self, ending: Ending<'_>) {
+    pub(crate) fn handle_transaction_ended(&mut self, outcome: TransactionOutcome<'_>) {
         let positions = self.positions();
-        for at in positions.cursors.keys().cloned().collect::<Vec<_>>() {
-            let cursor =
-                positions.cursors.get_mut(&at).expect("the partition was just listed from the cursors");
-            match (ending, cursor.dirty_from.take()) {
+        for topic_partition in positions.cursors.keys().cloned().collect::<Vec<_>>() {
+            let cursor = positions
+                .cursors
+                .get_mut(&topic_partition)
+                .expect("the partition was just listed from the cursors");
+            match (outcome, cursor.uncommitted_from.take()) {
                 // Records from the explicit offset on were returned but not committed. A later abort rewinds
                 // to them.
-                (Ending::Committed(Some(named)), began) => {
-                    let committed = named
-                        .get(&at)
-                        .map(|it| Mark { offset: it.offset, epoch: it.leader_epoch.unwrap_or(-1) });
+                (TransactionOutcome::Committed(Some(explicit)), start) => {
+                    let committed = explicit
+                        .get(&topic_partition)
+                        .map(|it| OffsetAndEpoch { offset: it.offset, epoch: it.leader_epoch.unwrap_or(-1) });
                     let next_offset =
                         cursor.next.map_or(i64::MAX, |next| next.offset).min(cursor.records_end);
-                    cursor.dirty_from = committed.or(began).filter(|mark| mark.offset < next_offset);
+                    cursor.uncommitted_from =
+                        committed.or(start).filter(|position| position.offset < next_offset);
                 }
-                (Ending::Aborted, Some(began)) => positions.start(&at, began),
-                (Ending::Unknown, began) => {
-                    cursor.floor = began.or(cursor.next).or(cursor.floor);
-                    positions.restart(&at, Stage::Committed, None);
+                (TransactionOutcome::Aborted, Some(start)) => positions.start(&topic_partition, start),
+                (TransactionOutcome::Unknown, start) => {
+                    cursor.committed_lower_bound = start.or(cursor.next).or(cursor.committed_lower_bound);
+                    positions.restart(&topic_partition, Stage::Committed, None);
                 }
                 _ => {}
             }
         }
-        positions.is_held = false;
+        positions.is_committing_transaction = false;
         self.is_tainted = false;
-        self.is_rewound = !matches!(ending, Ending::Committed(_));
+        self.is_rewound = !matches!(outcome, TransactionOutcome::Committed(_));
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 
-use super::{Refusal, Sender};
+use super::{AppendError, Sender};
 use crate::core::producer::receipt::Delivery;
 use crate::core::promise::Promise;
 use crate::core::timing::Timer;
@@ -48,15 +48,15 @@ pub(super) struct WaitQueues {
 
 struct WaitQueue {
     /// The records by sequence of arrival.
-    records: BTreeMap<u64, Waiting>,
+    records: BTreeMap<u64, WaitingRecord>,
     /// Why the last attempt failed.
-    refusal: Refusal,
+    reason: AppendError,
     /// The view count and the freed-buffer count before that attempt. The next attempt is made when the
     /// relevant count has changed.
     tried_at: Option<(u64, u64)>,
 }
 
-struct Waiting {
+struct WaitingRecord {
     partition: Option<i32>,
     timestamp_ms: i64,
     key: Option<Vec<u8>>,
@@ -73,18 +73,18 @@ struct Waiting {
 impl WaitQueues {
     /// Returns the reason why a queue is blocked, if it has waiting records.
     #[inline]
-    pub(super) fn refusal(&self, key: QueueKey) -> Option<&Refusal> {
-        self.queues.get(&key).map(|queue| &queue.refusal)
+    pub(super) fn blocked_by(&self, key: QueueKey) -> Option<&AppendError> {
+        self.queues.get(&key).map(|queue| &queue.reason)
     }
 
     pub(super) fn lacks_memory(&self) -> bool {
-        self.queues.values().any(|queue| queue.refusal == Refusal::NoMemory)
+        self.queues.values().any(|queue| queue.reason == AppendError::NoMemory)
     }
 
-    fn insert(&mut self, key: QueueKey, refusal: Refusal, number: u64, record: Waiting) {
+    fn insert(&mut self, key: QueueKey, reason: AppendError, number: u64, record: WaitingRecord) {
         let queue = self.queues.entry(key).or_insert_with(|| WaitQueue {
             records: BTreeMap::new(),
-            refusal,
+            reason,
             tried_at: None,
         });
         queue.records.insert(number, record);
@@ -96,15 +96,18 @@ impl Sender {
     pub(crate) fn wait(
         &mut self,
         record: &EncodedRecord<'_>,
-        refusal: Refusal,
+        reason: AppendError,
         now: MonoMs,
     ) -> (WaitId, Admission) {
-        assert!(!matches!(refusal, Refusal::Final(_)), "a record waits only for something that can change");
+        assert!(
+            !matches!(reason, AppendError::Permanent(_)),
+            "a record waits only for something that can change"
+        );
         let id = WaitId { topic_index: self.topic_indexes[record.topic], number: self.waiting.next_number };
         self.waiting.next_number += 1;
         let admission = Admission::default();
         let headers = record.headers.iter().map(|(name, value)| (name.to_vec(), value.map(<[u8]>::to_vec)));
-        let waiting = Waiting {
+        let waiting = WaitingRecord {
             partition: record.partition,
             timestamp_ms: record.timestamp_ms,
             key: record.key.map(<[u8]>::to_vec),
@@ -115,26 +118,29 @@ impl Sender {
             admission: admission.clone(),
             is_detached: false,
         };
-        let is_behind_topic = self.waiting.refusal((id.topic_index, None)).is_some();
+        let is_topic_blocked = self.waiting.blocked_by((id.topic_index, None)).is_some();
         let key =
-            (id.topic_index, self.missing_partition(id.topic_index, &refusal).filter(|_| !is_behind_topic));
-        self.needs_poll |= self.waiting.refusal(key).is_none();
-        self.waiting.insert(key, refusal, id.number, waiting);
+            (id.topic_index, self.missing_partition(id.topic_index, &reason).filter(|_| !is_topic_blocked));
+        self.needs_poll |= self.waiting.blocked_by(key).is_none();
+        self.waiting.insert(key, reason, id.number, waiting);
         (id, admission)
     }
 
     /// Returns the partition whose metadata is missing, if the topic itself is known.
-    fn missing_partition(&self, topic_index: usize, refusal: &Refusal) -> Option<i32> {
-        match refusal {
-            Refusal::NoMetadata(at) if self.topics[topic_index].count > 0 => Some(at.partition),
+    fn missing_partition(&self, topic_index: usize, reason: &AppendError) -> Option<i32> {
+        match reason {
+            AppendError::NoMetadata(topic_partition) if self.topics[topic_index].partition_count > 0 => {
+                Some(topic_partition.partition)
+            }
             _ => None,
         }
     }
 
     /// Makes a waiting record independent of its caller.
     pub(crate) fn detach(&mut self, id: WaitId) {
-        let mut of_topic = self.waiting.queues.range_mut((id.topic_index, None)..(id.topic_index + 1, None));
-        if let Some(record) = of_topic.find_map(|(_, queue)| queue.records.get_mut(&id.number)) {
+        let mut topic_queues =
+            self.waiting.queues.range_mut((id.topic_index, None)..(id.topic_index + 1, None));
+        if let Some(record) = topic_queues.find_map(|(_, queue)| queue.records.get_mut(&id.number)) {
             record.is_detached = true;
         }
     }
@@ -144,19 +150,24 @@ impl Sender {
         self.waiting.queues.values().map(|queue| queue.records.len()).sum()
     }
 
-    fn settle_waiting(&mut self, topic_index: usize, record: Waiting, result: Result<Delivery, Error>) {
+    fn settle_waiting(&mut self, topic_index: usize, record: WaitingRecord, result: Result<Delivery, Error>) {
         if let Some(error) = result.as_ref().err().filter(|_| record.is_detached) {
             let topic = self.topics[topic_index].name.clone();
-            self.untold.add(TopicPartition { topic, partition: record.partition.unwrap_or(-1) }, error, 1);
+            self.unreported.add(
+                TopicPartition { topic, partition: record.partition.unwrap_or(-1) },
+                error,
+                1,
+            );
         }
-        record.admission.keep(result);
+        record.admission.fulfill(result);
     }
 
     /// Removes a record whose caller has stopped waiting. Does nothing if the record has left its queue or is detached.
     pub(crate) fn withdraw(&mut self, id: WaitId) {
-        let mut of_topic = self.waiting.queues.range_mut((id.topic_index, None)..(id.topic_index + 1, None));
+        let mut topic_queues =
+            self.waiting.queues.range_mut((id.topic_index, None)..(id.topic_index + 1, None));
         let Some((key, queue)) =
-            of_topic.find(|(_, queue)| queue.records.get(&id.number).is_some_and(|it| !it.is_detached))
+            topic_queues.find(|(_, queue)| queue.records.get(&id.number).is_some_and(|it| !it.is_detached))
         else {
             return;
         };
@@ -170,7 +181,7 @@ impl Sender {
             .remove(&id.number)
             .expect("the record was just found in this queue")
             .admission
-            .keep(Err(Error::Closed));
+            .fulfill(Err(Error::Closed));
         if queue.records.is_empty() {
             let key = *key;
             self.waiting.queues.remove(&key);
@@ -193,23 +204,21 @@ impl Sender {
         let mut heads: BTreeSet<(u64, QueueKey)> = first_numbers.collect_ordered();
         // Memory goes to the oldest record that waits for it, so small records cannot starve a large one.
         let mut is_memory_full = false;
-        while let Some((number, key @ (topic_index, own_partition))) = heads.pop_first() {
+        while let Some((number, key @ (topic_index, queue_partition))) = heads.pop_first() {
             let mut queue = self.waiting.queues.remove(&key).expect("every head belongs to a queue");
             let result = self.admit_first(timer, topic_index, &mut queue, is_memory_full);
             let missing =
-                self.missing_partition(topic_index, &queue.refusal).filter(|_| own_partition.is_none());
+                self.missing_partition(topic_index, &queue.reason).filter(|_| queue_partition.is_none());
             if result.is_some() || missing.is_some() {
                 let record = queue.records.remove(&number).expect("the head is the queue's first record");
                 match result {
                     Some(result) => self.settle_waiting(topic_index, record, result),
-                    None => {
-                        self.waiting.insert((topic_index, missing), queue.refusal.clone(), number, record)
-                    }
+                    None => self.waiting.insert((topic_index, missing), queue.reason.clone(), number, record),
                 }
                 queue.tried_at = None;
                 heads.extend(queue.records.first_key_value().map(|(next, _)| (*next, key)));
             } else {
-                is_memory_full |= queue.refusal == Refusal::NoMemory;
+                is_memory_full |= queue.reason == AppendError::NoMemory;
             }
             if !queue.records.is_empty() {
                 self.waiting.queues.insert(key, queue);
@@ -227,46 +236,56 @@ impl Sender {
     ) -> Option<Result<Delivery, Error>> {
         let (_, first) = queue.records.first_key_value().expect("no queue is empty");
         let counts = (self.waiting.view_count, self.memory.freed_count());
-        let has_changed = match (&queue.refusal, queue.tried_at) {
-            (Refusal::NoMemory, _) if is_memory_full => false,
+        let has_changed = match (&queue.reason, queue.tried_at) {
+            (AppendError::NoMemory, _) if is_memory_full => false,
             (_, None) => true,
-            (Refusal::NoMemory, Some(before)) => before.1 != counts.1,
+            (AppendError::NoMemory, Some(before)) => before.1 != counts.1,
             (_, Some(before)) => before.0 != counts.0,
         };
         if has_changed {
             queue.tried_at = Some(counts);
             match self.append_waiting(topic_index, first, timer.now) {
                 Ok(delivery) => return Some(Ok(delivery)),
-                Err(Refusal::Final(error)) => return Some(Err(error)),
-                Err(Refusal::NoMetadata(at))
-                    if self.view.is_hopeless(&at.topic, counts.0 - first.first_view_count, timer.now) =>
+                Err(AppendError::Permanent(error)) => return Some(Err(error)),
+                Err(AppendError::NoMetadata(topic_partition))
+                    if self.view.should_stop_waiting(
+                        &topic_partition.topic,
+                        counts.0 - first.first_view_count,
+                        timer.now,
+                    ) =>
                 {
-                    return Some(Err(self.view.obstacle(&at)));
+                    return Some(Err(self.view.missing_leader_error(&topic_partition)));
                 }
-                Err(refusal) => queue.refusal = refusal,
+                Err(reason) => queue.reason = reason,
             }
         }
         timer.is_due(first.deadline).then(|| {
-            let last = self.explain(queue.refusal.clone());
+            let last = self.to_error(queue.reason.clone());
             Err(Error::timed_out("max.block.ms", self.settings.block_ms_max, Some(last)))
         })
     }
 
-    fn append_waiting(&mut self, topic_index: usize, it: &Waiting, now: MonoMs) -> Result<Delivery, Refusal> {
+    fn append_waiting(
+        &mut self,
+        topic_index: usize,
+        waiting: &WaitingRecord,
+        now: MonoMs,
+    ) -> Result<Delivery, AppendError> {
         let topic = self.topics[topic_index].name.clone();
         let headers: Vec<Header<'_>> =
-            it.headers.iter().map(|(name, value)| (&name[..], value.as_deref())).collect();
+            waiting.headers.iter().map(|(name, value)| (&name[..], value.as_deref())).collect();
         let record = EncodedRecord {
             topic: &topic,
-            partition: it.partition,
-            timestamp_ms: it.timestamp_ms,
-            key: it.key.as_deref(),
-            value: it.value.as_deref(),
+            partition: waiting.partition,
+            timestamp_ms: waiting.timestamp_ms,
+            key: waiting.key.as_deref(),
+            value: waiting.value.as_deref(),
             headers: &headers,
         };
         // The user's partitioner runs before any state changes, so its panic costs only this record.
-        catch_unwind(AssertUnwindSafe(|| self.append_in_turn(&record, || now, true)))
-            .unwrap_or_else(|_| Err(Refusal::Final(Error::Invalid("the partitioner panicked".to_owned()))))
+        catch_unwind(AssertUnwindSafe(|| self.append_in_order(&record, || now, true))).unwrap_or_else(|_| {
+            Err(AppendError::Permanent(Error::Invalid("the partitioner panicked".to_owned())))
+        })
     }
 
     /// Fails every waiting record.

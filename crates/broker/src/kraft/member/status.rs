@@ -1,0 +1,67 @@
+//! The replication progress of the metadata log, as the leader reports it in DescribeQuorum.
+
+use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
+use klamm_protocol::time::{MonoMs, WallMs};
+use klamm_quorum::member::ReplicaKey;
+
+use super::MemberTask;
+use klamm_host::Host;
+
+/// The leader's view of the quorum.
+pub(crate) struct QuorumStatus {
+    pub(crate) leader: NodeId,
+    pub(crate) epoch: LeaderEpoch,
+    pub(crate) high_watermark: Option<Offset>,
+    pub(crate) voters: Vec<QuorumReplicaStatus>,
+    pub(crate) observers: Vec<QuorumReplicaStatus>,
+}
+
+/// The progress of one replica of the metadata log.
+pub(crate) struct QuorumReplicaStatus {
+    pub(crate) key: ReplicaKey,
+    pub(crate) end: Option<Offset>,
+    pub(crate) last_fetch_at: Option<WallMs>,
+    pub(crate) caught_up_at: Option<WallMs>,
+}
+
+impl<H: Host> MemberTask<H> {
+    /// Returns the quorum's status, or `None` if this node is not the leader.
+    pub(super) fn describe(&self) -> Option<QuorumStatus> {
+        let epoch = self.member.leading_epoch()?;
+        let now = self.host.mono();
+        let wall = self.host.wall();
+        let local_key = self.member.key();
+        let to_wall_time = |at: MonoMs| WallMs(wall.0 - i64::try_from(now.since_ms(at)).unwrap_or(0));
+        let facts = self.replica.summary();
+        let followers = self.member.replicas().map(|(key, replica)| QuorumReplicaStatus {
+            key,
+            end: replica.end,
+            last_fetch_at: Some(to_wall_time(replica.last_fetch_at)),
+            caught_up_at: replica.caught_up_at.map(to_wall_time),
+        });
+        let is_voter =
+            |status: &QuorumReplicaStatus| facts.voters.all.iter().any(|voter| status.key.matches(voter));
+        let leader = QuorumReplicaStatus {
+            key: local_key,
+            end: Some(facts.end),
+            last_fetch_at: Some(wall),
+            caught_up_at: Some(wall),
+        };
+        let (mut voters, observers): (Vec<_>, Vec<_>) = followers.chain([leader]).partition(is_voter);
+        // Include the voters that have not fetched yet.
+        for voter in &facts.voters.all {
+            if !voters.iter().any(|status| status.key.matches(voter)) {
+                let key = ReplicaKey { node: voter.node, directory: voter.directory };
+                voters.push(QuorumReplicaStatus { key, end: None, last_fetch_at: None, caught_up_at: None });
+            }
+        }
+        voters.sort_by_key(|status| status.key);
+        Some(QuorumStatus {
+            leader: local_key.node,
+            epoch,
+            high_watermark: self.member.watermark(),
+            voters,
+            observers,
+        })
+    }
+}

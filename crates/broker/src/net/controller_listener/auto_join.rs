@@ -1,0 +1,143 @@
+//! Keeps this controller's entry in the voter set up to date.
+//!
+//! The controller updates its endpoints, requests to be added as a voter (auto-join), and removes the entry
+//! of a disk that it has lost.
+//!
+//! A process that has been a voter does not auto-join again. A removed controller therefore stays removed
+//! until it is restarted.
+
+use std::sync::Arc;
+
+use klamm_cluster::metadata_log::control::Voter;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::ids::{DirectoryId, LeaderEpoch};
+use klamm_protocol::messages::add_raft_voter::{self, AddRaftVoterRequest};
+use klamm_protocol::messages::remove_raft_voter::RemoveRaftVoterRequest;
+use klamm_protocol::messages::update_raft_voter::{self, KRaftVersionFeature, UpdateRaftVoterRequest};
+
+use super::ControllerNode;
+use crate::kraft::observed::ObservedCluster;
+use crate::kraft::remote::RemoteController;
+use klamm_host::Host;
+
+/// The retry delay. It is short because a conflicting change by another node commits quickly.
+const RETRY_MS: u64 = 100;
+/// The timeout of one voter change.
+const CHANGE_TIMEOUT_MS: u64 = 5_000;
+/// The number of consecutive failures after which a warning is logged.
+const FAILURES_BEFORE_WARNING: usize = 20;
+
+/// A change to the voter set that this controller requests from the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum VoterRequest {
+    Add,
+    /// Remove the voter that has this node's id but the given, different directory id.
+    Remove(DirectoryId),
+    Update(LeaderEpoch),
+}
+
+/// Runs until the node stops.
+pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, local_voter: Voter, mut auto_join: bool) {
+    let leader = node.remote(CHANGE_TIMEOUT_MS);
+    let mut observed = node.observed.clone();
+    let mut granted = None;
+    let mut failure_count = 0;
+    loop {
+        let change = required_change(&observed.borrow_and_update(), &local_voter, &mut auto_join);
+        let is_already_sent = matches!(change, Some(VoterRequest::Update(_))) && change == granted;
+        let Some(change) = change.filter(|_| !is_already_sent) else {
+            match observed.changed().await {
+                Ok(()) => continue,
+                Err(_) => return,
+            }
+        };
+        match send(&leader, &node.cluster_id, &local_voter, change).await {
+            Ok(()) => {
+                granted = Some(change);
+                failure_count = 0;
+            }
+            Err(reason) => {
+                failure_count += 1;
+                if failure_count == FAILURES_BEFORE_WARNING {
+                    tracing::warn!(
+                        "cannot add or update this controller in the quorum's voter set; still \
+                         retrying: {reason}"
+                    );
+                }
+            }
+        }
+        tokio::select! { biased;
+            () = node.member_commands.closed() => return,
+            () = node.host.sleep_until(node.host.mono().plus_ms(RETRY_MS)) => {}
+        }
+    }
+}
+
+fn required_change(
+    observed: &ObservedCluster,
+    local_voter: &Voter,
+    auto_join: &mut bool,
+) -> Option<VoterRequest> {
+    let voters = &observed.voters;
+    if observed.not_ready_reason().is_some() || voters.end > Some(observed.image.next_offset()) {
+        return None;
+    }
+    match voters.all.iter().find(|voter| voter.node == local_voter.node) {
+        Some(entry) if !voters.is_dynamic || entry.directory == local_voter.directory => {
+            *auto_join = false;
+            (entry != local_voter).then_some(VoterRequest::Update(observed.epoch))
+        }
+        Some(stale) => auto_join.then_some(VoterRequest::Remove(stale.directory)),
+        None => auto_join.then_some(VoterRequest::Add),
+    }
+}
+
+async fn send<H: Host>(
+    leader: &RemoteController<H>,
+    cluster_id: &str,
+    local_voter: &Voter,
+    change: VoterRequest,
+) -> Result<(), String> {
+    let cluster_id = Some(cluster_id.to_owned().into());
+    let voter_id = local_voter.node.0;
+    let voter_directory_id = local_voter.directory.0;
+    let endpoints =
+        local_voter.endpoints.clone().into_iter().map(|(name, host, port)| (name.into(), host.into(), port));
+    let result = match change {
+        VoterRequest::Add => {
+            let request = AddRaftVoterRequest {
+                cluster_id,
+                timeout_ms: CHANGE_TIMEOUT_MS as i32,
+                voter_id,
+                voter_directory_id,
+                listeners: endpoints
+                    .map(|(name, host, port)| add_raft_voter::Listener { name, host, port })
+                    .collect(),
+                ack_when_committed: true,
+            };
+            leader.send(leader.deadline(), &request).await.map(|it| (it.error_code, it.error_message))
+        }
+        VoterRequest::Remove(stale) => {
+            let request = RemoveRaftVoterRequest { cluster_id, voter_id, voter_directory_id: stale.0 };
+            leader.send(leader.deadline(), &request).await.map(|it| (it.error_code, it.error_message))
+        }
+        VoterRequest::Update(epoch) => {
+            let request = UpdateRaftVoterRequest {
+                cluster_id,
+                current_leader_epoch: epoch.0,
+                voter_id,
+                voter_directory_id,
+                listeners: endpoints
+                    .map(|(name, host, port)| update_raft_voter::Listener { name, host, port })
+                    .collect(),
+                kraft_version_feature: KRaftVersionFeature {
+                    min_supported_version: 0,
+                    max_supported_version: 1,
+                },
+            };
+            leader.send(leader.deadline(), &request).await.map(|it| (it.error_code, None))
+        }
+    };
+    let (code, message) = result.map_err(|error| error.to_string())?;
+    ErrorCode::check(code).map_err(|error| message.as_deref().unwrap_or(error.name()).to_owned())
+}

@@ -1,0 +1,148 @@
+//! Finds this node in the configured list of controllers, and thus the address at which the others reach it.
+
+use std::net::IpAddr;
+
+use klamm_host::Host;
+
+use super::error::StartError;
+use crate::config::{BrokerConfig, ControllerQuorum, HostPort, Listener, VoterConfig};
+
+/// This controller's position in the configured list of controllers.
+pub(super) struct QuorumPosition {
+    /// The address at which the other nodes reach this controller.
+    pub(super) address: HostPort,
+    /// The other controllers.
+    pub(super) others: Vec<HostPort>,
+    /// Whether the list includes this controller.
+    pub(super) is_listed: bool,
+    /// Whether this controller bootstraps the quorum: it is listed first, and no static voters are
+    /// configured.
+    pub(super) is_bootstrapper: bool,
+}
+
+impl QuorumPosition {
+    pub(super) async fn find<H: Host>(
+        host: &H,
+        config: &BrokerConfig,
+        quorum: &ControllerQuorum,
+        voter: &VoterConfig,
+    ) -> Result<Self, StartError> {
+        let own = &config.controller_listeners[0];
+        let advertised = advertised_address(config);
+        let by_id = voter.voters.iter().find(|(node, _)| *node == config.node_id).map(|(_, address)| address);
+        let mut listed =
+            by_id.or_else(|| quorum.servers.iter().find(|server| is_same(server, advertised.as_ref())));
+        if listed.is_none() {
+            let mut local = Vec::new();
+            for server in &quorum.servers {
+                if resolve(host, server, Some(own)).await == Resolution::ThisNode {
+                    local.push(server);
+                }
+            }
+            // If several entries resolve to this machine, as when it can bind any address, the result is
+            // ambiguous.
+            listed = local.first().copied().filter(|_| local.len() == 1);
+        }
+        let unknown = || StartError::NoAdvertisedAddress { name: own.name.clone(), port: own.bind.port };
+        Ok(Self {
+            address: listed.cloned().or(advertised).ok_or_else(unknown)?,
+            others: quorum.servers.iter().filter(|server| Some(*server) != listed).cloned().collect(),
+            is_listed: listed.is_some(),
+            is_bootstrapper: voter.voters.is_empty() && listed == quorum.servers.first(),
+        })
+    }
+}
+
+/// What a name in the list of controllers resolves to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Resolution {
+    /// The name does not resolve, at least not yet.
+    Unknown,
+    /// The name resolves only to this node.
+    ThisNode,
+    /// The name resolves to this node and to others, as a round-robin name does.
+    Shared,
+    /// The name resolves only to other nodes.
+    Elsewhere,
+}
+
+/// Returns true if `server` refers only to this node, according to DNS or the configuration.
+pub(super) async fn is_this_node<H: Host>(host: &H, config: &BrokerConfig, server: &HostPort) -> bool {
+    match resolve(host, server, config.controller_listeners.first()).await {
+        Resolution::ThisNode => true,
+        Resolution::Shared => false,
+        Resolution::Unknown | Resolution::Elsewhere => is_same(server, advertised_address(config).as_ref()),
+    }
+}
+
+/// Determines whether a connection to `server` reaches `listener`. Without a listener, only the machine is
+/// compared.
+pub(super) async fn resolve<H: Host>(host: &H, server: &HostPort, listener: Option<&Listener>) -> Resolution {
+    let Ok(addresses) = host.resolve(&server.host).await else { return Resolution::Unknown };
+    if listener.is_some_and(|listener| listener.bind.port != server.port) {
+        return Resolution::Elsewhere;
+    }
+    let own: Vec<IpAddr> = match listener.filter(|listener| !listener.bind.is_wildcard()) {
+        Some(listener) => host.resolve(&listener.bind.host).await.unwrap_or_default(),
+        None => {
+            let mut local = Vec::new();
+            for address in &addresses {
+                // Only an address of this machine can be bound.
+                if host.bind(&address.to_string(), 0).await.is_ok() {
+                    local.push(*address);
+                }
+            }
+            local
+        }
+    };
+    compare(&addresses, &own)
+}
+
+/// Classifies `addresses` against this node's `own` addresses.
+///
+/// Addresses are compared within one family, because an IPv4 listener is not bound to its machine's IPv6
+/// address.
+fn compare(addresses: &[IpAddr], own: &[IpAddr]) -> Resolution {
+    let (local, remote): (Vec<&IpAddr>, Vec<&IpAddr>) =
+        addresses.iter().partition(|address| own.contains(address));
+    let has_own_of_family = |other: &&IpAddr| local.iter().any(|own| own.is_ipv4() == other.is_ipv4());
+    if local.is_empty() {
+        Resolution::Elsewhere
+    } else if remote.iter().any(has_own_of_family) {
+        Resolution::Shared
+    } else {
+        Resolution::ThisNode
+    }
+}
+
+/// Returns the controller listener's address according to the configuration alone.
+fn advertised_address(config: &BrokerConfig) -> Option<HostPort> {
+    let own = config.controller_listeners.first()?;
+    if own.advertised.is_some() || !own.bind.is_wildcard() {
+        return Some(own.advertised.as_ref().unwrap_or(&own.bind).clone());
+    }
+    let client_address = config.listeners.iter().find_map(|listener| listener.advertised.as_ref())?;
+    Some(HostPort { host: client_address.host.clone(), port: own.bind.port })
+}
+
+fn is_same(server: &HostPort, address: Option<&HostPort>) -> bool {
+    address
+        .is_some_and(|address| address.port == server.port && address.host.eq_ignore_ascii_case(&server.host))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_this_node_only_if_it_resolves_to_no_other_node() {
+        let classify = |addresses: &[&str]| {
+            let addresses: Vec<IpAddr> = addresses.iter().map(|text| text.parse().unwrap()).collect();
+            compare(&addresses, &["10.0.0.1".parse().unwrap()])
+        };
+        assert_eq!(classify(&["10.0.0.1"]), Resolution::ThisNode);
+        assert_eq!(classify(&["fd00::1", "10.0.0.1"]), Resolution::ThisNode);
+        assert_eq!(classify(&["10.0.0.2", "10.0.0.1"]), Resolution::Shared);
+        assert_eq!(classify(&["10.0.0.2"]), Resolution::Elsewhere);
+    }
+}

@@ -1,0 +1,344 @@
+//! A connection's SASL session: the authentication exchange, the session lifetime, and re-authentication on
+//! the same connection (KIP-368).
+//!
+//! **Invariants:** the mechanism and the principal never change. No other request is served while
+//! authentication is in progress, or after the session has expired.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures_util::future::BoxFuture;
+use klamm_cluster::image::{Incarnation, MetadataImage, ScramCredential};
+use klamm_host::Host;
+use klamm_protocol::api_key::ApiKey;
+use klamm_protocol::error_code::ErrorCode;
+use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
+use klamm_protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
+use klamm_protocol::time::MonoMs;
+use klamm_security::acl::ClientIdentity;
+use klamm_security::jwt::Rejection;
+use klamm_security::sasl::{KnownUsers, Mechanism, SaslServer, SaslStep, TokenSettings};
+
+use super::listener::ListenerSecurity;
+use super::node::{NodeSecurity, SecuredListener};
+use crate::request::{CloseReason, Frame, HandlerOutcome};
+
+/// The minimum interval between two re-authentications, as in Kafka.
+const REAUTH_INTERVAL_MS_MIN: u64 = 1_000;
+/// Caps the grace period, so that a client that is constantly throttled does not stay authenticated forever.
+const GRACE_MS_MAX: u64 = 60_000;
+/// One year.
+const SESSION_MS_MAX: u64 = 365 * 86_400_000;
+
+pub(crate) struct SaslSession {
+    security: Arc<NodeSecurity>,
+    listener: Arc<SecuredListener>,
+    peer: IpAddr,
+    mechanism: Mechanism,
+    /// Set once the first authentication has succeeded.
+    authenticated: Option<AuthenticatedPrincipal>,
+    phase: Phase,
+    /// The image in which the current authentication looked up its user.
+    auth_image: Option<Arc<MetadataImage>>,
+    may_reauthenticate_at: MonoMs,
+    /// How much longer the session lasts than the lifetime reported to the client.
+    grace_ms: u64,
+}
+
+struct AuthenticatedPrincipal {
+    /// The key under which the image stores SCRAM users.
+    user: (i8, Arc<str>),
+    token_id: Option<Arc<str>>,
+    /// Distinguishes users that had the same name. It is `None` for a token, and if no metadata was available
+    /// during authentication.
+    incarnation: Option<Incarnation>,
+    /// Identifies the user after a snapshot is loaded, which replaces all incarnations but leaves the
+    /// credential unchanged.
+    credential: Option<Arc<ScramCredential>>,
+}
+
+enum Phase {
+    Authenticating(Box<SaslServer>),
+    ValidUntil(Option<MonoMs>),
+    Failed(String),
+}
+
+impl SaslSession {
+    pub(super) fn begin(
+        security: Arc<NodeSecurity>,
+        listener: Arc<SecuredListener>,
+        peer: IpAddr,
+        mechanism: Mechanism,
+    ) -> Self {
+        let phase = Phase::Authenticating(Box::new(SaslServer::new(mechanism)));
+        Self {
+            security,
+            listener,
+            peer,
+            mechanism,
+            authenticated: None,
+            phase,
+            auth_image: None,
+            may_reauthenticate_at: MonoMs(0),
+            grace_ms: 0,
+        }
+    }
+
+    /// Returns the authenticated identity, or `None` if authentication has not completed.
+    pub(super) fn identity(&self) -> Result<Option<ClientIdentity>, CloseReason> {
+        self.failure().map_or(Ok(()), Err)?;
+        Ok(self.authenticated.as_ref().map(|holder| {
+            let mut identity = ClientIdentity::new(format!("User:{}", holder.user.1), self.peer);
+            identity.is_token_authenticated = holder.token_id.is_some();
+            identity
+        }))
+    }
+
+    pub(crate) fn failure(&self) -> Option<CloseReason> {
+        if let Phase::Failed(reason) = &self.phase {
+            Some(CloseReason::Rejected(reason.clone()))
+        } else {
+            None
+        }
+    }
+
+    /// Extends the grace period, because throttling may delay requests that were sent before the session
+    /// expired.
+    pub(crate) fn record_throttle(&mut self, ms: u32) {
+        self.grace_ms = (self.grace_ms + u64::from(ms)).min(GRACE_MS_MAX);
+    }
+
+    /// Checks that a request of `api` may be served.
+    ///
+    /// The connection is closed if its user or token has been deleted, even if the name has since been
+    /// recreated. Kafka keeps serving such a connection. A password change alone does not close any
+    /// connection.
+    pub(crate) fn check(
+        &self,
+        host: &impl Host,
+        api: ApiKey,
+        image: Option<&MetadataImage>,
+    ) -> Result<(), CloseReason> {
+        let reason = match &self.phase {
+            Phase::Failed(reason) => reason,
+            _ if self.is_reauthentication(host, api) => return Ok(()),
+            Phase::Authenticating(_) => "the client sent another request during authentication",
+            Phase::ValidUntil(Some(end)) if host.mono() >= end.plus_ms(self.grace_ms) => {
+                "the SASL session expired without re-authentication"
+            }
+            Phase::ValidUntil(_) if self.is_revoked(host, image) => {
+                "the user was deleted or the delegation token expired"
+            }
+            Phase::ValidUntil(_) => return Ok(()),
+        };
+        Err(CloseReason::Rejected(reason.to_owned()))
+    }
+
+    /// Returns whether a request of `api` must be passed to [`SaslSession::reauthenticate`].
+    pub(crate) fn is_reauthentication(&self, host: &impl Host, api: ApiKey) -> bool {
+        match (&self.phase, api) {
+            (Phase::ValidUntil(Some(_)), ApiKey::SaslHandshake) => host.mono() >= self.may_reauthenticate_at,
+            (Phase::Authenticating(_), ApiKey::SaslAuthenticate) => true,
+            _ => false,
+        }
+    }
+
+    pub(crate) fn reauthenticate<H: Host>(
+        &mut self,
+        host: &H,
+        mut frame: Frame,
+        image: Option<Arc<MetadataImage>>,
+    ) -> Result<HandlerOutcome, CloseReason> {
+        let meta = frame.meta();
+        if frame.api == ApiKey::SaslAuthenticate {
+            let response = self.step(host, &frame.decode::<SaslAuthenticateRequest>()?.auth_bytes, image);
+            return Ok(HandlerOutcome::Pending(Box::pin(async move { meta.reply(&response.await) })));
+        }
+        let is_same = *frame.decode::<SaslHandshakeRequest>()?.mechanism == *self.mechanism.name();
+        let error = if is_same && self.listener.current.load().mechanisms.contains(&self.mechanism) {
+            self.phase = Phase::Authenticating(Box::new(SaslServer::new(self.mechanism)));
+            ErrorCode::None
+        } else {
+            self.fail("the client re-authenticated with a different or disabled mechanism".to_owned());
+            ErrorCode::UnsupportedSaslMechanism
+        };
+        Ok(meta.reply(&SaslHandshakeResponse {
+            error_code: error.code(),
+            mechanisms: vec![self.mechanism.name().into()],
+        }))
+    }
+
+    /// Processes the client's next SASL token. The response to an invalid token is delayed.
+    pub(super) fn step<H: Host>(
+        &mut self,
+        host: &H,
+        token: &[u8],
+        image: Option<Arc<MetadataImage>>,
+    ) -> impl Future<Output = SaslAuthenticateResponse> + use<H> {
+        let response = self.try_step(host, token, image);
+        let pause =
+            response.is_none().then(|| host.sleep_until(host.mono().plus_ms(self.security.failure_delay_ms)));
+        let pause = pause.map(|pause| Box::pin(pause) as BoxFuture<'static, ()>);
+        let error_code = ErrorCode::SaslAuthenticationFailed.code();
+        let mechanism = self.mechanism;
+        async move {
+            if let Some(pause) = pause {
+                pause.await;
+            }
+            response.unwrap_or_else(|| SaslAuthenticateResponse {
+                error_code,
+                error_message: Some(mechanism.failure_message().into()),
+                ..Default::default()
+            })
+        }
+    }
+
+    fn try_step(
+        &mut self,
+        host: &impl Host,
+        token: &[u8],
+        image: Option<Arc<MetadataImage>>,
+    ) -> Option<SaslAuthenticateResponse> {
+        let Phase::Authenticating(mut server) =
+            std::mem::replace(&mut self.phase, Phase::Failed(String::new()))
+        else {
+            return None;
+        };
+        let settings = self.listener.current.load_full();
+        let issuer = self.listener.issuer.clone();
+        let own = settings
+            .credentials
+            .as_ref()
+            .filter(|login| image.is_none() && login.mechanism == self.mechanism);
+        let extra = own.map(|login| login.user.as_str()).zip(settings.own_credential.as_ref());
+        self.auth_image = self.auth_image.take().or_else(|| image.clone());
+        let users = KnownUsers { plain: &settings.plain_users, image: &image.unwrap_or_default(), extra };
+        let signed = issuer.as_ref().map(|issuer| (issuer.keys.load_full(), issuer.expected.clone()));
+        server.tokens =
+            TokenSettings { signed, delegated: self.security.token_key.clone(), now: host.wall() };
+        let step = if token.len() > settings.frame_bytes_max {
+            SaslStep::Failed
+        } else {
+            server.step(token, users, host.random())
+        };
+        let (token, session_ms) = match (step, server.rejection) {
+            (SaslStep::Done(user, token), _) => (token, self.grant(host, &user, &server, &settings)?),
+            (SaslStep::Continue(token), rejection) => {
+                // Report the failure in this round, because some clients disconnect before the next.
+                rejection.into_iter().for_each(|reason| self.fail(reason.to_string()));
+                if let (Some(Rejection::UnknownKey), Some(issuer)) = (rejection, issuer) {
+                    issuer.saw_unknown_key.store(true, Ordering::Relaxed);
+                }
+                self.phase = Phase::Authenticating(server);
+                (token, 0)
+            }
+            (SaslStep::Failed, Some(reason)) => {
+                self.phase = Phase::Failed(reason.to_string());
+                return None;
+            }
+            (SaslStep::Failed, None) => {
+                self.fail(format!("wrong user or password for {}", self.mechanism.name()));
+                return None;
+            }
+        };
+        Some(SaslAuthenticateResponse {
+            auth_bytes: token.into(),
+            session_lifetime_ms: session_ms.cast_signed(),
+            ..Default::default()
+        })
+    }
+
+    /// Completes a successful authentication, and returns the session lifetime in milliseconds. 0 means that
+    /// the session does not expire.
+    fn grant(
+        &mut self,
+        host: &impl Host,
+        user: &str,
+        server: &SaslServer,
+        settings: &ListenerSecurity,
+    ) -> Option<u64> {
+        if self
+            .authenticated
+            .as_ref()
+            .is_some_and(|it| *it.user.1 != *user || it.token_id.is_some() != server.token_id.is_some())
+        {
+            self.fail("the client re-authenticated as a different principal".to_owned());
+            return None;
+        }
+        let name = self.mechanism.name();
+        let is_reauthentication = self.authenticated.is_some();
+        let token_lifetime_ms =
+            server.token_expiry.map(|end| end.0.saturating_sub(server.tokens.now.0).max(1).cast_unsigned());
+        let session_ms = self
+            .listener
+            .current
+            .load()
+            .session_ms_max
+            .get(name)
+            .copied()
+            .into_iter()
+            .chain(token_lifetime_ms)
+            .min();
+        // Clients count in nanoseconds, which the lifetime of a token that never expires would overflow.
+        let session_ms = session_ms.map(|ms| ms.min(SESSION_MS_MAX));
+        self.grace_ms = 0;
+        self.phase = Phase::ValidUntil(session_ms.map(|ms| host.mono().plus_ms(ms)));
+        if is_reauthentication {
+            // A token that is about to expire gives a short session, and its client must be able to
+            // re-authenticate within it.
+            self.may_reauthenticate_at =
+                host.mono().plus_ms(REAUTH_INTERVAL_MS_MIN.min(session_ms.unwrap_or(0) / 2));
+        }
+        let hash = if let Mechanism::Scram(hash) = self.mechanism { hash as i8 } else { 0 };
+        let key = (hash, user.into());
+        let image = self.auth_image.take().unwrap_or_default();
+        let incarnation = match self.mechanism {
+            Mechanism::Plain => settings.plain_incarnations.get(user),
+            _ => image.scram_incarnation(&key),
+        };
+        self.authenticated = Some(AuthenticatedPrincipal {
+            incarnation: incarnation.cloned(),
+            credential: image.scram().get(&key).cloned(),
+            user: key,
+            token_id: server.token_id.clone(),
+        });
+        let method = if server.token_id.is_some() { "delegation token" } else { name };
+        self.listener.record_authentication(
+            method,
+            self.peer,
+            if is_reauthentication { "again" } else { "ok" },
+            Ok(&format!("User:{user}")),
+        );
+        Some(session_ms.unwrap_or(0))
+    }
+
+    fn fail(&mut self, reason: String) {
+        self.security.failed_logins.inc();
+        self.listener.record_authentication(self.mechanism.name(), self.peer, "failed", Err(&reason));
+        self.phase = Phase::Failed(reason);
+    }
+
+    /// Returns true if the user or token is no longer valid. A controller that has no metadata yet sees no
+    /// revocations.
+    fn is_revoked(&self, host: &impl Host, image: Option<&MetadataImage>) -> bool {
+        let Some(AuthenticatedPrincipal { user, token_id, incarnation, credential }) = &self.authenticated
+        else {
+            return true;
+        };
+        let is_same = |current: Option<&Incarnation>| {
+            current.is_some_and(|current| incarnation.as_ref().is_none_or(|own| own.is_same(current)))
+        };
+        match (self.mechanism, token_id, image) {
+            (Mechanism::Plain, ..) => !is_same(self.listener.current.load().plain_incarnations.get(&*user.1)),
+            (Mechanism::OAuthBearer, ..) | (.., None) => false,
+            (_, Some(id), Some(image)) => {
+                image.tokens().get(id).is_none_or(|token| token.has_expired(host.wall()))
+            }
+            (_, None, Some(image)) => {
+                !is_same(image.scram_incarnation(user))
+                    && (credential.is_none() || image.scram().get(user) != credential.as_ref())
+            }
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! The checks at the end of a simulation run, after all faults have ended.
+
+use super::clients::PartitionState;
+use super::ledger::{Record, visible_records};
+use super::loads::{COMPACTED_TOPIC, GROUP, Load, PLAIN_TOPIC};
+use super::operator::{Election, Operator};
+use super::transactions::{TRANSACTIONAL_TOPIC, transactional_id_of};
+use crate::simulation::cluster::NODES;
+use crate::simulation::transactional_client::TransactionVersion;
+
+impl Operator<'_> {
+    pub(super) async fn expect_progress_of(&mut self, load: Load) {
+        let before = self.clients.ledger.borrow().progress(load);
+        let description = format!("{load:?} makes progress");
+        self.assert_eventually(&description, async |this| {
+            this.clients.ledger.borrow().progress(load) > before
+        })
+        .await;
+    }
+
+    pub(super) async fn expect_progress(&mut self) {
+        for load in &self.plan.loads {
+            self.expect_progress_of(*load).await;
+        }
+    }
+
+    fn transaction_levels(&self) -> Vec<TransactionVersion> {
+        let is_used = |level: &TransactionVersion| self.plan.loads.contains(&Load::Transactions(*level));
+        [TransactionVersion::V1, TransactionVersion::V2].into_iter().filter(is_used).collect()
+    }
+
+    /// Restarts each broker in turn, makes it the leader of all its partitions, and reads all of the data.
+    pub(super) async fn check_every_replica(&mut self) {
+        for level in self.transaction_levels() {
+            self.assert_eventually("the last transaction ends", async |this| {
+                this.cluster.drive(this.clients.init_producer(level)).await.is_some()
+            })
+            .await;
+        }
+        for node in NODES {
+            self.stop_cleanly(node).await;
+            self.settle().await;
+            self.transfer_leadership_to(node).await;
+            self.check_guarantees().await;
+        }
+    }
+
+    async fn transfer_leadership_to(&mut self, node: i32) {
+        self.assert_eventually("the node leads its partitions", async |this| {
+            let mut partitions = this.partitions_at(node).await;
+            partitions.retain(|it| it.replicas.contains(&node) && it.leader != node);
+            for partition in &partitions {
+                let mut replicas = partition.replicas.clone();
+                replicas.sort_by_key(|replica| *replica != node);
+                this.reassign(partition, replicas).await;
+                this.elect(Election::Preferred, partition).await;
+            }
+            partitions.is_empty()
+        })
+        .await;
+        self.cluster.sleep(2_000).await;
+    }
+
+    async fn check_guarantees(&mut self) {
+        let plain = self.read(PLAIN_TOPIC, 0).await;
+        let end = plain.last().map_or(0, |it| it.offset + 1);
+        let committed_end = self.clients.ledger.borrow().log.end_offset();
+        assert!(
+            end >= committed_end,
+            "the log ends at {end}, but records up to {committed_end} were committed"
+        );
+        let compacted = self.read(COMPACTED_TOPIC, 0).await;
+        self.clients.ledger.borrow().check_compacted(&compacted);
+        let transactional =
+            [self.read(TRANSACTIONAL_TOPIC, 0).await, self.read(TRANSACTIONAL_TOPIC, 1).await];
+        for level in self.transaction_levels() {
+            let offset = self.committed_offset(transactional_id_of(level), TRANSACTIONAL_TOPIC).await;
+            self.clients.ledger.borrow().check_transactions(level, &transactional, offset);
+        }
+        let acknowledged = self.clients.ledger.borrow().committed_offset;
+        if let Some(acknowledged) = acknowledged {
+            let offset = self.committed_offset(GROUP, PLAIN_TOPIC).await;
+            assert!(offset >= acknowledged, "the group committed {acknowledged}, but its offset is {offset}");
+        }
+    }
+
+    async fn committed_offset(&mut self, group: &str, topic: &'static str) -> i64 {
+        let mut offset = None;
+        self.assert_eventually("the group's offset is stable", async |this| {
+            offset = this.cluster.drive(this.clients.committed_offset(group, topic)).await;
+            offset.is_some()
+        })
+        .await;
+        offset.unwrap()
+    }
+
+    /// Reads all committed records of a partition. Fails if a transaction never ends.
+    async fn read(&mut self, topic: &str, index: i32) -> Vec<Record> {
+        let mut records = None;
+        self.assert_eventually(&format!("{topic}-{index} can be read to its end"), async |this| {
+            let Some(partition) = this.describe_partition(topic, index).await.filter(|it| it.leader >= 0)
+            else {
+                return false;
+            };
+            records = this.try_to_read(&partition).await;
+            records.is_some()
+        })
+        .await;
+        records.unwrap()
+    }
+
+    async fn try_to_read(&mut self, partition: &PartitionState) -> Option<Vec<Record>> {
+        let (mut position, end) = self.cluster.drive(self.clients.offsets(partition)).await?;
+        let mut records = Vec::new();
+        while position < end {
+            let fetched = self.cluster.drive(self.clients.fetch(partition, position)).await?;
+            if partition.topic == PLAIN_TOPIC {
+                self.clients.ledger.borrow_mut().log.check_fetch(position, &fetched);
+            }
+            let (fetched_records, next_offset) = visible_records(&fetched);
+            records.extend(fetched_records.into_iter().filter(|record| record.offset >= position));
+            position = next_offset?;
+        }
+        Some(records)
+    }
+}

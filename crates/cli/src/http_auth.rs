@@ -1,0 +1,87 @@
+//! Authenticates HTTP users and connects them to the broker that `klamm serve` runs.
+#![allow(clippy::disallowed_methods, reason = "this code is never simulated and needs a real runtime")]
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, anyhow};
+use klamm_broker::config::BrokerConfig;
+use klamm_broker::{BrokerServer, MonitorConnector};
+use klamm_client::Bootstrap;
+use klamm_client::wire::{Stream, TokioRuntime};
+use klamm_gate::{AuthRequirements, Authenticator, PortSettings};
+use tokio::io::DuplexStream;
+use tokio::runtime::Handle;
+
+const LISTENER: &str = "klamm.http.login.listener";
+
+/// The HTTP authentication settings, validated before anything starts.
+pub struct HttpAuth {
+    /// The access rules, which apply to all HTTP ports.
+    pub rules: PortSettings,
+    listener: String,
+}
+
+impl HttpAuth {
+    /// Reads the settings from `config`. Fails if one of them is invalid.
+    pub fn from_config(config: &BrokerConfig) -> Result<Self> {
+        let mut names = config.listeners.iter().map(|it| &it.name);
+        let listener =
+            match config.layers.text(LISTENER).map(str::trim).filter(|it| config.is_broker && !it.is_empty())
+            {
+                Some(configured) => Some(
+                    names
+                        .find(|it| it.eq_ignore_ascii_case(configured))
+                        .with_context(|| format!("{LISTENER}: {configured} is not defined in listeners"))?,
+                ),
+                None => names.clone().find(|it| config.protocols[*it].has_sasl()).or(names.next()),
+            };
+        Ok(Self {
+            rules: PortSettings::from_properties(&config.layers.static_config)
+                .map_err(|reason| anyhow!(reason))?,
+            listener: listener.cloned().unwrap_or_default(),
+        })
+    }
+
+    /// Creates the authenticator for HTTP users. Must be called on the broker's runtime. Each user's client
+    /// runs on the runtime of the caller that authenticates the user.
+    pub fn authenticator(&self, server: &BrokerServer) -> Authenticator {
+        let connector = server
+            .user_connector(&self.listener)
+            .expect("the listener name was validated against the configuration");
+        let broker_runtime = Handle::current();
+        let (mechanisms, certificate) = connector.auth_requirements();
+        let protocol = if mechanisms.is_empty() { "PLAINTEXT" } else { "SASL_PLAINTEXT" };
+        Authenticator::new(
+            AuthRequirements {
+                mechanisms,
+                certificate,
+                cleartext: false,
+                subject_claim: connector.subject_claim(),
+            },
+            move |ip| {
+                let connector = connector.clone();
+                in_process_bootstrap(broker_runtime.clone(), move |name, port| {
+                    connector.clone().open(ip, name, port)
+                })
+                .set("security.protocol", protocol)
+            },
+        )
+    }
+}
+
+/// Returns a [`Bootstrap`] for in-process clients that run on the caller's runtime. Their connections are
+/// opened by calling `open` on the broker's runtime.
+pub fn in_process_bootstrap<F>(
+    broker_runtime: Handle,
+    open: impl Fn(String, u16) -> F + Send + Sync + 'static,
+) -> Bootstrap
+where
+    F: Future<Output = std::io::Result<DuplexStream>> + Send + 'static,
+{
+    let connect = move |name: &str, port| {
+        let opening = broker_runtime.spawn(open(name.to_owned(), port));
+        async { Ok(Box::new(opening.await??) as Box<dyn Stream>) }
+    };
+    Bootstrap::from(MonitorConnector::LOCAL_HOST)
+        .runtime(Arc::new(TokioRuntime::current().with_connector(connect)))
+}

@@ -1,0 +1,148 @@
+//! SASL authentication over a connection. `klamm-security` builds the PLAIN and SCRAM messages.
+
+use klamm_protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
+use klamm_protocol::messages::sasl_handshake::SaslHandshakeRequest;
+use klamm_security::jaas;
+use klamm_security::sasl::{self, Mechanism};
+
+use super::connection::Connection;
+use super::oauth::TokenProvider;
+use super::runtime::{Runtime, TokenSource};
+use crate::config::ConfigValues;
+use crate::core::api::BrokerVersions;
+use crate::error::Error;
+
+pub(super) enum Authenticator {
+    Password(sasl::SaslCredentials),
+    /// OAUTHBEARER, with the SASL extensions (KIP-342) in their wire format.
+    Token(TokenProvider, String),
+}
+
+impl Authenticator {
+    pub(super) fn new(values: &ConfigValues, source: Option<TokenSource>) -> Result<Self, Error> {
+        let modules = jaas::parse(values.text("sasl.jaas.config"))
+            .map_err(|error| values.error("sasl.jaas.config", error))?;
+        let options = modules.into_iter().next().map(|module| module.options).unwrap_or_default();
+        let name = values.optional("sasl.mechanism").unwrap_or("GSSAPI").to_ascii_uppercase();
+        if name == "OAUTHBEARER" {
+            let extensions = options
+                .iter()
+                .filter_map(|(key, value)| Some(format!("{}={value}\x01", key.strip_prefix("extension_")?)));
+            let tokens = source.map_or_else(
+                || TokenProvider::from_values(values, &options),
+                |source| Ok(TokenProvider::Callback(source)),
+            )?;
+            return Ok(Self::Token(tokens, extensions.collect()));
+        }
+        let allowed = "the supported mechanisms are PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER";
+        let mechanism = Mechanism::from_name(&name)
+            .ok_or_else(|| values.error("sasl.mechanism", format!("{name} is not supported; {allowed}")))?;
+        if options.get("tokenauth").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+            return Err(values.error(
+                "sasl.jaas.config",
+                "delegation tokens (tokenauth) are not supported; authenticate as a user instead",
+            ));
+        }
+        let field = |name: &str| {
+            let value = values
+                .optional(&format!("sasl.{name}"))
+                .map(str::to_owned)
+                .or_else(|| options.get(name).cloned());
+            value.ok_or_else(|| {
+                values.error("sasl.jaas.config", format!("has no {name}, and sasl.{name} is not set"))
+            })
+        };
+        Ok(Self::Password(sasl::SaslCredentials {
+            mechanism,
+            user: field("username")?,
+            password: field("password")?,
+        }))
+    }
+
+    pub(super) fn uses_password(&self) -> bool {
+        matches!(self, Self::Password(_))
+    }
+
+    /// Authenticates or re-authenticates (KIP-368) the connection. Returns the session lifetime in
+    /// milliseconds, or `None` if the session does not expire.
+    pub(super) async fn authenticate(
+        &self,
+        connection: &Connection,
+        api_versions: &BrokerVersions,
+        runtime: &dyn Runtime,
+    ) -> Result<Option<u64>, Error> {
+        let (mechanism, first) = match self {
+            Self::Password(credentials) => {
+                (credentials.mechanism.name(), credentials.first_token(runtime.random()))
+            }
+            Self::Token(tokens, extensions) => (
+                "OAUTHBEARER",
+                format!("n,,\x01auth=Bearer {}\x01{extensions}\x01", tokens.get(runtime).await?),
+            ),
+        };
+        let handshake = connection.call(&SaslHandshakeRequest { mechanism: mechanism.into() }, 1).await?;
+        if handshake.error_code != 0 {
+            return Err(connection.authentication_error(match handshake.mechanisms.join(", ") {
+                none if none.is_empty() => {
+                    "the listener does not use SASL; set security.protocol to PLAINTEXT or SSL".to_owned()
+                }
+                offered => {
+                    format!("the broker does not offer {mechanism}; set sasl.mechanism to one of {offered}")
+                }
+            }));
+        }
+        let mut response = self.exchange(connection, api_versions, first.clone()).await?;
+        match self {
+            Self::Password(credentials) if credentials.mechanism != Mechanism::Plain => {
+                let invalid_server_proof = || {
+                    connection.authentication_error(
+                        "the broker failed to prove that it knows the user's SCRAM credential".to_owned(),
+                    )
+                };
+                let (proof, signature) = credentials
+                    .second_token(&first, &response.auth_bytes)
+                    .ok_or_else(invalid_server_proof)?;
+                response = self.exchange(connection, api_versions, proof).await?;
+                if response.auth_bytes != signature {
+                    return Err(invalid_server_proof());
+                }
+            }
+            // A non-empty response is an error, which the client must acknowledge with a single byte (RFC
+            // 7628).
+            Self::Token(..) if !response.auth_bytes.is_empty() => {
+                let _ = self.exchange(connection, api_versions, "\x01".to_owned()).await;
+                return Err(self.rejection_error(connection, &String::from_utf8_lossy(&response.auth_bytes)));
+            }
+            _ => {}
+        }
+        Ok(u64::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0))
+    }
+
+    async fn exchange(
+        &self,
+        connection: &Connection,
+        api_versions: &BrokerVersions,
+        message: String,
+    ) -> Result<SaslAuthenticateResponse, Error> {
+        let request = SaslAuthenticateRequest { auth_bytes: message.into() };
+        let response = connection.call(&request, api_versions.choose(&request, i16::MAX)?).await?;
+        if response.error_code == 0 {
+            Ok(response)
+        } else {
+            Err(self.rejection_error(connection, response.error_message.as_deref().unwrap_or_default()))
+        }
+    }
+
+    fn rejection_error(&self, connection: &Connection, broker_message: &str) -> Error {
+        connection.authentication_error(match self {
+            Self::Password(credentials) => format!(
+                "authentication failed for user {}; check the user name and password in \
+                 sasl.jaas.config or sasl.password ({broker_message})",
+                credentials.user
+            ),
+            Self::Token(..) => {
+                format!("the broker rejected the token; check sasl.oauthbearer.token.endpoint.url ({broker_message})")
+            }
+        })
+    }
+}

@@ -1,0 +1,304 @@
+//! Builds one row for each topic, group and broker, from what the cluster shows the user and what the monitor
+//! knows about the same objects.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use klamm_client::admin::{
+    Broker, ConfigEntry, ConfigKind, ConfigResource, GroupListing, LogDir, TopicDescription,
+};
+use klamm_client::{Admin, Error, TopicPartition};
+use klamm_protocol::ordered::CollectOrdered;
+
+use super::risk::{DAY_MS, Retention, Risk};
+use super::visibility::{MissingData, Visibility};
+use crate::lag::cluster::ClusterLag;
+use crate::lag::pair::Status;
+
+const KEYS: [&str; 6] = [
+    "cleanup.policy",
+    "retention.ms",
+    "retention.bytes",
+    "segment.bytes",
+    "min.insync.replicas",
+    "unclean.leader.election.enable",
+];
+/// The shortest observation from which a daily rate is extrapolated.
+const OBSERVED_MS_MIN: i64 = 600_000;
+/// Limits the size of a DescribeConfigs request, so that it never occupies a broker's thread for long.
+const TOPICS_PER_REQUEST: usize = 500;
+
+pub(crate) type Risks = BTreeMap<Risk, usize>;
+
+pub(crate) struct ClusterSnapshot {
+    pub(crate) time: i64,
+    pub(crate) cluster_id: String,
+    /// Sorted by name, with internal topics last.
+    pub(crate) topics: Vec<TopicRow>,
+    /// Sorted by status, worst first.
+    pub(crate) groups: Vec<GroupRow>,
+    pub(crate) brokers: BTreeMap<i32, BrokerRow>,
+    pub(crate) risks: Risks,
+    pub(crate) missing: MissingData,
+    /// Whether all data was fetched, nothing is hidden from the user, and the monitor could see everything.
+    pub(crate) is_complete: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct TopicRow {
+    pub(crate) name: String,
+    pub(crate) is_internal: bool,
+    /// For each partition, the size of its largest replica.
+    pub(crate) sizes_bytes: Vec<Option<i64>>,
+    pub(crate) size_bytes: Option<i64>,
+    pub(crate) replication_factor: usize,
+    pub(crate) rate: Option<f64>,
+    pub(crate) retention: Option<Retention>,
+    pub(crate) min_isr: i64,
+    /// The status and the lag by group name.
+    pub(crate) lags: BTreeMap<String, (Status, i64)>,
+    pub(crate) risks: Risks,
+}
+
+pub(crate) struct GroupRow {
+    pub(crate) listing: GroupListing,
+    /// This and the next four fields are `None` if the monitor has not seen the group.
+    pub(crate) status: Option<Status>,
+    pub(crate) description: Option<String>,
+    pub(crate) member_count: Option<usize>,
+    pub(crate) lag: Option<i64>,
+    pub(crate) age_ms: Option<i64>,
+    pub(crate) risks: Risks,
+}
+
+#[derive(Default)]
+pub(crate) struct BrokerRow {
+    /// `None` for a broker that has replicas but is offline.
+    pub(crate) broker: Option<Broker>,
+    pub(crate) leader_count: usize,
+    pub(crate) replica_count: usize,
+    /// Each log directory, with its replica list emptied, and the total size of its replicas.
+    pub(crate) directories: Vec<(LogDir, i64)>,
+    pub(crate) risks: Risks,
+}
+
+/// The data from which the rows are built, and the rows built so far.
+struct SnapshotBuilder {
+    lag: Arc<ClusterLag>,
+    sizes_bytes: BTreeMap<TopicPartition, i64>,
+    stable_offsets: BTreeMap<TopicPartition, i64>,
+    topics: BTreeMap<String, TopicRow>,
+    brokers: BTreeMap<i32, BrokerRow>,
+}
+
+impl ClusterSnapshot {
+    /// Fetches a snapshot. `needs_filtering` means that the user may have fewer permissions than the monitor.
+    pub(crate) async fn fetch(
+        admin: Admin,
+        mut lag: Arc<ClusterLag>,
+        needs_filtering: bool,
+    ) -> Result<Self, Error> {
+        let cluster = admin.describe_cluster().await?;
+        let time = jiff::Timestamp::now().as_millisecond();
+        let (visibility, directories) = tokio::join!(Visibility::fetch(&admin), admin.describe_log_dirs());
+        let mut visibility = visibility?;
+        let count = |lag: &ClusterLag| lag.topics.len() + lag.groups.len();
+        let monitored_count = count(&lag);
+        if needs_filtering {
+            lag = Arc::new(visibility.filter_lag(&admin, Arc::unwrap_or_clone(lag)).await);
+        }
+        // If the monitor cannot read the offsets topic, it uses OffsetFetch instead, so no risk is missed.
+        let is_fully_monitored = lag.round_ms.is_some()
+            && lag.missing.keys().all(|it| *it == "commit log")
+            && count(&lag) == monitored_count;
+        let Visibility { topics, groups, mut missing } = visibility;
+        let with_leader = topics.values().flat_map(|topic| topic.topic_partitions().zip(&topic.partitions));
+        let with_leader: Vec<_> = with_leader.filter(|it| it.1.leader.is_some()).map(|it| it.0).collect();
+        let directories = missing.ok_or_record_each("log directories", directories);
+        let mut builder = SnapshotBuilder {
+            lag,
+            sizes_bytes: BTreeMap::new(),
+            stable_offsets: missing
+                .ok_or_record_each("open transactions", admin.stable_offsets(with_leader).await),
+            topics: BTreeMap::new(),
+            brokers: cluster
+                .brokers
+                .into_iter()
+                .map(|it| (it.id, BrokerRow { broker: Some(it), ..BrokerRow::default() }))
+                .collect_ordered(),
+        };
+        for (at, replica) in directories.values().flatten().flat_map(|it| &it.replicas) {
+            let size = builder.sizes_bytes.entry(at.clone()).or_default();
+            *size = replica.size_bytes.max(*size);
+        }
+        for chunk in Vec::from_iter(topics.values()).chunks(TOPICS_PER_REQUEST) {
+            let resources: Vec<_> =
+                chunk.iter().map(|it| ConfigResource::new(ConfigKind::Topic, &it.name)).collect();
+            let configs = missing.ok_or_record_each(
+                "topic configurations",
+                admin.describe_config_keys(resources.clone(), &KEYS).await,
+            );
+            chunk
+                .iter()
+                .zip(&resources)
+                .for_each(|(topic, resource)| builder.add_topic(topic, configs.get(resource)));
+        }
+        directories
+            .into_iter()
+            .for_each(|(id, all)| all.into_iter().for_each(|it| builder.add_directory(id, it)));
+        let mut groups: Vec<_> = groups.into_values().map(|it| builder.group_row(it)).collect();
+        groups.sort_by_key(|it| std::cmp::Reverse(it.status));
+        let (internal, mut topics): (Vec<_>, Vec<_>) =
+            builder.topics.into_values().partition(|it| it.is_internal);
+        topics.extend(internal);
+        let mut risks = Risks::new();
+        let all = topics
+            .iter()
+            .map(|it| &it.risks)
+            .chain(groups.iter().map(|it| &it.risks))
+            .chain(builder.brokers.values().map(|it| &it.risks));
+        all.flatten().for_each(|(risk, count)| *risks.entry(*risk).or_default() += count);
+        Ok(Self {
+            time,
+            cluster_id: cluster.cluster_id,
+            topics,
+            groups,
+            brokers: builder.brokers,
+            risks,
+            is_complete: is_fully_monitored && missing.0.is_empty(),
+            missing,
+        })
+    }
+
+    pub(crate) fn topic(&self, name: &str) -> Option<&TopicRow> {
+        let find = |is_internal| {
+            self.topics.binary_search_by_key(&(is_internal, name), |it| (it.is_internal, &it.name))
+        };
+        self.topics.get(find(false).or_else(|_| find(true)).ok()?)
+    }
+}
+
+impl SnapshotBuilder {
+    /// Returns the average bytes per record, and the bytes per day at today's rate.
+    fn byte_rates(&self, at: &TopicPartition) -> Option<(f64, f64)> {
+        let ends = self.lag.end_offsets(at)?;
+        // The size is more recent than the monitor's last round, so use the most recent offset.
+        let count = ends.end().max(self.stable_offsets.get(at).copied())? - ends.start?;
+        let bytes_per_record = *self.sizes_bytes.get(at)? as f64 / count.max(1) as f64;
+        Some((
+            bytes_per_record,
+            bytes_per_record * ends.rate(OBSERVED_MS_MIN..DAY_MS).unwrap_or(0.0) * 86_400.0,
+        ))
+    }
+
+    fn add_topic(&mut self, topic: &TopicDescription, configs: Option<&BTreeMap<String, ConfigEntry>>) {
+        let [policy, ms, bytes, segment_bytes, min_isr, unclean] =
+            KEYS.map(|key| configs.and_then(|all| all.get(key)?.value.as_deref()).unwrap_or_default());
+        let limit = |text: &str| text.parse().ok().filter(|it| *it >= 0 && policy.contains("delete"));
+        let mut row = TopicRow {
+            name: topic.name.clone(),
+            is_internal: topic.is_internal,
+            replication_factor: topic.partitions.iter().map(|it| it.replicas.len()).min().unwrap_or(0),
+            rate: topic
+                .topic_partitions()
+                .filter_map(|at| self.lag.end_offsets(&at)?.rate(1..60_000))
+                .reduce(|a, b| a + b),
+            retention: configs.map(|_| Retention {
+                is_compacted: policy.contains("compact"),
+                ms: limit(ms),
+                bytes: limit(bytes),
+                segment_bytes: segment_bytes.parse().unwrap_or(0),
+            }),
+            min_isr: min_isr.parse().unwrap_or(1),
+            ..TopicRow::default()
+        };
+        for (at, partition) in topic.topic_partitions().zip(&topic.partitions) {
+            row.sizes_bytes.push(self.sizes_bytes.get(&at).copied());
+            let open =
+                self.lag.end_offsets(&at).and_then(|ends| ends.append_time(*self.stable_offsets.get(&at)?));
+            let hung = open.filter(|it| self.lag.time - it.by > DAY_MS / 24).map(|_| Risk::HungTransaction);
+            Risk::for_partition(partition, row.min_isr)
+                .into_iter()
+                .chain(hung)
+                .for_each(|risk| *row.risks.entry(risk).or_default() += 1);
+            for id in &partition.replicas {
+                let broker = self.brokers.entry(*id).or_default();
+                broker.replica_count += 1;
+                broker.leader_count += usize::from(partition.leader == Some(*id));
+            }
+        }
+        row.size_bytes = row.sizes_bytes.iter().flatten().copied().reduce(i64::saturating_add);
+        row.risks
+            .extend((row.replication_factor == 1 && self.brokers.len() > 1).then_some((Risk::SingleCopy, 1)));
+        row.risks
+            .extend((row.replication_factor > 1 && unclean == "true").then_some((Risk::UncleanElection, 1)));
+        self.topics.insert(topic.name.clone(), row);
+    }
+
+    fn add_directory(&mut self, id: i32, mut directory: LogDir) {
+        let replicas = std::mem::take(&mut directory.replicas);
+        let growth_bytes: f64 = replicas
+            .iter()
+            .filter_map(|(at, it)| {
+                Some(
+                    self.topics
+                        .get(&*at.topic)?
+                        .retention?
+                        .growth_bytes(it.size_bytes, self.byte_rates(at)?.1),
+                )
+            })
+            .sum();
+        // A full disk no longer grows, so also report one that has at most 1% free.
+        let will_be_full = directory
+            .usable_bytes
+            .zip(directory.total_bytes)
+            .is_some_and(|(free, total)| (free - total / 100) as f64 <= growth_bytes);
+        let row = self.brokers.entry(id).or_default();
+        row.risks.extend(
+            directory
+                .error
+                .as_ref()
+                .map(|_| Risk::OfflineDirectory)
+                .or(will_be_full.then_some(Risk::DiskFull))
+                .map(|it| (it, 1)),
+        );
+        row.directories.push((directory, replicas.values().map(|it| it.size_bytes).sum()));
+    }
+
+    fn group_row(&mut self, listing: GroupListing) -> GroupRow {
+        let lag = self.lag.clone();
+        let mut risks = Risks::new();
+        let group = lag.group(&listing.group_id);
+        for ((topic, partition), pair) in group.iter().flat_map(|it| &it.pairs) {
+            let (bytes_per_record, bytes_per_day) = self
+                .byte_rates(&TopicPartition { topic: topic.clone(), partition: *partition })
+                .unwrap_or_default();
+            let Some(row) = self.topics.get_mut(&**topic) else { continue };
+            let verdict = pair.verdict;
+            let sum = row.lags.entry(listing.group_id.clone()).or_default();
+            *sum = (sum.0.max(pair.status()), sum.1.saturating_add(verdict.lag));
+            let deletes_unread_soon = |it: Retention| {
+                it.deletes_unread_soon(
+                    verdict.age_ms.unwrap_or(0),
+                    bytes_per_record * verdict.lag as f64,
+                    bytes_per_day,
+                    pair.status() == Status::Ok,
+                )
+            };
+            risks.extend(
+                (verdict.lag > 0 && row.retention.is_some_and(deletes_unread_soon))
+                    .then_some((Risk::Expiring, 1)),
+            );
+            risks.extend((verdict.expired > 0).then_some((Risk::DeletedUnread, 1)));
+        }
+        GroupRow {
+            listing,
+            status: group.map(|it| it.status()),
+            description: group.map(|it| it.describe()),
+            member_count: group.map(|it| it.member_count),
+            lag: group.map(|it| it.lag()),
+            age_ms: group.and_then(|it| it.age_ms()),
+            risks,
+        }
+    }
+}

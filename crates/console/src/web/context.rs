@@ -1,0 +1,211 @@
+//! The context of one authenticated request, and the ways in which a page handler can end.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use bytes::Bytes;
+use klamm_client::{Admin, Class, Error, ErrorCode};
+use klamm_registry::{RegistryClient, RegistryError};
+
+use crate::page::input::{Input, ValidationError};
+use crate::page::link::Link;
+use crate::page::model::{Block, Cell, Page, Table};
+use crate::site::Cluster;
+use crate::snapshot::rows::ClusterSnapshot;
+use crate::snapshot::visibility::is_authorization_error;
+
+const ROWS_MAX: usize = 100;
+/// How long to wait for a change to become visible. Brokers learn of a change shortly after the controller
+/// has responded.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct RequestContext<'a> {
+    pub(super) cluster_name: &'a str,
+    pub(super) cluster: &'a Cluster,
+    /// The path segments after the cluster name.
+    pub(super) path: &'a [&'a str],
+    pub(super) input: &'a Input,
+    pub(super) admin: &'a Admin,
+    pub(super) registry: Option<RegistryClient>,
+    pub(super) user: &'a str,
+    /// The key under which the user takes slots.
+    pub(super) caller: &'a str,
+    pub(super) ip: IpAddr,
+    /// The key of the user's entries in the caches.
+    pub(super) cache_key: String,
+    pub(super) may_change: bool,
+    /// Whether this is a POST whose origin and form token have been verified. Nothing may be changed
+    /// otherwise.
+    pub(super) is_post: bool,
+}
+
+/// A response other than a complete page. After an error, the part of the page that was already built is
+/// still shown.
+pub(super) enum EarlyExit {
+    Invalid(ValidationError),
+    Failure(StatusCode, String),
+    /// A change succeeded. Holds the page to redirect to and a description of the change.
+    Done(Link, String),
+    /// A file name and the file's content.
+    Download(String, Bytes),
+}
+
+pub(super) type PageResult = Result<(), EarlyExit>;
+
+impl From<ValidationError> for EarlyExit {
+    fn from(error: ValidationError) -> Self {
+        Self::Invalid(error)
+    }
+}
+
+impl From<Error> for EarlyExit {
+    fn from(error: Error) -> Self {
+        let (status, summary) = match error.code() {
+            _ if is_authorization_error(&error) => {
+                (StatusCode::FORBIDDEN, "You are not authorized to do this")
+            }
+            Some(
+                ErrorCode::UNKNOWN_TOPIC_OR_PARTITION
+                | ErrorCode::GROUP_ID_NOT_FOUND
+                | ErrorCode::OFFSET_OUT_OF_RANGE,
+            ) => (StatusCode::NOT_FOUND, "Not found"),
+            _ if matches!(error, Error::Unsupported { .. }) => {
+                (StatusCode::NOT_IMPLEMENTED, "The cluster is too old to support this")
+            }
+            _ if error.class() == Class::Retriable => {
+                (StatusCode::SERVICE_UNAVAILABLE, "The cluster is temporarily unavailable")
+            }
+            _ => (StatusCode::BAD_REQUEST, "The cluster rejected the request"),
+        };
+        Self::Failure(status, format!("{summary}: {error}"))
+    }
+}
+
+impl From<RegistryError> for EarlyExit {
+    fn from(error: RegistryError) -> Self {
+        let status = match error.code().map(|code| if code < 1_000 { code } else { code / 100 }) {
+            Some(401 | 403) => StatusCode::FORBIDDEN,
+            Some(404) => StatusCode::NOT_FOUND,
+            Some(400..500) => StatusCode::BAD_REQUEST,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self::Failure(status, error.to_string())
+    }
+}
+
+impl EarlyExit {
+    pub(super) fn not_found(message: impl Into<String>) -> Self {
+        Self::Failure(StatusCode::NOT_FOUND, message.into())
+    }
+
+    /// Turns a 400 error into a validation error, so that it is shown next to the field `parameter`.
+    pub(super) fn for_field(parameter: &'static str, error: impl Into<Self>) -> Self {
+        match error.into() {
+            Self::Failure(StatusCode::BAD_REQUEST, message) => {
+                Self::Invalid(ValidationError(parameter, message))
+            }
+            other => other,
+        }
+    }
+}
+
+impl RequestContext<'_> {
+    pub(super) fn link(&self, path: &[&str]) -> Link {
+        Link::to(["c", self.cluster_name].into_iter().chain(path.iter().copied()))
+    }
+
+    pub(super) fn self_link(&self) -> Link {
+        self.link(self.path)
+    }
+
+    /// Returns a link to this page with its current parameters, except those in `without`.
+    pub(super) fn self_link_with_params(&self, without: &[&str]) -> Link {
+        let kept = self.input.iter().filter(|(name, value)| {
+            !value.is_empty()
+                && !without.contains(name)
+                && !["token", "shown", "done", "proof"].contains(name)
+        });
+        kept.fold(self.self_link(), |link, (name, value)| link.with(name, value))
+    }
+
+    pub(super) async fn snapshot(&self) -> Result<Arc<ClusterSnapshot>, Error> {
+        cached_snapshot(self.cluster, &self.cache_key, self.admin).await
+    }
+
+    /// Adds links to pages that make changes, unless the console is read-only.
+    pub(super) fn add_change_actions(&self, page: &mut Page, actions: Vec<(&'static str, Link)>) {
+        if self.may_change {
+            page.add(Block::Actions(actions));
+        }
+    }
+
+    /// Returns whether the user has confirmed a preview. Fails if `state` differs from the state that the
+    /// preview recorded in its `shown` field.
+    pub(super) fn is_confirmed(&self, state: &str) -> Result<bool, EarlyExit> {
+        match self.input.raw("shown").filter(|_| self.is_post) {
+            Some(shown) if shown != state => Err(EarlyExit::Failure(
+                StatusCode::CONFLICT,
+                "No change was made because the state has changed since the preview. Review it and \
+                 try again."
+                    .to_owned(),
+            )),
+            shown => Ok(shown.is_some()),
+        }
+    }
+
+    /// Returns a predicate that matches text against the search parameter `q`.
+    pub(super) fn search_filter(&self) -> impl Fn(&str) -> bool + use<> {
+        let pattern = self.input.text("q").map(|it| {
+            regex::RegexBuilder::new(&regex::escape(it)).case_insensitive(true).size_limit(1 << 20).build()
+        });
+        move |text| pattern.as_ref().is_none_or(|it| it.as_ref().is_ok_and(|it| it.is_match(text)))
+    }
+
+    /// Returns one page of a table, with up to `ROWS_MAX` rows. The page number comes from the parameter that
+    /// has the table's name.
+    pub(super) fn paginate<T>(
+        &self,
+        name: &'static str,
+        columns: &[&'static str],
+        items: &[T],
+        row: impl FnMut(&T) -> Vec<Cell>,
+    ) -> Result<Table, EarlyExit> {
+        let last = items.len().div_ceil(ROWS_MAX).max(1);
+        let number = self.input.number(name, 1..=1_000_000)?.map_or(1, |it| last.min(it as usize));
+        let before = (number - 1) * ROWS_MAX;
+        let link_to_page =
+            |to| (1..=last).contains(&to).then(|| self.self_link_with_params(&[name]).with(name, to));
+        Ok(Table {
+            pagination: (last > 1).then(|| (before, items.len(), [number - 1, number + 1].map(link_to_page))),
+            ..Table::new(name, columns, items[before..].iter().take(ROWS_MAX).map(row))
+        })
+    }
+}
+
+pub(super) async fn cached_snapshot(
+    cluster: &Cluster,
+    key: &str,
+    admin: &Admin,
+) -> Result<Arc<ClusterSnapshot>, Error> {
+    cluster
+        .snapshots
+        .get(key, Box::pin(ClusterSnapshot::fetch(admin.clone(), cluster.lag.get(), cluster.needs_filtering)))
+        .await
+}
+
+/// Waits briefly for a change to become visible, so that the next page shows it.
+pub(super) async fn wait_until_visible<F: Future<Output = bool>>(is_visible: impl Fn() -> F) {
+    let waiting = async {
+        while !is_visible().await {
+            tokio::time::sleep(PROPAGATION_TIMEOUT / 100).await;
+        }
+    };
+    let _ = tokio::time::timeout(PROPAGATION_TIMEOUT, waiting).await;
+}
+
+/// Returns a hash of `state`, which a form uses to refer to that state.
+pub(super) fn digest(state: &impl std::fmt::Debug) -> String {
+    format!("{:x}", xxhash_rust::xxh3::xxh3_128(format!("{state:?}").as_bytes()))
+}

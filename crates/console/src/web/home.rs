@@ -1,0 +1,88 @@
+//! The home page, `/`. It shows the health of each cluster, and public information about this node.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use axum::http::request::Parts;
+use axum::response::{Html, IntoResponse, Response};
+use futures_util::future::join_all;
+use klamm_gate::AuthError;
+
+use super::context::cached_snapshot;
+use super::pages::overview;
+use super::session::{Cookie, Sessions};
+use crate::page::html::{self, Frame};
+use crate::page::input::Input;
+use crate::page::link::Link;
+use crate::page::model::{Block, Cell, Page, Tone, cells};
+use crate::site::Site;
+
+/// How long the page waits for a cluster. The snapshot of a slower cluster continues to load, and is cached
+/// for that cluster's own page.
+const CLUSTER_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(crate) async fn handle(site: &Site, sessions: &Sessions, request: &Parts, ip: IpAddr) -> Response {
+    let mut page = Page::default();
+    page.title = "Klamm".to_owned();
+    page.is_live = true;
+    if site.port.is_allowed_host(&request.headers) {
+        let summaries =
+            join_all(site.clusters.keys().map(|name| cluster_summary(site, sessions, name, request, ip)))
+                .await;
+        for (name, (tone, summary)) in site.clusters.keys().zip(summaries) {
+            page.note(tone, cells![Link::to(["c", name]).named(format!("Cluster {name}")), "·", summary]);
+        }
+    } else {
+        page.note(Tone::Plain, "To use the console under this host name, add the name to klamm.http.hosts.");
+    }
+    let [metrics, lag, live, ready] =
+        ["/metrics", "/metrics/lag", "/livez", "/readyz"].map(|path| Link::parse(path).named(path));
+    if let Some(node_info) = &site.node_info {
+        page.heading("This node");
+        page.add(Block::Facts(node_info().into_iter().map(|(name, value)| (name, value.into())).collect()));
+        page.text(cells![metrics, "and", lag, "for Prometheus,", live, "and", ready, "for probes"]);
+    } else {
+        page.text(cells![lag, "for Prometheus,", live, "for probes"]);
+    }
+    Html(html::render(
+        &page,
+        &Frame { path: &[], cluster: None, user: None, token: "", input: &Input::default() },
+    ))
+    .into_response()
+}
+
+async fn cluster_summary(
+    site: &Site,
+    sessions: &Sessions,
+    name: &str,
+    request: &Parts,
+    ip: IpAddr,
+) -> (Tone, Cell) {
+    let cluster = &site.clusters[name];
+    if let Some(reason) = site.closed_reason_for(cluster) {
+        return (Tone::Plain, reason.into());
+    }
+    if let Some((since, _)) = cluster.lag.get().missing.get("cluster") {
+        return (Tone::Bad, cells!["Unreachable since", Cell::Time(*since)].into());
+    }
+    let credential = Cookie::from_request(&site.port, Some(name), &request.headers)
+        .value
+        .and_then(|id| sessions.credential(name, &id, &request.headers));
+    let loading = async {
+        let user = cluster.authenticator.authenticate(credential.as_ref(), ip).await?;
+        cached_snapshot(cluster, &site.cache_key(cluster, credential.as_ref(), ip), &user.admin)
+            .await
+            .map_err(AuthError::Unreachable)
+    };
+    match tokio::time::timeout(CLUSTER_TIMEOUT, loading).await {
+        Ok(Ok(snapshot)) => {
+            let (tone, summary) = overview::health_summary(&snapshot);
+            (tone, summary.into())
+        }
+        Ok(Err(AuthError::MissingCredential | AuthError::InvalidCredential)) => {
+            (Tone::Plain, "Log in to see this cluster.".into())
+        }
+        Ok(Err(error)) => (Tone::Bad, error.to_string().into()),
+        Err(_) => (Tone::Plain, "Waiting for the cluster to respond.".into()),
+    }
+}

@@ -1,0 +1,319 @@
+//! Handles a request under `/c/`: authenticates it, runs its page with a [`RequestContext`], and turns the
+//! outcome into a response.
+//!
+//! # Invariants
+//!
+//! - No page runs before the cluster has authenticated the user.
+//! - A POST is accepted only if it comes from this origin and carries this browser's form token.
+//! - Every change, including one that the cluster denies, is written to the audit log.
+
+use std::net::IpAddr;
+
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{Extensions, Method, StatusCode, header};
+use axum::response::{Html, IntoResponse, Redirect, Response};
+use klamm_gate::{Admission, AuthError, Credential, Peer, Signer};
+
+use super::context::{EarlyExit, RequestContext};
+use super::pages::paths;
+use super::session::{Cookie, Sessions};
+use crate::display::truncate;
+use crate::page::form::Form;
+use crate::page::html::{self, Frame};
+use crate::page::input::{Input, ValidationError};
+use crate::page::json;
+use crate::page::link::{self, Link};
+use crate::page::model::{Cell, Page, Tone, cells};
+use crate::site::{Cluster, RegistryAuth, Site};
+
+const FORM_BYTES_MAX: usize = 2 << 20;
+const LOGIN_BYTES_MAX: usize = 16 << 10;
+
+struct RequestHandler<'a> {
+    site: &'a Site,
+    sessions: &'a Sessions,
+    request: &'a Parts,
+    ip: IpAddr,
+    cluster_name: &'a str,
+    input: Input,
+    /// The value of the cookie that form tokens are bound to before there is a session.
+    browser_id: String,
+    /// The id and the credential of the current session, if it is still valid.
+    session: Option<(String, Credential)>,
+    user: Option<String>,
+    page: Page,
+}
+
+fn forbidden(message: &str) -> EarlyExit {
+    EarlyExit::Failure(StatusCode::FORBIDDEN, message.to_owned())
+}
+
+pub(crate) async fn handle(
+    site: &Site,
+    sessions: &Sessions,
+    request: &Parts,
+    body: Body,
+    ip: IpAddr,
+) -> Response {
+    let segments = link::path_segments(request.uri.path());
+    let headers = &request.headers;
+    let path: Vec<_> = segments.iter().map(String::as_str).collect();
+    let name = path.get(1).copied().unwrap_or_default();
+    let cookie = Cookie::from_request(&site.port, None, headers);
+    let mut this = RequestHandler {
+        site,
+        sessions,
+        request,
+        ip,
+        cluster_name: name,
+        input: Input::parse(request.uri.query().unwrap_or_default(), &[]),
+        browser_id: cookie.value.clone().unwrap_or_else(Signer::random_token),
+        session: Cookie::from_request(&site.port, Some(name), headers)
+            .value
+            .and_then(|id| Some((id.clone(), sessions.credential(name, &id, headers)?))),
+        user: None,
+        page: Page::default(),
+    };
+    let status;
+    (status, this.page.problem) = match this.run(&path, body).await {
+        Ok(Some(response)) => return response,
+        Ok(None) => (StatusCode::OK, None),
+        Err(EarlyExit::Invalid(ValidationError(parameter, message))) => {
+            (StatusCode::BAD_REQUEST, Some((Some(parameter), message)))
+        }
+        Err(EarlyExit::Failure(status, message)) => (status, Some((None, message))),
+        Err(EarlyExit::Done(target, message)) => {
+            let message = truncate(&message, 400);
+            return Redirect::to(
+                target
+                    .with("done", &message)
+                    .with("proof", site.signer.sign(&[&this.browser_id, &message]))
+                    .as_str(),
+            )
+            .into_response();
+        }
+        Err(EarlyExit::Download(file, bytes)) => {
+            let headers = [(header::CONTENT_DISPOSITION, format!("attachment; filename=\"{file}\""))];
+            return (headers, axum::Extension(klamm_gate::HoldsSlot), bytes).into_response();
+        }
+    };
+    (status, cookie.value.is_none().then(|| cookie.set(&this.browser_id)), this.render(status, &path))
+        .into_response()
+}
+
+impl RequestHandler<'_> {
+    /// Returns the id that form tokens are bound to.
+    fn token_owner(&self) -> &str {
+        self.session.as_ref().map_or(&self.browser_id, |session| &session.0)
+    }
+
+    /// Checks the request and runs its page. Returns `None` if the response is `self.page`.
+    async fn run(&mut self, path: &[&str], body: Body) -> Result<Option<Response>, EarlyExit> {
+        let cluster = self
+            .site
+            .clusters
+            .get(self.cluster_name)
+            .ok_or_else(|| EarlyExit::not_found("There is no cluster with this name."))?;
+        let admission = self.site.port.admission(&cluster.authenticator);
+        let is_post = self.request.method == Method::POST;
+        let path = &path[2..];
+        if let Admission::Closed(reason) = admission {
+            return Err(forbidden(&format!("The console is {reason}.")));
+        }
+        if path.iter().any(|name| name.len() > i16::MAX as usize) {
+            return Err(EarlyExit::not_found("The name in the URL is too long."));
+        }
+        if is_post {
+            self.read_form(cluster, path, body).await?;
+        }
+        let credential = match (path, &self.session) {
+            (["login" | "logout"], _) if !is_post || !cluster.authenticator.requires_credential() => {
+                return Ok(Some(self.redirect(None)));
+            }
+            (["login"], _) => return self.log_in(cluster).await.map(Some),
+            (["logout"], _) => {
+                self.end_session();
+                return Ok(Some(self.redirect(None)));
+            }
+            (_, Some((_, credential))) => Some(credential.clone()),
+            (_, None) => Credential::from_headers(&self.request.headers).filter(|_| !is_post),
+        };
+        let user = cluster
+            .authenticator
+            .authenticate(credential.as_ref(), self.ip)
+            .await
+            .map_err(|error| self.auth_failure(cluster, error))?;
+        let _slot = cluster.requests.try_take(&user.caller).ok_or_else(|| {
+            EarlyExit::Failure(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "Too many requests are waiting for this cluster. Try again in a moment.".to_owned(),
+            )
+        })?;
+        self.user = self.session.as_ref().map(|_| user.name.clone());
+        if let Some(done) = self
+            .input
+            .raw("done")
+            .filter(|it| self.site.signer.sign(&[&self.browser_id, it]) == self.input.raw_or_empty("proof"))
+        {
+            self.page.note(Tone::Good, done);
+        }
+        let registry = cluster.registry.as_ref().map(|it| match it.auth {
+            RegistryAuth::Caller => {
+                let mut extensions = Extensions::new();
+                extensions.insert(Peer(self.ip));
+                it.remote.as_caller(credential.as_ref().map(Credential::authorization), extensions)
+            }
+            RegistryAuth::Configured | RegistryAuth::Anonymous => it.remote.clone(),
+        });
+        let context = RequestContext {
+            cluster_name: self.cluster_name,
+            cluster,
+            path,
+            input: &self.input,
+            admin: &user.admin,
+            registry,
+            user: &user.name,
+            caller: &user.caller,
+            ip: self.ip,
+            cache_key: self.site.cache_key(cluster, credential.as_ref(), self.ip),
+            may_change: admission == Admission::Full,
+            is_post,
+        };
+        let result = paths::route(&context, &mut self.page).await;
+        if is_post && let Err(EarlyExit::Done(_, outcome) | EarlyExit::Failure(_, outcome)) = &result {
+            cluster.snapshots.clear();
+            let principal = format!("User:{}", user.name);
+            let path = self.request.uri.path();
+            tracing::info!(target: "klamm::audit", principal, host = %self.ip, path, outcome, "console");
+        }
+        result.map(|()| None)
+    }
+
+    async fn read_form(&mut self, cluster: &Cluster, path: &[&str], body: Body) -> Result<(), EarlyExit> {
+        if !self.site.port.is_same_origin(&self.request.headers) {
+            return Err(forbidden(
+                "No change was made because this form was submitted from another site. If you use a \
+                 proxy, add its host name to klamm.http.hosts.",
+            ));
+        }
+        let is_login = path == ["login"];
+        if !is_login && self.session.is_none() && cluster.authenticator.requires_credential() {
+            return Err(self.auth_failure(cluster, AuthError::MissingCredential));
+        }
+        let form = axum::body::to_bytes(body, if is_login { LOGIN_BYTES_MAX } else { FORM_BYTES_MAX }).await;
+        let form = form.map_err(|_| {
+            EarlyExit::Failure(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "The form is larger than 2 MiB. Use klamm produce to send larger records.".to_owned(),
+            )
+        })?;
+        self.input = Input::parse(self.request.uri.query().unwrap_or_default(), &form);
+        // A link from another site arrives without the session cookie, so the token of a login form is always
+        // bound to the browser id.
+        match self.sessions.is_valid_token(
+            if is_login { &self.browser_id } else { self.token_owner() },
+            self.input.raw_or_empty("token"),
+        ) {
+            true => Ok(()),
+            false => Err(forbidden(
+                "No change was made because this form has expired. Go back, reload the page, and \
+                 submit it again.",
+            )),
+        }
+    }
+
+    async fn log_in(&mut self, cluster: &Cluster) -> Result<Response, EarlyExit> {
+        let secret = self.input.raw_or_empty("password");
+        let credential = match cluster.authenticator.requires_token() {
+            true => Credential::Token(secret.trim().to_owned()),
+            false => {
+                Credential::Password(self.input.raw_or_empty("username").trim().to_owned(), secret.to_owned())
+            }
+        };
+        self.end_session();
+        cluster
+            .authenticator
+            .authenticate(Some(&credential), self.ip)
+            .await
+            .map_err(|error| self.auth_failure(cluster, error))?;
+        let cookie = Cookie::from_request(&self.site.port, Some(self.cluster_name), &self.request.headers)
+            .set(&self.sessions.create(self.cluster_name, credential));
+        Ok((cookie, self.redirect(self.input.text("next"))).into_response())
+    }
+
+    fn end_session(&mut self) {
+        self.session.take().inspect(|(id, _)| self.sessions.end(self.cluster_name, id));
+    }
+
+    fn redirect(&self, next: Option<&str>) -> Response {
+        Redirect::to(next.map_or(Link::to(["c", self.cluster_name]), Link::parse).as_str()).into_response()
+    }
+
+    /// Converts an authentication error into a failure. Adds the login form to the page, unless the cluster
+    /// is unreachable.
+    fn auth_failure(&mut self, cluster: &Cluster, error: AuthError) -> EarlyExit {
+        let message = match error {
+            AuthError::Unreachable(error) => {
+                return EarlyExit::Failure(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    format!("The cluster cannot be reached: {error}"),
+                );
+            }
+            AuthError::MissingCredential if self.request.method == Method::POST => {
+                "No change was made because your session has expired."
+            }
+            AuthError::MissingCredential => "",
+            AuthError::InvalidCredential => "The cluster rejected these credentials.",
+        };
+        self.end_session();
+        let next = Link::parse(
+            self.input
+                .text("next")
+                .or(self.request.uri.path_and_query().map(|it| it.as_str()))
+                .unwrap_or_default(),
+        );
+        let form =
+            Form::change(Link::to(["c", self.cluster_name, "login"]), "Log in").hidden("next", next.as_str());
+        self.page.title = format!("Log in to {}", self.cluster_name);
+        self.page.text("Use the same credentials as in a Kafka client. The same ACLs apply.");
+        self.page.form(match cluster.authenticator.requires_token() {
+            true => form.password("password", "OAuth token", "off"),
+            false => form.text("username", "Username").password("password", "Password", "current-password"),
+        });
+        if self.request.headers.get("sec-fetch-site").is_some_and(|it| it == "cross-site") {
+            self.page.text(cells!["Already logged in?", next.named("Continue")]);
+        }
+        EarlyExit::Failure(StatusCode::UNAUTHORIZED, message.to_owned())
+    }
+
+    fn render(&mut self, status: StatusCode, path: &[&str]) -> Response {
+        let cluster = self.site.clusters.get(self.cluster_name);
+        let token = self.sessions.token(self.token_owner());
+        let page = &mut self.page;
+        page.problem.take_if(|(_, message)| message.is_empty());
+        page.is_live &= self.request.method != Method::POST;
+        if page.title.is_empty() {
+            status.canonical_reason().unwrap_or_default().clone_into(&mut page.title);
+        }
+        if status == StatusCode::SERVICE_UNAVAILABLE
+            && let Some(since) = cluster.and_then(|it| Some(it.lag.get().missing.get("cluster")?.0))
+        {
+            page.text(cells!["The cluster has been unreachable since", Cell::Time(since)]);
+        }
+        if self.input.raw_or_empty("format") == "json" {
+            let challenge = (status == StatusCode::UNAUTHORIZED)
+                .then_some([(header::WWW_AUTHENTICATE, "Basic realm=\"Kafka\"")]);
+            return (challenge, [(header::CONTENT_TYPE, "application/json")], json::render(page))
+                .into_response();
+        }
+        let cluster = cluster
+            .filter(|it| self.site.closed_reason_for(it).is_none() && status != StatusCode::UNAUTHORIZED)
+            .map(|_| self.cluster_name);
+        Html(html::render(
+            page,
+            &Frame { path, cluster, user: self.user.as_deref(), token: &token, input: &self.input },
+        ))
+        .into_response()
+    }
+}

@@ -1,0 +1,289 @@
+//! Authenticates HTTP callers by connecting to a cluster with their credentials.
+//!
+//! # Invariants
+//!
+//! - A caller's connection never inherits any of the configured SASL properties.
+//! - An IP address can try only one password at a time. After a wrong password it waits for the broker's
+//!   failed-authentication delay, even if it disconnects.
+//! - A credential that was already accepted from an address is not a guess, so it skips that queue. Callers
+//!   that share a proxy therefore cannot delay each other's re-authentication.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use klamm_client::wire::BoxFuture;
+use klamm_client::{Admin, Bootstrap, Error, Properties};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use crate::attempts::{Attempt, Attempts};
+use crate::credential::{Credential, Signer};
+use crate::slots::Slots;
+
+/// How long a successful authentication is cached. This is the longest that an old password keeps working.
+const USER_TTL: Duration = Duration::from_secs(60);
+/// The limit on cached users. Each one holds one or a few connections.
+const CACHED_USERS_MAX: usize = 256;
+/// The timeout for calls to the cluster. It is short because an HTTP caller is waiting for the response.
+const CALL_MS_MAX: u64 = 5_000;
+/// The text of a 401 response. The CLI of every release uses it to recognize a Klamm port before sending a
+/// credential, so it must not change.
+pub(crate) const LOGIN_CHALLENGE: &str = "log in as a user of the cluster";
+const OAUTHBEARER: &str = "OAUTHBEARER";
+
+/// The authentication that a cluster requires of its clients.
+#[derive(Clone, Debug, Default)]
+pub struct AuthRequirements {
+    /// The SASL mechanisms, in the order in which to try them. Empty if the cluster does not use SASL.
+    pub mechanisms: Vec<String>,
+    /// Whether the cluster requires a client certificate, which an HTTP caller cannot supply.
+    pub certificate: bool,
+    /// Whether passwords or tokens would cross the network to the cluster unencrypted.
+    pub cleartext: bool,
+    /// The token claim that holds the user name, if it is known. Defaults to `sub`.
+    pub subject_claim: Option<String>,
+}
+
+/// Authenticates HTTP callers against one cluster. Clones share the same cache.
+#[derive(Clone)]
+pub struct Authenticator(Arc<Inner>);
+
+struct Inner {
+    requirements: AuthRequirements,
+    bootstrap_for: Box<dyn Fn(IpAddr) -> Bootstrap + Send + Sync>,
+    signer: Signer,
+    users: Mutex<BTreeMap<String, Arc<AuthenticatedUser>>>,
+    attempts: Mutex<Attempts>,
+    /// Limit authentication to one attempt at a time per credential, per user name and address, and per
+    /// address, in that order.
+    queues: [Slots; 3],
+}
+
+/// A caller that the cluster has accepted.
+pub struct AuthenticatedUser {
+    /// The user name, or `ANONYMOUS` if the cluster does not require authentication.
+    pub name: String,
+    /// The key under which this caller takes [`Slots`]: the user's principal, or the IP address if the
+    /// cluster does not require authentication.
+    pub caller: String,
+    /// An admin client that acts as this user. Other clients can be created from it.
+    pub admin: Admin,
+}
+
+/// The reason why a caller could not be authenticated.
+#[derive(Debug, thiserror::Error)]
+pub enum AuthError {
+    /// The cluster requires authentication, and the request has no credential.
+    #[error("{LOGIN_CHALLENGE}")]
+    MissingCredential,
+    /// The cluster rejected the credential.
+    #[error("wrong user name or password")]
+    InvalidCredential,
+    /// The cluster did not respond, so the credential could not be checked.
+    #[error("the cluster cannot be reached: {0}")]
+    Unreachable(Error),
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Authenticator {
+    /// Creates an authenticator.
+    ///
+    /// `bootstrap_for` returns every connection setting except the credential, for a caller at the given IP
+    /// address. It is called on the caller's runtime.
+    pub fn new(
+        requirements: AuthRequirements,
+        bootstrap_for: impl Fn(IpAddr) -> Bootstrap + Send + Sync + 'static,
+    ) -> Self {
+        Self(Arc::new(Inner {
+            requirements,
+            bootstrap_for: Box::new(bootstrap_for),
+            signer: Signer::default(),
+            users: Mutex::default(),
+            attempts: Mutex::default(),
+            queues: [(); 3].map(|()| Slots::new(Semaphore::MAX_PERMITS, 1)),
+        }))
+    }
+
+    /// Creates an authenticator that uses the addresses, TLS settings and SASL mechanism in a client's
+    /// properties.
+    ///
+    /// # Errors
+    /// Fails if a property is invalid.
+    pub fn from_properties(properties: &Properties) -> Result<Self, Error> {
+        let properties = Bootstrap::from(properties).common()?;
+        let get = |key| properties.get(key).unwrap_or_default();
+        let protocol = get("security.protocol");
+        let mechanism = get("sasl.mechanism").to_uppercase();
+        let is_local = get("bootstrap.servers").split(',').all(|address| is_loopback_host(address.trim()));
+        let requirements = AuthRequirements {
+            certificate: protocol.ends_with("SSL")
+                && properties.iter().any(|(key, value)| {
+                    !value.is_empty()
+                        && ["ssl.keystore.location", "ssl.keystore.key", "ssl.key.location"].contains(&key)
+                }),
+            cleartext: protocol == "SASL_PLAINTEXT" && !mechanism.starts_with("SCRAM") && !is_local,
+            mechanisms: Vec::from_iter(protocol.starts_with("SASL").then_some(mechanism)),
+            subject_claim: None,
+        };
+        let without_sasl = properties.iter().filter(|(key, _)| !key.starts_with("sasl."));
+        let without_sasl =
+            without_sasl.fold(Properties::new(), |all, (key, value)| all.set_verbatim(key, value));
+        Ok(Self::new(requirements, move |_| Bootstrap::from(&without_sasl)))
+    }
+
+    /// Returns the authentication that the cluster requires.
+    #[must_use]
+    pub fn requirements(&self) -> &AuthRequirements {
+        &self.0.requirements
+    }
+
+    /// Returns whether callers must supply a credential.
+    #[must_use]
+    pub fn requires_credential(&self) -> bool {
+        !self.0.requirements.mechanisms.is_empty()
+    }
+
+    /// Returns whether the credential must be a token rather than a password.
+    #[must_use]
+    pub fn requires_token(&self) -> bool {
+        self.0.requirements.mechanisms == [OAUTHBEARER]
+    }
+
+    /// Authenticates a caller, or returns the cached outcome of a recent attempt. The credential is ignored
+    /// if the cluster does not require one.
+    ///
+    /// # Errors
+    /// Returns an [`AuthError`] if the credential is missing or rejected, or if the cluster cannot be
+    /// reached.
+    pub async fn authenticate(
+        &self,
+        credential: Option<&Credential>,
+        ip: IpAddr,
+    ) -> Result<Arc<AuthenticatedUser>, AuthError> {
+        let credential = credential.filter(|_| self.requires_credential());
+        let address = ip.to_string();
+        let key = match credential {
+            None if self.requires_credential() => return Err(AuthError::MissingCredential),
+            None => address.clone(),
+            Some(Credential::Password(user, password)) => self.0.signer.sign(&[&address, user, password]),
+            Some(Credential::Token(token)) => self.0.signer.sign(&[&address, token]),
+        };
+        if let Some(outcome) = self.cached_outcome(&key) {
+            return outcome;
+        }
+        let claim = self.0.requirements.subject_claim.as_deref().unwrap_or("sub");
+        let name = credential.map_or("ANONYMOUS".to_owned(), |it| it.user_name(claim));
+        let caller = credential.map_or(address.clone(), |_| format!("User:{name}"));
+        let [credential_queue, user_queue, address_queue] = &self.0.queues;
+        let mut slots = vec![credential_queue.take(&key).await];
+        if let Some(outcome) = self.cached_outcome(&key) {
+            return outcome;
+        }
+        let was_accepted = lock(&self.0.attempts).last(&key, Instant::now()) == Some(Attempt::Accepted);
+        if !was_accepted {
+            slots.push(user_queue.take(&self.0.signer.sign(&[&address, &name])).await);
+            slots.push(address_queue.take(&address).await);
+        }
+        let this = self.clone();
+        let credential = credential.cloned();
+        let task = tokio::spawn(async move {
+            let _slots = slots;
+            let outcome = this.connect_as(credential, ip).await;
+            match outcome {
+                Ok(_) => lock(&this.0.attempts).record(key.clone(), Attempt::Accepted, Instant::now()),
+                Err(AuthError::InvalidCredential) => {
+                    lock(&this.0.attempts).record(key.clone(), Attempt::Rejected, Instant::now())
+                }
+                Err(_) => {}
+            }
+            Ok(this.cache_user(key, Arc::new(AuthenticatedUser { name, caller, admin: outcome? })))
+        });
+        task.await.unwrap_or(Err(AuthError::Unreachable(Error::Closed)))
+    }
+
+    fn cached_outcome(&self, key: &str) -> Option<Result<Arc<AuthenticatedUser>, AuthError>> {
+        if let Some(user) = lock(&self.0.users).get(key) {
+            return Some(Ok(user.clone()));
+        }
+        let was_rejected = lock(&self.0.attempts).last(key, Instant::now()) == Some(Attempt::Rejected);
+        was_rejected.then_some(Err(AuthError::InvalidCredential))
+    }
+
+    fn connect_as(
+        &self,
+        credential: Option<Credential>,
+        ip: IpAddr,
+    ) -> BoxFuture<'_, Result<Admin, AuthError>> {
+        Box::pin(async move {
+            let timeout_keys =
+                ["default.api.timeout.ms", "request.timeout.ms", "socket.connection.setup.timeout.ms"];
+            let bootstrap = timeout_keys
+                .into_iter()
+                .fold((self.0.bootstrap_for)(ip), |bootstrap, key| bootstrap.set(key, CALL_MS_MAX))
+                .set("client.id", "klamm-http");
+            // These characters separate the fields of a SASL message.
+            let is_valid_field = |text: &str| !text.is_empty() && !text.contains(['\0', '\x01']);
+            let mechanisms = self.0.requirements.mechanisms.iter();
+            let candidates = match credential {
+                None => return Admin::connect(bootstrap).await.map_err(AuthError::Unreachable),
+                Some(Credential::Token(token)) if is_valid_field(&token) => {
+                    vec![bootstrap.tokens(move || std::future::ready(Ok(token.clone())))]
+                }
+                Some(Credential::Password(user, password))
+                    if is_valid_field(&user) && is_valid_field(&password) =>
+                {
+                    let bootstrap = bootstrap.and(
+                        &Properties::new()
+                            .set_verbatim("sasl.username", user)
+                            .set_verbatim("sasl.password", password),
+                    );
+                    mechanisms
+                        .filter(|it| *it != OAUTHBEARER)
+                        .map(|it| bootstrap.clone().set("sasl.mechanism", it))
+                        .collect()
+                }
+                Some(_) => Vec::new(),
+            };
+            for bootstrap in candidates {
+                match Admin::connect(bootstrap).await {
+                    Err(Error::NotLetIn { .. }) => {}
+                    connected => return connected.map_err(AuthError::Unreachable),
+                }
+            }
+            tracing::info!(target: "klamm::audit", host = %ip, "a login over HTTP was refused");
+            Err(AuthError::InvalidCredential)
+        })
+    }
+
+    fn cache_user(self, key: String, user: Arc<AuthenticatedUser>) -> Arc<AuthenticatedUser> {
+        let mut users = lock(&self.0.users);
+        if users.len() == CACHED_USERS_MAX {
+            users.pop_first();
+        }
+        users.insert(key.clone(), user.clone());
+        drop(users);
+        tokio::spawn(async move {
+            tokio::time::sleep(USER_TTL).await;
+            lock(&self.0.users).remove(&key);
+        });
+        user
+    }
+}
+
+/// Returns the host name or IP address in `HOST` or `HOST:PORT`.
+pub(crate) fn without_port(host: &str) -> &str {
+    host.rsplit_once(':')
+        .filter(|_| !host.ends_with(']'))
+        .map_or(host, |(name, _)| name)
+        .trim_matches(['[', ']'])
+}
+
+pub(crate) fn is_loopback_host(host: &str) -> bool {
+    let name = without_port(host);
+    name.eq_ignore_ascii_case("localhost") || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}

@@ -1,0 +1,294 @@
+//! Truncates a log at its tail (when a follower has diverged) or at its head (for retention and
+//! `DeleteRecords`).
+//!
+//! The limits move before segments leave the view, and segments leave the view before their files change.
+//! When the head is removed, only the view changes here, and a [`Removal`] deletes the files.
+//!
+//! Truncating the tail shortens files in place and increments the view's generation. Only bytes above the
+//! high watermark may be removed this way, because they have never been sent to a client.
+
+use std::sync::Arc;
+
+use klamm_protocol::ids::{Offset, TopicId};
+use klamm_protocol::time::WallMs;
+
+use crate::active::ActiveSegment;
+use crate::error::LogError;
+use crate::files::{self, LOG, remove_if_exists, remove_segment};
+use crate::journal::JournaledBatches;
+use crate::leader_epochs::LeaderEpochs;
+use crate::limits::{Limits, LogPosition};
+use crate::log::Log;
+use crate::producer::{list_snapshots, snapshot_path};
+use crate::read::Segments;
+use crate::removal::Removal;
+use crate::retention::HeadTruncation;
+use crate::segment::Segment;
+use crate::start::{OpenLog, Recovered, Recovery, RecoveryReport, rebuild_producers};
+
+/// The minimum size at which `DeleteRecords` also deletes the active segment. Kafka Streams deletes the
+/// records that it has read every 30 seconds, and rolling a new segment each time would cost more than
+/// keeping a few records.
+const DELETED_ACTIVE_BYTES_MIN: u32 = 1 << 20;
+
+/// Returns the new log end when `offset` falls into a gap left by compaction. `next` is the position of the
+/// first batch after the gap. If that batch's segment also starts after `offset`, the previous segment
+/// becomes the last one.
+fn end_in_gap(segments: &[Arc<Segment>], offset: Offset, next: LogPosition) -> LogPosition {
+    let mut before = segments.iter().rev().filter(|segment| segment.base_offset() <= offset);
+    match before.next().filter(|_| next.segment_base > offset) {
+        Some(last) => LogPosition { offset, segment_base: last.base_offset(), position: last.size_bytes() },
+        None => LogPosition { offset, ..next },
+    }
+}
+
+impl Log {
+    /// Truncates the log so that it ends at `offset`, or at the start of the batch that contains `offset`.
+    ///
+    /// If `offset` is before the first segment, all data is deleted and the log restarts at `offset`. If it
+    /// is at or past the log end offset, only leader epochs that start at the log end are removed: they
+    /// contain no records, and the leader would not recognise them.
+    pub fn truncate_to(&mut self, offset: Offset, now: WallMs) -> Result<(), LogError> {
+        self.check_not_poisoned()?;
+        let (limits, segments) = self.view.load();
+        if offset >= limits.end.offset {
+            if self.epochs.truncate_from_end(limits.end.offset) {
+                self.version += 1;
+                self.store_epochs()?;
+            }
+            return Ok(());
+        }
+        if offset < limits.log_start || offset <= segments[0].base_offset() {
+            return self.truncate_fully_and_start_at(offset, now);
+        }
+        let end = self.view.position_of(offset).map_err(|error| error.into_log_error(&self.dir))?;
+        let end = if end.offset > offset { end_in_gap(&segments, offset, end) } else { end };
+        self.pending_removals.rename_all()?;
+        self.write_indexes()?;
+        self.lower_limits(end, limits.log_start);
+        let result = self.truncate_tail(&segments, end, now);
+        result.inspect_err(|error| self.poison(error.to_string()))
+    }
+
+    /// Returns the log end offset that [`Log::truncate_to`] would leave for the same `offset`.
+    pub fn end_after_truncation(&self, offset: Offset) -> Result<Offset, LogError> {
+        let (limits, segments) = self.view.load();
+        if offset >= limits.end.offset {
+            return Ok(limits.end.offset);
+        }
+        if offset < limits.log_start || offset <= segments[0].base_offset() {
+            return Ok(offset);
+        }
+        let batch = self.view.position_of(offset).map_err(|error| error.into_log_error(&self.dir))?;
+        Ok(batch.offset.min(offset))
+    }
+
+    /// Deletes all data. The next batch is appended at `offset`.
+    pub fn truncate_fully_and_start_at(&mut self, offset: Offset, now: WallMs) -> Result<(), LogError> {
+        self.check_not_poisoned()?;
+        self.pending_removals.rename_all()?;
+        let segments = self.view.segments();
+        let end = LogPosition { offset, segment_base: offset, position: 0 };
+        let result = self.reset(&segments, end, now);
+        result.inspect_err(|error| self.poison(error.to_string()))
+    }
+
+    /// Advances the log start offset to `offset`, which must not exceed the high watermark, and removes the
+    /// segments that lie entirely below it from the view. An offset below the current log start offset does
+    /// not move it.
+    ///
+    /// The new log start offset is durable once it is in the log directory's checkpoint. Write the checkpoint
+    /// before calling [`Removal::mark_deleted`], or tell that method that the offset is not durable.
+    pub fn advance_log_start(&mut self, offset: Offset) -> Result<Removal, LogError> {
+        self.check_not_poisoned()?;
+        let limits = self.view.limits();
+        if offset > limits.high_watermark.offset {
+            return Err(LogError::OffsetOutOfRange {
+                path: self.dir.clone(),
+                offset,
+                low: limits.log_start,
+                high: limits.high_watermark.offset,
+            });
+        }
+        if offset > limits.log_start {
+            self.version += 1;
+            self.view.advance(|current| Some(Limits { log_start: offset, ..*current }));
+            if self.epochs.truncate_from_start(offset) {
+                // The checkpoint file may lag behind, because opening the log truncates it to the log start
+                // offset.
+                self.view.publish_epochs(self.epochs.clone());
+            }
+        }
+        Ok(self.release_head())
+    }
+
+    /// Like [`Log::advance_log_start`], but for an explicit request to delete records. If all records are
+    /// deleted, the active segment is deleted too, unless it is small.
+    pub fn delete_records(&mut self, offset: Offset, now: WallMs) -> Result<Removal, LogError> {
+        self.check_not_poisoned()?;
+        let limits = self.view.limits();
+        let deletes_all = offset == limits.end.offset && offset <= limits.high_watermark.offset;
+        if deletes_all && self.active.size >= DELETED_ACTIVE_BYTES_MIN {
+            self.roll(offset, now)?;
+        }
+        self.advance_log_start(offset)
+    }
+
+    /// Applies a retention decision to the extent that it is still valid. If the log has been truncated since
+    /// the decision, it is left unchanged. If the active segment has grown since then, it is not rolled.
+    pub fn truncate_head(&mut self, decision: &HeadTruncation, now: WallMs) -> Result<Removal, LogError> {
+        self.check_not_poisoned()?;
+        let limits = self.view.limits();
+        if decision.generation != self.view.generation() {
+            return self.advance_log_start(limits.log_start);
+        }
+        if decision.rolls_active && decision.log_start == limits.end.offset && self.active.size > 0 {
+            self.roll(limits.end.offset, now)?;
+        }
+        self.advance_log_start(decision.log_start.min(self.active.segment.base_offset()))
+    }
+
+    /// Removes the segments that lie entirely below the log start offset from the view.
+    fn release_head(&mut self) -> Removal {
+        let log_start = self.view.limits().log_start;
+        let segments = self.view.segments();
+        let removed_count =
+            segments.iter().skip(1).take_while(|next| next.base_offset() <= log_start).count();
+        let (removed, kept) = segments.split_at(removed_count);
+        if !removed.is_empty() {
+            self.view.record_released(removed);
+            self.view.publish_segments(Segments::new(kept.to_vec()));
+        }
+        let bases = removed.iter().map(|segment| segment.base_offset()).collect();
+        let size_bytes = removed.iter().map(|segment| u64::from(segment.size_bytes())).sum();
+        Removal::new(Arc::clone(&self.pending_removals), bases, size_bytes)
+    }
+
+    fn lower_limits(&mut self, end: LogPosition, log_start: Offset) {
+        self.version += 1;
+        let lower = |limit: LogPosition| if limit.offset > end.offset { end } else { limit };
+        self.view.advance(|current| {
+            Some(Limits {
+                log_start,
+                end,
+                flushed: lower(current.flushed),
+                durable: lower(current.durable),
+                high_watermark: lower(current.high_watermark),
+                last_stable: end,
+                generation: current.generation + 1,
+            })
+        });
+    }
+
+    fn truncate_tail(
+        &mut self,
+        segments: &[Arc<Segment>],
+        end: LogPosition,
+        now: WallMs,
+    ) -> Result<(), LogError> {
+        let removed = segments.iter().rev().take_while(|s| s.base_offset() > end.segment_base);
+        for segment in removed {
+            remove_segment(&*self.disk, &self.dir, segment.base_offset())?;
+        }
+        // Make the deletions durable before shortening the preceding segment, so that a crash cannot leave a
+        // gap.
+        self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))?;
+        let path = files::segment_file(&self.dir, end.segment_base, LOG);
+        let kept = segments.iter().find(|segment| segment.base_offset() == end.segment_base);
+        let kept = kept.ok_or_else(|| LogError::Corrupt {
+            path: path.clone(),
+            position: u64::from(end.position),
+            reason: "the segment is not in the log".to_owned(),
+        })?;
+        let file = kept.file().get().map_err(LogError::io("open", &path))?;
+        file.set_len(u64::from(end.position)).map_err(LogError::io("truncate", &path))?;
+        // Flush here, because a later flush that finds no new data would skip this file, and truncated data
+        // must not reappear after a crash.
+        file.sync_data().map_err(LogError::io("flush", &path))?;
+        let aborted = kept.transactions.entries().map_err(LogError::io("read the .txnindex of", &path))?;
+        let listed = aborted.iter().filter(|entry| entry.last_offset < end.offset).copied().collect();
+        kept.transactions.replace(listed).map_err(LogError::io("write the .txnindex of", &path))?;
+        if self.epochs.truncate_from_end(end.offset) {
+            self.store_epochs()?;
+        }
+        let bases = segments
+            .iter()
+            .take_while(|segment| segment.base_offset() <= end.segment_base)
+            .map(|segment| (segment.base_offset(), segment.size_bytes()))
+            .collect();
+        let open = self.open_params(now);
+        let mut report = RecoveryReport::default();
+        let Recovered { segments: mut list, active, .. } =
+            Recovery::new(&open, &mut self.epochs, &mut report).run(bases)?;
+        list.push(Arc::clone(&active.segment));
+        self.active = active;
+        // Otherwise, index entries for the truncated batches could be mistaken for entries of the batches
+        // that replace them.
+        self.write_indexes()?;
+        self.view.publish_segments(Segments::new(list));
+        self.rebuild_producers(&open)
+    }
+
+    fn reset(&mut self, segments: &[Arc<Segment>], end: LogPosition, now: WallMs) -> Result<(), LogError> {
+        // All producer snapshots describe deleted data, including those below the new start offset.
+        for offset in list_snapshots(&*self.disk, &self.dir).map_err(LogError::io("list", &self.dir))? {
+            remove_if_exists(&*self.disk, &snapshot_path(&self.dir, offset))?;
+        }
+        for segment in segments {
+            remove_segment(&*self.disk, &self.dir, segment.base_offset())?;
+        }
+        let active = ActiveSegment::create(&self.disk, &self.dir, end.offset, now)?;
+        self.view.record_dir_change();
+        self.version += 1;
+        self.view.advance(|current| Some(Limits { generation: current.generation + 1, ..*current }));
+        self.view.publish_segments(Segments::new(vec![Arc::clone(&active.segment)]));
+        self.active = active;
+        self.view.publish_unstable(Vec::new());
+        self.view.advance(|current| {
+            Some(Limits {
+                log_start: end.offset,
+                end,
+                flushed: end,
+                durable: end,
+                high_watermark: end,
+                last_stable: end,
+                generation: current.generation + 1,
+            })
+        });
+        self.epochs = LeaderEpochs::default();
+        self.store_epochs()?;
+        self.rebuild_producers(&self.open_params(now))
+    }
+
+    /// Rebuilds the producer state. Snapshots past the log end offset describe truncated data, so they are
+    /// deleted first.
+    fn rebuild_producers(&mut self, open: &OpenLog) -> Result<(), LogError> {
+        let end = self.view.limits().end.offset;
+        let offsets = list_snapshots(&*self.disk, &self.dir).map_err(LogError::io("list", &self.dir))?;
+        for offset in offsets.into_iter().filter(|offset| *offset > end) {
+            remove_if_exists(&*self.disk, &snapshot_path(&self.dir, offset))?;
+        }
+        let rebuilt = rebuild_producers(open, &self.view, &mut RecoveryReport::default())?;
+        self.producers = rebuilt.state;
+        self.verifications.clear();
+        self.last_snapshot = rebuilt.last_snapshot;
+        self.publish_unstable();
+        self.view.advance(|current| Some(*current));
+        Ok(())
+    }
+
+    fn open_params(&self, now: WallMs) -> OpenLog {
+        OpenLog {
+            disk: Arc::clone(&self.disk),
+            dir: self.dir.clone(),
+            topic_id: TopicId::default(),
+            config: self.config.clone(),
+            recovery_point: Offset(0),
+            log_start: self.view.limits().log_start,
+            high_watermark: None,
+            was_clean: true,
+            journaled: JournaledBatches::default(),
+            now,
+        }
+    }
+}

@@ -1,0 +1,509 @@
+//! The route handlers: which permissions each route requires, and its response for a given state. Nothing
+//! here is async.
+//!
+//! Lists contain only what the caller may see. A schema id is reported as unknown if the caller may see none
+//! of its subjects.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use klamm_client::admin::Operation;
+use klamm_protocol::ordered::{CollectOrdered, singleton};
+use serde_json::{Value, json};
+
+use super::permissions::{CLUSTER, Permissions};
+use super::request::{Action, ApiRequest, IdResource, Route, Verb};
+use crate::error::{Code, Result, refuse};
+use crate::names::{
+    DEFAULT_CONTEXT, context_of, format_guid, has_prefix, is_context, qualified, split, topic_of,
+};
+use crate::state::{
+    Decision, DeletedFilter, Record, SchemaResolver, State, Submission, Version, rules, tags_to_json,
+};
+
+const SCHEMAS_MAX: usize = 1000;
+/// The size limit for a list of schemas. In the resolved format, each schema may repeat everything that it
+/// references.
+const SCHEMAS_BYTES_MAX: usize = 32 << 20;
+/// The format in which a schema includes the schemas that it references.
+const RESOLVED: &str = "resolved";
+const ASSOCIATION_FIELDS: [&str; 9] = [
+    "subject",
+    "guid",
+    "resourceName",
+    "resourceNamespace",
+    "resourceId",
+    "resourceType",
+    "associationType",
+    "lifecycle",
+    "frozen",
+];
+
+/// The aliases of each subject that has any.
+type Aliases<'a> = BTreeMap<String, Vec<&'a str>>;
+
+/// Handles one request against one snapshot of the state.
+#[derive(Clone, Copy)]
+pub struct RequestHandler<'a> {
+    pub request: &'a ApiRequest,
+    pub resolver: SchemaResolver<'a>,
+    pub permissions: &'a Permissions,
+}
+
+impl ApiRequest {
+    /// Returns the operation that the caller must be allowed on the subject's topic.
+    pub fn operation(&self) -> Operation {
+        match self.route {
+            Route::Subject(_, Action::Register | Action::Tag(_)) => Operation::Write,
+            Route::Subject(_, Action::Delete(_)) => Operation::Delete,
+            Route::Subject(
+                _,
+                Action::Config(Verb::Put | Verb::Delete)
+                | Action::Mode(Verb::Put | Verb::Delete)
+                | Action::DeleteContext,
+            ) => Operation::AlterConfigs,
+            _ => Operation::Describe,
+        }
+    }
+
+    /// Returns the topics whose ACLs can affect the response.
+    pub fn topics(&self, state: &State) -> BTreeSet<String> {
+        let mut subjects = Vec::new();
+        let versions: Vec<_> = match &self.route {
+            Route::Constant(_) | Route::ClusterId => Vec::new(),
+            Route::Contexts | Route::Subjects | Route::Schemas => {
+                let aliases = self.listed_aliases(state);
+                subjects.extend(aliases.values().flatten().map(|alias| (*alias).to_owned()));
+                self.listed(state, &aliases).collect()
+            }
+            Route::Id(id, _) => state.with_id(*id).collect(),
+            Route::Guid(guid) | Route::IdsOfGuid(guid) => state.with_guid(*guid).collect(),
+            Route::Associations { name, .. } => return singleton(topic_of(name).to_owned()),
+            Route::Subject(subject, action) => {
+                let target = action.target(state, subject);
+                subjects.extend([subject.clone(), target.clone()]);
+                subjects.extend(self.new_alias_target(subject, *action));
+                let subject = &target;
+                subjects.extend(self.imports(state).then(|| CLUSTER.to_owned()));
+                subjects.extend(
+                    Submission::from_json(&self.body)
+                        .iter()
+                        .flat_map(|it| referenced_subjects(state, subject, it)),
+                );
+                let versions_of_subject = state.versions(subject, DeletedFilter::All);
+                match action {
+                    Action::ReferencedBy(_) => {
+                        versions_of_subject.flat_map(|version| state.referrers(version)).collect()
+                    }
+                    _ => versions_of_subject.collect(),
+                }
+            }
+        };
+        let mut topics: BTreeSet<&str> = subjects.iter().map(|subject| topic_of(subject)).collect_ordered();
+        for version in versions {
+            topics.insert(topic_of(&version.subject));
+            if self.is_resolved() {
+                let referred = state.dependencies(version.context(), version.content()).unwrap_or_default();
+                topics.extend(referred.into_iter().map(|(_, version)| topic_of(&version.subject)));
+            }
+        }
+        topics.into_iter().map(str::to_owned).collect_ordered()
+    }
+
+    /// If this request makes `subject` an alias, returns the alias's target.
+    fn new_alias_target(&self, subject: &str, action: Action) -> Option<String> {
+        let target = self.body["alias"]
+            .as_str()
+            .filter(|it| !it.is_empty() && matches!(action, Action::Config(Verb::Put)))?;
+        Some(qualified(context_of(subject), target))
+    }
+
+    /// Returns whether the request imports a schema with an id of its own choice.
+    ///
+    /// Ids are shared by all users. A caller that chooses them could exhaust them, or give the id of a
+    /// deleted schema to a different schema.
+    fn imports(&self, state: &State) -> bool {
+        matches!(&self.route, Route::Subject(subject, Action::Register) if state.is_importing(&state.resolve(subject)))
+    }
+
+    fn is_resolved(&self) -> bool {
+        self.has_value("format", RESOLVED)
+    }
+
+    /// Returns the versions of the subjects that match the prefix, and of the targets of `aliases`.
+    fn listed<'a>(&self, state: &'a State, aliases: &Aliases<'_>) -> impl Iterator<Item = &'a Version> {
+        let prefix = self.subject_prefix();
+        state.all().filter(move |it| {
+            prefix.as_ref().is_none_or(|prefix| has_prefix(&it.subject, prefix))
+                || aliases.contains_key(&*it.subject)
+        })
+    }
+
+    /// Returns the aliases that match the prefix, if the request has the `aliases` flag.
+    fn listed_aliases<'a>(&self, state: &'a State) -> Aliases<'a> {
+        let mut all = Aliases::new();
+        if matches!(self.route, Route::Schemas) && self.flag("aliases") {
+            let prefix = self.subject_prefix();
+            for (alias, target) in
+                state.aliases().filter(|it| prefix.as_ref().is_none_or(|prefix| has_prefix(it.0, prefix)))
+            {
+                all.entry(target).or_default().push(alias);
+            }
+        }
+        all
+    }
+}
+
+impl<'a> RequestHandler<'a> {
+    pub fn decide(self) -> Result<Decision> {
+        let request = self.request;
+        let state = self.resolver.state;
+        let filter = self.request.deleted_filter();
+        let mut aliases = request.listed_aliases(state);
+        aliases.retain(|_, names| {
+            names.retain(|alias| self.permissions.can_describe(alias));
+            !names.is_empty()
+        });
+        let listed =
+            || request.listed(state, &aliases).filter(|it| self.permissions.can_describe(&it.subject));
+        Ok(Decision::from(match &request.route {
+            Route::Subject(subject, action) => return self.handle_subject(subject, *action),
+            Route::Constant(response) => response.clone(),
+            Route::ClusterId => refuse!(NoRoute, "the cluster id is not part of the registry's state"),
+            Route::Contexts => {
+                let declared = state
+                    .contexts()
+                    .filter(|it| *it == DEFAULT_CONTEXT || matches!(self.permissions, Permissions::All));
+                let all: BTreeSet<&str> = listed().map(Version::context).chain(declared).collect_ordered();
+                let prefix = request.text("contextPrefix").unwrap_or_default();
+                request.paginate(all.into_iter().filter(|context| context.starts_with(prefix)))?.collect()
+            }
+            Route::Subjects => {
+                let mut all = listed()
+                    .filter(|it| filter.includes(it))
+                    .map(|it| &*it.subject)
+                    .collect_ordered::<BTreeSet<_>>();
+                all.retain(|it| {
+                    filter != DeletedFilter::Deleted
+                        || state.versions(it, DeletedFilter::Live).next().is_none()
+                });
+                request.paginate(all)?.collect()
+            }
+            Route::Schemas => {
+                let mut all = Vec::from_iter(listed().filter(|it| filter.includes(it)));
+                if request.flag("latestOnly") {
+                    all = all
+                        .chunk_by(|a, b| a.subject == b.subject)
+                        .filter_map(<[_]>::last)
+                        .copied()
+                        .collect();
+                }
+                if let Some(wanted) = request.text("ruleType") {
+                    all.retain(|it| rules(&it.content().rule_set).any(|rule| rule["type"] == wanted));
+                }
+                self.versions(request.paginate(all)?.take(SCHEMAS_MAX), &aliases)?
+            }
+            Route::Id(id, what) => self.handle_id(*id, *what)?,
+            Route::Guid(guid) => self.schema(self.with_guid(*guid)?[0])?,
+            Route::IdsOfGuid(guid) => {
+                let all = self
+                    .with_guid(*guid)?
+                    .iter()
+                    .map(|it| (it.context(), it.id))
+                    .collect_ordered::<BTreeSet<_>>();
+                request.paginate(all)?.map(|(context, id)| json!({ "context": context, "id": id })).collect()
+            }
+            Route::Associations { namespace, name } => self.associations(namespace, name)?,
+        }))
+    }
+
+    fn handle_subject(self, requested: &str, action: Action) -> Result<Decision> {
+        let Self { request, resolver, permissions } = self;
+        let state = resolver.state;
+        let filter = request.deleted_filter();
+        let normalize = request.flag("normalize");
+        let subject = &action.target(state, requested);
+        // A context's config and mode apply to every user's subjects, so every user may read them.
+        if !(is_context(subject) && matches!(action, Action::Config(Verb::Get) | Action::Mode(Verb::Get))) {
+            permissions.check(request.operation(), requested)?;
+            permissions.check(request.operation(), subject)?;
+        }
+        // An alias redirects other users' requests to its target, for example an administrator's deletion.
+        if let Some(target) = request.new_alias_target(subject, action) {
+            permissions.check(Operation::AlterConfigs, &target)?;
+        }
+        let submission = || {
+            let submitted = Submission::from_json(&request.body)?;
+            referenced_subjects(state, subject, &submitted)
+                .iter()
+                .try_for_each(|it| permissions.check(Operation::Describe, it))?;
+            Ok(submitted)
+        };
+        let inherits = request.flag("defaultToGlobal");
+        Ok(Decision::from(match action {
+            Action::Register => {
+                // `force` bypasses the subject's compatibility level, which a caller with only Write may not
+                // change.
+                if request.flag("force") {
+                    permissions.check(Operation::AlterConfigs, subject)?;
+                }
+                if request.imports(state) {
+                    permissions.check(Operation::AlterConfigs, CLUSTER)?;
+                }
+                return self.registered(resolver.register(
+                    subject,
+                    &submission()?,
+                    normalize,
+                    request.flag("force"),
+                )?);
+            }
+            Action::Tag(wanted) => {
+                let submitted = Submission::retagging(
+                    state,
+                    state.version(subject, wanted, DeletedFilter::Live)?,
+                    &request.body,
+                )?;
+                return self.registered(resolver.register(subject, &submitted, false, false)?);
+            }
+            Action::LookUp => {
+                self.version(resolver.look_up(subject, &submission()?, normalize, filter)?)?
+            }
+            Action::Test(against) => self.compatibility_response(
+                submission().and_then(|it| resolver.test_compatibility(subject, against, &it, normalize)),
+            )?,
+            Action::Versions => {
+                state.subject(
+                    subject,
+                    if filter == DeletedFilter::Live { filter } else { DeletedFilter::All },
+                )?;
+                let negates = request.flag("deletedAsNegative");
+                let all = request
+                    .paginate(state.versions(subject, if negates { DeletedFilter::All } else { filter }))?;
+                all.map(|it| if negates && it.is_deleted { -it.number } else { it.number }).collect()
+            }
+            Action::Version(wanted) => self.version(state.version(subject, wanted, filter)?)?,
+            Action::Text(wanted) => self.schema(state.version(subject, wanted, filter)?)?["schema"].take(),
+            Action::ReferencedBy(wanted) => {
+                let all = state.referrers(state.version(subject, wanted, DeletedFilter::All)?);
+                request
+                    .paginate(
+                        all.filter(|it| filter.includes(it) && permissions.can_describe(&it.subject))
+                            .map(|it| it.id)
+                            .collect_ordered::<BTreeSet<_>>(),
+                    )?
+                    .collect()
+            }
+            Action::WithMetadata => self.with_metadata(subject)?,
+            Action::Delete(None) => return state.delete_subject(subject, request.flag("permanent")),
+            Action::Delete(Some(wanted)) => {
+                return state.delete_version(subject, wanted, request.flag("permanent"));
+            }
+            Action::Config(Verb::Get) if inherits => state.config(subject),
+            Action::Config(Verb::Get) => state.own_config(subject)?,
+            Action::Config(Verb::Put) => return state.set_config(subject, &request.body),
+            Action::Config(Verb::Delete) => return state.delete_config(subject),
+            Action::Mode(Verb::Get) if inherits => json!({ "mode": state.mode(subject) }),
+            Action::Mode(Verb::Get) => json!({ "mode": state.own_mode(subject)? }),
+            Action::Mode(Verb::Put) => return state.set_mode(subject, &request.body, request.flag("force")),
+            Action::Mode(Verb::Delete) => return state.delete_mode(subject, request.flag("recursive")),
+            Action::DeleteContext => return state.delete_context(context_of(subject)),
+        }))
+    }
+
+    fn registered(self, (records, version): (Vec<Record>, Version)) -> Result<Decision> {
+        let response = if self.request.accepts_unknown_properties {
+            self.version(&version)?
+        } else {
+            json!({ "id": version.id })
+        };
+        Ok(Decision { records, response })
+    }
+
+    fn compatibility_response(self, problems: Result<Vec<String>>) -> Result<Value> {
+        if !self.request.flag("verbose") {
+            return Ok(json!({ "is_compatible": problems?.is_empty() }));
+        }
+        let messages = problems
+            .or_else(|it| if it.code == Code::InvalidSchema { Ok(vec![it.message]) } else { Err(it) })?;
+        Ok(json!({ "is_compatible": messages.is_empty(), "messages": messages }))
+    }
+
+    fn with_metadata(self, subject: &str) -> Result<Value> {
+        if self.request.values("key").count() != self.request.values("value").count() {
+            refuse!(BadRequest, "each `key` parameter needs a matching `value` parameter");
+        }
+        let wanted = || self.request.values("key").zip(self.request.values("value"));
+        let all = self.resolver.state.subject(subject, self.request.deleted_filter())?;
+        match all.iter().rfind(|it| wanted().all(|(key, value)| it.content().property(key) == Some(value))) {
+            Some(version) => self.version(version),
+            None => refuse!(UnknownSchema, "no version of '{subject}' has this metadata"),
+        }
+    }
+
+    fn handle_id(self, id: i32, what: IdResource) -> Result<Value> {
+        let request = self.request;
+        let state = self.resolver.state;
+        let subject = request.subject_parameter(state);
+        let mut versions = Vec::from_iter(state.with_id(id));
+        let (wanted_context, name) = split(subject.as_deref().unwrap_or_default());
+        let has_name = |it: &Version| split(&it.subject).1 == name;
+        // Choose the context without regard to permissions. A schema with the same id from another context
+        // would decode the record incorrectly.
+        let allows_other_context =
+            |it: &Version| subject.is_none() || wanted_context == DEFAULT_CONTEXT && has_name(it);
+        let candidates =
+            versions.iter().filter(|it| it.context() == wanted_context || allows_other_context(it));
+        let context = candidates
+            .min_by_key(|it| (!has_name(it), it.context() != wanted_context))
+            .map(|it| it.context());
+        versions.retain(|it| Some(it.context()) == context && self.permissions.can_describe(&it.subject));
+        let Some(best) = versions.iter().min_by_key(|it| (!has_name(it), it.is_deleted)) else {
+            refuse!(UnknownSchema, "there is no schema with the id {id}");
+        };
+        let filter = versions.iter().filter(|it| request.deleted_filter().includes(it));
+        Ok(match what {
+            IdResource::Schema => {
+                let mut response = self.schema(best)?;
+                if request.flag("fetchMaxId") {
+                    response["maxId"] = state.highest_id(best.context()).into();
+                }
+                response
+            }
+            IdResource::Text => self.schema(best)?["schema"].take(),
+            IdResource::Subjects => {
+                request.paginate(filter.map(|it| &*it.subject).collect_ordered::<BTreeSet<_>>())?.collect()
+            }
+            IdResource::Versions => request
+                .paginate(filter)?
+                .map(|it| json!({ "subject": &*it.subject, "version": it.number }))
+                .collect(),
+        })
+    }
+
+    /// Returns the visible versions with this GUID, those in the path's context first. Fails if there are
+    /// none.
+    fn with_guid(self, guid: [u8; 16]) -> Result<Vec<&'a Version>> {
+        let mut all = Vec::from_iter(
+            self.resolver.state.with_guid(guid).filter(|it| self.permissions.can_describe(&it.subject)),
+        );
+        all.sort_by_key(|it| {
+            (it.context() != self.request.context.as_deref().unwrap_or(DEFAULT_CONTEXT), it.id)
+        });
+        if all.is_empty() {
+            refuse!(UnknownSchema, "there is no schema with the GUID {}", format_guid(guid));
+        }
+        Ok(all)
+    }
+
+    /// Lists associations. This is never denied, because it is the first request that serializers send, and
+    /// they stop at any error except 404.
+    fn associations(self, namespace: &str, name: &str) -> Result<Value> {
+        let matches = |it: &Value, key| {
+            self.request.text(key).is_none() || self.request.values(key).any(|value| it[key] == value)
+        };
+        let all = self.resolver.state.associations().filter(|it| {
+            it["resourceName"] == name
+                && (namespace == "-" || it["resourceNamespace"] == namespace)
+                && ["resourceType", "associationType", "lifecycle"].into_iter().all(|key| matches(it, key))
+                && self.permissions.can_describe(name)
+        });
+        let to_response = |it: &Value| {
+            Value::from_iter(
+                ASSOCIATION_FIELDS.into_iter().filter_map(|key| Some((key, it.get(key)?.clone()))),
+            )
+        };
+        Ok(self.request.paginate(all)?.map(to_response).collect())
+    }
+
+    fn schema(self, version: &Version) -> Result<Value> {
+        let mut response = version.content().to_json();
+        if self.request.is_resolved() {
+            let referred = self.resolver.state.dependencies(version.context(), version.content())?;
+            referred
+                .iter()
+                .try_for_each(|(_, it)| self.permissions.check(Operation::Describe, &it.subject))?;
+        }
+        if let Some(format) = self.request.text("format")
+            && let Some(text) = self.resolver.schema(version)?.formatted(format)
+        {
+            response["schema"] = text.into();
+        }
+        if self.request.has_value("format", "ignore_extensions")
+            && version.content().schema_type == "PROTOBUF"
+        {
+            refuse!(BadRequest, "format=ignore_extensions is not supported by this registry");
+        }
+        if self.request.has_value("referenceFormat", "qualified") {
+            for (index, reference) in version.content().references.iter().enumerate() {
+                response["references"][index]["subject"] =
+                    qualified(version.context(), &reference.subject).into();
+            }
+        }
+        if let found @ [_, ..] = &self.found_tags(version)?[..] {
+            response["schemaTags"] = found.into();
+        }
+        if self.request.accepts_unknown_properties {
+            response["deleted"] = version.is_deleted.into();
+            response["subject"] = (*version.subject).into();
+            response["version"] = version.number.into();
+            response["guid"] = format_guid(version.stored.guid).into();
+            if version.time_ms >= 0 {
+                response["ts"] = version.time_ms.into();
+            }
+        }
+        Ok(response)
+    }
+
+    /// Returns the entities that have one of the tags in `findTags`. The Java client joins several tags with
+    /// commas.
+    fn found_tags(self, version: &Version) -> Result<Vec<Value>> {
+        if self.request.text("findTags").is_none() {
+            return Ok(Vec::new());
+        }
+        let wanted: BTreeSet<&str> =
+            self.request.values("findTags").flat_map(|it| it.split(',').chain([it])).collect_ordered();
+        let all =
+            self.resolver.schema(version)?.tags().map_err(|error| Code::InvalidSchema.because(error))?;
+        let found = all
+            .iter()
+            .filter(|(_, tags)| wanted.contains("*") || tags.iter().any(|tag| wanted.contains(&**tag)));
+        Ok(found.map(|(entity, tags)| tags_to_json(entity, tags)).collect())
+    }
+
+    fn versions(self, versions: impl Iterator<Item = &'a Version>, aliases: &Aliases<'_>) -> Result<Value> {
+        let mut all = Vec::new();
+        let mut size_bytes = 0;
+        for version in versions {
+            let mut entry = self.version(version)?;
+            if let Some(names) = aliases.get(&*version.subject) {
+                entry["aliases"] = names[..].into();
+            }
+            size_bytes += entry.to_string().len();
+            if size_bytes > SCHEMAS_BYTES_MAX && !all.is_empty() {
+                refuse!(
+                    TooLarge,
+                    "the response would exceed {SCHEMAS_BYTES_MAX} bytes; use limit={} and page \
+                     through the rest with offset",
+                    all.len()
+                );
+            }
+            all.push(entry);
+        }
+        Ok(all.into())
+    }
+
+    fn version(self, version: &Version) -> Result<Value> {
+        let mut response = self.schema(version)?;
+        response["subject"] = (*version.subject).into();
+        response["version"] = version.number.into();
+        response["id"] = version.id.into();
+        Ok(response)
+    }
+}
+
+/// Returns the subjects that a schema references, directly or indirectly. The caller must be allowed to see
+/// them, because errors and formats can reveal their content.
+fn referenced_subjects(state: &State, subject: &str, submitted: &Submission) -> Vec<String> {
+    let direct = submitted.content.references.iter().map(|it| qualified(context_of(subject), &it.subject));
+    let all = state.dependencies(context_of(subject), &submitted.content).unwrap_or_default();
+    direct.chain(all.iter().map(|(_, version)| version.subject.to_string())).collect()
+}

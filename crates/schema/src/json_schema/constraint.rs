@@ -1,0 +1,107 @@
+//! Splits a reader node into individual constraints. The writer may satisfy each of them in a different
+//! subschema.
+
+use super::graph::{ANYTHING, Bound, CountRange, Node, NodeIndex, TypeSet};
+use crate::json::Decimal;
+use std::collections::BTreeSet;
+
+#[derive(Clone, Copy)]
+pub(super) enum Constraint<'a> {
+    Types,
+    Values(&'a BTreeSet<String>),
+    Bound(&'a Bound),
+    MultipleOf(&'a Decimal),
+    Length,
+    Pattern(&'a str),
+    ItemCount,
+    UniqueItems,
+    Items,
+    UnevaluatedItems(NodeIndex),
+    Contains(NodeIndex),
+    PropertyCount,
+    Property(&'a str, NodeIndex),
+    PatternProperty(&'a str, NodeIndex),
+    /// `additionalProperties` or `unevaluatedProperties`.
+    OtherProperties(NodeIndex),
+    PropertyNames(NodeIndex),
+    Required(&'a str),
+    DependentRequired(&'a str, &'a BTreeSet<String>),
+    DependentSchema(&'a str, NodeIndex),
+    AnyOf,
+    OneOf,
+    Not(NodeIndex),
+    Condition(&'a [NodeIndex; 3]),
+}
+
+/// The values of a writer node whose type is in `types`.
+#[derive(Clone, Copy)]
+pub(super) struct WriterValues {
+    pub(super) index: NodeIndex,
+    pub(super) types: TypeSet,
+}
+
+impl WriterValues {
+    pub(super) fn with_node(self, index: NodeIndex) -> Self {
+        Self { index, ..self }
+    }
+
+    pub(super) fn restricted_to(self, types: TypeSet) -> Self {
+        Self { types: self.types.intersection(types), ..self }
+    }
+}
+
+impl Node {
+    /// Returns every constraint except `all_of`, each with the types of the values that can violate it.
+    pub(super) fn constraints(&self) -> Vec<(Constraint<'_>, TypeSet)> {
+        let mut constraints = Vec::new();
+        let mut add = |types, constraint: Option<_>| {
+            constraints.extend(constraint.map(|constraint| (constraint, types)))
+        };
+        add(self.types.complement(), (self.types != TypeSet::ALL).then_some(Constraint::Types));
+        add(
+            self.types.intersection(TypeSet::NULL.complement()),
+            self.values.as_ref().map(Constraint::Values),
+        );
+        self.bounds.iter().for_each(|bound| add(TypeSet::NUMBER, Some(Constraint::Bound(bound))));
+        add(TypeSet::NUMBER, self.multiple_of.as_ref().map(Constraint::MultipleOf));
+        add(TypeSet::STRING, (self.length != CountRange::ANY).then_some(Constraint::Length));
+        add(TypeSet::STRING, self.pattern.as_deref().map(Constraint::Pattern));
+        add(TypeSet::ARRAY, (self.item_count != CountRange::ANY).then_some(Constraint::ItemCount));
+        add(TypeSet::ARRAY, self.has_unique_items.then_some(Constraint::UniqueItems));
+        add(TypeSet::ARRAY, self.item(0).map(|_| Constraint::Items));
+        add(
+            TypeSet::ARRAY,
+            self.unevaluated_items.filter(|schema| *schema != ANYTHING).map(Constraint::UnevaluatedItems),
+        );
+        add(TypeSet::ARRAY, self.contains.map(|contains| Constraint::Contains(contains.0)));
+        add(TypeSet::OBJECT, (self.property_count != CountRange::ANY).then_some(Constraint::PropertyCount));
+        add(
+            TypeSet::OBJECT,
+            self.additional_properties.or(self.unevaluated_properties).map(Constraint::OtherProperties),
+        );
+        add(TypeSet::OBJECT, self.property_names.map(Constraint::PropertyNames));
+        add(TypeSet::ALL, self.any_of.first().map(|_| Constraint::AnyOf));
+        add(TypeSet::ALL, self.one_of.first().map(|_| Constraint::OneOf));
+        add(TypeSet::ALL, self.not.map(Constraint::Not));
+        add(TypeSet::ALL, self.condition.as_ref().map(Constraint::Condition));
+        let by_name = (self.properties.iter().map(|(name, schema)| Constraint::Property(name, *schema)))
+            .chain(
+                self.pattern_properties
+                    .iter()
+                    .map(|(pattern, schema)| Constraint::PatternProperty(pattern, *schema)),
+            )
+            .chain(self.required.iter().map(|name| Constraint::Required(name)))
+            .chain(
+                self.dependent_required
+                    .iter()
+                    .map(|(name, others)| Constraint::DependentRequired(name, others)),
+            )
+            .chain(
+                self.dependent_schemas
+                    .iter()
+                    .map(|(name, schema)| Constraint::DependentSchema(name, *schema)),
+            );
+        constraints.extend(by_name.map(|constraint| (constraint, TypeSet::OBJECT)));
+        constraints
+    }
+}

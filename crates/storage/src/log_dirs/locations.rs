@@ -1,0 +1,111 @@
+//! Tracks which log directory holds each partition.
+//!
+//! **Invariants:** a partition is in exactly one directory. While any directory is offline, a partition that
+//! was not found may be in it, so the partition is not recreated elsewhere.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use klamm_cluster::controller::DirectoryAssignment;
+use klamm_protocol::ids::{PartitionIndex, TopicId};
+
+use super::moves::Precedence;
+use super::{LogDirs, PartitionSpec};
+use crate::partition::Partition;
+
+/// The directory that holds a partition, and the topic that owns it. `topic_id` is `None` until the partition
+/// is first opened.
+#[derive(Clone, Copy)]
+pub(super) struct Location {
+    pub(super) dir: usize,
+    pub(super) topic_id: Option<TopicId>,
+}
+
+/// Locations by topic name and partition index.
+pub(super) type Locations = BTreeMap<(Arc<str>, PartitionIndex), Location>;
+
+impl LogDirs {
+    /// Returns the index of a partition's log directory, or `None` if the partition was deleted.
+    pub(super) fn dir_index_of(&self, partition: &Partition) -> Option<usize> {
+        let locations = self.locations.lock().expect("the lock is not poisoned");
+        let location = locations.get(&(partition.topic.clone(), partition.index))?;
+        (location.topic_id == Some(partition.topic_id)).then_some(location.dir)
+    }
+
+    /// Chooses a partition's directory: the one that already holds it, else the one assigned in the metadata,
+    /// else the one with the fewest partitions. Returns `None` if the partition may be in an offline
+    /// directory.
+    pub(super) fn choose_dir(&self, spec: &PartitionSpec) -> Option<usize> {
+        let mut locations = self.locations.lock().expect("the lock is not poisoned");
+        let key = (spec.topic.clone(), spec.index);
+        let existing = locations.get(&key).copied();
+        if let Some(location) = existing
+            && self.may_be_outdated(location, spec)
+        {
+            tracing::error!(
+                topic = %spec.topic, partition = %spec.index, directory = %self.dirs[location.dir].state.path.display(),
+                "partition is offline: only the copy from an unfinished move was found, and the \
+                 original may be in an unreadable log directory"
+            );
+            locations.remove(&key);
+            return None;
+        }
+        let assigned = || self.dirs.iter().position(|dir| dir.state.id == spec.directory);
+        let dir = match existing.map(|location| location.dir).or_else(assigned) {
+            Some(dir) => dir,
+            None if !spec.is_new && self.may_hide_partitions() => {
+                tracing::error!(
+                    topic = %spec.topic, partition = %spec.index, directory = %spec.directory.0,
+                    "partition is offline: its log was not found and may be in an unreadable log \
+                     directory"
+                );
+                return None;
+            }
+            None => self.least_loaded(),
+        };
+        locations.insert(key, Location { dir, topic_id: Some(spec.topic_id) });
+        if existing.is_none_or(|location| location.topic_id.is_none()) {
+            self.dirs[dir].partition_count.fetch_add(1, Ordering::Relaxed);
+        }
+        let directory = self.dirs[dir].state.id;
+        // After a move back, the metadata may look correct while the report of the first move is still in
+        // flight.
+        let is_reopened = existing.is_some_and(|location| location.topic_id.is_some());
+        if (directory != spec.directory || is_reopened) && !self.dirs[dir].state.is_offline() {
+            self.record_later(DirectoryAssignment { topic: spec.topic_id, partition: spec.index, directory });
+        }
+        Some(dir)
+    }
+
+    /// Returns true for the copy from a failed move whose original may be in an unreadable directory and may
+    /// have received writes since. A completed move is recorded in the metadata.
+    fn may_be_outdated(&self, location: Location, spec: &PartitionSpec) -> bool {
+        let dir = &self.dirs[location.dir];
+        let path = || dir.directory.partition_path(&spec.topic, spec.index);
+        location.topic_id.is_none()
+            && dir.state.id != spec.directory
+            && self.may_hide_partitions()
+            && self.precedence(&path()).is_ok_and(Precedence::is_copy)
+    }
+
+    /// Returns true if no directory holds the partition and no offline directory might hold it.
+    pub fn is_missing(&self, topic: &Arc<str>, index: PartitionIndex) -> bool {
+        let locations = self.locations.lock().expect("the lock is not poisoned");
+        !self.may_hide_partitions() && !locations.contains_key(&(topic.clone(), index))
+    }
+
+    fn may_hide_partitions(&self) -> bool {
+        !self.unusable.is_empty() || self.dirs.iter().any(|dir| dir.state.is_offline())
+    }
+
+    /// Returns the online, uncordoned directory with the fewest partitions. If all are cordoned, any online
+    /// directory qualifies, because the controller knows about the cordons and assigned the replica anyway.
+    fn least_loaded(&self) -> usize {
+        let count = |dir: usize| self.dirs[dir].partition_count.load(Ordering::Relaxed);
+        let online = || (0..self.dirs.len()).filter(|dir| !self.dirs[*dir].state.is_offline());
+        let is_uncordoned = |dir: &usize| !self.dirs[*dir].is_cordoned.load(Ordering::Relaxed);
+        let least = online().filter(is_uncordoned).min_by_key(|dir| count(*dir));
+        least.or_else(|| online().min_by_key(|dir| count(*dir))).unwrap_or(0)
+    }
+}

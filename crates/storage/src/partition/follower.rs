@@ -1,0 +1,101 @@
+//! The follower side of a partition, which appends the leader's batches unchanged.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use klamm_log::{AppendError, AppendOrigin, Log, LogError, Removal, trusted_batch};
+use klamm_protocol::ids::{LeaderEpoch, Offset};
+use klamm_protocol::records::{ScannedEntry, ValidatedBatch, scan_batches};
+
+use super::role::ReplicationState;
+use super::{AppendFailure, Partition};
+use klamm_host::Host;
+
+/// The data fetched from a leader: complete batches and the leader's offsets.
+#[derive(Clone, Debug)]
+pub struct LeaderData {
+    /// The leader's epoch.
+    pub leader_epoch: LeaderEpoch,
+    /// The local log end offset at the time of the fetch request.
+    pub fetch_offset: Offset,
+    /// The batches.
+    pub batches: Bytes,
+    /// The leader's high watermark.
+    pub high_watermark: Offset,
+    /// The leader's log start offset.
+    pub log_start: Offset,
+}
+
+impl Partition {
+    /// Appends the leader's batches and adopts its high watermark and log start offset. Returns the segments
+    /// that were removed from the view, whose files the caller must delete.
+    ///
+    /// Does nothing if the leader epoch or the log end offset has changed since the fetch request.
+    pub async fn append_as_follower<H: Host>(
+        self: &Arc<Self>,
+        host: &H,
+        fetched: LeaderData,
+    ) -> Result<Option<Removal>, AppendFailure> {
+        let partition = self.clone();
+        let job_host = host.clone();
+        let result =
+            self.with_log_offloaded(host, move |log| partition.append_fetched(&job_host, log, &fetched));
+        result.await.unwrap_or(Err(AppendFailure::Closed))
+    }
+
+    fn append_fetched<H: Host>(
+        self: &Arc<Self>,
+        host: &H,
+        log: &mut Log,
+        fetched: &LeaderData,
+    ) -> Result<Option<Removal>, AppendFailure> {
+        if !self.is_follower_in(fetched.leader_epoch) || self.view.limits().end.offset != fetched.fetch_offset
+        {
+            return Ok(None);
+        }
+        let storage = |error: LogError| AppendFailure::from(AppendError::Storage(Arc::new(error)));
+        let batches = batches_of(&fetched.batches)?;
+        let written = self.write(host, log, &batches, AppendOrigin::Replication);
+        written.into_iter().try_for_each(|result| result.map(drop))?;
+        self.raise_as_follower(fetched.high_watermark);
+        let limits = self.view.limits();
+        let log_start = fetched.log_start.min(limits.high_watermark.offset);
+        if log_start <= limits.log_start {
+            return Ok(None);
+        }
+        log.advance_log_start(log_start).map(Some).map_err(storage)
+    }
+
+    /// Runs `truncate` on a thread that may block, unless the partition has stopped following the leader of `leader_epoch`.
+    pub(crate) async fn truncate_as_follower<H: Host>(
+        self: &Arc<Self>,
+        host: &H,
+        leader_epoch: LeaderEpoch,
+        truncate: impl FnOnce(&mut Log) -> Result<(), LogError> + Send + 'static,
+    ) -> Result<(), LogError> {
+        let partition = self.clone();
+        let truncated = self.with_log_blocking(host, move |log| {
+            if !partition.is_follower_in(leader_epoch) {
+                return Ok(());
+            }
+            truncate(log)?;
+            if let ReplicationState::Following(ends) = &mut *partition.replication() {
+                ends.truncate(partition.view.limits().end.offset);
+            }
+            Ok(())
+        });
+        truncated.await.unwrap_or(Ok(()))
+    }
+
+    fn is_follower_in(&self, leader_epoch: LeaderEpoch) -> bool {
+        !self.is_leader() && self.leader_epoch() == leader_epoch
+    }
+}
+
+fn batches_of(region: &Bytes) -> Result<Vec<ValidatedBatch>, AppendError> {
+    let complete = scan_batches(region).filter_map(|scanned| match scanned {
+        Ok(ScannedEntry::Batch(batch)) => Some(trusted_batch(region.slice(batch.range))),
+        _ => None,
+    });
+    complete.collect()
+}

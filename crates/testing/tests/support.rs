@@ -1,0 +1,142 @@
+//! Helpers shared by most tests.
+
+pub use std::collections::{BTreeMap, BTreeSet};
+pub use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+pub use klamm_client::*;
+pub use klamm_protocol::error_code::ErrorCode as Code;
+pub use klamm_protocol::messages::*;
+pub use klamm_testing::Cluster;
+pub use tokio::time::{Instant, sleep, timeout};
+
+pub use crate::peer::Peer;
+
+/// The group configurations to test: the `consumer` protocol, and each assignor of the classic protocol.
+pub const GROUP_KINDS: [&str; 5] = ["consumer", "range", "cooperative-sticky", "sticky", "roundrobin"];
+
+pub fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+pub fn at(partition: i32) -> TopicPartition {
+    TopicPartition::new("t", partition)
+}
+
+/// Simulates one broker with the topics `t` and `out`, each with `partitions` partitions.
+pub fn simulate(partitions: i32, test: impl AsyncFnOnce(Cluster)) {
+    simulate_seed(1, 1, partitions, test);
+}
+
+pub fn simulate_seed(
+    seed: u64,
+    brokers: i32,
+    partitions: i32,
+    test: impl AsyncFnOnce(Cluster),
+) -> Vec<String> {
+    Cluster::builder().brokers(brokers).simulate(seed, async |cluster| {
+        cluster
+            .admin()
+            .create_topics(["t", "out"].map(|name| NewTopic::new(name).partitions(partitions)))
+            .await
+            .unwrap()
+            .all()
+            .unwrap();
+        timeout(ms(3_600_000), test(cluster))
+            .await
+            .expect("the test must finish within one hour of virtual time");
+    })
+}
+
+pub fn seeds_from_env() -> Option<std::ops::Range<u64>> {
+    let seeds = std::env::var("KLAMM_CLIENT_SEEDS").ok()?;
+    seeds.split_once("..").map(|(from, to)| from.parse().unwrap()..to.parse().unwrap())
+}
+
+/// Returns the seeds to run and prints each one. If a test fails, the last seed printed is the one that
+/// failed.
+pub fn seeds(count: u64) -> impl Iterator<Item = u64> {
+    seeds_from_env().unwrap_or(0..count).inspect(|seed| println!("KLAMM_CLIENT_SEEDS={seed}..{}", seed + 1))
+}
+
+/// Adds `properties`, which are `key=value` pairs separated by spaces.
+pub fn with(to: impl Into<Bootstrap>, properties: &str) -> Bootstrap {
+    properties
+        .split(' ')
+        .filter_map(|it| it.split_once('='))
+        .fold(to.into(), |to, (key, value)| to.set(key, value))
+}
+
+/// Returns a builder for a member of group `g` that subscribes to `t`.
+pub fn member(to: impl Into<Bootstrap>, kind: &str) -> ConsumerBuilder {
+    let key = if kind == "consumer" { "group.protocol" } else { "partition.assignment.strategy" };
+    Consumer::builder(to).group("g").set(key, kind).from_beginning().subscribe(["t"])
+}
+
+/// Produces `numbers` as values to the partitions of `t` in rotation, with seven different keys.
+pub async fn fill(to: impl Into<Bootstrap>, numbers: std::ops::Range<i64>) {
+    let producer = Producer::connect(to).await.unwrap();
+    let count = producer.partition_count("t").await.unwrap();
+    for number in numbers {
+        producer
+            .enqueue(Record::to("t").partition(number as i32 % count).key(number % 7).value(number))
+            .await
+            .unwrap();
+    }
+    producer.flush().await.unwrap();
+}
+
+/// Reads all committed records of a topic.
+pub async fn read_topic(to: impl Into<Bootstrap>, topic: &str) -> Vec<OwnedRecord> {
+    let mut consumer = Consumer::builder(to)
+        .from_beginning()
+        .set("isolation.level", "read_committed")
+        .connect()
+        .await
+        .unwrap();
+    consumer
+        .assign(consumer.admin().describe_topics([topic]).await.unwrap().one().unwrap().topic_partitions())
+        .unwrap();
+    let mut ends = Admin::connect(&consumer)
+        .await
+        .unwrap()
+        .offsets(consumer.assignment(), Position::End)
+        .await
+        .unwrap()
+        .all()
+        .unwrap();
+    ends.iter().for_each(|(at, end)| consumer.end_at(at, *end).unwrap());
+    let mut all = Vec::new();
+    while !ends.is_empty() {
+        match consumer.next().await.unwrap().unwrap() {
+            Event::Records(records) => all.extend(records.iter().map(|record| record.detach())),
+            Event::Ended(at) => _ = ends.remove(&at),
+            other => panic!("{other:?}"),
+        }
+    }
+    all
+}
+
+pub async fn read_numbers(to: impl Into<Bootstrap>, topic: &str) -> Vec<i64> {
+    read_topic(to, topic).await.iter().map(|record| record.decode().unwrap()).collect()
+}
+
+/// Returns the numbers in the next poll, or none after ten seconds.
+pub async fn poll_numbers(consumer: &mut Consumer) -> Vec<i64> {
+    let records = timeout(ms(10_000), consumer.poll())
+        .await
+        .map_or(Records::default(), |polled| polled.unwrap().unwrap());
+    records.iter().map(|record| record.decode().unwrap()).collect()
+}
+
+pub async fn committed(cluster: &Cluster) -> Vec<i64> {
+    cluster.admin().group_offsets(["g"]).await.unwrap().one().unwrap().values().map(|it| it.offset).collect()
+}
+
+#[track_caller]
+pub fn assert_error_contains(error: &impl std::fmt::Display, fragments: &[&str]) {
+    assert!(
+        fragments.iter().all(|word| error.to_string().contains(word)),
+        "expected the error to contain all of {fragments:?}: {error}"
+    );
+}
