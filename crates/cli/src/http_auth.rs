@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, anyhow};
 use klamm_broker::config::BrokerConfig;
 use klamm_broker::{BrokerServer, MonitorConnector};
 use klamm_client::Bootstrap;
-use klamm_client::wire::{Stream, TokioRuntime};
+use klamm_client::runtime::{Stream, TokioRuntime};
 use klamm_gate::{AuthRequirements, Authenticator, PortSettings};
 use tokio::io::DuplexStream;
 use tokio::runtime::Handle;

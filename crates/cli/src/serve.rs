@@ -14,7 +14,8 @@ use klamm_broker::config::{self, BrokerConfig, HostPort, KeyFetcher, Listener, S
 use klamm_broker::host::{Host as _, RealHost};
 use klamm_broker::{BrokerServer, ControllerServer, Progress, StartError, http};
 use klamm_client::Properties;
-use klamm_client::wire::{HttpClient, TokioRuntime};
+use klamm_client::runtime::TokioRuntime;
+use klamm_client::wire::HttpClient;
 use klamm_security::scram;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

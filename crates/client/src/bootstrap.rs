@@ -92,7 +92,6 @@ impl Bootstrap {
     }
 
     /// Runs the client on `runtime` instead of tokio, for example in a simulation.
-    #[cfg(feature = "wire")]
     pub fn runtime(mut self, runtime: Arc<dyn Runtime>) -> Self {
         self.runtime = Some(runtime);
         self

@@ -18,6 +18,7 @@ mod partition;
 mod producer;
 mod record;
 mod records;
+pub mod runtime;
 #[cfg(feature = "schema-registry")]
 pub mod schema_registry;
 mod share;
@@ -33,6 +34,7 @@ pub use crate::bootstrap::Bootstrap;
 pub use crate::config::Properties;
 pub use crate::consumer::{Commit, Consumer, ConsumerBuilder, ConsumerHandle, StreamRecord};
 pub use crate::core::consumer::state::Event;
+pub use crate::core::producer::partitioner::partition_of;
 pub use crate::core::producer::receipt::{BatchReport, Delivery};
 pub use crate::core::share::acknowledgements::Acknowledge;
 pub use crate::encoding::{Decode, Encode, EncodingError, Json};
@@ -44,3 +46,7 @@ pub use crate::record::{EncodedRecord, Header, Record, RecordMetadata};
 pub use crate::records::{ConsumedRecord, Iter, OwnedRecord, Records};
 pub use crate::share::{ShareConsumer, ShareConsumerBuilder, ShareHandle};
 pub use crate::transaction::{CommitError, PendingCommit, Transaction, TransactionalProducer};
+
+/// The former name of [`PendingCommit`].
+#[deprecated(note = "renamed to `PendingCommit`")]
+pub type Undecided<'p> = PendingCommit<'p>;

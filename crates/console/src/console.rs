@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::Router;
 use futures_util::future::{OptionFuture, join_all};
 use klamm_client::Bootstrap;
-use klamm_client::wire::{Runtime, TokioRuntime};
+use klamm_client::runtime::{Runtime, TokioRuntime};
 use klamm_gate::{Authenticator, Port, Signer};
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_registry::RegistryClient;

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use klamm_client::wire::Runtime;
+use klamm_client::runtime::Runtime;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 

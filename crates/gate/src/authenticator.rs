@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use klamm_client::wire::BoxFuture;
+use klamm_client::runtime::BoxFuture;
 use klamm_client::{Admin, Bootstrap, Error, Properties};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;

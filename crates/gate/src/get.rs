@@ -4,7 +4,8 @@
 //! The CLI defaults to port 8080, where another program may be listening, so the first request never carries
 //! a credential.
 
-use klamm_client::wire::{HttpClient, TokioRuntime};
+use klamm_client::runtime::TokioRuntime;
+use klamm_client::wire::HttpClient;
 use klamm_client::{Error, Properties};
 
 use crate::authenticator::{LOGIN_CHALLENGE, is_loopback_host};

@@ -7,8 +7,9 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{Extensions, Request};
 use klamm_client::Properties;
+use klamm_client::runtime::BoxFuture;
 use klamm_client::schema_registry::SchemaRegistry;
-use klamm_client::wire::{BoxFuture, RegistryRequest, RegistryResponse, RegistryTransport};
+use klamm_client::wire::{RegistryRequest, RegistryResponse, RegistryTransport};
 use tower_service::Service as _;
 
 /// A schema registry client. It dereferences to [`SchemaRegistry`].

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use axum::Router;
 use klamm_client::Bootstrap;
-use klamm_client::wire::BoxFuture;
-use klamm_client::wire::TokioRuntime;
+use klamm_client::runtime::BoxFuture;
+use klamm_client::runtime::TokioRuntime;
 use klamm_gate::{Authenticator, Port};
 
 use crate::http::Server;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use klamm_client::wire::{Runtime, TokioRuntime};
+use klamm_client::runtime::{Runtime, TokioRuntime};
 use klamm_client::{Admin, Bootstrap};
 use klamm_host::sim::{self, SimWorld};
 use klamm_host::{Host, RealHost};
@@ -227,8 +227,6 @@ impl Cluster {
 
     /// Returns the runtime that the clients use. In virtual time, its random numbers are derived from the
     /// seed.
-    ///
-    /// Like `klamm_client::wire`, this method is not covered by semantic versioning.
     #[must_use]
     pub fn runtime(&self) -> Arc<dyn Runtime> {
         self.0.runtime.clone()

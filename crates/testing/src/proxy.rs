@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use bytes::{Bytes, BytesMut};
-use klamm_client::wire::{BoxFuture, Runtime, SocketBuffers, Stream};
+use klamm_client::runtime::{BoxFuture, Runtime, SocketBuffers, Stream};
 use klamm_host::sim::SimHost;
 use klamm_host::{Host, Interest, OutPart, OutQueue, Transport};
 use klamm_protocol::time::{MonoMs, WallMs};

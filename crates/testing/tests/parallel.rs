@@ -12,7 +12,7 @@ impl Calls {
     fn handler(
         &self,
         fails: fn(i64) -> bool,
-    ) -> impl Fn(OwnedRecord) -> wire::BoxFuture<'static, Result<(), Failure>> + use<> {
+    ) -> impl Fn(OwnedRecord) -> runtime::BoxFuture<'static, Result<(), Failure>> + use<> {
         let this = self.clone();
         move |record| {
             let number = record.decode().unwrap();

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use klamm_client::Bootstrap;
-use klamm_client::wire::{BoxFuture, Runtime, SocketBuffers, Stream};
+use klamm_client::runtime::{BoxFuture, Runtime, SocketBuffers, Stream};
 use klamm_protocol::api_key::ApiKey;
 use klamm_protocol::messages::api_versions::ApiVersionsRequest;
 use klamm_protocol::time::{MonoMs, WallMs};

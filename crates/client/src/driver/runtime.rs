@@ -115,7 +115,6 @@ impl TokioRuntime {
     }
 
     /// Replaces TCP with a custom connector, for example to reach a broker in the same process.
-    #[cfg(feature = "wire")]
     #[must_use]
     pub fn with_connector<F>(self, connect: impl Fn(&str, u16) -> F + Send + Sync + 'static) -> Self
     where

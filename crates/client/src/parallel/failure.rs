@@ -61,6 +61,12 @@ impl Retry {
         Self { first, longest, ..self }
     }
 
+    /// The former name of [`Retry::backoff`].
+    #[deprecated(note = "renamed to `backoff`")]
+    pub fn pauses(self, first: Duration, longest: Duration) -> Self {
+        self.backoff(first, longest)
+    }
+
     /// Returns the pause before the next attempt, or `None` if no attempts are left.
     pub(super) fn pause_after(&self, failures: u32) -> Option<Duration> {
         (failures < self.attempts)

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_client::admin::TopicDescription;
-use klamm_client::wire::Runtime;
+use klamm_client::runtime::Runtime;
 use klamm_client::{Admin, Consumer, Error, Event, Position, TopicPartition};
 use klamm_protocol::messages::group_records::{OffsetCommitKey, OffsetCommitValue};
 use klamm_protocol::wire::{decode_data, decode_versioned};

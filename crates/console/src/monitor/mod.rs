@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use klamm_client::admin::{
     AdminResults, GroupDescription, GroupListing, ListedOffset, ShareOffset, TopicDescription,
 };
-use klamm_client::wire::Runtime;
+use klamm_client::runtime::Runtime;
 use klamm_client::{Admin, Bootstrap, Consumer, Error, ErrorCode, Offsets, Position, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use klamm_client::admin::{AdminResults, ConfigKind, ConfigResource, TopicDescription};
-use klamm_client::wire::Runtime;
+use klamm_client::runtime::Runtime;
 use klamm_client::{Admin, Bootstrap, Class, ErrorCode, NewTopic, TopicPartition};
 
 use crate::error::{Code, Error};

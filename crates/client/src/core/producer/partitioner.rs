@@ -76,3 +76,14 @@ fn fnv1a(key: &[u8]) -> u32 {
         .cast_signed()
         .unsigned_abs()
 }
+/// Returns the partition that Kafka's default partitioner chooses for `key` in a topic with `count` partitions.
+///
+/// A [`Producer`](crate::Producer) sends a record with this key to the same partition, and so does the Java client.
+///
+/// ```
+/// assert_eq!(klamm_client::partition_of(b"any key", 1), 0);
+/// ```
+#[must_use]
+pub fn partition_of(key: &[u8], count: i32) -> i32 {
+    (murmur2(key) % count.max(1) as u32) as i32
+}

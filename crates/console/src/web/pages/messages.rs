@@ -139,7 +139,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &s
         .key
         .as_ref()
         .filter(|_| bounds.len() > 1)
-        .map(|key| klamm_client::wire::partition_of(key.as_bytes(), partition_count));
+        .map(|key| klamm_client::partition_of(key.as_bytes(), partition_count));
     let _slot = context.cluster.readers.take(context.caller).await;
     let search = Search {
         admin: context.admin,
