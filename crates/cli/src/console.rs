@@ -14,11 +14,11 @@ use klamm_broker::BrokerServer;
 use klamm_broker::config::{BrokerConfig, HostPort};
 use klamm_client::Properties;
 use klamm_console::{Console, LocalCluster, Settings};
-use klamm_gate::{Authenticator, Port, PortSettings};
+use klamm_http::{Authenticator, Port, PortSettings};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::http_auth::in_process_bootstrap;
-use crate::http_port::HttpPort;
+use klamm_http::HttpPort;
 
 /// The lag monitor's state file in the first log directory. It is a regular file, so Kafka ignores it.
 const STATE_FILE: &str = "klamm-lag-state";
@@ -64,7 +64,7 @@ pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let address = HostPort::parse(listener.as_deref().unwrap_or("127.0.0.1:8080"))
             .with_context(|| format!("{LISTENER}: expected HOST:PORT"))?;
-        let mut port = HttpPort::bind_to(address, listener.is_none(), &rules).await?;
+        let mut port = HttpPort::bind(&address.host, address.port, listener.is_none(), &rules).await?;
         let console = Console::start(settings, None, Some(port.port()), args.state)?;
         port.serve(console.router().route("/livez", get(async || "live\n"))).await?;
         // Standard output may be closed. The console keeps running regardless.
@@ -72,7 +72,7 @@ pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
         for (name, text) in banner_lines(&console, &port.port()) {
             let _ = writeln!(io::stdout(), "  {name:<11}{text}");
         }
-        crate::serve::shutdown_signal(&mut terminate, &mut interrupt).await;
+        crate::process::shutdown_signal(&mut terminate, &mut interrupt).await;
         console.stop().await;
         Ok(ExitCode::SUCCESS)
     })

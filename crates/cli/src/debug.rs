@@ -17,7 +17,7 @@ use clap::{Args, Subcommand};
 use klamm_broker::BrokerServer;
 use klamm_client::admin::Operation;
 use klamm_client::{Bootstrap, Error, Properties};
-use klamm_gate::{Admission, AuthError, Authenticator, Credential, Peer, Port};
+use klamm_http::{Admission, AuthError, Authenticator, Credential, Peer, Port};
 
 use crate::{configuration, logging};
 
@@ -104,7 +104,7 @@ async fn fetch(args: &BundleArgs) -> Result<String> {
         None => Credential::from_client_properties(&properties),
     };
     let url = format!("{}{ROUTE}", args.url.trim_end_matches('/'));
-    let request = klamm_gate::get(&url, &properties, credential.as_ref(), BUNDLE_BYTES_MAX);
+    let request = klamm_http::get(&url, &properties, credential.as_ref(), BUNDLE_BYTES_MAX);
     let advice = "no broker is responding; use --url for a different HTTP port, or --offline to read the files of \
          a stopped broker";
     let (status, text) = match tokio::time::timeout(DOWNLOAD_TIMEOUT, request).await.context(advice)? {

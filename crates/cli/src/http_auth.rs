@@ -8,7 +8,7 @@ use klamm_broker::config::BrokerConfig;
 use klamm_broker::{BrokerServer, MonitorConnector};
 use klamm_client::Bootstrap;
 use klamm_client::runtime::{Stream, TokioRuntime};
-use klamm_gate::{AuthRequirements, Authenticator, PortSettings};
+use klamm_http::{AuthRequirements, Authenticator, PortSettings};
 use tokio::io::DuplexStream;
 use tokio::runtime::Handle;
 

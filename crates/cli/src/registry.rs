@@ -11,13 +11,13 @@ use clap::Args;
 use klamm_broker::BrokerServer;
 use klamm_broker::config::{BrokerConfig, HostPort};
 use klamm_client::Properties;
-use klamm_gate::{Admission, Authenticator, PortSettings};
+use klamm_http::{Admission, Authenticator, PortSettings};
 use klamm_registry::{Registry, Settings};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::http_auth::in_process_bootstrap;
-use crate::http_port::{HttpPort, Limits};
+use klamm_http::{HttpPort, Limits};
 
 const LISTENER: &str = "klamm.registry.listener";
 const DEFAULT_LISTENER: &str = "127.0.0.1:8081";
@@ -68,7 +68,7 @@ struct Listener {
 /// Runs the registry until the process receives SIGTERM or SIGINT.
 pub fn run(args: RegistryArgs) -> Result<ExitCode> {
     crate::logging::init(crate::logging::LogFormat::Text)?;
-    crate::serve::raise_open_files_limit();
+    crate::process::raise_open_files_limit();
     let properties = args.registry_properties()?;
     let cluster = args.client_properties()?;
     let settings = Settings::from_properties(&properties).map_err(|error| anyhow!(error))?;
@@ -90,7 +90,7 @@ pub fn run(args: RegistryArgs) -> Result<ExitCode> {
             "klamm {} is serving the schema registry\n  registry   {banner_line}",
             env!("CARGO_PKG_VERSION")
         );
-        crate::serve::shutdown_signal(&mut terminate, &mut interrupt).await;
+        crate::process::shutdown_signal(&mut terminate, &mut interrupt).await;
         Ok(ExitCode::SUCCESS)
     })
 }
@@ -169,7 +169,7 @@ impl Listener {
         let address = properties.get(LISTENER).map(|address| address.trim());
         let host_port = HostPort::parse(address.unwrap_or(DEFAULT_LISTENER))
             .with_context(|| format!("{LISTENER}: expected HOST:PORT"))?;
-        let mut port = HttpPort::bind_to(host_port.clone(), false, rules)
+        let mut port = HttpPort::bind(&host_port.host, host_port.port, false, rules)
             .await
             .map_err(|error| listen_error(host_port, &error))?;
         port.limits = LIMITS;

@@ -15,16 +15,17 @@ use klamm_broker::host::{Host as _, RealHost};
 use klamm_broker::{BrokerServer, ControllerServer, Progress, StartError, http};
 use klamm_client::Properties;
 use klamm_client::runtime::TokioRuntime;
-use klamm_client::wire::HttpClient;
+use klamm_http::HttpClient;
 use klamm_security::scram;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::banner::Banner;
 use crate::http_auth::HttpAuth;
-use crate::http_port::HttpPort;
 use crate::logging::{self, LogFormat};
+use crate::process::{is_hangup_ignored, raise_open_files_limit, shutdown_signal};
 use crate::secure::SecureSetup;
 use crate::{configuration, console, debug, dev_cluster, notify, registry};
+use klamm_http::HttpPort;
 
 /// Options of `klamm serve`.
 #[derive(Args)]
@@ -99,7 +100,12 @@ async fn serve(
     };
     let console = console::PreparedConsole::from_config(&config)?;
     let http_auth = HttpAuth::from_config(&config)?;
-    let mut http_port = HttpPort::bind_configured(&config, &http_auth.rules).await?;
+    let mut http_port = match &config.http_listener {
+        Some(HostPort { host, port }) => {
+            Some(HttpPort::bind(host, *port, config.is_http_listener_default, &http_auth.rules).await?)
+        }
+        None => None,
+    };
     let waits_for_others = config.controller_quorum.is_some();
     let progress = Progress::default();
     if let Some(port) = http_port.as_mut().filter(|_| waits_for_others) {
@@ -161,7 +167,7 @@ async fn serve(
         cluster_id: server.cluster_id(),
         node_id: server.node_id().0,
         listeners: server.addresses(),
-        http: http_port.as_ref().map(klamm_gate::Port::url),
+        http: http_port.as_ref().map(klamm_http::Port::url),
         console: http_port.iter().flat_map(|port| console::banner_lines(&console, port)).collect(),
         registry: &registry.banner_line,
         log_dirs: &log_dirs,
@@ -239,21 +245,6 @@ async fn serve_controller(
     }
     notify::report(notify::State::Stopping);
     Ok(if server.stop().await { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-}
-
-/// Waits for SIGTERM or SIGINT.
-pub async fn shutdown_signal(terminate: &mut Signal, interrupt: &mut Signal) {
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
-}
-
-/// Returns whether the parent process set SIGHUP to be ignored. Linux reports this in `/proc/self/status`.
-fn is_hangup_ignored() -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
 }
 
 fn load_config(args: &ServeArgs) -> anyhow::Result<(BrokerConfig, Option<SecureSetup>)> {
@@ -373,17 +364,6 @@ fn has_secret(previous: Option<&str>, argument: &str) -> bool {
 
 fn absolute(dir: &Path) -> String {
     std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string()
-}
-
-/// Raises the soft limit on open files to the hard limit. The soft limit is sized for shells, but a broker
-/// needs a file per segment and a socket per client.
-pub fn raise_open_files_limit() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let limit = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum })
-    {
-        tracing::warn!(%error, "cannot raise the limit on open files");
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use klamm_client::{Admin, Bootstrap, Error, Properties};
-use klamm_gate::Credential;
+use klamm_http::Credential;
 use serde_json::Value;
 
 /// The property, in a context or a client file, that holds the monitor's URL.
@@ -45,7 +45,7 @@ pub(crate) async fn statuses(url: &str, admin: &Admin, properties: &Properties) 
 async fn get(url: &str, properties: &Properties) -> Result<Value> {
     let credential = Credential::from_client_properties(properties);
     let get_with =
-        async |ssl: &Properties| klamm_gate::get(url, ssl, credential.as_ref(), RESPONSE_BYTES_MAX).await;
+        async |ssl: &Properties| klamm_http::get(url, ssl, credential.as_ref(), RESPONSE_BYTES_MAX).await;
     let request = async {
         match get_with(&Properties::new()).await {
             // The monitor's certificate may be signed by the cluster's certificate authority.

@@ -13,7 +13,7 @@ use axum::Router;
 use futures_util::future::{OptionFuture, join_all};
 use klamm_client::Bootstrap;
 use klamm_client::runtime::{Runtime, TokioRuntime};
-use klamm_gate::{Authenticator, Port, Signer};
+use klamm_http::{Authenticator, Port, Signer};
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_registry::RegistryClient;
 use tokio::sync::{Notify, oneshot};
@@ -141,7 +141,7 @@ impl Console {
     }
 
     /// Returns the routes for the pages, `/v3`, `/burrow` and `/metrics/lag`. Each request must carry a
-    /// [`klamm_gate::Peer`] extension.
+    /// [`klamm_http::Peer`] extension.
     pub fn router(&self) -> Router {
         self.router.clone()
     }

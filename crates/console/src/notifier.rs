@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn slack_names_are_escaped_and_alertmanager_alerts_last_until_closed() {
         let body = |format, is_open| {
-            let http = klamm_client::wire::HttpClient::new("http://localhost", &Default::default()).unwrap();
+            let http = klamm_http::HttpClient::new("http://localhost", &Default::default()).unwrap();
             let notification =
                 Notification { id: "7".to_owned(), group: "<!channel>".to_owned(), since: 0, is_open };
             Notifier::new(Webhook { http, format, headers: vec![] }, None, 3_600_000).body(

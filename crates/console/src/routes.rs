@@ -12,7 +12,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use futures_util::FutureExt as _;
-use klamm_gate::Peer;
+use klamm_http::Peer;
 use tokio::runtime::Handle;
 
 use crate::page::assets::ASSETS;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use axum::http::{HeaderName, HeaderValue};
-use klamm_client::wire::HttpClient;
 use klamm_client::{Bootstrap, Properties};
-use klamm_gate::{Authenticator, PortSettings};
+use klamm_http::HttpClient;
+use klamm_http::{Authenticator, PortSettings};
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_registry::RegistryClient;
 use regex::Regex;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use klamm_gate::{Admission, Anonymous, Authenticator, Credential, Port, Signer, Slots};
+use klamm_http::{Admission, Anonymous, Authenticator, Credential, Port, Signer, Slots};
 use klamm_registry::RegistryClient;
 
 use crate::lag::cluster::ClusterLag;

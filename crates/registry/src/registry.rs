@@ -7,7 +7,7 @@ use axum::Router;
 use klamm_client::Bootstrap;
 use klamm_client::runtime::BoxFuture;
 use klamm_client::runtime::TokioRuntime;
-use klamm_gate::{Authenticator, Port};
+use klamm_http::{Authenticator, Port};
 
 use crate::http::Server;
 use crate::store::Topic;
@@ -106,7 +106,7 @@ impl Registry {
         })
     }
 
-    /// Returns the routes, with the access checks of `port`. Each request must carry a [`klamm_gate::Peer`]
+    /// Returns the routes, with the access checks of `port`. Each request must carry a [`klamm_http::Peer`]
     /// extension.
     pub fn router_at(&self, port: Port) -> Router {
         self.0.clone().router(Some(port))

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use klamm_client::admin::{ConfigChange, ConfigKind, ConfigResource};
 use klamm_client::wire::Connection;
 use klamm_client::{NewTopic, Properties};
-use klamm_gate::{Authenticator, Port, PortSettings};
+use klamm_http::{Authenticator, Port, PortSettings};
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
 use klamm_protocol::messages::leave_group::LeaveGroupRequest;
 use klamm_registry::{Registry, Settings};

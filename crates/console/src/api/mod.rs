@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use klamm_gate::{AuthError, Credential};
+use klamm_http::{AuthError, Credential};
 use klamm_protocol::ordered::CollectOrdered;
 
 use crate::lag::cluster::ClusterLag;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::http::request::Parts;
 use axum::response::{Html, IntoResponse, Response};
 use futures_util::future::join_all;
-use klamm_gate::AuthError;
+use klamm_http::AuthError;
 
 use super::context::cached_snapshot;
 use super::pages::overview;

@@ -13,7 +13,7 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{Extensions, Method, StatusCode, header};
 use axum::response::{Html, IntoResponse, Redirect, Response};
-use klamm_gate::{Admission, AuthError, Credential, Peer, Signer};
+use klamm_http::{Admission, AuthError, Credential, Peer, Signer};
 
 use super::context::{EarlyExit, RequestContext};
 use super::pages::paths;
@@ -95,7 +95,7 @@ pub(crate) async fn handle(
         }
         Err(EarlyExit::Download(file, bytes)) => {
             let headers = [(header::CONTENT_DISPOSITION, format!("attachment; filename=\"{file}\""))];
-            return (headers, axum::Extension(klamm_gate::HoldsSlot), bytes).into_response();
+            return (headers, axum::Extension(klamm_http::HoldsSlot), bytes).into_response();
         }
     };
     (status, cookie.value.is_none().then(|| cookie.set(&this.browser_id)), this.render(status, &path))

@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, header};
-use klamm_gate::{Credential, Port, Signer};
+use klamm_http::{Credential, Port, Signer};
 use tokio::time::Instant;
 
 const IDLE_MAX: Duration = Duration::from_mins(30);

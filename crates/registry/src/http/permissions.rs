@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use klamm_client::admin::Operation;
 use klamm_client::wire::GenerationalCache;
-use klamm_gate::AuthenticatedUser;
+use klamm_http::AuthenticatedUser;
 use tokio::time::Instant;
 
 use crate::error::{Code, Result, refuse};

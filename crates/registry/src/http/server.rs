@@ -17,7 +17,7 @@ use axum::response::Response;
 use http_body_util::BodyExt as _;
 use klamm_client::Admin;
 use klamm_client::admin::Operation;
-use klamm_gate::{
+use klamm_http::{
     Admission, AuthError, AuthenticatedUser, Authenticator, Credential, Peer, Port, Slot, Slots,
 };
 use klamm_protocol::ordered::singleton;

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use klamm_client::admin::TopicDescription;
 use klamm_client::{Error, OwnedRecord, Position, TopicPartition};
-use klamm_gate::Slot;
+use klamm_http::Slot;
 use klamm_protocol::ordered::{CollectOrdered, singleton};
 
 use crate::display::truncate;

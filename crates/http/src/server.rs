@@ -1,12 +1,8 @@
-//! The HTTP port. It is bound before the broker starts, and begins listening once the broker is serving or is
-//! waiting for other nodes.
+//! The HTTP server. A port is bound first and starts listening later, so that a node finds out early that its address is
+//! taken.
 //!
 //! A peer that sends or reads nothing keeps its connection only for a limited time, or until another peer
-//! needs the slot (see [`crate::http_connections`]).
-#![allow(
-    clippy::disallowed_methods,
-    reason = "this code is never simulated and needs real sockets and timers"
-)]
+//! needs the slot (see [`crate::connections`]).
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -14,7 +10,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
 use axum::response::Response;
@@ -23,14 +18,14 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use klamm_broker::config::{BrokerConfig, HostPort};
-use klamm_gate::{Peer, Port, PortSettings};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
-use crate::http_connections::{Connection, Connections, RequestGuard};
+use crate::connections::{Connection, Connections, RequestGuard};
+use crate::port::{Peer, Port, PortSettings};
+use crate::slots::HoldsSlot;
 
 /// The default limits, sized for monitoring systems, probes and a few browsers. The request head can be large
 /// because the URL that continues a message search holds an offset for each partition.
@@ -59,14 +54,33 @@ pub struct Limits {
     pub head_bytes_max: usize,
 }
 
+/// The address cannot be bound or listened on.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot listen on http://{address}; choose another port with --set klamm.http.listener=HOST:PORT, or set \
+     an empty value to disable it"
+)]
+pub struct ListenError {
+    address: String,
+    source: std::io::Error,
+}
+
+impl ListenError {
+    fn new(host: &str, port: u16, source: std::io::Error) -> Self {
+        let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        Self { address, source }
+    }
+}
+
 /// A bound HTTP port.
 pub struct HttpPort {
     /// The bound socket, until it starts listening.
     socket: Option<TcpSocket>,
     address: SocketAddr,
-    rules: PortSettings,
+    settings: PortSettings,
     routes: watch::Sender<Router>,
-    configured: HostPort,
+    /// The host as it was configured.
+    host: String,
     /// Whether the address is the default one, in which case any free port may be used instead.
     is_default: bool,
     /// Changes take effect only if they are made before the first call to `serve`.
@@ -74,69 +88,67 @@ pub struct HttpPort {
 }
 
 impl HttpPort {
-    /// Binds the configured HTTP address. Returns `None` if the HTTP port is disabled.
+    /// Binds the given address. If `is_default` is set and the port is in use, binds a free port instead.
     ///
     /// # Errors
-    /// Fails if the address cannot be bound. The error message says what to do.
-    pub async fn bind_configured(
-        config: &BrokerConfig,
-        rules: &PortSettings,
-    ) -> anyhow::Result<Option<Self>> {
-        let Some(configured) = config.http_listener.clone() else { return Ok(None) };
-        Self::bind_to(configured, config.is_http_listener_default, rules).await.map(Some)
+    /// Fails if the address cannot be bound.
+    pub async fn bind(
+        host: &str,
+        port: u16,
+        is_default: bool,
+        settings: &PortSettings,
+    ) -> Result<Self, ListenError> {
+        let failed = |source| ListenError::new(host, port, source);
+        let mut socket = bind(host, port).await;
+        if is_default && socket.as_ref().is_err_and(is_address_in_use) {
+            // Port 8080 is often in use. The banner shows which port was chosen.
+            socket = bind(host, 0).await;
+        }
+        let socket = socket.map_err(failed)?;
+        Ok(Self {
+            address: socket.local_addr().map_err(failed)?,
+            socket: Some(socket),
+            settings: settings.clone(),
+            routes: watch::Sender::default(),
+            host: host.to_owned(),
+            is_default,
+            limits: LIMITS,
+        })
     }
 
     /// Returns the port's address and access rules.
     pub fn port(&self) -> Port {
-        Port { address: self.address, settings: self.rules.clone() }
-    }
-
-    /// Binds the given address. If `is_default` is set and the port is in use, binds a free port instead.
-    pub async fn bind_to(
-        configured: HostPort,
-        is_default: bool,
-        rules: &PortSettings,
-    ) -> anyhow::Result<Self> {
-        let mut socket = bind(&configured.host, configured.port).await;
-        if is_default && socket.as_ref().is_err_and(is_address_in_use) {
-            // Port 8080 is often in use. The banner shows which port was chosen.
-            socket = bind(&configured.host, 0).await;
-        }
-        let socket = socket.with_context(|| bind_error_message(&configured))?;
-        let address = socket.local_addr().context("cannot read the HTTP port's address")?;
-        Ok(Self {
-            socket: Some(socket),
-            address,
-            rules: rules.clone(),
-            routes: watch::Sender::default(),
-            configured,
-            is_default,
-            limits: LIMITS,
-        })
+        Port { address: self.address, settings: self.settings.clone() }
     }
 
     /// Serves `router` to new connections for the rest of the process's life, and returns the address.
     ///
     /// # Errors
     /// Fails if another process has started listening on the address since it was bound.
-    pub async fn serve(&mut self, router: Router) -> anyhow::Result<SocketAddr> {
+    pub async fn serve(&mut self, router: Router) -> Result<SocketAddr, ListenError> {
         drop(self.routes.send_replace(router));
         let Some(socket) = self.socket.take() else { return Ok(self.address) };
-        let (configured, is_default) = (&self.configured, self.is_default);
+        let port = self.address.port();
+        let failed = |source| ListenError::new(&self.host, port, source);
         let listener = match socket.listen(BACKLOG) {
-            Err(error) if is_default && is_address_in_use(&error) => {
-                bind(&configured.host, 0).await.and_then(|socket| socket.listen(BACKLOG))
+            Err(error) if self.is_default && is_address_in_use(&error) => {
+                bind(&self.host, 0).await.and_then(|socket| socket.listen(BACKLOG))
             }
             listening => listening,
         };
-        let listener = listener.with_context(|| bind_error_message(configured))?;
-        self.address = listener.local_addr().context("cannot read the HTTP port's address")?;
-        tokio::spawn(accept(listener, self.routes.subscribe(), self.rules.clone(), self.limits));
+        let listener = listener.map_err(failed)?;
+        self.address = listener.local_addr().map_err(failed)?;
+        tokio::spawn(accept(listener, self.routes.subscribe(), self.settings.clone(), self.limits));
         Ok(self.address)
     }
 }
 
-async fn accept(listener: TcpListener, routes: watch::Receiver<Router>, rules: PortSettings, limits: Limits) {
+async fn accept(
+    listener: TcpListener,
+    routes: watch::Receiver<Router>,
+    settings: PortSettings,
+    limits: Limits,
+) {
     let connections = Connections::new(limits.connections_max);
     loop {
         match listener.accept().await {
@@ -145,7 +157,7 @@ async fn accept(listener: TcpListener, routes: watch::Receiver<Router>, rules: P
                 let connection = connections.add(peer.0);
                 let router = routes.borrow().clone();
                 let client = Client { peer, router, limits, connection: connection.clone() };
-                let serving = client.serve(stream, rules.clone());
+                let serving = client.serve(stream, settings.clone());
                 tokio::spawn(async move {
                     tokio::select! {
                         () = serving => {}
@@ -170,11 +182,11 @@ struct Client {
 }
 
 impl Client {
-    async fn serve(self, stream: TcpStream, rules: PortSettings) {
+    async fn serve(self, stream: TcpStream, settings: PortSettings) {
         let _ = stream.set_nodelay(true);
-        if !rules.has_tls() {
+        if !settings.has_tls() {
             serve_http(stream, self).await;
-        } else if let Ok(Some(tls)) = tokio::task::spawn_blocking(move || rules.tls()).await
+        } else if let Ok(Some(tls)) = tokio::task::spawn_blocking(move || settings.tls()).await
             && let Ok(Ok(stream)) =
                 tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await
         {
@@ -187,7 +199,7 @@ impl Client {
 /// all routes pass through this function.
 fn track_unsent_bytes(response: Response, request: RequestGuard) -> Response {
     let is_small = response.body().size_hint().upper().is_some_and(|bytes| bytes <= SMALL_RESPONSE_BYTES);
-    if is_small || response.extensions().get::<klamm_gate::HoldsSlot>().is_some() {
+    if is_small || response.extensions().get::<HoldsSlot>().is_some() {
         return response;
     }
     response.map(|body| {
@@ -234,11 +246,4 @@ async fn bind(host: &str, port: u16) -> std::io::Result<TcpSocket> {
 
 fn is_address_in_use(error: &std::io::Error) -> bool {
     error.kind() == ErrorKind::AddrInUse
-}
-
-fn bind_error_message(address: &HostPort) -> String {
-    format!(
-        "cannot listen on http://{address}; choose another port with --set \
-         klamm.http.listener=HOST:PORT, or set an empty value to disable it"
-    )
 }

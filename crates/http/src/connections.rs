@@ -19,13 +19,13 @@ use tokio::sync::Notify;
 const UNSENT_BYTES_MAX: usize = 128 << 20;
 
 /// All connections of a port.
-pub struct Connections {
+pub(crate) struct Connections {
     count_max: usize,
     table: Mutex<Table>,
 }
 
 /// One connection. It counts towards the port's limit until it is dropped.
-pub struct Connection {
+pub(crate) struct Connection {
     connections: Arc<Connections>,
     id: u64,
     eviction: Arc<Notify>,
@@ -48,7 +48,7 @@ struct Entry {
 }
 
 /// Marks a connection as busy with a request until it is dropped.
-pub struct RequestGuard(Arc<Connection>);
+pub(crate) struct RequestGuard(Arc<Connection>);
 
 /// A chunk of a response. It counts towards `UNSENT_BYTES_MAX` until it has been sent.
 struct UnsentChunk {
@@ -57,12 +57,12 @@ struct UnsentChunk {
 }
 
 impl Connections {
-    pub fn new(count_max: usize) -> Arc<Self> {
+    pub(crate) fn new(count_max: usize) -> Arc<Self> {
         Arc::new(Self { count_max, table: Mutex::default() })
     }
 
     /// Adds a connection, and evicts another if there are too many.
-    pub fn add(self: &Arc<Self>, address: IpAddr) -> Arc<Connection> {
+    pub(crate) fn add(self: &Arc<Self>, address: IpAddr) -> Arc<Connection> {
         let mut table = self.lock();
         table.last_id += 1;
         let id = table.last_id;
@@ -85,11 +85,11 @@ impl Connections {
 
 impl Connection {
     /// Completes when the connection has been evicted and must be closed.
-    pub async fn evicted(&self) {
+    pub(crate) async fn evicted(&self) {
         self.eviction.notified().await;
     }
 
-    pub fn begin_request(self: &Arc<Self>) -> RequestGuard {
+    pub(crate) fn begin_request(self: &Arc<Self>) -> RequestGuard {
         self.set_busy(true);
         RequestGuard(self.clone())
     }
@@ -106,7 +106,7 @@ impl Connection {
 
 impl RequestGuard {
     /// Wraps a chunk of this request's response so that it counts as unsent until it is dropped.
-    pub fn count_unsent(&self, bytes: Bytes) -> Bytes {
+    pub(crate) fn count_unsent(&self, bytes: Bytes) -> Bytes {
         let connection = self.0.clone();
         let mut table = connection.connections.lock();
         table.entries.entry(connection.id).and_modify(|entry| entry.unsent_bytes += bytes.len());

@@ -1,4 +1,6 @@
-//! Authentication and access control for Klamm's HTTP ports.
+//! HTTP for the broker, the console, the registry and the command line: the server, its authentication, and a client.
+//!
+//! An [`HttpPort`] serves an axum router within limits on connections and memory.
 //!
 //! This crate stores no users or ACLs. An [`Authenticator`] connects to the cluster with the caller's
 //! credential, and the brokers decide whether to accept it. A [`Port`] decides whether callers may try that
@@ -6,14 +8,20 @@
 
 mod attempts;
 mod authenticator;
+mod connections;
 mod credential;
 mod get;
 mod port;
+mod server;
 mod slots;
 mod tls;
+
+// The implementation is in `klamm-client`, which needs it for OAuth and schema registries and cannot depend on this crate.
+pub use klamm_client::wire::HttpClient;
 
 pub use crate::authenticator::{AuthError, AuthRequirements, AuthenticatedUser, Authenticator};
 pub use crate::credential::{Credential, Signer};
 pub use crate::get::get;
 pub use crate::port::{Admission, Anonymous, Peer, Port, PortSettings};
+pub use crate::server::{HttpPort, Limits, ListenError};
 pub use crate::slots::{HoldsSlot, Slot, Slots};
