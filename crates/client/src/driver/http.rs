@@ -1,25 +1,49 @@
-//! A minimal HTTP client on the Kafka client's runtime, for token endpoints, webhooks and monitors. It does
-//! not follow redirects.
+//! A minimal HTTP/1.1 client on the Kafka client's runtime, for token endpoints, schema registries, webhooks and
+//! monitors. It reuses connections for a short time, and does not follow redirects.
+
+use std::sync::Mutex;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
-use hyper::{Request, Uri};
+use hyper::client::conn::http1::SendRequest;
+use hyper::{Method, Request, Uri};
 use klamm_protocol::time::WallMs;
 
 use super::runtime::{BoxFuture, Runtime, SocketBuffers};
 use super::tls::Tls;
 use crate::config::{ConfigValues, Properties, Role};
 use crate::core::metadata::Address;
+use crate::core::promise::lock;
 use crate::error::Error;
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
+
+/// How long a connection may be idle and still be reused. Common servers close idle connections after five seconds or
+/// more, and a request that crosses that close fails.
+const IDLE_MS_MAX: i64 = 2_000;
+/// How many idle connections a client keeps.
+const IDLE_CONNECTIONS_MAX: usize = 8;
 
 /// An HTTP client for one URL. The URL may contain a token, so errors show only its host and port.
 pub struct HttpClient {
     url: Uri,
     pub(super) address: Address,
     tls: Option<Tls>,
+    /// The most recently used connection is last.
+    idle: Mutex<Vec<IdleConnection>>,
+}
+
+struct IdleConnection {
+    sender: SendRequest<String>,
+    /// Runtimes have different monotonic clocks, so this is the wall clock.
+    since: WallMs,
+    /// The tokio runtime that drives the connection. Another one must not use it, because this one may no longer be polled.
+    owner: Option<tokio::runtime::Id>,
+}
+
+fn current_tokio_runtime() -> Option<tokio::runtime::Id> {
+    tokio::runtime::Handle::try_current().ok().map(|handle| handle.id())
 }
 
 impl std::fmt::Debug for HttpClient {
@@ -56,6 +80,7 @@ impl HttpClient {
             tls: is_tls
                 .then(|| Tls::of(&ConfigValues::check(ssl, Role::Any, &|_, _| None)?, now))
                 .transpose()?,
+            idle: Mutex::default(),
         })
     }
 
@@ -98,18 +123,18 @@ impl HttpClient {
         body: Option<&str>,
         response_bytes_max: usize,
     ) -> Result<(u16, Bytes), Error> {
-        let authority = self.url.authority().map_or("", |it| it.as_str());
-        let (credentials, host) = authority
-            .rsplit_once('@')
-            .map_or((None, authority), |(credentials, host)| (Some(credentials), host));
-        let mut request = Request::builder().method(method).uri(target).header("host", host);
-        request = credentials.into_iter().fold(request, |request, credentials| {
-            request.header("authorization", basic_auth_header(credentials))
-        });
-        let request = headers
-            .iter()
-            .fold(request, |request, (name, value)| request.header(*name, *value))
-            .body(body.unwrap_or_default().to_owned());
+        let authority = self.url.authority().map_or("", |authority| authority.as_str());
+        let mut request = Request::builder().method(method).uri(target);
+        request = match authority.rsplit_once('@') {
+            Some((credentials, host)) => {
+                request.header("host", host).header("authorization", basic_auth_header(credentials))
+            }
+            None => request.header("host", authority),
+        };
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        let request = request.body(body.unwrap_or_default().to_owned());
         let response = async { self.exchange(runtime, request?, response_bytes_max).await };
         response
             .await
@@ -123,21 +148,124 @@ impl HttpClient {
         response_bytes_max: usize,
     ) -> BoxFuture<'a, Result<(u16, Bytes), AnyError>> {
         Box::pin(async move {
-            let mut stream =
-                runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?;
-            if let Some(tls) = &self.tls {
-                stream = tls.wrap(stream, &self.address).await?;
+            let mut reused = None;
+            if let Some(mut sender) = self.take_idle(runtime.wall())
+                && sender.ready().await.is_ok()
+            {
+                match sender.try_send_request(request.clone()).await {
+                    Ok(response) => reused = Some((sender, response)),
+                    // The server has closed the connection. Repeat the request only if it cannot take effect twice.
+                    Err(error) if error.message().is_some() || request.method() == Method::GET => {}
+                    Err(error) => return Err(error.into_error().into()),
+                }
             }
-            let (mut sender, connection) =
-                hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(stream)).await?;
-            runtime.spawn(Box::pin(async { drop(connection.await) }));
-            let (head, body) = sender.send_request(request).await?.into_parts();
-            Ok((head.status.as_u16(), Limited::new(body, response_bytes_max).collect().await?.to_bytes()))
+            let (sender, response) = match reused {
+                Some(reused) => reused,
+                None => {
+                    let mut sender = self.connect(runtime).await?;
+                    let response = sender.send_request(request).await?;
+                    (sender, response)
+                }
+            };
+            let (head, body) = response.into_parts();
+            let body = Limited::new(body, response_bytes_max).collect().await?.to_bytes();
+            let mut idle = lock(&self.idle);
+            if idle.len() == IDLE_CONNECTIONS_MAX {
+                idle.remove(0);
+            }
+            idle.push(IdleConnection { sender, since: runtime.wall(), owner: current_tokio_runtime() });
+            Ok((head.status.as_u16(), body))
         })
+    }
+
+    /// Closes the connections that have been idle for too long, and takes the most recently used of the others.
+    fn take_idle(&self, now: WallMs) -> Option<SendRequest<String>> {
+        let mut idle = lock(&self.idle);
+        idle.retain(|it| !it.sender.is_closed() && (0..=IDLE_MS_MAX).contains(&(now.0 - it.since.0)));
+        let owner = current_tokio_runtime();
+        let index = idle.iter().rposition(|connection| connection.owner == owner)?;
+        Some(idle.remove(index).sender)
+    }
+
+    async fn connect(&self, runtime: &dyn Runtime) -> Result<SendRequest<String>, AnyError> {
+        let mut stream =
+            runtime.connect(&self.address.host, self.address.port, SocketBuffers::default()).await?;
+        if let Some(tls) = &self.tls {
+            stream = tls.wrap(stream, &self.address).await?;
+        }
+        let (sender, connection) =
+            hyper::client::conn::http1::handshake(hyper_util::rt::TokioIo::new(stream)).await?;
+        runtime.spawn(Box::pin(async { drop(connection.await) }));
+        Ok(sender)
     }
 }
 
 /// Returns the `Authorization` header value for credentials in the form `user:password`.
 pub(crate) fn basic_auth_header(credentials: impl AsRef<[u8]>) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(credentials))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::super::runtime::{Stream, TokioRuntime};
+    use super::*;
+
+    /// Returns a runtime whose connections lead to a server that responds with the connection's number. The server
+    /// closes a connection, without a response, when it receives the third request on it.
+    fn server() -> TokioRuntime {
+        let count = Arc::new(Mutex::new(0));
+        TokioRuntime::current().with_connector(move |_, _| {
+            let (client, mut server) = tokio::io::duplex(1_024);
+            *lock(&count) += 1;
+            let response = format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{}", lock(&count));
+            tokio::spawn(async move {
+                for request in 1.. {
+                    if server.read(&mut [0; 1_024]).await.unwrap() == 0 || request == 3 {
+                        return;
+                    }
+                    server.write_all(response.as_bytes()).await.unwrap();
+                }
+            });
+            async { Ok(Box::new(client) as Box<dyn Stream>) }
+        })
+    }
+
+    async fn connection_of(client: &HttpClient, runtime: &TokioRuntime, method: &str) -> Option<Bytes> {
+        client.send(runtime, (method, "/"), &[], None, 1).await.ok().map(|(_, body)| body)
+    }
+
+    #[tokio::test]
+    async fn connections_are_reused_and_only_a_get_is_repeated_when_one_closes() {
+        let client = HttpClient::new("http://localhost", &Properties::new()).unwrap();
+        let runtime = server();
+        let steps = [
+            ("POST", Some("1")),
+            ("GET", Some("1")),
+            ("GET", Some("2")),
+            ("POST", Some("2")),
+            ("POST", None),
+            ("POST", Some("3")),
+        ];
+        for (method, expected) in steps {
+            // However slow this machine is, the connection has just been used.
+            lock(&client.idle).iter_mut().for_each(|connection| connection.since = runtime.wall());
+            assert_eq!(connection_of(&client, &runtime, method).await, expected.map(Bytes::from));
+        }
+        lock(&client.idle)[0].since.0 -= IDLE_MS_MAX + 1;
+        assert_eq!(connection_of(&client, &runtime, "GET").await.unwrap(), "4");
+    }
+
+    #[test]
+    fn a_connection_is_not_reused_on_another_tokio_runtime() {
+        let client = HttpClient::new("http://localhost", &Properties::new()).unwrap();
+        let runtimes = [(); 2].map(|()| tokio::runtime::Builder::new_current_thread().build().unwrap());
+        for runtime in &runtimes {
+            runtime.block_on(async { connection_of(&client, &server(), "GET").await.unwrap() });
+        }
+        assert_eq!(lock(&client.idle).len(), 2);
+    }
 }
