@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use clap::{ArgGroup, Args, Subcommand};
+use klamm_admin::offsets::ResetTarget;
 use klamm_client::admin::{GroupDescription, GroupMember};
 use klamm_client::{Admin, Error, ErrorCode, Partitions, Position, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
@@ -359,16 +360,12 @@ impl Reset {
                  them"
             );
         }
-        let target_offset = |topic_partition: &TopicPartition, _| {
-            file_offsets.as_ref().map_or_else(
-                || current[topic_partition].saturating_add(self.shift.unwrap_or(0)),
-                |all| all[topic_partition],
-            )
+        let target = match (self.to, file_offsets) {
+            (Some(spec), _) => spec.into(),
+            (None, Some(offsets)) => ResetTarget::Offsets(offsets),
+            (None, None) => ResetTarget::Shift(self.shift.unwrap_or(0)),
         };
-        let new = match self.to {
-            Some(spec) => spec.resolve(admin, &partitions).await?,
-            None => spec::clamped_offsets(admin, &partitions, target_offset).await?,
-        };
+        let new = spec::new_offsets(admin, &partitions, &current, &target).await?;
         session.report.table(
             "plan",
             "group topic partition committed new",

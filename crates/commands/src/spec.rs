@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
+use klamm_admin::offsets::{self, ResetTarget};
+use klamm_admin::time;
 use klamm_client::{Admin, Error, Partitions, Position, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
@@ -44,36 +46,32 @@ impl OffsetSpec {
         admin: &Admin,
         partitions: &Partitions,
     ) -> Result<BTreeMap<TopicPartition, i64>, Error> {
-        match self {
-            Self::At(Position::Offset(offset)) => clamped_offsets(admin, partitions, |_, _| offset).await,
-            Self::BeforeEnd(count) => clamped_offsets(admin, partitions, |_, end| end - count).await,
-            Self::At(position) => admin.offsets(partitions.clone(), position).await?.all(),
+        if let Self::At(position @ (Position::Beginning | Position::End | Position::Time(_))) = self {
+            return admin.offsets(partitions.clone(), position).await?.all();
+        }
+        new_offsets(admin, partitions, &BTreeMap::new(), &self.into()).await
+    }
+}
+
+impl From<OffsetSpec> for ResetTarget {
+    fn from(spec: OffsetSpec) -> Self {
+        match spec {
+            OffsetSpec::At(position) => Self::At(position),
+            OffsetSpec::BeforeEnd(count) => Self::BeforeEnd(count),
         }
     }
 }
 
-/// Calls `target` with each partition and its end offset, and clamps the result between the partition's start
-/// and end offsets.
-pub(crate) async fn clamped_offsets(
+/// Returns the offsets to which `target` resets a group that has the offsets `committed`.
+pub(crate) async fn new_offsets(
     admin: &Admin,
     partitions: &Partitions,
-    target: impl Fn(&TopicPartition, i64) -> i64,
+    committed: &BTreeMap<TopicPartition, i64>,
+    target: &ResetTarget,
 ) -> Result<BTreeMap<TopicPartition, i64>, Error> {
-    let (starts, ends) = tokio::try_join!(
-        admin.offsets(partitions.clone(), Position::Beginning),
-        admin.offsets(partitions.clone(), Position::End)
-    )?;
-    let ends = ends.all()?;
-    Ok(starts
-        .all()?
-        .into_iter()
-        .map(|(topic_partition, start)| {
-            (
-                topic_partition.clone(),
-                target(&topic_partition, ends[&topic_partition]).min(ends[&topic_partition]).max(start),
-            )
-        })
-        .collect_ordered())
+    let bounds = offsets::fetch_bounds(admin, partitions).await?;
+    let plan = offsets::plan_reset(admin, &bounds, committed, target).await?;
+    Ok(plan.into_iter().map(|(partition, change)| (partition, change.new)).collect_ordered())
 }
 
 /// A range of positions: `FROM`, `FROM..TO` or `..TO`.
@@ -103,29 +101,8 @@ pub(crate) fn now_ms() -> i64 {
 /// Parses a time into milliseconds since the Unix epoch. Accepts epoch milliseconds, RFC 3339, a date or
 /// date-time in the local time zone, or an age.
 pub(crate) fn time_ms(text: &str) -> Result<i64, String> {
-    let local = || {
-        text.parse::<jiff::civil::DateTime>()
-            .ok()?
-            .to_zoned_datetime(jiff::tz::TimeZone::system())
-            .ok()
-            .map(|it| it.timestamp())
-    };
-    let moment = || text.parse().ok().or_else(local).map(jiff::Timestamp::as_millisecond);
-    let age = || {
-        text.parse::<f64>()
-            .err()
-            .and(Some(now_ms().saturating_sub(duration(text).ok()?.as_millis().try_into().ok()?).max(0)))
-    };
-    // Small numbers are rejected. A year or a time in seconds would be read as a time near 1970, and so as
-    // the beginning of the partition.
-    let found = text
-        .parse()
-        .ok()
-        .filter(|ms| !(1..100_000_000_000).contains(ms))
-        .or_else(moment)
-        .or_else(age)
-        .filter(|ms| *ms >= 0);
-    found.ok_or_else(|| {
+    let time_ms = time::parse_time_ms(text, &jiff::tz::TimeZone::system(), jiff::Timestamp::now());
+    time_ms.filter(|ms| *ms >= 0).ok_or_else(|| {
         "expected a time such as 2026-01-31T12:00:00Z, milliseconds since 1970, or an age such as 2h"
             .to_owned()
     })
@@ -133,9 +110,7 @@ pub(crate) fn time_ms(text: &str) -> Result<i64, String> {
 
 /// Parses a duration such as `500ms`, `1h30m`, `2d` or `PT5S`. A bare number means seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
-    let span = text.parse::<jiff::Span>().or_else(|_| format!("{text}s").parse());
-    let signed = span.ok().and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()).ok());
-    signed.and_then(|it| it.try_into().ok()).ok_or("expected a duration such as 500ms, 10s, 1h30m or 2d")
+    time::parse_duration(text).ok_or("expected a duration such as 500ms, 10s, 1h30m or 2d")
 }
 
 #[cfg(test)]

@@ -119,24 +119,8 @@ pub(crate) fn parse_number(text: &str) -> Option<i64> {
 
 /// Parses a date and time (in UTC unless it has an offset), milliseconds since the Unix epoch, or an age.
 pub(crate) fn parse_time_ms(text: &str) -> Result<i64, &'static str> {
-    let text = text.to_lowercase().trim_end_matches("utc").trim().replace(" +", "+").replace(" -", "-");
-    let timestamp = || ["", "Z", "T00:00Z"].iter().find_map(|rest| format!("{text}{rest}").parse().ok());
-    let age = || {
-        let age = text
-            .parse::<jiff::Span>()
-            .ok()?
-            .abs()
-            .to_duration(jiff::SpanRelativeTo::days_are_24_hours())
-            .ok()?;
-        jiff::Timestamp::now().checked_sub(age).ok()
-    };
-    // Reject small numbers. A year or a time in seconds would be read as a time in the first days of 1970.
-    let ms = text
-        .parse()
-        .ok()
-        .filter(|ms| *ms >= 100_000_000_000)
-        .or_else(|| Some(timestamp().or_else(age)?.as_millisecond().max(0)));
-    ms.ok_or(
+    let time_ms = klamm_admin::time::parse_time_ms(text, &jiff::tz::TimeZone::UTC, jiff::Timestamp::now());
+    time_ms.map(|ms| ms.max(0)).ok_or(
         "enter a time such as 2026-01-31 12:00 (in UTC, or with an offset such as +01:00), an age \
          such as 2h, or milliseconds since 1970",
     )

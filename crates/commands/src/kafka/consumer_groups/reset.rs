@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use klamm_admin::offsets::ResetTarget;
 use klamm_client::{Admin, ErrorCode, Partitions, Position, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
@@ -14,7 +15,7 @@ use crate::kafka::print::Width::{Fit, Fixed};
 use crate::kafka::print::{cells, joined, out, table};
 use crate::offsets_file;
 use crate::session::{partitions_of, read_text};
-use crate::spec::{self, OffsetSpec};
+use crate::spec;
 
 const SCENARIOS: [&str; 8] = [
     "to-offset",
@@ -94,14 +95,11 @@ async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Res
         if file_offsets.is_empty() {
             out!("\nError: No reset plan for group {id} found.");
         }
-        return Ok(spec::clamped_offsets(
-            admin,
-            &file_offsets.keys().cloned().collect_ordered(),
-            |topic_partition, _| file_offsets[topic_partition],
-        )
-        .await?);
+        let partitions = file_offsets.keys().cloned().collect_ordered();
+        return Ok(spec::new_offsets(admin, &partitions, &Plan::new(), &ResetTarget::Offsets(file_offsets)).await?);
     }
-    let current = admin.group_offsets([id]).await?.one()?;
+    let committed = admin.group_offsets([id]).await?.one()?;
+    let current: Plan = committed.into_iter().map(|(partition, commit)| (partition, commit.offset)).collect_ordered();
     let partitions = if options.has("topic") {
         selected(options, admin).await?
     } else {
@@ -109,10 +107,10 @@ async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Res
     };
     let offline = joined(&partitions - &super::with_leader(admin, partitions.clone()).await?, ",");
     ensure!(offline.is_empty(), "The partitions \"{offline}\" have no leader");
-    let position = match scenario {
-        "to-offset" => Position::Offset(options.required(scenario)?),
-        "to-earliest" => Position::Beginning,
-        "to-latest" | "to-current" => Position::End,
+    let target = match scenario {
+        "to-offset" => ResetTarget::At(Position::Offset(options.required(scenario)?)),
+        "to-earliest" => ResetTarget::At(Position::Beginning),
+        "to-latest" | "to-current" => ResetTarget::At(Position::End),
         "shift-by" => {
             let shift = options.required(scenario)?;
             if let Some(topic_partition) =
@@ -122,10 +120,7 @@ async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Res
                     "Cannot shift offset for partition {topic_partition} since there is no current committed offset"
                 )));
             }
-            return Ok(spec::clamped_offsets(admin, &partitions, |topic_partition, _| {
-                current[topic_partition].offset.saturating_add(shift)
-            })
-            .await?);
+            ResetTarget::Shift(shift)
         }
         _ => {
             let time_ms = if scenario == "by-duration" { ago_ms(value) } else { datetime_ms(value) };
@@ -137,14 +132,9 @@ async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Res
             .await;
         }
     };
-    let mut plan = OffsetSpec::At(position).resolve(admin, &partitions).await?;
+    let mut plan = spec::new_offsets(admin, &partitions, &current, &target).await?;
     if scenario == "to-current" {
-        plan.extend(
-            current
-                .into_iter()
-                .filter(|it| partitions.contains(&it.0))
-                .map(|(topic_partition, it)| (topic_partition, it.offset)),
-        );
+        plan.extend(current.into_iter().filter(|(partition, _)| partitions.contains(partition)));
     }
     Ok(plan)
 }

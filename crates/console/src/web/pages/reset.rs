@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use klamm_admin::offsets::{OffsetChange, ResetTarget, plan_reset};
 use klamm_client::{Offsets, Position};
 use klamm_protocol::ordered::CollectOrdered;
 
@@ -47,34 +48,27 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
         (None, None | Some("all")) if !old.is_empty() => old.keys().cloned().collect(),
         (None, _) => return Err(ValidationError("topic", "select a topic".to_owned()).into()),
     };
-    let bounds = context.all_bounds(partitions.clone()).await?;
-    let targets = context.admin.offsets(partitions, position).await?.all()?;
-    let plan: Vec<_> = bounds
-        .iter()
-        .map(|(at, it)| {
-            let old = old.get(at).map(|it| it.offset);
-            let clamp = |offset: i64| offset.clamp(it.start, it.end);
-            (at, old, clamp(targets[at]), old.map_or(0, |old| clamp(targets[at]) - clamp(old)))
-        })
-        .collect();
-    let total = |sign: i64| pluralize(plan.iter().map(|it| (sign * it.3).max(0)).sum::<i64>(), "record");
-    let skipped = total(1);
-    let repeated = total(-1);
-    let state = digest(&Vec::from_iter(plan.iter().map(|it| (it.0, it.1))));
+    let bounds = context.all_bounds(partitions).await?;
+    let committed = old.iter().map(|(partition, commit)| (partition.clone(), commit.offset)).collect_ordered();
+    let plan = Vec::from_iter(plan_reset(context.admin, &bounds, &committed, &ResetTarget::At(position)).await?);
+    let total = |sign: i64| plan.iter().map(|(_, change)| (sign * change.distance).max(0)).sum::<i64>();
+    let skipped = pluralize(total(1), "record");
+    let repeated = pluralize(total(-1), "record");
+    let state = digest(&Vec::from_iter(plan.iter().map(|(partition, change)| (partition, change.old))));
     page.note(Tone::Warn, format!("{name} will skip {skipped} and read {repeated} again."));
     page.table(context.paginate(
         "partitions",
         &["Partition", "Old offset", "New offset", "Skipped", "Again"],
         &plan,
-        |&(at, old, new, delta)| {
-            cells![at.to_string(), old, new, Cell::Count(delta.max(0)), Cell::Count((-delta).max(0))]
+        |(partition, OffsetChange { old, new, distance })| {
+            cells![partition.to_string(), *old, *new, Cell::Count((*distance).max(0)), Cell::Count((-distance).max(0))]
         },
     )?);
     let empty = groups::require_empty(context, page, &group);
     page.form(
         Form::destroy(context.self_link_with_params(&["offsets"]), "Reset the offsets")
             .hidden("shown", &state)
-            .hidden("offsets", joined(plan.iter().map(|it| it.2), " ")),
+            .hidden("offsets", joined(plan.iter().map(|(_, change)| change.new), " ")),
     );
     if !empty.and(context.is_confirmed(&state))? {
         return Ok(());
@@ -85,8 +79,9 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
         .zip(previewed_offsets(context, plan.len())?.into_iter().map(Into::into))
         .collect_ordered();
     let moves = joined(
-        plan.iter().map(|&(at, old, ..)| {
-            format!("{at} from {} to {}", old.map_or("none".to_owned(), |it| it.to_string()), new[at].offset)
+        plan.iter().map(|(partition, change)| {
+            let old = change.old.map_or("none".to_owned(), |offset| offset.to_string());
+            format!("{partition} from {old} to {}", new[partition].offset)
         }),
         ", ",
     );

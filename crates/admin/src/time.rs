@@ -1,0 +1,82 @@
+//! Parses the times and durations that people type.
+
+use std::time::Duration;
+
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Span, SpanRelativeTo, Timestamp, civil};
+
+/// The smallest number, other than 0, that counts as milliseconds since the Unix epoch. A year or a time in seconds is
+/// smaller, and would be read as a time near 1970.
+const EPOCH_MS_MIN: i64 = 100_000_000_000;
+
+/// Parses a time into milliseconds since the Unix epoch. The result is negative for a date before 1970.
+///
+/// The accepted forms are milliseconds since the epoch, RFC 3339, a date with an optional time of day, and an age such as
+/// `2h` or `2h ago`, which is relative to `now`. A date without an offset is in `zone`, unless it ends with `UTC`.
+#[must_use]
+pub fn parse_time_ms(text: &str, zone: &TimeZone, now: Timestamp) -> Option<i64> {
+    let text = text.trim().to_lowercase();
+    if let Ok(ms) = text.parse::<i64>() {
+        return (ms == 0 || ms >= EPOCH_MS_MIN).then_some(ms);
+    }
+    let (text, zone) = match text.strip_suffix("utc") {
+        Some(rest) => (rest.trim_end(), &TimeZone::UTC),
+        None => (text.as_str(), zone),
+    };
+    let text = text.replace(" +", "+").replace(" -", "-");
+    if let Ok(timestamp) = text.parse::<Timestamp>() {
+        return Some(timestamp.as_millisecond());
+    }
+    if let Ok(date_time) = text.parse::<civil::DateTime>() {
+        return Some(date_time.to_zoned(zone.clone()).ok()?.timestamp().as_millisecond());
+    }
+    let age_ms = i64::try_from(parse_span(&text)?.abs().as_millis()).ok()?;
+    Some(now.as_millisecond().saturating_sub(age_ms).max(0))
+}
+
+/// Parses a duration such as `500ms`, `1h30m`, `2d` or `PT5S`. A bare number means seconds.
+#[must_use]
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    parse_span(text).or_else(|| parse_span(&format!("{text}s")))?.try_into().ok()
+}
+
+fn parse_span(text: &str) -> Option<SignedDuration> {
+    text.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIDNIGHT_UTC_MS: i64 = 1_769_817_600_000;
+    const HOUR_MS: i64 = 3_600_000;
+
+    fn parse_in_utc_plus_one(text: &str) -> Option<i64> {
+        let now = Timestamp::from_millisecond(MIDNIGHT_UTC_MS).unwrap();
+        parse_time_ms(text, &TimeZone::fixed(jiff::tz::offset(1)), now)
+    }
+
+    #[test]
+    fn only_a_time_without_an_offset_depends_on_the_zone() {
+        for text in ["2026-01-31T00:00Z", "2026-01-31 02:00 +02:00", "2026-01-31 00:00 UTC", " 1769817600000 ", "2026-01-31 01:00"] {
+            assert_eq!(parse_in_utc_plus_one(text), Some(MIDNIGHT_UTC_MS), "{text}");
+        }
+        assert_eq!(parse_in_utc_plus_one("2026-01-31"), Some(MIDNIGHT_UTC_MS - HOUR_MS));
+    }
+
+    #[test]
+    fn an_age_counts_back_from_now() {
+        for text in ["2h", "2H ago", "PT2H", "120m"] {
+            assert_eq!(parse_in_utc_plus_one(text), Some(MIDNIGHT_UTC_MS - 2 * HOUR_MS), "{text}");
+        }
+        assert_eq!(parse_in_utc_plus_one("99999d"), Some(0));
+    }
+
+    #[test]
+    fn years_and_seconds_are_not_mistaken_for_milliseconds() {
+        for text in ["2026", "1769817600", "-1", "1.5", "", "utc", "99999999999999999999"] {
+            assert_eq!(parse_in_utc_plus_one(text), None, "{text}");
+        }
+        assert_eq!(parse_in_utc_plus_one("0"), Some(0));
+    }
+}
