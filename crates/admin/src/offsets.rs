@@ -62,7 +62,9 @@ pub async fn plan_reset(
 ) -> Result<BTreeMap<TopicPartition, OffsetChange>, Error> {
     let looked_up = match target {
         ResetTarget::At(Position::Beginning | Position::End | Position::Offset(_)) => BTreeMap::new(),
-        ResetTarget::At(position) => admin.offsets(Vec::from_iter(bounds.keys().cloned()), *position).await?.all()?,
+        ResetTarget::At(position) => {
+            admin.offsets(Vec::from_iter(bounds.keys().cloned()), *position).await?.all()?
+        }
         _ => BTreeMap::new(),
     };
     let changes = bounds.iter().filter_map(|(partition, bounds)| {

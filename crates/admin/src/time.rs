@@ -28,7 +28,7 @@ pub fn parse_time_ms(text: &str, zone: &TimeZone, now: Timestamp) -> Option<i64>
         return Some(timestamp.as_millisecond());
     }
     if let Ok(date_time) = text.parse::<civil::DateTime>() {
-        return Some(date_time.to_zoned(zone.clone()).ok()?.timestamp().as_millisecond());
+        return Some(date_time.to_zoned_datetime(zone.clone()).ok()?.timestamp().as_millisecond());
     }
     let age_ms = i64::try_from(parse_span(&text)?.abs().as_millis()).ok()?;
     Some(now.as_millisecond().saturating_sub(age_ms).max(0))
@@ -58,7 +58,13 @@ mod tests {
 
     #[test]
     fn only_a_time_without_an_offset_depends_on_the_zone() {
-        for text in ["2026-01-31T00:00Z", "2026-01-31 02:00 +02:00", "2026-01-31 00:00 UTC", " 1769817600000 ", "2026-01-31 01:00"] {
+        for text in [
+            "2026-01-31T00:00Z",
+            "2026-01-31 02:00 +02:00",
+            "2026-01-31 00:00 UTC",
+            " 1769817600000 ",
+            "2026-01-31 01:00",
+        ] {
             assert_eq!(parse_in_utc_plus_one(text), Some(MIDNIGHT_UTC_MS), "{text}");
         }
         assert_eq!(parse_in_utc_plus_one("2026-01-31"), Some(MIDNIGHT_UTC_MS - HOUR_MS));

@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::http_auth::in_process_bootstrap;
-use klamm_http::{HttpPort, Limits};
+use klamm_http::{HttpPort, Limits, ListenError};
 
 const LISTENER: &str = "klamm.registry.listener";
 const DEFAULT_LISTENER: &str = "127.0.0.1:8081";
@@ -192,11 +192,11 @@ impl Listener {
     }
 }
 
-fn listen_error(address: impl std::fmt::Display, error: &anyhow::Error) -> anyhow::Error {
+fn listen_error(address: impl std::fmt::Display, error: &ListenError) -> anyhow::Error {
     anyhow!(
         "the schema registry cannot listen on {address}: {}; choose another port with --set \
          {LISTENER}=HOST:PORT",
-        error.root_cause()
+        error.source
     )
 }
 

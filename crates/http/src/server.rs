@@ -62,7 +62,8 @@ pub struct Limits {
 )]
 pub struct ListenError {
     address: String,
-    source: std::io::Error,
+    /// The error from the operating system.
+    pub source: std::io::Error,
 }
 
 impl ListenError {

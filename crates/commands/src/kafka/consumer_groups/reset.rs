@@ -96,10 +96,13 @@ async fn plan(options: &Options, scenario: &str, admin: &Admin, id: &str) -> Res
             out!("\nError: No reset plan for group {id} found.");
         }
         let partitions = file_offsets.keys().cloned().collect_ordered();
-        return Ok(spec::new_offsets(admin, &partitions, &Plan::new(), &ResetTarget::Offsets(file_offsets)).await?);
+        return Ok(
+            spec::new_offsets(admin, &partitions, &Plan::new(), &ResetTarget::Offsets(file_offsets)).await?
+        );
     }
     let committed = admin.group_offsets([id]).await?.one()?;
-    let current: Plan = committed.into_iter().map(|(partition, commit)| (partition, commit.offset)).collect_ordered();
+    let current: Plan =
+        committed.into_iter().map(|(partition, commit)| (partition, commit.offset)).collect_ordered();
     let partitions = if options.has("topic") {
         selected(options, admin).await?
     } else {

@@ -49,8 +49,10 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
         (None, _) => return Err(ValidationError("topic", "select a topic".to_owned()).into()),
     };
     let bounds = context.all_bounds(partitions).await?;
-    let committed = old.iter().map(|(partition, commit)| (partition.clone(), commit.offset)).collect_ordered();
-    let plan = Vec::from_iter(plan_reset(context.admin, &bounds, &committed, &ResetTarget::At(position)).await?);
+    let committed =
+        old.iter().map(|(partition, commit)| (partition.clone(), commit.offset)).collect_ordered();
+    let plan =
+        Vec::from_iter(plan_reset(context.admin, &bounds, &committed, &ResetTarget::At(position)).await?);
     let total = |sign: i64| plan.iter().map(|(_, change)| (sign * change.distance).max(0)).sum::<i64>();
     let skipped = pluralize(total(1), "record");
     let repeated = pluralize(total(-1), "record");
@@ -61,7 +63,13 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
         &["Partition", "Old offset", "New offset", "Skipped", "Again"],
         &plan,
         |(partition, OffsetChange { old, new, distance })| {
-            cells![partition.to_string(), *old, *new, Cell::Count((*distance).max(0)), Cell::Count((-distance).max(0))]
+            cells![
+                partition.to_string(),
+                *old,
+                *new,
+                Cell::Count((*distance).max(0)),
+                Cell::Count((-distance).max(0))
+            ]
         },
     )?);
     let empty = groups::require_empty(context, page, &group);
