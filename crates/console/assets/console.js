@@ -18,12 +18,12 @@ function applyScheme() {
 
 // The result includes the UTC offset, so that it can be pasted into a search form.
 function localTime(date) {
-  const ahead = -date.getTimezoneOffset() * 60000;
-  const zone = ahead ? (ahead < 0 ? "-" : "+") + new Date(Math.abs(ahead)).toISOString().slice(11, 16) : "UTC";
-  return `${new Date(+date + ahead).toISOString().slice(0, 19).replace("T", " ")} ${zone}`;
+  const offsetMs = -date.getTimezoneOffset() * 60000;
+  const zone = offsetMs ? (offsetMs < 0 ? "-" : "+") + new Date(Math.abs(offsetMs)).toISOString().slice(11, 16) : "UTC";
+  return `${new Date(+date + offsetMs).toISOString().slice(0, 19).replace("T", " ")} ${zone}`;
 }
 
-function improve(main) {
+function enhance(main) {
   for (const time of all("time", main)) {
     time.title = time.dateTime;
     time.textContent = localTime(new Date(time.dateTime));
@@ -44,12 +44,12 @@ function isBusy(main) {
 async function refresh(main) {
   if (isOn("refresh") && !document.hidden && !isBusy(main)) {
     try {
-      const answer = await fetch(location.href, { headers: { "Klamm-Refresh": "1" } });
-      const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+      const response = await fetch(location.href, { headers: { "Klamm-Refresh": "1" } });
+      const page = new DOMParser().parseFromString(await response.text(), "text/html");
       if (!isBusy(main)) {
         main.replaceChildren(...page.querySelector("main").childNodes);
         document.title = page.title;
-        improve(main);
+        enhance(main);
       }
     } catch {
       const text = `The console has not responded since ${localTime(new Date())}, so this page is out of date.`;
@@ -70,22 +70,22 @@ function settings() {
     const onchange = (event) => localStorage.setItem(name, event.target.checked ? "on" : "off");
     return make("label", { className: "check" }, make("input", { type: "checkbox", checked: isOn(name), onchange }), text);
   };
-  const places = all("[data-key]").map((link) => [`g ${link.dataset.key}`, link.textContent]);
-  const keys = [["/", "Focus the first field"], ["j k", "Next and previous row"], ...places, ["?", "Show this help"]];
+  const sections = all("[data-key]").map((link) => [`g ${link.dataset.key}`, link.textContent]);
+  const keys = [["/", "Focus the first field"], ["j k", "Next and previous row"], ...sections, ["?", "Show this help"]];
   return make(
     "dialog",
-    { ariaLabel: "View and keyboard shortcuts" },
-    make("h2", {}, "View and keyboard shortcuts"),
-    make("p", { className: "field" }, make("label", { htmlFor: "scheme" }, "Colours"), scheme),
+    { ariaLabel: "Preferences and keyboard shortcuts" },
+    make("h2", {}, "Preferences and keyboard shortcuts"),
+    make("p", { className: "field" }, make("label", { htmlFor: "scheme" }, "Colour scheme"), scheme),
     toggle("refresh", "Refresh every 10 seconds"),
-    toggle("keys", "Use these keys"),
+    toggle("keys", "Enable keyboard shortcuts"),
     ...keys.map(([key, text]) => make("div", {}, make("kbd", {}, key), text)),
     make("form", { method: "dialog" }, make("p", {}, make("button", {}, "Close"))),
   );
 }
 
 function listenToKeys(help) {
-  let goes = false;
+  let isAfterG = false;
   const step = (by) => {
     const rows = all("tbody tr:has(a)");
     rows[Math.max(0, rows.indexOf(document.activeElement.closest("tr")) + by)]?.querySelector("a").focus();
@@ -93,9 +93,9 @@ function listenToKeys(help) {
   const keys = { "/": () => all("main .field input")[0]?.focus(), j: () => step(1), k: () => step(-1), "?": () => help.showModal() };
   addEventListener("keydown", (event) => {
     if (!isOn("keys") || event.ctrlKey || event.metaKey || event.altKey || event.target.closest("input, textarea, select, dialog")) return;
-    const place = goes && all("[data-key]").find((link) => link.dataset.key === event.key);
-    goes = !goes && event.key === "g";
-    if (place) place.click();
+    const section = isAfterG && all("[data-key]").find((link) => link.dataset.key === event.key);
+    isAfterG = !isAfterG && event.key === "g";
+    if (section) section.click();
     else if (event.key in keys) {
       event.preventDefault();
       keys[event.key]();
@@ -106,10 +106,11 @@ function listenToKeys(help) {
 applyScheme();
 addEventListener("DOMContentLoaded", () => {
   const [main, help] = [document.querySelector("main"), settings()];
-  document.querySelector("header").append(make("button", { className: "quiet", onclick: () => help.showModal() }, "View"));
+  const button = make("button", { className: "quiet", onclick: () => help.showModal() }, "Preferences");
+  document.querySelector("header").append(button);
   document.body.append(help);
   listenToKeys(help);
-  improve(main);
+  enhance(main);
   main.oninput = () => (main.dataset.typed = true);
   if ("live" in main.dataset) setTimeout(refresh, REFRESH_MS, main);
 });

@@ -105,7 +105,7 @@ fn the_overview_headline_reflects_the_loss_of_a_node() {
     shell.sh(&format!(
         "{klamm} topic create lone --replica-assignment 1,2,3; for p in 0 1 2; do echo x | {klamm} produce lone -p $p; done"
     ));
-    wait_for_text("", "Data is at risk: 1 topic with a single copy.");
+    wait_for_text("", "Data is at risk: 1 topic with a single replica.");
     cluster.kill_9(2);
     wait_for_text("", "Data is at risk: 1 partition without a leader.");
     wait_for_text("", "partitions under-replicated");

@@ -267,8 +267,10 @@ impl Monitor {
         let commits = match topic {
             _ if !self.follows_log || listed.is_empty() => None,
             Some(topic) => self.ok_or_record("commit log", log.read(topic).await),
-            None => self
-                .ok_or_record("commit log", Err(Error::Invalid(format!("{OFFSETS_TOPIC} may not be seen")))),
+            None => {
+                let reason = format!("the monitor is not authorized to describe {OFFSETS_TOPIC}");
+                self.ok_or_record("commit log", Err(Error::Invalid(reason)))
+            }
         };
         FetchedGroups {
             is_list_complete: has_all_leaders && !self.missing.contains_key("groups"),

@@ -12,7 +12,7 @@ use super::chart;
 use super::form::{Field, FieldKind, Form, Purpose};
 use super::input::Input;
 use super::link::Link;
-use super::model::{Block, Cell, Page, Table, Tone};
+use super::model::{Block, Cell, Label, Page, Table, Tone};
 use crate::display::{format_bytes, format_duration, format_number};
 
 /// The path and name of each section, and the key that opens it after `g`.
@@ -152,7 +152,7 @@ fn table(Table { name, columns, rows, sort_links: orders, pagination: part }: &T
         table.rows aria-label=(name) {
             thead { tr {
                 @for (column, class) in columns.iter().zip(&classes) {
-                    @if let Some((_, link, order)) = orders.iter().find(|it| it.0 == *column) {
+                    @if let Some((_, link, order)) = orders.iter().find(|it| it.0 == column.key()) {
                         th.sorts.n[class.is_some()] aria-sort=[order] { a href=(link) { (column) } }
                     } @else {
                         th class=[class] { (column) }
@@ -271,7 +271,14 @@ impl Render for Cell {
                 text => html! { a href=(link) { (text) } }.render_to(out),
             },
             Self::Row(cells) => html! { @for cell in cells { (cell) " " } }.render_to(out),
+            Self::WithJsonValue(cell, _) => cell.render_to(out),
         }
+    }
+}
+
+impl Render for Label {
+    fn render_to(&self, out: &mut String) {
+        self.text.render_to(out);
     }
 }
 

@@ -1,11 +1,11 @@
 //! Renders a page as JSON.
 //!
-//! The keys are derived from the displayed names of facts, tables, columns and links. Sizes, durations and
-//! counts are plain numbers.
+//! Each fact, column, link and chart has the key of its [`Label`]. Sizes, durations and counts are plain
+//! numbers.
 
 use serde_json::{Map, Value, json};
 
-use super::model::{Block, Cell, Page};
+use super::model::{Block, Cell, Label, Page};
 
 pub(crate) fn render(page: &Page) -> String {
     let mut document = json!({"title": page.title, "links": {}});
@@ -15,19 +15,21 @@ pub(crate) fn render(page: &Page) -> String {
             Block::Heading(_) | Block::Form(_) => {}
             Block::Text(text) | Block::Note(_, text) => notes.push(value(text)),
             Block::Actions(links) => {
-                links.iter().for_each(|(name, link)| document["links"][key(name)] = link.as_str().into())
+                links.iter().for_each(|(name, link)| document["links"][name.key()] = link.as_str().into())
             }
             Block::Facts(facts) => {
-                facts.iter().for_each(|(name, cell)| document["facts"][key(name)] = value(cell))
+                facts.iter().for_each(|(name, cell)| document["facts"][name.key()] = value(cell))
             }
-            Block::Listing(name, text) => document[key(name)] = json!(text),
+            Block::Listing(name, text) => document[Label::new(name).key()] = json!(text),
             Block::Diff(old, new) => document["difference"] = json!({"old": old, "new": new}),
-            Block::Chart(chart) => document[key(chart.title)] = json!(chart.points),
+            Block::Chart(chart) => document[chart.title.key()] = json!(chart.points),
             Block::Table(table) => {
                 let row = |row: &Vec<Cell>| {
-                    Map::from_iter(table.columns.iter().zip(row).map(|(name, cell)| (key(name), value(cell))))
+                    Map::from_iter(
+                        table.columns.iter().zip(row).map(|(name, cell)| (name.key(), value(cell))),
+                    )
                 };
-                document[key(table.name)] = table.rows.iter().map(row).collect();
+                document[table.name] = table.rows.iter().map(row).collect();
                 if let Some((_, _, [_, Some(next)])) = &table.pagination {
                     document["links"]["next"] = next.as_str().into();
                 }
@@ -39,10 +41,6 @@ pub(crate) fn render(page: &Page) -> String {
         document["error"] = json!({"parameter": parameter, "message": message});
     }
     document.to_string()
-}
-
-fn key(name: &str) -> String {
-    name.to_lowercase().replace(' ', "_")
 }
 
 fn value(cell: &Cell) -> Value {
@@ -57,5 +55,39 @@ fn value(cell: &Cell) -> Value {
         Cell::Rate(rate) => json!(rate),
         Cell::Link(text, _) => value(text),
         Cell::Row(cells) => cells.iter().map(value).collect(),
+        Cell::WithJsonValue(_, text) => json!(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::page::html::{self, Frame};
+    use crate::page::input::Input;
+    use crate::page::link::Link;
+    use crate::page::model::{Table, cells, labels};
+
+    #[test]
+    fn rewording_a_label_or_a_value_changes_the_html_but_not_the_json() {
+        let mut page = Page::default();
+        page.facts(labels!["Replicas" => "copies", "High watermark"], vec![Cell::Count(3), Cell::Number(7)]);
+        page.add(Block::Actions(vec![(Label::new("Continue").with_key("go_on"), Link::to(["more"]))]));
+        let row = cells![Cell::from("offline").with_json_value("away")];
+        page.table(Table::new("brokers", &labels!["Status" => "state"], std::iter::once(row)));
+
+        let document: Value = serde_json::from_str(&render(&page)).unwrap();
+        assert_eq!(document["facts"], json!({"copies": 3, "high_watermark": 7}));
+        assert_eq!(document["links"], json!({"go_on": "/more"}));
+        assert_eq!(document["brokers"], json!([{"state": "away"}]));
+
+        let input = Input::default();
+        let frame = Frame { path: &[], cluster: None, user: None, token: "", input: &input };
+        let markup = html::render(&page, &frame);
+        for text in [">Replicas<", ">High watermark<", ">Continue<", ">Status<", ">offline<"] {
+            assert!(markup.contains(text), "{text} is missing from {markup}");
+        }
+        for text in ["copies", "go_on", "state", "away"] {
+            assert!(!markup.contains(text), "{text} is in {markup}");
+        }
     }
 }

@@ -23,8 +23,8 @@ pub(crate) enum Block {
     Text(Cell),
     Note(Tone, Cell),
     /// Links that look like buttons.
-    Actions(Vec<(&'static str, Link)>),
-    Facts(Vec<(&'static str, Cell)>),
+    Actions(Vec<(Label, Link)>),
+    Facts(Vec<(Label, Cell)>),
     Table(Table),
     Form(Form),
     /// A name and preformatted text.
@@ -32,6 +32,15 @@ pub(crate) enum Block {
     /// A diff between an old and a new text.
     Diff(String, String),
     Chart(Chart),
+}
+
+/// The name of a column, fact, action or chart: the text that HTML shows, and the key that JSON uses.
+///
+/// Scripts depend on the keys, so when you reword a label, give it its previous key explicitly.
+#[derive(Clone, Copy)]
+pub(crate) struct Label {
+    pub(super) text: &'static str,
+    key: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,13 +67,15 @@ pub(crate) enum Cell {
     Badge(Tone, String),
     Link(Box<Cell>, Link),
     Row(Vec<Cell>),
+    /// The cell that HTML shows, and the value that JSON has instead.
+    WithJsonValue(Box<Cell>, &'static str),
 }
 
 pub(crate) struct Table {
     pub(crate) name: &'static str,
-    pub(crate) columns: Vec<&'static str>,
+    pub(crate) columns: Vec<Label>,
     pub(crate) rows: Vec<Vec<Cell>>,
-    /// The sortable columns. The column that the table is sorted by has an `aria-sort` value.
+    /// The sortable columns, by key. The column that the table is sorted by has an `aria-sort` value.
     pub(crate) sort_links: Vec<(&'static str, Link, Option<&'static str>)>,
     /// For one page of a long table: the number of rows before it, the total number of rows, and the links to
     /// the previous and the next page.
@@ -72,7 +83,7 @@ pub(crate) struct Table {
 }
 
 pub(crate) struct Chart {
-    pub(crate) title: &'static str,
+    pub(crate) title: Label,
     pub(crate) unit: fn(i64) -> Cell,
     /// Points that are further apart than this are not connected.
     pub(crate) step_ms: i64,
@@ -85,6 +96,14 @@ macro_rules! cells {
     ($($cell:expr),* $(,)?) => { vec![$($crate::page::model::Cell::from($cell)),*] };
 }
 pub(crate) use cells;
+
+/// Builds an array of labels. Each is either `"Text"` or `"Text" => "json_key"`.
+macro_rules! labels {
+    ($($text:literal $(=> $key:literal)?),* $(,)?) => {
+        [$($crate::page::model::Label::new($text)$(.with_key($key))?),*]
+    };
+}
+pub(crate) use labels;
 
 impl Page {
     pub(crate) fn add(&mut self, block: Block) {
@@ -103,7 +122,7 @@ impl Page {
         self.add(Block::Note(tone, text.into()));
     }
 
-    pub(crate) fn facts<const N: usize>(&mut self, names: [&'static str; N], values: Vec<Cell>) {
+    pub(crate) fn facts<const N: usize>(&mut self, names: [Label; N], values: Vec<Cell>) {
         self.add(Block::Facts(names.into_iter().zip(values).collect()));
     }
 
@@ -117,11 +136,7 @@ impl Page {
 }
 
 impl Table {
-    pub(crate) fn new(
-        name: &'static str,
-        columns: &[&'static str],
-        rows: impl Iterator<Item = Vec<Cell>>,
-    ) -> Self {
+    pub(crate) fn new(name: &'static str, columns: &[Label], rows: impl Iterator<Item = Vec<Cell>>) -> Self {
         Self {
             name,
             columns: columns.to_vec(),
@@ -129,6 +144,28 @@ impl Table {
             sort_links: Vec::new(),
             pagination: None,
         }
+    }
+}
+
+impl Label {
+    /// Creates a label whose key is its text in snake case.
+    pub(crate) const fn new(text: &'static str) -> Self {
+        Self { text, key: None }
+    }
+
+    pub(crate) const fn with_key(self, key: &'static str) -> Self {
+        Self { text: self.text, key: Some(key) }
+    }
+
+    pub(super) fn key(self) -> String {
+        self.key.map_or_else(|| self.text.to_lowercase().replace(' ', "_"), str::to_owned)
+    }
+}
+
+impl Cell {
+    /// Sets the value in JSON, so that the displayed text can be reworded without breaking scripts.
+    pub(crate) fn with_json_value(self, value: &'static str) -> Self {
+        Self::WithJsonValue(Box::new(self), value)
     }
 }
 

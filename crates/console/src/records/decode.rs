@@ -51,7 +51,7 @@ impl RecordPart {
             (Some(text), _) => Some(Ok((text, "Kafka's internal format".to_owned()))),
             _ if header.is_none() && !matches!(plain.bytes, [0 | 1, ..]) => None,
             (_, Some(_)) if plain.bytes.len() > PARSED_BYTES_MAX => {
-                Some(Err(format!("it is larger than {}", format_bytes(PARSED_BYTES_MAX as i64))))
+                Some(Err(format!("the data is larger than {}", format_bytes(PARSED_BYTES_MAX as i64))))
             }
             (_, Some(registry)) => {
                 let decoded = registry.decode(record.topic(), is_key, header, plain.bytes).await;

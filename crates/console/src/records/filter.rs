@@ -82,7 +82,7 @@ impl Filter {
         }
         let too_large = |it: &Decoded<'_>| {
             (self.field.is_some() && it.text.as_ref()?.len() > PARSED_BYTES_MAX)
-                .then(|| "it is too large to search by path".to_owned())
+                .then(|| "the value is too large to search by JSON path".to_owned())
         };
         value.and_then(|it| too_large(&it).or(it.problem)).map_or(Ok(false), Err)
     }

@@ -44,7 +44,29 @@ impl Risk {
         format!("{} {}", pluralize(count, self.parts().0), self.parts().1)
     }
 
-    /// Returns the short label for a row in a list. The list's search also matches it.
+    /// Returns the short text for a row in a list.
+    pub(crate) fn label(self) -> &'static str {
+        match self {
+            Self::NoLeader => "no leader",
+            Self::OfflineDirectory => "log directory offline",
+            Self::UnderMinIsr => "under min ISR",
+            Self::LastCopy => "one in-sync replica",
+            Self::UnderReplicated => "under-replicated",
+            Self::DeletedUnread => "unread records deleted",
+            Self::Expiring => "unread records expiring",
+            Self::DiskFull => "disk filling up",
+            Self::SingleCopy => "single replica",
+            Self::UncleanElection => "unclean election enabled",
+            Self::HungTransaction => "hanging transaction",
+        }
+    }
+
+    /// Returns whether a search in a list asks for this risk, by either its label or its name.
+    pub(crate) fn matches(self, query: &str) -> bool {
+        query == self.label() || query == self.name()
+    }
+
+    /// Returns the value that stands for this risk in JSON. Scripts depend on it, so it must not change.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::NoLeader => "no leader",

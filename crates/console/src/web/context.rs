@@ -11,7 +11,7 @@ use klamm_registry::{RegistryClient, RegistryError};
 
 use crate::page::input::{Input, ValidationError};
 use crate::page::link::Link;
-use crate::page::model::{Block, Cell, Page, Table};
+use crate::page::model::{Block, Cell, Label, Page, Table};
 use crate::site::Cluster;
 use crate::snapshot::rows::ClusterSnapshot;
 use crate::snapshot::visibility::is_authorization_error;
@@ -137,7 +137,8 @@ impl RequestContext<'_> {
     /// Adds links to pages that make changes, unless the console is read-only.
     pub(super) fn add_change_actions(&self, page: &mut Page, actions: Vec<(&'static str, Link)>) {
         if self.may_change {
-            page.add(Block::Actions(actions));
+            let links = actions.into_iter().map(|(text, link)| (Label::new(text), link));
+            page.add(Block::Actions(links.collect()));
         }
     }
 
@@ -168,7 +169,7 @@ impl RequestContext<'_> {
     pub(super) fn paginate<T>(
         &self,
         name: &'static str,
-        columns: &[&'static str],
+        columns: &[Label],
         items: &[T],
         row: impl FnMut(&T) -> Vec<Cell>,
     ) -> Result<Table, EarlyExit> {

@@ -14,7 +14,7 @@ use super::session::{Cookie, Sessions};
 use crate::page::html::{self, Frame};
 use crate::page::input::Input;
 use crate::page::link::Link;
-use crate::page::model::{Block, Cell, Page, Tone, cells};
+use crate::page::model::{Block, Cell, Label, Page, Tone, cells};
 use crate::site::Site;
 
 /// How long the page waits for a cluster. The snapshot of a slower cluster continues to load, and is cached
@@ -39,7 +39,9 @@ pub(crate) async fn handle(site: &Site, sessions: &Sessions, request: &Parts, ip
         ["/metrics", "/metrics/lag", "/livez", "/readyz"].map(|path| Link::parse(path).named(path));
     if let Some(node_info) = &site.node_info {
         page.heading("This node");
-        page.add(Block::Facts(node_info().into_iter().map(|(name, value)| (name, value.into())).collect()));
+        page.add(Block::Facts(
+            node_info().into_iter().map(|(name, value)| (Label::new(name), value.into())).collect(),
+        ));
         page.text(cells![metrics, "and", lag, "for Prometheus,", live, "and", ready, "for probes"]);
     } else {
         page.text(cells![lag, "for Prometheus,", live, "for probes"]);

@@ -118,7 +118,7 @@ def waits_for(path, words):
 def first_topic():
     waits_for("", "No data is at risk.")
     browser.get(URL)
-    assert ("Use these keys" in browser.page_source) == SCRIPTS
+    assert ("Enable keyboard shortcuts" in browser.page_source) == SCRIPTS
     # A refresh between two keys would move the focus.
     if SCRIPTS:
         press("?")
@@ -129,13 +129,13 @@ def first_topic():
     go("Cluster local")
     sees("No data is at risk.")
     go("Create a topic", {"Name": "orders", "Partitions": "few"}, "Create the topic")
-    sees("Partitions: write a whole number")
+    sees("Partitions: enter a whole number")
     go({"Partitions": "3"}, "Create the topic", "Produce", {"Key": MARKUP, "Value": '{"b":1,\n"a":"<b>"}', "Headers": "by=hand", "Partition": "1"})
     go("Send the record")
-    sees("written to orders-1 at offset 0", MARKUP, '{ "b": 1, "a": "<b>" }', "by hand")
+    sees("Wrote the record to orders-1 at offset 0", MARKUP, '{ "b": 1, "a": "<b>" }', "by hand")
     sh("klamm produce orders -p 0 -K =", "".join(f'k{n}={{"id":{n},"item":"lamp"}}\n' for n in range(60)))
-    go("Messages", "Go on", {"Key": "k7"}, "Search")
-    sees("1 found; read 61 of 61", '"id":7')
+    go("Messages", "Continue", {"Key": "k7"}, "Search")
+    sees("1 found; searched 61 of 61", '"id":7')
     if SCRIPTS:
         leave_by("j", Keys.ENTER)
         sees("Offset 7 of orders-0")
@@ -149,64 +149,64 @@ def stuck_group():
     member = spawn(f"kcat -q -b $KLAMM_BOOTSTRAP_SERVER -X enable.auto.offset.store=false -G '{MARKUP}' orders > read")
     waits_for("", "rdkafka at")
     go("Klamm")
-    sees_soon("1 group in trouble")
-    go("Cluster local", MARKUP, "See the record that it stands at")
+    sees_soon("1 group with problems")
+    go("Cluster local", MARKUP, "View the first unread record")
     sees("Offset 41 of orders-0")
-    go("Skip it")
-    sees("will skip 1 record and read 0 records again", "First stop the group's 1 member")
+    go("Skip this record")
+    sees("will skip 1 record and read 0 records again", "Stop the group's 1 member first")
     go("Reset the offsets")
-    sees("Nothing was done")
+    sees("No change was made")
     member.terminate(), member.wait()
     go("Reset the offsets")
     sees("orders-0 from 41 to 42")
-    go("42", "Older", "41", "Send it again", "Send the copy")
+    go("42", "Older messages", "41", "Resend", "Send the copy")
     assert sh("kcat -Cqe -b $KLAMM_BOOTSTRAP_SERVER -t orders -p 0 -o 60 -K =") == 'k41={"id":41,"item":"lamp"}\n'
-    go("Groups", MARKUP, "Reset offsets", {"To": "time", "Time or offset": "2h ago"}, "Preview")
+    go("Groups", MARKUP, "Reset offsets", {"Reset to": "time", "Time or offset": "2h ago"}, "Preview")
     sees("read 43 records again")
     go("Reset the offsets", "Delete the group", "Delete the group")
-    sees("is deleted", "0 groups")
+    sees("Deleted group", "0 groups")
 
 
 def schemas():
     for subject in (MARKUP, "orders-value"):
-        go("Schemas", "Register a schema", {"Subject": subject, "Schema": ORDER}, "Test it", "Register it")
-    go("Test a new version", {"Schema": ORDER.replace("city", "town")}, "Test it")
-    sees("would not take it", "town")
-    go({"Schema": ORDER.replace('"string"', '"string","default":""')}, "Test it", "Register it", "Compare")
+        go("Schemas", "Register a schema", {"Subject": subject, "Schema": ORDER}, "Test compatibility", "Register the schema")
+    go("Test a new version", {"Schema": ORDER.replace("city", "town")}, "Test compatibility")
+    sees("would reject this schema", "town")
+    go({"Schema": ORDER.replace('"string"', '"string","default":""')}, "Test compatibility", "Register the schema", "Compare")
     sees('+ "default": ""')
     go("Set compatibility", {"Level": "FULL"}, "Set the level", "Schemas", MARKUP, "Delete the subject", "Delete")
-    go("orders", "Produce", {"Value": '{"city":"Graz"}', "The value is": "schema"}, "Send the record")
-    sees("AVRO by schema 2", "00 00 00 00 02 08 47")
+    go("orders", "Produce", {"Value": '{"city":"Graz"}', "Value format": "schema"}, "Send the record")
+    sees("AVRO with schema 2", "00 00 00 00 02 08 47")
     go("Messages", {"JSON path": "$.city", "Equals": "Graz"}, "Search")
     sees("1 found", '{"city":"Graz"}')
 
 
 def administration():
     go("Configuration", "retention.ms", {"New value": "soon"}, "Preview")
-    sees("New value: The cluster refuses")
+    sees("New value: The cluster rejected the request")
     go({"New value": "86400000"}, "Preview")
     sees("- retention.ms=604800000 (7 days) + retention.ms=86400000 (24 h)")
-    go("Make the change")
-    sees_soon("(24 h) set here")
-    go("Partitions", "Add partitions", {"Partitions in all": "4"}, "Add the partitions")
+    go("Apply the change")
+    sees_soon("(24 h) dynamic config")
+    go("Partitions", "Add partitions", {"Total number of partitions": "4"}, "Add the partitions")
     go("Delete records", {"Partition": "0", "Before offset": "10"}, "Preview", "Delete 10 records")
     assert sh("kcat -Cq -b $KLAMM_BOOTSTRAP_SERVER -t orders -p 0 -c 1 -f %o") == "10"
     go("Brokers", "Configuration of all brokers", "Brokers", "Broker 1", "Configuration")
-    go("Users", "Add a user", {"Name": "ann", "Password": "secret", "The password again": "secret"}, "Set the password")
-    go("ACLs", "Add an ACL", {"Principal": "ann", "Name": "ord", "Pattern": "PRE"}, "Add the ACL")
-    go("Check a right", {"Principal": "ann", "Operation": "DESCRIBE", "Name": "orders"}, "Check")
-    sees("Yes, by this line", "READ TOPIC ord PREFIXED")
+    go("Users", "Add a user", {"Name": "ann", "Password": "secret", "Confirm the password": "secret"}, "Set the password")
+    go("ACLs", "Add an ACL", {"Principal": "ann", "Resource name": "ord", "Pattern type": "PRE"}, "Add the ACL")
+    go("Check a permission", {"Principal": "ann", "Operation": "DESCRIBE", "Resource name": "orders"}, "Check")
+    sees("Allowed by this ACL", "READ TOPIC ord PREFIXED")
     go("ACLs", "Delete", "Delete the ACL", "Users", "Delete", "Delete the user")
-    sees_soon("0 users")
-    go("Topics", "Size", "orders", "Delete the topic", {"Type its name": "orders"}, "Delete the topic")
+    sees_soon("0 SCRAM users")
+    go("Topics", "Size", "orders", "Delete the topic", {"Type the topic name to confirm": "orders"}, "Delete the topic")
     assert "orders" not in sh("klamm topic list")
 
 
 def login():
     browser.get(serve("--secure --set listeners=SASL_SSL://127.0.0.1:0 --set log.dirs=guarded").banner["console"] + "c/local/users")
     password = re.search("password=(.*)", open("klamm-secure/kcat.conf").read())[1]
-    go({"User": "admin", "Password": "wrong"}, "Log in", {"Password": password}, "Log in")
-    sees("1 user")
+    go({"Username": "admin", "Password": "wrong"}, "Log in", {"Password": password}, "Log in")
+    sees("1 SCRAM user")
     go("Log out admin")
     sees("Log in to local")
 

@@ -39,7 +39,7 @@ def forms():
     action, fields = visitor.ask("groups/~../reset?to=latest").form()
     for headers in [{"Origin": "http://127.0.0.1:1"}, {"Origin": "null"}, {"Sec-Fetch-Site": "cross-site"}]:
         visitor.ask(action, fields, headers).gives(403, "another site")
-    Visitor(URL).ask("").ask(action, fields).gives(403, "out of date")
+    Visitor(URL).ask("").ask(action, fields).gives(403, "this form has expired")
     visitor.ask(action, fields, {"Host": "elsewhere.example"}).gives(421)
     assert "Cluster local" not in visitor.ask("/", headers={"Host": "elsewhere.example"}).gives(200, "clients connect to").text
     visitor.ask(f"{action}&{urllib.parse.urlencode(fields)}").gives(200, "will skip 8 records")
@@ -57,31 +57,31 @@ def forms():
 def records():
     visitor.ask("new-schema").send(subject="t-value", schema=ORDER).send()
     for value, why in [("AAAAAAF+", "00 00 00 00 01 7e"), ("AAAAAAk=", "40403")]:
-        visitor.ask("topics/t/produce").send(value=value, p=0, **{"value-format": "base64"}).gives(200, "No schema decodes").gives(200, why)
+        visitor.ask("topics/t/produce").send(value=value, p=0, **{"value-format": "base64"}).gives(200, "Decoding with a schema failed").gives(200, why)
     visitor.ask("topics/t/messages?path=city").gives(200, "2 records could not be decoded")
-    visitor.ask("topics/_schemas/delete").gives(200, "keeps its schemas here")
+    visitor.ask("topics/_schemas/delete").gives(200, "stores its schemas in this topic")
     visitor.ask("topics/__consumer_offsets/messages").gives(200, 'group: ".."')
     large = b"<p>" * 33_333_333
     open("large", "wb").write(large)
     sh("kcat -b $KLAMM_BOOTSTRAP_SERVER -P -t t -p 1 -X message.max.bytes=104000000 large")
-    assert len(visitor.ask("topics/t/messages/1/0").gives(200, "95.4 MiB of text; this is its beginning").body) < 100 << 10
+    assert len(visitor.ask("topics/t/messages/1/0").gives(200, "Format: text. Size: 95.4 MiB; only the beginning is shown").body) < 100 << 10
     assert visitor.ask("topics/t/messages/1/0?download=value").body == large
     assert (visitor.headers["Content-Type"], visitor.headers["Content-Disposition"][:10]) == ("application/octet-stream", "attachment")
     # A user has two slots. Neither download is cut off, though together they exceed the port's budget for unsent responses.
     stalled = [visitor.opener.open(visitor.base + "topics/t/messages/1/0?download=value") for _ in range(2)]
     visitor.ask("topics/t/messages/0/0?download=value").gives(503, "downloads")
-    visitor.ask("topics/t/messages?text=late").gives(200, "Go on")
+    visitor.ask("topics/t/messages?text=late").gives(200, ">Continue<")
     assert [len(download.read()) for download in stalled] == [len(large)] * 2
 
 
 def verdicts():
-    soon(lambda: "not been seen since" in visitor.ask("/").text)
-    visitor.ask("/c/far/topics").gives(503, "not been seen since")
+    soon(lambda: "Unreachable since" in visitor.ask("/").text)
+    visitor.ask("/c/far/topics").gives(503, "has been unreachable since")
     sh("klamm group reset slow --topic t --to 0 --yes")
     visitor.ask("configs/topic/t/retention.ms").send(value=3600000).send()
-    soon(lambda: "with unread records to be deleted within a day" in visitor.json("")["title"])
+    soon(lambda: "with unread records that will be deleted within a day" in visitor.json("")["title"])
     visitor.ask("topics/t/delete-records?p=0&before=3").send()
-    soon(lambda: visitor.json("")["title"].startswith("Data is at risk: 1 group with records deleted unread."))
+    soon(lambda: visitor.json("")["title"].startswith("Data is at risk: 1 group with records that were deleted before being read."))
     assert [it["group"] for it in visitor.json("groups?q=deleted+unread")["groups"]] == ["slow"]
 
 
@@ -90,7 +90,7 @@ def ports():
     reading = console("-b $KLAMM_BOOTSTRAP_SERVER --set klamm.console.anonymous=read --set klamm.lag.interval.ms=0 --set klamm.http.ssl.keystore.location=kc")
     reader = Visitor(reading, tls=ssl.create_default_context(cafile="c")).ask("topics/t").gives(200)
     assert "Delete" not in reader.text and "HttpOnly; SameSite=Strict; Path=/; Secure" in reader.headers["Set-Cookie"]
-    reader.ask("topics/t/delete").gives(403).ask("").gives(200, "as far as can be seen")
+    reader.ask("topics/t/delete").gives(403).ask("").gives(200, "based on the available information")
     banner = serve("--set log.dirs=outside --set klamm.http.listener=0.0.0.0:0").banner
     outsider = Visitor(banner["http"].split("metrics")[0].replace("0.0.0.0", "127.0.0.1"))
     assert [outsider.ask(path).status for path in ("/", "/metrics", "/readyz", "/metrics/lag", "/v3/kafka", "topics")] == [200] * 3 + [403] * 3

@@ -20,7 +20,7 @@ URL = os.environ.get("URL") or console("--command-config root " + inherit % regi
 ALL = "nobody looker reader writer owner"
 root, *visitors = [Visitor(URL).log_in(user, "secret").gives(200) for user in ["root", *ALL.split()]]
 for subject in ("t-value", "hidden-value"):
-    root.ask("new-schema").send(subject=subject, schema=ORDER).send().gives(200, "is registered")
+    root.ask("new-schema").send(subject=subject, schema=ORDER).send().gives(200, "Registered the schema")
 soon(lambda: [it["lag"] for it in root.json("groups?sort=lag")["groups"]] == [4, 2])
 
 for visitor, user, lag in zip(visitors, ALL.split(), [None, 2, 2, None, 2]):
@@ -29,7 +29,7 @@ for visitor, user, lag in zip(visitors, ALL.split(), [None, 2, 2, None, 2]):
     assert "hidden" not in api.ask("/metrics/lag").gives(200).text + api.ask("/v3/kafka/local/topic").text, user
     assert not [it for it in api.json("groups")["groups"] if it["group"] == "hidden" and it["lag"]], user
     assert not [path for path in ("", "topics", "topics/t", "groups/g", "schemas") if "hidden" in str(api.json(path))], user
-assert "log directories: not allowed" in visitors[2].ask("").text and "as far as can be seen" in visitors[4].ask("").text
+assert "log directories: not authorized" in visitors[2].ask("").text and "based on the available information" in visitors[4].ask("").text
 root.ask("acls/new").send(principal="far", name="far", host="::1").gives(200, "0:0:0:0:0:0:0:1")
 
 # The page, the forms that are sent from it, and who gets through.
@@ -68,8 +68,8 @@ for path, forms, allowed in [
 
 # Nothing of the monitor's login is lent.
 for user, password in [("root", ""), ("", ""), ("root", "${env:ROOT}"), ("root", "secret ")]:
-    Visitor(URL).log_in(user, password).gives(401, "refused")
+    Visitor(URL).log_in(user, password).gives(401, "rejected these credentials")
 Visitor(URL).ask("/metrics/lag").gives(401)
 Visitor(URL, "root:secret").ask("new-topic").send(name="a").gives(401)
 action, old = root.ask("new-topic").form()
-root.ask("logout", old).gives(401).log_in("root", "secret").ask(action, old | {"name": "a"}).gives(403, "out of date")
+root.ask("logout", old).gives(401).log_in("root", "secret").ask(action, old | {"name": "a"}).gives(403, "this form has expired")

@@ -10,10 +10,18 @@ use klamm_protocol::error_code::ErrorCode;
 use crate::display::pluralize;
 use crate::page::form::Form;
 use crate::page::input::{Input, ValidationError};
-use crate::page::model::{Block, Cell, Page, Table, Tone, cells};
+use crate::page::model::{Block, Cell, Label, Page, Table, Tone, cells, labels};
 use crate::web::context::{EarlyExit, PageResult, RequestContext, digest, wait_until_visible};
 
-const COLUMNS: [&str; 7] = ["Principal", "Permission", "Operation", "Type", "Name", "Pattern", "Host"];
+const COLUMNS: [Label; 7] = labels![
+    "Principal",
+    "Permission",
+    "Operation",
+    "Resource type" => "type",
+    "Resource name" => "name",
+    "Pattern type" => "pattern",
+    "Host",
+];
 
 fn row(it: &Acl) -> Vec<Cell> {
     let permission = Cell::Badge(
@@ -36,8 +44,8 @@ fn fields(form: Form) -> Form {
         .hint("User:NAME")
         .select("operation", "Operation", Operation::ALL)
         .value(Operation::Read)
-        .select("type", "Type", ResourceType::ALL)
-        .text("name", "Name")
+        .select("type", "Resource type", ResourceType::ALL)
+        .text("name", "Resource name")
         .hint("The topic or group name. Leave it empty for the cluster.")
 }
 
@@ -82,15 +90,16 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
         }
         acls => acls?,
     };
-    let add = context.may_change.then(|| ("Add an ACL", context.link(&["acls", "new"])));
-    page.add(Block::Actions(
-        add.into_iter().chain([("Check a right", context.link(&["acls", "check"]))]).collect(),
-    ));
-    page.form(Form::query(context.self_link(), "Search").text("q", "Principal or name"));
+    let add = context.may_change.then(|| (Label::new("Add an ACL"), context.link(&["acls", "new"])));
+    let check =
+        (Label::new("Check a permission").with_key("check_a_right"), context.link(&["acls", "check"]));
+    page.add(Block::Actions(add.into_iter().chain([check]).collect()));
+    page.form(Form::query(context.self_link(), "Search").text("q", "Principal or resource name"));
     let matches = context.search_filter();
     acls.retain(|it| matches(&it.principal) || matches(&it.name));
     acls.sort_by(|a, b| (&a.principal, a).cmp(&(&b.principal, b)));
-    let columns = Vec::from_iter(COLUMNS.into_iter().chain(context.may_change.then_some("Change")));
+    let actions = context.may_change.then_some(Label::new("Actions").with_key("change"));
+    let columns = Vec::from_iter(COLUMNS.into_iter().chain(actions));
     page.table(context.paginate("acls", &columns, &acls, |it| {
         [row(it), cells![context.link(&["acls", "delete"]).with("acl", digest(it)).named("Delete")]].concat()
     })?);
@@ -179,7 +188,7 @@ pub(super) async fn create(context: &RequestContext<'_>, page: &mut Page) -> Pag
     );
     page.form(
         fields(Form::change(context.self_link(), "Add the ACL"))
-            .select("pattern", "Pattern", [PatternType::Literal, PatternType::Prefixed])
+            .select("pattern", "Pattern type", [PatternType::Literal, PatternType::Prefixed])
             .select("permission", "Permission", [Permission::Allow, Permission::Deny])
             .text("host", "Client IP address")
             .value("*"),

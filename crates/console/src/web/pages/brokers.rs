@@ -1,17 +1,26 @@
 //! The broker pages: brokers and their log directories, the controller quorum, and feature levels.
 
 use super::common::show_missing;
-use crate::page::model::{Block, Cell, Page, Table, Tone, cells};
+use crate::page::model::{Block, Cell, Label, Page, Table, Tone, cells, labels};
 use crate::snapshot::rows::BrokerRow;
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{EarlyExit, PageResult, RequestContext};
 
-const COLUMNS: [&str; 6] = ["Address", "Rack", "Leads", "Replicas", "Stored", "State"];
+const COLUMNS: [Label; 6] = labels![
+    "Address",
+    "Rack",
+    "Leader partitions" => "leads",
+    "Replicas",
+    "Log size" => "stored",
+    "State",
+];
 
 fn broker_cells(row: &BrokerRow) -> Vec<Cell> {
     let state = match &row.broker {
-        None => Cell::Badge(Tone::Bad, "away".to_owned()),
-        Some(_) if row.risks.is_empty() => Cell::Badge(Tone::Good, "serving".to_owned()),
+        None => Cell::Badge(Tone::Bad, "offline".to_owned()).with_json_value("away"),
+        Some(_) if row.risks.is_empty() => {
+            Cell::Badge(Tone::Good, "online".to_owned()).with_json_value("serving")
+        }
         Some(_) => Cell::from(&row.risks),
     };
     cells![
@@ -36,7 +45,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     show_missing(page, &missing);
     page.table(context.paginate(
         "brokers",
-        &[&["Broker"][..], &COLUMNS].concat(),
+        &[&labels!["Broker"][..], &COLUMNS].concat(),
         &Vec::from_iter(&snapshot.brokers),
         |(id, row)| {
             [
@@ -47,13 +56,13 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
         },
     )?);
     page.add(Block::Actions(vec![(
-        "Configuration of all brokers",
+        Label::new("Configuration of all brokers"),
         context.link(&["configs", "broker", ""]),
     )]));
     if let Some(quorum) = quorum {
         page.heading("Controllers");
         page.facts(
-            ["Cluster id", "Epoch", "High watermark"],
+            labels!["Cluster ID", "Leader epoch" => "epoch", "High watermark"],
             cells![Cell::Code(snapshot.cluster_id.clone()), quorum.leader_epoch, quorum.high_watermark],
         );
         let replicas = Vec::from_iter(
@@ -65,7 +74,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
         );
         page.table(context.paginate(
             "quorum",
-            &["Node", "Role", "Caught up at", "Behind"],
+            &labels!["Node", "Role", "Last caught up" => "caught_up_at", "Lag" => "behind"],
             &replicas,
             |&(it, role)| {
                 cells![
@@ -82,7 +91,11 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
         let rows = levels.iter().map(|(name, it)| {
             cells![name, i32::from(it.level), format!("{} to {}", it.supported.start(), it.supported.end())]
         });
-        page.table(Table::new("features", &["Feature", "Level", "Supported"], rows));
+        page.table(Table::new(
+            "features",
+            &labels!["Feature", "Level", "Supported levels" => "supported"],
+            rows,
+        ));
     }
     Ok(())
 }
@@ -97,7 +110,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, id: &s
         .and_then(|id| snapshot.brokers.get(&id))
         .ok_or_else(|| EarlyExit::not_found("There is no broker with this id."))?;
     page.facts(COLUMNS, broker_cells(row));
-    page.add(Block::Actions(vec![("Configuration", context.link(&["configs", "broker", id]))]));
+    page.add(Block::Actions(vec![(Label::new("Configuration"), context.link(&["configs", "broker", id]))]));
     page.heading("Log directories");
     show_missing(page, &snapshot.missing);
     let rows = row.directories.iter().map(|(it, bytes)| {
@@ -109,6 +122,8 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, id: &s
             it.error.as_ref().map_or("online".to_owned(), ToString::to_string),
         ]
     });
-    page.table(Table::new("directories", &["Path", "Stored", "Free", "Disk", "State"], rows));
+    let columns =
+        labels!["Path", "Log size" => "stored", "Free space" => "free", "Capacity" => "disk", "State"];
+    page.table(Table::new("directories", &columns, rows));
     Ok(())
 }

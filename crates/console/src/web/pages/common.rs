@@ -14,7 +14,7 @@ use crate::display::truncate;
 use crate::lag::pair::Status;
 use crate::page::input::{self, ValidationError};
 use crate::page::link::Link;
-use crate::page::model::{Cell, Page, Table, Tone, cells};
+use crate::page::model::{Cell, Label, Page, Table, Tone, cells};
 use crate::records::decode::RecordPart;
 use crate::snapshot::risk::Risk;
 use crate::snapshot::rows::Risks;
@@ -24,7 +24,7 @@ use crate::web::context::{EarlyExit, RequestContext};
 const TOPIC_NAME_BYTES_MAX: usize = 249;
 
 pub(super) type Bounds = BTreeMap<TopicPartition, Range<i64>>;
-/// A sortable column and its sort key. Rows are sorted in descending order.
+/// The JSON key of a sortable column, and the value to sort by. Rows are sorted in descending order.
 pub(super) type SortColumn<T> = (&'static str, fn(&T) -> Option<i64>);
 
 impl From<Status> for Cell {
@@ -40,7 +40,7 @@ impl From<Status> for Cell {
 
 impl From<Risk> for Cell {
     fn from(risk: Risk) -> Self {
-        Self::Badge(tone_of(risk), risk.name().to_owned())
+        Self::Badge(tone_of(risk), risk.label().to_owned()).with_json_value(risk.name())
     }
 }
 
@@ -141,6 +141,17 @@ impl RequestContext<'_> {
             page.note(Tone::Plain, "Statuses, rates and history are disabled by klamm.lag.interval.ms=0.");
         }
         for (what, (since, reason)) in &lag.missing {
+            // The monitor's own names are metric label values, which are too terse for a sentence.
+            let what = match *what {
+                "cluster" => "cluster metadata",
+                "starts" => "log start offsets",
+                "ends" => "log end offsets",
+                "offsets" => "committed offsets",
+                "members" => "group members",
+                "records" => "record timestamps",
+                "commit log" => "commits in __consumer_offsets",
+                other => other,
+            };
             let reason = if self.cluster.needs_filtering { String::new() } else { format!("({reason})") };
             page.note(
                 Tone::Plain,
@@ -153,13 +164,13 @@ impl RequestContext<'_> {
         }
     }
 
-    /// Like [`RequestContext::paginate`], but sorts by the column in the `sort` parameter.
+    /// Like [`RequestContext::paginate`], but sorts by the column whose key is in the `sort` parameter.
     ///
     /// Without that parameter the rows keep their order, whose column and direction are given by `natural`.
     pub(super) fn sorted<T>(
         &self,
         name: &'static str,
-        columns: &[&'static str],
+        columns: &[Label],
         natural: (&'static str, &'static str),
         sort_columns: &[SortColumn<T>],
         mut items: Vec<&T>,
@@ -175,7 +186,7 @@ impl RequestContext<'_> {
         let order = |column: &'static str| {
             (
                 column,
-                self.self_link_with_params(&["sort", name]).with("sort", column.to_lowercase()),
+                self.self_link_with_params(&["sort", name]).with("sort", column),
                 (column == by).then_some(direction),
             )
         };

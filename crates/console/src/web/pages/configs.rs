@@ -11,7 +11,7 @@ use klamm_protocol::ordered::singleton;
 use crate::display::{format_bytes, format_duration, pluralize, truncate};
 use crate::page::form::Form;
 use crate::page::input::ValidationError;
-use crate::page::model::{Block, Cell, Page, Tone, cells};
+use crate::page::model::{Block, Cell, Page, Tone, cells, labels};
 use crate::web::context::{EarlyExit, PageResult, RequestContext, digest, wait_until_visible};
 
 const SECRET: &str = "(secret)";
@@ -81,14 +81,15 @@ fn fallback(resource: &ConfigResource, key: &str, entry: &ConfigEntry) -> String
     }
 }
 
-fn source(resource: &ConfigResource, entry: &ConfigEntry) -> &'static str {
-    match entry.source {
-        own if own == resource.own_source() => "set here",
-        ConfigSource::Broker => "set for the broker",
-        ConfigSource::AllBrokers => "set for all brokers",
-        ConfigSource::File => "set at the start",
-        _ => "default",
-    }
+fn source(resource: &ConfigResource, entry: &ConfigEntry) -> Cell {
+    let (text, json_value) = match entry.source {
+        own if own == resource.own_source() => ("dynamic config", "set here"),
+        ConfigSource::Broker => ("dynamic broker config", "set for the broker"),
+        ConfigSource::AllBrokers => ("dynamic cluster-wide config", "set for all brokers"),
+        ConfigSource::File => ("static config", "set at the start"),
+        _ => ("default", "default"),
+    };
+    Cell::from(text).with_json_value(json_value)
 }
 
 pub(super) async fn list(
@@ -110,7 +111,7 @@ pub(super) async fn list(
     rows.extend(unchanged);
     page.table(context.paginate(
         "settings",
-        &["Name", "Value", "Source", "Default"],
+        &labels!["Name", "Value", "Source", "Default"],
         &rows,
         |&(key, entry)| {
             let default =
@@ -159,7 +160,7 @@ pub(super) async fn change(
     let old = display(entry.value.as_deref());
     let state = digest(&entry);
     let form = Form::change(context.self_link(), "Preview");
-    page.facts(["Value", "Source"], cells![Cell::Code(old.clone()), source(&resource, &entry)]);
+    page.facts(labels!["Value", "Source"], cells![Cell::Code(old.clone()), source(&resource, &entry)]);
     let form =
         match entry.is_sensitive {
             // A secret has no preview. There is no diff to show, and it must not be sent back in a second form.

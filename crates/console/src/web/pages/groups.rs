@@ -12,13 +12,13 @@ use crate::display::{pluralize, truncate};
 use crate::lag::history::{History, RESOLUTIONS};
 use crate::lag::pair::Status;
 use crate::page::form::Form;
-use crate::page::model::{Block, Cell, Chart, Page, Tone, cells};
+use crate::page::model::{Block, Cell, Chart, Label, Page, Tone, cells, labels};
 use crate::snapshot::rows::GroupRow;
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{EarlyExit, PageResult, RequestContext, digest};
 
 const SORT_COLUMNS: [SortColumn<GroupRow>; 3] =
-    [("Lag", |it| it.lag), ("Age", |it| it.age_ms), ("Members", |it| Some(it.member_count? as i64))];
+    [("lag", |it| it.lag), ("age", |it| it.age_ms), ("members", |it| Some(it.member_count? as i64))];
 
 pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
     page.title = "Groups".to_owned();
@@ -32,14 +32,23 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     let groups: Vec<_> = snapshot
         .groups
         .iter()
-        .filter(|it| matches(&it.listing.group_id) || it.risks.keys().any(|risk| risk.name() == query))
+        .filter(|it| matches(&it.listing.group_id) || it.risks.keys().any(|risk| risk.matches(query)))
         .collect();
     let count = groups.len();
-    let columns = ["Group", "Status", "Lag", "Age", "Members", "State", "Reason", "Risks"];
+    let columns = labels![
+        "Group",
+        "Status",
+        "Lag",
+        "Time lag" => "age",
+        "Members",
+        "State",
+        "Reason",
+        "Risks",
+    ];
     page.table(context.sorted(
         "groups",
         &columns,
-        ("Status", "descending"),
+        ("status", "descending"),
         &SORT_COLUMNS,
         groups,
         |it| {
@@ -118,7 +127,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     show_missing(page, &missing);
     context.show_monitor_gaps(page);
     page.facts(
-        ["Status", "Lag", "Age", "Members", "State", "Protocol"],
+        labels!["Status", "Lag", "Time lag" => "age", "Members", "State", "Protocol"],
         cells![
             status,
             offsets.keys().map(lag_of).sum::<Option<i64>>().map(Cell::Count),
@@ -144,7 +153,15 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     page.heading("Partitions");
     page.table(context.paginate(
         "partitions",
-        &["Partition", "Status", "Offset", "End", "Lag", "Age", "Member"],
+        &labels![
+            "Partition",
+            "Status",
+            "Committed offset" => "offset",
+            "End offset" => "end",
+            "Lag",
+            "Time lag" => "age",
+            "Member",
+        ],
         &rows,
         |&(at, owner)| {
             cells![
@@ -172,7 +189,7 @@ fn members(context: &RequestContext<'_>, page: &mut Page, group: &GroupDescripti
         page.heading("Members");
         page.table(context.paginate(
             "members",
-            &["Client", "Host", "Id", "Partitions"],
+            &labels!["Client ID" => "client", "Host", "Member ID" => "id", "Partitions"],
             &group.members,
             |it| {
                 cells![
@@ -193,13 +210,13 @@ fn charts(context: &RequestContext<'_>, page: &mut Page, history: &History) {
     let points = || history.points(resolution);
     page.heading(["Last five hours", "Last week"][resolution]);
     page.add(Block::Chart(Chart {
-        title: "Unread records",
+        title: Label::new("Lag in records").with_key("unread_records"),
         unit: Cell::Count,
         step_ms,
         points: points().map(|it| (it.0, it.1)).collect(),
     }));
     page.add(Block::Chart(Chart {
-        title: "Age of the oldest",
+        title: Label::new("Time lag").with_key("age_of_the_oldest"),
         unit: Cell::Duration,
         step_ms,
         points: points().filter_map(|it| Some((it.0, it.2?))).collect(),
@@ -250,7 +267,7 @@ pub(super) async fn delete(context: &RequestContext<'_>, page: &mut Page, name: 
     );
     page.table(context.paginate(
         "partitions",
-        &["Partition", "Offset"],
+        &labels!["Partition", "Committed offset" => "offset"],
         &Vec::from_iter(&offsets),
         |(at, it)| cells![at.to_string(), it.offset],
     )?);

@@ -12,7 +12,7 @@ use crate::display::{format_bytes, format_number, pluralize, truncate};
 use crate::page::form::Form;
 use crate::page::input;
 use crate::page::link::Link;
-use crate::page::model::{Block, Cell, Page, Table, Tone, cells};
+use crate::page::model::{Block, Cell, Label, Page, Table, Tone, cells, labels};
 use crate::records::decode::{Decoded, RecordPart, hex_dump, pretty_json};
 use crate::records::filter::Filter;
 use crate::records::search::{Search, SearchResult};
@@ -163,7 +163,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &s
     show_results(context, page, &search, &result, offset_count(&full_ranges))?;
     if !result.remaining.is_empty() {
         page.add(Block::Actions(vec![(
-            "Go on",
+            Label::new("Continue").with_key("go_on"),
             context
                 .self_link_with_params(&["resume"])
                 .with("resume", encode_resume(&result.remaining, partition_count, is_backward)),
@@ -256,7 +256,11 @@ fn show_results(
             hit.value.clone().map(Cell::Code),
         ]
     });
-    page.table(Table::new("messages", &["Offset", "Partition", "Time", "Key", "Value"], rows));
+    page.table(Table::new(
+        "messages",
+        &labels!["Offset", "Partition", "Timestamp" => "time", "Key", "Value"],
+        rows,
+    ));
     Ok(())
 }
 
@@ -302,10 +306,13 @@ pub(super) async fn detail(
              a later record.",
         );
         let reset = context.link(&["groups", group, "reset"]).with("topic", topic).with("p", partition);
-        actions.push(("Skip it", reset.with("to", "offset").with("at", offset + 1)));
+        actions.push((
+            Label::new("Skip this record").with_key("skip_it"),
+            reset.with("to", "offset").with("at", offset + 1),
+        ));
     }
     actions.push((
-        "Send it again",
+        Label::new("Resend").with_key("send_it_again"),
         with_aborted(
             context,
             context.link(&["topics", topic, "messages", partition, &offset.to_string(), "again"]),
@@ -315,7 +322,10 @@ pub(super) async fn detail(
     let around = with_aborted(context, context.link(&["topics", topic, "messages"]))
         .with("p", partition)
         .with("from", offset);
-    actions.extend([("Older", around.clone().with("dir", "older")), ("Newer", around)]);
+    actions.extend([
+        (Label::new("Older messages").with_key("older"), around.clone().with("dir", "older")),
+        (Label::new("Newer messages").with_key("newer"), around),
+    ]);
     page.add(Block::Actions(actions));
     show_record(context, page, &record).await
 }
@@ -325,9 +335,18 @@ pub(super) async fn show_record(
     page: &mut Page,
     record: &ConsumedRecord<'_>,
 ) -> PageResult {
-    let clock = if record.is_log_append_time() { "the broker" } else { "the producer" };
+    let clock = if record.is_log_append_time() {
+        Cell::from("broker (LogAppendTime)").with_json_value("the broker")
+    } else {
+        Cell::from("producer (CreateTime)").with_json_value("the producer")
+    };
     page.facts(
-        ["Time", "Stamped by", "Partition", "Offset"],
+        labels![
+            "Timestamp" => "time",
+            "Timestamp source" => "stamped_by",
+            "Partition",
+            "Offset",
+        ],
         cells![Cell::Time(record.timestamp()), clock, record.partition(), record.offset()],
     );
     let here = with_aborted(context, context.record_link(record.topic_partition(), record.offset()));
@@ -351,7 +370,7 @@ pub(super) async fn show_record(
             .as_deref()
             .or(json.as_ref().map(|_| "JSON"))
             .or(text.as_ref().map(|_| "text"))
-            .unwrap_or("bytes");
+            .unwrap_or("binary");
         let text = json.as_deref().or(text.as_deref());
         let suffix = if text.map_or(bytes.len() > DUMP_SHOWN_BYTES, |it| it.len() > TEXT_SHOWN_BYTES) {
             "; only the beginning is shown"
@@ -362,7 +381,10 @@ pub(super) async fn show_record(
             .clone()
             .with("download", name.to_lowercase())
             .named(format!("Download the {}", name.to_lowercase()));
-        page.text(cells![format!("{} of {kind}{suffix}.", format_bytes(bytes.len() as i64)), download]);
+        page.text(cells![
+            format!("Format: {kind}. Size: {}{suffix}.", format_bytes(bytes.len() as i64)),
+            download
+        ]);
         text.inspect(|text| page.add(Block::Listing(name, truncate(text, TEXT_SHOWN_BYTES))));
         if text.is_none() || format.is_some() {
             page.add(Block::Listing(bytes_label, hex_dump(&bytes[..bytes.len().min(DUMP_SHOWN_BYTES)])));
@@ -376,7 +398,7 @@ pub(super) async fn show_record(
         };
         page.table(context.paginate(
             "headers",
-            &["Name", "Value"],
+            &labels!["Name", "Value"],
             &Vec::from_iter(record.headers().take(10_000)),
             |(name, value)| cells![to_cell(name), value.map(to_cell)],
         )?);

@@ -3,7 +3,7 @@
 use super::common::{show_missing, tone_of};
 use crate::display::pluralize;
 use crate::lag::pair::Status;
-use crate::page::model::{Cell, Page, Table, Tone, cells};
+use crate::page::model::{Cell, Page, Table, Tone, cells, labels};
 use crate::snapshot::rows::{ClusterSnapshot, GroupRow};
 use crate::web::context::{PageResult, RequestContext};
 
@@ -33,7 +33,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
     for (risk, count) in &snapshot.risks {
         page.note(
             tone_of(*risk),
-            context.link(&[risk.list_path()]).with("q", risk.name()).named(risk.describe(*count)),
+            context.link(&[risk.list_path()]).with("q", risk.label()).named(risk.describe(*count)),
         );
     }
     if snapshot.brokers.len() == 1 {
@@ -48,7 +48,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
         let rows = groups.iter().take(ROWS_MAX).map(|it| {
             cells![context.item_link("groups", &it.listing.group_id), it.status, it.description.as_ref()]
         });
-        page.table(Table::new("groups", &["Group", "Status", "Reason"], rows));
+        page.table(Table::new("groups", &labels!["Group", "Status", "Reason"], rows));
         if groups.len() > ROWS_MAX {
             page.text(context.link(&["groups"]).named(format!("All {}", pluralize(groups.len(), "group"))));
         }
@@ -56,7 +56,14 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
     let user_topics = &snapshot.topics[..snapshot.topics.partition_point(|it| !it.is_internal)];
     page.heading("Cluster");
     page.facts(
-        ["Topics", "Groups", "Brokers", "Written", "Stored", "As of"],
+        labels![
+            "Topics",
+            "Groups",
+            "Brokers",
+            "Write rate" => "written",
+            "Log size" => "stored",
+            "As of",
+        ],
         cells![
             context.link(&["topics"]).named(user_topics.len()),
             context.link(&["groups"]).named(snapshot.groups.len()),
@@ -93,6 +100,6 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
     let rows = busiest.iter().map(|(_, it)| {
         cells![context.item_link("topics", &it.name), it.rate.map(Cell::Rate), it.size_bytes.map(Cell::Bytes)]
     });
-    page.table(Table::new("topics", &["Topic", "Written", "Size"], rows));
+    page.table(Table::new("topics", &labels!["Topic", "Write rate" => "written", "Size"], rows));
     Ok(())
 }

@@ -13,7 +13,7 @@ use super::groups;
 use crate::display::pluralize;
 use crate::page::form::Form;
 use crate::page::input::{self, ValidationError};
-use crate::page::model::{Cell, Page, Tone, cells};
+use crate::page::model::{Cell, Page, Tone, cells, labels};
 use crate::web::context::{EarlyExit, PageResult, RequestContext, digest};
 
 const TARGETS: [&str; 4] = ["earliest", "latest", "time", "offset"];
@@ -64,7 +64,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
     page.note(Tone::Warn, format!("{name} will skip {skipped} and read {repeated} again."));
     page.table(context.paginate(
         "partitions",
-        &["Partition", "Old offset", "New offset", "Skipped", "Again"],
+        &labels!["Partition", "Old offset", "New offset", "Skipped", "Reread" => "again"],
         &plan,
         |&(at, old, new, delta)| {
             cells![at.to_string(), old, new, Cell::Count(delta.max(0)), Cell::Count((-delta).max(0))]
@@ -91,7 +91,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
         ", ",
     );
     require_all_succeeded(context.admin.alter_group_offsets(name, new).await?)?;
-    Err(EarlyExit::Done(context.link(&["groups", name]), format!("Reset the offsets: {moves}.")))
+    Err(EarlyExit::Done(context.link(&["groups", name]), format!("The offsets were reset: {moves}.")))
 }
 
 fn target_position(context: &RequestContext<'_>) -> Result<Position, ValidationError> {

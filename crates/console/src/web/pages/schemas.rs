@@ -12,7 +12,7 @@ use super::common::joined;
 use crate::display::{pluralize, truncate};
 use crate::page::form::Form;
 use crate::page::input::ValidationError;
-use crate::page::model::{Block, Cell, Page, Table, Tone, cells};
+use crate::page::model::{Block, Cell, Page, Table, Tone, cells, labels};
 use crate::records::decode::pretty_json;
 use crate::site::RegistryAuth;
 use crate::web::context::{EarlyExit, PageResult, RequestContext, digest};
@@ -121,7 +121,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
         .filter(|it| matches(it))
         .map(|it| (it, snapshot.topic(topic_of(it))));
     let rows: Vec<_> = rows.filter(|it| it.1.is_some() || !needs_filtering(context)).collect();
-    page.table(context.paginate("subjects", &["Subject", "Topic"], &rows, |(name, topic)| {
+    page.table(context.paginate("subjects", &labels!["Subject", "Topic"], &rows, |(name, topic)| {
         cells![context.item_link("schemas", name), topic.map(|it| context.item_link("topics", &it.name))]
     })?);
     page.text(pluralize(rows.len(), "subject"));
@@ -136,7 +136,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     let number = context.input.number("version", 1..=latest)?.unwrap_or(latest);
     let version = subject.call("GET", &format!("/subjects/*/versions/{number}"), None).await?;
     page.facts(
-        ["Version", "Id", "Type", "Compatibility"],
+        labels!["Version", "Schema ID" => "id", "Type", "Compatibility"],
         cells![
             number,
             version["id"].as_i64(),
@@ -181,7 +181,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
             it["version"].as_i64()
         ]
     });
-    page.table(Table::new("references", &["Reference", "Subject", "Version"], rows));
+    page.table(Table::new("references", &labels!["Reference", "Subject", "Version"], rows));
     Ok(())
 }
 
@@ -294,7 +294,7 @@ pub(super) async fn set_level(context: &RequestContext<'_>, page: &mut Page, nam
     subject.call("PUT", "/config/*", Some(json!({"compatibility": level}))).await?;
     Err(EarlyExit::Done(
         context.link(&["schemas", name]),
-        format!("Set the compatibility level of {name} to {level}."),
+        format!("The compatibility level of {name} is now {level}."),
     ))
 }
 

@@ -9,7 +9,7 @@ use super::common::{joined, previewed_offsets, require_all_succeeded, show_missi
 use crate::display::{pluralize, truncate};
 use crate::page::form::Form;
 use crate::page::input::ValidationError;
-use crate::page::model::{Cell, Page, Tone, cells};
+use crate::page::model::{Cell, Page, Tone, cells, labels};
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{EarlyExit, PageResult, RequestContext, digest, wait_until_visible};
 
@@ -109,7 +109,7 @@ async fn show_dependents(context: &RequestContext<'_>, page: &mut Page, name: &s
     if let Some(row) = context.snapshot().await?.topic(name).filter(|it| !it.lags.is_empty()) {
         page.table(context.paginate(
             "groups",
-            &["Read by", "Not yet read"],
+            &labels!["Group" => "read_by", "Lag" => "not_yet_read"],
             &Vec::from_iter(&row.lags),
             |(group, (_, lag))| cells![context.item_link("groups", group), Cell::Count(*lag)],
         )?);
@@ -140,7 +140,12 @@ pub(super) async fn delete_records(context: &RequestContext<'_>, page: &mut Page
     page.note(Tone::Bad, format!("Up to {count} of {name} will be permanently deleted."));
     page.table(context.paginate(
         "partitions",
-        &["Partition", "First offset", "New first offset", "Left"],
+        &labels![
+            "Partition",
+            "Start offset" => "first_offset",
+            "New start offset" => "new_first_offset",
+            "Remaining" => "left",
+        ],
         &plan,
         |&(at, start, new, end)| cells![at.partition, start, new, Cell::Count(end - new)],
     )?);

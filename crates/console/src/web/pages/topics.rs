@@ -3,17 +3,17 @@
 use super::common::{SortColumn, joined, show_missing};
 use crate::display::{format_bytes, format_duration, pluralize};
 use crate::page::form::Form;
-use crate::page::model::{Cell, Page, cells};
+use crate::page::model::{Cell, Page, cells, labels};
 use crate::snapshot::risk::{Retention, Risk};
 use crate::snapshot::rows::TopicRow;
 use crate::snapshot::visibility::MissingData;
 use crate::web::context::{PageResult, RequestContext};
 
 const SORT_COLUMNS: [SortColumn<TopicRow>; 4] = [
-    ("Partitions", |it| Some(it.sizes_bytes.len() as i64)),
-    ("Size", |it| it.size_bytes),
-    ("Written", |it| Some((it.rate? * 1e3) as i64)),
-    ("Lag", max_lag),
+    ("partitions", |it| Some(it.sizes_bytes.len() as i64)),
+    ("size", |it| it.size_bytes),
+    ("written", |it| Some((it.rate? * 1e3) as i64)),
+    ("lag", max_lag),
 ];
 
 /// Returns the lag of the group that is furthest behind.
@@ -21,13 +21,16 @@ fn max_lag(row: &TopicRow) -> Option<i64> {
     row.lags.values().map(|it| it.1).max()
 }
 
-fn format_retention(it: Retention) -> String {
+fn retention_cell(it: Retention) -> Cell {
     let parts = [
         it.is_compacted.then(|| "compacted".to_owned()),
         it.ms.map(format_duration),
         it.bytes.map(format_bytes),
     ];
-    parts.into_iter().flatten().reduce(|a, b| format!("{a}, {b}")).unwrap_or_else(|| "for ever".to_owned())
+    match parts.into_iter().flatten().reduce(|a, b| format!("{a}, {b}")) {
+        Some(text) => Cell::Text(text),
+        None => Cell::from("unlimited").with_json_value("for ever"),
+    }
 }
 
 pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
@@ -42,11 +45,20 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     let topics: Vec<_> = snapshot
         .topics
         .iter()
-        .filter(|it| matches(&it.name) || it.risks.keys().any(|risk| risk.name() == query))
+        .filter(|it| matches(&it.name) || it.risks.keys().any(|risk| risk.matches(query)))
         .collect();
     let count = topics.len();
-    let columns = ["Topic", "Partitions", "Copies", "Size", "Written", "Lag", "Retention", "Risks"];
-    page.table(context.sorted("topics", &columns, ("Topic", "ascending"), &SORT_COLUMNS, topics, |it| {
+    let columns = labels![
+        "Topic",
+        "Partitions",
+        "Replicas" => "copies",
+        "Size",
+        "Write rate" => "written",
+        "Lag",
+        "Retention",
+        "Risks",
+    ];
+    page.table(context.sorted("topics", &columns, ("topic", "ascending"), &SORT_COLUMNS, topics, |it| {
         cells![
             context.item_link("topics", &it.name),
             it.sizes_bytes.len(),
@@ -54,7 +66,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
             it.size_bytes.map(Cell::Bytes),
             it.rate.map(Cell::Rate),
             max_lag(it).map(Cell::Count),
-            it.retention.map(format_retention),
+            it.retention.map(retention_cell),
             &it.risks,
         ]
     })?);
@@ -83,12 +95,18 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
         page.text(&row.risks);
     }
     page.facts(
-        ["Records at most", "Size", "Written", "Retention", "Id"],
+        labels![
+            "Records (upper bound)" => "records_at_most",
+            "Size",
+            "Write rate" => "written",
+            "Retention",
+            "Topic ID" => "id",
+        ],
         cells![
             Cell::Count(bounds.values().map(|it| it.end - it.start).sum()),
             row.size_bytes.map(Cell::Bytes),
             row.rate.map(Cell::Rate),
-            row.retention.map(format_retention),
+            row.retention.map(retention_cell),
             Cell::Code(topic.id.clone()),
         ],
     );
@@ -98,7 +116,7 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
         groups.sort_by_cached_key(|it| std::cmp::Reverse(*it.1));
         page.table(context.paginate(
             "groups",
-            &["Group", "Status", "Lag"],
+            &labels!["Group", "Status", "Lag"],
             &groups,
             |(group, (status, lag))| cells![context.item_link("groups", group), *status, Cell::Count(*lag)],
         )?);
@@ -107,7 +125,16 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     let partitions = Vec::from_iter(topic.topic_partitions().zip(&topic.partitions));
     page.table(context.paginate(
         "partitions",
-        &["Partition", "First offset", "End", "Size", "Leader", "Replicas", "In sync", "Risks"],
+        &labels![
+            "Partition",
+            "Start offset" => "first_offset",
+            "End offset" => "end",
+            "Size",
+            "Leader",
+            "Replicas",
+            "In-sync replicas" => "in_sync",
+            "Risks",
+        ],
         &partitions,
         |(at, it)| {
             cells![

@@ -7,7 +7,7 @@ use super::common::joined;
 use crate::display::pluralize;
 use crate::page::form::Form;
 use crate::page::input::ValidationError;
-use crate::page::model::{Page, Tone, cells};
+use crate::page::model::{Page, Tone, cells, labels};
 use crate::web::context::{EarlyExit, PageResult, RequestContext, wait_until_visible};
 
 /// Kafka's default number of SCRAM iterations.
@@ -20,18 +20,19 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     context.add_change_actions(page, vec![("Add a user", context.link(&["users", "set"]))]);
     page.form(Form::query(context.self_link(), "Search").text("q", "Name"));
     let rows = Vec::from_iter(users.iter().filter(|it| matches(it.0)));
-    let columns = ["User", "Mechanisms", "Rights", "Change"];
+    let columns = labels!["User", "Mechanisms", "ACLs" => "rights", "Actions" => "change"];
     page.table(context.paginate(
         "users",
         &columns[..3 + usize::from(context.may_change)],
         &rows,
         |&(name, mechanisms)| {
             let to = |path| context.link(&["users", path]).with("name", name);
+            let set_password = to("set").named("Change the password").with_json_value("Password");
             cells![
                 name,
                 joined(mechanisms.keys(), ", "),
                 context.link(&["acls"]).with("q", format!("User:{name}")).named("ACLs"),
-                cells![to("set").named("Password"), "·", to("delete").named("Delete")]
+                cells![set_password, "·", to("delete").named("Delete")]
             ]
         },
     )?);
@@ -86,7 +87,7 @@ pub(super) async fn set(context: &RequestContext<'_>, page: &mut Page) -> PageRe
     }
     wait_until_visible(|| async { context.admin.list_users().await.is_ok_and(|all| all.contains_key(name)) })
         .await;
-    Err(EarlyExit::Done(context.link(&["users"]), format!("Set the password of {name}.")))
+    Err(EarlyExit::Done(context.link(&["users"]), format!("The password of {name} was set.")))
 }
 
 pub(super) async fn delete(context: &RequestContext<'_>, page: &mut Page) -> PageResult {
