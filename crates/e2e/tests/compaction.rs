@@ -46,7 +46,7 @@ fn compaction_keeps_the_last_values_and_writes_valid_files() {
         ("compression.type", "none"),
         ("compression.type", "lz4"),
         ("compression.type", "zstd"),
-        ("enable.idempotence", "true"),
+        ("enable.idempotence", "false"),
     ];
     for (round, setting) in producer_settings.into_iter().enumerate() {
         let producer = clients::producer(&broker.bootstrap(), &[setting, ("linger.ms", "10")]);

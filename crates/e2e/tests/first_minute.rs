@@ -158,7 +158,7 @@ fn a_start_after_a_kill_logs_the_unclean_shutdown_in_plain_text() {
     produce(&broker, "kept");
     broker.kill_9();
     let broker = options.start();
-    let line = broker.line_with(&["the last stop was not clean"]);
+    let line = broker.line_with(&["the previous shutdown was not clean"]);
     assert!(line.contains(data.to_str().expect("UTF-8")) && line.contains("partitions=1"), "{line}");
     assert!(!broker.output().contains('\u{1b}'), "{:?}", broker.output());
     assert!(broker.stop_gracefully().success());

@@ -197,9 +197,9 @@ fn no_request_of_any_api_or_version_takes_more_than_its_budget() {
             }
             klamm_protocol::for_each_api!(try_all);
             // Some requests are invalid in a way that closes the connection, such as a negative cursor.
-let response_count = responded.iter().filter(|got_response| **got_response).count();
-println!("{response_count} of {} requests within the limit got a response", responded.len());
-assert!(response_count * 10 > responded.len() * 9);
+            let response_count = responded.iter().filter(|got_response| **got_response).count();
+            println!("{response_count} of {} requests within the limit got a response", responded.len());
+            assert!(response_count * 10 > responded.len() * 9);
         });
     }
 }

@@ -67,7 +67,7 @@ fn a_broker_starts_without_the_registry_if_its_default_port_is_in_use() {
     Options::new(data.path())
         .default_registry()
         .start()
-        .line_with(&["registry", "off, as 127.0.0.1:8081 is taken"]);
+        .line_with(&["registry", "off, because 127.0.0.1:8081 is in use"]);
 }
 
 fn check_acls(is_kafka: bool) {

@@ -131,7 +131,7 @@ fn cve_2022_34917_an_unauthenticated_client_can_only_authenticate() {
     let address = broker.address();
     let metadata_request = MetadataRequest::default();
     assert_eq!(raw::send_request(&mut raw::connect(address), &metadata_request, 12), None);
-    broker.line_with(&["WARN", "without a login"]);
+    broker.line_with(&["WARN", "without authenticating"]);
     assert_eq!(raw::exchange(address, &(1_i32 << 20).to_be_bytes()), Reply::Closed);
     let handshake = |mechanism: &'static str, version| {
         let mut stream = raw::connect(address);
@@ -163,11 +163,11 @@ fn a_tls_and_plaintext_mismatch_closes_the_connection_without_a_response() {
     let mut stream = raw::connect(broker.address());
     raw::write(&mut stream, &raw::request(18, 0, 1, &[]));
     assert_eq!(stream.peek(&mut [0]).unwrap(), 0);
-    broker.line_with(&["WARN", "speaks plaintext, and this is TLS"]);
+    broker.line_with(&["WARN", "is using plaintext, but this connection requires TLS"]);
     broker.kill_9();
     let broker: Broker = shell.options("PLAINTEXT").start();
     shell.assert_fails(&format!("openssl s_client -connect {}", broker.address()), "read 0 bytes");
-    broker.line_with(&["WARN", "speaks TLS, and this is plaintext"]);
+    broker.line_with(&["WARN", "is using TLS, but this listener is plaintext"]);
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn a_consumer_stops_when_its_acl_or_user_is_deleted() {
          wait; cat errors"
     ));
     assert!(errors.contains("Topic authorization failed"), "{errors}");
-    broker.line_with(&["its user is deleted"]);
+    broker.line_with(&["the user was deleted"]);
     broker.line_with(&["denied", "User:ann", "Fetch"]);
 }
 
@@ -229,7 +229,7 @@ fn placeholders_never_become_the_password() {
             .contains("user_bob has a ${NAME} that is not set")
     );
     assert!(
-        startup_error(&with_variables(&bitnami_variables[..1])).contains("config.providers does not name")
+        startup_error(&with_variables(&bitnami_variables[..1])).contains("config.providers does not list")
     );
     for (variables, placeholder) in [
         (&[jaas_file_variable + " -Dbob.pw=real"][..], "${bob.pw}"),

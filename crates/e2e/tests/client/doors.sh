@@ -22,17 +22,17 @@ gives 2 'client.properties:4: ssl.keystore.location: .*password is wrong' by $TL
 gives 3 'plaintext.*security.protocol' by $B topic list
 gives 3 'speaks TLS.*security.protocol' klamm topic list -b $TLS
 gives 3 'speaks HTTP.*bootstrap.servers' klamm topic list -b $HTTP
-gives 3 'wants a login.*SASL_SSL' by $LOGINS topic list
+gives 3 'requires authentication.*SASL_SSL' by $LOGINS topic list
 
 for pair in PLAIN:plain.Plain SCRAM-SHA-256:scram.Scram SCRAM-SHA-512:scram.Scram; do
   file security.protocol=SASL_SSL sasl.mechanism=${pair%:*} \
     "sasl.jaas.config=$modules.${pair#*:}LoginModule required \\" '  username="ann" password="ann-secret";'
   through 9 $LOGINS
-  gives 3 'ann or the password is wrong.*sasl.jaas.config' by $LOGINS topic list -X sasl.password=no
+  gives 3 'authentication failed for user ann;.*sasl.jaas.config' by $LOGINS topic list -X sasl.password=no
 done
 klamm links ours
 says '^t|$' ours/kafka-topics --bootstrap-server $LOGINS --command-config client.properties --list --exclude-internal
-gives 2 'sasl.mechanism: GSSAPI is not spoken' by $LOGINS topic list -X sasl.mechanism=GSSAPI
+gives 2 'sasl.mechanism: GSSAPI is not supported' by $LOGINS topic list -X sasl.mechanism=GSSAPI
 
 file security.protocol=SASL_SSL sasl.mechanism=OAUTHBEARER sasl.oauthbearer.token.endpoint.url=http://$HTTP/token \
   sasl.login.callback.handler.class=$modules.oauthbearer.OAuthBearerLoginCallbackHandler \
@@ -46,7 +46,7 @@ if $IS_KAFKA; then
   # stalls for what is left of a session lets nobody through, so there are more tries.
   soon through 12 $LOGINS --rate 2 -X retries=0
   token 1
-  gives 3 'token is refused.*invalid_token' by $LOGINS topic list -X sasl.oauthbearer.token.endpoint.url=file:token
+  gives 3 'rejected the token.*invalid_token' by $LOGINS topic list -X sasl.oauthbearer.token.endpoint.url=file:token
 else
-  gives 3 'does not offer OAUTHBEARER: set sasl.mechanism to one of .*PLAIN' by $LOGINS topic list
+  gives 3 'does not offer OAUTHBEARER; set sasl.mechanism to one of .*PLAIN' by $LOGINS topic list
 fi

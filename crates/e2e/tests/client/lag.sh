@@ -32,11 +32,11 @@ who_hangs() {
   HUNG=$!
   trap 'kill -9 $(jobs -p) 2>/dev/null || true' EXIT
   console
-  soon is consumer '[.statuses[] | select(.reason == "nothing is left to read")] | length == 5'
+  soon is consumer '[.statuses[] | select(.reason == "no records left to read")] | length == 5'
   kill -STOP $HUNG
   klamm produce orders --rate 20 <(seq 9999) &
   for topic in quiet kept; do echo 6 | klamm produce $topic -k same; done
-  soon told '.[0] | .group == "hung" and .state == "open" and (.reason | test("^orders-0: no commit for .* rdkafka at 127.0.0.1 has"))'
+  soon told '.[0] | .group == "hung" and .state == "open" and (.reason | test("^orders-0: no commit for .* is assigned to rdkafka at 127.0.0.1"))'
   says '|hung .* ERR orders-0: no commit for.*|kept .* OK' klamm group list --monitor $M
   says 'no commit for' klamm group describe hung -X klamm.monitor=$M
   gives 4 'monitor.*|hung ' klamm group list --monitor $DOWN

@@ -8,16 +8,16 @@ says '^4 1 -1 h=ä|5 -1 6 h=ä|6 0 0 h=ä|$' klamm consume odd -o -3 -e -f '%o %
 says '^fffe0062|$' klamm consume odd -o 1..4 --grep b -f '%s{hex}\n'
 (klamm consume odd -o ..end --json; echo) | klamm produce copy --json
 cmp <(klamm consume odd -o ..end --json | cut -d, -f2-) <(klamm consume 'c.p.' -r --from-beginning -e --json | cut -d, -f2-)
-echo '{"id": 1}' | gives 1 'line 1: --json wants' klamm produce copy --json
+echo '{"id": 1}' | gives 1 'line 1: --json expects' klamm produce copy --json
 echo '{"Key": "a", "value": "b"}' | gives 1 'line 1: .*did you mean "key"' klamm produce copy --json
-echo '{"value": "b", "timestamp": "2026"}' | gives 1 'line 1: "2026" is not a time' klamm produce copy --json
+echo '{"value": "b", "timestamp": "2026"}' | gives 1 'line 1: "2026" is not a valid time' klamm produce copy --json
 says '^|$' klamm consume odd --idle 100ms
 says 'WARN.*--from-beginning' klamm consume odd -e
 says '^20[0-9-]*T[0-9:.]*Z|$' klamm consume odd -o 0 -n 1 -f '%T{iso}\n'
 says 'INFO.*connected' klamm -v consume odd -o 0 -n 1
 
 (echo fits; head -c 2000000 /dev/zero; printf '\nnever\n') > long
-gives 1 'long, line 2: the record takes 2000097 bytes, max.request.size allows 1048576' klamm produce long long
+gives 1 'long, line 2: the record is 2000097 bytes, but max.request.size allows at most 1048576' klamm produce long long
 says '^fits|$' klamm consume long -o ..end
 gives 1 'aborted: long, line 2' klamm produce long long --transactional-id whole
 echo last | klamm produce long --transactional-id whole
@@ -38,7 +38,7 @@ for signal in INT TERM; do
   klamm consume signals -g stopped --from-beginning > printed &
   echo $signal | klamm produce signals
   soon says "^$signal|$" cat printed
-  gives 1 'has members' klamm group reset stopped --to end --yes
+  gives 1 'has active members' klamm group reset stopped --to end --yes
   says ' range signals-0|' klamm group describe stopped --members
   kill -$signal $!; wait $!
   says '|stopped classic Empty 0 0 0|' klamm group list --state empty

@@ -28,7 +28,7 @@ gives 2 'klamm group reset' klamm consume orders -o ..end -g billing
 says '|billing classic Empty 0 6 10[89]..|' klamm group list
 diff <(klamm group describe billing | awk '$2 == "orders" { print $3, $4, $5, $6 }') \
   <(kafka-consumer-groups.sh --bootstrap-server $B --describe --group billing | awk '$2 == "orders" { print $3, $4, $5, $6 }' | sort)
-gives 2 'billing orders 1 4 0|.*nothing was done.*--yes' klamm group reset billing --to beginning
+gives 2 'billing orders 1 4 0|.*nothing was changed.*--yes' klamm group reset billing --to beginning
 klamm group reset billing --topic orders:1 --shift 4 --yes
 says '^9|10|$' klamm consume orders -g billing -e
 klamm group reset billing --from-file <(echo orders,1,7) --yes
@@ -42,7 +42,7 @@ klamm group delete copied --yes
 gives 1 GROUP_ID_NOT_FOUND klamm group describe nobody
 klamm group delete billing --topic orders:0 --yes
 says 'deleted billing' klamm group delete billing --yes
-gives 1 'nothing was done: orders-0 does not reach' klamm topic trim orders --before 9 --yes
+gives 1 'nothing was changed: orders-0 ends before' klamm topic trim orders --before 9 --yes
 klamm topic trim orders --before -3 --yes
 says '|orders 1 7 10|$' klamm topic offsets orders:1
 says '|orders 1 10|$' klamm topic offsets orders:1 --at @1h
@@ -82,7 +82,7 @@ klamm context set app bootstrap.servers=$B value.deserializer=io.confluent.kafka
 says '"context":"app","current":false' klamm context list --output json
 klamm context use secret
 says '^600|' stat -c %a config/klamm/config.toml
-gives 3 'wants no login' klamm topic list
+gives 3 'does not use SASL' klamm topic list
 says orders klamm topic list --context here
 says orders klamm -q -b $B topic list
 KLAMM_CONTEXT=secret says orders klamm topic list -b $B

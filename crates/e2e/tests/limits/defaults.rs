@@ -179,6 +179,6 @@ fn http_head_body_and_subject_sizes_are_limited() {
     assert!(register("s", (1 << 20) + 1).contains("42209"));
     assert!(register(&"s".repeat(4_097), 100).contains("42208"));
     let form = |bytes| http(console, "POST /c/local/topics HTTP/1.1", &"a".repeat(bytes));
-    assert!(form(2 << 20).contains("out of date"));
+    assert!(form(2 << 20).contains("this form has expired"));
     assert_eq!(status(&form((2 << 20) + 1)), "413");
 }

@@ -44,6 +44,7 @@ fn invalid_share_group_requests_get_the_same_errors_as_on_kafka() {
     println!("{}", kafka.join("\n"));
     let differences: Vec<_> = klamm.iter().zip(&kafka).filter(|(ours, theirs)| ours != theirs).collect();
     assert!(differences.is_empty(), "{differences:#?}");
+    assert_eq!(klamm.len(), kafka.len(), "the transcripts should have the same length");
 }
 
 struct Scenario {

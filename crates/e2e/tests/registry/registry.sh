@@ -123,11 +123,11 @@ commands() {
     klamm produce t -K = -Z NULL $avro --value-schema r.avsc --key-format protobuf --key-schema k.proto --key-message Key
   says '^000000000102020a0161 000000000202|' klamm consume t -o 0 -n 1 -f '%k{hex} %s{hex}\n'
   says '^{"name":"a"}={"n":1}|{"name":"b"}=NULL|$' klamm consume t -o 0 -e -K = -Z NULL $avro --key-format protobuf
-  gives 1 'with 1 written.*line 2: the value does not fit' klamm produce t $avro <<< $'{"n":2}\n{"n":"x"}'
+  gives 1 'with 1 written.*line 2: the value does not match' klamm produce t $avro <<< $'{"n":2}\n{"n":"x"}'
   gives 1 'is AVRO, not JSON' klamm produce t --value-format json-schema -X schema.registry.url=$R
   echo plain | klamm produce t
   echo __value_schema_id=0000000002 06 | klamm produce t -f '%h{hex} %s{hex}\n'
-  gives 4 'offset 3.*names no schema|{"n":3}|$' klamm consume t -o 0 -e $avro --grep '"n":3'
+  gives 4 'offset 3.*has no schema ID|{"n":3}|$' klamm consume t -o 0 -e $avro --grep '"n":3'
   klamm consume t -o 4 -e $avro --json | klamm produce copy $avro --json --value-schema-id 2
   says '^000000000206|' klamm consume copy -o 0 -e -f '%h%s{hex}\n'
   # What could not be shown for want of the registry is not committed.
@@ -169,11 +169,11 @@ readable_values() {
 starts() {
   local any='--set klamm.registry.listener=127.0.0.1:0'
   gives 1 'klamm.registry.listener=HOST:PORT' klamm registry -b $B --set klamm.registry.listener=${R#*//}
-  gives 1 'no key of the registry' klamm registry -b $B --set klamm.registry.topik=x
+  gives 1 'is not a registry setting' klamm registry -b $B --set klamm.registry.topik=x
   echo 'not:ours' | klamm produce old -K :
   gives 1 'cleanup.policy=delete' klamm registry -b $B $any --set klamm.registry.topic=old
   $(klamm registry -b $B $any --set klamm.registry.topic=old 2>&1 | grep -o 'klamm config.*')
   standalone -b $B --set klamm.registry.topic=old --set klamm.http.ssl.keystore.location=server.pem
   echo '{"n":1}' | klamm produce safe --value-format avro --value-schema r.avsc --registry $R -X schema.registry.ssl.ca.location=ca.crt
-  says '^1|' grep -c 'old has a key that is no JSON at offset 0' log
+  says '^1|' grep -c 'old has a key that is not JSON at offset 0' log
 }

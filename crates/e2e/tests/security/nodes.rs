@@ -129,7 +129,7 @@ fn three_klamm_nodes_and_a_kafka_broker_authenticate_to_each_other() {
     let page = |path| format!("curl -su ann:ann-secret '{}c/local/{path}'", first.console());
     assert!(
         shell.sh(&page("topics/t/messages?p=1")).contains("50 found")
-            && shell.sh(&page("configs/broker/4")).contains("does not allow")
+            && shell.sh(&page("configs/broker/4")).contains("You are not authorized")
     );
     first.kill_9();
     let _first = Options::from_file(&klamm_nodes[0].0).start();
@@ -186,7 +186,7 @@ fn cve_2026_83525_a_controller_serves_only_nodes_and_survives_invalid_requests()
 shell.path("data"));
     let options =
         Options::from_file(&shell.write("1.properties", &text)).argument("--cluster-id").argument(CLUSTER_ID);
-    assert!(startup_error(&options).contains("super.users: does not name User:node"));
+    assert!(startup_error(&options).contains("super.users: does not include User:node"));
     let _controller = options.set("super.users", "User:node").start();
     macro_rules! errors {
         ($stream:expr; $($api:ty: $version:literal),*) => { [$(raw::send_request($stream, &<$api>::default(), $version)?.error_code),*] };

@@ -61,15 +61,15 @@ fn cve_2023_25194_config_check_reports_unsafe_settings() {
         ("ssl.keystore.key=x", "remove one"),
         ("ssl.enabled.protocols=TLSv1", "ssl.enabled.protocols"),
         ("listener.name.sasl_ssl.ssl.client.auth=required", "ssl.truststore.location: is missing"),
-        ("sasl.enabled.mechanisms=GSSAPI", "served are PLAIN"),
+        ("sasl.enabled.mechanisms=GSSAPI", "the supported mechanisms are PLAIN"),
         (
             "listeners=SASL_PLAINTEXT://example.invalid:1\nsasl.enabled.mechanisms=PLAIN",
             "klamm.sasl.plain.allow.cleartext",
         ),
-        ("principal.builder.class=my.Builder", "my.Builder is a class"),
+        ("principal.builder.class=my.Builder", "does not support the class my.Builder"),
         (
             &format!("{jaas}=com.sun.security.auth.module.JndiLoginModule required;"),
-            "JndiLoginModule is a class",
+            "does not support the class com.sun.security.auth.module.JndiLoginModule",
         ),
     ] {
         shell.assert_fails(&check(extra_settings), expected);
@@ -111,7 +111,7 @@ fn cve_2026_112375_certificates_identify_clients_and_rotate_without_disconnectin
     }
 
     shell.write("server.pem", "half of a renewal");
-    broker.line_with(&["ERROR", "server.pem", "what was in force stays"]);
+    broker.line_with(&["ERROR", "server.pem", "keeping the previous settings"]);
     assert!(can_produce("ann", "ca"));
     // Ann's connection stays open after the CA that authenticated her is replaced. Otherwise kcat would exit
     // with an error.
@@ -135,7 +135,7 @@ fn cve_2026_112375_certificates_identify_clients_and_rotate_without_disconnectin
             shell.path(store)
         )
     };
-    shell.assert_fails(&change_keystore("bob.pem"), "the subject was CN=server");
+    shell.assert_fails(&change_keystore("bob.pem"), "the subject changed from CN=server");
     // An unauthorized user cannot learn which files exist.
     shell.sh("issue eve new '/O=A, B/CN=Eve'; sed s/later/eve/ later.properties > eve.properties");
     shell.assert_fails(&change_keystore("absent").replace("later.", "eve."), "Cluster authorization failed");

@@ -52,12 +52,14 @@ fn streams_groups_respond_as_on_kafka_and_migrate_both_ways() {
     let (node, sasl_address) = prepare(folders[1].path());
     let _klamm = klamm_node.klamm().start();
     let kafka = node.start_kafka();
-    let responses =
-        run_scenario(&klamm_node, klamm_sasl_address).into_iter().zip(run_scenario(&node, sasl_address));
+    let klamm_responses = run_scenario(&klamm_node, klamm_sasl_address);
+    let kafka_responses = run_scenario(&node, sasl_address);
+    let responses = klamm_responses.iter().zip(&kafka_responses);
     println!("compared {} responses", responses.len());
     let differences: Vec<_> =
         responses.filter(|(klamm_response, kafka_response)| klamm_response != kafka_response).collect();
     assert!(differences.is_empty(), "{differences:#?}");
+    assert_eq!(klamm_responses.len(), kafka_responses.len(), "the transcripts should have the same length");
 
     let before = Scenario::new(&node).snapshot();
     kafka.stop();

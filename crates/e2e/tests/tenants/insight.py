@@ -42,7 +42,7 @@ soon(lambda: 'software="confluent-kafka-python"' in node.metrics())
 
 def shown(panel):
     fails(f"klamm consume orders --exit -b {node.logins} --command-config bob.properties", "")
-    fails(f"klamm topic list -b {node.logins} --command-config bob.properties -X sasl.password=wrong-SECRET", "wrong")
+    fails(f"klamm topic list -b {node.logins} --command-config bob.properties -X sasl.password=wrong-SECRET", "authentication failed for user bob")
     query = panel["targets"][0]["expr"].replace("$__rate_interval", "1m")
     answer = Visitor(f"http://{prometheus}/").ask("/api/v1/query", {"query": query})
     assert answer.status in (200, 503), answer.text
@@ -50,7 +50,7 @@ def shown(panel):
 
 
 for panel in json.load(open(HERE.parents[3] / "packaging/grafana-dashboard.json"))["panels"]:
-    culprit = {"Who is throttled": "ann", "Who is refused": "bob", "Whose requests are slow": "ann"}.get(panel["title"])
+    culprit = {"Throttling by client": "ann", "Errors by client": "bob", "Request latency by client": "ann"}.get(panel["title"])
     soon(lambda: any(culprit in (None, it.get("user")) for it in shown(panel) or []))
 
 log = open("log").read()

@@ -13,12 +13,12 @@ for setting, words in [
     (f"{url}=file:absent", "cannot read absent"),
     ("sasl.oauthbearer.expected.issuer=", "allow.unverified.issuer=true"),
     ("listener.name.in.oauthbearer.sasl.oauthbearer.expected.audience=", "expected.audience: is missing"),
-    ("listener.name.in.oauthbearer.sasl.jaas.config=", "gives no keys"),
+    ("listener.name.in.oauthbearer.sasl.jaas.config=", "cannot load the signing keys"),
 ]:
     fails(f"klamm serve --config {node.file} --set {setting}", words)
 fails(f"klamm config check {node.file} --set {url}=http://keys.invalid/", "use https")
 node.start()
-assert "anybody can have a token made for a super user" in open("log").read()
+assert "any user can create a delegation token for a super user" in open("log").read()
 sh("klamm topic create t")
 
 # Under load until each has logged in again twice.
@@ -58,7 +58,7 @@ assert librdkafka.flush(60) == 0 and all(it.communicate() and it.returncode == 0
 read = sh("klamm consume t --from-beginning --exit").splitlines()
 assert sorted(read) == sorted(f"{user} {number}" for user in ["c", *others] for number in sent)
 assert node.total("failed_logins") == 0
-print(["c", *others], "sent", len(sent), "records each;", open("log").read().count("session is over"), "sessions ran out")
+print(["c", *others], "sent", len(sent), "records each;", open("log").read().count("SASL session expired"), "sessions ran out")
 
 
 def opens(token):
@@ -69,7 +69,7 @@ def opens(token):
 
 
 assert not opens(issuer.token(aud="web")) and not opens(issuer.token(exp=1)) and not opens(issuer.token()[:-8])
-assert "aud is not among sasl.oauthbearer.expected.audience" in open("log").read()
+assert "aud is not listed in sasl.oauthbearer.expected.audience" in open("log").read()
 assert opens(issuer.token()) and "== log" in sh(f"klamm debug bundle --url {node.http} --token-file token -o -")
 Visitor(node.http).ask("/debug/bundle", headers={"Authorization": "Bearer " + issuer.token(iss="they")}).gives(401)
 
@@ -80,7 +80,7 @@ assert not opens(issuer.token("ES256"))
 for issuer.mood, count in ("slow", 1), ("moved", 2), ("huge", 2), ("empty", 2), ("gone", 2):
     soon(lambda: issuer.asked.count(issuer.mood) >= count)
     assert opens(issuer.token()), issuer.mood
-assert "followed" not in issuer.asked and node.total("failed_reloads") > 5 and open("log").read().count("the last good keys stay") == 1
+assert "followed" not in issuer.asked and node.total("failed_reloads") > 5 and open("log").read().count("keeping the last valid keys") == 1
 old = issuer.token()
 issuer.keys, issuer.mood = {"ES256": issuer.keys["ES256"]}, "well"
 soon(lambda: opens(issuer.token("ES256")))

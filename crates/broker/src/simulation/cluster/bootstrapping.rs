@@ -50,7 +50,8 @@ fn a_node_whose_only_bootstrap_server_is_another_node_does_not_start() {
     run(1, &["controller.quorum.bootstrap.servers=n1:9093"], async |cluster| {
         cluster.start_with_topic(&[1]).await;
         cluster.start(2);
-        assert!(cluster.wait_for_exit(2).await.contains("names only n1:9093, which is not this node alone"));
+        let expected = "names only n1:9093, which does not uniquely identify this node";
+        assert!(cluster.wait_for_exit(2).await.contains(expected));
     });
 }
 
@@ -103,7 +104,7 @@ fn disk_from_an_earlier_cluster_with_the_same_id_is_rejected_and_not_modified() 
             cluster.machine(3).disk = old_disk.clone();
             cluster.start(3);
             let exit_reason = cluster.wait_for_exit(3).await;
-            assert!(exit_reason.contains("the cluster was created again under the same id"), "{exit_reason}");
+            assert!(exit_reason.contains("The cluster was recreated with the same id"), "{exit_reason}");
             assert!(log_files(&old_disk) == before, "the old cluster's files were modified");
             let created = cluster.send_request(1, &create_topic_request("later", &[1, 2])).await.unwrap();
             assert_eq!(created.topics[0].error_code, 0, "the new cluster should be unaffected");

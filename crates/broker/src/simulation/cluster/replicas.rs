@@ -231,7 +231,7 @@ fn failed_log_directory_is_reported_immediately_or_the_process_exits() {
                     .await;
                 assert!(elapsed_ms < 200, "{elapsed_ms} ms");
             } else {
-                assert!(cluster.wait_for_exit(1).await.contains("no controller could be told"));
+                assert!(cluster.wait_for_exit(1).await.contains("could not be reported to any controller"));
             }
         });
     }

@@ -21,8 +21,8 @@ fn first_listed_controller_bootstraps_once_and_not_again_after_losing_its_disk()
         cluster.sleep(100_000).await;
         assert_eq!(
             startup_progress(cluster, 1),
-            "waiting for n2:9093,n3:9093: a new cluster starts once all its controllers are up, with the same list \
-             in the same order"
+            "waiting for n2:9093,n3:9093: a new cluster starts once all its controllers are running and list the \
+             same controllers in the same order"
         );
         let topic = cluster.start_with_topic(&NODES).await;
         assert!(cluster.has_voters(&NODES).await);
