@@ -6,6 +6,7 @@
 
 mod broker;
 pub mod config;
+mod controller_listener;
 mod coordinator;
 mod handlers;
 mod kraft;

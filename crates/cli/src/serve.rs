@@ -151,7 +151,7 @@ async fn serve(
                 Ok(_) => Some(port.port()),
                 Err(error) => {
                     server.stop().await;
-                    return Err(error);
+                    return Err(error.into());
                 }
             }
         }

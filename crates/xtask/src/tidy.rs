@@ -61,17 +61,17 @@ pub fn run(root: &Path) -> Result<ExitCode> {
         if path.ends_with(".md") {
             links::check(path, &content, |target| root.join(target).exists(), &mut findings);
         }
-        if path.starts_with("crates/") && path.ends_with("/Cargo.toml") {
+        if path.starts_with("crates/") && path.ends_with("/Cargo.toml") && path.matches('/').count() == 2 {
             edges::check_manifest(path, &content, &mut findings);
         }
         if path.ends_with(".rs") {
             sources.push((path.clone(), content));
         }
     }
-    let architecture =
-        std::fs::read_to_string(root.join(architecture::FILE)).context("read ARCHITECTURE.md")?;
-    edges::check(&edges::members(root)?, &architecture, &mut findings);
-    layers::check(&architecture, &sources, &mut findings);
+    let read = |path| std::fs::read_to_string(root.join(path)).with_context(|| format!("cannot read {path}"));
+    let tables = read(architecture::FILE)? + &read(architecture::DEPENDENCIES_FILE)?;
+    edges::check(&edges::members(root)?, &tables, &mut findings);
+    layers::check(&read(architecture::LAYERS_FILE)?, &sources, &mut findings);
 
     findings.sort_by(|a, b| (a.is_error, &a.path, a.line).cmp(&(b.is_error, &b.path, b.line)));
     for finding in &findings {

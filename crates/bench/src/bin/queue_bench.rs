@@ -1,4 +1,4 @@
-//! A load generator for the share groups of any broker. `experiments/queues.sh` runs it against two brokers
+//! A load generator for the share groups of any broker. `scripts/queues.sh` runs it against two brokers
 //! in turn.
 //!
 //! Each run uses a new group. The program does not judge the results or measure the broker's process.

@@ -3,6 +3,7 @@
 
 pub(crate) mod account;
 pub(crate) mod fetch_sessions;
+pub(crate) mod membership;
 pub(crate) mod producer_ids;
 pub(crate) mod share_partitions;
 
@@ -19,13 +20,13 @@ use klamm_quorum::member::ReplicaKey;
 use klamm_security::quota::Quotas;
 
 use crate::broker::fetch_sessions::FetchSessions;
+use crate::broker::membership::Membership;
 use crate::broker::producer_ids::ProducerIds;
 use crate::broker::share_partitions::SharePartitionManager;
 use crate::config::BrokerConfig;
 use crate::coordinator::BrokerCoordinators;
 use crate::kraft::client::ControllerClient;
 use crate::kraft::follower::FollowerHandle;
-use crate::kraft::membership::Membership;
 use crate::observability::activity::ClientActivity;
 use crate::observability::exposition::Exposition;
 use crate::observability::metrics::{Metrics, TopicLabel};

@@ -19,7 +19,6 @@ pub(crate) mod history;
 pub(crate) mod inspect;
 mod log;
 pub mod member;
-pub(crate) mod membership;
 pub mod observed;
 pub(crate) mod recovery;
 pub(crate) mod remote;

@@ -5,7 +5,6 @@
 pub(crate) mod connection;
 #[cfg(test)]
 mod connection_tests;
-pub(crate) mod controller_listener;
 pub(crate) mod input;
 pub(crate) mod listener;
 mod rare_events;

@@ -112,7 +112,7 @@ impl<'a> KlammClient<'a> {
                 .value(format!("{value} {}/{}", self.id, self.transaction_count));
             sent.push((transaction.enqueue(record).wait().ok(), topic_partition, value));
         }
-        if roll % 2 == 0 {
+        if roll.is_multiple_of(2) {
             sent.iter_mut().flat_map(|it| &mut it.0).for_each(|delivery| drop(delivery.wait()));
         }
         self.producer = (roll >= 94).then(|| self.new_producer());

@@ -1,7 +1,11 @@
-//! Parses the tables in `ARCHITECTURE.md`, so that the rules check exactly what is documented there.
+//! Parses the tables in `ARCHITECTURE.md` and `docs/dev`, so that the rules check exactly what is documented there.
 
-/// The file that contains the tables.
+/// The page with the table of crates.
 pub const FILE: &str = "ARCHITECTURE.md";
+/// The page with the table of third-party dependencies.
+pub const DEPENDENCIES_FILE: &str = "docs/dev/dependencies.md";
+/// The page with the layers of modules.
+pub const LAYERS_FILE: &str = "docs/dev/layers.md";
 
 /// One row of a table.
 pub struct Row {

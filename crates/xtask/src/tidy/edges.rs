@@ -54,7 +54,7 @@ pub fn members(root: &Path) -> Result<Vec<Member>> {
 /// the dependency table.
 pub fn check(members: &[Member], architecture: &str, findings: &mut Vec<Finding>) {
     let code_map = table(architecture, "## Code map");
-    let dependencies = table(architecture, "## Dependencies");
+    let dependencies = table(architecture, "# Dependencies");
     check_code_map(members, &code_map, findings);
     for member in members {
         let manifest = format!("crates/{}/Cargo.toml", member.folder);
@@ -81,7 +81,7 @@ pub fn check(members: &[Member], architecture: &str, findings: &mut Vec<Finding>
                 Some(_) => {}
                 None if !in_dependency_table(&dependencies, &dependency.package) => {
                     let message = format!(
-                        "`{}` has no row in ARCHITECTURE.md's dependency table: add its purpose, \
+                        "`{}` has no row in docs/dev/dependencies.md: add its purpose, \
                          alternatives and licence",
                         dependency.package
                     );
@@ -236,7 +236,7 @@ mod tests {
     fn undocumented_dependency_is_reported() {
         let members = [test_member("log", &[("tempfile", true), ("bytes", false), ("bytes-utils", false)])];
         let table = format!(
-            "{CODE_MAP}| `log` | tempfile | |\n## Dependencies\ntempfile in prose\n| crate | job |\n|---|---|\n| bytestring, bytes | `buffers` |\n"
+            "{CODE_MAP}| `log` | tempfile | |\n# Dependencies\ntempfile in prose\n| crate | job |\n|---|---|\n| bytestring, bytes | `buffers` |\n"
         );
         let found = messages(&members, &table);
         assert_eq!(found.len(), 2, "{found:?}");

@@ -1,7 +1,7 @@
 //! Checks the layering of modules within a crate. A module may import only from layers below its own, so no
 //! cycle can arise.
 //!
-//! The layers are listed in `ARCHITECTURE.md`, with one row for each source folder. A module consists of both
+//! The layers are listed in `docs/dev/layers.md`, with one row for each source folder. A module consists of both
 //! its file `x.rs` and its folder `x/`. No module may import from the folder's root, because the root depends
 //! on all of its modules. Tests are exempt, and so is a crate without a row.
 
@@ -32,11 +32,20 @@ struct Source<'a> {
 /// Checks every folder that has a row. `files` holds the path and contents of each `.rs` file in the
 /// workspace.
 pub fn check(architecture: &str, files: &[(String, String)], findings: &mut Vec<Finding>) {
-    for row in table(architecture, "### Layers") {
+    let rows = table(architecture, "# Module layers");
+    if rows.is_empty() {
+        findings.push(Finding::error(
+            architecture::LAYERS_FILE,
+            1,
+            RULE,
+            "expected a table under the heading \"Module layers\"",
+        ));
+    }
+    for row in rows {
         let folder = row.names(0).first().copied().unwrap_or_default();
         let Some((root, folder_path)) = split_at_src(folder) else {
             let message = "begin the row with a source folder, such as `crates/log/src`";
-            findings.push(Finding::error(architecture::FILE, row.line, RULE, message));
+            findings.push(Finding::error(architecture::LAYERS_FILE, row.line, RULE, message));
             continue;
         };
         let mut layer_of = BTreeMap::new();
@@ -45,7 +54,7 @@ pub fn check(architecture: &str, files: &[(String, String)], findings: &mut Vec<
                 if layer_of.insert(module, layer).is_some() {
                     let message =
                         format!("`{module}` of {folder} is listed twice: keep it in only one layer");
-                    findings.push(Finding::error(architecture::FILE, row.line, RULE, message));
+                    findings.push(Finding::error(architecture::LAYERS_FILE, row.line, RULE, message));
                 }
             }
         }
@@ -104,11 +113,11 @@ fn check_names(layers: &Layers<'_>, modules: &BTreeSet<&str>, findings: &mut Vec
     for module in modules.iter().filter(|module| !layers.layer_of.contains_key(*module)) {
         let message =
             format!("`{module}` of {folder} has no layer: list it above every module that it imports from");
-        findings.push(Finding::error(architecture::FILE, layers.line, RULE, message));
+        findings.push(Finding::error(architecture::LAYERS_FILE, layers.line, RULE, message));
     }
     for module in layers.layer_of.keys().filter(|module| !modules.contains(*module)) {
         let message = format!("{folder} has no module `{module}`: remove it from the row");
-        findings.push(Finding::error(architecture::FILE, layers.line, RULE, message));
+        findings.push(Finding::error(architecture::LAYERS_FILE, layers.line, RULE, message));
     }
 }
 
@@ -149,7 +158,7 @@ fn module_of(path: &str) -> Vec<String> {
 mod tests {
     use super::*;
 
-    const ROW: &str = "## Code map\n### Layers\n| in | from the top down |\n|---|---|\n";
+    const ROW: &str = "## Code map\n# Module layers\n| in | from the top down |\n|---|---|\n";
 
     fn findings_for(row: &str, files: &[(&str, &str)]) -> Vec<String> {
         let files: Vec<(String, String)> =
@@ -215,9 +224,9 @@ mod tests {
         let files = [("lib.rs", ""), ("a.rs", ""), ("b.rs", "")];
         let found = findings_for("| `crates/log/src` | `a` > `gone` > `a` |", &files);
         let expected = [
-            "ARCHITECTURE.md:5: `a` of crates/log/src is listed twice: keep it in only one layer",
-            "ARCHITECTURE.md:5: `b` of crates/log/src has no layer: list it above every module that it imports from",
-            "ARCHITECTURE.md:5: crates/log/src has no module `gone`: remove it from the row",
+            "docs/dev/layers.md:5: `a` of crates/log/src is listed twice: keep it in only one layer",
+            "docs/dev/layers.md:5: `b` of crates/log/src has no layer: list it above every module that it imports from",
+            "docs/dev/layers.md:5: crates/log/src has no module `gone`: remove it from the row",
         ];
         assert_eq!(found, expected);
     }

@@ -39,8 +39,7 @@ const IMPURE: &[(&str, &str)] = &[
 ];
 
 /// The path prefixes in which `unsafe` is allowed, because they make system calls.
-const UNSAFE_ALLOWED: &[&str] =
-    &["crates/cli/src/memory.rs", "crates/log/src/disk", "crates/host/src", "experiments/flush/src"];
+const UNSAFE_ALLOWED: &[&str] = &["crates/cli/src/memory.rs", "crates/log/src/disk", "crates/host/src"];
 
 /// File names that say nothing about the contents.
 const VAGUE_NAMES: &[&str] =

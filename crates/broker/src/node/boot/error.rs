@@ -48,7 +48,7 @@ pub enum StartError {
     )]
     DiskFull(MetadataError),
     /// The controller rejected this node's registration.
-    #[error("the controller rejected this node: {0:?}")]
+    #[error("the controller rejected this node with {}: {}", .0.code.name(), .0.message.as_deref().unwrap_or("no reason was given"))]
     RejectedByController(ApiError),
     /// No controller provided the information that the broker needs to join the cluster.
     #[error(

@@ -2,7 +2,7 @@
 //! partitions that are assigned to it. If the node is also a controller, it joins the quorum first.
 //!
 //! The broker serves once it is unfenced, which it requests when its listeners are open (see
-//! [`Membership`](crate::kraft::membership)). Startup waits for the controllers for up to
+//! [`Membership`](crate::broker::membership)). Startup waits for the controllers for up to
 //! `initial.broker.registration.timeout.ms`, and reports what it is waiting for.
 
 use std::collections::BTreeMap;
@@ -25,12 +25,12 @@ use super::progress::Progress;
 use super::registration::{feature_marker, registration};
 use super::serving::{BootedNode, initial_layers, open_partitions};
 use super::voting::start_controller;
+use crate::broker::membership::Membership;
 use crate::config::{BrokerConfig, ControllerQuorum};
 use crate::kraft::client::ControllerClient;
 use crate::kraft::error::ControllerCallError;
 use crate::kraft::follower::spawn_follower;
 use crate::kraft::member::{MemberHandle, observing};
-use crate::kraft::membership::Membership;
 use crate::kraft::observed::ObservedCluster;
 use crate::kraft::remote::RemoteController;
 use crate::peers::connection::with_timeout;

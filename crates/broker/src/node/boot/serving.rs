@@ -7,6 +7,7 @@ use klamm_cluster::config::ConfigLayers;
 use klamm_cluster::controller::BrokerIdentity;
 use klamm_cluster::image::{ConfigResource, MetadataImage};
 
+use crate::broker::membership::Membership;
 use crate::config::BrokerConfig;
 use crate::coordinator::{
     BrokerCoordinators, GroupCoordinators, InternalTopic, ShareCoordinators, TransactionCoordinators,
@@ -15,7 +16,6 @@ use crate::kraft::applier::{Applier, PublishedMetadata, dynamic_configs};
 use crate::kraft::client::ControllerClient;
 use crate::kraft::follower::FollowerHandle;
 use crate::kraft::member::MemberHandle;
-use crate::kraft::membership::Membership;
 use klamm_host::{Host, Pool};
 use klamm_storage::log_dirs::LogDirs;
 use klamm_storage::partition::registry::TopicIndex;

@@ -1,6 +1,6 @@
 //! The broker pages: brokers and their log directories, the controller quorum, and feature levels.
 
-use super::common::show_missing;
+use super::components::show_missing;
 use crate::page::model::{Block, Cell, Label, Page, Table, Tone, cells, labels};
 use crate::snapshot::rows::BrokerRow;
 use crate::snapshot::visibility::MissingData;

@@ -7,7 +7,7 @@ use klamm_client::admin::GroupDescription;
 use klamm_client::{Error, Offsets, TopicPartition};
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::common::{SortColumn, joined, show_missing};
+use super::components::{SortColumn, joined, show_missing};
 use crate::display::{pluralize, truncate};
 use crate::lag::history::{History, RESOLUTIONS};
 use crate::lag::pair::Status;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use klamm_client::{ConsumedRecord, Position, TopicPartition};
 use klamm_protocol::ordered::{CollectOrdered, TryCollectOrdered};
 
-use super::common::{Bounds, joined, show_missing};
+use super::components::{Bounds, joined, show_missing};
 use crate::display::{format_bytes, format_number, pluralize, truncate};
 use crate::page::form::Form;
 use crate::page::input;

@@ -6,7 +6,7 @@
 
 mod acls;
 mod brokers;
-mod common;
+mod components;
 mod configs;
 mod groups;
 mod messages;

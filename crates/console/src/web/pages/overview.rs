@@ -1,6 +1,6 @@
 //! The overview page. It shows whether data is at risk, then the unhealthy groups, then the busiest topics.
 
-use super::common::{show_missing, tone_of};
+use super::components::{show_missing, tone_of};
 use crate::display::pluralize;
 use crate::lag::pair::Status;
 use crate::page::model::{Cell, Page, Table, Tone, cells, labels};

@@ -9,7 +9,7 @@ use klamm_admin::offsets::{OffsetChange, ResetTarget, plan_reset};
 use klamm_client::{Offsets, Position};
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::common::{joined, previewed_offsets, require_all_succeeded};
+use super::components::{joined, previewed_offsets, require_all_succeeded};
 use super::groups;
 use crate::display::pluralize;
 use crate::page::form::Form;

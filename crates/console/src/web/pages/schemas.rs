@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use klamm_registry::{RegistryClient, topic_of};
 use serde_json::{Value, json};
 
-use super::common::joined;
+use super::components::joined;
 use crate::display::{pluralize, truncate};
 use crate::page::form::Form;
 use crate::page::input::ValidationError;

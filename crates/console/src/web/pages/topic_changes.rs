@@ -5,7 +5,7 @@ use klamm_client::{NewTopic, Position};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::common::{joined, previewed_offsets, require_all_succeeded, show_missing};
+use super::components::{joined, previewed_offsets, require_all_succeeded, show_missing};
 use crate::display::{pluralize, truncate};
 use crate::page::form::Form;
 use crate::page::input::ValidationError;

@@ -1,6 +1,6 @@
 //! The read-only topic pages: the list of topics and the details of one topic.
 
-use super::common::{SortColumn, joined, show_missing};
+use super::components::{SortColumn, joined, show_missing};
 use crate::display::{format_bytes, format_duration, pluralize};
 use crate::page::form::Form;
 use crate::page::model::{Cell, Page, cells, labels};

@@ -3,7 +3,7 @@
 use klamm_client::admin::{ScramChange, ScramMechanism};
 use klamm_protocol::ordered::singleton;
 
-use super::common::joined;
+use super::components::joined;
 use crate::display::pluralize;
 use crate::page::form::Form;
 use crate::page::input::ValidationError;
