@@ -86,8 +86,8 @@ impl SurvivingLog {
             &Snapshot { id, image: &image, last_written_at: now, quorum: &Quorum::dynamic(voter) },
             now,
         )?;
-        let form = QuorumStateFormat::Dynamic { voted_directory: DirectoryId::UNASSIGNED };
-        let state = QuorumState { leader: NodeId(-1), epoch, voted: NodeId(-1), format: form };
+        let format = QuorumStateFormat::Dynamic { voted_directory: DirectoryId::UNASSIGNED };
+        let state = QuorumState { leader: NodeId(-1), epoch, voted: NodeId(-1), format };
         write_file(disk, &dir.join(QUORUM_STATE), state.encode().as_bytes())?;
         history::write(disk, dir, history_id)
     }

@@ -178,7 +178,8 @@ impl<H: Host> RemoteController<H> {
     /// Waits until the quorum has a leader, and returns its address.
     async fn wait_for_leader(&self) -> Result<Address, ControllerCallError> {
         let mut observed = self.observed.clone();
-        // The channel keeps its last value after the metadata log has failed, so check that it is still open.
+        // The channel keeps its last value after the metadata log has failed. `has_changed` is called only
+        // because it fails once the channel is closed.
         observed.has_changed().map_err(|_| ControllerCallError::Stopped)?;
         let result = observed.wait_for(|observed| observed.leader_address.is_some()).await;
         result.ok().and_then(|observed| observed.leader_address.clone()).ok_or(ControllerCallError::Stopped)

@@ -224,7 +224,9 @@ impl MetadataReplica {
         while let Some(batch) = self.uncommitted.pop_front_if(|first| first.end_offset <= committed) {
             self.bytes_since_snapshot += batch.size_bytes as u64;
             if let BatchContent::Control(records) = &batch.content {
-                records.iter().for_each(|(_, record)| self.quorum.apply(record));
+                for (_, record) in records {
+                    self.quorum.apply(record);
+                }
             }
             taken.push(batch);
         }
@@ -353,10 +355,9 @@ impl MetadataReplica {
             // Data that is not a valid batch is an error, not the end of the log.
             let Some(last) = batches.last() else { return self.decode(&bytes).map(drop) };
             next = last.end_offset;
-            batches
-                .into_iter()
-                .filter(|batch| batch.end_offset > start)
-                .for_each(|batch| self.track_uncommitted(batch));
+            for batch in batches.into_iter().filter(|batch| batch.end_offset > start) {
+                self.track_uncommitted(batch);
+            }
         }
         Ok(())
     }

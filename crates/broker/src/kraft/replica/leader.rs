@@ -21,8 +21,8 @@ use super::MetadataReplica;
 /// The maximum size of the records or snapshot chunk in one response, regardless of the requested size.
 const RESPONSE_BYTES_MAX: i32 = 8 << 20;
 
-/// The marker file of a disk that has not joined its quorum yet. It lies next to the log, and Kafka ignores
-/// it.
+/// The name of the file that marks a disk as not having joined its quorum yet. The file is stored next to the
+/// log, and Kafka ignores it.
 const NOT_JOINED: &str = "not-joined";
 
 impl MetadataReplica {
@@ -45,7 +45,7 @@ impl MetadataReplica {
     /// Durably writes the election state.
     pub(crate) fn persist_election(&self, election: &ElectionState) -> Result<(), MetadataError> {
         let voters = self.voters.last();
-        let form = match voters.filter(|voters| !voters.is_dynamic) {
+        let format = match voters.filter(|voters| !voters.is_dynamic) {
             Some(voters) => QuorumStateFormat::Static {
                 cluster_id: String::new(),
                 applied_offset: 0,
@@ -59,7 +59,7 @@ impl MetadataReplica {
             leader: election.leader.unwrap_or(NodeId(-1)),
             epoch: election.epoch,
             voted: election.voted.map_or(NodeId(-1), |voted| voted.node),
-            format: form,
+            format,
         };
         let path = self.dir.join(QUORUM_STATE);
         Ok(self.reserve.with_space(LogError::is_full, || {
@@ -81,7 +81,8 @@ impl MetadataReplica {
         Ok(!exists)
     }
 
-    /// Records that this disk has caught up with everything that a lost predecessor may have stored.
+    /// Records that this disk has caught up with everything that the disk it replaces, if any, may have
+    /// stored.
     pub(crate) fn mark_joined(&self) -> Result<(), MetadataError> {
         let path = self.dir.join(NOT_JOINED);
         let removed = self.disk.remove_file(&path).and_then(|()| self.disk.sync_dir(&self.dir));
