@@ -112,7 +112,9 @@ impl QuotaAccount {
     pub(crate) fn timed<T>(&self, host: &impl Host, work: impl FnOnce() -> T) -> T {
         let began_us = self.bucket(Quota::Request).map(|_| host.mono_us());
         let result = work();
-        began_us.inspect(|began_us| self.charge_thread_time(host, *began_us));
+        if let Some(began_us) = began_us {
+            self.charge_thread_time(host, began_us);
+        }
         result
     }
 
@@ -202,7 +204,9 @@ impl Drop for QuotaAccount {
     fn drop(&mut self) {
         let prepaid_bytes = *self.prepaid_bytes.get_mut();
         let prepaid_at = MonoMs(*self.prepaid_at_ms.get_mut());
-        if let Some(bucket) = self.bucket(Quota::Fetch).filter(|_| prepaid_bytes > 0) {
+        if prepaid_bytes > 0
+            && let Some(bucket) = self.bucket(Quota::Fetch)
+        {
             bucket.spend(-(prepaid_bytes as f64), prepaid_at);
         }
     }
@@ -223,7 +227,10 @@ pub(crate) struct MutationCharges<'a> {
 impl MutationCharges<'_> {
     /// Returns true if a change to `count` partitions of a topic may proceed, and charges for it.
     pub(crate) fn admit(&mut self, count: u64) -> bool {
-        let Some(bucket) = self.account.bucket(Quota::Mutation).filter(|_| count > 0) else { return true };
+        if count == 0 {
+            return true;
+        }
+        let Some(bucket) = self.account.bucket(Quota::Mutation) else { return true };
         if self.may_be_rejected && bucket.spend(0.0, self.now) > 0 {
             self.has_rejected = true;
             return false;

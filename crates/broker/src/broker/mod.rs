@@ -78,6 +78,7 @@ pub struct Broker<H: Host> {
     pub(crate) read_buffers: Arc<ReadBuffers>,
     pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) response_memory: Arc<FairBudget>,
+    /// Limits how many expensive requests each owner may run at once.
     pub(crate) turns: OwnerPermits,
     pub(crate) connection_limits: Arc<ConnectionLimits>,
     pub(crate) unfinished_requests: Arc<UnfinishedRequests>,
@@ -238,7 +239,9 @@ impl<H: Host> Broker<H> {
     /// Waits until this broker's own metadata lists it as unfenced.
     pub(crate) async fn wait_until_listed(&self) {
         let node = self.config.node_id;
-        self.follower.wait_for(|| self.image.load().broker(node).is_some_and(|own| !own.is_fenced)).await;
+        self.follower
+            .wait_for(|| self.image.load().broker(node).is_some_and(|broker| !broker.is_fenced))
+            .await;
     }
 
     /// Returns true if this broker would learn immediately that `partition` has a new leader.

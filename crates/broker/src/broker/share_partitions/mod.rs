@@ -117,6 +117,8 @@ impl Drop for ShareSessionGuard {
     fn drop(&mut self) {
         let Some((manager, id)) = self.0.get() else { return };
         let closed = manager.sessions().close_connection(*id);
-        closed.iter().for_each(|member| manager.release_all(member));
+        for member in &closed {
+            manager.release_all(member);
+        }
     }
 }

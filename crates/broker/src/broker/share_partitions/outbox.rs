@@ -41,8 +41,8 @@ impl Outbox {
     /// Queues an operation. The first caller for a batch gets the semaphore for that node's connections, and
     /// must arrange for the batch to be taken once a connection is free.
     pub(crate) fn push(&self, batch_key: &BatchKey, operation: QueuedOperation) -> Option<Arc<Semaphore>> {
-        let Inner { batches: lanes, connections } = &mut *self.locked();
-        let waiting = lanes.entry(batch_key.clone()).or_default();
+        let Inner { batches, connections } = &mut *self.locked();
+        let waiting = batches.entry(batch_key.clone()).or_default();
         waiting.push(operation);
         let new_semaphore = || Arc::new(Semaphore::new(REQUESTS_PER_NODE_MAX));
         (waiting.len() == 1).then(|| connections.entry(batch_key.node).or_insert_with(new_semaphore).clone())
