@@ -220,7 +220,10 @@ impl AssignmentBuilder {
         let mut gained: BTreeMap<(usize, usize), Vec<usize>> = BTreeMap::new();
         for (topic_index, topic) in topics.iter().enumerate() {
             for (index, partition) in topic.partitions.iter().enumerate() {
-                let Some(owner) = partition.owner.filter(|_| partition.has_moved()) else { continue };
+                if !partition.has_moved() {
+                    continue;
+                }
+                let Some(owner) = partition.owner else { continue };
                 gained.entry((owner, topic_index)).or_default().push(index);
                 lost.extend(partition.previous_owner.map(|former| (former, topic_index, index)));
             }
