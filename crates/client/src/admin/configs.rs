@@ -63,12 +63,12 @@ impl ConfigResource {
     }
 
     fn route(&self) -> Route {
-        let id = self
-            .name
-            .parse()
-            .ok()
-            .filter(|_| matches!(self.kind, ConfigKind::Broker | ConfigKind::BrokerLogger));
-        id.map_or(Route::Any, Route::Broker)
+        match self.kind {
+            ConfigKind::Broker | ConfigKind::BrokerLogger => {
+                self.name.parse().map_or(Route::Any, Route::Broker)
+            }
+            _ => Route::Any,
+        }
     }
 }
 

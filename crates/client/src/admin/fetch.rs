@@ -171,7 +171,8 @@ impl Iterator for Fetched {
                 &self.settings,
                 &mut Scratch::new(),
             ) {
-                Ok(run) => run.into_iter().for_each(|run| records.push(run)),
+                Ok(Some(run)) => records.push(run),
+                Ok(None) => {}
                 Err(error) => {
                     if let Error::Corrupt { next_offset, .. } = error {
                         self.next.offset = next_offset.min(self.wanted.end);
