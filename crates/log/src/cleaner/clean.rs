@@ -176,9 +176,9 @@ impl Cleaning {
         match &self.phase {
             Phase::Begin | Phase::Map { .. } => self.segments.iter().any(is_removed),
             Phase::Groups(groups) => {
-                let Groups { remaining: left, rewrite, .. } = &**groups;
+                let Groups { remaining, rewrite, .. } = &**groups;
                 let in_progress = rewrite.iter().flat_map(Rewrite::sources);
-                left.iter().flatten().chain(in_progress).any(is_removed)
+                remaining.iter().flatten().chain(in_progress).any(is_removed)
             }
         }
     }
@@ -330,9 +330,9 @@ impl Cleaning {
     fn rewrite(&mut self) -> Result<Step, LogError> {
         let end = self.end();
         let Phase::Groups(groups) = &mut self.phase else { unreachable!("only called in the groups phase") };
-        let Groups { remaining: left, rewrite, transactions, last_offsets } = &mut **groups;
+        let Groups { remaining, rewrite, transactions, last_offsets } = &mut **groups;
         let Some(current) = rewrite else {
-            let Some(sources) = left.pop_front() else { return Ok(Step::Done(end)) };
+            let Some(sources) = remaining.pop_front() else { return Ok(Step::Done(end)) };
             *rewrite = Some(Rewrite::begin(self.context.clone(), sources)?);
             return Ok(Step::Working { io_bytes: 0 });
         };

@@ -41,7 +41,9 @@ pub(super) fn group(
             groups.last_mut().expect("`fits` implies that there is a group").end = at + 1;
         } else {
             groups.push(at..at + 1);
-            (log, index, times) = (0, 0, 0);
+            log = 0;
+            index = 0;
+            times = 0;
         }
         log += size.log_bytes;
         index += size.index_bytes;

@@ -75,29 +75,29 @@ mod tests {
     use std::collections::BTreeSet;
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(60))]
-        #[test]
-        fn behaves_like_a_bounded_set(
-            inserted in proptest::collection::btree_set(0i64..300, 0..20),
-            end in 100i64..400,
-            offsets_max in 0usize..400,
-            ranges in proptest::collection::vec((90i64..410, 0i64..150), 1..20),
-        ) {
-            let mut last = LastOffsets::new(Offset(100), Offset(end), offsets_max);
-            let covered_end = end.min(100 + offsets_max as i64);
-            inserted.iter().for_each(|relative| last.insert(*relative as u64));
-            let model: BTreeSet<i64> = inserted.iter().map(|relative| 100 + relative).collect();
-            for offset in 90..410 {
-                let expected = (100..covered_end).contains(&offset).then(|| model.contains(&offset));
-                prop_assert_eq!(last.is_last(Offset(offset)), expected, "{}", offset);
-            }
-            for (first, count) in ranges {
-                let offsets = Offset(first)..=Offset(first + count);
-                let has_all = first >= 100 && first + count < covered_end;
-                prop_assert_eq!(last.covers(&offsets), has_all);
-                let expected = has_all && model.range(first..=first + count).next().is_none();
-                prop_assert_eq!(last.are_all_superseded(&offsets), expected);
+            #![proptest_config(ProptestConfig::with_cases(60))]
+            #[test]
+            fn behaves_like_a_bounded_set(
+                inserted in proptest::collection::btree_set(0i64..300, 0..20),
+                end in 100i64..400,
+                offsets_max in 0usize..400,
+                ranges in proptest::collection::vec((90i64..410, 0i64..150), 1..20),
+            ) {
+                let mut last = LastOffsets::new(Offset(100), Offset(end), offsets_max);
+                let covered_end = end.min(100 + offsets_max as i64);
+    for relative in &inserted { last.insert(*relative as u64); }
+                let model: BTreeSet<i64> = inserted.iter().map(|relative| 100 + relative).collect();
+                for offset in 90..410 {
+                    let expected = (100..covered_end).contains(&offset).then(|| model.contains(&offset));
+                    prop_assert_eq!(last.is_last(Offset(offset)), expected, "{}", offset);
+                }
+                for (first, count) in ranges {
+                    let offsets = Offset(first)..=Offset(first + count);
+                    let has_all = first >= 100 && first + count < covered_end;
+                    prop_assert_eq!(last.covers(&offsets), has_all);
+                    let expected = has_all && model.range(first..=first + count).next().is_none();
+                    prop_assert_eq!(last.are_all_superseded(&offsets), expected);
+                }
             }
         }
-    }
 }
