@@ -75,17 +75,17 @@ impl<'a> Comparison<'a, Avro> {
         closest_branch.map_or(Ok(()), |branch| self.compare_types(branch, writer_index))
     }
 
-    fn compare_field(&mut self, compare_field: &'a Field, writer: &'a Record) -> WalkResult {
-        self.spend(compare_field.aliases.len())?;
-        let aliases = compare_field.aliases.iter().filter(|alias| **alias != compare_field.name);
-        let mut written = aliases.chain([&compare_field.name]).filter_map(|name| writer.indexes.get(name));
+    fn compare_field(&mut self, field: &'a Field, writer: &'a Record) -> WalkResult {
+        self.spend(field.aliases.len())?;
+        let aliases = field.aliases.iter().filter(|alias| **alias != field.name);
+        let mut written = aliases.chain([&field.name]).filter_map(|name| writer.indexes.get(name));
         match (written.next(), written.next()) {
             (Some(index), None) => {
-                return self.compare_types(compare_field.type_index, writer.fields[*index].type_index);
+                return self.compare_types(field.type_index, writer.fields[*index].type_index);
             }
             (Some(_), Some(_)) => self
                 .report("AMBIGUOUS_ALIAS", "the field's name and aliases match more than one writer field"),
-            (None, _) if compare_field.default.is_some() => {}
+            (None, _) if field.default.is_some() => {}
             (None, _) => self.report(
                 "READER_FIELD_MISSING_DEFAULT_VALUE",
                 "the writer has no such field, and the reader has no default for it",

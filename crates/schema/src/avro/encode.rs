@@ -284,8 +284,8 @@ impl Encoder<'_> {
         Some((by_full_name.or_else(by_short_name).or_else(ignoring_case)?, inner))
     }
 
-    fn put_count(&mut self, put_count: usize) {
-        put_zigzag(&mut self.out, put_count as i64);
+    fn put_count(&mut self, count: usize) {
+        put_zigzag(&mut self.out, count as i64);
     }
 
     /// Writes the terminating block. For an empty collection, the count of zero is already the terminator.

@@ -32,15 +32,15 @@ pub(super) enum LogicalType {
 impl Type {
     pub(super) fn logical_type(&self) -> Option<LogicalType> {
         let attribute =
-            |wanted: &str| self.attributes.iter().find(|(name, _)| name == wanted).map(|it| &it.1);
+            |key: &str| self.attributes.iter().find(|(name, _)| name == key).map(|(_, value)| value);
         let timestamp = |unit, is_local| LogicalType::Timestamp { unit, is_local };
         Some(match (attribute("logicalType")?.as_str()?, &self.kind) {
             ("decimal", Kind::Bytes | Kind::Fixed(_)) => {
                 let number = |value: &Json| value.as_number::<i32>().or_else(|| value.as_str()?.parse().ok());
-                let precision = attribute("precision").and_then(number).map_or(PRECISION_MAX, |it| {
-                    u32::try_from(it)
+                let precision = attribute("precision").and_then(number).map_or(PRECISION_MAX, |declared| {
+                    u32::try_from(declared)
                         .ok()
-                        .filter(|it| (1..PRECISION_MAX).contains(it))
+                        .filter(|precision| (1..PRECISION_MAX).contains(precision))
                         .unwrap_or(PRECISION_MAX)
                 });
                 let scale = attribute("scale")

@@ -142,7 +142,7 @@ impl Parser {
             }
             "fixed" => match required_member(object, "size")?.as_number::<i32>().map(u32::try_from) {
                 Some(Ok(size)) => Kind::Fixed(size),
-                _ => return fail!("expected a number of bytes").within("size"),
+                _ => return fail!("expected a non-negative integer").within("size"),
             },
             _ => Kind::Record(self.record(index, object, split_name(&naming.full_name).0)?),
         };

@@ -167,9 +167,13 @@ impl<'a> Printer<'a> {
         if self.is_sorted() {
             let mut sorted = attributes.clone();
             sorted.sort_by(|left, right| left.0.cmp(&right.0));
-            sorted.into_iter().for_each(|(name, value)| self.member(&name, value.sorted()));
+            for (name, value) in sorted {
+                self.member(&name, value.sorted());
+            }
         } else {
-            attributes.iter().for_each(|(name, value)| self.member(name, value));
+            for (name, value) in attributes {
+                self.member(name, value);
+            }
         }
     }
 
