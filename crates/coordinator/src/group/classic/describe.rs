@@ -36,7 +36,7 @@ impl GroupCoordinator {
 
 impl ClassicGroup {
     fn describe(&self, id: &str) -> DescribedGroup {
-        let protocol = self.protocol.as_deref().filter(|_| self.state == State::Stable);
+        let protocol = if self.state == State::Stable { self.protocol.as_deref() } else { None };
         let member = |(id, member): (&std::sync::Arc<str>, &Member)| {
             let (client_id, client_host) = member.client();
             let metadata = protocol.and_then(|protocol| member.metadata(protocol)).unwrap_or_default();

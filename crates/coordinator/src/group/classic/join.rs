@@ -233,13 +233,15 @@ impl ClassicGroup {
         if self.state != State::Stable {
             // An assignment that the leader is computing uses the old member id, so all members must rejoin.
             self.update(call, new_id, protocols, timeouts_ms, Some(join.key));
-            return self.rebalance_or_complete(call);
+            self.rebalance_or_complete(call);
+            return;
         }
         self.update(call, new_id, protocols, timeouts_ms, None);
         if self.select_protocol() != self.protocol {
             let protocols = protocols_of(&join.request.protocols);
             self.update(call, new_id, protocols, timeouts_ms, Some(join.key));
-            return self.rebalance_or_complete(call);
+            self.rebalance_or_complete(call);
+            return;
         }
         let assignments =
             self.members.iter().map(|(id, member)| (&**id, &*member.assignment)).collect_ordered();
@@ -250,7 +252,8 @@ impl ClassicGroup {
             if let Some((protocols, timeouts_ms)) = old {
                 self.update(call, old_id, protocols, timeouts_ms, None);
             }
-            return call.reject_join(join.key, "", ErrorCode::UnknownServerError);
+            call.reject_join(join.key, "", ErrorCode::UnknownServerError);
+            return;
         }
         self.write(call, record);
         let mut response = self.join_response(new_id);
