@@ -61,7 +61,9 @@ impl Banner<'_> {
             Some(url) => line("http", &format!("{url}/metrics, /livez, /readyz, /syncedz")),
             None => line("http", "off"),
         }
-        self.console.iter().for_each(|(name, text)| line(name, text));
+        for (name, text) in &self.console {
+            line(name, text);
+        }
         line("registry", self.registry);
         line("data", &self.log_dirs.join(", "));
         line(
@@ -78,7 +80,9 @@ impl Banner<'_> {
             line("build", "unoptimised: build with --release before measuring performance");
         }
         if let Some(hints) = &self.hints {
-            hints.iter().for_each(|(name, text)| line(name, text));
+            for (name, text) in hints {
+                line(name, text);
+            }
         } else if let Some((_, address)) = self.listeners.first() {
             let address = match address.ip().is_unspecified() {
                 true => format!("localhost:{}", address.port()),
@@ -86,7 +90,9 @@ impl Banner<'_> {
             };
             let connect_options =
                 if address == "127.0.0.1:9092" { String::new() } else { format!(" -b {}", quoted(&address)) };
-            example_commands(&connect_options).iter().for_each(|(name, text)| line(name, text));
+            for (name, text) in example_commands(&connect_options) {
+                line(name, &text);
+            }
         }
         format!(
             "klamm {} serves cluster {} as node {}, started in {} ms\n{text}",

@@ -111,12 +111,13 @@ impl ConsoleArgs {
             .and_then(|()| Settings::from_properties(&properties_by_key))
             .map_err(|reason| anyhow!(reason))?;
         if self.bootstrap_server.is_some() || self.command_config.is_some() {
-            let properties = self
-                .bootstrap_server
-                .iter()
-                .fold(file(&self.command_config)?, |all, address| all.set("bootstrap.servers", address));
-            let properties =
-                self.schema_registry.iter().fold(properties, |all, url| all.set("schema.registry.url", url));
+            let mut properties = file(&self.command_config)?;
+            if let Some(address) = &self.bootstrap_server {
+                properties = properties.set("bootstrap.servers", address);
+            }
+            if let Some(url) = &self.schema_registry {
+                properties = properties.set("schema.registry.url", url);
+            }
             settings.add_cluster(None, properties).map_err(|reason| anyhow!(reason))?;
         }
         for name in &self.contexts {
@@ -165,16 +166,16 @@ impl PreparedConsole {
             in_process_bootstrap(broker_runtime, move |name, port| monitor_connector.clone().open(name, port))
         });
         let status = server.status();
-        let facts = Box::new(move || status.status_fields());
-        let local_broker = LocalCluster {
+        let node_info = Box::new(move || status.status_fields());
+        let local_cluster = LocalCluster {
             bootstrap,
             node_id: server.node_id().0,
             authenticator,
             has_authorizer: self.has_authorizer,
             registry,
-            node_info: facts,
+            node_info,
         };
-        Console::start(self.settings, Some(local_broker), port, self.state_file)
+        Console::start(self.settings, Some(local_cluster), port, self.state_file)
             .context("cannot start the console")
     }
 }

@@ -39,7 +39,7 @@ enum Command {
     Serve(serve::ServeArgs),
     #[command(flatten)]
     Client(Box<klamm_commands::Command>),
-    /// Read and change the configuration of topics, brokers and groups, or validate a server.properties file.
+    /// Manage the configuration of topics, brokers and groups, or validate a server.properties file.
     #[command(subcommand)]
     Config(configuration::ConfigCommand),
     /// Run the web console and the lag monitor for any Kafka cluster, without starting a broker.
@@ -52,7 +52,7 @@ enum Command {
     /// Collect diagnostics for a support request.
     #[command(subcommand)]
     Debug(debug::DebugCommand),
-    /// Create symlinks in a directory that run this binary as kafka-topics.sh and Kafka's other tools.
+    /// Install kafka-topics.sh and Kafka's other tools in a directory, as symlinks to this binary.
     Links { directory: PathBuf },
     /// Print a shell completion script, for example: source <(klamm completion bash)
     Completion { shell: clap_complete::Shell },
@@ -69,18 +69,19 @@ Then, in another terminal:
   klamm group list                             show consumer groups and their lag
 
 The client commands work with any Kafka cluster: pass -b HOST:PORT or --command-config client.properties.
-Exit codes: 0 success, 1 rejected or failed, 2 usage error, 3 cannot connect or authenticate, 4 partial success.";
+Exit codes: 0 success, 1 rejected or failed, 2 usage or configuration error, 3 cannot connect or authenticate,
+4 partial success, 130 interrupted.";
 
 /// Supports options before the subcommand, as in `klamm -v -b HOST topic list`. These options belong to the
 /// subcommands, so they are moved after the first subcommand name.
 fn with_leading_options_moved(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let mut end = 1;
     loop {
-        end += match arguments.get(end).and_then(|it| it.to_str()) {
-            Some("-v" | "-vv" | "--verbose" | "-q" | "--quiet") => 1,
-            Some("-b" | "--bootstrap-server" | "--context" | "--command-config") => 2,
+        match arguments.get(end).and_then(|argument| argument.to_str()) {
+            Some("-v" | "-vv" | "--verbose" | "-q" | "--quiet") => end += 1,
+            Some("-b" | "--bootstrap-server" | "--context" | "--command-config") => end += 2,
             _ => break,
-        };
+        }
     }
     if let Some(leading) = arguments.get_mut(1..=end) {
         leading.rotate_right(1);
@@ -93,7 +94,8 @@ fn main() -> ExitCode {
     if let Some(code) = klamm_commands::kafka::run(std::env::args_os().collect()) {
         return code;
     }
-    let outcome = match Cli::parse_from(with_leading_options_moved(std::env::args_os().collect())).command {
+    let cli = Cli::parse_from(with_leading_options_moved(std::env::args_os().collect()));
+    let outcome = match cli.command {
         Command::Serve(args) => serve::run(args),
         Command::Config(command) => configuration::run(command),
         Command::Console(args) => console::run(args),

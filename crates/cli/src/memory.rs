@@ -10,7 +10,7 @@
 /// Limits the number of malloc arenas. Must be called before the first thread is spawned.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub(crate) fn limit_arenas() {
-    /// `M_ARENA_MAX` from `malloc.h`.
+    /// The `mallopt` parameter that limits the number of arenas, from `malloc.h`.
     const ARENA_MAX: i32 = -8;
     /// With only two arenas, the same load used about 10% more CPU.
     const ARENAS_MIN: i32 = 4;

@@ -110,8 +110,11 @@ impl RegistryArgs {
     fn client_properties(&self) -> Result<Properties> {
         let context = self.context.as_deref().map(klamm_commands::context_properties).transpose()?;
         let file = self.command_config.as_ref().map(Properties::from_file).transpose()?;
-        let all = context.unwrap_or_default().and(&file.unwrap_or_default());
-        Ok(self.bootstrap_server.iter().fold(all, |all, address| all.set("bootstrap.servers", address)))
+        let mut properties = context.unwrap_or_default().and(&file.unwrap_or_default());
+        if let Some(address) = &self.bootstrap_server {
+            properties = properties.set("bootstrap.servers", address);
+        }
+        Ok(properties)
     }
 }
 
