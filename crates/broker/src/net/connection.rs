@@ -197,7 +197,7 @@ struct Connection<H: Host> {
     out: OutQueue,
     slots: Slots<ParkedProduce, Response>,
     group: ProduceGroup,
-    /// The log directories that must commit this turn's appends.
+    /// The log directories that must flush this turn's appends.
     uncommitted: Vec<Arc<DirState>>,
     /// A barrier request that waits until all earlier requests have completed.
     waiting_barrier: Option<BarrierRequest>,
@@ -223,11 +223,11 @@ struct Connection<H: Host> {
     starved_since: Option<MonoMs>,
     /// Tracks the first buffered request while it is large and only partly received.
     unfinished: Option<UnfinishedRequest>,
-    /// Notified when that request must give up its memory.
+    /// Notified when the `unfinished` request must give up its memory.
     dismissal: Arc<RequestEviction>,
     /// This connection's share of the response memory budget.
     response_reservation: Holding,
-    /// The part of that share that in-flight requests have reserved.
+    /// The part of `response_reservation` that in-flight requests have reserved.
     reserved_bytes: usize,
     deferred: Option<Box<DeferredRequest>>,
     /// If set, the connection completes its in-flight requests and then closes for this reason.
@@ -654,15 +654,17 @@ impl<H: Host> Connection<H> {
             None => Poll::Pending,
         });
         tokio::select! { biased;
-        handled = barrier_done => Ok(Event::BarrierCompleted(handled)),
-                    result = await_if_some(&mut self.offloaded_produce) => Ok(Event::OffloadCompleted(Box::new(result))),
-                    () = self.waker.woken() => Ok(Event::Woken),
-                    ready = self.transport.ready(interest) => match ready {
-                        Ok(()) => Ok(Event::Socket),
-                        Err(error) => Err(CloseReason::Io(error.to_string())),
-                    },
-                    () = retry, if is_starved || self.deferred.is_some() => Ok(Event::MemoryRetry),
-                }
+            outcome = barrier_done => Ok(Event::BarrierCompleted(outcome)),
+            result = await_if_some(&mut self.offloaded_produce) => {
+                Ok(Event::OffloadCompleted(Box::new(result)))
+            }
+            () = self.waker.woken() => Ok(Event::Woken),
+            ready = self.transport.ready(interest) => match ready {
+                Ok(()) => Ok(Event::Socket),
+                Err(error) => Err(CloseReason::Io(error.to_string())),
+            },
+            () = retry, if is_starved || self.deferred.is_some() => Ok(Event::MemoryRetry),
+        }
     }
 }
 

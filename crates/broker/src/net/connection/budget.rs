@@ -30,7 +30,7 @@ impl<H: Host> Connection<H> {
             Ok(Some(frame)) if frame.cost_bytes > 0 || self.response_reservation.is_budget_overdrawn() => {
                 Ok(self.reserve_or_defer(frame, self.now()))
             }
-            ordinary => ordinary,
+            other => other,
         }
     }
 

@@ -20,7 +20,9 @@ impl<H: Host> Connection<H> {
         if ms == 0 || self.throttled_until >= Some(until) {
             return;
         }
-        self.lease.iter_mut().for_each(|lease| lease.record_throttle(ms));
+        if let Some(sasl_session) = &mut self.lease {
+            sasl_session.record_throttle(ms);
+        }
         if self.throttled_until.replace(until).is_none() {
             self.set_throttle_timer(until);
             // This turn has already polled the rare events, so schedule another one to poll the new timer.
@@ -52,7 +54,7 @@ impl<H: Host> Connection<H> {
         });
     }
 
-    /// Registers a large unfinished request, so that it can be dismissed when memory is short. Otherwise a
+    /// Registers a large unfinished request, so that it can be evicted when memory is short. Otherwise a
     /// peer that starts large requests and stops sending, or that is far over its quota, would keep the
     /// memory from all other connections.
     pub(super) fn track_unfinished_request(&mut self) {
@@ -87,7 +89,7 @@ impl<H: Host> Connection<H> {
         if self.unfinished.as_ref().is_some_and(UnfinishedRequest::is_evicted) {
             return Err(CloseReason::Slowest);
         }
-        // The request completed just as it was dismissed.
+        // The request completed just as it was evicted.
         self.watch_dismissal();
         Ok(())
     }

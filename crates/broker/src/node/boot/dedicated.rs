@@ -53,7 +53,9 @@ impl<H: Host> RunningController<H> {
             let config = config.clone();
             let observed = observed.clone();
             let layers = move || {
-                observed.has_changed().ok().map(|_| initial_layers(&config, &observed.borrow().image))
+                // `has_changed` fails once the quorum member has stopped.
+                let is_running = observed.has_changed().is_ok();
+                is_running.then(|| initial_layers(&config, &observed.borrow().image))
             };
             host.spawn("stores", security.reload_loop(host.clone(), layers));
         }
@@ -84,7 +86,7 @@ impl<H: Host> RunningController<H> {
         &self.address
     }
 
-    /// Returns a receiver of this controller's view of the cluster.
+    /// Subscribes to this controller's view of the cluster.
     #[must_use]
     pub fn observed(&self) -> watch::Receiver<ObservedCluster> {
         self.observed.clone()
