@@ -35,7 +35,8 @@ pub struct BrokerConfig {
     pub is_broker: bool,
     /// The controller quorum of a multi-node cluster, or `None` if this node is its own controller.
     pub controller_quorum: Option<ControllerQuorum>,
-    /// The only entry of `controller.quorum.bootstrap.servers` on a node that is its own controller. It must be this node.
+    /// The only entry of `controller.quorum.bootstrap.servers` on a node that is its own controller. It must
+    /// be this node.
     pub sole_controller: Option<HostPort>,
     /// The `CLUSTER_ID` environment variable. It is used for a directory that does not belong to a cluster
     /// yet.
@@ -177,7 +178,7 @@ impl BrokerConfig {
         host_name: Option<&str>,
     ) -> Result<(Self, Vec<String>), Problem> {
         let mut values: BTreeMap<String, String> =
-            given.iter().map(|(key, given)| (key.clone(), given.value.clone())).collect_ordered();
+            given.iter().map(|(key, setting)| (key.clone(), setting.value.clone())).collect_ordered();
         let mut warnings = Vec::new();
         let node_id = node_id(&mut values)?;
         let mut layers = ConfigLayers::new(values);
@@ -194,14 +195,17 @@ impl BrokerConfig {
                  other nodes use to reach this one";
             return Err(("controller.listener.names", problem.to_owned()));
         }
-        let controller_quorum = match is_multi_node {
-            true => Some(ControllerQuorum::parse(&reader, node_id, role)?),
-            false => check_quorum(&reader, node_id).map(|()| None)?,
+        let controller_quorum = if is_multi_node {
+            Some(ControllerQuorum::parse(&reader, node_id, role)?)
+        } else {
+            check_quorum(&reader, node_id)?;
+            None
         };
         warnings.extend(controller_quorum.as_ref().and_then(|quorum| replication_warning(&reader, quorum)));
         // `controller.quorum.voters` identifies the node by its id, and takes precedence.
         let has_voters = !reader.list("controller.quorum.voters").unwrap_or_default().is_empty();
-        let sole_controller = bootstrap_servers(&reader).pop().filter(|_| !is_multi_node && !has_voters);
+        let sole_controller =
+            if is_multi_node || has_voters { None } else { bootstrap_servers(&reader).pop() };
         validate_log_times(&layers).map_err(log_time_problem)?;
         check_groups(&reader)?;
         let log_dirs = log_dirs(&reader)?;

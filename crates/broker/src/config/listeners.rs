@@ -144,7 +144,9 @@ pub(super) fn resolve_listeners(
     };
     for (name, address) in &mut advertised {
         let key = "advertised.listeners";
-        if let Some(host) = keys.host_name.filter(|_| address.host.is_empty()) {
+        if address.host.is_empty()
+            && let Some(host) = keys.host_name
+        {
             host.clone_into(&mut address.host);
         }
         if !bound.iter().any(|(bound, _)| bound == name) {
@@ -286,7 +288,7 @@ pub(super) fn protocols(keys: &ListenerSettings<'_>) -> Result<BTreeMap<String, 
     }
     let controller_names: Vec<String> =
         keys.controller_names.iter().map(|name| name.to_uppercase()).collect();
-    let outbound = controller_names.first().filter(|_| keys.is_broker_only).cloned();
+    let outbound = if keys.is_broker_only { controller_names.first().cloned() } else { None };
     let names =
         parse_endpoints("listeners", &keys.listeners)?.into_iter().map(|(name, _)| name).chain(outbound);
     let mapped = names.map(|name| match protocols.get(&name) {

@@ -248,11 +248,17 @@ impl LiveSharePartition {
             (&self.timer_due, deadline.is_some() && deadline < inner.timer_at),
         ];
         let should_wake = self.readable(&inner, 1).is_some() || !self.is_current();
-        let first = inner.fetch_queue.front().filter(|_| should_wake).cloned();
+        let first = if should_wake { inner.fetch_queue.front().cloned() } else { None };
         drop(inner);
-        due.iter().filter(|(_, is_due)| *is_due).for_each(|(task, _)| task.notify_one());
+        for (task, is_due) in due {
+            if is_due {
+                task.notify_one();
+            }
+        }
         if should_wake {
-            first.inspect(|first| first.wake());
+            if let Some(first) = first {
+                first.wake();
+            }
             self.min_bytes_waiters.changed();
         }
         result
@@ -264,7 +270,9 @@ impl LiveSharePartition {
         }
         let previous = std::mem::replace(&mut *inner, Inner { failure, ..Inner::default() });
         drop(inner);
-        previous.fetch_queue.iter().for_each(|wait| wait.wake());
+        for wait in &previous.fetch_queue {
+            wait.wake();
+        }
         self.min_bytes_waiters.changed();
         self.closed.notify_one();
     }
@@ -282,10 +290,14 @@ pub(crate) struct FetchQueueGuard {
 
 impl Drop for FetchQueueGuard {
     fn drop(&mut self) {
-        self.partition.update(|Inner { fetch_queue: line, .. }| {
-            let Some(index) = line.iter().position(|wait| Arc::ptr_eq(wait, &self.wait)) else { return };
-            line.remove(index);
-            if let Some(next) = line.front().filter(|_| index == 0) {
+        self.partition.update(|Inner { fetch_queue, .. }| {
+            let Some(index) = fetch_queue.iter().position(|wait| Arc::ptr_eq(wait, &self.wait)) else {
+                return;
+            };
+            fetch_queue.remove(index);
+            if index == 0
+                && let Some(next) = fetch_queue.front()
+            {
                 self.partition.log.waiters.register(next);
             }
         });

@@ -91,15 +91,17 @@ impl ShareSessions {
         member: &ShareMember,
         request: ShareSessionRequest,
     ) -> Result<ResolvedSession, ErrorCode> {
-        let ShareSessionRequest { epoch, connection, requested: named, forgotten, .. } = request;
+        let ShareSessionRequest { epoch, connection, requested, forgotten, .. } = request;
         if epoch == FINAL_EPOCH {
             return self.advance(member, epoch).map(|()| ResolvedSession::default());
         }
         let empty = BTreeSet::new();
-        let existing =
-            self.by_member.get(member).filter(|_| epoch != INITIAL_EPOCH).map_or(&empty, |it| &it.partitions);
+        let existing = match self.by_member.get(member) {
+            Some(session) if epoch != INITIAL_EPOCH => &session.partitions,
+            _ => &empty,
+        };
         let added: Vec<_> =
-            named.difference(existing).filter(|it| !forgotten.contains(it)).copied().collect();
+            requested.difference(existing).filter(|it| !forgotten.contains(it)).copied().collect();
         if !added.is_empty()
             && existing.difference(&forgotten).count() + added.len() > request.partition_count_max
         {
