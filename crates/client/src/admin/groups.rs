@@ -388,22 +388,25 @@ impl Admin {
                     .iter()
                     .map(|(position, from)| (position.0.clone(), (position.1, *from)))
                     .collect_ordered();
-                let wanted = round
+                let ranges = round
                     .iter()
-                    .map(|(topic_partition, it)| {
-                        (topic_partition.clone(), (it.1..i64::MAX, TYPICAL_BATCH_BYTES))
+                    .map(|(topic_partition, (_, from))| {
+                        (topic_partition.clone(), (*from..i64::MAX, TYPICAL_BATCH_BYTES))
                     })
                     .collect_ordered();
-                for (topic_partition, fetched) in self.fetch(wanted, self.reads_committed()).await? {
+                for (topic_partition, fetched) in self.fetch(ranges, self.reads_committed()).await? {
                     let position = (topic_partition.clone(), round[&topic_partition].0);
                     pending.remove(&position);
-                    match fetched.and_then(|mut it| Ok((it.next().transpose()?, it.next_offset()))) {
-                        Ok((None, next)) if next < i64::MAX => _ = pending.insert(position, next),
-                        found => {
-                            _ = times.insert(
-                                position,
-                                found.map(|(records, _)| Some(records?.iter().next()?.timestamp())),
-                            )
+                    match fetched
+                        .and_then(|mut fetched| Ok((fetched.next().transpose()?, fetched.next_offset())))
+                    {
+                        Ok((None, next)) if next < i64::MAX => {
+                            pending.insert(position, next);
+                        }
+                        result => {
+                            let timestamp =
+                                result.map(|(records, _)| Some(records?.iter().next()?.timestamp()));
+                            times.insert(position, timestamp);
                         }
                     }
                 }

@@ -89,9 +89,15 @@ impl Admin {
             let response = self.cluster.send(target, ConnectionKind::Other, request.clone());
             let value = &value;
             let read = &read;
-            Box::pin(
-                async move { vec![response.await.and_then(read).map(|it| *lock(value) = Some(it)).err()] },
-            )
+            Box::pin(async move {
+                match response.await.and_then(read) {
+                    Ok(decoded) => {
+                        *lock(value) = Some(decoded);
+                        vec![None]
+                    }
+                    Err(error) => vec![Some(error)],
+                }
+            })
         };
         if let Some(error) = self.scatter(&[route], &attempt).await?.remove(&0) {
             return Err(error);
@@ -145,7 +151,10 @@ impl Admin {
                 .collect_ordered();
             let call_failed =
                 failures.len() == routes.len() && failures.values().all(|error| error.code().is_none());
-            failures.values().next().filter(|_| call_failed).cloned().map_or(Ok(failures), Err)
+            match failures.values().next() {
+                Some(error) if call_failed => Err(error.clone()),
+                _ => Ok(failures),
+            }
         })
     }
 
@@ -160,7 +169,11 @@ impl Admin {
     ) {
         let mut backoff = self.cluster.backoff("retry.backoff");
         let record_outcome = |index, error: Option<Error>| {
-            if error.is_some() { lock(pending).insert(index, error) } else { lock(pending).remove(&index) }
+            if error.is_some() {
+                lock(pending).insert(index, error);
+            } else {
+                lock(pending).remove(&index);
+            }
         };
         loop {
             let should_attempt = |(index, last): (&usize, &Option<Error>)| {
@@ -172,8 +185,9 @@ impl Admin {
                 Some((_, None)) => {}
                 Some(_) => self.cluster.runtime.sleep_until(backoff.fail(self.cluster.runtime.mono())).await,
             }
-            let addresses =
-                self.resolve_routes(items.iter().map(|item| routes[item.0].clone()).collect_ordered()).await;
+            let addresses = self
+                .resolve_routes(items.iter().map(|(index, _)| routes[*index].clone()).collect_ordered())
+                .await;
             let mut batches = BTreeMap::<_, Vec<_>>::new();
             for (index, last) in items {
                 let target = match &routes[index] {
@@ -188,7 +202,7 @@ impl Admin {
                 };
                 match target {
                     Ok(target) => batches.entry(target).or_default().push(index),
-                    Err(error) => _ = record_outcome(index, Some(error)),
+                    Err(error) => record_outcome(index, Some(error)),
                 }
             }
             let send_batch = |(target, indexes): (Target, Vec<usize>)| async move {
@@ -201,7 +215,9 @@ impl Admin {
                     .await
                     .concat();
                 }
-                indexes.into_iter().zip(errors).for_each(|(index, error)| _ = record_outcome(index, error));
+                for (index, error) in indexes.into_iter().zip(errors) {
+                    record_outcome(index, error);
+                }
             };
             join_all(batches.into_iter().map(send_batch)).await;
         }
