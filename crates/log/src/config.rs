@@ -24,7 +24,7 @@ pub struct LogConfig {
     /// recovery treats an offset gap after the recovery point as corruption.
     pub is_compacted: bool,
     /// Whether to fill the space ahead of the log end with zeros, which speeds up small flushes. This is set
-    /// when a caller waits for every flush.
+    /// when responses wait for their records to be flushed.
     pub is_prefilled: bool,
     /// `producer.id.expiration.ms`: the state of a producer expires after it has been idle for this long.
     pub producer_id_expiration_ms: i64,

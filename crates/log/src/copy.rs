@@ -71,9 +71,10 @@ impl LogCopy {
         let mut remaining = 0;
         for segment in segments.iter() {
             let is_active = segment.base_offset() >= limits.end.segment_base;
-            let size = match segment.base_offset() == limits.end.segment_base {
-                true => limits.end.position,
-                false => segment.size_bytes(),
+            let size = if segment.base_offset() == limits.end.segment_base {
+                limits.end.position
+            } else {
+                segment.size_bytes()
             };
             match self.copy_segment(segment, size, !is_active, &mut budget) {
                 Ok(segment_remaining) => remaining += segment_remaining,
