@@ -97,7 +97,8 @@ impl ClassicGroup {
             .collect_ordered();
         let record = group_record(call.id, self.to_value(&by_member));
         if !fits_in_batch(&record, call.cx.batch_bytes_max) {
-            return self.reject_assignments(call);
+            self.reject_assignments(call);
+            return;
         }
         self.write(call, record);
         let waiting: Vec<_> = self

@@ -18,10 +18,11 @@ impl ConsumerGroupConfig {
     /// Looks up the configuration of the group `id`.
     pub fn for_group(cx: &GroupCtx<'_>, id: &Arc<str>) -> Self {
         let broker = &cx.settings.consumer;
-        let own = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone()));
+        let overrides = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone()));
         let number = |name, default: i32| {
-            let own = own.and_then(|own| clamped_group_override(own, name, &cx.settings.layers));
-            own.map_or(default, |own| i32::try_from(own).unwrap_or(i32::MAX))
+            let value =
+                overrides.and_then(|overrides| clamped_group_override(overrides, name, &cx.settings.layers));
+            value.map_or(default, |value| i32::try_from(value).unwrap_or(i32::MAX))
         };
         let session_timeout_ms = number("consumer.session.timeout.ms", broker.session_timeout_ms);
         Self {

@@ -68,7 +68,9 @@ impl GroupCoordinator {
         for member_id in leaving {
             out.records.extend(records::member_tombstones(id, member_id));
         }
-        members().flat_map(|member| member.subscribed.iter()).for_each(|name| names.remove(name));
+        for name in members().flat_map(|member| member.subscribed.iter()) {
+            names.remove(name);
+        }
         let regexes: BTreeSet<&Arc<str>> = members().filter_map(Member::regex).collect_ordered();
         for regex in regexes {
             let leaving_count = members().filter(|member| member.regex() == Some(regex)).count();

@@ -258,7 +258,9 @@ impl ConsumerGroup {
         }
         if let Some(classic) = &member.classic {
             self.classic_count += 1;
-            classic.protocols.iter().for_each(|(name, _)| self.classic_protocols.add(name));
+            for (name, _) in &classic.protocols {
+                self.classic_protocols.add(name);
+            }
         }
         for partition in member.held() {
             self.holders.insert(partition, id.clone());
@@ -288,10 +290,14 @@ impl ConsumerGroup {
 
     pub(super) fn put_resolved(&mut self, regex: &str, resolved: Option<ResolvedRegex>) {
         if let Some(old) = self.resolved.remove(regex) {
-            old.topics.iter().for_each(|name| self.topic_names.remove(name));
+            for name in &old.topics {
+                self.topic_names.remove(name);
+            }
         }
         if let Some(resolved) = resolved {
-            resolved.topics.iter().for_each(|name| self.topic_names.add(name));
+            for name in &resolved.topics {
+                self.topic_names.add(name);
+            }
             self.resolved.insert(Arc::from(regex), resolved);
         }
     }
@@ -300,7 +306,9 @@ impl ConsumerGroup {
     fn unindex(&mut self, id: &str) -> Option<Arc<str>> {
         let (id, member) = self.members.get_key_value(id)?;
         let id = id.clone();
-        member.subscribed.iter().for_each(|name| self.topic_names.remove(name));
+        for name in member.subscribed.iter() {
+            self.topic_names.remove(name);
+        }
         if let Some(regex) = member.regex() {
             self.regexes.remove(regex);
         }
@@ -314,7 +322,9 @@ impl ConsumerGroup {
         }
         if let Some(classic) = &member.classic {
             self.classic_count -= 1;
-            classic.protocols.iter().for_each(|(name, _)| self.classic_protocols.remove(name));
+            for (name, _) in &classic.protocols {
+                self.classic_protocols.remove(name);
+            }
         }
         for partition in member.held() {
             if self.holders.get(&partition) == Some(&id) {

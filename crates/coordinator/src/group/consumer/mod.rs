@@ -7,7 +7,7 @@
 //! downgraded again ([`migration`]).
 //!
 //! This module deliberately does not evaluate ACLs. A regular expression matches all topics, unless the
-//! request carries a check that restricts it.
+//! request carries a topic authorizer that restricts it.
 //!
 //! See [`group`], [`reconcile`] and [`target`] for the invariants.
 
