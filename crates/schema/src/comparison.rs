@@ -66,10 +66,14 @@ pub(crate) struct Comparison<'a, Language> {
 
 #[derive(Clone, Copy, PartialEq)]
 enum Verdict {
+    /// The pair is being compared.
     InProgress,
+    /// The pair was reached again while it was being compared, and was assumed to be compatible.
     Assumed,
     Compatible,
+    /// A probe found the pair incompatible, so the reasons have not been reported.
     Failed,
+    /// The pair is incompatible, and the reasons have been reported.
     Reported,
 }
 

@@ -44,8 +44,8 @@ const STEP_CHARACTERS_MAX: usize = 100;
 /// The length at which a message is truncated. It is enough for a sentence with a few full names.
 const REASON_BYTES_MAX: usize = 600;
 
-/// The crate's internal error, which collects its path as it propagates. It is boxed to keep recursive stack
-/// frames small.
+/// The crate's internal error for an invalid schema or record. It collects its path as it propagates, and is
+/// boxed to keep recursive stack frames small.
 #[derive(Debug)]
 pub(crate) struct Fault(Box<FaultDetails>);
 

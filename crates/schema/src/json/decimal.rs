@@ -107,16 +107,16 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-            #[test]
-            fn decimal_arithmetic_matches_integer_arithmetic(left in -300..300_i128, scale in 0..5_u32, right in -30..30_i128) {
-                let left = left * 10_i128.pow(scale);
-    let parse = |number: i128| Decimal::parse(&format!("{number}.0e-3")).unwrap();
-    let one = parse(left);
-    let other = parse(right);
-                prop_assert_eq!(one.cmp(&other), left.cmp(&right));
-                prop_assert_eq!(one.as_integer(), (left % 1_000 == 0).then_some(left / 1_000));
-                prop_assert_eq!(one.to_string(), (left as f64 / 1e3).to_string());
-                prop_assert!(right <= 0 || one.is_multiple_of(&other) == (left % right == 0));
-            }
+        #[test]
+        fn decimal_arithmetic_matches_integer_arithmetic(left in -300..300_i128, scale in 0..5_u32, right in -30..30_i128) {
+            let left = left * 10_i128.pow(scale);
+            let parse = |number: i128| Decimal::parse(&format!("{number}.0e-3")).unwrap();
+            let one = parse(left);
+            let other = parse(right);
+            prop_assert_eq!(one.cmp(&other), left.cmp(&right));
+            prop_assert_eq!(one.as_integer(), (left % 1_000 == 0).then_some(left / 1_000));
+            prop_assert_eq!(one.to_string(), (left as f64 / 1e3).to_string());
+            prop_assert!(right <= 0 || one.is_multiple_of(&other) == (left % right == 0));
         }
+    }
 }

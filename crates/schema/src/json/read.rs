@@ -145,7 +145,7 @@ impl Parser<'_> {
             self.rest = match self.rest.as_bytes() {
                 [b' ' | b'\t' | b'\n' | b'\r', ..] => &self.rest[1..],
                 [b'/', b'/', ..] if self.allows_comments => {
-                    self.rest.split_once('\n').map_or("", |parts| parts.1)
+                    self.rest.split_once('\n').map_or("", |(_, rest)| rest)
                 }
                 [b'/', b'*', ..] if self.allows_comments => match self.rest[2..].split_once("*/") {
                     Some((_, rest)) => rest,
@@ -157,7 +157,9 @@ impl Parser<'_> {
     }
 
     fn eat(&mut self, token: &str) -> bool {
-        self.rest.strip_prefix(token).map(|rest| self.rest = rest).is_some()
+        let Some(rest) = self.rest.strip_prefix(token) else { return false };
+        self.rest = rest;
+        true
     }
 
     fn eat_after_space(&mut self, token: &str) -> bool {

@@ -98,7 +98,7 @@ impl Json {
     pub(crate) fn visit_mut(&mut self, visit: &dyn Fn(&mut Json)) {
         match self {
             Self::Array(items) => items.iter_mut().for_each(|item| item.visit_mut(visit)),
-            Self::Object(object) => object.members.iter_mut().for_each(|member| member.1.visit_mut(visit)),
+            Self::Object(object) => object.members.iter_mut().for_each(|(_, value)| value.visit_mut(visit)),
             _ => {}
         }
         visit(self);
@@ -138,7 +138,7 @@ impl Object {
     }
 
     pub(crate) fn get_mut(&mut self, name: &str) -> Option<&mut Json> {
-        self.iter_mut().find(|member| member.0 == name).map(|member| member.1)
+        self.iter_mut().find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&str, &mut Json)> {
@@ -150,7 +150,7 @@ impl Object {
         let mut members = std::mem::take(self).members.into_vec();
         match value {
             Some(value) => members.push((name.to_owned(), value)),
-            None => members.retain(|member| member.0 != name),
+            None => members.retain(|(key, _)| key != name),
         }
         *self = members.into_iter().collect();
     }

@@ -47,7 +47,7 @@ impl<'a> Comparison<'a, Graph> {
         };
         let written = writers.into_iter().flat_map(|node| {
             let others =
-                [node.additional_items, node.unevaluated_items, node.contains.map(|contains| contains.0)];
+                [node.additional_items, node.unevaluated_items, node.contains.map(|(schema, _)| schema)];
             node.prefix_items.iter().copied().skip(evaluated_count).chain(others.into_iter().flatten())
         });
         let is_open = writer.additional_items.or(writer.unevaluated_items).is_none();
@@ -63,7 +63,7 @@ impl<'a> Comparison<'a, Graph> {
     }
 
     pub(super) fn compare_contains(&mut self, schema: NodeIndex, reader: &Node, writer: &Node) -> WalkResult {
-        let counts = reader.contains.map_or(CountRange::ANY, |contains| contains.1);
+        let counts = reader.contains.map_or(CountRange::ANY, |(_, counts)| counts);
         let Some((written, written_counts)) = writer.contains else {
             return self.compare_counts("CONTAINS_NARROWED", counts, CountRange::ANY);
         };
