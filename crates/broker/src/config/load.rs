@@ -195,7 +195,8 @@ fn misspelled_security_key(config: &BrokerConfig, key: &str, value: &str) -> Opt
     let letters: String = key.to_lowercase().chars().filter(char::is_ascii_alphabetic).collect();
     let is_near =
         |guard: &str| nearest_key(listener.map_or(key, |(_, base)| base), [guard].into_iter()).is_some();
-    // The value must look like a class name, because Kubernetes sets variables for a service named kafka-authorizer.
+    // The value must look like a class name, because Kubernetes sets `KAFKA_AUTHORIZER_*` variables for a
+    // service named `kafka-authorizer`.
     let means_authorizer =
         is_near(AUTHORIZER) || letters.contains("authorizer") && value.contains("Authorizer");
     let means_client_auth = is_near(CLIENT_AUTH) || letters.contains("clientauth");
@@ -203,7 +204,7 @@ fn misspelled_security_key(config: &BrokerConfig, key: &str, value: &str) -> Opt
         |key: &str| config.layers.text(key).map(|it| it.trim().eq_ignore_ascii_case("required"));
     // A SASL_SSL listener ignores ssl.client.auth unless it has the listener's prefix.
     let requires_certificates = |name: &str, protocol: &SecurityProtocol| {
-        let unprefixed = is_required(CLIENT_AUTH).filter(|_| !protocol.has_sasl());
+        let unprefixed = if protocol.has_sasl() { None } else { is_required(CLIENT_AUTH) };
         is_required(&format!("listener.name.{name}.{CLIENT_AUTH}")).or(unprefixed) == Some(true)
     };
     let with_tls =

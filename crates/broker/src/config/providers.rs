@@ -119,7 +119,7 @@ impl Providers<'_> {
         match self.setting(provider, "class").and_then(|class| class.strip_prefix(PACKAGE)) {
             Some("EnvVarConfigProvider") if path.is_empty() => self.variable(provider, key),
             Some("EnvVarConfigProvider") => {
-                Err(format!("an environment variable has no path; use ${{{provider}:NAME}}"))
+                Err(format!("EnvVarConfigProvider does not accept a path; use ${{{provider}:NAME}}"))
             }
             Some("FileConfigProvider" | "DirectoryConfigProvider") if path.is_empty() => {
                 Err(format!("the path is missing; use ${{{provider}:PATH:KEY}}"))
@@ -180,7 +180,9 @@ fn normalized(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for component in path.components() {
         match component {
-            Component::ParentDir => _ = normal.pop(),
+            Component::ParentDir => {
+                normal.pop();
+            }
             Component::CurDir => {}
             other => normal.push(other),
         }

@@ -35,13 +35,13 @@ impl VoterConfig {
             let voter = text.split_once('@').and_then(|(id, address)| {
                 Some((NodeId(id.trim().parse().ok()?), HostPort::parse(address.trim())?))
             });
-            let Some(voter) = voter else {
+            let Some((id, address)) = voter else {
                 return Err((VOTERS, format!("cannot parse {text:?}; use id@host:port")));
             };
-            if voters.iter().any(|(node, _)| *node == voter.0) {
-                return Err((VOTERS, format!("lists node {} twice", voter.0)));
+            if voters.iter().any(|(node, _)| *node == id) {
+                return Err((VOTERS, format!("lists node {id} twice")));
             }
-            voters.push(voter);
+            voters.push((id, address));
         }
         if !voters.is_empty() && !voters.iter().any(|(node, _)| node.0 == node_id) {
             let problem = format!(
@@ -136,8 +136,8 @@ pub(super) fn add_cluster_defaults(values: &mut BTreeMap<String, String>) {
     }
 }
 
-/// Returns a warning if new topics in this cluster get only one replica. A controller's setting determines
-/// that. A broker's setting only does if it is set explicitly.
+/// Returns a warning if new topics in this cluster get only one replica. A controller's
+/// `default.replication.factor` always takes effect. A broker's only does if it is set explicitly.
 pub(super) fn replication_warning(reader: &ConfigReader<'_>, quorum: &ControllerQuorum) -> Option<String> {
     const KEY: &str = "default.replication.factor";
     let takes_effect = quorum.voter.is_some() || reader.is_set(KEY);

@@ -57,17 +57,18 @@ pub(crate) struct Secrets(BTreeSet<String>);
 impl Secrets {
     /// Records any secrets in a setting.
     pub(crate) fn collect(&mut self, key: &str, value: &str) {
-        embedded_secrets(value).for_each(|part| self.add(part));
+        for part in embedded_secrets(value) {
+            self.add(part);
+        }
         if key.ends_with("jaas.config") {
             self.collect_jaas(value, &BTreeMap::new());
         } else if broker_definition(key).map_or(has_secret_name(key), |it| it.is_sensitive()) {
             self.add(value);
             // Also record the parts: the lines of a key, the tokens in headers, the password after a user
             // name.
-            value
-                .split(['\n', ' ', ',', ':'])
-                .filter(|part| part.len() >= 12)
-                .for_each(|part| self.add(part));
+            for part in value.split(['\n', ' ', ',', ':']).filter(|part| part.len() >= 12) {
+                self.add(part);
+            }
         } else if broker_definition(key).is_none() && is_stray_continuation(key, value) && key.len() >= 16 {
             self.add(key);
         }

@@ -91,8 +91,8 @@ impl Sources {
         self.environment.iter().find(|(variable, _)| variable == name).map(|(_, value)| value.as_str())
     }
 
-    /// The `-Dname=value` options that Kafka's start script would pass to Java. They name the JAAS file and fill its
-    /// placeholders.
+    /// Returns the `-Dname=value` options that Kafka's start script would pass to Java. They name the JAAS
+    /// file and fill its placeholders.
     pub(super) fn java_properties(&self) -> BTreeMap<String, String> {
         let variables = ["JAVA_TOOL_OPTIONS", "KAFKA_OPTS", "EXTRA_ARGS"].into_iter();
         let options = variables.filter_map(|name| self.variable(name)).flat_map(str::split_whitespace);
