@@ -170,9 +170,10 @@ pub(super) async fn join<H: Host>(
 /// The controller identifies most of them by their directory, but a partition may have been moved without its
 /// knowledge.
 fn lost_replicas(image: &MetadataImage, node: NodeId, dirs: &LogDirs) -> Vec<DirectoryAssignment> {
-    let Some(previous) = image.broker(node).filter(|_| image.metadata_version().has_directories()) else {
+    if !image.metadata_version().has_directories() {
         return Vec::new();
-    };
+    }
+    let Some(previous) = image.broker(node) else { return Vec::new() };
     let online = dirs.online();
     let has_changed = previous.directories.len() != online.len()
         || !online.iter().all(|id| previous.directories.contains(id));
@@ -335,16 +336,18 @@ async fn register_broker<H: Host>(
                 let other_broker = previous.filter(|previous| !shares_directories(previous));
                 let is_alive = match other_broker.and_then(|other| other.endpoints.first()) {
                     None => false,
-                    Some(at) => accepts_connections(host, &at.host, at.port).await,
+                    Some(endpoint) => accepts_connections(host, &endpoint.host, endpoint.port).await,
                 };
                 if is_alive || host.mono().plus_ms(REGISTER_RETRY_MS) >= deadline {
                     let endpoint = previous.and_then(|previous| previous.endpoints.first());
-                    let at = endpoint.map(|at| format!(", at {}:{}", at.host, at.port)).unwrap_or_default();
+                    let address_suffix = endpoint
+                        .map(|endpoint| format!(", at {}:{}", endpoint.host, endpoint.port))
+                        .unwrap_or_default();
                     let cluster_id = dirs.cluster_id().to_owned();
                     return Err(StartError::DuplicateBrokerId {
                         node: register.node.node,
                         cluster_id,
-                        address_suffix: at,
+                        address_suffix,
                     });
                 }
                 progress.set(format!(

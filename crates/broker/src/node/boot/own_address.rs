@@ -41,7 +41,9 @@ impl QuorumPosition {
             }
             // If several entries resolve to this machine, as when it can bind any address, the result is
             // ambiguous.
-            listed = local.first().copied().filter(|_| local.len() == 1);
+            if let [server] = local[..] {
+                listed = Some(server);
+            }
         }
         let unknown = || StartError::NoAdvertisedAddress { name: own.name.clone(), port: own.bind.port };
         Ok(Self {

@@ -39,8 +39,10 @@ impl Progress {
                 done = &mut start => return done,
                 () = host.sleep_until(host.mono().plus_ms(LOG_INTERVAL_MS)) => {}
             }
-            if std::mem::replace(&mut logged, self.text()) != logged {
-                tracing::warn!("starting: {logged}");
+            let step = self.text();
+            if step != logged {
+                tracing::warn!("starting: {step}");
+                logged = step;
             }
         }
     }

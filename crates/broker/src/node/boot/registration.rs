@@ -27,9 +27,10 @@ pub(super) fn controller_endpoints(config: &BrokerConfig) -> Vec<(String, String
             (listener.name.clone(), host.to_owned(), address.port)
         })
         .collect();
-    match configured.is_empty() {
-        true => vec![("CONTROLLER".to_owned(), "localhost".to_owned(), CONTROLLER_PORT)],
-        false => configured,
+    if configured.is_empty() {
+        vec![("CONTROLLER".to_owned(), "localhost".to_owned(), CONTROLLER_PORT)]
+    } else {
+        configured
     }
 }
 

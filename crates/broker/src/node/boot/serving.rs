@@ -29,7 +29,7 @@ pub(crate) struct BootedNode<H: Host> {
     pub(crate) identity: BrokerIdentity,
     pub(crate) dirs: Arc<LogDirs>,
     pub(crate) coordinators: Arc<BrokerCoordinators<H>>,
-    /// Present in a cluster whose controllers are other nodes.
+    /// The broker's membership in its cluster, or `None` on a standalone node.
     pub(crate) membership: Option<Membership>,
 }
 
