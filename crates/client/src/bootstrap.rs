@@ -107,7 +107,9 @@ impl Bootstrap {
 
     pub(crate) fn values(&self, role: Role) -> Result<ConfigValues, Error> {
         let values = ConfigValues::check(&self.properties, role, &resolve_config_provider)?;
-        values.unknown.values().for_each(|warning| tracing::warn!("{warning}"));
+        for warning in values.unknown.values() {
+            tracing::warn!("{warning}");
+        }
         Ok(values)
     }
 

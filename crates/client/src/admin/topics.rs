@@ -147,12 +147,10 @@ impl Admin {
             let created = self.send_create_topics(topics, false).await?;
             let names: Vec<_> = created.clone().successes().into_keys().collect();
             for ms in VISIBILITY_CHECK_DELAYS_MS {
-                if !self
-                    .describe_topics(&names)
-                    .await
-                    .and_then(AdminResults::all)
-                    .is_err_and(|error| error.code().is_some() && error.is_retriable())
-                {
+                let described = self.describe_topics(&names).await.and_then(AdminResults::all);
+                let is_not_visible_yet =
+                    described.is_err_and(|error| error.code().is_some() && error.is_retriable());
+                if !is_not_visible_yet {
                     break;
                 }
                 self.cluster.runtime.sleep_until(self.cluster.runtime.mono().plus_ms(ms)).await;

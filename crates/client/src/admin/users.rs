@@ -49,8 +49,8 @@ impl Admin {
 
     fn list_users_boxed(&self) -> Call<'_, BTreeMap<String, BTreeMap<ScramMechanism, i32>>> {
         Box::pin(async move {
-            // A null list also means "all users". But where Kafka 4.4 should reject such a request, it fails
-            // on the null and never responds.
+            // A null list also means "all users", but if Kafka 4.4 has to reject the request, it fails on the
+            // null and never responds.
             self.call_one(
                 Route::Any,
                 DescribeUserScramCredentialsRequest { users: Some(Vec::new()) },

@@ -114,7 +114,7 @@ impl Properties {
     /// Returns the last value that was set for `key`, as it was written.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
-        self.iter().filter(|entry| entry.0 == key).last().map(|entry| entry.1)
+        self.iter().filter(|(name, _)| *name == key).last().map(|(_, value)| value)
     }
 
     /// Iterates over all keys and values in the order in which they were set, including overridden values.
@@ -126,6 +126,6 @@ impl Properties {
 /// Shows only the keys, because values may contain passwords.
 impl std::fmt::Debug for Properties {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_set().entries(self.iter().map(|entry| entry.0)).finish()
+        f.debug_set().entries(self.iter().map(|(key, _)| key)).finish()
     }
 }
