@@ -32,7 +32,8 @@ pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<TopicId>, LogError> {
     }
     let id = lines.next().and_then(|line| line.trim().strip_prefix("topic_id: "));
     let id = id.and_then(|text| Uuid::parse(text).ok()).filter(|id| *id != Uuid::ZERO);
-    id.map(|id| Some(TopicId(id))).ok_or_else(|| malformed(2, "`topic_id: ` and an id are expected"))
+    id.map(|id| Some(TopicId(id)))
+        .ok_or_else(|| malformed(2, "expected `topic_id: ` followed by a non-zero topic id"))
 }
 
 /// Like [`read`], but treats a malformed file as missing and returns `None`.

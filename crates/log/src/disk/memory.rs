@@ -136,13 +136,13 @@ impl MemoryDisk {
         self.inject_at("", calls, fault);
     }
 
-    /// Like [`MemoryDisk::inject_after`], but only for calls on paths that contain `part`.
+    /// Like [`MemoryDisk::inject_after`], but only for calls on paths that contain `path_filter`.
     pub fn inject_at(&self, part: &str, calls: u32, fault: Fault) {
         self.state().faults.arm(part, calls, fault);
     }
 
-    /// Makes every sync and every cold read of a path that contains `part` take `ms` milliseconds. A value of
-    /// 0 removes the delay.
+    /// Makes every sync and every cold read of a path that contains `path_filter` take `ms` milliseconds. A
+    /// value of 0 removes the delay.
     pub fn set_slow(&self, part: &str, ms: u64) {
         self.state().faults.set_slow(part, ms);
     }
@@ -167,8 +167,12 @@ impl MemoryDisk {
     pub fn set_capacity_bytes_of(&self, dir: &Path, bytes: Option<u64>) {
         let capacities = &mut self.state().capacities;
         match bytes {
-            Some(bytes) => drop(capacities.insert(dir.to_owned(), bytes)),
-            None => drop(capacities.remove(dir)),
+            Some(bytes) => {
+                capacities.insert(dir.to_owned(), bytes);
+            }
+            None => {
+                capacities.remove(dir);
+            }
         }
     }
 

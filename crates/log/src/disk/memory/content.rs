@@ -83,16 +83,16 @@ impl Content {
         }
     }
 
-    fn record_change(&mut self, record_change: Change) {
+    fn record_change(&mut self, change: Change) {
         // Reads also see changes that will never reach the device.
-        let visible = match &record_change {
+        let visible = match &change {
             Change::Write { position, bytes, .. } => {
                 Change::Write { position: *position, bytes: bytes.clone(), is_lost: false }
             }
             Change::SetLen(len) => Change::SetLen(*len),
         };
         visible.apply(&mut self.bytes);
-        self.pending.push(record_change);
+        self.pending.push(change);
     }
 
     pub(super) fn set_len(&mut self, len: usize) {
@@ -103,10 +103,12 @@ impl Content {
     /// Evicts the clean pages that lie entirely within `range`. Reads of these pages then return the device's
     /// content.
     pub(super) fn evict_clean_pages(&mut self, range: Range<usize>) {
-        let pages = range.start.div_ceil(PAGE_BYTES)..match range.end >= self.bytes.len() {
-            true => self.bytes.len().div_ceil(PAGE_BYTES),
-            false => range.end / PAGE_BYTES,
+        let end_page = if range.end >= self.bytes.len() {
+            self.bytes.len().div_ceil(PAGE_BYTES)
+        } else {
+            range.end / PAGE_BYTES
         };
+        let pages = range.start.div_ceil(PAGE_BYTES)..end_page;
         let is_dirty = |page: usize| {
             self.pending.iter().any(|change| match change {
                 Change::Write { position, bytes, is_lost: false } => {

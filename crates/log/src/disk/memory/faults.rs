@@ -47,7 +47,7 @@ pub(super) enum Call {
 struct ArmedFault {
     /// The number of matching calls that succeed before the fault fires.
     calls_left: u32,
-    /// The fault only applies to paths that contain this string.
+    /// The fault only applies to paths that contain this string or, for [`Fault::SyncDir`], end with it.
     part: String,
     fault: Fault,
 }
@@ -119,7 +119,9 @@ impl Faults {
                 _ => path.contains(&armed.part),
             };
             if armed.fault.call() != call || !matches_path {
-            } else if armed.calls_left > 0 {
+                continue;
+            }
+            if armed.calls_left > 0 {
                 armed.calls_left -= 1;
             } else if fired.is_none() {
                 fired = Some(index);
