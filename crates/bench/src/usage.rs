@@ -33,7 +33,7 @@ impl Sample {
 /// The user and system time of all threads, including those that have exited.
 fn cpu_time(pid: u32) -> Result<Duration> {
     let path = format!("/proc/{pid}/stat");
-    let text = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
+    let text = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
     // The process name may contain spaces, so parsing starts after it. Fields 14 and 15 of proc(5) come 11
     // fields later.
     let (_, fields) = text.rsplit_once(')').context("no name in /proc/PID/stat")?;
@@ -49,7 +49,7 @@ fn cpu_time(pid: u32) -> Result<Duration> {
 /// Fails if the process does not exist.
 pub fn resident_mib(pid: u32) -> Result<u64> {
     let path = format!("/proc/{pid}/status");
-    let text = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
+    let text = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
     let kib: u64 = line.trim().trim_end_matches(" kB").parse()?;
     Ok(kib / 1024)
@@ -62,7 +62,7 @@ pub fn resident_mib(pid: u32) -> Result<u64> {
 /// Fails if the process does not exist or belongs to another user.
 pub fn device_read_bytes(pid: u32) -> Result<u64> {
     let path = format!("/proc/{pid}/io");
-    let text = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
+    let text = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
     let line = text.lines().find_map(|line| line.strip_prefix("read_bytes: ")).context("no read_bytes")?;
     Ok(line.trim().parse()?)
 }

@@ -21,11 +21,11 @@ pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
 async fn write(address: &str) -> Result<(), Box<dyn std::error::Error>> {
     let producer = Producer::connect(address).await?;
 
-    // One record: `send` waits until it is acknowledged.
+    // `send` waits until the record is acknowledged.
     let written = producer.send(Record::to("greetings").key("en").value("hello")).await?;
     println!("partition {}, offset {}", written.partition, written.offset);
 
-    // Many: `enqueue` only waits for memory, and `flush` tells whether all have arrived.
+    // `enqueue` only waits for buffer memory, and `flush` reports whether all records were acknowledged.
     for line in ["hallo", "hej", "bye"] {
         producer.enqueue(Record::to("greetings").value(line)).await?;
     }
@@ -60,7 +60,7 @@ async fn copy(address: &str) -> Result<(), klamm_client::Error> {
         match transaction.commit().await {
             Ok(()) if records.iter().any(|record| record.value() == Some(b"bye")) => break,
             Ok(()) => {}
-            // As in a rebalance: the consumer gives the same records again.
+            // After an abort, for example in a rebalance, the consumer returns the same records again.
             Err(CommitError::Aborted(why)) if why.root_cause().class() == Class::Retriable => {}
             Err(error) => return Err(error.into()),
         }
@@ -71,7 +71,8 @@ async fn copy(address: &str) -> Result<(), klamm_client::Error> {
 async fn handle(address: &str) -> Result<(), klamm_client::Error> {
     let builder = Consumer::builder(address).group("workers").from_beginning();
     let consumer = builder.subscribe(["shouts"]).connect().await?;
-    let (producer, handle) = (Producer::connect(&consumer).await?, consumer.handle());
+    let producer = Producer::connect(&consumer).await?;
+    let handle = consumer.handle();
     let parallel = Parallel::new(consumer).order(Order::Key).concurrency(64);
     let parallel = parallel.retry(Retry::exponential(5)).dead_letter(&producer, "shouts-dlt");
     let working = parallel.run(move |record| {

@@ -88,7 +88,7 @@ fn repository_files(root: &Path) -> Result<Vec<String>> {
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
         .current_dir(root)
         .output()
-        .context("run git ls-files")?;
+        .context("cannot run git ls-files")?;
     if !output.status.success() {
         bail!("git ls-files failed: {}", String::from_utf8_lossy(&output.stderr));
     }

@@ -84,7 +84,7 @@ impl Structure for RemoteLogSegmentMetadataRecord {
 message!(RemoteLogSegmentMetadataRecord, 0..=0);
 
 impl RemoteLogSegmentMetadataRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 0;
 }
 
@@ -218,7 +218,7 @@ impl Structure for RemoteLogSegmentMetadataUpdateRecord {
 message!(RemoteLogSegmentMetadataUpdateRecord, 0..=0);
 
 impl RemoteLogSegmentMetadataUpdateRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 1;
 }
 
@@ -320,7 +320,7 @@ impl Structure for RemotePartitionDeleteMetadataRecord {
 message!(RemotePartitionDeleteMetadataRecord, 0..=0);
 
 impl RemotePartitionDeleteMetadataRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 2;
 }
 
@@ -430,7 +430,7 @@ impl Structure for RemoteLogSegmentMetadataSnapshotRecord {
 message!(RemoteLogSegmentMetadataSnapshotRecord, 0..=0);
 
 impl RemoteLogSegmentMetadataSnapshotRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 3;
 }
 

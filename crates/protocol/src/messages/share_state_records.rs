@@ -34,7 +34,7 @@ impl Structure for ShareSnapshotKey {
 message!(ShareSnapshotKey, 0..=0);
 
 impl ShareSnapshotKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 0;
 }
 
@@ -118,7 +118,7 @@ impl Structure for ShareSnapshotValue {
 message!(ShareSnapshotValue, 0..=0);
 
 impl ShareSnapshotValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 0;
 }
 
@@ -188,7 +188,7 @@ impl Structure for ShareUpdateKey {
 message!(ShareUpdateKey, 0..=0);
 
 impl ShareUpdateKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 1;
 }
 
@@ -257,7 +257,7 @@ impl Structure for ShareUpdateValue {
 message!(ShareUpdateValue, 0..=0);
 
 impl ShareUpdateValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 1;
 }
 

@@ -27,7 +27,7 @@ impl Structure for TransactionLogKey {
 message!(TransactionLogKey, 0..=0);
 
 impl TransactionLogKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 0;
 }
 
@@ -162,7 +162,7 @@ impl Structure for TransactionLogValue {
 message!(TransactionLogValue, 0..=1);
 
 impl TransactionLogValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 0;
 }
 

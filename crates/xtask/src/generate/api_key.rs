@@ -86,7 +86,7 @@ pub fn versions(apis: &[&Api]) -> String {
 
 /// Generates `api_key/listeners.rs`, which says whether brokers and controllers serve each API.
 pub fn listeners(apis: &[&Api]) -> String {
-    let mut text = file_header("The listeners that answer each API.", "");
+    let mut text = file_header("The listeners that serve each API.", "");
     text.push_str("use super::ApiKey;\n\nimpl ApiKey {\n");
     for listener in ["broker", "controller"] {
         let names: Vec<_> = apis

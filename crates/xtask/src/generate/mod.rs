@@ -59,12 +59,12 @@ pub fn run(root: &Path, check: bool) -> Result<()> {
     }
     for path in stale {
         let removed = if path.is_dir() { fs::remove_dir(&path) } else { fs::remove_file(&path) };
-        removed.with_context(|| format!("remove {}", path.display()))?;
+        removed.with_context(|| format!("cannot remove {}", path.display()))?;
     }
     for path in &changed {
         let text = &generated[path.strip_prefix(&directory)?];
         fs::create_dir_all(path.parent().context("the path has no parent directory")?)?;
-        fs::write(path, text).with_context(|| format!("write {}", path.display()))?;
+        fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(())
 }
@@ -73,7 +73,7 @@ pub fn run(root: &Path, check: bool) -> Result<()> {
 fn generate(schema_directory: &Path, root: &Path) -> Result<BTreeMap<PathBuf, String>> {
     let mut apis: Vec<(Api, String)> = Vec::new();
     let mut modules = Vec::new();
-    for entry in fs::read_dir(schema_directory).context("list the schema directory")? {
+    for entry in fs::read_dir(schema_directory).context("cannot list the schema directory")? {
         let path = entry?.path();
         if path.extension().is_none_or(|extension| extension != "txt") {
             continue;
@@ -156,8 +156,8 @@ fn rustfmt(text: &str, root: &Path) -> Result<String> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .context("start rustfmt")?;
-    let mut stdin = child.stdin.take().context("open rustfmt's stdin")?;
+        .context("cannot start rustfmt")?;
+    let mut stdin = child.stdin.take().context("cannot open rustfmt's stdin")?;
     let text = text.to_owned();
     let writer = std::thread::spawn(move || stdin.write_all(text.as_bytes()));
     let output = child.wait_with_output()?;

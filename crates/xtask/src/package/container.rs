@@ -97,7 +97,7 @@ fn add_blob(archive: &mut Tree, media_type: &str, bytes: Vec<u8>) -> Value {
 }
 
 fn add_json(archive: &mut Tree, media_type: &str, value: &Value) -> Result<Value> {
-    let bytes = serde_json::to_vec(value).context("write JSON")?;
+    let bytes = serde_json::to_vec(value).context("cannot write JSON")?;
     Ok(add_blob(archive, media_type, bytes))
 }
 

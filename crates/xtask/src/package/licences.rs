@@ -11,11 +11,12 @@ use std::path::Path;
 use std::process::Command;
 
 const PREAMBLE: &str = "\
-The klamm binary holds the libraries below. Each text is preceded by the names of those that it goes with.
+The klamm binary contains the libraries listed below. Each licence text follows the names of the libraries that it
+applies to.
 
-The standard library of Rust is in it, too, under Apache-2.0 or MIT: the Apache License is in LICENSE. So is the GNU C
-Library, under the GNU Lesser General Public License 2.1 or later, whose text stands at the end. To link Klamm with
-another version of it, build Klamm from its sources by `cargo xtask package`.
+The binary also contains the Rust standard library, under Apache-2.0 or MIT (see LICENSE for the Apache License), and
+the GNU C Library, under the GNU Lesser General Public License 2.1 or later (see the end of this file). To link Klamm
+with another version of the GNU C Library, build it from source with `cargo xtask package`.
 ";
 
 /// Directories in C sources that hold programs which are not linked and have their own licences.
@@ -31,7 +32,10 @@ pub fn notices_for_binary(root: &Path) -> Result<String> {
         let mut notices = Vec::new();
         collect(folder, &mut notices)?;
         if notices.is_empty() {
-            notices.push(format!("(comes without a text; its licence is {})", text("license")));
+            notices.push(format!(
+                "(This library includes no licence text. Its licence is {}.)",
+                text("license")
+            ));
         }
         for notice in notices {
             texts.entry(notice).or_default().insert(format!("{} {}", text("name"), text("version")));
@@ -42,7 +46,8 @@ pub fn notices_for_binary(root: &Path) -> Result<String> {
         .map(|(notice, names)| (names.into_iter().collect::<Vec<_>>().join(", "), notice))
         .collect();
     groups.sort();
-    let gnu = std::fs::read_to_string(root.join("packaging/LGPL-2.1")).context("read packaging/LGPL-2.1")?;
+    let gnu =
+        std::fs::read_to_string(root.join("packaging/LGPL-2.1")).context("cannot read packaging/LGPL-2.1")?;
     groups.push(("GNU C Library".to_owned(), gnu.trim_matches('\n').to_owned()));
     let line = "=".repeat(100);
     let parts = groups.iter().map(|(names, notice)| format!("\n{line}\n{names}\n{line}\n\n{notice}\n"));
@@ -53,9 +58,9 @@ fn metadata(root: &Path) -> Result<Value> {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     let target = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
     cargo.args(["metadata", "--locked", "--format-version", "1", "--filter-platform", &target]);
-    let output = cargo.current_dir(root).output().context("run cargo metadata")?;
+    let output = cargo.current_dir(root).output().context("cannot run cargo metadata")?;
     ensure!(output.status.success(), "cargo metadata failed: {}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).context("parse cargo metadata")
+    serde_json::from_slice(&output.stdout).context("cannot parse cargo metadata")
 }
 
 /// The third-party packages that are linked into `klamm`. Build dependencies, dev-dependencies and procedural
@@ -92,8 +97,8 @@ fn list(value: &Value) -> &[Value] {
 
 /// Collects the licence texts in `folder` and its subdirectories.
 fn collect(folder: &Path, notices: &mut Vec<String>) -> Result<()> {
-    for entry in std::fs::read_dir(folder).with_context(|| format!("list {}", folder.display()))? {
-        let entry = entry.with_context(|| format!("list {}", folder.display()))?;
+    for entry in std::fs::read_dir(folder).with_context(|| format!("cannot list {}", folder.display()))? {
+        let entry = entry.with_context(|| format!("cannot list {}", folder.display()))?;
         let path = entry.path();
         let name = entry.file_name().to_string_lossy().to_lowercase();
         if path.is_dir() {
@@ -104,7 +109,7 @@ fn collect(folder: &Path, notices: &mut Vec<String>) -> Result<()> {
             .iter()
             .any(|word| name.starts_with(word))
         {
-            let text = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
+            let text = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
             let text = String::from_utf8_lossy(&text).replace('\r', "");
             notices.push(text.trim_matches('\n').to_owned());
         }

@@ -50,13 +50,13 @@ pub fn run(root: &Path, binary: Option<&Path>, folder: Option<&Path>) -> Result<
     let release = Release {
         version: env!("CARGO_PKG_VERSION"),
         epoch: source_date_epoch(root)?,
-        binary: std::fs::read(&binary).with_context(|| format!("read {}", binary.display()))?,
+        binary: std::fs::read(&binary).with_context(|| format!("cannot read {}", binary.display()))?,
         licences: licences::notices_for_binary(root)?,
         root: root.to_owned(),
         arch,
     };
     let folder = folder.map_or_else(|| root.join("target/package"), Path::to_owned);
-    std::fs::create_dir_all(&folder).with_context(|| format!("create {}", folder.display()))?;
+    std::fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
     let version = release.version;
     let arch = &release.arch;
     for (name, bytes) in [
@@ -65,7 +65,7 @@ pub fn run(root: &Path, binary: Option<&Path>, folder: Option<&Path>) -> Result<
         (format!("klamm-{version}-oci.tar"), container::write(&release)?),
     ] {
         let path = folder.join(name);
-        std::fs::write(&path, &bytes).with_context(|| format!("write {}", path.display()))?;
+        std::fs::write(&path, &bytes).with_context(|| format!("cannot write {}", path.display()))?;
         println!("{} ({:.1} MiB)", path.display(), bytes.len() as f64 / f64::from(1 << 20));
     }
     Ok(())
@@ -84,7 +84,7 @@ fn archive(release: &Release) -> Result<Vec<u8>> {
 
 impl Release {
     fn read_text(&self, path: &str) -> Result<String> {
-        std::fs::read_to_string(self.root.join(path)).with_context(|| format!("read {path}"))
+        std::fs::read_to_string(self.root.join(path)).with_context(|| format!("cannot read {path}"))
     }
 
     fn server_properties(&self, log_dirs: &str) -> Result<String> {
@@ -93,14 +93,20 @@ impl Release {
 
     /// Adds the documentation and the licence notices under `folder`.
     fn add_documents(&self, tree: &mut Tree, folder: &str) -> Result<()> {
-        for name in ["CHANGELOG.md", "README.md"] {
+        // The manual links to the dashboard and to the ADRs.
+        for name in ["CHANGELOG.md", "README.md", "SECURITY.md", "packaging/grafana-dashboard.json"] {
             tree.file(&format!("{folder}{name}"), 0o644, self.read_text(name)?);
         }
         tree.file(&format!("{folder}THIRD-PARTY-LICENSES"), 0o644, self.licences.clone());
-        for page in std::fs::read_dir(self.root.join("docs")).context("list docs")? {
-            let name = page.context("list docs")?.file_name().to_string_lossy().into_owned();
-            if name.ends_with(".md") {
-                tree.file(&format!("{folder}docs/{name}"), 0o644, self.read_text(&format!("docs/{name}"))?);
+        for pages in ["docs", "docs/adr"] {
+            let cannot_list = || format!("cannot list {pages}");
+            for entry in std::fs::read_dir(self.root.join(pages)).with_context(cannot_list)? {
+                let entry = entry.with_context(cannot_list)?;
+                let path = format!("{pages}/{}", entry.file_name().to_string_lossy());
+                if path.ends_with(".md") || path.ends_with(".png") {
+                    let bytes = std::fs::read(entry.path()).with_context(|| format!("cannot read {path}"))?;
+                    tree.file(&format!("{folder}{path}"), 0o644, bytes);
+                }
             }
         }
         Ok(())
@@ -127,7 +133,7 @@ fn source_date_epoch(root: &Path) -> Result<u64> {
         Err(_) => {
             let mut git = Command::new("git");
             git.args(["log", "-1", "--format=%ct"]).current_dir(root);
-            let output = git.output().context("run git log")?;
+            let output = git.output().context("cannot run git log")?;
             ensure!(output.status.success(), "cannot read the commit date; set SOURCE_DATE_EPOCH");
             String::from_utf8_lossy(&output.stdout).into_owned()
         }

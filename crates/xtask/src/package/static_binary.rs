@@ -11,10 +11,10 @@ use std::process::Command;
 pub fn build(root: &Path, arch: &str) -> Result<PathBuf> {
     let target = format!("{arch}-unknown-linux-gnu");
     let names = root.join("target/package-names.o");
-    std::fs::create_dir_all(root.join("target")).context("create the target directory")?;
+    std::fs::create_dir_all(root.join("target")).context("cannot create the target directory")?;
     let mut cc = Command::new("cc");
     cc.args(["-c", "-O2", "-fPIE"]).arg(root.join("packaging/names.c")).arg("-o").arg(&names);
-    ensure!(cc.status().context("run cc")?.success(), "failed to compile packaging/names.c");
+    ensure!(cc.status().context("cannot run cc")?.success(), "failed to compile packaging/names.c");
 
     let mut flags =
         vec!["-Ctarget-feature=+crt-static".to_owned(), format!("-Clink-arg={}", names.display())];
@@ -30,7 +30,7 @@ pub fn build(root: &Path, arch: &str) -> Result<PathBuf> {
     cargo.env_remove("RUSTFLAGS").env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     // Without this, the build would link any copy of AWS-LC that is installed on this machine.
     cargo.env("AWS_LC_SYS_USE_SYSTEM", "0");
-    ensure!(cargo.status().context("run cargo build")?.success(), "failed to build the static binary");
+    ensure!(cargo.status().context("cannot run cargo build")?.success(), "failed to build the static binary");
     Ok(root.join("target").join(target).join("dist/klamm"))
 }
 

@@ -37,7 +37,7 @@ pub fn build(root: &Path, selection: &Selection) -> Result<Build> {
         .cargo(root, &arguments, &packages)
         .stderr(Stdio::inherit())
         .output()
-        .context("run cargo build")?;
+        .context("cannot run cargo build")?;
     ensure!(output.status.success(), "the tests do not compile");
     let build = Build::from_messages(&String::from_utf8_lossy(&output.stdout), &selection.crates);
     ensure!(build.klamm.is_some() || !needs_klamm, "cargo did not report the klamm binary");

@@ -19,7 +19,7 @@ pub fn run(root: &Path, selection: &Selection, filters: &[String]) -> Result<Vec
         }
         let started = Instant::now();
         let mut command = selection.cargo(root, &["test", "--doc", "--color=never"], &[&owner.package]);
-        let output = command.arg("--").args(filters).output().context("run cargo test --doc")?;
+        let output = command.arg("--").args(filters).output().context("cannot run cargo test --doc")?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         outcomes.extend(parse_outcomes(owner, output.status.success(), &text, started.elapsed()));
     }
@@ -57,7 +57,7 @@ fn parse_result(line: &str) -> Option<(&str, Status)> {
 
 fn may_have_examples(path: &Path) -> Result<bool> {
     if path.is_dir() {
-        for entry in std::fs::read_dir(path).with_context(|| format!("list {}", path.display()))? {
+        for entry in std::fs::read_dir(path).with_context(|| format!("cannot list {}", path.display()))? {
             if may_have_examples(&entry?.path())? {
                 return Ok(true);
             }

@@ -125,12 +125,15 @@ impl Runner {
     /// Returns the test's status, and the part of its output that has not been printed yet.
     fn capture(&self, test: &Test<'_>) -> Result<(Status, String)> {
         // A file rather than a pipe: a process that the test leaves behind would keep a pipe open.
-        let file = tempfile::tempfile().context("create a file for the test's output")?;
+        let file = tempfile::tempfile().context("cannot create a file for the test's output")?;
         self.running.lock().expect("no worker panics").insert(test.label(), file.try_clone()?);
         let mut command = self.command(test.executable);
         command.args(["--exact", &test.name, "--include-ignored", "--nocapture", "--color=never"]);
-        let mut child =
-            command.stdout(file.try_clone()?).stderr(file.try_clone()?).spawn().context("start the test")?;
+        let mut child = command
+            .stdout(file.try_clone()?)
+            .stderr(file.try_clone()?)
+            .spawn()
+            .context("cannot start the test")?;
         let printed_bytes = if self.prints_output { print_until_exit(&mut child, &file)? } else { 0 };
         let exit = child.wait().context("wait for the test")?;
         let output = read_from(&file, 0)?;
@@ -145,7 +148,7 @@ impl Runner {
     fn list_names(&self, executable: &Executable, filter_flag: &str) -> Result<BTreeSet<String>> {
         let path = executable.path.display();
         let output = self.command(executable).args(["--list", "--format=terse", filter_flag]).output();
-        let output = output.with_context(|| format!("run {path}"))?;
+        let output = output.with_context(|| format!("cannot run {path}"))?;
         ensure!(output.status.success(), "{path} --list failed: {}", String::from_utf8_lossy(&output.stderr));
         let list = String::from_utf8_lossy(&output.stdout);
         Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
@@ -185,7 +188,7 @@ fn print_until_exit(child: &mut Child, file: &File) -> Result<usize> {
 /// Reads to the end without moving the file's position, which the test process shares.
 fn read_from(file: &File, offset: u64) -> Result<Vec<u8>> {
     let mut bytes = vec![0; usize::try_from(file.metadata()?.len().saturating_sub(offset))?];
-    file.read_exact_at(&mut bytes, offset).context("read the test's output")?;
+    file.read_exact_at(&mut bytes, offset).context("cannot read the test's output")?;
     Ok(bytes)
 }
 

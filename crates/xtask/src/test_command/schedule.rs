@@ -45,7 +45,7 @@ impl Durations {
 
     pub fn save(&self) -> Result<()> {
         let text: String = self.milliseconds.iter().map(|(label, ms)| format!("{ms} {label}\n")).collect();
-        std::fs::write(&self.path, text).with_context(|| format!("write {}", self.path.display()))
+        std::fs::write(&self.path, text).with_context(|| format!("cannot write {}", self.path.display()))
     }
 
     fn expected_ms(&self, label: &str) -> u128 {

@@ -36,13 +36,14 @@ impl Selection {
     pub fn load(root: &Path, names: &[String], is_release: bool) -> Result<Self> {
         let output = cargo(root, &["metadata", "--no-deps", "--format-version", "1"])
             .output()
-            .context("run cargo metadata")?;
+            .context("cannot run cargo metadata")?;
         ensure!(
             output.status.success(),
             "cargo metadata failed: {}",
             String::from_utf8_lossy(&output.stderr)
         );
-        let metadata: Value = serde_json::from_slice(&output.stdout).context("parse cargo metadata")?;
+        let metadata: Value =
+            serde_json::from_slice(&output.stdout).context("cannot parse cargo metadata")?;
         let packages = metadata["packages"].as_array().context("cargo metadata lists no packages")?;
         let mut crates: Vec<Crate> = packages.iter().filter_map(Crate::from_metadata).collect();
         crates.retain(|member| !UNTESTED_PACKAGES.contains(&member.package.as_str()));

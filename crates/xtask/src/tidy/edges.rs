@@ -41,11 +41,11 @@ pub fn members(root: &Path) -> Result<Vec<Member>> {
         .args(["metadata", "--no-deps", "--format-version", "1"])
         .current_dir(root)
         .output()
-        .context("run cargo metadata")?;
+        .context("cannot run cargo metadata")?;
     if !output.status.success() {
         bail!("cargo metadata failed: {}", String::from_utf8_lossy(&output.stderr));
     }
-    let metadata: Value = serde_json::from_slice(&output.stdout).context("parse cargo metadata")?;
+    let metadata: Value = serde_json::from_slice(&output.stdout).context("cannot parse cargo metadata")?;
     let packages = metadata["packages"].as_array().context("cargo metadata lists no packages")?;
     Ok(packages.iter().map(parse_member).collect())
 }

@@ -43,7 +43,7 @@ pub fn run(options: &Options) -> Result<()> {
     let old = Partition { topic: COLD_TOPIC.to_owned(), index: 0 };
     let segments = OldSegments::find(&options.log_dir, &old)?;
     let path = options.log_dir.join("latency_bench.flushes");
-    let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
+    let file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
     std::fs::remove_file(&path)?;
     file.write_all_at(&vec![0; FILE_BYTES], 0)?;
     file.sync_all()?;

@@ -39,7 +39,7 @@ pub fn run(options: &Options) -> Result<()> {
     for number in 0.. {
         let dir = &options.log_dir;
         let file =
-            tempfile::tempfile_in(dir).with_context(|| format!("create a file in {}", dir.display()))?;
+            tempfile::tempfile_in(dir).with_context(|| format!("cannot create a file in {}", dir.display()))?;
         let (stream, _) = listener.accept()?;
         std::thread::spawn(move || {
             if let Err(error) = serve(&stream, file) {

@@ -90,7 +90,7 @@ pub struct OldSegments(Vec<PathBuf>);
 impl OldSegments {
     pub fn find(log_dir: &Path, old: &Partition) -> Result<Self> {
         let folder = log_dir.join(format!("{}-{}", old.topic, old.index));
-        let entries = std::fs::read_dir(&folder).with_context(|| format!("list {}", folder.display()))?;
+        let entries = std::fs::read_dir(&folder).with_context(|| format!("cannot list {}", folder.display()))?;
         let mut paths = Vec::new();
         for entry in entries {
             let path = entry?.path();
@@ -113,7 +113,7 @@ impl OldSegments {
     /// would otherwise stay cached.
     pub fn evict(&self) -> Result<()> {
         for path in &self.0 {
-            let file = File::open(path).with_context(|| format!("open {}", path.display()))?;
+            let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
             file.sync_data()?;
             rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
         }

@@ -72,11 +72,11 @@ impl Connection {
     fn receive<R: Request>(&mut self, version: i16) -> Result<R::Response> {
         let mut length = [0; 4];
         arrival::read_exact(&self.stream, &mut length)
-            .with_context(|| format!("read the response to {}", R::NAME))?;
+            .with_context(|| format!("cannot read the response to {}", R::NAME))?;
         self.input.resize(usize::try_from(i32::from_be_bytes(length))?, 0);
         for chunk in self.input.chunks_mut(READ_CHUNK_BYTES) {
             self.received_at = arrival::read_exact(&self.stream, chunk)
-                .with_context(|| format!("read the response to {}", R::NAME))?;
+                .with_context(|| format!("cannot read the response to {}", R::NAME))?;
         }
         let (correlation_id, response) = decode_response(self.input.split().freeze(), R::API_KEY, version)?;
         if correlation_id != self.received {

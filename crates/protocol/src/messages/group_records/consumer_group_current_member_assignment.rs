@@ -31,7 +31,7 @@ impl Structure for ConsumerGroupCurrentMemberAssignmentKey {
 message!(ConsumerGroupCurrentMemberAssignmentKey, 0..=0);
 
 impl ConsumerGroupCurrentMemberAssignmentKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 8;
 }
 
@@ -79,7 +79,7 @@ impl Structure for ConsumerGroupCurrentMemberAssignmentValue {
 message!(ConsumerGroupCurrentMemberAssignmentValue, 0..=0);
 
 impl ConsumerGroupCurrentMemberAssignmentValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 8;
 }
 

@@ -32,7 +32,7 @@ impl Structure for ConsumerGroupMemberMetadataKey {
 message!(ConsumerGroupMemberMetadataKey, 0..=0);
 
 impl ConsumerGroupMemberMetadataKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 5;
 }
 
@@ -121,7 +121,7 @@ impl Structure for ConsumerGroupMemberMetadataValue {
 message!(ConsumerGroupMemberMetadataValue, 0..=0);
 
 impl ConsumerGroupMemberMetadataValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 5;
 }
 

@@ -27,7 +27,7 @@ impl Structure for ConsumerGroupMetadataKey {
 message!(ConsumerGroupMetadataKey, 0..=0);
 
 impl ConsumerGroupMetadataKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 3;
 }
 
@@ -69,6 +69,6 @@ impl Structure for ConsumerGroupMetadataValue {
 message!(ConsumerGroupMetadataValue, 0..=0);
 
 impl ConsumerGroupMetadataValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 3;
 }

@@ -28,7 +28,7 @@ impl Structure for ConsumerGroupPartitionMetadataKey {
 message!(ConsumerGroupPartitionMetadataKey, 0..=0);
 
 impl ConsumerGroupPartitionMetadataKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 4;
 }
 
@@ -58,7 +58,7 @@ impl Structure for ConsumerGroupPartitionMetadataValue {
 message!(ConsumerGroupPartitionMetadataValue, 0..=0);
 
 impl ConsumerGroupPartitionMetadataValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 4;
 }
 

@@ -30,7 +30,7 @@ impl Structure for ConsumerGroupRegularExpressionKey {
 message!(ConsumerGroupRegularExpressionKey, 0..=0);
 
 impl ConsumerGroupRegularExpressionKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 16;
 }
 
@@ -66,6 +66,6 @@ impl Structure for ConsumerGroupRegularExpressionValue {
 message!(ConsumerGroupRegularExpressionValue, 0..=0);
 
 impl ConsumerGroupRegularExpressionValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 16;
 }

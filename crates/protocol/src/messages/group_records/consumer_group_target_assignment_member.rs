@@ -31,7 +31,7 @@ impl Structure for ConsumerGroupTargetAssignmentMemberKey {
 message!(ConsumerGroupTargetAssignmentMemberKey, 0..=0);
 
 impl ConsumerGroupTargetAssignmentMemberKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 7;
 }
 
@@ -61,7 +61,7 @@ impl Structure for ConsumerGroupTargetAssignmentMemberValue {
 message!(ConsumerGroupTargetAssignmentMemberValue, 0..=0);
 
 impl ConsumerGroupTargetAssignmentMemberValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 7;
 }
 

@@ -27,7 +27,7 @@ impl Structure for ConsumerGroupTargetAssignmentMetadataKey {
 message!(ConsumerGroupTargetAssignmentMetadataKey, 0..=0);
 
 impl ConsumerGroupTargetAssignmentMetadataKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 6;
 }
 
@@ -69,6 +69,6 @@ impl Structure for ConsumerGroupTargetAssignmentMetadataValue {
 message!(ConsumerGroupTargetAssignmentMetadataValue, 0..=0);
 
 impl ConsumerGroupTargetAssignmentMetadataValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 6;
 }

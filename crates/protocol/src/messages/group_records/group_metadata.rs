@@ -29,7 +29,7 @@ impl Structure for GroupMetadataKey {
 message!(GroupMetadataKey, 0..=0);
 
 impl GroupMetadataKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 2;
 }
 
@@ -102,7 +102,7 @@ impl Structure for GroupMetadataValue {
 message!(GroupMetadataValue, 0..=4);
 
 impl GroupMetadataValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 2;
 }
 

@@ -33,7 +33,7 @@ impl Structure for LegacyOffsetCommitKey {
 message!(LegacyOffsetCommitKey, 0..=0);
 
 impl LegacyOffsetCommitKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 0;
 }
 
@@ -66,6 +66,6 @@ impl Structure for LegacyOffsetCommitValue {
 message!(LegacyOffsetCommitValue, 0..=0);
 
 impl LegacyOffsetCommitValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 0;
 }

@@ -34,7 +34,7 @@ impl Structure for OffsetCommitKey {
 message!(OffsetCommitKey, 0..=0);
 
 impl OffsetCommitKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 1;
 }
 
@@ -118,6 +118,6 @@ impl Structure for OffsetCommitValue {
 message!(OffsetCommitValue, 0..=4);
 
 impl OffsetCommitValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 1;
 }

@@ -39,6 +39,6 @@ impl Structure for AbortTransactionRecord {
 message!(AbortTransactionRecord, 0..=0);
 
 impl AbortTransactionRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 25;
 }

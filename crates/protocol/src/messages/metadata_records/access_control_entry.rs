@@ -61,6 +61,6 @@ impl Structure for AccessControlEntryRecord {
 message!(AccessControlEntryRecord, 0..=0);
 
 impl AccessControlEntryRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 18;
 }

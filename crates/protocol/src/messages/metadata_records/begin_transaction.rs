@@ -39,6 +39,6 @@ impl Structure for BeginTransactionRecord {
 message!(BeginTransactionRecord, 0..=0);
 
 impl BeginTransactionRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 23;
 }

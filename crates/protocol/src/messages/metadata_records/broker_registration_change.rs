@@ -85,6 +85,6 @@ impl Structure for BrokerRegistrationChangeRecord {
 message!(BrokerRegistrationChangeRecord, 0..=3);
 
 impl BrokerRegistrationChangeRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 17;
 }

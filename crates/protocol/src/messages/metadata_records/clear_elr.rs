@@ -30,6 +30,6 @@ impl Structure for ClearElrRecord {
 message!(ClearElrRecord, 0..=0);
 
 impl ClearElrRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 28;
 }

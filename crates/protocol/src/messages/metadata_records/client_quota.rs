@@ -44,7 +44,7 @@ impl Structure for ClientQuotaRecord {
 message!(ClientQuotaRecord, 0..=0);
 
 impl ClientQuotaRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 14;
 }
 

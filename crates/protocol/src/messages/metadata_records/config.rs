@@ -55,6 +55,6 @@ impl Structure for ConfigRecord {
 message!(ConfigRecord, 0..=0);
 
 impl ConfigRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 4;
 }

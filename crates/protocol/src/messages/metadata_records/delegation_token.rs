@@ -56,6 +56,6 @@ impl Structure for DelegationTokenRecord {
 message!(DelegationTokenRecord, 0..=0);
 
 impl DelegationTokenRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 10;
 }

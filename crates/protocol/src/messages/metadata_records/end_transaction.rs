@@ -26,6 +26,6 @@ impl Structure for EndTransactionRecord {
 message!(EndTransactionRecord, 0..=0);
 
 impl EndTransactionRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 24;
 }

@@ -33,6 +33,6 @@ impl Structure for FenceBrokerRecord {
 message!(FenceBrokerRecord, 0..=0);
 
 impl FenceBrokerRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 7;
 }

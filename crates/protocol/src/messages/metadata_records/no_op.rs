@@ -26,6 +26,6 @@ impl Structure for NoOpRecord {
 message!(NoOpRecord, 0..=0);
 
 impl NoOpRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 20;
 }

@@ -134,6 +134,6 @@ impl Structure for PartitionRecord {
 message!(PartitionRecord, 0..=2);
 
 impl PartitionRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 3;
 }

@@ -147,6 +147,6 @@ impl Structure for PartitionChangeRecord {
 message!(PartitionChangeRecord, 0..=2);
 
 impl PartitionChangeRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 5;
 }

@@ -42,6 +42,6 @@ impl Structure for ProducerIdsRecord {
 message!(ProducerIdsRecord, 0..=0);
 
 impl ProducerIdsRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 15;
 }

@@ -118,7 +118,7 @@ impl Structure for RegisterBrokerRecord {
 message!(RegisterBrokerRecord, 0..=4);
 
 impl RegisterBrokerRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 0;
 }
 

@@ -49,7 +49,7 @@ impl Structure for RegisterControllerRecord {
 message!(RegisterControllerRecord, 0..=0);
 
 impl RegisterControllerRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 27;
 }
 

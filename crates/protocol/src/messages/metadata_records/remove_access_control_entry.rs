@@ -31,6 +31,6 @@ impl Structure for RemoveAccessControlEntryRecord {
 message!(RemoveAccessControlEntryRecord, 0..=0);
 
 impl RemoveAccessControlEntryRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 19;
 }

@@ -30,6 +30,6 @@ impl Structure for RemoveDelegationTokenRecord {
 message!(RemoveDelegationTokenRecord, 0..=0);
 
 impl RemoveDelegationTokenRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 26;
 }

@@ -34,6 +34,6 @@ impl Structure for TopicRecord {
 message!(TopicRecord, 0..=0);
 
 impl TopicRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 2;
 }

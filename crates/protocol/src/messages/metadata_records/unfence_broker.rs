@@ -33,6 +33,6 @@ impl Structure for UnfenceBrokerRecord {
 message!(UnfenceBrokerRecord, 0..=0);
 
 impl UnfenceBrokerRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 8;
 }

@@ -30,6 +30,6 @@ impl Structure for UnregisterControllerRecord {
 message!(UnregisterControllerRecord, 0..=0);
 
 impl UnregisterControllerRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 29;
 }

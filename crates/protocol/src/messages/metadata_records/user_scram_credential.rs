@@ -54,6 +54,6 @@ impl Structure for UserScramCredentialRecord {
 message!(UserScramCredentialRecord, 0..=0);
 
 impl UserScramCredentialRecord {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 11;
 }

@@ -31,7 +31,7 @@ impl Structure for ShareGroupCurrentMemberAssignmentKey {
 message!(ShareGroupCurrentMemberAssignmentKey, 0..=0);
 
 impl ShareGroupCurrentMemberAssignmentKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 14;
 }
 
@@ -75,7 +75,7 @@ impl Structure for ShareGroupCurrentMemberAssignmentValue {
 message!(ShareGroupCurrentMemberAssignmentValue, 0..=0);
 
 impl ShareGroupCurrentMemberAssignmentValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 14;
 }
 

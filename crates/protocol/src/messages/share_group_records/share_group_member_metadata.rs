@@ -30,7 +30,7 @@ impl Structure for ShareGroupMemberMetadataKey {
 message!(ShareGroupMemberMetadataKey, 0..=0);
 
 impl ShareGroupMemberMetadataKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 10;
 }
 
@@ -85,6 +85,6 @@ impl Structure for ShareGroupMemberMetadataValue {
 message!(ShareGroupMemberMetadataValue, 0..=0);
 
 impl ShareGroupMemberMetadataValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 10;
 }

@@ -27,7 +27,7 @@ impl Structure for ShareGroupMetadataKey {
 message!(ShareGroupMetadataKey, 0..=0);
 
 impl ShareGroupMetadataKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 11;
 }
 
@@ -60,6 +60,6 @@ impl Structure for ShareGroupMetadataValue {
 message!(ShareGroupMetadataValue, 0..=0);
 
 impl ShareGroupMetadataValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 11;
 }

@@ -28,7 +28,7 @@ impl Structure for ShareGroupStatePartitionMetadataKey {
 message!(ShareGroupStatePartitionMetadataKey, 0..=0);
 
 impl ShareGroupStatePartitionMetadataKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 15;
 }
 
@@ -68,7 +68,7 @@ impl Structure for ShareGroupStatePartitionMetadataValue {
 message!(ShareGroupStatePartitionMetadataValue, 0..=0);
 
 impl ShareGroupStatePartitionMetadataValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 15;
 }
 

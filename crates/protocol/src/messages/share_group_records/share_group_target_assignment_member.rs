@@ -31,7 +31,7 @@ impl Structure for ShareGroupTargetAssignmentMemberKey {
 message!(ShareGroupTargetAssignmentMemberKey, 0..=0);
 
 impl ShareGroupTargetAssignmentMemberKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 13;
 }
 
@@ -61,7 +61,7 @@ impl Structure for ShareGroupTargetAssignmentMemberValue {
 message!(ShareGroupTargetAssignmentMemberValue, 0..=0);
 
 impl ShareGroupTargetAssignmentMemberValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 13;
 }
 

@@ -27,7 +27,7 @@ impl Structure for ShareGroupTargetAssignmentMetadataKey {
 message!(ShareGroupTargetAssignmentMetadataKey, 0..=0);
 
 impl ShareGroupTargetAssignmentMetadataKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 12;
 }
 
@@ -69,6 +69,6 @@ impl Structure for ShareGroupTargetAssignmentMetadataValue {
 message!(ShareGroupTargetAssignmentMetadataValue, 0..=0);
 
 impl ShareGroupTargetAssignmentMetadataValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 12;
 }

@@ -30,7 +30,7 @@ impl Structure for StreamsGroupCurrentMemberAssignmentKey {
 message!(StreamsGroupCurrentMemberAssignmentKey, 0..=0);
 
 impl StreamsGroupCurrentMemberAssignmentKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 22;
 }
 
@@ -94,7 +94,7 @@ impl Structure for StreamsGroupCurrentMemberAssignmentValue {
 message!(StreamsGroupCurrentMemberAssignmentValue, 0..=0);
 
 impl StreamsGroupCurrentMemberAssignmentValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 22;
 }
 

@@ -30,7 +30,7 @@ impl Structure for StreamsGroupMemberMetadataKey {
 message!(StreamsGroupMemberMetadataKey, 0..=0);
 
 impl StreamsGroupMemberMetadataKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 19;
 }
 
@@ -110,7 +110,7 @@ impl Structure for StreamsGroupMemberMetadataValue {
 message!(StreamsGroupMemberMetadataValue, 0..=0);
 
 impl StreamsGroupMemberMetadataValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 19;
 }
 

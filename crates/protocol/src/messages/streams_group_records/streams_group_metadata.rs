@@ -27,7 +27,7 @@ impl Structure for StreamsGroupMetadataKey {
 message!(StreamsGroupMetadataKey, 0..=0);
 
 impl StreamsGroupMetadataKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 17;
 }
 
@@ -97,7 +97,7 @@ impl Structure for StreamsGroupMetadataValue {
 message!(StreamsGroupMetadataValue, 0..=0);
 
 impl StreamsGroupMetadataValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 17;
 }
 

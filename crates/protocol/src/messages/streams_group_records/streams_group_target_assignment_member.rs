@@ -30,7 +30,7 @@ impl Structure for StreamsGroupTargetAssignmentMemberKey {
 message!(StreamsGroupTargetAssignmentMemberKey, 0..=0);
 
 impl StreamsGroupTargetAssignmentMemberKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 21;
 }
 
@@ -70,7 +70,7 @@ impl Structure for StreamsGroupTargetAssignmentMemberValue {
 message!(StreamsGroupTargetAssignmentMemberValue, 0..=0);
 
 impl StreamsGroupTargetAssignmentMemberValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 21;
 }
 

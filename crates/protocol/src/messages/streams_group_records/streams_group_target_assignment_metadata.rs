@@ -27,7 +27,7 @@ impl Structure for StreamsGroupTargetAssignmentMetadataKey {
 message!(StreamsGroupTargetAssignmentMetadataKey, 0..=0);
 
 impl StreamsGroupTargetAssignmentMetadataKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 20;
 }
 
@@ -69,6 +69,6 @@ impl Structure for StreamsGroupTargetAssignmentMetadataValue {
 message!(StreamsGroupTargetAssignmentMetadataValue, 0..=0);
 
 impl StreamsGroupTargetAssignmentMetadataValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 20;
 }

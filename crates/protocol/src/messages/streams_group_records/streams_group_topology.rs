@@ -27,7 +27,7 @@ impl Structure for StreamsGroupTopologyKey {
 message!(StreamsGroupTopologyKey, 0..=0);
 
 impl StreamsGroupTopologyKey {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 23;
 }
 
@@ -60,7 +60,7 @@ impl Structure for StreamsGroupTopologyValue {
 message!(StreamsGroupTopologyValue, 0..=0);
 
 impl StreamsGroupTopologyValue {
-    /// What tells it from the other records of its log.
+    /// The number that identifies this record type in its log.
     pub const API_KEY: i16 = 23;
 }
 

@@ -31,7 +31,7 @@ pub fn code(message: &Message, clashes: &BTreeSet<String>, prefix: &str) -> Resu
     if let Some(key) = message.key {
         write!(
             text,
-            "impl {name} {{\n/// What tells it from the other records of its log.\n\
+            "impl {name} {{\n/// The number that identifies this record type in its log.\n\
              pub const API_KEY: i16 = {key};\n}}\n\n"
         )?;
     }
