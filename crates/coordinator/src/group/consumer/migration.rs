@@ -63,8 +63,8 @@ impl GroupCoordinator {
         id: &str,
         group: &ClassicGroup,
     ) -> Result<(i32, BTreeMap<Arc<str>, Member>), Rejection> {
-        let reject = |because: &str| {
-            let message = format!("Cannot upgrade classic group {id} to consumer group because {because}");
+        let reject = |reason: &str| {
+            let message = format!("Cannot upgrade classic group {id} to consumer group because {reason}");
             Rejection::new(ErrorCode::GroupIdNotFound, message)
         };
         let UpgradeSnapshot { generation, protocol, members } = group.upgrade_snapshot();
@@ -163,7 +163,9 @@ impl GroupCoordinator {
             }
         }
         let mut scratch = Self::default();
-        out.records[start..].iter().for_each(|record| scratch.apply_consumer(record));
+        for record in &out.records[start..] {
+            scratch.apply_consumer(record);
+        }
         match scratch.groups.remove(id) {
             Some(Group::Consumer(group)) => group,
             _ => Box::default(),
@@ -266,7 +268,11 @@ fn classic_group_record(
         protocol_type: records::wire(embedded::PROTOCOL_TYPE),
         generation: group.epoch,
         protocol: protocol.map(records::wire),
-        leader: member_records.first().filter(|_| !must_rebalance).map(|leader| leader.member_id.clone()),
+        leader: if must_rebalance {
+            None
+        } else {
+            member_records.first().map(|leader| leader.member_id.clone())
+        },
         current_state_timestamp: cx.wall.0,
         members: member_records,
     };

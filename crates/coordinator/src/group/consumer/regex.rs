@@ -110,7 +110,9 @@ impl GroupCoordinator {
             if previous.map_or(!resolved.topics.is_empty(), |previous| previous.topics != resolved.topics) {
                 must_bump = true;
                 group.remove_resolved_topics(&mut names, regex);
-                resolved.topics.iter().for_each(|name| names.add(name));
+                for name in &resolved.topics {
+                    names.add(name);
+                }
             }
             out.write(records::resolved_regex(id, regex, &resolved));
         }
