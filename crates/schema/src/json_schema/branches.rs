@@ -106,8 +106,8 @@ impl<'a> Comparison<'a, Graph> {
             last
         };
         ranked.push((own_rank, Strategy::OwnKeywords));
-        ranked.sort_by_key(|strategy| strategy.0);
-        Ok(ranked.into_iter().map(|strategy| strategy.1).collect())
+        ranked.sort_by_key(|(rank, _)| *rank);
+        Ok(ranked.into_iter().map(|(_, strategy)| strategy).collect())
     }
 
     fn try_strategy(

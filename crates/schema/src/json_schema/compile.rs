@@ -137,7 +137,7 @@ impl<'a> Compiler<'a> {
         let subschema = &mut |value, path| self.node_for(value, resource, Some((index, path)));
         let mut keywords = KeywordParser { object, draft, subschema, error: None };
         let node = Node { resource, ..keywords.node() };
-        if let Some(error) = keywords.error.filter(|_| is_strict) {
+        if is_strict && let Some(error) = keywords.error {
             self.errors.insert(index, error);
         }
         self.graph.nodes[index] = node;

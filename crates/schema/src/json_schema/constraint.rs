@@ -62,7 +62,9 @@ impl Node {
             self.types.intersection(TypeSet::NULL.complement()),
             self.values.as_ref().map(Constraint::Values),
         );
-        self.bounds.iter().for_each(|bound| add(TypeSet::NUMBER, Some(Constraint::Bound(bound))));
+        for bound in &self.bounds {
+            add(TypeSet::NUMBER, Some(Constraint::Bound(bound)));
+        }
         add(TypeSet::NUMBER, self.multiple_of.as_ref().map(Constraint::MultipleOf));
         add(TypeSet::STRING, (self.length != CountRange::ANY).then_some(Constraint::Length));
         add(TypeSet::STRING, self.pattern.as_deref().map(Constraint::Pattern));
@@ -73,7 +75,7 @@ impl Node {
             TypeSet::ARRAY,
             self.unevaluated_items.filter(|schema| *schema != ANYTHING).map(Constraint::UnevaluatedItems),
         );
-        add(TypeSet::ARRAY, self.contains.map(|contains| Constraint::Contains(contains.0)));
+        add(TypeSet::ARRAY, self.contains.map(|(schema, _)| Constraint::Contains(schema)));
         add(TypeSet::OBJECT, (self.property_count != CountRange::ANY).then_some(Constraint::PropertyCount));
         add(
             TypeSet::OBJECT,

@@ -114,7 +114,7 @@ impl Node {
         let single = [
             self.additional_items,
             self.unevaluated_items,
-            self.contains.map(|contains| contains.0),
+            self.contains.map(|(schema, _)| schema),
             self.additional_properties,
             self.unevaluated_properties,
             self.property_names,
@@ -153,7 +153,7 @@ impl TypeSet {
     ];
 
     pub(super) fn by_name(name: &str) -> Option<Self> {
-        Self::NAMES.iter().find(|known| known.1 == name).map(|known| known.0)
+        Self::NAMES.iter().find(|(_, type_name)| *type_name == name).map(|(types, _)| *types)
     }
 
     pub(super) fn of(value: &Json) -> Self {
@@ -202,8 +202,8 @@ impl fmt::Display for TypeSet {
         let omitted = if self.intersects(Self::FRACTION) { Self::INTEGER } else { Self::NUMBER };
         let names: Vec<&str> = Self::NAMES
             .iter()
-            .filter(|known| self.intersects(known.0) && known.0 != omitted)
-            .map(|known| known.1)
+            .filter(|(types, _)| self.intersects(*types) && *types != omitted)
+            .map(|(_, name)| *name)
             .collect();
         if names.is_empty() {
             formatter.write_str("nothing")

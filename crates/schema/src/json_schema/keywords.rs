@@ -163,9 +163,8 @@ impl<'a> KeywordParser<'a, '_> {
                 match names(value) {
                     Some(names) => node.dependent_required.entry(name.to_owned()).or_default().extend(names),
                     None => {
-                        _ = node
-                            .dependent_schemas
-                            .insert(name.to_owned(), self.child(value, format!("{keyword}/{name}")))
+                        let schema = self.child(value, format!("{keyword}/{name}"));
+                        node.dependent_schemas.insert(name.to_owned(), schema);
                     }
                 }
             }
@@ -244,7 +243,7 @@ impl<'a> KeywordParser<'a, '_> {
     }
 
     fn get(&self, keyword: &str) -> Option<&'a Json> {
-        self.object.get(keyword).filter(|_| self.draft.supports(keyword))
+        if self.draft.supports(keyword) { self.object.get(keyword) } else { None }
     }
 
     fn record_error(&mut self, path: &str, expected: &str, found: &Json) {
