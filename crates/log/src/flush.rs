@@ -107,9 +107,12 @@ impl PartitionView {
         let flushed = self.limits().flushed;
         // Keep only dirty segments. An open file holds on to its disk space, and an idle log is not flushed
         // again to release it.
-        let dirty = removed.iter().filter(|segment| match segment.base_offset() == flushed.segment_base {
-            true => segment.size_bytes() > flushed.position,
-            false => segment.base_offset() > flushed.segment_base,
+        let dirty = removed.iter().filter(|segment| {
+            if segment.base_offset() == flushed.segment_base {
+                segment.size_bytes() > flushed.position
+            } else {
+                segment.base_offset() > flushed.segment_base
+            }
         });
         self.flush.released().extend(dirty.map(|segment| Arc::clone(segment.file())));
     }

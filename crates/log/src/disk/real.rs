@@ -483,10 +483,8 @@ mod tests {
         let waited = (0..8).filter(|part| {
             let position = part * len_bytes as u64 / 8;
             let waits_before = thread_waits();
-            let _ = (
-                file.read_at_nonblocking(&mut buffer, position),
-                file.read_at_nonblocking(&mut buffer, position),
-            );
+            let _ = file.read_at_nonblocking(&mut buffer, position);
+            let _ = file.read_at_nonblocking(&mut buffer, position);
             thread_waits() != waits_before
         });
         // A thread occasionally blocks for unrelated reasons.
