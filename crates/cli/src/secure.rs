@@ -82,7 +82,7 @@ impl SecureSetup {
         );
         ensure!(
             config.has_authorizer,
-            "--secure requires an authorizer; remove the authorizer.class.name setting"
+            "--secure requires an authorizer; do not set authorizer.class.name to an empty value"
         );
         if let Some(insecure) =
             config.listeners.iter().find(|it| config.protocols[&it.name] != SecurityProtocol::SaslSsl)

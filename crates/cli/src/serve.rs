@@ -108,7 +108,7 @@ async fn serve(
     };
     let waits_for_others = config.controller_quorum.is_some();
     let progress = Progress::default();
-    if let Some(port) = http_port.as_mut().filter(|_| waits_for_others) {
+    if waits_for_others && let Some(port) = &mut http_port {
         let progress = progress.clone();
         port.serve(http::starting_router(move || progress.text())).await?;
     }
@@ -139,15 +139,11 @@ async fn serve(
     let http_port = match http_port {
         None => None,
         Some(mut port) => {
-            match port
-                .serve(
-                    console
-                        .router()
-                        .merge(debug::router(&server, port.port(), http_auth.authenticator(&server)))
-                        .fallback_service(server.status().router()),
-                )
-                .await
-            {
+            let router = console
+                .router()
+                .merge(debug::router(&server, port.port(), http_auth.authenticator(&server)))
+                .fallback_service(server.status().router());
+            match port.serve(router).await {
                 Ok(_) => Some(port.port()),
                 Err(error) => {
                     server.stop().await;
@@ -251,7 +247,9 @@ fn load_config(args: &ServeArgs) -> anyhow::Result<(BrokerConfig, Option<SecureS
     let mut sources = configuration::sources(args.config.as_deref(), &args.set)?;
     let secure = args.secure.as_deref().map(|dir| SecureSetup::configure(dir, &mut sources)).transpose()?;
     let config::LoadedConfig { mut config, warnings } = configuration::load(&sources)?;
-    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    for warning in &warnings {
+        tracing::warn!("{warning}");
+    }
     config.key_fetcher = Some(KeyFetcher(|url, ssl, bytes_max| Box::pin(fetch_keys(url, ssl, bytes_max))));
     config.cluster_id = args.cluster_id.clone().or(config.cluster_id);
     for argument in &args.add_scram {

@@ -87,10 +87,9 @@ impl Role {
 }
 
 /// Wraps each item in `Some`. If there are no items, returns a single `None`, which matches anything.
-fn or_any<T>(all: impl IntoIterator<Item = T>) -> Vec<Option<T>> {
-    Some(all.into_iter().map(Some).collect::<Vec<_>>())
-        .filter(|all| !all.is_empty())
-        .unwrap_or_else(|| vec![None])
+fn or_any<T>(items: impl IntoIterator<Item = T>) -> Vec<Option<T>> {
+    let items: Vec<_> = items.into_iter().map(Some).collect();
+    if items.is_empty() { vec![None] } else { items }
 }
 
 impl AclArgs {
@@ -120,8 +119,10 @@ impl AclArgs {
             "kafka-cluster",
             default_pattern,
         )))) {
-            let role_operations =
-                self.roles.iter().flat_map(|role| resource.map_or(&[][..], |it| role.operations(it.0)));
+            let role_operations = self
+                .roles
+                .iter()
+                .flat_map(|role| resource.map_or(&[][..], |(kind, _, _)| role.operations(kind)));
             let operations = or_any(role_operations.chain(&self.operations).copied());
             if !self.roles.is_empty() && operations == [None] {
                 return Err(usage_error(
@@ -134,8 +135,9 @@ impl AclArgs {
                 .flat_map(|operation| principals.iter().map(move |subject| (operation, subject)))
             {
                 let (permission, principal) = subject.clone().unzip();
-                let (resource_type, name) = resource.map(|it| (it.0, it.1.to_owned())).unzip();
-                let pattern_type = resource.map(|it| it.2).or(self.prefixed.then_some(pattern));
+                let (resource_type, name) = resource.map(|(kind, name, _)| (kind, name.to_owned())).unzip();
+                let pattern_type =
+                    resource.map(|(_, _, pattern_type)| pattern_type).or(self.prefixed.then_some(pattern));
                 let filter = AclFilter {
                     resource_type,
                     name,

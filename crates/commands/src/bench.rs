@@ -77,7 +77,9 @@ impl Stats {
         self.records += 1;
         self.bytes += bytes as u64;
         self.progress.set(self.records);
-        since.into_iter().for_each(|since| self.latencies.add(since.elapsed()));
+        if let Some(since) = since {
+            self.latencies.add(since.elapsed());
+        }
     }
 }
 
@@ -148,11 +150,11 @@ impl LoadArgs {
         stats.borrow_mut().started = started;
         let await_oldest = async |in_flight: &mut VecDeque<(Instant, klamm_client::Delivery)>| {
             (&mut in_flight[0].1).await.map_err(|error| error.cause)?;
-            in_flight
-                .pop_front()
-                .filter(|_| header.is_none())
-                .into_iter()
-                .for_each(|(since, _)| stats.borrow_mut().add(self.value_bytes as usize, Some(since)));
+            if let Some((since, _)) = in_flight.pop_front()
+                && header.is_none()
+            {
+                stats.borrow_mut().add(self.value_bytes as usize, Some(since));
+            }
             anyhow::Ok(())
         };
         for (number, producer) in
@@ -236,11 +238,14 @@ impl BenchArgs {
             }
             while !unfinished.is_empty() && remaining() > 0 {
                 match consumer.next().await? {
-                    Some(Event::Records(records)) => records
-                        .iter()
-                        .take(remaining() as usize)
-                        .for_each(|it| stats.borrow_mut().add(it.value().map_or(0, <[u8]>::len), None)),
-                    Some(Event::Ended(topic_partition)) => _ = unfinished.remove(&topic_partition),
+                    Some(Event::Records(records)) => {
+                        for record in records.iter().take(remaining() as usize) {
+                            stats.borrow_mut().add(record.value().map_or(0, <[u8]>::len), None);
+                        }
+                    }
+                    Some(Event::Ended(topic_partition)) => {
+                        unfinished.remove(&topic_partition);
+                    }
                     _ => {}
                 }
             }

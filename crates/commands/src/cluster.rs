@@ -76,14 +76,11 @@ pub enum SetFeatures {
 }
 
 fn parse_feature_level(text: &str) -> Result<(String, i16), &'static str> {
-    key_value(text).and_then(|(name, level)| {
-        Ok((
-            name,
-            level
-                .parse()
-                .map_err(|_| "a feature level must be a number, as shown by `klamm cluster features`")?,
-        ))
-    })
+    let (name, level) = key_value(text)?;
+    let level = level
+        .parse()
+        .map_err(|_| "a feature level must be a number, as shown by `klamm cluster features`")?;
+    Ok((name, level))
 }
 
 #[derive(Args)]
@@ -219,7 +216,9 @@ async fn features(set: Option<SetFeatures>, admin: &Admin, session: &mut Session
     );
     if session.confirm(consent, "set these feature levels")? {
         admin.update_features(levels.iter().map(to_update).collect_ordered()).await?;
-        levels.iter().for_each(|(name, _)| session.report.done_one("set", name));
+        for (name, _) in &levels {
+            session.report.done_one("set", name);
+        }
     }
     Ok(())
 }
@@ -234,7 +233,7 @@ async fn log_dirs(brokers: &[i32], topics: &[Selection], admin: &Admin, session:
                 it.path,
                 it.error.is_none(),
                 it.replicas.len(),
-                it.replicas.values().map(|it| it.size_bytes).sum::<i64>(),
+                it.replicas.values().map(|replica| replica.size_bytes).sum::<i64>(),
                 it.usable_bytes,
                 it.total_bytes
             ]
@@ -347,9 +346,9 @@ impl Reassign {
         }
         let mut current = moves::current(admin, &partitions).await?;
         // During a reassignment, the replica list also contains the replicas that are being added.
-        current.iter_mut().for_each(|(topic_partition, replicas)| {
-            replicas.retain(|id| !moving.get(topic_partition).is_some_and(|it| it.adding.contains(id)))
-        });
+        for (topic_partition, replicas) in &mut current {
+            replicas.retain(|id| !moving.get(topic_partition).is_some_and(|it| it.adding.contains(id)));
+        }
         if self.plan.is_none() {
             let alive = admin
                 .describe_cluster()

@@ -1,5 +1,5 @@
 //! The client commands of `klamm`, which work with any Kafka cluster. Each top-level command has its own
-//! module, and all of them are built on `klamm-client` alone.
+//! module. The commands use `klamm-client` and do not depend on the broker.
 //!
 //! Results go to stdout, and everything else goes to stderr. The exit codes are 0 for success, 1 for a
 //! rejected or failed operation, 2 for a usage or configuration error, 3 for a failure to connect or
@@ -47,19 +47,19 @@ pub enum Command {
     /// Write lines from stdin or files to a topic.
     #[command(after_help = produce::EXAMPLES)]
     Produce(produce::Produce),
-    /// Print the records of topics, either continuously or up to the current end.
+    /// Read records from topics.
     #[command(after_help = consume::EXAMPLES)]
     Consume(consume::Consume),
     /// List, describe, create and delete topics, add partitions, and delete old records.
     Topic(WithOptions<topic::TopicCommand>),
-    /// Show consumer lag, and export, reset or delete the offsets of groups.
+    /// List, describe and delete groups, show their lag, and manage their offsets.
     Group(WithOptions<group::GroupCommand>),
     /// List, print, register, check and delete the schemas in a schema registry.
     #[command(after_help = schema::EXAMPLES)]
     Schema(schema::SchemaCommand),
-    /// List transactions, and find and abort hanging ones.
+    /// Inspect transactions and abort hanging ones.
     Transaction(WithOptions<transaction::TransactionCommand>),
-    /// Inspect brokers, features, the quorum and log directories, elect leaders, and reassign partitions.
+    /// Inspect the cluster, elect leaders and reassign partitions.
     Cluster(WithOptions<cluster::ClusterCommand>),
     /// List, add and remove ACLs.
     Acl(WithOptions<acl::AclCommand>),
@@ -69,7 +69,7 @@ pub enum Command {
     User(WithOptions<user::UserCommand>),
     /// Measure throughput and latency.
     Bench(WithOptions<bench::BenchCommand>),
-    /// Save the addresses and credentials of several clusters.
+    /// Manage contexts, which are named sets of connection settings.
     #[command(subcommand)]
     Context(context::ContextCommand),
 }
@@ -78,7 +78,7 @@ pub enum Command {
 #[derive(Args)]
 pub struct WithOptions<V: Subcommand> {
     #[command(subcommand)]
-    verb: V,
+    command: V,
     #[command(flatten)]
     options: Options,
 }
@@ -88,18 +88,18 @@ impl Command {
     #[must_use]
     pub fn run(self) -> ExitCode {
         match self {
-            Self::Produce(it) => Session::run(it.options.clone(), it, produce::run),
-            Self::Consume(it) => Session::run(it.options.clone(), it, consume::run),
-            Self::Topic(it) => Session::run(it.options, it.verb, topic::run),
-            Self::Group(it) => Session::run(it.options, it.verb, group::run),
-            Self::Schema(it) => Session::run(it.options.clone(), it, schema::run),
-            Self::Transaction(it) => Session::run(it.options, it.verb, transaction::run),
-            Self::Cluster(it) => Session::run(it.options, it.verb, cluster::run),
-            Self::Acl(it) => Session::run(it.options, it.verb, acl::run),
-            Self::Quota(it) => Session::run(it.options, it.verb, quota::run),
-            Self::User(it) => Session::run(it.options, it.verb, user::run),
-            Self::Bench(it) => Session::run(it.options, it.verb, bench::run),
-            Self::Context(verb) => exit::finish(context::run(verb).map(|()| 0)),
+            Self::Produce(args) => Session::run(args.options.clone(), args, produce::run),
+            Self::Consume(args) => Session::run(args.options.clone(), args, consume::run),
+            Self::Topic(args) => Session::run(args.options, args.command, topic::run),
+            Self::Group(args) => Session::run(args.options, args.command, group::run),
+            Self::Schema(args) => Session::run(args.options.clone(), args, schema::run),
+            Self::Transaction(args) => Session::run(args.options, args.command, transaction::run),
+            Self::Cluster(args) => Session::run(args.options, args.command, cluster::run),
+            Self::Acl(args) => Session::run(args.options, args.command, acl::run),
+            Self::Quota(args) => Session::run(args.options, args.command, quota::run),
+            Self::User(args) => Session::run(args.options, args.command, user::run),
+            Self::Bench(args) => Session::run(args.options, args.command, bench::run),
+            Self::Context(command) => exit::finish(context::run(command).map(|()| 0)),
         }
     }
 }
