@@ -30,7 +30,8 @@ pub(super) enum ProbeResult {
     Inconclusive,
 }
 
-/// The maximum number of initial probes of a process, whose listener may be behind a firewall.
+/// The maximum number of initial probes of a broker process. They are limited because a firewall may block
+/// its listener.
 const ATTEMPTS_MAX: usize = 3;
 
 /// The number of failed probes for each broker process, or `None` once a probe has succeeded.

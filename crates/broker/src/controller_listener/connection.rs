@@ -55,11 +55,10 @@ pub(super) async fn accept<H: Host>(node: Arc<ControllerNode<H>>, mut listener: 
 
 fn take_slot<H: Host>(node: &ControllerNode<H>, owner: Arc<str>) -> Result<Holding, CloseReason> {
     let mut slot = node.connection_slots.holding(owner);
-    match slot.try_grow(1, node.host.mono(), true) {
-        true => Ok(slot),
-        false => {
-            Err(CloseReason::Rejected(format!("the limit of {CONNECTIONS_MAX} connections has been reached")))
-        }
+    if slot.try_grow(1, node.host.mono(), true) {
+        Ok(slot)
+    } else {
+        Err(CloseReason::Rejected(format!("the limit of {CONNECTIONS_MAX} connections has been reached")))
     }
 }
 
@@ -240,7 +239,9 @@ impl<H: Host> Connection<'_, H> {
     async fn respond(&mut self, handled: HandlerOutcome) -> Result<(), CloseReason> {
         let host = &self.node.host;
         let mut output = OutQueue::default();
-        handled.finish().await?.parts.into_iter().for_each(|part| output.push(part));
+        for part in handled.finish().await?.parts {
+            output.push(part);
+        }
         self.input.release_unused();
         self.memory.set(if output.bytes() > UNCHARGED_BYTES_MAX { output.bytes() } else { 0 }, host.mono());
         let idle_at = host.mono().plus_ms(self.node.config.idle_ms_max());

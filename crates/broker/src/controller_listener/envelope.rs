@@ -57,15 +57,16 @@ pub(super) fn handle<H: Host>(
     let Ok(access) = node.access(&client, &embedded) else {
         return error_response(ErrorCode::NotController);
     };
-    let handled = match is_admin_api {
-        true => match administer(node, &client, access, embedded, true) {
-            Some(handled) => handled,
+    let outcome = if is_admin_api {
+        match administer(node, &client, access, embedded, true) {
+            Some(outcome) => outcome,
             None => return error_response(ErrorCode::NotController),
-        },
-        false => apis::handle(node, &client, access, embedded),
+        }
+    } else {
+        apis::handle(node, &client, access, embedded)
     };
     HandlerOutcome::Pending(Box::pin(async move {
-        let Ok(response) = handled.finish().await else {
+        let Ok(response) = outcome.finish().await else {
             return error_response(ErrorCode::UnknownServerError);
         };
         if is_admin_api && active.has_ended() {

@@ -29,7 +29,7 @@ pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, registration: Nod
             () = node.member_commands.closed() => return,
             result = observed.wait_for(needs_registration) => if result.is_err() { return },
         }
-        // A failed attempt is retried with the then current leader.
+        // A failed attempt is retried with whichever node is the leader by then.
         let _ = controller.send(controller.deadline(), &to_request(&registration)).await;
         node.host.sleep_until(node.host.mono().plus_ms(RETRY_MS)).await;
     }

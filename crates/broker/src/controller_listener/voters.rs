@@ -1,4 +1,5 @@
-//! AddRaftVoter, RemoveRaftVoter and UpdateRaftVoter (KIP-853), and UpdateFeatures, which also carries `kraft.version`.
+//! Handlers for AddRaftVoter, RemoveRaftVoter and UpdateRaftVoter (KIP-853). UpdateFeatures is also handled
+//! here, because it can change `kraft.version`.
 
 use std::sync::Arc;
 
@@ -26,8 +27,7 @@ use klamm_host::Host;
 const PROBE_TIMEOUT_MS: u64 = 2_000;
 
 impl<H: Host> ControllerNode<H> {
-    /// Changes the voter set. This completes at the latest when this leader resigns because it has no
-    /// majority.
+    /// Changes the voter set. If the change cannot reach a majority, this returns when the leader resigns.
     async fn change_voters(&self, cluster_id: Option<WireStr>, change: VoterChange) -> Result<(), ApiError> {
         if let Some(other) = cluster_id.filter(|id| **id != *self.cluster_id) {
             let message =
@@ -43,8 +43,8 @@ impl<H: Host> ControllerNode<H> {
         receiver.await.map_err(|_| ErrorCode::NotLeaderOrFollower)?
     }
 
-    /// Rejects a second voter while this node is its own only bootstrap server. With that setting, it would
-    /// bootstrap a new quorum whenever its disk is empty.
+    /// Rejects a second voter while `controller.quorum.bootstrap.servers` lists only this node. With that
+    /// setting, the node would bootstrap a new quorum whenever its disk is empty.
     fn check_bootstrap_servers(&self) -> Result<(), ApiError> {
         let has_single_server =
             self.config.controller_quorum.as_ref().is_some_and(|it| it.servers.len() == 1);
