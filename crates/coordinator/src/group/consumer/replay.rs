@@ -1,7 +1,7 @@
 //! Applies consumer group records to the state, both live and during replay.
 //!
-//! This is total. A sequence that Kafka's coordinator fails to load, such as a group's tombstone before those
-//! of its members, is applied as it was intended.
+//! Applying a record never fails. A sequence that Kafka's coordinator fails to load, such as a group's
+//! tombstone before those of its members, is applied as it was intended.
 
 use std::sync::Arc;
 
@@ -45,9 +45,8 @@ impl GroupCoordinator {
             }
             GroupRecord::ConsumerGroupTargetAssignmentMetadata(key, value) => {
                 self.update_consumer_group(&key.group_id, value.is_some(), |group| {
-                    (group.assignment_epoch, group.assignment_timestamp) = value
-                        .as_ref()
-                        .map_or((-1, 0), |value| (value.assignment_epoch, value.assignment_timestamp));
+                    group.assignment_epoch = value.as_ref().map_or(-1, |value| value.assignment_epoch);
+                    group.assignment_timestamp = value.as_ref().map_or(0, |value| value.assignment_timestamp);
                 });
             }
             GroupRecord::ConsumerGroupTargetAssignmentMember(key, value) => {

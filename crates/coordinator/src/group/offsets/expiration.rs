@@ -112,13 +112,15 @@ impl GroupCoordinator {
         out: &mut GroupOutcome,
     ) {
         out.is_divisible = true;
-        let mut last = (TopicId::default(), false);
         // Consecutive offsets usually belong to the same topic, so cache the last lookup.
+        let mut last_id = TopicId::default();
+        let mut is_last_missing = false;
         let mut is_missing = |id: TopicId| {
-            if id != last.0 {
-                last = (id, id != TopicId::default() && cx.image.topic(id).is_none());
+            if id != last_id {
+                last_id = id;
+                is_last_missing = id != TopicId::default() && cx.image.topic(id).is_none();
             }
-            last.1
+            is_last_missing
         };
         for (id, offsets) in &self.offsets.by_group {
             for (topic, partition, offset) in offsets.committed.iter() {
