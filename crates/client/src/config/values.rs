@@ -36,7 +36,10 @@ impl ConfigValues {
         let mut latest_entries = BTreeMap::new();
         for entry in &properties.entries {
             latest_entries.insert(
-                ALIASES.iter().find(|alias| alias.0 == entry.key).map_or(&*entry.key, |alias| alias.1),
+                ALIASES
+                    .iter()
+                    .find(|(alias, _)| *alias == entry.key)
+                    .map_or(&*entry.key, |(_, java_key)| *java_key),
                 entry,
             );
         }
@@ -113,11 +116,10 @@ impl ConfigValues {
 
     pub(crate) fn text(&self, key: &str) -> &str {
         let default = || {
-            definitions()
-                .find(|(_, definition)| definition.0 == key)
-                .expect("the key is defined in the property table")
-                .1
-                .2
+            let (_, (_, _, default)) = definitions()
+                .find(|(_, (name, ..))| *name == key)
+                .expect("the key is defined in the property table");
+            *default
         };
         match self.explicit.get(key) {
             Some(entry) => &entry.value,

@@ -71,7 +71,9 @@ impl ConsumerBuilder {
             let settings = Settings::from_values(&values)?;
             let handle = ConsumerHandle(Shared::start(self.bootstrap.connect(values).await?, settings));
             let mut consumer = Consumer { handle, scratch: Default::default() };
-            self.topics.map_or(Ok(()), |topics| consumer.subscribe(topics))?;
+            if let Some(topics) = self.topics {
+                consumer.subscribe(topics)?;
+            }
             Ok(consumer)
         })
     }

@@ -226,7 +226,10 @@ impl Consumer {
                 let position = shared.with_core(|core| {
                     core.resolve_positions();
                     let next = core.positions().cursor(partition)?.next;
-                    core.positions().errors.pop_front_if(|_| next.is_none()).map_or(Ok(next), Err)
+                    match core.positions().errors.pop_front_if(|_| next.is_none()) {
+                        Some(error) => Err(error),
+                        None => Ok(next),
+                    }
                 });
                 if let Some(mark) = position? {
                     return Ok(mark.offset);
@@ -295,11 +298,12 @@ fn read_buffered(shared: &task::Shared, scratch: &mut Scratch) -> Option<RunList
         let first_run = records.runs().len();
         while has_capacity && failure.is_none() && !lent.chunk.is_done() && lent.next.offset < lent.end {
             match lent.chunk.read(&mut lent.next, lent.end, records_max - records.len(), settings, scratch) {
-                Ok(run) => run.into_iter().for_each(|run| {
+                Ok(Some(run)) => {
                     size_bytes += run.bytes.len();
                     lent.records_end = lent.next.offset;
                     records.push(run);
-                }),
+                }
+                Ok(None) => {}
                 Err(error) => failure = Some(error),
             }
             has_capacity = records.len() < records_max && size_bytes < POLL_BYTES_MAX;

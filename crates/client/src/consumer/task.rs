@@ -115,11 +115,15 @@ impl Task {
             let mut timer = Timer::at(runtime.mono());
             let view = cluster.view();
             let mut core = lock(&shared.core);
-            responses.into_iter().for_each(|handle| handle(&mut core, timer.now));
+            for handle in responses {
+                handle(&mut core, timer.now);
+            }
             if !Arc::ptr_eq(&view, &core.fetcher.view) {
                 core.handle_view(view);
             }
-            core.poll(&mut timer, runtime.wall()).into_iter().for_each(|action| self.start(action));
+            for action in core.poll(&mut timer, runtime.wall()) {
+                self.start(action);
+            }
             cluster.hint(std::mem::take(&mut core.fetcher.hints));
             if core.is_closing {
                 close_deadline = close_deadline.min(timer.now.plus_ms(shared.settings.api_timeout_ms));

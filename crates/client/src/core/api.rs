@@ -313,14 +313,14 @@ impl BrokerVersions {
         let lowest = *known.start().max(usable.start());
         let highest = version_max.min(*known.end().min(usable.end()));
         let version = highest.min(*served.end());
-        match version >= lowest.max(*served.start()) {
-            true => Ok(version),
-            false => Err(unsupported(format!(
+        if version < lowest.max(*served.start()) {
+            return Err(unsupported(format!(
                 " in versions {lowest} to {highest}, only {} to {}",
                 served.start(),
                 served.end()
-            ))),
+            )));
         }
+        Ok(version)
     }
 
     /// Returns whether the broker supports version 2 of the transaction protocol (KIP-890).
