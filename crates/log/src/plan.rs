@@ -78,13 +78,17 @@ pub(crate) struct PlannedBatch {
 /// Returns [`AppendError::InvalidBatch`] unless `bytes` is exactly one batch with magic 2.
 pub fn trusted_batch(bytes: Bytes) -> Result<ValidatedBatch, AppendError> {
     let header = BatchHeader::parse(&bytes).map_err(|error| AppendError::InvalidBatch(error.to_string()))?;
-    if header.batch_bytes as usize != bytes.len() || header.last_offset_delta < 0 {
+    if header.batch_bytes as usize != bytes.len() {
         return Err(AppendError::InvalidBatch(format!(
-            "invalid batch: the header declares {} bytes and last offset delta {}, and the buffer has \
-             {} bytes",
+            "invalid batch: the header declares {} bytes, but the buffer has {} bytes",
             header.batch_bytes,
-            header.last_offset_delta,
             bytes.len()
+        )));
+    }
+    if header.last_offset_delta < 0 {
+        return Err(AppendError::InvalidBatch(format!(
+            "invalid batch: the last offset delta {} is negative",
+            header.last_offset_delta
         )));
     }
     let max_timestamp = header.max_timestamp;
