@@ -65,13 +65,15 @@ impl Bundle {
                 .iter()
                 .flat_map(|(resource, values)| values.iter().map(move |(key, value)| (resource, key, value)))
         };
-        static_configs().for_each(|(key, value)| secrets.collect(key, value));
-        dynamic_configs().for_each(|(_, key, value)| secrets.collect(key, value));
-        config
-            .jaas_file
-            .iter()
-            .flat_map(|path| disk.read_file(path, JAAS_BYTES_MAX))
-            .for_each(|bytes| secrets.collect_jaas(&decode_text(&bytes), &config.java_properties));
+        for (key, value) in static_configs() {
+            secrets.collect(key, value);
+        }
+        for (_, key, value) in dynamic_configs() {
+            secrets.collect(key, value);
+        }
+        for bytes in config.jaas_file.iter().flat_map(|path| disk.read_file(path, JAAS_BYTES_MAX)) {
+            secrets.collect_jaas(&decode_text(&bytes), &config.java_properties);
+        }
         let mut this = Self { text: String::new(), secrets, withheld_count: 0 };
         let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let core_count = std::thread::available_parallelism().map_or(0, usize::from);
@@ -174,9 +176,10 @@ impl Bundle {
         let mut lines = lines.into_iter();
         let _ = writeln!(self.text, "== {name}");
         for line in lines.by_ref().take(LINES_MAX) {
-            match self.secrets.appear_in(line.as_ref()) {
-                true => self.withheld_count += 1,
-                false => self.text.extend([line.as_ref(), "\n"]),
+            if self.secrets.appear_in(line.as_ref()) {
+                self.withheld_count += 1;
+            } else {
+                self.text.extend([line.as_ref(), "\n"]);
             }
         }
         self.text += if lines.next().is_some() { "(more lines omitted)\n\n" } else { "\n" };

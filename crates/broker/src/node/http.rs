@@ -96,7 +96,7 @@ pub(crate) fn controller_router(observed: watch::Receiver<ObservedCluster>, vote
             get(move || async move {
                 readiness(match observed.has_changed() {
                     Ok(_) => observed.borrow().not_ready_reason(),
-                    Err(_) => Some("the metadata log failed; see the log, then restart"),
+                    Err(_) => Some("the metadata log failed; check this node's log output, then restart it"),
                 })
             }),
         )

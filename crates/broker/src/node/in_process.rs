@@ -211,11 +211,9 @@ impl UserConnector {
 
 fn is_this_node(broker: &Broker<RealHost>, name: &str, port: u16) -> bool {
     name == MonitorConnector::LOCAL_HOST
-        || broker
-            .image
-            .load()
-            .broker(broker.config.node_id)
-            .is_some_and(|own| own.endpoints.iter().any(|it| *it.host == *name && it.port == port))
+        || broker.image.load().broker(broker.config.node_id).is_some_and(|registration| {
+            registration.endpoints.iter().any(|endpoint| *endpoint.host == *name && endpoint.port == port)
+        })
 }
 
 async fn relay(

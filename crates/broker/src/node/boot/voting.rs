@@ -158,7 +158,7 @@ async fn find_position<H: Host>(
         let is_first_unknown = unknown.first() == quorum.servers.first();
         let has_quorum = async || {
             let description = discover_controller(host, quorum, caller, &quorum.servers).await;
-            description.is_ok_and(|found| !found.voters.is_empty())
+            description.is_ok_and(|controller| !controller.voters.is_empty())
         };
         if host.mono() >= deadline && (!is_first_unknown || has_quorum().await) {
             return position;
@@ -209,7 +209,7 @@ impl<H: Host> ControllerStartup<'_, H> {
         Ok(voters.iter().map(|(node, address)| self.voter(*node, DirectoryId::UNASSIGNED, address)).collect())
     }
 
-    /// Checks that `known` equals the configured static voters. Two different sets could each form a
+    /// Checks that `actual` equals the configured static voters. Two different sets could each form a
     /// majority.
     fn check_voters(
         &self,
@@ -240,14 +240,14 @@ impl<H: Host> ControllerStartup<'_, H> {
     /// Determines the cluster id from the directories, else from the configuration, else from another
     /// controller.
     async fn cluster_id(&self, description: Option<&DiscoveredController>) -> Result<String, StartError> {
-        let Self { host, config, position: seat, .. } = self;
+        let Self { host, config, position, .. } = self;
         let cluster_id = agreed_cluster_id(*host, config, description).await?;
         if let Some(description) = description {
             self.check_against(description).await?;
         }
         match cluster_id {
             Some(id) => Ok(id),
-            None if seat.others.is_empty() => Ok(new_cluster_id(*host)),
+            None if position.others.is_empty() => Ok(new_cluster_id(*host)),
             // The operator must supply the id, because two nodes that each generated one would bootstrap two
             // clusters.
             None => Err(StartError::NoClusterId { id: new_cluster_id(*host) }),
@@ -337,8 +337,8 @@ impl<H: Host> ControllerStartup<'_, H> {
         own: &Voter,
         progress: &Progress,
     ) -> Result<(), StartError> {
-        let Self { host, position: seat, .. } = self;
-        if !seat.is_bootstrapper || self.past != StoredQuorum::Empty {
+        let Self { host, position, .. } = self;
+        if !position.is_bootstrapper || self.past != StoredQuorum::Empty {
             return Ok(());
         }
         let candidate = ReplicaKey { node: own.node, directory: own.directory };
@@ -353,8 +353,9 @@ impl<H: Host> ControllerStartup<'_, H> {
             })
         };
         loop {
-            let responses = join_all(seat.others.clone().into_iter().map(send_pre_vote)).await;
-            let unreachable = seat.others.iter().zip(&responses).filter(|(_, response)| response.is_err());
+            let responses = join_all(position.others.clone().into_iter().map(send_pre_vote)).await;
+            let unreachable =
+                position.others.iter().zip(&responses).filter(|(_, response)| response.is_err());
             let unreachable: Vec<HostPort> = unreachable.map(|(server, _)| server.clone()).collect();
             let replies: Vec<Reply> = responses.into_iter().flatten().collect();
             if replies.iter().any(|reply| reply.error == ErrorCode::InconsistentClusterId) {

@@ -87,7 +87,9 @@ fn unwritable<H: Host>(broker: &Broker<H>) -> Vec<(TopicId, PartitionIndex)> {
                 // The replica is offline, for example because there was no space to create it.
                 Err(missing) => missing == PartitionUnavailable::Offline,
             };
-            partitions.extend(is_unwritable.then_some((topic.id, *index)));
+            if is_unwritable {
+                partitions.push((topic.id, *index));
+            }
         }
     }
     partitions

@@ -62,8 +62,12 @@ pub(crate) async fn run<H: Host>(
             report(&broker, requests::offline_directories(identity, failed)).await;
         }
         let cordoned = broker.dirs.cordoned();
-        let known = broker.image.load().broker(identity.node).map(|known| known.cordoned_directories.clone());
-        if !is_retry && known.flatten().unwrap_or_default() != cordoned {
+        let registered = broker
+            .image
+            .load()
+            .broker(identity.node)
+            .map(|registration| registration.cordoned_directories.clone());
+        if !is_retry && registered.flatten().unwrap_or_default() != cordoned {
             report(&broker, requests::cordon_directories(identity, cordoned)).await;
         }
     }
