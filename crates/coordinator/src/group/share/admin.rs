@@ -88,7 +88,10 @@ impl GroupCoordinator {
         });
         let call = match validated {
             Ok(group) => CallContext { cx, id, group },
-            Err(rejection) => return out.reply(key, admin.empty_response().reject(id, rejection)),
+            Err(rejection) => {
+                out.reply(key, admin.empty_response().reject(id, rejection));
+                return;
+            }
         };
         let (change, response) = match admin {
             AdminRequest::Alter(request) => call.alter(request, out),

@@ -104,7 +104,9 @@ fn existing<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<&'a S
 
 impl ShareGroup {
     pub(super) fn loaded(&self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
-        self.members.keys().for_each(|member_id| renew_session(cx, id, member_id, out));
+        for member_id in self.members.keys() {
+            renew_session(cx, id, member_id, out);
+        }
         set_timer(cx, id, ShareTimer::StateChange, 0, out);
     }
 }
@@ -148,7 +150,9 @@ impl GroupCoordinator {
                 _ => {}
             }
         }
-        not_removed.iter().for_each(|member_id| renew_session(cx, &id, member_id, out));
+        for member_id in &not_removed {
+            renew_session(cx, &id, member_id, out);
+        }
         self.reject_delayed_joins(&id, out);
         if has_state_record {
             self.abort_state_change(cx, &id, out);
