@@ -14,8 +14,8 @@ pub const WALK_DEPTH_MAX: usize = 400;
 /// registry accepts.
 pub const TEXT_BYTES_MAX: usize = 16 << 20;
 
-/// The maximum length of a full name or a URI. A namespace is written once but is part of every name inside
-/// it, so its length is multiplied.
+/// The maximum length of a full name or a URI. A namespace is written once but is copied into every name
+/// inside it, so a long one multiplies memory use.
 pub const NAME_BYTES_MAX: usize = 1_000;
 
 /// The maximum number of type pairs that one compatibility check examines.

@@ -82,7 +82,10 @@ impl Patterns {
         text: &str,
         budget: &mut Budget,
     ) -> Result<Option<bool>, Fault> {
-        for limit in BACKTRACK_LIMITS.into_iter().filter(|_| text.len() <= BACKTRACKED_TEXT_BYTES_MAX) {
+        if text.len() > BACKTRACKED_TEXT_BYTES_MAX {
+            return Ok(None);
+        }
+        for limit in BACKTRACK_LIMITS {
             let Some(program) = lock(&self.0).get_backtracking(source, limit) else { break };
             budget.spend(limit / 2 + text.len() * text.len() / 384)?;
             if let Ok(verdict) = program.is_match(text) {
@@ -109,7 +112,10 @@ impl Programs {
         let part_count = 1 + 2 * translated.matches(['(', '|']).count() + translated.matches('\\').count();
         let is_backtracking = ["(?=", "(?!", "(?<=", "(?<!", r"\k<"].iter().any(|it| source.contains(it))
             || source.split('\\').skip(1).any(|rest| rest.starts_with(|it: char| matches!(it, '1'..='9')));
-        PROGRAM_SIZES_BYTES.into_iter().take_while(|_| is_backtracking).find_map(|size_bytes| {
+        if !is_backtracking {
+            return None;
+        }
+        PROGRAM_SIZES_BYTES.into_iter().find_map(|size_bytes| {
             let cost_bytes = parse_cost_bytes(&translated) + part_count * size_bytes;
             self.spent_bytes =
                 Some(self.spent_bytes + cost_bytes).filter(|sum| *sum <= PROGRAMS_BYTES_MAX)?;
@@ -128,7 +134,9 @@ impl Programs {
             return program.clone();
         }
         let program = self.compile(source);
-        program.iter().for_each(|program| cache_program(source, program));
+        if let Some(program) = &program {
+            cache_program(source, program);
+        }
         self.by_source.insert(source.to_owned(), program.clone());
         program
     }
@@ -273,12 +281,15 @@ mod tests {
 
     #[test]
     fn a_pattern_is_compiled_once_for_many_schemas_and_charged_to_each() {
-        let [first, second] = [(); 2].map(|()| {
+        let compile = || {
             let mut programs = Programs::default();
-            (programs.get(r"^\p{L}{1,3}shared$").unwrap().0, programs.spent_bytes)
-        });
-        assert!(Arc::ptr_eq(&first.0, &second.0));
-        assert_eq!(first.1, second.1);
+            let (regex, _) = programs.get(r"^\p{L}{1,3}shared$").unwrap();
+            (regex, programs.spent_bytes)
+        };
+        let (first_regex, first_cost) = compile();
+        let (second_regex, second_cost) = compile();
+        assert!(Arc::ptr_eq(&first_regex, &second_regex));
+        assert_eq!(first_cost, second_cost);
     }
 
     #[test]

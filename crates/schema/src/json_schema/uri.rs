@@ -36,7 +36,9 @@ fn remove_dot_segments(path: &str) -> String {
     for segment in path.split('/') {
         match (segment, &segments[..]) {
             (".", _) | ("..", [""]) => {}
-            ("..", [.., last]) if *last != ".." => _ = segments.pop(),
+            ("..", [.., last]) if *last != ".." => {
+                segments.pop();
+            }
             _ => segments.push(segment),
         }
     }

@@ -92,10 +92,12 @@ impl Validator<'_> {
             },
             Json::Array(items) => {
                 self.budget.spend(items.len())?;
-                let mut seen = BTreeSet::new();
-                for (position, item) in items.iter().enumerate().take_while(|_| node.has_unique_items) {
-                    if !seen.insert(self.key(item)?) {
-                        return fail!("the item is a duplicate").within(position);
+                if node.has_unique_items {
+                    let mut seen = BTreeSet::new();
+                    for (position, item) in items.iter().enumerate() {
+                        if !seen.insert(self.key(item)?) {
+                            return fail!("the item is a duplicate").within(position);
+                        }
                     }
                 }
                 check_count(node.item_count, items.len(), "items")
@@ -134,7 +136,7 @@ impl Validator<'_> {
     }
 
     fn dynamic_target(&self, node: &Node, position: usize) -> Option<NodeIndex> {
-        let (_, name) = node.dynamic_reference.as_ref().filter(|reference| reference.0 == position)?;
+        let (_, name) = node.dynamic_reference.as_ref().filter(|(index, _)| *index == position)?;
         let anchors = self.graph.dynamic_anchors.get(name)?;
         self.resources.iter().find_map(|resource| anchors.get(resource)).copied()
     }
@@ -252,7 +254,8 @@ impl Validator<'_> {
 
     fn key(&mut self, value: &Json) -> Result<String, Fault> {
         let key = value_key(value);
-        self.budget.spend(key.len() / 4).map(|()| key)
+        self.budget.spend(key.len() / 4)?;
+        Ok(key)
     }
 }
 

@@ -26,18 +26,19 @@ pub(super) static STANDARD_OPTIONS: LazyLock<Pool> = LazyLock::new(|| {
 });
 
 pub(super) fn builtin(path: &str) -> Option<File> {
-    files(BUNDLES).find(|file| file.0 == path).map(|file| parse(file.1).expect("built-in files are valid"))
+    let (_, text) = files(BUNDLES).find(|(file_path, _)| *file_path == path)?;
+    Some(parse(text).expect("built-in files are valid"))
 }
 
 pub(super) fn is_builtin(path: &str) -> bool {
     ["google/", "confluent/"].iter().any(|directory| path.starts_with(directory))
-        && files(BUNDLES).any(|file| file.0 == path)
+        && files(BUNDLES).any(|(file_path, _)| file_path == path)
 }
 
 /// Returns whether `path` defines well-known types. A reference cannot replace such a file, because the JSON
 /// form of its messages depends on their fields.
 pub(super) fn is_well_known(path: &str) -> bool {
-    files(&BUNDLES[..1]).any(|file| file.0 == path)
+    files(&BUNDLES[..1]).any(|(file_path, _)| file_path == path)
 }
 
 /// Returns the path and text of each file in `bundles`.
@@ -56,7 +57,7 @@ mod tests {
         for (path, text) in files(BUNDLES) {
             assert_eq!(error(text), None, "{path}");
         }
-        let imports: String = files(BUNDLES).map(|file| format!("import \"{}\";", file.0)).collect();
+        let imports: String = files(BUNDLES).map(|(path, _)| format!("import \"{path}\";")).collect();
         assert_eq!(error(&imports), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Checks that protoc enforces but other registries have not, limited to those that need no name resolution.
+//! The rules that protoc enforces but other registries do not, limited to those that need no name resolution.
 //! They apply only to new schemas.
 
 use super::syntax::{Enum, Field, Label, Message, Range, Reserved, Syntax, find_option, find_word_option};
