@@ -121,7 +121,7 @@ async fn get(Get { kind, name, keys, all, .. }: Get, admin: &Admin, session: &mu
         if let Some(key) = keys.iter().find(|key| !entries.contains_key(*key)) {
             let nearest = klamm_protocol::nearest::nearest_key(key, entries.keys().map(String::as_str));
             anyhow::bail!(
-                "{resource} has no key {key}{}",
+                "unknown configuration key {key} for {resource}{}",
                 nearest.map_or(String::new(), |key| format!("; did you mean {key}?"))
             );
         }

@@ -70,22 +70,22 @@ pub(crate) fn run(verb: ContextCommand) -> Result<()> {
         }
         ContextCommand::Set { name, properties, from } => {
             let from = from.map(Properties::from_file).transpose()?.unwrap_or_default();
-            let all = properties
-                .iter()
-                .fold(contexts.properties(&name).unwrap_or_default().and(&from), |all, (key, value)| {
-                    all.set(key, value)
-                });
-            let classes = APPLICATION_KEYS.into_iter().filter(|key| all.get(key).is_some());
-            let without_classes = classes.clone().fold(all.clone(), |all, key| all.set(key, ""));
+            let mut merged = contexts.properties(&name).unwrap_or_default().and(&from);
+            for (key, value) in &properties {
+                merged = merged.set(key, value);
+            }
+            let classes = APPLICATION_KEYS.into_iter().filter(|key| merged.get(key).is_some());
+            let without_classes =
+                classes.clone().fold(merged.clone(), |properties, key| properties.set(key, ""));
             let mut unknown = Bootstrap::from(without_classes).check()?;
             unknown.extend(classes.map(str::to_owned));
-            unknown.iter().for_each(|key| {
+            for key in &unknown {
                 crate::exit::print_stderr(format_args!(
                     "klamm: ignored {key}, which this client does not support"
-                ))
-            });
+                ));
+            }
             let mut table = toml::Table::new();
-            for (key, value) in all.iter().filter(|(key, _)| !unknown.iter().any(|it| it == key)) {
+            for (key, value) in merged.iter().filter(|(key, _)| !unknown.iter().any(|it| it == key)) {
                 // Paths are stored as absolute paths, because a context can be used from any directory.
                 let path = std::path::absolute(value.trim())
                     .ok()

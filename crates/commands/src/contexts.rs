@@ -70,18 +70,24 @@ impl Contexts {
         let path = path().context("neither XDG_CONFIG_HOME nor HOME is set")?;
         let path = path.canonicalize().unwrap_or(path);
         let mut file = Table::from_iter([("context".to_owned(), Value::Table(self.all))]);
-        file.extend(self.current.map(|name| ("current".to_owned(), name.into())));
+        if let Some(name) = self.current {
+            file.insert("current".to_owned(), name.into());
+        }
         let temporary = path.with_extension(format!("{}.new", std::process::id()));
         let write = || {
-            path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+            if let Some(dir) = path.parent() {
+                std::fs::create_dir_all(dir)?;
+            }
             let mut new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
             new.write_all(file.to_string().as_bytes())?;
             new.sync_all()?;
             std::fs::rename(&temporary, &path)
         };
-        write()
-            .inspect_err(|_| _ = std::fs::remove_file(&temporary))
-            .with_context(|| format!("cannot write {}", path.display()))
+        let result = write();
+        if result.is_err() {
+            let _ = std::fs::remove_file(&temporary);
+        }
+        result.with_context(|| format!("cannot write {}", path.display()))
     }
 }
 

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::format::{RecordFields, iso_time};
 
-/// The record type names, indexed by the number at the start of the key.
+/// The name of each record type, paired with the number at the start of its key.
 const TYPES: [(i16, &str); 22] = [
     (0, "offset_commit"),
     (1, "offset_commit"),
@@ -42,7 +42,7 @@ const TYPES: [(i16, &str); 22] = [
 pub(super) fn decode(record: &mut RecordFields<'_>, is_readable: bool) -> Result<()> {
     let key = Bytes::copy_from_slice(record.key.as_deref().unwrap_or_default());
     let record_type = i16::from_be_bytes(*key.first_chunk().context("the key has no record type")?);
-    let key = key_json(record_type, key.slice(2..)).context("the key is not a valid group record key")?;
+    let key = key_json(record_type, key.slice(2..)).context("cannot decode the group record's key")?;
     let mut value = match &record.value {
         Some(bytes) => value_json(record_type, Bytes::copy_from_slice(bytes), is_readable)?,
         None => json!({ "deleted": true }),
@@ -56,7 +56,7 @@ pub(super) fn decode(record: &mut RecordFields<'_>, is_readable: bool) -> Result
 }
 
 fn key_json(record_type: i16, bytes: Bytes) -> Result<Value> {
-    let Some((_, name)) = TYPES.iter().find(|it| it.0 == record_type) else {
+    let Some((_, name)) = TYPES.iter().find(|(number, _)| *number == record_type) else {
         return Ok(json!({ "type": "unknown", "record_type": record_type }));
     };
     // Every key starts with the group ID. In member records, the member ID follows.
@@ -124,8 +124,9 @@ fn value_json(record_type: i16, bytes: Bytes, is_readable: bool) -> Result<Value
         8 => {
             let it: records::ConsumerGroupCurrentMemberAssignmentValue = versioned(bytes)?;
             let topics = it.assigned_partitions.iter();
-            let assignment =
-                topics.map(|it| json!({ "topic_id": it.topic_id.to_string(), "partitions": it.partitions }));
+            let assignment = topics.map(
+                |topic| json!({ "topic_id": topic.topic_id.to_string(), "partitions": topic.partitions }),
+            );
             json!({ "member_epoch": it.member_epoch, "assignment": Value::from_iter(assignment) })
         }
         _ => json!({ "value_bytes": bytes.len() }),
@@ -133,7 +134,7 @@ fn value_json(record_type: i16, bytes: Bytes, is_readable: bool) -> Result<Value
 }
 
 fn versioned<M: Message>(bytes: Bytes) -> Result<M> {
-    Ok(decode_versioned(bytes).context("the value is not a valid group record value")?.1)
+    Ok(decode_versioned(bytes).context("cannot decode the group record's value")?.1)
 }
 
 #[cfg(test)]

@@ -106,7 +106,7 @@ impl Printer {
             session.report.fail_in_stream(record.topic_partition(), &error);
             return Ok(RecordOutcome::Unreadable);
         }
-        let headers = fields.headers.iter().map(|header| &header.1);
+        let headers = fields.headers.iter().map(|(_, value)| value);
         let mut parts = [&fields.key, &fields.value].into_iter().chain(headers).flatten();
         if self.grep.as_ref().is_some_and(|grep| !parts.any(|part| grep.is_match(part))) {
             return Ok(RecordOutcome::Filtered);

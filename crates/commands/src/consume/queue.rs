@@ -188,7 +188,9 @@ impl Worker {
         for (record, ack) in records.iter().zip(acks) {
             ack_error = self.consumer.acknowledge(&record, ack).err().or(ack_error);
         }
-        ack_error.into_iter().for_each(|error| tracing::warn!("records may be redelivered: {error}"));
+        if let Some(error) = ack_error {
+            tracing::warn!("records may be redelivered: {error}");
+        }
         failure.map_or(Ok(()), Err)
     }
 

@@ -119,7 +119,7 @@ impl Reader {
         let idle = self.args.idle;
         let idle_end = || Instant::now().checked_add(idle?);
         // Time spent joining the group does not count as idle.
-        let mut deadline = idle_end().filter(|_| !self.args.partitions.is_empty());
+        let mut deadline = if self.args.partitions.is_empty() { None } else { idle_end() };
         while self.printer.records_left > 0 {
             let event = self.next_event(deadline).await;
             let mut exit_delay = None;
