@@ -189,7 +189,9 @@ impl<C: Coordinator> Inner<C> {
 
     fn fail(&mut self) {
         self.has_failed = true;
-        self.held.drain(..).for_each(|(_, held)| held.fail(CoordinatorUnavailable::NotCoordinator));
+        for (_, held) in self.held.drain(..) {
+            held.fail(CoordinatorUnavailable::NotCoordinator);
+        }
     }
 }
 

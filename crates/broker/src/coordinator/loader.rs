@@ -1,6 +1,7 @@
 //! Replays a partition of an internal topic into a new state machine.
 //!
-//! Loading blocks. Every byte comes from the log and is verified in the same way as for a consumer.
+//! This module performs blocking I/O. Every byte comes from the log and is verified in the same way as for a
+//! consumer.
 //!
 //! Unreadable records do not matter if later records have the same keys, because compaction would have
 //! removed them too. The loader reports any other unreadable records, and the caller decides whether the
@@ -57,7 +58,7 @@ pub(super) struct ReplayedPartition<C: Coordinator> {
 pub(super) struct MissingRecords<R> {
     pub(super) offset: Offset,
     pub(super) reason: Unreadable,
-    /// Tombstones with the keys of the records, or `None` if the keys are also unreadable.
+    /// A tombstone for the key of each missing record, or `None` if the keys are also unreadable.
     pub(super) records: Option<Vec<R>>,
 }
 
@@ -72,7 +73,9 @@ pub(super) fn load<C: Coordinator + Default>(
     let mut next = limits.log_start;
     while next < limits.end.offset {
         let mut corrupt = Vec::new();
-        let region = match view.read_checked(next, limits.end, buffer_bytes, true, &mut corrupt) {
+        let at_least_one_batch = true;
+        let region = match view.read_checked(next, limits.end, buffer_bytes, at_least_one_batch, &mut corrupt)
+        {
             Ok(Some(region)) => region,
             Ok(None) => break,
             Err(ReadError::Quarantined { path, range }) if range.end_offset > next => {
@@ -104,6 +107,7 @@ pub(super) fn load<C: Coordinator + Default>(
 
 struct Replay<C> {
     machine: C,
+    /// Only used to decompress and iterate over the records of a batch.
     rewriter: BatchRewriter,
     record_count: u64,
     gaps: Vec<Gap>,
@@ -115,9 +119,9 @@ impl<C: Coordinator> Replay<C> {
         if header.attributes.is_control() {
             if let Some(marker) = end_marker(header, &Bytes::copy_from_slice(bytes)) {
                 self.machine.end_transaction(header.producer_id, marker.is_commit);
-                self.gaps
-                    .iter_mut()
-                    .for_each(|gap| gap.end_transaction(header.producer_id, marker.is_commit));
+                for gap in &mut self.gaps {
+                    gap.end_transaction(header.producer_id, marker.is_commit);
+                }
             }
             return;
         }
@@ -125,14 +129,16 @@ impl<C: Coordinator> Replay<C> {
         let records = match self.rewriter.records(header, bytes, DECOMPRESSED_BYTES_MAX) {
             Ok(records) => records,
             Err(source) => {
-                return self.gaps.push(Gap::new(offset, Unreadable::Batch { offset, source }, None));
+                self.gaps.push(Gap::new(offset, Unreadable::Batch { offset, source }, None));
+                return;
             }
         };
         for record in records {
             let record = match record {
                 Ok(record) => record,
                 Err(source) => {
-                    return self.gaps.push(Gap::new(offset, Unreadable::Record { offset, source }, None));
+                    self.gaps.push(Gap::new(offset, Unreadable::Record { offset, source }, None));
+                    return;
                 }
             };
             let offset = record.offset;
@@ -157,12 +163,13 @@ impl<C: Coordinator> Replay<C> {
     /// are readable.
     fn replay_corrupt_batch(&mut self, bytes: Option<&[u8]>, offset: Offset, error: ReadError) {
         let repaired = bytes.and_then(|bytes| repair::repair_bit_flip(bytes, offset));
-        match repaired.as_deref().map(|bytes| (BatchHeader::parse(bytes), bytes)) {
-            Some((Ok(header), bytes)) => self.replay_batch(&header, bytes),
-            _ => {
-                let keys = bytes.and_then(|bytes| repair::keys(bytes, offset));
-                self.gaps.push(Gap::new(offset, Unreadable::Corrupt(error), keys));
-            }
+        if let Some(repaired) = repaired.as_deref()
+            && let Ok(header) = BatchHeader::parse(repaired)
+        {
+            self.replay_batch(&header, repaired);
+        } else {
+            let keys = bytes.and_then(|bytes| repair::keys(bytes, offset));
+            self.gaps.push(Gap::new(offset, Unreadable::Corrupt(error), keys));
         }
     }
 }
@@ -173,7 +180,8 @@ struct Gap {
     reason: Unreadable,
     /// The keys that no later record has replaced, or `None` if the keys are unreadable.
     keys: Option<BTreeSet<Vec<u8>>>,
-    /// The keys of later records that replace these if their transactions commit.
+    /// The keys that records in open transactions have written since the gap. Each is removed from `keys` if
+    /// its producer's transaction commits.
     pending: Vec<(ProducerId, Vec<u8>)>,
 }
 
@@ -182,7 +190,8 @@ impl Gap {
         Self { offset, reason, keys, pending: Vec::new() }
     }
 
-    /// Records that a later record has `key`.
+    /// Marks `key` as superseded by a later record. If that record is transactional, this takes effect when
+    /// the transaction commits.
     fn replace(&mut self, key: &[u8], transaction: Option<ProducerId>) {
         let Some(keys) = self.keys.as_mut().filter(|keys| keys.contains(key)) else { return };
         match transaction {
@@ -195,7 +204,7 @@ impl Gap {
 
     fn end_transaction(&mut self, producer: ProducerId, is_committed: bool) {
         for (_, key) in self.pending.extract_if(.., |(owner, _)| *owner == producer) {
-            if let Some(keys) = self.keys.as_mut().filter(|_| is_committed) {
+            if is_committed && let Some(keys) = &mut self.keys {
                 keys.remove(&key);
             }
         }
@@ -203,11 +212,11 @@ impl Gap {
 
     /// Returns the records that are still missing, or `None` if all were replaced.
     fn into_missing<R: Codec>(self) -> Option<MissingRecords<R>> {
-        let Self { offset, reason: because, keys, .. } = self;
+        let Self { offset, reason, keys, .. } = self;
         let decode = |key: Vec<u8>| R::decode(Some(key.into()), None).transpose();
         let records: Option<Vec<R>> =
             keys.and_then(|keys| keys.into_iter().filter_map(decode).collect::<Result<_, _>>().ok());
         let is_missing = records.as_ref().is_none_or(|records| !records.is_empty());
-        is_missing.then_some(MissingRecords { offset, reason: because, records })
+        is_missing.then_some(MissingRecords { offset, reason, records })
     }
 }

@@ -113,7 +113,8 @@ pub(crate) enum CoordinatorUnavailable {
     /// The records do not fit into one batch of the partition. The change was not applied.
     #[error("the records are too large for one batch of the coordinator's partition")]
     TooLarge,
-    /// Too few replicas are in sync, or they did not replicate the records in time. The change may still take effect.
+    /// Too few replicas are in sync, or they did not replicate the records in time. The change may still take
+    /// effect.
     #[error("the coordinator's records cannot be replicated")]
     NotReplicated,
 }
@@ -254,7 +255,9 @@ where
             self.update_shards(partitions.as_deref().map_or(&[], Vec::as_slice));
         }
         if !delta.is_empty() {
-            self.all().iter().for_each(|shard| shard.apply_metadata(delta.clone()));
+            for shard in self.all() {
+                shard.apply_metadata(delta.clone());
+            }
         }
     }
 
@@ -332,12 +335,16 @@ where
     }
 
     fn time_out(&self, now: MonoMs, timeout_ms: u64) {
-        self.shards.load().iter().flatten().for_each(|shard| shard.time_out(now, timeout_ms));
+        for shard in self.shards.load().iter().flatten() {
+            shard.time_out(now, timeout_ms);
+        }
     }
 
     fn stop(&self) {
         let _ = self.stop.send(true);
-        self.all().iter().for_each(|shard| shard.close());
+        for shard in self.all() {
+            shard.close();
+        }
     }
 }
 

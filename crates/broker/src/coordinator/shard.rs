@@ -42,7 +42,7 @@ use klamm_storage::turn::{CombiningLock, TakeResult};
 
 /// The limit on timers that fire in one go.
 const TIMERS_PER_TURN_MAX: usize = 64;
-/// How many rounds of queued work a caller does for others before a separate task takes over.
+/// How many times a caller drains work that others have queued before a separate task takes over.
 const ROUNDS_MAX: usize = 4;
 
 type ReplyReceiver<C> = oneshot::Receiver<Result<<C as Coordinator>::Reply, CoordinatorUnavailable>>;
@@ -70,7 +70,7 @@ pub(crate) enum Submitted<C: Coordinator> {
 /// A response that is not available yet.
 pub(crate) struct PendingReply<C: Coordinator> {
     receiver: ReplyReceiver<C>,
-    /// The directory that must be committed before the response is released.
+    /// The log directory that must be flushed before the response is released.
     dirty: Option<Arc<DirState>>,
 }
 
@@ -83,8 +83,8 @@ impl<C: Coordinator> PendingReply<C> {
     }
 }
 
-/// Awaits `reply` while committing `dirty`. The commit happens on this thread or in another thread's flush
-/// round, whichever comes first.
+/// Awaits `reply` while flushing the log directory `dirty`. Either this thread or another one does the flush,
+/// whichever starts first.
 async fn commit_and_wait<H: Host, T>(
     host: &H,
     dirty: Option<Arc<DirState>>,
@@ -311,7 +311,8 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 self.lock.requeue(round);
                 let shard = self.clone();
                 let job = move || shard.drain_queue(active, true);
-                return self.partition.dir().spawn_blocking(&self.shared.host, job);
+                self.partition.dir().spawn_blocking(&self.shared.host, job);
+                return;
             }
             let _guard = PanicGuard(self);
             let mut dirty = None;

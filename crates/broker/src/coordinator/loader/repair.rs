@@ -53,10 +53,12 @@ pub(super) fn repair_bit_flip(bytes: &[u8], offset: Offset) -> Option<Vec<u8>> {
         return None;
     }
     let mut bytes = with_restored_framing(bytes, offset);
-    let stored_crc = u32::from_be_bytes(bytes[17..CRC_START].try_into().expect("four bytes"));
+    let stored_crc =
+        u32::from_be_bytes(bytes[17..CRC_START].try_into().expect("the CRC field has four bytes"));
     let actual_crc = crc32c(&bytes[CRC_START..]);
     let difference = stored_crc ^ actual_crc;
-    // Otherwise the flipped bit is outside the checksummed bytes, or in the checksum itself.
+    // A difference of at most one bit means that the flipped bit is outside the checksummed bytes, or in the
+    // checksum itself.
     if difference.count_ones() > 1 {
         let (byte, bit) = find_flipped_bit(difference, bytes.len() - CRC_START)?;
         bytes[CRC_START + byte] ^= bit;
