@@ -89,7 +89,9 @@ impl GroupCoordinator {
             let names = subscribed_by(members.clone());
             let hash = self.topics.hash(cx.image, names.iter().copied());
             let (mut uninitialized, is_any_unassigned) = call.check_partitions(&names);
-            checked = checked.filter(|_| uninitialized.is_empty());
+            if !uninitialized.is_empty() {
+                checked = None;
+            }
             uninitialized.retain(|(topic, _)| !group.partitions.deleting.contains(topic));
             let initializes =
                 !uninitialized.is_empty() && !self.share_work.get(id).is_some_and(PendingWork::is_running);

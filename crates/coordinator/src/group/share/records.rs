@@ -145,9 +145,8 @@ impl ShareGroup {
                 self.members.remove(&*key.member_id);
             }
             GroupRecord::ShareGroupTargetAssignmentMetadata(_, value) => {
-                (self.assignment_epoch, self.assignment_timestamp) = value
-                    .as_ref()
-                    .map_or((-1, 0), |value| (value.assignment_epoch, value.assignment_timestamp));
+                self.assignment_epoch = value.as_ref().map_or(-1, |value| value.assignment_epoch);
+                self.assignment_timestamp = value.as_ref().map_or(0, |value| value.assignment_timestamp);
             }
             GroupRecord::ShareGroupTargetAssignmentMember(key, Some(value)) => {
                 let target = collect_assignment(
@@ -192,6 +191,9 @@ fn read_partitions(value: &ShareGroupStatePartitionMetadataValue) -> StatePartit
         deleting: value.deleting_topics.iter().map(|topic| TopicId(topic.topic_id)).collect_ordered(),
     };
     // A partition that is in both lists has state and must not be initialized again.
-    iter_partitions(&read(&value.initialized_topics)).for_each(|partition| state.mark_initialized(partition));
+    let initialized = read(&value.initialized_topics);
+    for partition in iter_partitions(&initialized) {
+        state.mark_initialized(partition);
+    }
     state
 }

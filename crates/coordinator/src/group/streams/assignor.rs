@@ -326,10 +326,9 @@ mod tests {
     fn standby_moves_to_another_zone() {
         let previous = [[(task(0), Role::Active)].into(), [(task(0), Role::Standby)].into()];
         let mut members = members(&["a", "b", "c"], &previous);
-        members
-            .iter_mut()
-            .zip(["east", "east", "west"])
-            .for_each(|(member, zone)| member.tags.push(Some(zone)));
+        for (member, zone) in members.iter_mut().zip(["east", "east", "west"]) {
+            member.tags.push(Some(zone));
+        }
         assert_eq!(assign(&members, &tasks(1, 1)), [previous[0].clone(), Tasks::new(), previous[1].clone()]);
     }
 }

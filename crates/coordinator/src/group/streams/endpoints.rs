@@ -23,7 +23,9 @@ impl AssignmentContext<'_, '_> {
     /// only keep an endpoint's last entry.
     pub fn endpoints<'m>(&self, members: impl Iterator<Item = &'m Member>) -> Vec<EndpointToPartitions> {
         let mut by_endpoint = BTreeMap::<_, Vec<_>>::new();
-        for (member, endpoint) in members.filter_map(|it| Some((it, it.profile.user_endpoint.as_ref()?))) {
+        for (member, endpoint) in
+            members.filter_map(|member| Some((member, member.profile.user_endpoint.as_ref()?)))
+        {
             by_endpoint.entry((endpoint.host.clone(), endpoint.port)).or_default().push(member);
         }
         let entry = |((host, port), members): (_, Vec<_>)| EndpointToPartitions {
@@ -68,7 +70,9 @@ fn hash(endpoint: &EndpointToPartitions) -> u64 {
         for topic in topics {
             hasher.update(mark);
             hasher.update(topic.topic.as_bytes());
-            topic.partitions.iter().for_each(|partition| hasher.update(&partition.to_be_bytes()));
+            for partition in &topic.partitions {
+                hasher.update(&partition.to_be_bytes());
+            }
         }
     }
     hasher.digest()
