@@ -49,7 +49,9 @@ impl Pool {
     fn own_messages(&self) -> impl Iterator<Item = MessageIndex> {
         let mut pending: Vec<MessageIndex> = self.top_level_messages.iter().rev().copied().collect();
         let all = std::iter::from_fn(move || {
-            pending.pop().inspect(|index| pending.extend(self.messages[*index].nested_messages.iter().rev()))
+            let index = pending.pop()?;
+            pending.extend(self.messages[index].nested_messages.iter().rev());
+            Some(index)
         });
         all.filter(|index| !self.messages[*index].is_map_entry)
     }
@@ -165,9 +167,11 @@ impl<'a> Comparison<'a, Pool> {
         let read_name = self.reader.name_of(reader.kind);
         let written_name = self.writer.name_of(writer.kind);
         self.spend_on(read_name)?;
-        if let (Some(read), Some(written)) = (self.reader.as_map(reader), self.writer.as_map(writer)) {
-            self.within("key", |this| this.compare_fields(read.0, written.0, pending))?;
-            return self.within("value", |this| this.compare_fields(read.1, written.1, pending));
+        if let (Some((read_key, read_value)), Some((written_key, written_value))) =
+            (self.reader.as_map(reader), self.writer.as_map(writer))
+        {
+            self.within("key", |this| this.compare_fields(read_key, written_key, pending))?;
+            return self.within("value", |this| this.compare_fields(read_value, written_value, pending));
         }
         let read_shape = shape(self.reader, reader);
         let written_shape = shape(self.writer, writer);

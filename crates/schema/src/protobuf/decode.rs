@@ -176,15 +176,21 @@ impl Decoder<'_> {
             Kind::Message(index) => {
                 self.message(&self.pool.messages[index], &Fields::nested(occurrences)?, depth)
             }
-            _ => kind.wire_scalar().read_singular(occurrences).map(|value| self.scalar(kind, value)),
+            _ => {
+                let value = kind.wire_scalar().read_singular(occurrences)?;
+                self.scalar(kind, value);
+                Ok(())
+            }
         }
     }
 
     fn items(&mut self, kind: Kind, occurrences: &[RawField<'_>], depth: usize) -> Result<(), Fault> {
         if kind.is_number() {
-            return kind
-                .wire_scalar()
-                .read_repeated(occurrences, |value| self.separator().map(|()| self.scalar(kind, value)));
+            return kind.wire_scalar().read_repeated(occurrences, |value| {
+                self.separator()?;
+                self.scalar(kind, value);
+                Ok(())
+            });
         }
         for (position, item) in occurrences.chunks(1).enumerate() {
             self.separator()?;
@@ -214,7 +220,7 @@ impl Decoder<'_> {
             positions.insert(name, position);
         }
         let mut entries: Vec<_> = positions.into_iter().collect();
-        entries.sort_unstable_by_key(|entry| entry.1);
+        entries.sort_unstable_by_key(|(_, position)| *position);
         for (name, position) in entries {
             self.name(&name)?;
             self.single(value, Fields::nested(&occurrences[position..=position])?.get(2), depth)
@@ -250,7 +256,8 @@ impl Decoder<'_> {
     /// Writes an `Any`. A message that the schema does not define is written as bytes, so that the rest of
     /// the record is still readable.
     fn any(&mut self, fields: &Fields<'_>, depth: usize) -> Result<(), Fault> {
-        let (url, bytes) = (fields.text(1), fields.bytes(2).unwrap_or_default());
+        let url = fields.text(1);
+        let bytes = fields.bytes(2).unwrap_or_default();
         if url.is_empty() && bytes.is_empty() {
             return Ok(());
         }
@@ -261,10 +268,13 @@ impl Decoder<'_> {
                 self.members(message, &Fields::read([bytes])?, depth)
             }
             Some(message) => {
-                self.name("value").and_then(|()| self.message(message, &Fields::read([bytes])?, depth))
+                self.name("value")?;
+                self.message(message, &Fields::read([bytes])?, depth)
             }
             None => {
-                self.name("value").map(|()| self.scalar(Kind::Scalar(Scalar::Bytes), Value::Bytes(bytes)))
+                self.name("value")?;
+                self.scalar(Kind::Scalar(Scalar::Bytes), Value::Bytes(bytes));
+                Ok(())
             }
         }
     }

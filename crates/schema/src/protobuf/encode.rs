@@ -37,7 +37,10 @@ impl Pool {
         };
         let path = if path == [0] { &[] } else { &path[..] };
         let mut out = Vec::new();
-        [path.len()].iter().chain(path).for_each(|number| put_zigzag(&mut out, *number as i64));
+        put_zigzag(&mut out, path.len() as i64);
+        for position in path {
+            put_zigzag(&mut out, *position as i64);
+        }
         let mut encoder = Encoder { pool: self, budget: Budget::for_input(input_bytes) };
         out.extend(encoder.message(&self.messages[index], value, 0)?);
         check_record_size(out.len(), RECORD_BYTES_MAX)?;
@@ -85,7 +88,9 @@ impl Encoder<'_> {
                 write_time(&mut out, parse_duration(text).ok_or_else(type_mismatch)?)
             }
             (Some(WellKnown::FieldMask), Json::String(text)) => {
-                text.split(',').for_each(|path| out.bytes_unless_empty(1, snake_case(path)))
+                for path in text.split(',') {
+                    out.bytes_unless_empty(1, snake_case(path));
+                }
             }
             _ => return Err(type_mismatch()),
         }
@@ -115,7 +120,7 @@ impl Encoder<'_> {
     ) -> Result<BTreeMap<i32, (&'b str, &'b Json)>, Fault> {
         let mut members = BTreeMap::new();
         let mut oneofs = BTreeMap::new();
-        for (name, value) in object.iter().filter(|member| Some(member.0) != skipped) {
+        for (name, value) in object.iter().filter(|(name, _)| Some(*name) != skipped) {
             let Some(field) = message.field(name) else {
                 return fail!("`{}` has no such field", message.full_name).within(name);
             };

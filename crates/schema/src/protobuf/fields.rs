@@ -32,10 +32,10 @@ impl<'a> Fields<'a> {
             while !input.0.is_empty() {
                 let (number, wire_type) = read_tag(&mut input)?;
                 let bytes = if wire_type == GROUP_START {
-                    read_group(&mut input, number)
+                    read_group(&mut input, number)?
                 } else {
-                    read_value(&mut input, wire_type)
-                }?;
+                    read_value(&mut input, wire_type)?
+                };
                 fields.push(RawField { number, wire_type, position: fields.len(), bytes });
             }
         }
@@ -81,7 +81,7 @@ impl<'a> Fields<'a> {
         number: i32,
         mut read: impl FnMut(&Self) -> Result<T, Fault>,
     ) -> Result<Vec<T>, Fault> {
-        self.get(number).chunks(1).map(|raw| read(&Self::nested(raw)?)).collect()
+        self.get(number).iter().map(|raw| read(&Self::nested(std::slice::from_ref(raw))?)).collect()
     }
 }
 
@@ -113,7 +113,9 @@ fn read_group<'a>(input: &mut Reader<'a>, number: i32) -> Result<&'a [u8], Fault
             (_, GROUP_START) => nesting_depth += 1,
             (_, GROUP_END) if nesting_depth > 0 => nesting_depth -= 1,
             (ended, GROUP_END) if ended == number => return Ok(content),
-            (_, wire_type) => _ = read_value(input, wire_type)?,
+            (_, wire_type) => {
+                read_value(input, wire_type)?;
+            }
         }
     }
 }

@@ -69,7 +69,9 @@ impl Converter<'_> {
             .chain(body.extends.iter().flat_map(|extend| &extend.fields));
         let groups: BTreeSet<String> =
             all_fields.filter(|field| field.is_group).map(|field| field.type_name.clone()).collect();
-        body.messages.iter_mut().for_each(|inner| inner.is_group = groups.contains(&inner.name));
+        for inner in &mut body.messages {
+            inner.is_group = groups.contains(&inner.name);
+        }
         Ok(())
     }
 
@@ -212,7 +214,10 @@ fn is_proto3_optional(field: &Fields<'_>) -> bool {
 }
 
 fn visibility(fields: &Fields<'_>, field_number: i32) -> Option<&'static str> {
-    (1..).zip(VISIBILITIES).find(|known| known.0 == number(fields, field_number)).map(|known| *known.1)
+    (1..)
+        .zip(VISIBILITIES)
+        .find(|(value, _)| *value == number(fields, field_number))
+        .map(|(_, keyword)| *keyword)
 }
 
 fn number(fields: &Fields<'_>, field_number: i32) -> i32 {

@@ -18,7 +18,7 @@ impl<'a> Lexer<'a> {
         loop {
             rest = rest.trim_start_matches([' ', '\t', '\n', '\r', '\u{b}', '\u{c}', '\u{feff}']);
             if rest.starts_with("//") {
-                rest = rest.split_once(['\n', '\r']).map_or("", |parts| parts.1);
+                rest = rest.split_once(['\n', '\r']).map_or("", |(_, after)| after);
             } else if let Some((_, after)) =
                 rest.strip_prefix("/*").and_then(|comment| comment.split_once("*/"))
             {
@@ -158,7 +158,9 @@ pub(super) fn unescape(mut text: &str) -> Result<Vec<u8>, Fault> {
 pub(super) fn escape(bytes: &[u8], is_plain: fn(char) -> bool) -> String {
     let mut out = String::new();
     let octal = |out: &mut String, bytes: &[u8]| {
-        bytes.iter().for_each(|byte| push(out, format_args!("\\{byte:03o}")))
+        for byte in bytes {
+            push(out, format_args!("\\{byte:03o}"));
+        }
     };
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
