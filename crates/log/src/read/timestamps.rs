@@ -160,7 +160,8 @@ fn first_record(
     let batch = match walk.buffered_bytes(entry) {
         Some(bytes) => Bytes::copy_from_slice(bytes),
         None => {
-            // `Walk` has seen that the file holds so many bytes.
+            // The allocation is bounded, because `Walk` has checked the batch size against the size of the
+            // file.
             let mut bytes = vec![0; entry.size_bytes as usize];
             let read = read_full_at(walk.file(), &mut bytes, position)
                 .map_err(|source| WalkError::Io { position, source })?;

@@ -95,14 +95,15 @@ impl PartitionView {
         // A sequential reader has already verified the first units.
         let mut units = units_of(start, end);
         units.start = units.clone().find(|unit| !region.file.checked.has(*unit)).unwrap_or(units.end);
-        let is_good = self.with_segment(region.segment_base, |segment, bounds| {
-            Arc::ptr_eq(segment.file(), &region.file)
-                && verify(segment, &byte_range(&units), bounds, VerifyMode::InMemory).is_ok_and(|()| {
-                    region.file.checked.set(units.clone());
-                    true
-                })
+        let is_verified = self.with_segment(region.segment_base, |segment, bounds| {
+            let is_intact = Arc::ptr_eq(segment.file(), &region.file)
+                && verify(segment, &byte_range(&units), bounds, VerifyMode::InMemory).is_ok();
+            if is_intact {
+                region.file.checked.set(units.clone());
+            }
+            is_intact
         });
-        is_good == Some(true)
+        is_verified == Some(true)
     }
 
     /// Like [`PartitionView::read`], but reads and verifies every byte of the region, even if it has been

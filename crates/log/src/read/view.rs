@@ -183,22 +183,20 @@ impl PartitionView {
         let file = Arc::clone(segment.file());
         let handle = file.get().map_err(|source| segment.read_error(source))?;
         let limit = file.quarantine.next_start_after(entry.position).map_or(limit, |start| start.min(limit));
-        Ok(Some({
-            let len = (limit - entry.position).min(max_bytes);
-            let len_bytes = match entry.size_bytes {
-                size if size <= len => len,
-                size if at_least_one => size,
-                _ => 0,
-            };
-            FileRegion {
-                file,
-                handle,
-                searched_from,
-                position: u64::from(entry.position),
-                len_bytes,
-                segment_base: segment.base_offset(),
-                base_offset: entry.base_offset,
-            }
+        let len = (limit - entry.position).min(max_bytes);
+        let len_bytes = match entry.size_bytes {
+            size if size <= len => len,
+            size if at_least_one => size,
+            _ => 0,
+        };
+        Ok(Some(FileRegion {
+            file,
+            handle,
+            searched_from,
+            position: u64::from(entry.position),
+            len_bytes,
+            segment_base: segment.base_offset(),
+            base_offset: entry.base_offset,
         }))
     }
 
