@@ -94,7 +94,9 @@ impl Connection {
         expects_response: bool,
         encode: impl FnOnce(i32) -> Result<Vec<Bytes>, Error>,
     ) -> Result<ResponsePromise, Error> {
-        self.close_reason.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = &self.close_reason {
+            return Err(error.clone());
+        }
         let correlation_id = self.next_correlation_id;
         let parts = encode(correlation_id)?;
         self.next_correlation_id = correlation_id.wrapping_add(1) & i32::MAX;
@@ -194,7 +196,9 @@ impl Connection {
     /// requests in flight by the same time.
     pub(crate) fn handle_throttle(&mut self, now: MonoMs, ms: u64) {
         self.throttled_until = now.plus_ms(ms);
-        self.in_flight.iter_mut().for_each(|request| request.deadline = request.deadline.plus_ms(ms));
+        for request in &mut self.in_flight {
+            request.deadline = request.deadline.plus_ms(ms);
+        }
     }
 
     pub(crate) fn close_with_reason(&mut self, reason: &str) {
@@ -203,7 +207,9 @@ impl Connection {
 
     pub(crate) fn end(&mut self, error: Error) {
         self.out.clear();
-        self.in_flight.drain(..).for_each(|request| request.promise.fulfill(Err(error.clone())));
+        for request in self.in_flight.drain(..) {
+            request.promise.fulfill(Err(error.clone()));
+        }
         self.close_reason.get_or_insert(error);
     }
 }

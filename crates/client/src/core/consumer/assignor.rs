@@ -127,8 +127,10 @@ fn sticky(
         })
         .collect();
     let mut loads = vec![0_usize; members.len()];
-    placements.iter().filter_map(|placement| placement.2).for_each(|owner| loads[owner] += 1);
-    placements.sort_by_key(|placement| placement.2.is_none());
+    for owner in placements.iter().filter_map(|(_, _, owner)| *owner) {
+        loads[owner] += 1;
+    }
+    placements.sort_by_key(|(_, _, owner)| owner.is_none());
     let least_loaded = |subscribers: &[usize], loads: &[usize]| {
         *subscribers
             .iter()

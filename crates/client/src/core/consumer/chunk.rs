@@ -107,12 +107,11 @@ impl Chunk {
             }
             header.record_count -= 1;
             span.end = records.position();
-            match record.offset.0 < offset && count == 0 {
-                true => span.start = span.end,
-                false => {
-                    count += 1;
-                    offset = offset.max(record.offset.0 + 1);
-                }
+            if record.offset.0 < offset && count == 0 {
+                span.start = span.end;
+            } else {
+                count += 1;
+                offset = offset.max(record.offset.0 + 1);
             }
         }
         let run = Run {

@@ -48,7 +48,9 @@ impl MergedCommit {
         {
             tracing::warn!("offsets were not committed: {error}");
         }
-        self.promises.iter().for_each(|done| done.fulfill(result.clone()));
+        for promise in &self.promises {
+            promise.fulfill(result.clone());
+        }
         if result.is_ok() { self.offsets } else { Offsets::new() }
     }
 }
@@ -60,7 +62,9 @@ impl Commits {
 
     /// Queues a commit. Returns `None` if `offsets` is empty, because there is then nothing to wait for.
     pub(crate) fn push(&mut self, now: MonoMs, offsets: Offsets) -> Option<CommitPromise> {
-        offsets.first_key_value()?;
+        if offsets.is_empty() {
+            return None;
+        }
         let waiting = self.waiting.get_or_insert_with(|| MergedCommit {
             offsets: Offsets::new(),
             queued_at: now,
@@ -77,9 +81,11 @@ impl Commits {
 
     /// Returns the offsets of all unfinished commits.
     pub(crate) fn merged(&self) -> Offsets {
-        let mut all = Offsets::new();
-        self.in_flight.iter().chain(&self.waiting).for_each(|merged| all.extend(merged.offsets.clone()));
-        all
+        let mut offsets = Offsets::new();
+        for commit in self.in_flight.iter().chain(&self.waiting) {
+            offsets.extend(commit.offsets.clone());
+        }
+        offsets
     }
 
     pub(crate) fn poll(&mut self, timer: &mut Timer, may_send: bool) -> Option<&Offsets> {
@@ -121,10 +127,9 @@ impl Commits {
     }
 
     pub(crate) fn fail_all(&mut self, error: &Error) {
-        [self.in_flight.take(), self.waiting.take()]
-            .into_iter()
-            .flatten()
-            .for_each(|merged| _ = merged.finish(Err(error.clone())));
+        for commit in [self.in_flight.take(), self.waiting.take()].into_iter().flatten() {
+            commit.finish(Err(error.clone()));
+        }
     }
 }
 

@@ -29,8 +29,10 @@ pub(crate) fn encode_subscription(
         Assignor::Range | Assignor::RoundRobin => None,
         // The user data holds the partitions of an encoded assignment, without that assignment's version and
         // user data.
-        Assignor::Sticky => Some(encode_assignment(&member.claimed_partitions))
-            .map(|all| [&all[2..all.len() - 4], &generation].concat()),
+        Assignor::Sticky => {
+            let encoded = encode_assignment(&member.claimed_partitions);
+            Some([&encoded[2..encoded.len() - 4], &generation].concat())
+        }
         Assignor::CooperativeSticky => Some(generation.to_vec()),
     };
     let subscription = Subscription {

@@ -99,7 +99,9 @@ impl Fetcher {
         let mut topics: Vec<Arc<str>> =
             self.positions.cursors.keys().map(|topic_partition| topic_partition.topic.clone()).collect();
         topics.dedup();
-        topics.iter().for_each(|topic| self.note_topic_id(topic));
+        for topic in &topics {
+            self.note_topic_id(topic);
+        }
         let mut replaced = Vec::new();
         for (topic_partition, cursor) in &mut self.positions.cursors {
             let leader = self.view.leader(topic_partition);
@@ -121,9 +123,9 @@ impl Fetcher {
             }
         }
         // The offsets of a deleted topic mean nothing in a new topic of the same name.
-        replaced
-            .iter()
-            .for_each(|topic_partition| self.positions.restart(topic_partition, Stage::Reset, None));
+        for topic_partition in &replaced {
+            self.positions.restart(topic_partition, Stage::Reset, None);
+        }
     }
 
     pub(crate) fn poll(&mut self, timer: &mut Timer, wall: WallMs) -> Vec<(i32, u64, Request)> {
@@ -186,8 +188,9 @@ impl Fetcher {
             let started = self.recreated.get_mut(&topic_partition.topic);
             let is_recreated = started.is_some_and(|started| {
                 let is_safe = cursor.committed.is_some() || self.positions.settings.group_id.is_none();
-                started
-                    .extend((cursor.stage == Stage::Reading && is_safe).then_some(topic_partition.partition));
+                if cursor.stage == Stage::Reading && is_safe {
+                    started.insert(topic_partition.partition);
+                }
                 !started.contains(&topic_partition.partition)
             });
             if cursor.stage != Stage::Reset {
@@ -196,7 +199,9 @@ impl Fetcher {
             let from_beginning = cursor.resets_to_beginning || is_recreated && time.is_some();
             let time = if from_beginning { Some(EARLIEST) } else { time };
             cursor.stage = time.map_or(Stage::Stopped, Stage::Time);
-            self.positions.errors.extend(time.is_none().then(|| Error::NoOffset(topic_partition.clone())));
+            if time.is_none() {
+                self.positions.errors.push_back(Error::NoOffset(topic_partition.clone()));
+            }
         }
     }
 
@@ -206,11 +211,10 @@ impl Fetcher {
         let Positions { chunks, cursors, settings, .. } = &self.positions;
         let paused = chunks.iter().filter(|chunk| cursors[&chunk.partition].is_paused);
         if paused.clone().map(|chunk| chunk.size_bytes).sum::<usize>() > settings.buffer_bytes / 2 {
-            paused
-                .map(|chunk| chunk.partition.clone())
-                .collect_ordered::<BTreeSet<_>>()
-                .iter()
-                .for_each(|topic_partition| self.positions.refetch(topic_partition));
+            let partitions = paused.map(|chunk| chunk.partition.clone()).collect_ordered::<BTreeSet<_>>();
+            for topic_partition in &partitions {
+                self.positions.refetch(topic_partition);
+            }
         }
     }
 
@@ -225,14 +229,14 @@ impl Fetcher {
             match cursor.stage {
                 _ if cursor.in_flight.is_some() || !timer.is_due(cursor.backoff.until) => {}
                 Stage::Time(timestamp) => {
-                    _ = leader_requests.offsets.insert(
+                    leader_requests.offsets.insert(
                         topic_partition.clone(),
                         ListOffsetsPartition {
                             partition_index: topic_partition.partition,
                             current_leader_epoch,
                             timestamp,
                         },
-                    )
+                    );
                 }
                 Stage::Committed | Stage::Reset | Stage::Stopped => {}
                 Stage::Reading if cursor.is_paused || offset >= cursor.end => {}
@@ -263,7 +267,7 @@ impl Fetcher {
                     });
                     let wanted =
                         FetchTarget { topic_id: cursor.topic_id, offset, leader_epoch: leader.epoch };
-                    all.entry(cursor.replica.map_or(leader.node, |replica| replica.0))
+                    all.entry(cursor.replica.map_or(leader.node, |(node, _)| node))
                         .or_default()
                         .records
                         .push((topic_partition.clone(), wanted));
@@ -305,7 +309,8 @@ impl Fetcher {
                 && it.replica.is_none()
                 && it.leader.is_some_and(|it| it.node == node)
         });
-        let request_id = self.positions.begin_request(wanted.iter().map(|it| &it.0));
+        let request_id =
+            self.positions.begin_request(wanted.iter().map(|(topic_partition, _)| topic_partition));
         let max_bytes = available_bytes.min(settings.fetch_bytes_max);
         let (request, version_max) = self
             .sessions
@@ -425,9 +430,10 @@ impl Fetcher {
         let response = match response {
             Ok(response) => response,
             Err(error) => {
-                return requested
-                    .iter()
-                    .for_each(|topic_partition| self.retry(now, topic_partition, error.clone()));
+                for topic_partition in &requested {
+                    self.retry(now, topic_partition, error.clone());
+                }
+                return;
             }
         };
         let mut names = BTreeMap::new();
@@ -476,23 +482,22 @@ impl Fetcher {
             // Retry instead of failing, because a follower may be lagging, and buffered records must be
             // returned first.
             Code::OffsetOutOfRange | Code::CorruptMessage if cursor.replica.is_some() || !is_consumed => {
-                return self.positions.retry(
-                    now,
-                    topic_partition,
-                    Error::missing_from_response(topic_partition),
-                );
+                self.positions.retry(now, topic_partition, Error::missing_from_response(topic_partition));
+                return;
             }
             Code::OffsetOutOfRange if settings.reset == Reset::None => {
-                return self.positions.stop(topic_partition, error());
+                self.positions.stop(topic_partition, error());
+                return;
             }
             Code::OffsetOutOfRange => {
                 tracing::warn!("{}; resetting the position according to auto.offset.reset", error());
                 cursor.backoff.fail(now);
-                return self.positions.restart(topic_partition, Stage::Reset, None);
+                self.positions.restart(topic_partition, Stage::Reset, None);
+                return;
             }
             Code::CorruptMessage => {
                 let reason = "the broker returned CORRUPT_MESSAGE".to_owned();
-                return self.positions.stop(
+                self.positions.stop(
                     topic_partition,
                     Error::Corrupt {
                         partition: topic_partition.clone(),
@@ -501,6 +506,7 @@ impl Fetcher {
                         reason,
                     },
                 );
+                return;
             }
             _ => {
                 self.hints.record_leader_change(
@@ -509,7 +515,8 @@ impl Fetcher {
                     data.current_leader.leader_id,
                     data.current_leader.leader_epoch,
                 );
-                return self.positions.retry(now, topic_partition, error());
+                self.positions.retry(now, topic_partition, error());
+                return;
             }
         }
         cursor.backoff.reset();
@@ -519,7 +526,8 @@ impl Fetcher {
         if data.preferred_read_replica >= 0 && data.preferred_read_replica != source.0 {
             cursor.replica = Some((data.preferred_read_replica, now.plus_ms(settings.metadata_age_ms_max)));
             if !self.view.brokers.contains_key(&data.preferred_read_replica) {
-                return self.retry(now, topic_partition, Error::missing_from_response(topic_partition));
+                self.retry(now, topic_partition, Error::missing_from_response(topic_partition));
+                return;
             }
         }
         if let Some(Records::Inline(bytes)) = data.records.filter(|records| records.len_bytes() > 0) {
