@@ -87,19 +87,19 @@ impl FromStr for Format {
                     text = &rest[2..];
                 }
                 [_, letter, ..] if b"tpokshTKS".contains(&letter) => {
-                    let (name, encoding) = match ENCODINGS.into_iter().find(|it| rest[2..].starts_with(it.0))
-                    {
-                        Some((name, encoding, letters)) if letters.contains(&letter) => (name, encoding),
-                        None if letter != b'T' || !starts_with_word_in_braces(&rest[2..]) => {
-                            ("", Encoding::Plain)
-                        }
-                        _ => {
-                            return Err(format!(
-                                "{rest:.2} does not accept that modifier; %t %k %s %h accept {{hex}}, \
+                    let (name, encoding) =
+                        match ENCODINGS.into_iter().find(|(name, _, _)| rest[2..].starts_with(*name)) {
+                            Some((name, encoding, letters)) if letters.contains(&letter) => (name, encoding),
+                            None if letter != b'T' || !starts_with_word_in_braces(&rest[2..]) => {
+                                ("", Encoding::Plain)
+                            }
+                            _ => {
+                                return Err(format!(
+                                    "{rest:.2} does not accept that modifier; %t %k %s %h accept {{hex}}, \
                                  {{base64}} or {{json}}, and %T accepts {{iso}} or {{local}}"
-                            ));
-                        }
-                    };
+                                ));
+                            }
+                        };
                     format.specifiers.push(Specifier { letter, encoding, suffix: Vec::new() });
                     text = &rest[2 + name.len()..];
                 }
@@ -199,18 +199,22 @@ impl Format {
                 (b'h', Encoding::Json) => json::write_headers(record, out),
                 (b'h', _) => {
                     for (index, (name, value)) in record.headers.iter().enumerate() {
-                        out.extend(
-                            (index > 0)
-                                .then_some(b',')
-                                .into_iter()
-                                .chain(name.iter().copied())
-                                .chain(value.is_some().then_some(b'=')),
-                        );
-                        value.iter().for_each(|value| self.encode(Some(value), *encoding, out));
+                        if index > 0 {
+                            out.push(b',');
+                        }
+                        out.extend_from_slice(name);
+                        if let Some(value) = value {
+                            out.push(b'=');
+                            self.encode(Some(value), *encoding, out);
+                        }
                     }
                 }
-                (b'p', _) => _ = write!(out, "{}", record.partition.unwrap_or(-1)),
-                (b'o', _) => _ = write!(out, "{}", record.offset),
+                (b'p', _) => {
+                    let _ = write!(out, "{}", record.partition.unwrap_or(-1));
+                }
+                (b'o', _) => {
+                    let _ = write!(out, "{}", record.offset);
+                }
                 (b'T', _) => {
                     let timestamp_ms = record.timestamp.unwrap_or(-1);
                     let text = match encoding {
@@ -220,11 +224,17 @@ impl Format {
                     };
                     match text {
                         Some(text) => out.extend(text.bytes()),
-                        None => _ = write!(out, "{timestamp_ms}"),
+                        None => {
+                            let _ = write!(out, "{timestamp_ms}");
+                        }
                     }
                 }
-                (b'K', _) => _ = write!(out, "{}", size(&record.key)),
-                (b'S', _) => _ = write!(out, "{}", size(&record.value)),
+                (b'K', _) => {
+                    let _ = write!(out, "{}", size(&record.key));
+                }
+                (b'S', _) => {
+                    let _ = write!(out, "{}", size(&record.value));
+                }
                 _ => json::write(record, self.is_readable, out),
             }
             out.extend_from_slice(suffix);
@@ -236,7 +246,11 @@ impl Format {
             (_, Encoding::Json) => json::write_field(field, out),
             (None, _) => out.extend(self.null.iter().flatten()),
             (Some(bytes), Encoding::Plain | Encoding::Iso | Encoding::Local) => out.extend_from_slice(bytes),
-            (Some(bytes), Encoding::Hex) => bytes.iter().for_each(|byte| _ = write!(out, "{byte:02x}")),
+            (Some(bytes), Encoding::Hex) => {
+                for byte in bytes {
+                    let _ = write!(out, "{byte:02x}");
+                }
+            }
             (Some(bytes), Encoding::Base64) => out.extend(BASE64.encode(bytes).bytes()),
         }
     }
@@ -371,7 +385,7 @@ mod tests {
         let read = |format: &Format, input: &'static str| {
             format
                 .read(input.as_bytes(), false)
-                .map(|it| it.map(|(it, count)| (it.key.map(|key| key.len()), count)))
+                .map(|parsed| parsed.map(|(record, count)| (record.key.map(|key| key.len()), count)))
         };
         let lenient = Format::lines(Some(r"\t"), false);
         let strict = r"%k\t%s\n".parse().unwrap();

@@ -134,8 +134,8 @@ pub(crate) async fn run(verb: GroupCommand, session: &mut Session) -> Result<()>
             let partitions = partitions_of(&admin, &topics).await?;
             let mut share_groups = admin.describe_groups(&groups).await?.successes();
             share_groups.retain(|_, group| is_share(group));
-            if let Some(group) =
-                share_groups.keys().next().filter(|_| topics.iter().any(|it| !it.partitions.is_empty()))
+            if topics.iter().any(|it| !it.partitions.is_empty())
+                && let Some(group) = share_groups.keys().next()
             {
                 return Err(usage_error(format!(
                     "{group} is a share group, whose offsets can only be deleted for whole topics; \
@@ -147,8 +147,10 @@ pub(crate) async fn run(verb: GroupCommand, session: &mut Session) -> Result<()>
                 "group partitions",
                 groups.iter().filter(|_| !consent.yes).map(|group| row![group, to_strings(&partitions)]),
             );
-            let is_confirmed = session.confirm(consent, "delete these offsets")?;
-            for group in groups.iter().filter(|_| is_confirmed) {
+            if !session.confirm(consent, "delete these offsets")? {
+                return Ok(());
+            }
+            for group in &groups {
                 let action = format!("deleted the offset of {group} in");
                 if share_groups.contains_key(group) {
                     let topics = topics.iter().map(|it| &it.topic);
@@ -192,17 +194,24 @@ async fn show(
     };
     let listed = listed.values().flatten().map(|it| &it.group_id);
     let mut groups = admin.describe_groups(names.iter().chain(listed)).await?;
-    groups.0.retain(|_, it| match it {
-        Ok(it) => filter.matches(&it.group_type, &it.state),
+    groups.0.retain(|_, result| match result {
+        Ok(group) => filter.matches(&group.group_type, &group.state),
         Err(error) => !names.is_empty() || error.code() != Some(ErrorCode::GROUP_ID_NOT_FOUND),
     });
     let groups = session.report.keep_successes(groups);
     let lags = lags(&groups, admin, session).await?;
-    let rows = groups.iter().map(|(name, it)| {
-        let records = lags[name].values().filter_map(|it| it.records);
-        let seconds = lags[name].values().filter(|it| it.records.is_some()).map(|it| it.seconds);
-        let seconds = seconds.collect::<Option<Vec<_>>>().and_then(|all| all.into_iter().max());
-        row![name, it.group_type, it.state, it.members.len(), records.reduce(|sum, more| sum + more), seconds]
+    let rows = groups.iter().map(|(name, group)| {
+        let records = lags[name].values().filter_map(|lag| lag.records);
+        let seconds = lags[name].values().filter(|lag| lag.records.is_some()).map(|lag| lag.seconds);
+        let seconds = seconds.collect::<Option<Vec<_>>>().and_then(|seconds| seconds.into_iter().max());
+        row![
+            name,
+            group.group_type,
+            group.state,
+            group.members.len(),
+            records.reduce(|sum, lag| sum + lag),
+            seconds
+        ]
     });
     let mut rows = Vec::from_iter(rows);
     let mut columns = "group type state members lag lag_seconds".to_owned();
@@ -270,7 +279,9 @@ async fn lags(
     admin: &Admin,
     session: &mut Session,
 ) -> Result<BTreeMap<String, BTreeMap<TopicPartition, Lag>>> {
-    let names = |want_share| groups.iter().filter(move |(_, it)| is_share(it) == want_share).map(|it| it.0);
+    let names = |want_share| {
+        groups.iter().filter(move |(_, group)| is_share(group) == want_share).map(|(name, _)| name)
+    };
     let offsets = session.report.keep_successes(admin.group_offsets(names(false)).await?);
     let starts = session.report.keep_successes(admin.share_group_offsets(names(true)).await?);
     let initial_lags = |(name, group): (&String, &GroupDescription)| {
@@ -332,8 +343,8 @@ impl Reset {
             bail!("{group} is a {} group, not a share group", other.group_type);
         }
         let is_share = self.share || described.as_ref().is_ok_and(is_share);
-        if let Some(member) =
-            described.ok().filter(|_| !self.consent.dry_run).and_then(|it| it.members.into_iter().next())
+        if !self.consent.dry_run
+            && let Some(member) = described.ok().and_then(|it| it.members.into_iter().next())
         {
             bail!(
                 "group {group} has active members, such as {:?} at {}; stop them first",

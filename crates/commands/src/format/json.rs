@@ -49,8 +49,12 @@ fn write_pair(key: Option<&[u8]>, value: Option<&[u8]>, out: &mut Vec<u8>) {
 
 pub(super) fn write_field(field: Option<&[u8]>, out: &mut Vec<u8>) {
     match field.map(std::str::from_utf8).transpose() {
-        Ok(text) => _ = serde_json::to_writer(out, &text),
-        Err(_) => _ = write!(out, r#"{{"base64":"{}"}}"#, BASE64.encode(field.unwrap_or_default())),
+        Ok(text) => {
+            let _ = serde_json::to_writer(out, &text);
+        }
+        Err(_) => {
+            let _ = write!(out, r#"{{"base64":"{}"}}"#, BASE64.encode(field.unwrap_or_default()));
+        }
     }
 }
 

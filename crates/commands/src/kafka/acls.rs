@@ -156,16 +156,17 @@ fn operations(options: &Options, resource_type: ResourceType) -> Result<Vec<Oper
     if options.has("producer") || options.has("consumer") {
         let roles = [("producer", Role::Producer), ("consumer", Role::Consumer)]
             .into_iter()
-            .filter(|it| options.has(it.0));
-        let mut all: Vec<_> = roles.flat_map(|it| it.1.operations(resource_type)).copied().collect();
-        all.extend(
-            (resource_type == ResourceType::Cluster && options.has("idempotent")).then_some(IdempotentWrite),
-        );
+            .filter(|(option, _)| options.has(option));
+        let mut operations: Vec<_> =
+            roles.flat_map(|(_, role)| role.operations(resource_type)).copied().collect();
+        if resource_type == ResourceType::Cluster && options.has("idempotent") {
+            operations.push(IdempotentWrite);
+        }
         ensure!(
-            !all.is_empty(),
+            !operations.is_empty(),
             usage_error(format!("that role has no operations on a {resource_type} resource"))
         );
-        return Ok(all);
+        return Ok(operations);
     }
     let valid: &[_] = match resource_type {
         ResourceType::Topic => {
@@ -266,7 +267,10 @@ async fn add(admin: &Admin, resource: &Resource<'_>, mut acls: BTreeSet<Acl>) ->
 fn is_confirmed(resource: &Resource<'_>, acls: &BTreeSet<Acl>) -> Result<bool> {
     ensure!(
         std::io::stdin().is_terminal(),
-        usage_error("nothing was done: to remove ACLs without a terminal, add --force")
+        usage_error(
+            "cannot ask for confirmation without a terminal, so nothing was changed; add --force to \
+             remove the ACLs"
+        )
     );
     if acls.is_empty() {
         out!("Are you sure you want to delete all ACLs for resource filter `{resource}`? (y/n)");

@@ -131,7 +131,9 @@ impl Tool {
         } else if options.has("version") {
             out!("{KAFKA_VERSION}");
         } else {
-            options.deprecations.iter().for_each(|warning| out!("{warning}"));
+            for warning in &options.deprecations {
+                out!("{warning}");
+            }
             if !options.operands.is_empty() && !self.syntax.takes_operands {
                 // Only the keys are shown, because a value may be a password.
                 let words = print::joined(options.operands.iter().filter_map(|it| it.split('=').next()), " ");
@@ -151,7 +153,9 @@ impl Tool {
             print_stderr(error);
         } else {
             let exception = Exception::from_error(&error);
-            self.failure_text.iter().for_each(|text| out!("{}", text(&exception)));
+            if let Some(failure_text) = self.failure_text {
+                out!("{}", failure_text(&exception));
+            }
             print_stderr(exception);
         }
         exit::FAILED.into()
@@ -172,7 +176,9 @@ mod tests {
     #[test]
     fn creating_links_is_idempotent_and_overwrites_nothing() {
         let directory = std::env::temp_dir().join(format!("klamm-links-{}", std::process::id()));
-        (0..2).for_each(|_| create_links(&directory).unwrap());
+        for _ in 0..2 {
+            create_links(&directory).unwrap();
+        }
         assert_eq!(directory.read_dir().unwrap().count(), 2 * TOOLS.len());
         let script = directory.join("kafka-topics.sh");
         std::fs::remove_file(&script).unwrap();
