@@ -155,8 +155,8 @@ impl<H: Host> Broker<H> {
         for ((_, socket, _), listener) in sockets.iter_mut().zip(&broker.config.listeners) {
             socket.listen().map_err(|error| StartError::cannot_listen(listener, error))?;
         }
-        if let Some(interval_ms) =
-            broker.security.token_sweep_ms.filter(|_| broker.controller.remote().is_none())
+        if let Some(interval_ms) = broker.security.token_sweep_ms
+            && broker.controller.remote().is_none()
         {
             broker.host.spawn(
                 "tokens",
@@ -258,7 +258,7 @@ impl<H: Host> RunningBroker<H> {
         let broker = self.broker;
         let quorum = broker.config.controller_quorum.as_ref();
         let has_controlled_shutdown = quorum.is_some_and(|quorum| quorum.has_controlled_shutdown);
-        if let Some(membership) = broker.membership.as_ref().filter(|_| has_controlled_shutdown) {
+        if has_controlled_shutdown && let Some(membership) = &broker.membership {
             // The broker keeps serving until other brokers have taken over its partitions.
             let deadline = broker.host.mono().plus_ms(CONTROLLED_SHUTDOWN_MS_MAX);
             tokio::select! { biased;
@@ -274,7 +274,9 @@ impl<H: Host> RunningBroker<H> {
         broker.is_stopping.store(true, Ordering::SeqCst);
         let _ = self.stop.send(true);
         for topic in broker.topics.load().topics() {
-            topic.partitions.load().iter().flatten().for_each(|partition| partition.waiters.changed());
+            for partition in topic.partitions.load().iter().flatten() {
+                partition.waiters.changed();
+            }
         }
         broker.coordinators.stop();
         let deadline = broker.host.mono().plus_ms(DRAIN_MS_MAX);
@@ -282,15 +284,21 @@ impl<H: Host> RunningBroker<H> {
             broker.host.sleep_until(broker.host.mono().plus_ms(DRAIN_POLL_MS)).await;
         }
         let deadline = broker.host.mono().plus_ms(CONTROLLED_SHUTDOWN_MS_MAX);
-        let shutdown_requests =
-            [requests::begin_controlled_shutdown(self.identity), requests::fence_broker(self.identity)];
-        for request in shutdown_requests.into_iter().filter(|_| broker.membership.is_none()) {
-            if let Err(error) = broker.controller.call_with_deadline(&broker.host, deadline, request).await {
-                tracing::error!(%error, "failed to give up leadership; the next startup will run recovery");
+        if broker.membership.is_none() {
+            let shutdown_requests =
+                [requests::begin_controlled_shutdown(self.identity), requests::fence_broker(self.identity)];
+            for request in shutdown_requests {
+                if let Err(error) =
+                    broker.controller.call_with_deadline(&broker.host, deadline, request).await
+                {
+                    tracing::error!(%error, "failed to give up leadership; the next startup will run recovery");
+                }
             }
         }
         // The flushers stop only now, because producers were waiting for them.
-        broker.dirs.states().for_each(|dir| dir.stop_flusher());
+        for dir in broker.dirs.states() {
+            dir.stop_flusher();
+        }
         let mut logs = Vec::new();
         for topic in broker.topics.load().topics() {
             for partition in topic.partitions.load().iter().flatten() {

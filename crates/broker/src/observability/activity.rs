@@ -76,6 +76,7 @@ impl ClientActivity {
         let mut clients = lock(&self.0);
         clients.sweep(now);
         let mut name = [user, client_id].map(|name| label(name).to_owned());
+        // Beyond the first limit, the client id (index 1) is replaced. Beyond the second, the user is too.
         for (index, count_max) in [(1, CLIENTS_MAX), (0, 2 * CLIENTS_MAX)] {
             if clients.by_name.len() >= count_max && !clients.by_name.contains_key(&name) {
                 name[index] = OTHER.to_owned();
@@ -93,7 +94,9 @@ impl ClientActivity {
                 clients.by_name.iter().map(|(name, counts)| (name.clone(), lock(&counts.0).clone()));
             (clients.expired.clone(), per_client.collect::<Vec<_>>())
         };
-        per_client.iter().for_each(|(_, counts)| totals.add(counts));
+        for (_, counts) in &per_client {
+            totals.add(counts);
+        }
         totals.render(out);
         let per_client = || {
             per_client
@@ -152,12 +155,16 @@ impl Clients {
 
 impl Counts {
     fn add(&mut self, other: &Self) {
-        for (api, more) in &other.latencies {
+        for (api, added) in &other.latencies {
             let times = self.latencies.entry(*api).or_default();
-            times.buckets.iter_mut().zip(more.buckets).for_each(|(count, more)| *count += more);
-            times.sum_us += more.sum_us;
+            for (count, added_count) in times.buckets.iter_mut().zip(added.buckets) {
+                *count += added_count;
+            }
+            times.sum_us += added.sum_us;
         }
-        other.errors.iter().for_each(|(key, count)| *self.errors.entry(*key).or_default() += count);
+        for (key, count) in &other.errors {
+            *self.errors.entry(*key).or_default() += count;
+        }
     }
 
     fn render(&self, out: &mut Exposition) {
@@ -206,12 +213,14 @@ mod tests {
         };
         let connected = activity.for_client("a\"\n", "\\", MonoMs(0));
         connected.record_throttle(Quota::Fetch, 1_500);
-        (0..1_000).for_each(|user| {
-            activity.for_client(&user.to_string(), "c", MonoMs(0)).record_response(ApiKey::Fetch, 1_000, 0)
-        });
+        for user in 0..1_000 {
+            activity.for_client(&user.to_string(), "c", MonoMs(0)).record_response(ApiKey::Fetch, 1_000, 0);
+        }
         assert_eq!(lines("client_request_seconds_count"), 2 * CLIENTS_MAX);
         assert_eq!(lines(r#"count{user="other",client_id="other",api="Fetch"} 601"#), 1);
-        (1..4).for_each(|sweep| drop(activity.for_client("new", "c", MonoMs(sweep * RETENTION_MS))));
+        for sweep in 1..4 {
+            drop(activity.for_client("new", "c", MonoMs(sweep * RETENTION_MS)));
+        }
         assert_eq!(lines("client_request_seconds_count"), 0);
         assert_eq!(lines(r#"bucket{api="Fetch",le="0.001"} 1000"#), 1);
         assert_eq!(lines(r#"{user="a\"\n",client_id="\\",quota="consumer_byte_rate"} 1.5"#), 1);

@@ -25,7 +25,7 @@ pub(crate) fn with_audit(
     let Some(what) = describe_change(&frame) else { return handle(frame) };
     let client_id = format!("{:.200}", frame.header.client_id.as_deref().unwrap_or_default());
     let mut line =
-        AuditLine { asker: identity.clone(), api: frame.api.name(), client_id, what, error: "unanswered" };
+        AuditLine { identity: identity.clone(), api: frame.api.name(), client_id, what, error: "unanswered" };
     let handled = handle(frame);
     HandlerOutcome::Pending(Box::pin(async move {
         let result = handled.finish().await;
@@ -39,7 +39,7 @@ pub(crate) fn with_audit(
 
 /// An audit line. It is written on drop, because a change takes effect even if the client disconnects.
 struct AuditLine {
-    asker: Arc<ClientIdentity>,
+    identity: Arc<ClientIdentity>,
     api: &'static str,
     client_id: String,
     what: String,
@@ -48,95 +48,102 @@ struct AuditLine {
 
 impl Drop for AuditLine {
     fn drop(&mut self) {
-        let Self { asker, api, client_id, what, error } = &*self;
-        tracing::info!(target: "klamm::audit", principal = asker.principal, host = asker.host(), client_id, api, what, error, "change");
+        let Self { identity, api, client_id, what, error } = &*self;
+        tracing::info!(target: "klamm::audit", principal = identity.principal, host = identity.host(), client_id, api, what, error, "change");
     }
 }
 
 /// Describes the change that the request makes. Returns `None` for read-only requests and routine client
 /// traffic.
 fn describe_change(frame: &Frame) -> Option<String> {
-    macro_rules! of {
+    macro_rules! decode {
         ($module:ident :: $request:ident) => {
             frame.clone().decode::<m::$module::$request>().ok()?
         };
         ($module:ident :: $request:ident, unless_dry) => {
-            Some(of!($module::$request)).filter(|it| !it.validate_only)?
+            Some(decode!($module::$request)).filter(|it| !it.validate_only)?
         };
     }
     Some(match frame.api {
         ApiKey::CreateTopics => {
-            list(of!(create_topics::CreateTopicsRequest, unless_dry).topics, |it| it.name)
+            list(decode!(create_topics::CreateTopicsRequest, unless_dry).topics, |it| it.name)
         }
         ApiKey::CreatePartitions => {
-            list(of!(create_partitions::CreatePartitionsRequest, unless_dry).topics, |it| {
+            list(decode!(create_partitions::CreatePartitionsRequest, unless_dry).topics, |it| {
                 format!("{} to {}", it.name, it.count)
             })
         }
         ApiKey::DeleteTopics => {
-            let request = of!(delete_topics::DeleteTopicsRequest);
+            let request = decode!(delete_topics::DeleteTopicsRequest);
             list(request.topic_names, |it| it)
                 + &list(request.topics, |it| it.name.unwrap_or(it.topic_id.to_string().into()))
         }
-        ApiKey::DeleteRecords => list(of!(delete_records::DeleteRecordsRequest).topics, |it| it.name),
-        ApiKey::DeleteGroups => list(of!(delete_groups::DeleteGroupsRequest).groups_names, |it| it),
-        ApiKey::OffsetDelete => of!(offset_delete::OffsetDeleteRequest).group_id.to_string(),
+        ApiKey::DeleteRecords => list(decode!(delete_records::DeleteRecordsRequest).topics, |it| it.name),
+        ApiKey::DeleteGroups => list(decode!(delete_groups::DeleteGroupsRequest).groups_names, |it| it),
+        ApiKey::OffsetDelete => decode!(offset_delete::OffsetDeleteRequest).group_id.to_string(),
         ApiKey::AlterShareGroupOffsets => {
-            of!(alter_share_group_offsets::AlterShareGroupOffsetsRequest).group_id.to_string()
+            decode!(alter_share_group_offsets::AlterShareGroupOffsetsRequest).group_id.to_string()
         }
         ApiKey::DeleteShareGroupOffsets => {
-            of!(delete_share_group_offsets::DeleteShareGroupOffsetsRequest).group_id.to_string()
+            decode!(delete_share_group_offsets::DeleteShareGroupOffsetsRequest).group_id.to_string()
         }
-        ApiKey::AlterConfigs => list(of!(alter_configs::AlterConfigsRequest, unless_dry).resources, |it| {
-            describe_configs(it.resource_type, &it.resource_name, list(it.configs, |it| it.name))
-        }),
-        ApiKey::IncrementalAlterConfigs => {
-            list(of!(incremental_alter_configs::IncrementalAlterConfigsRequest, unless_dry).resources, |it| {
-                describe_configs(it.resource_type, &it.resource_name, list(it.configs, |it| it.name))
+        ApiKey::AlterConfigs => {
+            list(decode!(alter_configs::AlterConfigsRequest, unless_dry).resources, |it| {
+                describe_configs(it.resource_type, &it.resource_name, list(it.configs, |config| config.name))
             })
         }
-        ApiKey::CreateAcls => list(of!(create_acls::CreateAclsRequest).creations, |it| {
+        ApiKey::IncrementalAlterConfigs => list(
+            decode!(incremental_alter_configs::IncrementalAlterConfigsRequest, unless_dry).resources,
+            |it| {
+                describe_configs(it.resource_type, &it.resource_name, list(it.configs, |config| config.name))
+            },
+        ),
+        ApiKey::CreateAcls => list(decode!(create_acls::CreateAclsRequest).creations, |it| {
             describe_acl(
                 [it.permission_type, it.operation, it.resource_type, it.resource_pattern_type],
                 [it.principal, it.host, it.resource_name].map(Some),
             )
         }),
-        ApiKey::DeleteAcls => list(of!(delete_acls::DeleteAclsRequest).filters, |it| {
+        ApiKey::DeleteAcls => list(decode!(delete_acls::DeleteAclsRequest).filters, |it| {
             describe_acl(
                 [it.permission_type, it.operation, it.resource_type_filter, it.pattern_type_filter],
                 [it.principal_filter, it.host_filter, it.resource_name_filter],
             )
         }),
         ApiKey::AlterClientQuotas => {
-            list(of!(alter_client_quotas::AlterClientQuotasRequest, unless_dry).entries, describe_quotas)
+            list(decode!(alter_client_quotas::AlterClientQuotasRequest, unless_dry).entries, describe_quotas)
         }
         ApiKey::AlterUserScramCredentials => {
-            let request = of!(alter_user_scram_credentials::AlterUserScramCredentialsRequest);
+            let request = decode!(alter_user_scram_credentials::AlterUserScramCredentialsRequest);
             let set = request.upsertions.iter().map(|it| ("set", &it.name));
             list(set.chain(request.deletions.iter().map(|it| ("delete", &it.name))), |(verb, name)| {
                 format!("{verb} {name}")
             })
         }
         ApiKey::CreateDelegationToken => {
-            list(of!(create_delegation_token::CreateDelegationTokenRequest).owner_principal_name, |it| it)
+            list(decode!(create_delegation_token::CreateDelegationTokenRequest).owner_principal_name, |it| it)
         }
         ApiKey::UpdateFeatures => {
-            list(of!(update_features::UpdateFeaturesRequest, unless_dry).feature_updates, |it| {
+            list(decode!(update_features::UpdateFeaturesRequest, unless_dry).feature_updates, |it| {
                 format!("{}={}", it.feature, it.max_version_level)
             })
         }
         ApiKey::AlterPartitionReassignments => {
-            list(of!(alter_partition_reassignments::AlterPartitionReassignmentsRequest).topics, |it| it.name)
+            list(decode!(alter_partition_reassignments::AlterPartitionReassignmentsRequest).topics, |it| {
+                it.name
+            })
         }
         ApiKey::AlterReplicaLogDirs => {
-            list(of!(alter_replica_log_dirs::AlterReplicaLogDirsRequest).dirs, |it| it.path)
+            list(decode!(alter_replica_log_dirs::AlterReplicaLogDirsRequest).dirs, |it| it.path)
         }
         ApiKey::ElectLeaders => {
-            list(of!(elect_leaders::ElectLeadersRequest).topic_partitions.unwrap_or_default(), |it| it.topic)
+            list(decode!(elect_leaders::ElectLeadersRequest).topic_partitions.unwrap_or_default(), |it| {
+                it.topic
+            })
         }
-        ApiKey::UnregisterBroker => of!(unregister_broker::UnregisterBrokerRequest).broker_id.to_string(),
-        ApiKey::AddRaftVoter => of!(add_raft_voter::AddRaftVoterRequest).voter_id.to_string(),
-        ApiKey::RemoveRaftVoter => of!(remove_raft_voter::RemoveRaftVoterRequest).voter_id.to_string(),
+        ApiKey::UnregisterBroker => decode!(unregister_broker::UnregisterBrokerRequest).broker_id.to_string(),
+        ApiKey::AddRaftVoter => decode!(add_raft_voter::AddRaftVoterRequest).voter_id.to_string(),
+        ApiKey::RemoveRaftVoter => decode!(remove_raft_voter::RemoveRaftVoterRequest).voter_id.to_string(),
         ApiKey::RenewDelegationToken | ApiKey::ExpireDelegationToken => String::new(),
         _ => return None,
     })

@@ -130,16 +130,17 @@ fn active_filter() -> MutexGuard<'static, Option<ActiveFilter>> {
 /// the last.
 fn effective_levels(directives: String) -> impl Iterator<Item = (&'static str, &'static str)> {
     LOGGERS.iter().map(move |logger| {
-        let all = directives.split(',').map(str::trim).filter(|it| !it.is_empty()).map(|it| {
-            match it.split_once('=') {
+        let parsed =
+            directives.split(',').map(str::trim).filter(|it| !it.is_empty()).map(|directive| match directive
+                .split_once('=')
+            {
                 Some((name, level)) => (name, level.parse().unwrap_or(LevelFilter::TRACE)),
-                None => it.parse().map_or((it, LevelFilter::TRACE), |level| ("", level)),
-            }
-        });
+                None => directive.parse().map_or((directive, LevelFilter::TRACE), |level| ("", level)),
+            });
         let nearest =
-            all.filter(|(name, _)| logger.modules[0].starts_with(name)).max_by_key(|(name, _)| name.len());
-        let known = nearest.and_then(|(_, level)| LEVELS.iter().find(|(_, it)| *it == level));
-        (logger.name, known.unwrap_or(&LEVELS[0]).0)
+            parsed.filter(|(name, _)| logger.modules[0].starts_with(name)).max_by_key(|(name, _)| name.len());
+        let named_level = nearest.and_then(|(_, level)| LEVELS.iter().find(|(_, filter)| *filter == level));
+        (logger.name, named_level.unwrap_or(&LEVELS[0]).0)
     })
 }
 

@@ -96,10 +96,11 @@ impl TelemetryClients {
         if now < client.may_push_at && !request.terminating {
             return Err(ErrorCode::ThrottlingQuotaExceeded);
         }
-        let codec = match request.subscription_id == subscription.id {
-            true => Codec::from_id(request.compression_type.cast_unsigned())
-                .ok_or(ErrorCode::UnsupportedCompressionType),
-            false => Err(ErrorCode::UnknownSubscriptionId),
+        let codec = if request.subscription_id == subscription.id {
+            Codec::from_id(request.compression_type.cast_unsigned())
+                .ok_or(ErrorCode::UnsupportedCompressionType)
+        } else {
+            Err(ErrorCode::UnknownSubscriptionId)
         };
         client.has_terminated = request.terminating;
         client.may_push_at = next_allowed_at(subscription, now);
