@@ -180,7 +180,7 @@ impl Member {
             view.topics.iter().filter(|(_, topic)| !(topic.is_internal && self.settings.excludes_internal));
         let matching = visible
             .map(|(name, _)| name)
-            .filter(|name| pattern.as_ref().is_some_and(|it| it.1.is_match(name)));
+            .filter(|name| pattern.as_ref().is_some_and(|(_, regex)| regex.is_match(name)));
         self.topics = topics.iter().chain(matching).cloned().collect_ordered();
         match self.settings.group_id {
             None if self.knows_topics(view) => {
@@ -245,10 +245,10 @@ impl Member {
             return None;
         }
         let request = if self.settings.is_classic {
-            self.poll_classic(timer, view)
+            self.poll_classic(timer, view)?
         } else {
-            self.poll_consumer(timer)
-        }?;
+            self.poll_consumer(timer)?
+        };
         self.request_count += 1;
         self.in_flight = Some((self.request_count, timer.now));
         Some((self.request_count, request))
@@ -261,7 +261,7 @@ impl Member {
         response: Result<MemberResponse, Error>,
         view: &View,
     ) {
-        let Some((_, sent_at)) = self.in_flight.take_if(|request| request.0 == request_id) else { return };
+        let Some((_, sent_at)) = self.in_flight.take_if(|(id, _)| *id == request_id) else { return };
         let outcome = response.and_then(|response| match response {
             MemberResponse::Code(code) if self.is_leaving => self.check(code, None),
             MemberResponse::Consumer(response) if self.is_leaving => self.check(response.error_code, None),
@@ -281,7 +281,8 @@ impl Member {
         }
         let Err(error) = outcome else {
             self.last_heartbeat_at = self.last_heartbeat_at.max(sent_at);
-            return self.backoff.reset();
+            self.backoff.reset();
+            return;
         };
         tracing::info!(group = %self.group_id(), %error, "a membership request failed and will be retried");
         self.backoff.fail(now);

@@ -21,7 +21,9 @@ impl Reachability {
 
     /// Records the outcome of a request, and returns the error to report to the application, if any.
     pub(crate) fn handle(&mut self, now: MonoMs, failure: Option<&Error>) -> Option<Error> {
-        self.failing_since = self.failing_since.filter(|_| failure.is_some());
+        if failure.is_none() {
+            self.failing_since = None;
+        }
         let since = self.failing_since.as_mut()?;
         since.get_or_insert(now);
         since.take_if(|since| now.since_ms(*since) >= self.limit_ms)?;

@@ -70,7 +70,9 @@ impl Settings {
                 ),
             ));
         }
-        values.optional(strategy).ok_or_else(|| values.error(strategy, "must name at least one assignor"))?;
+        if values.optional(strategy).is_none() {
+            return Err(values.error(strategy, "must name at least one assignor"));
+        }
         let reset = match &*values.text("auto.offset.reset").to_ascii_lowercase() {
             "earliest" | "smallest" | "beginning" => Reset::Earliest,
             "latest" | "largest" | "end" => Reset::Latest,

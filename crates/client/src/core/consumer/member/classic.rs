@@ -95,10 +95,10 @@ impl Member {
     }
 
     fn is_outdated(&self, view: &View) -> bool {
-        let State { must_rejoin, joined_topics: joined_with, group_topics: led, .. } = &self.classic;
+        let State { must_rejoin, joined_topics, group_topics, .. } = &self.classic;
         *must_rejoin
-            || *joined_with != self.topics
-            || led.iter().any(|(topic, count)| view.partition_count(topic) != *count)
+            || *joined_topics != self.topics
+            || group_topics.iter().any(|(topic, count)| view.partition_count(topic) != *count)
     }
 
     fn join(&mut self) -> Request {
@@ -169,7 +169,9 @@ impl Member {
         else {
             return None;
         };
-        self.classic.group_topics.iter_mut().for_each(|(topic, count)| *count = view.partition_count(topic));
+        for (topic, count) in &mut self.classic.group_topics {
+            *count = view.partition_count(topic);
+        }
         let member_partitions = assignor.assign(&mut members, &self.classic.group_topics);
         let assignments =
             members.into_iter().zip(member_partitions).map(|(it, partitions)| SyncGroupRequestAssignment {

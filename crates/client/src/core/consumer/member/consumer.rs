@@ -86,7 +86,9 @@ impl Member {
             rack_id: self.settings.rack.clone(),
             rebalance_timeout_ms: self.settings.poll_interval_ms_max as i32,
             subscribed_topic_names: Some(subscription.topics.iter().map(to_wire_str).collect()),
-            subscribed_topic_regex: Some(to_wire_str(subscription.pattern.as_ref().map_or("", |it| &it.0))),
+            subscribed_topic_regex: Some(to_wire_str(
+                subscription.pattern.as_ref().map_or("", |(pattern, _)| pattern),
+            )),
             server_assignor: self.settings.remote_assignor.clone(),
             topic_partitions: Some(claimed.collect()),
             ..minimal
