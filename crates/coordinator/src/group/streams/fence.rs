@@ -99,7 +99,9 @@ impl GroupCoordinator {
 
 impl StreamsGroup {
     pub(in crate::group) fn loaded(&self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
-        self.members().iter().for_each(|(member_id, member)| restart_timers(cx, id, member_id, member, out));
+        for (member_id, member) in self.members() {
+            restart_timers(cx, id, member_id, member, out);
+        }
     }
 
     /// Returns whether all members other than `member_id` have stopped. Static members stay in the group

@@ -165,7 +165,8 @@ impl<'a> HeartbeatContext<'a, '_> {
     /// Writes the member's metadata. Returns the member, and whether it changed in a way that affects the
     /// assignment.
     fn update_member(&mut self, client: &Client) -> (Member, bool) {
-        let (id, member_id) = (self.plan.id, &self.sender.id);
+        let id = self.plan.id;
+        let member_id = &self.sender.id;
         let Some((old_id, old)) = self.sender.existing else {
             let empty = Profile { instance_id: None, rack_id: None, ..Profile::default() };
             let profile = request::profile(empty, self.request, client);

@@ -222,7 +222,7 @@ fn validate_structure(topology: &Topology) -> Result<(), Rejection> {
         return Err(invalid("Two subtopologies have the same id.".to_owned()));
     }
     for subtopology in topology.subtopologies() {
-        let fault = if sources(subtopology).next().is_none() {
+        let problem = if sources(subtopology).next().is_none() {
             "No source topics found for"
         } else if subtopology.repartition_source_topics.iter().any(|topic| topic.partitions < 0) {
             "A negative number of partitions is given in"
@@ -235,7 +235,7 @@ fn validate_structure(topology: &Topology) -> Result<(), Rejection> {
         } else {
             continue;
         };
-        return Err(invalid(format!("{fault} subtopology {}", subtopology.subtopology_id)));
+        return Err(invalid(format!("{problem} subtopology {}", subtopology.subtopology_id)));
     }
     Ok(())
 }

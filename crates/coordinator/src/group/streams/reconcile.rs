@@ -101,9 +101,9 @@ impl ReconciliationStep<'_> {
             assigned.extend(free);
             (if blocked.is_empty() { State::Stable } else { State::UnreleasedTasks }, self.target_epoch)
         };
-        for copy in retained {
-            if !contains_task(&assigned, &copy.0) {
-                assigned.insert(copy);
+        for (task, role) in retained {
+            if !contains_task(&assigned, &task) {
+                assigned.insert((task, role));
             }
         }
         let previous_epoch = if epoch == from.epoch { from.previous_epoch } else { from.epoch };
@@ -111,7 +111,7 @@ impl ReconciliationStep<'_> {
             Progress { epoch, previous_epoch, state, assigned, revoking, active_since: BTreeMap::new() };
         next.set_assignment_epochs(|task| {
             let is_kept = from.assigned.contains(&(task.clone(), Role::Active));
-            from.active_since.get(task).copied().filter(|_| is_kept).unwrap_or(epoch)
+            if is_kept { from.active_since.get(task).copied().unwrap_or(epoch) } else { epoch }
         });
         (next != *from).then_some(next)
     }

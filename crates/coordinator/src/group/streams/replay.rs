@@ -81,9 +81,8 @@ impl StreamsGroup {
                 self.remove_member(&key.member_id);
             }
             GroupRecord::StreamsGroupTargetAssignmentMetadata(_, value) => {
-                (self.assignment_epoch, self.assignment_timestamp) = value
-                    .as_ref()
-                    .map_or((FIRST_EPOCH, 0), |value| (value.assignment_epoch, value.assignment_timestamp));
+                self.assignment_epoch = value.as_ref().map_or(FIRST_EPOCH, |value| value.assignment_epoch);
+                self.assignment_timestamp = value.as_ref().map_or(0, |value| value.assignment_timestamp);
             }
             GroupRecord::StreamsGroupTargetAssignmentMember(key, Some(value)) => {
                 let lists = [&value.active_tasks, &value.standby_tasks, &value.warmup_tasks];

@@ -57,7 +57,7 @@ pub(super) fn validate(request: &Request) -> Result<(), Rejection> {
     let topology_ids = request
         .topology
         .iter()
-        .flat_map(|it| &it.subtopologies)
+        .flat_map(|topology| &topology.subtopologies)
         .map(|subtopology| &subtopology.subtopology_id);
     if owned_ids.chain(topology_ids).any(|id| id.len() > SUBTOPOLOGY_ID_BYTES_MAX) {
         return reject(&format!("A SubtopologyId has more than {SUBTOPOLOGY_ID_BYTES_MAX} bytes."));
@@ -110,7 +110,7 @@ fn validate_topology(topology: &sent::Topology) -> Result<(), Rejection> {
         let mut sources = subtopology
             .source_topics
             .iter()
-            .chain(subtopology.repartition_source_topics.iter().map(|it| &it.name));
+            .chain(subtopology.repartition_source_topics.iter().map(|topic| &topic.name));
         if let Some(name) = sources.find(|name| !seen.insert(*name)) {
             return Err(invalid(format!(
                 "Subtopology {} lists source topic {name} more than once.",
