@@ -9,7 +9,9 @@ use super::syntax::{Constant, Field, Label, Message, Syntax, camel_case};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn expand(message: &mut Message, syntax: Syntax) {
-    message.messages.iter_mut().for_each(|inner| expand(inner, syntax));
+    for inner in &mut message.messages {
+        expand(inner, syntax);
+    }
     let label = matches!(syntax, Syntax::Unspecified | Syntax::Proto2).then_some(Label::Optional);
     let entry_field = |name: &str, number, type_name| Field {
         label,

@@ -76,7 +76,9 @@ impl Normalizer<'_> {
             inner.extension_ranges.sort();
             self.body(self.pool.child_scope(scope, &inner.name), inner);
         }
-        body.enums.iter_mut().for_each(|inner| self.enumeration(scope, inner));
+        for inner in &mut body.enums {
+            self.enumeration(scope, inner);
+        }
         let mut positions = BTreeMap::new();
         for extend in std::mem::take(&mut body.extends).into_iter().filter(|extend| !extend.fields.is_empty())
         {
@@ -88,7 +90,9 @@ impl Normalizer<'_> {
                 });
             body.extends[position].fields.extend(extend.fields);
         }
-        body.extends.iter_mut().for_each(|extend| self.fields(scope, &mut extend.fields));
+        for extend in &mut body.extends {
+            self.fields(scope, &mut extend.fields);
+        }
     }
 
     fn fields(&mut self, scope: ScopeIndex, fields: &mut [Field]) {
@@ -98,9 +102,9 @@ impl Normalizer<'_> {
                 field.type_name = self.pool.qualified_name(scope, &field.type_name);
             }
             if self.order == Order::Preserved && field.json_name() == camel_case(&field.name) {
-                field.options.retain(|option| option.0 != "json_name");
+                field.options.retain(|(name, _)| name != "json_name");
             }
-            for (_, default) in field.options.iter_mut().filter(|option| option.0 == "default") {
+            for (_, default) in field.options.iter_mut().filter(|(name, _)| name == "default") {
                 if let Some(normalized) = kind.and_then(|kind| self.pool.normalized_constant(kind, default)) {
                     *default = normalized;
                 }
@@ -115,7 +119,9 @@ impl Normalizer<'_> {
     fn enumeration(&mut self, scope: ScopeIndex, enumeration: &mut Enum) {
         split_reserved(&mut enumeration.reserved);
         self.options(scope, "Enum", &mut enumeration.options);
-        enumeration.values.iter_mut().for_each(|value| self.options(scope, "EnumValue", &mut value.options));
+        for value in &mut enumeration.values {
+            self.options(scope, "EnumValue", &mut value.options);
+        }
         if self.order == Order::ByNumber {
             // proto3 requires zero to come first, even before negative numbers.
             enumeration
@@ -141,7 +147,9 @@ impl Normalizer<'_> {
 
 fn sort_members(members: &mut Options) {
     members.sort_by(|left, right| left.0.trim_matches(['(', ')']).cmp(right.0.trim_matches(['(', ')'])));
-    members.iter_mut().for_each(|member| sort_constant(&mut member.1));
+    for (_, value) in members {
+        sort_constant(value);
+    }
 }
 
 fn sort_constant(constant: &mut Constant) {

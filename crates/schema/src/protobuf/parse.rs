@@ -24,8 +24,10 @@ impl Lexer<'_> {
             } else if self.eat("import") {
                 let kinds =
                     [("public", Import::Public), ("weak", Import::Weak), ("option", Import::ForOptions)];
-                let kind =
-                    kinds.into_iter().find(|kind| self.eat(kind.0)).map_or(Import::Plain, |kind| kind.1);
+                let kind = kinds
+                    .into_iter()
+                    .find(|(keyword, _)| self.eat(keyword))
+                    .map_or(Import::Plain, |(_, kind)| kind);
                 file.imports.push((kind, self.text()?));
                 self.expect(";")?;
             } else if self.eat("service") {
@@ -36,7 +38,7 @@ impl Lexer<'_> {
                 );
             }
         }
-        file.imports.sort_by_key(|import| import.0);
+        file.imports.sort_by_key(|(kind, _)| *kind);
         put_groups_last(&mut file.body);
         Ok(file)
     }
@@ -76,7 +78,10 @@ impl Lexer<'_> {
             parent.enums.push(Enum { visibility, ..self.enumeration()? });
         } else if self.eat("extend") {
             let mut extend = Extend { extendee: self.type_name()?, fields: Vec::new() };
-            self.block(|this| this.non_map_field(parent, depth).map(|field| extend.fields.push(field)))?;
+            self.block(|this| {
+                extend.fields.push(this.non_map_field(parent, depth)?);
+                Ok(())
+            })?;
             parent.extends.push(extend);
         } else {
             return self.option_statement(&mut parent.options);
@@ -280,7 +285,8 @@ impl Lexer<'_> {
                 return this.name();
             }
             let name = this.type_name()?;
-            this.expect(")").map(|()| format!("({name})"))
+            this.expect(")")?;
+            Ok(format!("({name})"))
         })?;
         let depth = next_depth(parts.len() - 1, SYNTAX_DEPTH_MAX)?;
         self.expect("=")?;
@@ -301,7 +307,7 @@ impl Lexer<'_> {
         if self.is_at_string() {
             return self.string().map(Constant::Text);
         }
-        if let Some((_, end)) = [("{", "}"), ("<", ">")].into_iter().find(|brackets| self.eat(brackets.0)) {
+        if let Some((_, end)) = [("{", "}"), ("<", ">")].into_iter().find(|(start, _)| self.eat(start)) {
             return self.message_constant(end, next_depth(depth, SYNTAX_DEPTH_MAX)?);
         }
         let sign = if !self.eat("+") && self.eat("-") { "-" } else { "" };
@@ -316,7 +322,8 @@ impl Lexer<'_> {
         while !self.eat(end) {
             let name = if self.eat("[") {
                 let name = self.separated("/", Self::type_name)?.join("/");
-                self.expect("]").map(|()| format!("[{name}]"))?
+                self.expect("]")?;
+                format!("[{name}]")
             } else {
                 self.name()?
             };

@@ -80,7 +80,9 @@ impl Printer {
                     this.body(1, inner);
                     this.put("}\n");
                 }
-                message.enums.iter().for_each(|inner| this.enumeration(inner));
+                for inner in &message.enums {
+                    this.enumeration(inner);
+                }
             });
         }
         if indent == 0 {
@@ -125,8 +127,12 @@ impl Printer {
         self.open(*visibility, "enum", name);
         if reserved.len() + options.len() + values.len() > 0 {
             self.indented(1, |this| {
-                reserved.iter().for_each(|reserved| this.reserved(reserved, i32::MAX));
-                options.iter().for_each(|option| this.option_statement(option));
+                for entry in reserved {
+                    this.reserved(entry, i32::MAX);
+                }
+                for option in options {
+                    this.option_statement(option);
+                }
                 for value in values {
                     this.put(&format!("{} = {}", value.name, value.number));
                     this.options_in_brackets(&value.options);

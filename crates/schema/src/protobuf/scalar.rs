@@ -58,15 +58,17 @@ pub(super) enum Value<'a> {
 
 impl Scalar {
     pub(super) fn by_keyword(keyword: &str) -> Option<Self> {
-        KEYWORDS.iter().find(|entry| entry.1 == keyword).map(|entry| entry.0)
+        KEYWORDS.iter().find(|(_, name)| *name == keyword).map(|(scalar, _)| *scalar)
     }
 
     pub(super) fn by_number(number: i64) -> Option<Self> {
-        KEYWORDS.iter().map(|entry| entry.0).find(|scalar| *scalar as i64 == number)
+        KEYWORDS.iter().map(|(scalar, _)| *scalar).find(|scalar| *scalar as i64 == number)
     }
 
     pub(super) fn keyword(self) -> &'static str {
-        KEYWORDS.iter().find(|entry| entry.0 == self).expect("every scalar has a keyword").1
+        let (_, keyword) =
+            KEYWORDS.into_iter().find(|(scalar, _)| *scalar == self).expect("every scalar has a keyword");
+        keyword
     }
 
     pub(super) fn wire_type(self) -> u8 {
