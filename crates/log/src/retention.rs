@@ -193,7 +193,7 @@ mod tests {
             }).collect();
             let high_watermark = (end - watermark_lag).max(10);
             let log_start = (10 + start).min(high_watermark);
-            let facts: Vec<SegmentMetadata> = segments.iter()
+            let metadata: Vec<SegmentMetadata> = segments.iter()
                 .map(|(base, s)| SegmentMetadata { base_offset: Offset(*base), size_bytes: s.size_bytes })
                 .collect();
             let bounds = OffsetBounds {
@@ -203,7 +203,7 @@ mod tests {
             };
             let limits = RetentionLimits { bytes_max, age_ms_max };
             let lookup = |index: usize| Ok::<_, ()>(segments[index].1.timestamp);
-            let cut = decide(&limits, &bounds, &facts, WallMs(now), lookup).unwrap();
+            let decision = decide(&limits, &bounds, &metadata, WallMs(now), lookup).unwrap();
 
             let mut naive =
                 Model { segments: segments.clone(), log_start, high_watermark, end, removed: 0, rolled: false };
@@ -215,11 +215,14 @@ mod tests {
             let by_age = naive.pass(|_, (_, first), _| {
                 age_ms_max.is_some_and(|max| first.timestamp.is_some_and(|at| now - at > max))
             });
-            prop_assert_eq!((cut.below_start, cut.by_size, cut.by_age), (below_start, by_size, by_age));
-            prop_assert_eq!(cut.segment_count(), naive.removed);
-            prop_assert_eq!(cut.log_start.0, naive.log_start);
-            prop_assert_eq!(cut.rolls_active, naive.rolled);
-            prop_assert!(cut.log_start <= bounds.high_watermark);
+            prop_assert_eq!(
+                (decision.below_start, decision.by_size, decision.by_age),
+                (below_start, by_size, by_age)
+            );
+            prop_assert_eq!(decision.segment_count(), naive.removed);
+            prop_assert_eq!(decision.log_start.0, naive.log_start);
+            prop_assert_eq!(decision.rolls_active, naive.rolled);
+            prop_assert!(decision.log_start <= bounds.high_watermark);
         }
     }
 

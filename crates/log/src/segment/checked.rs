@@ -1,9 +1,9 @@
 //! Tracks which parts of a segment file are known to be intact, in units of 64 KiB.
 //!
-//! Data written by this process needs no verification, so units at or above `own_from` count as checked
-//! without a bit. A unit below `own_from` is checked once its bit is set. A reader that finds a position cold
-//! (not in the page cache) clears all units from that position onwards: data that is read from disk again may
-//! have been corrupted there, and the kernel reads ahead.
+//! Data written by this process needs no verification, so units at or above `appended_from` count as checked
+//! without a bit. A unit below `appended_from` is checked once its bit is set. A reader that finds a position
+//! cold (not in the page cache) clears all units from that position onwards: data that is read from disk
+//! again may have been corrupted there, and the kernel reads ahead.
 //!
 //! Two cases are deliberately not tracked: readahead triggered by a read that was served entirely from the
 //! page cache, and file systems that never fail a non-blocking read. Clients check the CRC of that data, as
@@ -75,8 +75,8 @@ impl CheckedUnits {
     pub(crate) fn clear(&self, units: std::ops::Range<u32>) {
         let own_from = self.own_from.load(Ordering::Acquire);
         if units.end > own_from {
-            // Appended data below the range stays checked, but needs explicit bits once `own_from` moves past
-            // it.
+            // Appended data below the range stays checked, but needs explicit bits once `appended_from` moves
+            // past it.
             self.set_below(own_from..units.start);
             self.own_from.fetch_max(units.end, Ordering::AcqRel);
         }
@@ -95,7 +95,7 @@ impl CheckedUnits {
         if units.is_empty() {
             return;
         }
-        // `set` ignores units at or above `own_from`, so raise it first.
+        // `set` ignores units at or above `appended_from`, so raise it first.
         self.own_from.fetch_max(units.end, Ordering::AcqRel);
         self.set(units);
     }
@@ -144,11 +144,11 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_simple_set(
-            own_from in 0u32..5000,
+            appended_from in 0u32..5000,
             steps in proptest::collection::vec((any::<bool>(), 0u32..5000, 0u32..200), 0..40),
         ) {
-            let units = CheckedUnits::with_existing_bytes(own_from * U);
-            let mut naive: Vec<bool> = (0..5200).map(|unit| unit >= own_from).collect();
+            let units = CheckedUnits::with_existing_bytes(appended_from * U);
+            let mut naive: Vec<bool> = (0..5200).map(|unit| unit >= appended_from).collect();
             for (is_set, first, count) in steps {
                 if is_set { units.set(first..first + count) } else { units.clear(first..first + count) }
                 naive[first as usize..(first + count) as usize].fill(is_set);

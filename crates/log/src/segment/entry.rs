@@ -127,18 +127,16 @@ impl Entry {
                 {
                     return Err(invalid(format!("record count {}", header.record_count)));
                 }
-                (
-                    Self {
-                        position: 0,
-                        size_bytes: header.batch_bytes,
-                        base_offset,
-                        last_offset: header.last_offset(),
-                        max_timestamp: header.max_timestamp,
-                        crc: i32_at(bytes, 17) as u32,
-                        header: Some(header),
-                    },
-                    BATCH_HEADER_BYTES as u32,
-                )
+                let entry = Self {
+                    position: 0,
+                    size_bytes: header.batch_bytes,
+                    base_offset,
+                    last_offset: header.last_offset(),
+                    max_timestamp: header.max_timestamp,
+                    crc: i32_at(bytes, 17) as u32,
+                    header: Some(header),
+                };
+                (entry, BATCH_HEADER_BYTES as u32)
             }
             0 | 1 => {
                 let length = i32_at(bytes, 8);
@@ -151,18 +149,16 @@ impl Entry {
                 let last_offset = base_offset;
                 let bytes_min = if magic == 0 { LEGACY_V0_BYTES_MIN } else { LEGACY_V1_BYTES_MIN };
                 let crc = i32_at(bytes, 12) as u32;
-                (
-                    Self {
-                        position: 0,
-                        size_bytes,
-                        base_offset,
-                        last_offset,
-                        max_timestamp,
-                        crc,
-                        header: None,
-                    },
-                    bytes_min,
-                )
+                let entry = Self {
+                    position: 0,
+                    size_bytes,
+                    base_offset,
+                    last_offset,
+                    max_timestamp,
+                    crc,
+                    header: None,
+                };
+                (entry, bytes_min)
             }
             _ => return Err(invalid(format!("magic {magic}"))),
         };

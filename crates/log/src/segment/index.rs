@@ -8,8 +8,9 @@
 //! with a few small reads, and cost nothing until then. Nothing is memory-mapped.
 //!
 //! **Invariants:** an index entry is only a hint, and the scan over the batches determines the result (see
-//! `log/tests/damaged_files.rs`). Entries in both indexes are strictly increasing, so the first entry that is
-//! not ends the index. An example is the zero-filled tail that Kafka leaves when it is killed.
+//! `log/tests/damaged_files.rs`). Entries in both indexes are strictly increasing, so an index ends at the
+//! first entry that does not increase. An example is the zero-filled tail that Kafka leaves when it is
+//! killed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -130,7 +131,9 @@ pub(crate) enum TimeIndex {
 impl OffsetIndex {
     pub(crate) fn in_memory(entries: &[OffsetEntry]) -> Self {
         let list = AppendOnly::new();
-        entries.iter().for_each(|entry| list.push(pack(entry)));
+        for entry in entries {
+            list.push(pack(entry));
+        }
         Self::Memory(Box::new(list))
     }
 
@@ -194,7 +197,9 @@ impl OffsetIndex {
 impl TimeIndex {
     pub(crate) fn in_memory(entries: &[TimeEntry]) -> Self {
         let index = Self::Memory { timestamps: Box::default(), offsets: Box::default() };
-        entries.iter().for_each(|entry| index.push(*entry));
+        for entry in entries {
+            index.push(*entry);
+        }
         index
     }
 
@@ -320,7 +325,9 @@ pub(crate) fn write_entries<E: IndexEntry>(
 ) -> io::Result<()> {
     let file = disk.open(path, OpenMode::Create)?;
     let mut bytes = Vec::with_capacity(entries.len() * E::BYTES);
-    entries.iter().for_each(|entry| entry.encode(&mut bytes));
+    for entry in entries {
+        entry.encode(&mut bytes);
+    }
     let start = (written * E::BYTES) as u64;
     crate::disk::write_all_at(&*file, &bytes, start)?;
     let len = start + bytes.len() as u64;
@@ -404,7 +411,9 @@ mod tests {
         assert_eq!(index.floor(-1).unwrap(), None);
         assert_eq!(index.last().unwrap(), Some(entries[2]));
         let mut bytes = Vec::new();
-        entries.iter().for_each(|e| e.encode(&mut bytes));
+        for entry in &entries {
+            entry.encode(&mut bytes);
+        }
         bytes.extend([0; 36]);
         assert_eq!(decode_valid_prefix::<TimeEntry>(&bytes), entries);
         assert!(decode_valid_prefix::<TimeEntry>(&[0; 36]).is_empty());
