@@ -79,7 +79,9 @@ impl Coordinator for TimerCoordinator {
     /// Takes long enough for the shard's task to check the timers while another thread holds the state
     /// machine.
     fn apply(&mut self, _: RecordPosition, _: &GroupRecord) {
-        (0..YIELDS).for_each(|_| std::thread::yield_now());
+        for _ in 0..YIELDS {
+            std::thread::yield_now();
+        }
     }
 
     fn end_transaction(&mut self, _: ProducerId, _: bool) {}
@@ -221,7 +223,10 @@ fn contend(is_slow: bool) {
             bumps_epoch: false,
         };
         let verified = partition.with_log(&host, move |log| {
-            let ticket = log.begin_verification(&claim, WallMs(0)).expect("not stale").expect("not open");
+            let ticket = log
+                .begin_verification(&claim, WallMs(0))
+                .expect("the producer epoch is current")
+                .expect("the transaction is not open yet");
             log.confirm_verification(id, epoch, ticket);
         });
         verified.await.expect("the log is open");

@@ -139,10 +139,9 @@ async fn add_or_verify<H: Host>(
     };
     let mut partitions = Partitions::default();
     for topic in &transaction.topics {
-        topic
-            .partitions
-            .iter()
-            .for_each(|partition| partitions.insert(&topic.name, PartitionIndex(*partition)));
+        for partition in &topic.partitions {
+            partitions.insert(&topic.name, PartitionIndex(*partition));
+        }
     }
     if transaction.verify_only {
         return verify(broker, transactional_id, producer, partitions).await;

@@ -156,9 +156,10 @@ impl<C> Alterations<C> {
             _ => changes,
         };
         let is_duplicate = self.by_resource.contains_key(&resource);
-        let changes = match is_duplicate {
-            true => Err(ApiError::new(ErrorCode::InvalidRequest, "Each resource must appear at most once.")),
-            false => changes,
+        let changes = if is_duplicate {
+            Err(ApiError::new(ErrorCode::InvalidRequest, "Each resource must appear at most once."))
+        } else {
+            changes
         };
         self.by_resource.insert(resource, changes);
     }

@@ -104,12 +104,13 @@ pub(crate) fn handle<H: Host>(cx: RequestContext<H>, frame: Frame) -> HandlerOut
         cx.account.mark_as_node();
     }
     match frame.api {
-        ApiKey::IncrementalAlterConfigs => {
-            logger_changes::intercept(cx, frame, |cx, frame| match cx.broker.security.can_reload() {
-                true => listener_changes::intercept(cx, frame, dispatch),
-                false => dispatch(cx, frame),
-            })
-        }
+        ApiKey::IncrementalAlterConfigs => logger_changes::intercept(cx, frame, |cx, frame| {
+            if cx.broker.security.can_reload() {
+                listener_changes::intercept(cx, frame, dispatch)
+            } else {
+                dispatch(cx, frame)
+            }
+        }),
         _ => dispatch(cx, frame),
     }
 }
@@ -333,7 +334,9 @@ where
     };
     let encode = move |output: F::Output| match output.into_result() {
         Ok(mut response) => {
-            amend.into_iter().for_each(|amend| amend(&mut response));
+            if let Some(amend) = amend {
+                amend(&mut response);
+            }
             meta.reply(&response)
         }
         Err(reason) => HandlerOutcome::Close(reason),

@@ -100,9 +100,9 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 if should_log {
                     tracing::error!(
                         topic = %self.partition.topic, partition = %self.partition.index, %error,
-                        "cannot load a coordinator partition; its groups are unavailable until it can \
-                         be read, and loading is retried continuously. Check the disk, or restore \
-                         the file from a backup"
+                        "cannot load a coordinator partition; everything that it stores is \
+                         unavailable until a retry succeeds. Check the disk, or restore the \
+                         partition's files from a backup"
                     );
                 }
                 return false;
@@ -150,11 +150,11 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         let index = self.partition.index;
         let name = format!("{topic}-{index}");
         let is_allowed = self.shared.skip_corrupt_partitions.load().contains(&name);
-        for MissingRecords { offset, reason: because, records } in missing {
+        for MissingRecords { offset, reason, records } in missing {
             if !is_allowed {
                 if should_log {
                     tracing::error!(
-                        %topic, partition = %index, error = %because, about = ?records,
+                        %topic, partition = %index, error = %reason, about = ?records,
                         "cannot load a coordinator partition because it has unreadable records; \
                          everything that it stores is unavailable. Restore the file from a backup, or \
                          add {name} to {SKIP_CORRUPT} to load the remaining records"
@@ -164,7 +164,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             }
             let forgotten = machine.handle_replay_gap(*offset, records.as_deref());
             tracing::error!(
-                %topic, partition = %index, error = %because, about = ?records, ?forgotten,
+                %topic, partition = %index, error = %reason, about = ?records, ?forgotten,
                 "skipped unreadable records in a coordinator partition because it is listed in \
                  {SKIP_CORRUPT}"
             );

@@ -27,8 +27,8 @@ use klamm_storage::partition::{AppendFailure, AppendGroup, AppendOutcome, Ticket
 const BATCH_BYTES: usize = 512 * 1024;
 
 impl<H: Host, C: Coordinator + Default> Shard<H, C> {
-    /// Appends and applies the records, and holds the responses until they are committed. Returns the
-    /// directory that needs a commit, if any.
+    /// Appends and applies the records, and holds the responses until they are committed. Returns the log
+    /// directory that needs a flush, if any.
     pub(super) fn apply_outcome(
         &self,
         active: &mut ActiveState<C>,
@@ -56,7 +56,9 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             return;
         }
         let first_before = active.timers.next_deadline();
-        out.timers.drain(..).for_each(|op| active.timers.apply(op));
+        for op in out.timers.drain(..) {
+            active.timers.apply(op);
+        }
         if active.timers.next_deadline() != first_before {
             self.publish_next_timer(active);
         }
@@ -107,8 +109,8 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 None => builder,
             }
         };
-        // Records that may be split are small, so the last one cannot take a batch from half the limit to
-        // above it.
+        // Batches are ended at half the size limit. Records that may be split across batches are small, so
+        // the last record cannot push a batch over the limit.
         let batch_bytes = BATCH_BYTES.min(self.shared.batch_bytes_max.load(Ordering::Relaxed) / 2);
         let now_ms = self.shared.host.wall().0;
         let mut batch = builder();
