@@ -86,11 +86,11 @@ impl<H: Host> BrokerClient<H> {
             Ok::<_, PeerError>((address, peer, response))
         };
         let result = tokio::select! { biased;
-        result = round_trip => result,
-                    () = self.host.sleep_until(self.host.mono().plus_ms(self.request_timeout_ms)) => {
-                        Err(PeerError::Io(std::io::ErrorKind::TimedOut.into()))
-                    }
-                };
+            result = round_trip => result,
+            () = self.host.sleep_until(self.host.mono().plus_ms(self.request_timeout_ms)) => {
+                Err(PeerError::Io(std::io::ErrorKind::TimedOut.into()))
+            }
+        };
         match result {
             Ok((address, peer, response)) => {
                 if keeps_connection(&response) {

@@ -122,8 +122,8 @@ pub(crate) struct Peer<T> {
     reauthentication: Option<(MonoMs, Box<dyn SaslClient>)>,
 }
 
-/// The parts of a `Host` and a `OutboundIdentity` that SASL authentication needs, for a connection that does not know
-/// its host's type.
+/// The parts of a `Host` and an `OutboundIdentity` that SASL authentication needs, for a connection that does
+/// not know its host's type.
 trait SaslClient: Send + Sync {
     fn now(&self) -> MonoMs;
     /// Returns the current credentials and the first SASL message.
@@ -142,11 +142,12 @@ impl<H: Host> SaslClient for (H, OutboundIdentity) {
     }
 
     fn first_message(&self) -> Option<(SaslCredentials, String)> {
-        self.1
+        let (host, identity) = self;
+        identity
             .security()
             .credentials
             .as_ref()
-            .map(|credentials| (credentials.clone(), credentials.first_token(self.0.random())))
+            .map(|credentials| (credentials.clone(), credentials.first_token(host.random())))
     }
 
     fn final_message(

@@ -83,9 +83,9 @@ struct FetchState {
 impl FetchState {
     fn of(partition: &Partition) -> Self {
         let limits = partition.view.limits();
-        let asked = FetchPosition { leader_epoch: partition.leader_epoch(), offset: limits.end.offset };
+        let position = FetchPosition { leader_epoch: partition.leader_epoch(), offset: limits.end.offset };
         let last_epoch = partition.view.latest_epoch().unwrap_or(LeaderEpoch(-1));
-        Self { position: asked, last_epoch, log_start: limits.log_start }
+        Self { position, last_epoch, log_start: limits.log_start }
     }
 }
 
@@ -138,8 +138,8 @@ impl<H: Host> Fetcher<H> {
                 return;
             }
             let round = async {
-                // This includes records that this broker wrote as leader, which no flush may have covered
-                // yet.
+                // Flush before fetching. This includes records that this broker wrote as leader, which no
+                // flush may have covered yet.
                 let host = &self.broker.host;
                 let unflushed = partitions.values().filter(|partition| partition.needs_flush());
                 join_all(unflushed.map(|partition| partition.flushed(host))).await;
@@ -238,7 +238,6 @@ impl<H: Host> Fetcher<H> {
     async fn send<R: Request>(&mut self, request: &R, version_min: i16) -> Result<R::Response, PeerError> {
         let layers = self.broker.config_layers.load();
         let timeout_ms = layers.integer("replica.socket.timeout.ms").unwrap_or(0);
-
         drop(layers);
         let existing = self.peer.take();
         let broker = self.broker.clone();
@@ -321,12 +320,8 @@ impl<H: Host> Fetcher<H> {
         let work = results.into_iter().map(|(key, partition, fetch_state, data)| {
             let broker = self.broker.clone();
             async move {
-                (
-                    key,
-                    partition.clone(),
-                    fetch_state,
-                    apply_response(&broker, &partition, fetch_state, data).await,
-                )
+                let outcome = apply_response(&broker, &partition, fetch_state, data).await;
+                (key, partition, fetch_state, outcome)
             }
         });
         for (key, partition, fetch_state, outcome) in join_all(work).await {

@@ -56,7 +56,9 @@ pub(crate) async fn run<H: Host>(
             let response = controller.send(controller.deadline(), &request).await.ok();
             if handle_response(&broker, &proposed, response.as_ref()) {
                 broker.host.sleep_until(broker.host.mono().plus_ms(RETRY_MS)).await;
-                proposed.into_values().for_each(|(partition, _)| broker.isr_changes.push(partition));
+                for (partition, _) in proposed.into_values() {
+                    broker.isr_changes.push(partition);
+                }
             }
             continue;
         }
@@ -71,14 +73,13 @@ pub(crate) async fn run<H: Host>(
 fn to_request(identity: BrokerIdentity, proposed: &ProposedChanges) -> AlterPartitionRequest {
     let mut topics: BTreeMap<TopicId, Vec<RequestPartitionData>> = BTreeMap::new();
     for ((topic, index), (_, change)) in proposed {
-        let epoch_of = |node: NodeId, known: Option<BrokerEpoch>| match node == identity.node {
-            true => identity.epoch.0,
-            false => known.map_or(-1, |epoch| epoch.0),
+        let broker_epoch = |node: NodeId, epoch: Option<BrokerEpoch>| {
+            if node == identity.node { identity.epoch.0 } else { epoch.map_or(-1, |epoch| epoch.0) }
         };
-        let members = change
-            .isr
-            .iter()
-            .map(|(node, known)| BrokerState { broker_id: node.0, broker_epoch: epoch_of(*node, *known) });
+        let members = change.isr.iter().map(|(node, epoch)| BrokerState {
+            broker_id: node.0,
+            broker_epoch: broker_epoch(*node, *epoch),
+        });
         topics.entry(*topic).or_default().push(RequestPartitionData {
             partition_index: index.0,
             leader_epoch: change.leader_epoch.0,

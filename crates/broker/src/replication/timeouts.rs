@@ -23,7 +23,9 @@ pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
             () = broker.host.sleep_until(broker.host.mono().plus_ms(INTERVAL_MS)) => {}
         }
         let now = broker.host.mono();
-        broker.replicated_partitions.led().values().for_each(|partition| partition.time_out(now));
+        for partition in broker.replicated_partitions.led().values() {
+            partition.time_out(now);
+        }
         broker.coordinators.time_out(now, write_timeout_ms);
     }
 }

@@ -110,7 +110,7 @@ impl TelemetrySeries {
         {
             out.family(family, kind, "Metrics pushed by clients (KIP-714)");
             for ((_, [name, client_id, software]), series) in
-                self.by_labels.iter().filter(|(key, _)| key.0 == is_counter)
+                self.by_labels.iter().filter(|((series_is_counter, _), _)| *series_is_counter == is_counter)
             {
                 let value = if is_counter {
                     series.total
