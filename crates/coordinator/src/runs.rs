@@ -109,7 +109,7 @@ impl<T: Copy + PartialEq> Runs<T> {
 
 fn push_merged<T: PartialEq>(runs: &mut Vec<(Offset, T)>, end: Offset, value: T) {
     match runs.last_mut() {
-        Some(last) if last.1 == value => last.0 = end,
+        Some((last_end, last_value)) if *last_value == value => *last_end = end,
         _ => runs.push((end, value)),
     }
 }

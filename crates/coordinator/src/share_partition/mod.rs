@@ -194,12 +194,13 @@ impl SharePartition {
     pub fn state_counts(&self) -> StateCounts {
         let mut state_counts = StateCounts::default();
         for (offsets, delivery) in self.window.iter() {
-            *match delivery.state {
+            let count = match delivery.state {
                 State::Available => &mut state_counts.available,
                 State::Acquired => &mut state_counts.acquired,
                 State::Archiving => &mut state_counts.archiving,
                 State::Acknowledged | State::Archived => &mut state_counts.complete,
-            } += range_len(&offsets);
+            };
+            *count += range_len(&offsets);
         }
         state_counts
     }

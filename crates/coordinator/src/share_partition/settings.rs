@@ -58,8 +58,8 @@ impl<'a> ShareConfig<'a> {
     #[must_use]
     pub fn rules(self, layers: &ConfigLayers) -> DeliveryRules {
         let number = |broker_key: &str| {
-            let overridden = self.overrides.and_then(|overridden| {
-                clamped_group_override(overridden, broker_key.strip_prefix("group.")?, layers)
+            let overridden = self.overrides.and_then(|overrides| {
+                clamped_group_override(overrides, broker_key.strip_prefix("group.")?, layers)
             });
             overridden.or_else(|| layers.integer(broker_key)).unwrap_or(0)
         };
