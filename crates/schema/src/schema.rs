@@ -296,7 +296,9 @@ impl Schema {
     pub fn tags(&self) -> Result<Vec<(Entity, Vec<String>)>, InvalidSchema> {
         let mut tagged = Vec::new();
         self.visit_entities(&mut |names, tags| {
-            tagged.extend((!tags.is_empty()).then(|| (names[0].clone(), tags.clone())));
+            if !tags.is_empty() {
+                tagged.push((names[0].clone(), tags.clone()));
+            }
         })?;
         Ok(tagged)
     }

@@ -30,11 +30,11 @@ impl AlterOp {
 /// A change to one config key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigChange {
-    /// The key.
+    /// The name of the config key.
     pub name: String,
-    /// What to do.
+    /// The operation to apply.
     pub op: AlterOp,
-    /// With what; only DELETE needs nothing.
+    /// The operand. Every operation except `DELETE` requires one.
     pub value: Option<String>,
 }
 
@@ -138,7 +138,9 @@ mod tests {
             (Subtract, "compact", Some("delete, compact")),
         ] {
             let changes = [change("cleanup.policy", op, Some(value))];
-            for (name, value) in apply_changes(ConfigScope::Topic, &stored, &changes).expect("applies") {
+            for (name, value) in
+                apply_changes(ConfigScope::Topic, &stored, &changes).expect("the change is valid")
+            {
                 match value {
                     Some(value) => stored.insert(name, value),
                     None => stored.remove(&name),

@@ -211,7 +211,7 @@ impl Reserved {
 }
 
 pub(super) fn find_option<'a>(options: &'a Options, name: &str) -> Option<&'a Constant> {
-    options.iter().find(|option| option.0 == name).map(|option| &option.1)
+    options.iter().find(|(option_name, _)| option_name == name).map(|(_, value)| value)
 }
 
 pub(super) fn find_word_option<'a>(options: &'a Options, name: &str) -> Option<&'a str> {

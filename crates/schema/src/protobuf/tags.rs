@@ -54,7 +54,7 @@ fn visit_option(options: &mut Options, names: &[Entity], visitor: &mut EntityVis
         }
     }
     let mut before = Vec::new();
-    for (_, value) in members.extract_if(.., |member| member.0 == "tags") {
+    for (_, value) in members.extract_if(.., |(key, _)| key == "tags") {
         let items = if let Constant::List(items) = value { items } else { vec![value] };
         for item in items {
             if let Constant::Text(bytes) = item {

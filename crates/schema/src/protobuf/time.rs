@@ -27,7 +27,7 @@ pub(super) fn parse_timestamp(text: &str) -> Option<(i64, i64)> {
         }
     };
     let (whole_seconds, nanoseconds) =
-        split_fraction(local).filter(|parts| parts.0.len() == "1970-01-01T00:00:00".len())?;
+        split_fraction(local).filter(|(date_time, _)| date_time.len() == "1970-01-01T00:00:00".len())?;
     let seconds = whole_seconds.parse::<DateTime>().ok()?.duration_since(EPOCH).as_secs() - offset_seconds;
     TIMESTAMP_SECONDS.contains(&seconds).then_some((seconds, nanoseconds))
 }

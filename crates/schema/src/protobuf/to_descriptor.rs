@@ -32,7 +32,9 @@ pub(super) fn to_descriptor(file: &File, pool: &Pool) -> Vec<u8> {
         }
     }
     builder.definitions(&mut out, [4, 5, 7], &body);
-    file.services.iter().for_each(|service| out.message(6, |out| builder.service(out, service)));
+    for service in &file.services {
+        out.message(6, |out| builder.service(out, service));
+    }
     builder.options(&mut out, 8, "File", &body.options);
     match file.syntax {
         Syntax::Unspecified | Syntax::Proto2 => {}
@@ -54,10 +56,12 @@ struct DescriptorBuilder<'a> {
 
 impl DescriptorBuilder<'_> {
     fn definitions(self, out: &mut Writer, [messages, enums, extensions]: [i32; 3], body: &Message) {
-        body.messages.iter().for_each(|message| out.message(messages, |out| self.message(out, message)));
-        body.enums
-            .iter()
-            .for_each(|enumeration| out.message(enums, |out| self.enumeration(out, enumeration)));
+        for message in &body.messages {
+            out.message(messages, |out| self.message(out, message));
+        }
+        for enumeration in &body.enums {
+            out.message(enums, |out| self.enumeration(out, enumeration));
+        }
         for extend in &body.extends {
             for field in &extend.fields {
                 out.message(extensions, |out| {
@@ -201,7 +205,9 @@ fn reserved(out: &mut Writer, [ranges, names]: [i32; 2], reserved: &[Reserved], 
             out.integer(2, last + end_offset);
         });
     }
-    reserved.iter().flat_map(Reserved::names).for_each(|name| out.bytes(names, name));
+    for name in reserved.iter().flat_map(Reserved::names) {
+        out.bytes(names, name);
+    }
 }
 
 fn visibility(out: &mut Writer, number: i32, visibility: Option<&str>) {
