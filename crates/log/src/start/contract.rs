@@ -1,6 +1,6 @@
 //! The inputs and outputs of opening a log.
 //!
-//! All startup steps read the same [`OpenLog`] and add to the same [`RecoveryReport`].
+//! All startup steps read the same [`OpenLogOptions`] and add to the same [`RecoveryReport`].
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,8 +38,8 @@ pub struct OpenLog {
     pub now: WallMs,
 }
 
-/// The problems found and the repairs made while opening a log. Everything except `rebuilt_indexes` is worth
-/// logging.
+/// The problems found and the repairs made while opening a log, for the caller to log. Rebuilt indexes are
+/// routine and need not be logged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
     /// The number of bytes that were verified.

@@ -43,10 +43,10 @@ impl Log {
     }
 
     /// Opens the log in an existing directory, and recovers it if necessary.
-    pub fn open(open: OpenLog) -> Result<(Self, RecoveryReport), LogError> {
-        let OpenLog { disk, dir, .. } = &open;
+    pub fn open(options: OpenLog) -> Result<(Self, RecoveryReport), LogError> {
+        let OpenLog { disk, dir, .. } = &options;
         let mut report = RecoveryReport::default();
-        report.ignored.extend(partition_metadata::check(&**disk, dir, open.topic_id)?);
+        report.ignored.extend(partition_metadata::check(&**disk, dir, options.topic_id)?);
         report.leftovers = leftovers::clean_up(&**disk, dir)?;
         let existing_segments = segment_bases(&**disk, dir)?;
         let mut epochs = match LeaderEpochs::load(&**disk, dir) {
@@ -57,23 +57,23 @@ impl Log {
             loaded => loaded?,
         };
         let stored = epochs.clone();
-        let recovered = Recovery::new(&open, &mut epochs, &mut report).run(existing_segments)?;
-        let Recovered { mut segments, mut active, end, below_log_start: below } = recovered;
+        let recovered = Recovery::new(&options, &mut epochs, &mut report).run(existing_segments)?;
+        let Recovered { mut segments, mut active, end, below_log_start } = recovered;
 
         let first_base = segments.first().map_or(active.shape.base_offset, |segment| segment.base_offset());
-        let log_start = open.log_start.max(first_base);
+        let log_start = options.log_start.max(first_base);
         if end.offset < log_start {
             // According to the checkpoint, all data was deleted. Reset the log to the log start offset, but
             // set the segments aside instead of removing them, because the checkpoint itself may be corrupt.
             let reason =
                 format!("the log start offset {log_start} is past the log end offset {}", end.offset);
             let bases = segments.iter().map(|segment| segment.base_offset());
-            for base in below.into_iter().chain(bases).chain([active.shape.base_offset]) {
-                set_segment_aside(&open, base, reason.clone(), &mut report)?;
+            for base in below_log_start.into_iter().chain(bases).chain([active.shape.base_offset]) {
+                set_segment_aside(&options, base, reason.clone(), &mut report)?;
                 remove_if_exists(&**disk, &snapshot_path(dir, base))?;
             }
             segments.clear();
-            active = ActiveSegment::create(disk, dir, log_start, open.now)?;
+            active = ActiveSegment::create(disk, dir, log_start, options.now)?;
         }
         segments.push(Arc::clone(&active.segment));
         let end = match active.size {
@@ -104,13 +104,13 @@ impl Log {
             Segments::new(segments),
             epochs.clone(),
         ));
-        let rebuilt = rebuild_producers(&open, &view, &mut report)?;
+        let rebuilt = rebuild_producers(&options, &view, &mut report)?;
         let name = dir.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
         let mut log = Self {
             disk: Arc::clone(disk),
             dir: dir.clone(),
             name,
-            config: open.config.clone(),
+            config: options.config.clone(),
             view,
             active,
             producers: rebuilt.state,
@@ -125,7 +125,7 @@ impl Log {
         };
         log.remove_untrusted_snapshots(rebuilt.trusted)?;
         log.remove_stray_snapshots(end.offset)?;
-        log.set_high_watermark(open.high_watermark, &mut report)?;
+        log.set_high_watermark(options.high_watermark, &mut report)?;
         // Everything is durable, so close the file. Most partitions are idle, and an append or read reopens
         // it.
         log.active.segment.file().close();
