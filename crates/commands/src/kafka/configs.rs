@@ -130,8 +130,11 @@ async fn run(options: &Options) -> Result<()> {
 
 fn entities(options: &Options) -> Result<Vec<Entity<'_>>> {
     // Types and names are paired in order, regardless of their position on the command line.
-    let mut names =
-        options.given.iter().filter(|it| ["entity-name", "entity-default"].contains(&it.0)).map(|it| &*it.1);
+    let mut names = options
+        .given
+        .iter()
+        .filter(|(option, _)| ["entity-name", "entity-default"].contains(option))
+        .map(|(_, name)| &**name);
     let mut all: Vec<_> = options
         .all("entity-type")
         .into_iter()
@@ -154,7 +157,10 @@ fn entities(options: &Options) -> Result<Vec<Entity<'_>>> {
         matches!(types[..], [] | [_] | ["users", "clients"] | ["clients", "users"]),
         "Only 'users' and 'clients' entity types may be specified together"
     );
-    all.iter().try_for_each(|it| it.check(options.has("alter"))).map(|()| all)
+    for entity in &all {
+        entity.check(options.has("alter"))?;
+    }
+    Ok(all)
 }
 
 fn changes(options: &Options) -> Result<Changes> {
@@ -225,16 +231,18 @@ async fn describe(admin: &Admin, entity: Entity<'_>, kind: ConfigKind, shows_all
                 entity.singular()
             ),
         }
-        for (key, it) in
-            configs[&resource].clone()?.iter().filter(|it| shows_all || it.1.source == resource.own_source())
+        for (key, entry) in configs[&resource]
+            .clone()?
+            .iter()
+            .filter(|(_, entry)| shows_all || entry.source == resource.own_source())
         {
-            let synonyms = it
+            let synonyms = entry
                 .synonyms
                 .iter()
                 .map(|(source, key, value)| format!("{source}:{key}={}", display_or(value.as_ref(), "null")));
-            let value = display_or(it.value.as_ref(), "null");
+            let value = display_or(entry.value.as_ref(), "null");
             let synonyms = joined(synonyms, ", ");
-            out!("  {key}={value} sensitive={} synonyms={{{synonyms}}}", it.is_sensitive);
+            out!("  {key}={value} sensitive={} synonyms={{{synonyms}}}", entry.is_sensitive);
         }
     }
     Ok(())
@@ -242,8 +250,8 @@ async fn describe(admin: &Admin, entity: Entity<'_>, kind: ConfigKind, shows_all
 
 /// Builds a quota entity from those `entities` that have a name.
 fn quota_entity(entities: &[Entity<'_>]) -> QuotaEntity {
-    let part = |it: &Entity<'_>| {
-        Some((it.quota_type().to_owned(), Some(it.name?.to_owned()).filter(|it| !it.is_empty())))
+    let part = |entity: &Entity<'_>| {
+        Some((entity.quota_type().to_owned(), Some(entity.name?.to_owned()).filter(|name| !name.is_empty())))
     };
     QuotaEntity(entities.iter().filter_map(part).collect_ordered())
 }
@@ -258,8 +266,8 @@ async fn describe_quotas(admin: &Admin, entities: &[Entity<'_>]) -> Result<()> {
         });
         // In Kafka, the quotas pass through the broker's hash map and then the client's. Both affect the
         // order.
-        let quotas = java::hash_order(quotas, |it| java::hash(&it.0));
-        let quotas = java::sized_hash_order(quotas.len(), quotas, |it| java::hash(&it.0));
+        let quotas = java::hash_order(quotas, |(key, _)| java::hash(key));
+        let quotas = java::sized_hash_order(quotas.len(), quotas, |(key, _)| java::hash(key));
         let quotas = quotas.iter().map(|(key, value)| format!("{key}={}", java::double(*value)));
         out!("Quota configs for {} are {}", joined(parts, ", "), joined(quotas, ", "));
     }
@@ -267,7 +275,7 @@ async fn describe_quotas(admin: &Admin, entities: &[Entity<'_>]) -> Result<()> {
         && name != Some("")
     {
         for (user, credentials) in
-            admin.list_users().await?.iter().filter(|it| name.is_none_or(|name| name == it.0))
+            admin.list_users().await?.iter().filter(|(user, _)| name.is_none_or(|name| name == *user))
         {
             let credentials =
                 credentials.iter().map(|(mechanism, count)| format!("{mechanism}=iterations={count}"));

@@ -130,7 +130,8 @@ async fn read(
     formatter: &Formatter,
     count: &mut u64,
 ) -> Result<()> {
-    let limit = |name| options.parsed::<i64>(name).map(|it| it.and_then(|it| u64::try_from(it).ok()));
+    let limit =
+        |name| options.parsed::<i64>(name).map(|parsed| parsed.and_then(|number| u64::try_from(number).ok()));
     let count_max = limit("max-messages")?.unwrap_or(u64::MAX);
     let idle = limit("timeout-ms")?.map_or(Duration::MAX, Duration::from_millis);
     let mut text = Vec::new();
@@ -148,7 +149,9 @@ async fn read(
         };
         let mut rest = records.iter().peekable();
         text.clear();
-        while let Some(record) = rest.peek().filter(|_| *count < count_max) {
+        while *count < count_max
+            && let Some(record) = rest.peek()
+        {
             let length = text.len();
             if let Err(error) = formatter.write(record, &mut text) {
                 text.truncate(length);
@@ -211,7 +214,7 @@ impl Formatter {
             options.properties("formatter-config", "formatter-property")?,
             &[("key-deserializer", "key.deserializer"), ("value-deserializer", "value.deserializer")],
         );
-        if let Some((key, _)) = properties.iter().find(|it| it.0.contains(".deserializer.")) {
+        if let Some((key, _)) = properties.iter().find(|(key, _)| key.contains(".deserializer.")) {
             return Err(options.unsupported_error(key, "deserializers cannot be configured"));
         }
         let mut fields = Vec::new();

@@ -96,7 +96,9 @@ async fn run(options: &Options) -> Result<()> {
     let send = async |line: &[u8], number| {
         let ParsedLine { headers, key, value } = reader.read(line, number)?;
         match producer.enqueue(Record::to(&topic).key(key).value(value).headers(&headers)).await {
-            queued if options.has("sync") => _ = queued?.await.map_err(|error| error.cause)?,
+            queued if options.has("sync") => {
+                queued?.await.map_err(|error| error.cause)?;
+            }
             Err(error) if error.class() == Class::Fatal && error.code().is_none() => return Err(error.into()),
             Err(error) => print_send_error(&topic, 1, &error),
             Ok(_) => {}

@@ -171,15 +171,18 @@ fn list(options: &Options, groups: &[GroupListing]) -> Result<()> {
         ];
         out!("{}", table(&columns, &rows));
     } else {
-        groups.for_each(|it| out!("{}", it.group_id));
+        for group in groups {
+            out!("{}", group.group_id);
+        }
     }
     Ok(())
 }
 
 async fn delete(admin: &Admin, ids: &[&str]) -> Result<()> {
-    let results = java::hash_order(admin.delete_groups(ids).await?, |it| java::hash(&it.0));
-    let deleted = joined(results.iter().filter(|it| it.1.is_ok()).map(|it| format!("'{}'", it.0)), ", ");
-    if results.iter().all(|it| it.1.is_ok()) {
+    let results = java::hash_order(admin.delete_groups(ids).await?, |(id, _)| java::hash(id));
+    let deleted =
+        joined(results.iter().filter(|(_, result)| result.is_ok()).map(|(id, _)| format!("'{id}'")), ", ");
+    if results.iter().all(|(_, result)| result.is_ok()) {
         out!("Deletion of requested consumer groups ({deleted}) was successful.");
         return Ok(());
     }
@@ -208,7 +211,7 @@ async fn with_leader(admin: &Admin, partitions: Partitions) -> Result<Partitions
     let all = topics.flat_map(|topic| topic.topic_partitions().zip(topic.partitions));
     Ok(all
         .filter(|(topic_partition, it)| it.leader.is_some() && partitions.contains(topic_partition))
-        .map(|it| it.0)
+        .map(|(topic_partition, _)| topic_partition)
         .collect_ordered())
 }
 
@@ -219,8 +222,10 @@ async fn delete_offsets(options: &Options, admin: &Admin, id: &str) -> Result<()
         selected.extend(partitions.iter().map(|number| TopicPartition::new(&topic, *number)));
         if partitions.is_empty() {
             match admin.describe_topics([&topic]).await?.one() {
-                Ok(it) => selected.extend(it.topic_partitions()),
-                Err(error) => _ = results.insert(TopicPartition::new(topic, -1), Err(error)),
+                Ok(description) => selected.extend(description.topic_partitions()),
+                Err(error) => {
+                    results.insert(TopicPartition::new(topic, -1), Err(error));
+                }
             }
         }
     }

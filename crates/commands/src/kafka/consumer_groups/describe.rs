@@ -68,7 +68,7 @@ fn print_offsets(
                 display_or(committed.get(topic_partition).and_then(|it| it.leader_epoch), "-")
             ];
             row.extend(
-                [offset, end, end.zip(offset).map(|it| it.0.saturating_sub(it.1))]
+                [offset, end, end.zip(offset).map(|(end, offset)| end.saturating_sub(offset))]
                     .map(|it| display_or(it, "-")),
             );
             row.extend(
@@ -121,7 +121,7 @@ fn print_members(id: &str, group: &GroupDescription, is_verbose: bool) {
             it.assignment.len(),
             display_or(it.epoch, "-"),
             assignment(&it.assignment),
-            display_or(group.epochs.map(|it| it.1), "-"),
+            display_or(group.epochs.map(|(_, target_epoch)| target_epoch), "-"),
             display_or(it.target.as_ref().map(assignment), "-"),
             !it.is_classic
         ]
@@ -158,14 +158,14 @@ fn print_state(id: &str, group: &GroupDescription, coordinator: &Broker, is_verb
     ];
     let coordinator = format!("{}:{}  ({})", coordinator.host, coordinator.port, coordinator.id);
     let assignor = if group.assignor.is_empty() { "-" } else { &group.assignor };
-    let epochs = group.epochs.unzip();
+    let (group_epoch, target_epoch) = group.epochs.unzip();
     let row = cells![
         id,
         coordinator,
         assignor,
         group.state,
-        display_or(epochs.0, "-"),
-        display_or(epochs.1, "-"),
+        display_or(group_epoch, "-"),
+        display_or(target_epoch, "-"),
         group.members.len()
     ];
     out!("\n{}", table(&columns, &[row]));

@@ -40,7 +40,7 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
         print_stderr("WARN: No action will be performed as the --execute option is missing.");
     }
     for (id, described) in
-        java::hash_order(super::describe_consumers(admin, ids).await?, |it| java::hash(&it.0))
+        java::hash_order(super::describe_consumers(admin, ids).await?, |(id, _)| java::hash(id))
     {
         match described.map(|it| it.state) {
             Ok(state) if state != "Empty" => {
@@ -53,8 +53,9 @@ pub(super) async fn run(options: &Options, admin: &Admin, ids: &[&str]) -> Resul
             Err(error) if error.code() != Some(ErrorCode::GROUP_ID_NOT_FOUND) => return Err(error.into()),
             _ => {}
         }
-        let plan =
-            java::hash_order(plan(options, scenario, admin, &id).await?, |it| java::partition_hash(&it.0));
+        let plan = java::hash_order(plan(options, scenario, admin, &id).await?, |(partition, _)| {
+            java::partition_hash(partition)
+        });
         rows.extend(plan.iter().map(|(topic_partition, offset)| {
             cells![id, topic_partition.topic, topic_partition.partition, offset]
         }));
@@ -164,9 +165,13 @@ async fn at_time(admin: &Admin, partitions: Partitions, time_ms: i64) -> Result<
             partitions.into_iter().map(|topic_partition| (topic_partition, time_ms.max(0))).collect_ordered(),
         )
         .await?;
-    for (topic_partition, found) in java::hash_order(found.all()?, |it| java::partition_hash(&it.0)) {
-        match found {
-            Some(found) => _ = plan.insert(topic_partition, found.offset),
+    for (topic_partition, first_record) in
+        java::hash_order(found.all()?, |(partition, _)| java::partition_hash(partition))
+    {
+        match first_record {
+            Some(record) => {
+                plan.insert(topic_partition, record.offset);
+            }
             None => out!(
                 "\nWarn: Partition {} from topic {} is empty. Falling back to latest known offset.",
                 topic_partition.partition,
