@@ -187,7 +187,9 @@ impl Coordinator for ShareCoordinator {
         self.end = at.offset.plus(1);
         let fresh = || StoredState { snapshot_offset: at.offset, ..StoredState::default() };
         match record {
-            ShareRecord::Snapshot(key, None) => drop(self.states.remove(key)),
+            ShareRecord::Snapshot(key, None) => {
+                self.states.remove(key);
+            }
             ShareRecord::Snapshot(key, Some(snapshot)) => {
                 let mut stored = StoredState {
                     head: ShareSnapshotValue { state_batches: Vec::new(), ..*snapshot },

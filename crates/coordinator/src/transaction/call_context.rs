@@ -186,8 +186,9 @@ impl<'a> CallContext<'a> {
     }
 
     fn markers_written(&mut self, prepared_at: Offset) {
-        let prepared = self.current.as_deref().filter(|_| self.offset == prepared_at);
-        if let Some(ending) = prepared.and_then(|current| current.state.prepared()) {
+        if self.offset == prepared_at
+            && let Some(ending) = self.current.as_deref().and_then(|current| current.state.prepared())
+        {
             self.complete(ending);
         }
     }

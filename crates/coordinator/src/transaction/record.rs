@@ -32,7 +32,9 @@ impl TransactionRecord {
     pub fn new(transactional_id: Arc<str>, mut transaction: Option<Transaction>, level: i16) -> Self {
         let version = level.clamp(0, 1);
         // Version 0 cannot store these fields. Clear them, so that the in-memory state matches the log.
-        if let Some(transaction) = transaction.as_mut().filter(|_| version == 0) {
+        if version == 0
+            && let Some(transaction) = &mut transaction
+        {
             transaction.previous_producer_id = ProducerId::default();
             transaction.next_producer_id = ProducerId::default();
             transaction.client_version = 0;
