@@ -95,8 +95,9 @@ impl<H: Host> RequestContext<H> {
         Self { connection: connection.clone(), access, version: frame.header.api_version }
     }
 
-    /// Waits until a response may be built from the broker's state. The request waits for its owner's other
-    /// such requests, and for as long as the owner's unread responses exceed the budget.
+    /// Waits until a response may be built from the broker's state. The request first takes one of its
+    /// owner's permits, which limits how many such responses one owner builds at once. It then waits for as
+    /// long as the owner's unread responses exceed the budget.
     pub(super) async fn acquire_response_permit(&self) -> OwnedSemaphorePermit {
         let permit = self.broker.turns.acquire(self.session.owner()).await;
         self.reserve_response_memory(0).await;

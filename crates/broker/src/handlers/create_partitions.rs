@@ -32,8 +32,10 @@ pub(super) async fn handle<H: Host>(
         .collect();
     let mut mutations = cx.account.mutations(cx.version >= 3, cx.host.mono());
     let added_count = |topic: &PartitionIncrease| {
-        let existing = cx.image.topic_by_name(&topic.name).filter(|_| !request.validate_only);
-        existing.map_or(0, |existing| {
+        if request.validate_only {
+            return 0;
+        }
+        cx.image.topic_by_name(&topic.name).map_or(0, |existing| {
             chargeable_count(i64::from(topic.total_count) - existing.partitions.len() as i64)
         })
     };

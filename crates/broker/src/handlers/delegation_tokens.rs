@@ -198,7 +198,9 @@ fn token_key<H: Host>(cx: &AdminContext<H>) -> Result<&Arc<TokenKey>, ErrorCode>
 
 fn validate_new_token<H: Host>(cx: &AdminContext<H>, token: &DelegationToken) -> Result<(), ErrorCode> {
     check_requester(&cx.identity)?;
-    if let Some(access) = cx.access.as_ref().filter(|_| token.owner != token.requester) {
+    if token.owner != token.requester
+        && let Some(access) = &cx.access
+    {
         access.check(Operation::CreateTokens, ResourceType::User, &token.owner)?;
     }
     let principals = || token.renewers.iter().chain([&token.owner]);
@@ -264,14 +266,15 @@ fn describe_token(
     version: i16,
 ) -> DescribedDelegationToken {
     let (principal_type, principal_name) = split_principal(&token.owner);
-    let requester = split_principal(if version < REQUESTER_VERSION_MIN { "" } else { &token.requester });
+    let (token_requester_principal_type, token_requester_principal_name) =
+        split_principal(if version < REQUESTER_VERSION_MIN { "" } else { &token.requester });
     let renewer =
         |(principal_type, principal_name)| DescribedDelegationTokenRenewer { principal_type, principal_name };
     DescribedDelegationToken {
         principal_type,
         principal_name,
-        token_requester_principal_type: requester.0,
-        token_requester_principal_name: requester.1,
+        token_requester_principal_type,
+        token_requester_principal_name,
         issue_timestamp: token.issue_timestamp_ms,
         expiry_timestamp: token.expiration_timestamp_ms,
         max_timestamp: token.max_timestamp_ms,

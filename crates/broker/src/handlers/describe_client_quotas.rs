@@ -108,11 +108,11 @@ fn filter(components: &[ComponentData]) -> Result<Filter, (ErrorCode, String)> {
 }
 
 fn matches_filter(entity: &QuotaEntity, filter: &Filter, is_strict: bool) -> bool {
-    let matches = |(wanted_type, wanted): (&String, &Match)| {
+    let matches = |(filter_type, name_match): (&String, &Match)| {
         entity.iter().any(|(entity_type, name)| {
-            **entity_type == **wanted_type
-                && match wanted {
-                    Match::Exactly(wanted) => name.as_deref() == wanted.as_deref(),
+            **entity_type == **filter_type
+                && match name_match {
+                    Match::Exactly(expected) => name.as_deref() == expected.as_deref(),
                     Match::Any => true,
                 }
         })

@@ -55,9 +55,10 @@ pub(super) async fn handle<H: Host>(
         cluster_id: cx.broker.cluster_id.to_string().into(),
         controller_id: cx.broker.controller_id(&image).0,
         brokers,
-        cluster_authorized_operations: match request.include_cluster_authorized_operations {
-            true => authorized_operations::CLUSTER,
-            false => authorized_operations::NOT_REQUESTED,
+        cluster_authorized_operations: if request.include_cluster_authorized_operations {
+            authorized_operations::CLUSTER
+        } else {
+            authorized_operations::NOT_REQUESTED
         },
         ..Default::default()
     }

@@ -57,16 +57,18 @@ pub(super) async fn handle<H: Host>(
             let is_exempt = ConfigResourceType::from_code(resource.resource_type)
                 == ConfigResourceType::Topic
                 && described_topics.insert(&resource.resource_name);
-            let described = match is_exempt || entries_left > 0 {
-                true => describe(&cx.broker, &image, resource),
-                false => Err((ErrorCode::InvalidRequest, RESPONSE_TOO_LARGE.to_owned())),
+            let described = if is_exempt || entries_left > 0 {
+                describe(&cx.broker, &image, resource)
+            } else {
+                Err((ErrorCode::InvalidRequest, RESPONSE_TOO_LARGE.to_owned()))
             };
             match described {
                 Ok(entries) => {
                     if !is_exempt {
                         entries_left = entries_left.saturating_sub(entries.len());
                     }
-                    let scope = scope_of(resource.resource_type).filter(|_| request.include_documentation);
+                    let scope =
+                        if request.include_documentation { scope_of(resource.resource_type) } else { None };
                     let requested_keys =
                         resource.configuration_keys.as_deref().filter(|keys| !keys.is_empty());
                     result.configs = entries

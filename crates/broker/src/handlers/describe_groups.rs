@@ -32,11 +32,11 @@ pub(super) async fn handle<H: Host>(
         }));
     }
     if request.include_authorized_operations {
-        let is_ok = |group: &&mut DescribedGroup| group.error_code == ErrorCode::None.code();
-        groups
-            .iter_mut()
-            .filter(is_ok)
-            .for_each(|group| group.authorized_operations = authorized_operations::GROUP);
+        for group in &mut groups {
+            if group.error_code == ErrorCode::None.code() {
+                group.authorized_operations = authorized_operations::GROUP;
+            }
+        }
     }
     DescribeGroupsResponse { groups, ..Default::default() }
 }
