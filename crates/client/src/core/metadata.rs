@@ -187,9 +187,10 @@ impl Hints {
         node: i32,
         epoch: i32,
     ) {
-        match node >= 0 && view.leader(topic_partition).is_some_and(|known| known.epoch < epoch) {
-            true => self.leaders.push((topic_partition.clone(), Leader { node, epoch })),
-            false => self.is_stale = true,
+        if node >= 0 && view.leader(topic_partition).is_some_and(|known| known.epoch < epoch) {
+            self.leaders.push((topic_partition.clone(), Leader { node, epoch }));
+        } else {
+            self.is_stale = true;
         }
     }
 }
@@ -311,18 +312,21 @@ impl Metadata {
         self.backoff.fail(now);
         let response = response.and_then(|(response, has_epochs)| {
             Error::check(response.error_code, &self.source, None)?;
-            match response.brokers.is_empty() {
-                true => Err(Error::refused(
+            if response.brokers.is_empty() {
+                return Err(Error::refused(
                     Code::BrokerNotAvailable,
                     &self.source,
                     Some("the metadata response lists no brokers yet"),
-                )),
-                false => Ok((response, has_epochs)),
+                ));
             }
+            Ok((response, has_epochs))
         });
         let (response, has_epochs) = match response {
             Ok(response) => response,
-            Err(error) => return self.handle_failure(now, error),
+            Err(error) => {
+                self.handle_failure(now, error);
+                return;
+            }
         };
         self.refreshed_at = now;
         self.failing_since = None;
@@ -344,9 +348,11 @@ impl Metadata {
                 self.record_missing(&mut view, now, name, code);
             }
         }
-        for name in self.wanted.iter().filter(|_| self.requested_all) {
-            if !view.has_result_for(name) {
-                self.record_missing(&mut view, now, name.clone(), Code::UnknownTopicOrPartition.code());
+        if self.requested_all {
+            for name in &self.wanted {
+                if !view.has_result_for(name) {
+                    self.record_missing(&mut view, now, name.clone(), Code::UnknownTopicOrPartition.code());
+                }
             }
         }
         self.view = Arc::new(view);
@@ -356,7 +362,7 @@ impl Metadata {
         let error = Error::refused(code, format_args!("topic {name}"), None);
         // A topic that is being created is also briefly unknown, so the error is not final at once.
         let final_at =
-            self.view.missing.get(&name).map_or(now.plus_ms(self.propagation_ms), |previous| previous.1);
+            self.view.missing.get(&name).map_or(now.plus_ms(self.propagation_ms), |(_, final_at)| *final_at);
         let final_at = if error.is_retriable() { final_at } else { now };
         view.missing.insert(name, (error, final_at));
     }

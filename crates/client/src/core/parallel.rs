@@ -137,7 +137,8 @@ impl<R> Scheduler<R> {
     /// Takes up to `count_max` records for one job. The records of each chain stay in order.
     pub(crate) fn take(&mut self, timer: &mut Timer, count_max: usize) -> Vec<Item<R>> {
         let mut items = Vec::new();
-        while items.len() < count_max && self.ready.first().is_some_and(|first| timer.is_due(first.0)) {
+        while items.len() < count_max && self.ready.first().is_some_and(|(due_at, ..)| timer.is_due(*due_at))
+        {
             let (_, _, id) =
                 self.ready.pop_first().expect("the loop condition has checked that a chain is ready");
             let Some(state) = self.partitions.get_mut(&id.0).filter(|state| !state.is_closing) else {
@@ -178,8 +179,12 @@ impl<R> Scheduler<R> {
 
     fn mark_ready(&mut self, id: ChainId) {
         match (self.chains[&id].running, self.chains[&id].waiting.front()) {
-            (0, Some(first)) => _ = self.ready.insert((first.not_before, first.offset, id)),
-            (0, None) => _ = self.chains.remove(&id),
+            (0, Some(first)) => {
+                self.ready.insert((first.not_before, first.offset, id));
+            }
+            (0, None) => {
+                self.chains.remove(&id);
+            }
             _ => {}
         }
     }
@@ -187,10 +192,9 @@ impl<R> Scheduler<R> {
     pub(crate) fn remove_partition(&mut self, topic_partition: &TopicPartition) {
         if self.partitions.remove(topic_partition).is_some() {
             self.ready.retain(|(_, _, id)| id.0 != *topic_partition);
-            self.chains
-                .iter_mut()
-                .filter(|(id, _)| id.0 == *topic_partition)
-                .for_each(|(_, chain)| chain.waiting.clear());
+            for (_, chain) in self.chains.iter_mut().filter(|(id, _)| id.0 == *topic_partition) {
+                chain.waiting.clear();
+            }
             self.chains.retain(|id, chain| id.0 != *topic_partition || chain.running > 0);
         }
     }

@@ -174,7 +174,9 @@ impl Core {
     }
 
     fn add(&mut self, partitions: &Partitions) {
-        partitions.iter().for_each(|topic_partition| self.positions().add(topic_partition.clone()));
+        for topic_partition in partitions {
+            self.positions().add(topic_partition.clone());
+        }
         self.fetcher.update_leaders();
         self.awaits_seek = true;
     }
@@ -196,7 +198,8 @@ impl Core {
     ) -> Result<(), Error> {
         let is_revoking =
             self.revoking.as_ref().is_some_and(|(revoked, _)| revoked.contains(topic_partition));
-        self.positions().cursor(topic_partition).map(|cursor| cursor.is_paused = is_paused || is_revoking)
+        self.positions().cursor(topic_partition)?.is_paused = is_paused || is_revoking;
+        Ok(())
     }
 
     /// Begins a poll by the application, and returns the event or error, if any, that must precede further
@@ -212,13 +215,18 @@ impl Core {
         if !self.lost.is_empty() {
             return Ok(Some(Event::Lost(std::mem::take(&mut self.lost))));
         }
-        self.failed.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = &self.failed {
+            return Err(error.clone());
+        }
         self.needs_poll |= self.member.activate();
         if let Some(event) = self.reconcile(now) {
             return Ok(Some(event));
         }
         let positions = self.positions();
-        positions.errors.pop_front().map_or_else(|| Ok(positions.ended.pop_front().map(Event::Ended)), Err)
+        match positions.errors.pop_front() {
+            Some(error) => Err(error),
+            None => Ok(positions.ended.pop_front().map(Event::Ended)),
+        }
     }
 
     pub(crate) fn handle_poll_ended(&mut self, now: MonoMs) {
@@ -236,7 +244,9 @@ impl Core {
         let revoked = &self.member.owned - &self.member.target.as_ref()?.partitions;
         self.needs_poll = true;
         if !revoked.is_empty() {
-            revoked.iter().for_each(|topic_partition| _ = self.set_paused(topic_partition, true));
+            for topic_partition in &revoked {
+                _ = self.set_paused(topic_partition, true);
+            }
             tracing::info!(group = self.group_name(), partitions = ?revoked, "revoking partitions");
             self.revoking = Some((revoked.clone(), false));
             return Some(Event::Revoking(revoked));
@@ -336,7 +346,11 @@ impl Core {
 
     /// Fails if the most recently returned records can no longer be committed.
     pub(crate) fn check_member(&self) -> Result<(), Error> {
-        self.failed.clone().or((!self.lost.is_empty()).then(partitions_lost_error)).map_or(Ok(()), Err)
+        match &self.failed {
+            Some(error) => Err(error.clone()),
+            None if self.lost.is_empty() => Ok(()),
+            None => Err(partitions_lost_error()),
+        }
     }
 
     /// Queues a commit of the handled offsets, if automatic commits are enabled.
@@ -372,17 +386,14 @@ impl Core {
 
     pub(crate) fn handle_view(&mut self, view: Arc<View>) {
         self.member.handle_view(&view);
-        view.failure
-            .iter()
-            .filter(|error| !error.is_retriable())
-            .for_each(|error| self.positions().report(error.clone()));
+        if let Some(error) = view.failure.as_ref().filter(|error| !error.is_retriable()) {
+            self.positions().report(error.clone());
+        }
         self.fetcher.view = view;
         // Track every subscribed topic: one with no partitions assigned may have some after it is recreated.
-        self.member
-            .subscription
-            .iter()
-            .flat_map(|it| &it.topics)
-            .for_each(|topic| self.fetcher.note_topic_id(topic));
+        for topic in self.member.subscription.iter().flat_map(|subscription| &subscription.topics) {
+            self.fetcher.note_topic_id(topic);
+        }
         self.fetcher.update_leaders();
     }
 
@@ -466,9 +477,11 @@ impl Core {
         let waiting = self.positions().cursors.iter().filter(|(_, it)| {
             it.stage == Stage::Committed && it.in_flight.is_none() && timer.is_due(it.backoff.until)
         });
-        let waiting =
-            Some(waiting.map(|(topic_partition, _)| topic_partition.clone()).collect_ordered::<Partitions>())
-                .filter(|all| !all.is_empty())?;
+        let waiting: Partitions =
+            waiting.map(|(topic_partition, _)| topic_partition.clone()).collect_ordered();
+        if waiting.is_empty() {
+            return None;
+        }
         let groups = vec![commits::offset_fetch_group(self.settings.group_id.clone()?, Some(&waiting))];
         Some(Action::Lookup(
             self.positions().begin_request(&waiting),
@@ -489,6 +502,7 @@ impl Core {
                     .topics
                     .get(&topic_partition.topic)
                     .is_some_and(|it| it.leaders.get(topic_partition.partition as usize).is_none());
+            // The trailing space keeps this key distinct from any topic name in the same set.
             if is_unknown_partition && self.reported_missing.insert(format!("{topic_partition} ").into()) {
                 positions.errors.push_back(view.missing_leader_error(topic_partition));
             }
@@ -512,7 +526,9 @@ impl Core {
     }
 
     pub(crate) fn record_request_outcome(&mut self, now: MonoMs, failure: Option<&Error>) {
-        self.reachability.handle(now, failure).into_iter().for_each(|error| self.positions().report(error));
+        if let Some(error) = self.reachability.handle(now, failure) {
+            self.positions().report(error);
+        }
     }
 
     pub(crate) fn handle_member(
@@ -546,9 +562,10 @@ impl Core {
                     .entry(topic_partition)
                     .and_modify(|cursor| cursor.committed = Some(offset));
             }
-            return self.count("commit-total", 1);
+            self.count("commit-total", 1);
+            return;
         };
-        let is_outdated = self.member.commit_identity().is_none_or(|current| current.1 != generation);
+        let is_outdated = self.member.commit_identity().is_none_or(|(_, current)| current != generation);
         // Retrying the commit of a deleted topic must not hold up a rebalance or a shutdown.
         let is_deleted = matches!(error.wire_code(), Code::UnknownTopicOrPartition | Code::UnknownTopicId);
         let is_urgent = self.revoking.is_some() || self.is_stopped || self.is_closing;

@@ -237,7 +237,9 @@ impl Batch {
                 records[0].timestamp_ms,
                 self.created_at,
             );
-            records.iter().for_each(|record| _ = half.push(record));
+            for record in records {
+                half.push(record);
+            }
             Self {
                 sequence,
                 failures: self.failures,

@@ -24,13 +24,14 @@ pub(crate) enum TransactionOutcome<'a> {
 impl Core {
     pub(crate) fn check_transactional(&self) -> Result<(), Error> {
         self.group_id()?;
-        self.settings.auto_commit_ms.map_or(Ok(()), |_| {
-            Err(Error::Invalid(
+        if self.settings.auto_commit_ms.is_some() {
+            return Err(Error::Invalid(
                 "a consumer that takes part in a transaction must not commit automatically: set \
                  enable.auto.commit=false"
                     .to_owned(),
-            ))
-        })
+            ));
+        }
+        Ok(())
     }
 
     /// Builds the request that commits the consumer's offsets in a transaction.
