@@ -5,11 +5,11 @@
 
 use std::collections::VecDeque;
 
-/// The maximum number of requests in flight on one connection. Kafka's clients use 5. librdkafka can be
-/// configured for up to 1,000,000, and then has to wait.
+/// The maximum number of requests in flight on one connection. Further requests are not read until a slot is
+/// free. Kafka's clients use 5, but librdkafka can be configured for up to 1,000,000.
 pub(crate) const SLOTS_MAX: usize = 128;
 
-/// A slot's state: parked work `P`, or a response `R`.
+/// A slot's state: a pending request `P`, or its response `R`.
 #[derive(Debug)]
 enum Slot<P, R> {
     Parked(P),
@@ -19,6 +19,7 @@ enum Slot<P, R> {
 /// The slots of one connection.
 #[derive(Debug)]
 pub(crate) struct Slots<P, R> {
+    /// The number of the slot at the front of `queue`.
     first: u64,
     queue: VecDeque<Slot<P, R>>,
 }
@@ -49,7 +50,7 @@ impl<P, R> Slots<P, R> {
         number
     }
 
-    /// Returns the parked work of a slot, or `None` once the slot is complete.
+    /// Returns the pending request in a slot, or `None` once the slot is complete.
     pub(crate) fn parked(&mut self, number: u64) -> Option<&mut P> {
         let index = usize::try_from(number.checked_sub(self.first)?).ok()?;
         match self.queue.get_mut(index)? {

@@ -133,9 +133,9 @@ impl Access {
     ) -> Result<(), ErrorCode> {
         self.current.authorizer.check(&self.identity, operation, kind, name).map_err(|rule| {
             self.current.denial_count.fetch_add(1, Ordering::Relaxed);
-let principal = &self.identity.principal;
-let host = self.identity.host();
-let api = self.api.name();
+            let principal = &self.identity.principal;
+            let host = self.identity.host();
+            let api = self.api.name();
             let name = &name[..name.floor_char_boundary(LOGGED_NAME_BYTES_MAX)];
             match self.denials.0.fetch_add(1, Ordering::Relaxed) {
                 ..LOGGED_DENIALS_MAX => {

@@ -50,9 +50,10 @@ impl ClientSession {
     /// Returns the name under which this client's connections share a budget: the principal, or the address
     /// of an anonymous client.
     pub(crate) fn owner(&self) -> Arc<str> {
-        match self.identity.principal == ClientIdentity::ANONYMOUS {
-            true => self.identity.host().into(),
-            false => self.identity.principal.as_str().into(),
+        if self.identity.principal == ClientIdentity::ANONYMOUS {
+            self.identity.host().into()
+        } else {
+            self.identity.principal.as_str().into()
         }
     }
 
@@ -91,7 +92,7 @@ impl<H: Host> Authenticator<'_, H> {
         }
         tokio::select! { biased;
             // Box the future, so that an established connection does not keep its memory.
-            entered = Box::pin(self.handshake(listener, socket)) => entered,
+            result = Box::pin(self.handshake(listener, socket)) => result,
             () = self.host.sleep_until(self.host.mono().plus_ms(AUTHENTICATION_MS_MAX)) => Err(CloseReason::Idle),
         }
     }
@@ -101,6 +102,7 @@ impl<H: Host> Authenticator<'_, H> {
         let warn = |message| self.security.warn_closed(self.listener, self.peer, self.host.mono(), message);
         match reason {
             CloseReason::Rejected(_) | CloseReason::Evicted => warn(reason),
+            // A TLS handshake record starts with the bytes 0x16 and 0x03.
             CloseReason::FrameLength(length) if length >> 16 == 0x1603 => {
                 warn(&"the peer is using TLS, but this listener is plaintext")
             }
@@ -116,22 +118,23 @@ impl<H: Host> Authenticator<'_, H> {
         let settings = listener.current.load_full();
         let mut allowance =
             Allowance { claim: MemoryClaim::new(self.security.unauthenticated_memory.clone()), bytes: 0 };
-        let channel =
-            match settings.server.clone().zip(settings.identity.as_ref()).filter(|_| !self.is_in_process) {
-                None => Channel::plain(socket),
-                Some((server, identity)) => {
-                    let connection =
-                        ServerConnection::new(server).map_err(|error| CloseReason::Io(error.to_string()))?;
-                    Channel::handshake(
-                        self.host,
-                        socket,
-                        connection.into(),
-                        identity.is_signing_slow(),
-                        |bytes| allowance.charge(bytes),
-                    )
-                    .await?
-                }
-            };
+        let tls =
+            if self.is_in_process { None } else { settings.server.clone().zip(settings.identity.as_ref()) };
+        let channel = match tls {
+            None => Channel::plain(socket),
+            Some((server, identity)) => {
+                let connection =
+                    ServerConnection::new(server).map_err(|error| CloseReason::Io(error.to_string()))?;
+                Channel::handshake(
+                    self.host,
+                    socket,
+                    connection.into(),
+                    identity.is_signing_slow(),
+                    |bytes| allowance.charge(bytes),
+                )
+                .await?
+            }
+        };
         let session = |identity| ClientSession { identity: Arc::new(identity) };
         if listener.usage.protocol.has_sasl() {
             let mut connection =
@@ -293,7 +296,9 @@ impl<T: Transport> Unauthenticated<T> {
 
     async fn send(&mut self, parts: Vec<OutPart>) -> Result<(), CloseReason> {
         let mut output = OutQueue::default();
-        parts.into_iter().for_each(|part: OutPart| output.push(part));
+        for part in parts {
+            output.push(part);
+        }
         Ok(send_all(&mut self.channel, output).await?)
     }
 }

@@ -208,7 +208,9 @@ impl Ledger {
         Some(entry)
     }
 
-    /// Evicts the largest eligible holding of the largest liable owner that has one; among equals, the oldest.
+    /// Evicts one holding, and returns false if there is none to evict. It picks the largest owner that
+    /// `is_liable` and has a holding that `is_eligible`, and then that owner's largest such holding. Among
+    /// equal holdings, it picks the oldest.
     fn evict(
         &mut self,
         is_liable: impl Fn(&str, usize) -> bool,
@@ -304,7 +306,9 @@ mod tests {
                 let now = MonoMs(500 * step as u64);
                 match kind {
                     0 => holdings[index].set(amount, now),
-                    _ => _ = holdings[index].try_grow(amount, now, kind == 2),
+                    _ => {
+                        holdings[index].try_grow(amount, now, kind == 2);
+                    }
                 }
                 prop_assert!(!is_evicted(&modest));
                 modest.set(0, now);

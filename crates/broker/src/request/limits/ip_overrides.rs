@@ -40,7 +40,9 @@ impl IpOverrides {
             let Ok(count) = count.trim().parse() else { continue };
             let name = name.trim().trim_matches(['[', ']']);
             match name.parse::<IpAddr>() {
-                Ok(ip) => drop(by_ip.insert(ip.to_canonical(), count)),
+                Ok(ip) => {
+                    by_ip.insert(ip.to_canonical(), count);
+                }
                 Err(_) => names.push((name.to_owned(), count)),
             }
         }

@@ -133,7 +133,8 @@ impl UnfinishedRequests {
         let is_stuck = |request: &RequestProgress| {
             request.starved_since.is_some_and(|since| now.since_ms(since) >= DEADLOCK_MS)
         };
-        let newest = || requests().next_back().filter(|_| requests().all(|(_, request)| is_stuck(request)));
+        let are_all_stuck = || requests().all(|(_, request)| is_stuck(request));
+        let newest = || if are_all_stuck() { requests().next_back() } else { None };
         let id = slowest.or_else(newest).map(|(id, _)| *id);
         if let Some(evicted) = id.and_then(|id| registry.remove(id)) {
             evicted.eviction.is_evicted.store(true, Ordering::Relaxed);
