@@ -504,7 +504,8 @@ mod tests {
             [topic_definitions(), broker_definitions(), group_definitions(), client_metrics_definitions()]
         {
             for definition in definitions.iter() {
-                let (name, text) = (definition.name, definition.documentation());
+                let name = definition.name;
+                let text = definition.documentation();
                 assert!(definition.text.ends_with('.'), "the description of {name} must end with a period");
                 assert!(text.chars().count() <= 240, "{name}: {} characters", text.chars().count());
             }

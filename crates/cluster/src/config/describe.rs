@@ -373,8 +373,8 @@ mod tests {
             ("32:g", describe_group(&group, &layers)),
             ("16:c", describe_client_metrics(&metrics)),
         ];
-        // Kafka's response is no reference for keys that are specific to Klamm or have a different default in
-        // Klamm.
+        // Skip keys that are specific to Klamm or have a different default in Klamm, because they cannot
+        // match Kafka's response.
         let differs_in_klamm = |name: &str| {
             broker_definitions()
                 .get(name)

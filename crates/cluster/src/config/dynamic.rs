@@ -53,12 +53,13 @@ pub fn validate_broker_configs(
         fail_on(keys_where(&is_per_broker), ConfigError::PerBrokerOnly)?;
     }
     let is_rejected = |name: &str| {
-        is_per_broker(name)
+        let is_startup_only = is_per_broker(name)
             && !name.starts_with("sasl.kerberos.")
             && name != CORDONED
-            && !is_listener_security_override(name)
-// Permission to alter configs must not allow a client to choose which OAuth tokens are trusted.
-|| without_listener_prefix(name).is_some_and(|key| key.starts_with("sasl.oauthbearer."))
+            && !is_listener_security_override(name);
+        // Permission to alter configs must not allow a client to choose which OAuth tokens are trusted.
+        is_startup_only
+            || without_listener_prefix(name).is_some_and(|key| key.starts_with("sasl.oauthbearer."))
     };
     fail_on(keys_where(&is_rejected), ConfigError::NotDynamic)?;
     let mut next = layers.clone();
@@ -93,21 +94,21 @@ fn validate_cordons(layers: &ConfigLayers) -> Result<(), ConfigError> {
 }
 
 /// Checks that a single change at most doubles or halves the number of cleaner threads, as Kafka requires.
-fn validate_cleaner_threads(now: &ConfigLayers, next: &ConfigLayers) -> Result<(), ConfigError> {
+fn validate_cleaner_threads(current: &ConfigLayers, next: &ConfigLayers) -> Result<(), ConfigError> {
     let threads = |layers: &ConfigLayers| layers.integer("log.cleaner.threads");
-    let (Some(now), Some(next)) = (threads(now), threads(next)) else { return Ok(()) };
+    let (Some(current), Some(next)) = (threads(current), threads(next)) else { return Ok(()) };
     let reject = |problem: String| Err(ConfigError::CleanerThreads(problem));
     if next < 1 {
         return reject("Log cleaner threads should be at least 1".to_owned());
     }
-    if next < now / 2 {
+    if next < current / 2 {
         return reject(format!(
-            "Log cleaner threads cannot be reduced to less than half the current value {now}"
+            "Log cleaner threads cannot be reduced to less than half the current value {current}"
         ));
     }
-    if next > now.max(1) * 2 {
+    if next > current.max(1) * 2 {
         return reject(format!(
-            "Log cleaner threads cannot be increased to more than double the current value {now}"
+            "Log cleaner threads cannot be increased to more than double the current value {current}"
         ));
     }
     Ok(())

@@ -78,7 +78,7 @@ pub enum ConfigError {
     /// A client metrics match is not of the form `parameter=pattern`.
     #[error("Illegal client matching pattern: {0}")]
     MatchPattern(String),
-    /// These keys are read only at startup.
+    /// These keys are not dynamic: the broker reads them only at startup.
     #[error("Cannot update these configs dynamically: [{}]", .0.join(", "))]
     NotDynamic(Vec<String>),
     /// These security keys require a listener prefix.
