@@ -121,7 +121,8 @@ mod tests {
             "an epoch that this log does not have"
         );
 
-        (log.snapshot, log.start) = (Some(id(22, 4)), Some(id(10, 1)));
+        log.snapshot = Some(id(22, 4));
+        log.start = Some(id(10, 1));
         assert_eq!(continuation(&log, 0, 0), Snapshot(id(22, 4)));
         assert_eq!(continuation(&log, 9, 1), Snapshot(id(22, 4)));
         assert_eq!(continuation(&log, 10, 1), Records);

@@ -289,7 +289,7 @@ impl Member {
         let (epoch, leader) = self.leader();
         let address = leader.and_then(|leader| self.address_of(leader, log));
         // A Kafka node shuts down if it is given a leader without an address.
-        let leader = leader.filter(|_| address.is_some());
+        let leader = if address.is_some() { leader } else { None };
         LeaderHint { epoch, leader: leader.unwrap_or(NodeId(-1)), address }
     }
 
@@ -512,10 +512,12 @@ impl Member {
             Request::BeginEpoch(begin) => (self.handle_begin_epoch(cx, begin), false),
             Request::EndEpoch(end) => (self.handle_end_epoch(cx, &end), false),
             Request::Follow(FollowerRequest::Fetch(request)) => {
-                return self.serve_fetch(cx, caller, &request);
+                self.serve_fetch(cx, caller, &request);
+                return;
             }
             Request::Follow(FollowerRequest::FetchSnapshot(request)) => {
-                return self.serve_snapshot(cx, caller, &request);
+                self.serve_snapshot(cx, caller, &request);
+                return;
             }
         };
         let reply = Reply { error, is_granted, leader: self.leader_hint(cx.log) };
