@@ -203,9 +203,10 @@ impl TopicConfig {
     /// Returns the maximum age of a segment's first record before the segment rolls. A compacted topic also
     /// rolls after `max.compaction.lag.ms`, because the active segment is never compacted (KIP-354).
     pub fn max_segment_ms(&self) -> i64 {
-        match self.cleanup_policy.compact && self.max_compaction_lag_ms > 0 {
-            true => self.segment_ms.min(self.max_compaction_lag_ms),
-            false => self.segment_ms,
+        if self.cleanup_policy.compact && self.max_compaction_lag_ms > 0 {
+            self.segment_ms.min(self.max_compaction_lag_ms)
+        } else {
+            self.segment_ms
         }
     }
 }

@@ -41,7 +41,10 @@ impl From<ErrorCode> for ApiError {
 impl fmt::Debug for ApiError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.code.name())?;
-        self.message.iter().try_for_each(|message| write!(f, ": {message}"))
+        match &self.message {
+            Some(message) => write!(f, ": {message}"),
+            None => Ok(()),
+        }
     }
 }
 
@@ -93,7 +96,8 @@ pub enum ControllerCommand {
     ElectLeaders(ElectLeaders),
     /// Moves leadership back to the preferred replicas.
     BalanceLeaders,
-    /// Elects leaders that may lack records for leaderless partitions whose topic allows unclean election.
+    /// Holds an unclean election for each leaderless partition whose topic allows it. The new leader may lack
+    /// records.
     ElectUncleanLeaders,
     /// UpdateFeatures (KIP-584).
     UpdateFeatures(UpdateFeatures),
