@@ -86,16 +86,16 @@ macro_rules! configs {
             fn guard(&mut self, access: Access) -> Verdict<Self> {
                 let denied = take_denied(
                     &mut self.resources,
-                    |it| match ConfigResourceType::from_code(it.resource_type) {
-                        ConfigResourceType::Topic => access.topic($operation, &it.resource_name),
-                        ConfigResourceType::Group => access.group($operation, &it.resource_name),
+                    |resource| match ConfigResourceType::from_code(resource.resource_type) {
+                        ConfigResourceType::Topic => access.topic($operation, &resource.resource_name),
+                        ConfigResourceType::Group => access.group($operation, &resource.resource_name),
                         _ => access.cluster($operation),
                     },
-                    |it, error_code| $module::$result {
+                    |resource, error_code| $module::$result {
                         error_code,
                         error_message: message(error_code),
-                        resource_type: it.resource_type,
-                        resource_name: it.resource_name,
+                        resource_type: resource.resource_type,
+                        resource_name: resource.resource_name,
                         ..Default::default()
                     },
                 );

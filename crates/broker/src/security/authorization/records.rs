@@ -49,7 +49,9 @@ pub(crate) fn denied_fetch_partitions(
             replica_check.unwrap_or_else(|| access.topic_by_name_or_id(Read, &key.topic, key.topic_id.0))
         {
             // No log has this offset, so the denied partitions use none of the response's byte limit.
-            topic.iter_mut().for_each(|(_, params)| params.fetch_offset = -1);
+            for (_, params) in &mut *topic {
+                params.fetch_offset = -1;
+            }
             denied.extend((first..first + topic.len()).map(|index| (index, error)));
         }
         first += topic.len();

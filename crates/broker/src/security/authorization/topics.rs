@@ -52,9 +52,10 @@ impl Guarded for metadata::MetadataRequest {
                 };
                 // Reveal only the name or id that the client sent. Before version 12, the name cannot be
                 // null.
-                let (name, topic_id) = match by_id.contains(&topic.topic_id) {
-                    true => ((access.version < 12).then(Default::default), topic.topic_id),
-                    false => (Some(name), Uuid::ZERO),
+                let (name, topic_id) = if by_id.contains(&topic.topic_id) {
+                    ((access.version < 12).then(Default::default), topic.topic_id)
+                } else {
+                    (Some(name), Uuid::ZERO)
                 };
                 *topic = metadata::MetadataResponseTopic {
                     error_code: error.code(),

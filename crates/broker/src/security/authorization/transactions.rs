@@ -139,10 +139,9 @@ impl Guarded for describe_transactions::DescribeTransactionsRequest {
             },
         );
         amend(move |response: &mut Self::Response| {
-            response
-                .transaction_states
-                .iter_mut()
-                .for_each(|state| state.topics.retain(|it| access.can_describe_topic(&it.topic)));
+            for state in &mut response.transaction_states {
+                state.topics.retain(|topic| access.can_describe_topic(&topic.topic));
+            }
             response.transaction_states.extend(denied);
         })
     }
