@@ -18,7 +18,7 @@ use crate::prefill::END_MARK;
 use crate::segment::{Entry, is_intact};
 
 const CHUNK_BYTES: usize = 1 << 20;
-/// The maximum distance from the expected offset at which a batch after the fault is considered valid.
+/// The maximum distance from the expected offset at which a batch after invalid bytes is considered valid.
 const OFFSETS_AHEAD_MAX: i64 = 1 << 31;
 
 /// The classification of the bytes after the last valid batch.

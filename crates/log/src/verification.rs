@@ -25,7 +25,9 @@ impl Log {
         let id = claim.producer_id;
         let epoch = claim.producer_epoch;
         let producer = self.producers.get(id);
-        producer.map_or(Ok(()), |entry| check_producer_epoch(entry, id, epoch))?;
+        if let Some(entry) = producer {
+            check_producer_epoch(entry, id, epoch)?;
+        }
         if producer.is_some_and(|entry| entry.has_open_transaction(epoch)) {
             return Ok(None);
         }

@@ -98,8 +98,8 @@ impl<'a> Recovery<'a> {
         let OpenLog { disk, dir, log_start, .. } = self.open;
         // Segments that end at or below the log start offset are from an interrupted deletion, provided that
         // the log start offset is correct.
-        let below_log_start = bases.iter().skip(1).take_while(|(next, _)| next <= log_start).count();
-        let mut below_log_start: Vec<Offset> = bases.drain(..below_log_start).map(|(base, _)| base).collect();
+        let count = bases.iter().skip(1).take_while(|(next, _)| next <= log_start).count();
+        let mut below_log_start: Vec<Offset> = bases.drain(..count).map(|(base, _)| base).collect();
         let Some((last, _)) = bases.last().copied() else {
             let active = ActiveSegment::create(disk, dir, *log_start, self.open.now)?;
             let end = LogPosition { offset: *log_start, segment_base: *log_start, position: 0 };
@@ -327,16 +327,16 @@ impl<'a> Recovery<'a> {
                 Err(fault) => break Some(fault),
             };
             let is_past_recovery_point = entry.base_offset >= self.open.recovery_point;
-            if let Some(header) = entry.header.filter(|_| self.has_epochs && !is_past_recovery_point) {
-                let checkpoint_epoch = self.epochs.epoch_for_offset(entry.base_offset);
-                self.epoch_agreement +=
-                    checkpoint_epoch.map_or(
-                        0,
-                        |checkpoint_epoch| if checkpoint_epoch == header.leader_epoch { 1 } else { -1 },
-                    );
+            if self.has_epochs
+                && !is_past_recovery_point
+                && let Some(header) = entry.header
+                && let Some(checkpoint_epoch) = self.epochs.epoch_for_offset(entry.base_offset)
+            {
+                self.epoch_agreement += if checkpoint_epoch == header.leader_epoch { 1 } else { -1 };
             }
-            if let Some(header) =
-                entry.header.filter(|_| must_check && (is_past_recovery_point || !self.has_epochs))
+            if must_check
+                && (is_past_recovery_point || !self.has_epochs)
+                && let Some(header) = entry.header
                 && self.epochs.latest().is_none_or(|latest| latest.leader_epoch < header.leader_epoch)
             {
                 self.epochs.assign(header.leader_epoch, entry.base_offset);
@@ -377,7 +377,10 @@ impl<'a> Recovery<'a> {
     ) -> Result<(), String> {
         let BatchContext { base, expected, .. } = *context;
         if entry.base_offset < expected || entry.last_offset < entry.base_offset {
-            return Err(format!("found offset {}, expected at least {expected}", entry.base_offset));
+            return Err(format!(
+                "expected a base offset of at least {expected}, but found offset {}",
+                entry.base_offset
+            ));
         }
         if entry.last_offset.0 - base.0 > i64::from(i32::MAX) {
             return Err(format!(
@@ -392,7 +395,7 @@ impl<'a> Recovery<'a> {
         let point = self.open.recovery_point;
         let is_compacted = self.open.config.is_compacted;
         if !is_compacted && entry.position > 0 && expected < point && point <= entry.base_offset {
-            return Err(format!("found offset {}, expected {expected}", entry.base_offset));
+            return Err(format!("expected base offset {expected}, but found offset {}", entry.base_offset));
         }
         if let Some(next) =
             self.overlapping_successor(walk, entry, context).map_err(|error| error.to_string())?
@@ -404,16 +407,18 @@ impl<'a> Recovery<'a> {
         }
         let is_past_recovery_point = entry.base_offset >= self.open.recovery_point;
         if is_past_recovery_point && !may_skip && entry.header.is_some() && entry.base_offset != expected {
-            return Err(format!("found offset {}, expected {expected}", entry.base_offset));
+            return Err(format!("expected base offset {expected}, but found offset {}", entry.base_offset));
         }
-        if let Some(header) = entry.header.filter(|_| self.has_epochs && is_past_recovery_point) {
-            let checkpoint_epoch = self.epochs.epoch_for_offset(entry.base_offset);
-            if checkpoint_epoch.is_some_and(|checkpoint_epoch| checkpoint_epoch != header.leader_epoch) {
-                return Err(format!(
-                    "batch has leader epoch {}, but the checkpoint has {checkpoint_epoch:?}",
-                    header.leader_epoch
-                ));
-            }
+        if self.has_epochs
+            && is_past_recovery_point
+            && let Some(header) = entry.header
+            && let Some(checkpoint_epoch) = self.epochs.epoch_for_offset(entry.base_offset)
+            && checkpoint_epoch != header.leader_epoch
+        {
+            return Err(format!(
+                "batch has leader epoch {}, but the checkpoint has {checkpoint_epoch}",
+                header.leader_epoch
+            ));
         }
         let is_intact = walk.is_intact(entry).map_err(|error| error.to_string())?;
         if is_intact { Ok(()) } else { Err("a wrong CRC".to_owned()) }
@@ -484,7 +489,7 @@ impl<'a> Recovery<'a> {
 
     /// Truncates a segment at its first invalid byte. Returns `true` if the tail was only prefilled space.
     ///
-    /// `has_ready_request` means that later segments contain data. The tail then cannot be a torn write, because
+    /// `has_later_data` means that later segments contain data. The tail then cannot be a torn write, because
     /// nothing follows a torn write.
     fn truncate_invalid_tail(
         &mut self,
