@@ -59,8 +59,10 @@ impl Memory {
             state.is_awaited = true;
             return None;
         }
-        let reused =
-            state.idle.get_mut(&capacity).and_then(Vec::pop).inspect(|_| state.idle_bytes -= capacity);
+        let reused = state.idle.get_mut(&capacity).and_then(Vec::pop);
+        if reused.is_some() {
+            state.idle_bytes -= capacity;
+        }
         for others in state.idle.values_mut() {
             while let Some(other) = others.pop_if(|_| state.idle_bytes + capacity > left_bytes) {
                 state.idle_bytes -= other.capacity();

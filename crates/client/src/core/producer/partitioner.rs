@@ -44,14 +44,14 @@ impl Partitioner {
 /// Picks a partition at random from pairs of partition and queue length. A shorter queue is more likely to be
 /// picked (KIP-794).
 pub(crate) fn choose_by_queue_length(queues: &[(i32, usize)], rng: &mut Rng) -> Option<i32> {
-    let longest = queues.iter().map(|queue| queue.1).max()?;
-    let weight = |queue: &(i32, usize)| (longest + 1 - queue.1) as i64;
+    let longest = queues.iter().map(|(_, length)| *length).max()?;
+    let weight = |(_, length): &(i32, usize)| (longest + 1 - *length) as i64;
     let mut remaining = rng.below(queues.iter().map(weight).sum::<i64>() as u64) as i64;
     let chosen = queues.iter().find(|queue| {
         remaining -= weight(queue);
         remaining < 0
     });
-    chosen.map(|queue| queue.0)
+    chosen.map(|(partition, _)| *partition)
 }
 
 /// Computes MurmurHash2 with Kafka's seed, and clears the sign bit.

@@ -108,7 +108,9 @@ impl Queue {
         } else {
             return false;
         }
-        self.batches.iter_mut().for_each(|batch| batch.sequence = None);
+        for batch in &mut self.batches {
+            batch.sequence = None;
+        }
         self.next_sequence = 0;
         self.remembered_until = MonoMs(0);
         self.sequence_state = SequenceState::Valid;

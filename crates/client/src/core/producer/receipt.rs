@@ -170,10 +170,10 @@ impl UnreportedFailures {
     fn count_pending(&mut self, is_final: fn(&mut BatchReport) -> bool) {
         let reports: Vec<BatchReport> = self.pending.extract_if(.., is_final).collect();
         for report in reports {
-            if let (Err(error), count @ 1..) = (
-                report.result(),
-                report.record_count.saturating_sub(report.receipt.reported_count.load(Relaxed)),
-            ) {
+            let count = report.record_count.saturating_sub(report.receipt.reported_count.load(Relaxed));
+            if let Err(error) = report.result()
+                && count > 0
+            {
                 self.add(report.partition().clone(), &error.cause, count);
             }
         }

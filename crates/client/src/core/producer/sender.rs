@@ -205,7 +205,8 @@ impl Sender {
             None if record.timestamp_ms < 0 => {
                 Err(Error::Invalid(format!("the timestamp {} is before the Unix epoch", record.timestamp_ms)))
             }
-            blocking_error => blocking_error.map_or(Ok(()), |error| Err(error.clone())),
+            None => Ok(()),
+            Some(error) => Err(error.clone()),
         }
     }
 
@@ -354,7 +355,9 @@ impl Sender {
 
     /// Closes all open batches, which ends their linger.
     pub(crate) fn close_all(&mut self) {
-        self.active.clone().into_iter().for_each(|queue_index| self.close_batch(queue_index));
+        for queue_index in self.active.clone() {
+            self.close_batch(queue_index);
+        }
     }
 
     pub(crate) fn unsettled(&self) -> impl Iterator<Item = &Batch> {
@@ -417,7 +420,9 @@ impl Sender {
             let new = (topic.queues.len() as i32..topic.partition_count)
                 .map(|partition| TopicPartition { topic: topic.name.clone(), partition });
             topic.queues.extend(new.map(|topic_partition| Queue::new(topic_partition, self.backoff.clone())));
-            topic.queues.iter_mut().for_each(|queue| queue.leader = view.leader(&queue.partition));
+            for queue in &mut topic.queues {
+                queue.leader = view.leader(&queue.partition);
+            }
             topic.sticky.take_if(|(partition, _)| topic.queues[*partition].leader.is_none());
         }
         if has_idle {

@@ -77,12 +77,13 @@ impl Sender {
             timer.wake_at(timer.now);
         }
         let queue = &mut self.topics[queue_index.0].queues[queue_index.1];
-        queue.batches.front()?;
+        if queue.batches.is_empty() {
+            return None;
+        }
         self.hints.is_stale |= queue.leader.is_none();
         let missing =
             self.view.missing.get(&queue.partition.topic).filter(|(_, final_at)| timer.is_due(*final_at));
-        if let Some(error) = self.transactions.blocking_error().or(missing.map(|missing| &missing.0)).cloned()
-        {
+        if let Some(error) = self.transactions.blocking_error().or(missing.map(|(error, _)| error)).cloned() {
             if self.fail_queued_batches(queue_index, &error) {
                 timer.wake_at(timer.now);
             }
@@ -146,7 +147,9 @@ impl Sender {
             }
         }
         candidates.retain(|(queue_index, index)| self.queue(*queue_index).batches[*index].is_closed());
-        candidates.first()?;
+        if candidates.is_empty() {
+            return None;
+        }
         let first = candidates.partition_point(|(queue_index, _)| *queue_index < resume_at);
         candidates.rotate_left(first);
         let mut size_bytes = 0;

@@ -40,7 +40,7 @@ impl Sender {
     ) {
         self.brokers.entry(request.node).or_default().in_flight -= 1;
         let mut results = BTreeMap::new();
-        for response in response.iter() {
+        if let Ok(response) = &response {
             self.hints.brokers.extend(
                 response.node_endpoints.iter().map(|it| (it.node_id, Address::new(&it.host, it.port))),
             );
@@ -93,7 +93,7 @@ impl Sender {
             queue.handle_acknowledged(now);
             let offset = if code == Code::None { response.base_offset } else { -1 };
             let log_append_time_ms = Some(response.log_append_time_ms).filter(|ms| *ms >= 0);
-            return self.settle(
+            self.settle(
                 queue_index,
                 index,
                 Outcome::Written(RecordMetadata {
@@ -102,6 +102,7 @@ impl Sender {
                     log_append_time_ms,
                 }),
             );
+            return;
         }
         let broker_error =
             |message: Option<&str>| Error::refused(response.error_code, &queue.partition, message);
@@ -172,7 +173,8 @@ impl Sender {
         let queue = &mut self.topics[queue_index.0].queues[queue_index.1];
         let batch = &mut queue.batches[index];
         if !can_retry || batch.failures >= self.settings.retries {
-            return self.fail(queue_index, index, error, BTreeMap::new());
+            self.fail(queue_index, index, error, BTreeMap::new());
+            return;
         }
         batch.failures += 1;
         batch.is_retried = true;

@@ -235,22 +235,23 @@ impl Sender {
         is_memory_full: bool,
     ) -> Option<Result<Delivery, Error>> {
         let (_, first) = queue.records.first_key_value().expect("no queue is empty");
-        let counts = (self.waiting.view_count, self.memory.freed_count());
+        let view_count = self.waiting.view_count;
+        let freed_count = self.memory.freed_count();
         let has_changed = match (&queue.reason, queue.tried_at) {
             (AppendError::NoMemory, _) if is_memory_full => false,
             (_, None) => true,
-            (AppendError::NoMemory, Some(before)) => before.1 != counts.1,
-            (_, Some(before)) => before.0 != counts.0,
+            (AppendError::NoMemory, Some((_, freed_before))) => freed_before != freed_count,
+            (_, Some((views_before, _))) => views_before != view_count,
         };
         if has_changed {
-            queue.tried_at = Some(counts);
+            queue.tried_at = Some((view_count, freed_count));
             match self.append_waiting(topic_index, first, timer.now) {
                 Ok(delivery) => return Some(Ok(delivery)),
                 Err(AppendError::Permanent(error)) => return Some(Err(error)),
                 Err(AppendError::NoMetadata(topic_partition))
                     if self.view.should_stop_waiting(
                         &topic_partition.topic,
-                        counts.0 - first.first_view_count,
+                        view_count - first.first_view_count,
                         timer.now,
                     ) =>
                 {
@@ -291,10 +292,9 @@ impl Sender {
     /// Fails every waiting record.
     pub(super) fn fail_all_waiting(&mut self, error: &Error) {
         for ((topic_index, _), queue) in std::mem::take(&mut self.waiting.queues) {
-            queue
-                .records
-                .into_values()
-                .for_each(|record| self.settle_waiting(topic_index, record, Err(error.clone())));
+            for record in queue.records.into_values() {
+                self.settle_waiting(topic_index, record, Err(error.clone()));
+            }
         }
     }
 }
