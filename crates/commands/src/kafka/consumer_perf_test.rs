@@ -89,7 +89,11 @@ async fn run(options: &Options) -> Result<()> {
     let properties = options.with_overrides(properties, &keys);
     let name = options.required::<String>(source)?;
     let mut consumer = connect_with_retry(&properties, || Consumer::builder(&properties).connect()).await?;
-    if source == "topic" { consumer.subscribe([name]) } else { consumer.subscribe_matching(&name) }?;
+    if source == "topic" {
+        consumer.subscribe([name])?;
+    } else {
+        consumer.subscribe_matching(&name)?;
+    }
     if !options.has("hide-header") {
         out!(
             "{}, data.consumed.in.MB, MB.sec, data.consumed.in.nMsg, nMsg.sec, rebalance.time.ms, fetch.time.ms, \

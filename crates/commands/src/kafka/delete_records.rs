@@ -26,7 +26,9 @@ async fn run(options: &Options) -> Result<()> {
     out!("Executing records delete operation");
     let results = options.admin().await?.delete_records(offsets).await?;
     out!("Records delete operation completed:");
-    for (topic_partition, result) in java::hash_order(results, |it| java::partition_hash(&it.0)) {
+    for (topic_partition, result) in
+        java::hash_order(results, |(partition, _)| java::partition_hash(partition))
+    {
         match result {
             Ok(offset) => out!("partition: {topic_partition}\tlow_watermark: {offset}"),
             Err(error) => {

@@ -97,7 +97,9 @@ async fn run(options: &Options) -> Result<()> {
         "version-mapping" => {
             let level = metadata_level(options.get("release-version").unwrap_or(super::KAFKA_VERSION))?;
             out!("{METADATA}={level} ({})", metadata_name(level));
-            levels_at(level).iter().for_each(|(name, level)| out!("{name}={level}"));
+            for (name, level) in levels_at(level) {
+                out!("{name}={level}");
+            }
         }
         verb => update(options, verb).await?,
     }
@@ -105,8 +107,9 @@ async fn run(options: &Options) -> Result<()> {
 }
 
 fn metadata_name(level: i16) -> String {
-    let release = RELEASES.iter().find(|it| (it.1..=it.2).contains(&level));
-    release.map_or_else(|| format!("UNKNOWN {level}"), |it| format!("{}-IV{}", it.0, level - it.1))
+    let release = RELEASES.iter().find(|(_, first, last)| (*first..=*last).contains(&level));
+    release
+        .map_or_else(|| format!("UNKNOWN {level}"), |(name, first, _)| format!("{name}-IV{}", level - first))
 }
 
 /// Returns the `metadata.version` level for a name such as `4.0-IV1`. `4.0` and `4.0.2` both mean the last
@@ -134,7 +137,7 @@ fn requested_levels(options: &Options, verb: &str) -> Result<BTreeMap<String, i1
         if options.has("metadata") {
             out!(" `metadata` flag is deprecated and may be removed in a future release.");
         } else {
-            all.extend(levels_at(level).into_iter().filter(|it| verb != "upgrade" || it.1 > 0));
+            all.extend(levels_at(level).into_iter().filter(|(_, level)| verb != "upgrade" || *level > 0));
         }
     }
     for feature in options.all("feature") {
@@ -192,6 +195,6 @@ mod tests {
             [7, 25, 25, 23]
         );
         assert!(["4", "4.10", "4.0-IV9"].iter().all(|it| metadata_level(it).is_err()));
-        assert_eq!(levels_at(25).map(|it| it.1), [1, 2, 1, 0, 0, 0]);
+        assert_eq!(levels_at(25).map(|(_, level)| level), [1, 2, 1, 0, 0, 0]);
     }
 }

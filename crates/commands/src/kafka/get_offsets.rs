@@ -64,12 +64,13 @@ async fn run(options: &Options) -> Result<()> {
     );
     let mut found = Vec::from_iter(admin.offsets_for_times(times).await?);
     // Sorted as text, so partition 10 comes before partition 2.
-    found.sort_by_cached_key(|it| it.0.to_string());
+    found.sort_by_cached_key(|(topic_partition, _)| topic_partition.to_string());
     for (topic_partition, result) in found {
         match result {
-            Ok(found) => found
-                .iter()
-                .for_each(|it| out!("{}:{}:{}", topic_partition.topic, topic_partition.partition, it.offset)),
+            Ok(Some(record)) => {
+                out!("{}:{}:{}", topic_partition.topic, topic_partition.partition, record.offset)
+            }
+            Ok(None) => {}
             Err(error) => print_stderr(format_args!(
                 "Skip getting offsets for topic-partition {topic_partition} due to error: {}",
                 Exception::from_client_error(&error)

@@ -54,6 +54,8 @@ async fn run(options: &Options) -> Result<()> {
         groups.map(|it| cells![it.group_id, capitalized(&it.group_type), it.protocol_type]).collect();
     let width = Fixed(rows.iter().flatten().map(|cell| cell.chars().count()).fold(20, usize::max));
     let text = table(&[("GROUP", width), ("TYPE", width), ("PROTOCOL", width)], &rows);
-    text.lines().enumerate().for_each(|(index, line)| out!("{line}{}", if index == 0 { "" } else { " " }));
+    for (index, line) in text.lines().enumerate() {
+        out!("{line}{}", if index == 0 { "" } else { " " });
+    }
     Ok(())
 }

@@ -64,7 +64,9 @@ async fn run(options: &Options) -> Result<()> {
     if !unchanged.is_empty() && scope != "all-topic-partitions" {
         out!("Valid replica already elected for partitions {unchanged}");
     }
-    for (topic_partition, exception) in java::hash_order(&failed, |it| java::partition_hash(&it.0)) {
+    for (topic_partition, exception) in
+        java::hash_order(&failed, |(partition, _)| java::partition_hash(partition))
+    {
         out!("Error completing leader election ({kind}) for partition: {topic_partition}: {exception}");
     }
     let message = format!("{} replica(s) could not be elected", failed.len());

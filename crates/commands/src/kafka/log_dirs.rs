@@ -53,14 +53,14 @@ fn directory(dir: &LogDir, topics: &[String]) -> String {
     let replicas = dir.replicas.iter().filter(|(topic_partition, _)| {
         topics.is_empty() || topics.iter().any(|it| **it == *topic_partition.topic)
     });
-    let replicas = java::hash_order(replicas, |it| java::partition_hash(it.0)).into_iter().map(
-        |(topic_partition, it)| {
+    let replicas = java::hash_order(replicas, |(partition, _)| java::partition_hash(partition))
+        .into_iter()
+        .map(|(topic_partition, it)| {
             format!(
                 r#"{{"partition":"{topic_partition}","size":{},"offsetLag":{},"isFuture":{}}}"#,
                 it.size_bytes, it.offset_lag, it.is_future
             )
-        },
-    );
+        });
     let error = json!(dir.error.as_ref().map(|it| Exception::from_client_error(it).class));
     format!(r#"{{"partitions":[{}],"error":{error},"logDir":{}}}"#, joined(replicas, ","), json!(dir.path))
 }

@@ -65,7 +65,10 @@ async fn run(options: &Options) -> Result<()> {
 
 fn print_status(cluster_id: &str, quorum: &Quorum, leader: &QuorumReplica) {
     let slowest = quorum.voters.iter().min_by_key(|it| it.log_end_offset).unwrap_or(leader);
-    let lag_ms = leader.last_caught_up_ms.zip(slowest.last_caught_up_ms).map_or(-1, |it| it.0 - it.1);
+    let lag_ms = leader
+        .last_caught_up_ms
+        .zip(slowest.last_caught_up_ms)
+        .map_or(-1, |(leader_ms, slowest_ms)| leader_ms - slowest_ms);
     out!("ClusterId:              {cluster_id}");
     out!("LeaderId:               {}", quorum.leader_id);
     out!("LeaderEpoch:            {}", quorum.leader_epoch);

@@ -96,7 +96,8 @@ impl Syntax {
                 options.add_operand(word)?;
                 continue;
             }
-            let (written, attached) = word.split_once('=').map_or((word, None), |it| (it.0, Some(it.1)));
+            let (written, attached) =
+                word.split_once('=').map_or((word, None), |(option, value)| (option, Some(value)));
             let (spelling, (name, shape)) = options.resolve_option(written)?;
             let is_repeated = shape.ends_with("...");
             match spellings.insert(name, spelling) {
@@ -141,7 +142,7 @@ impl Syntax {
     }
 
     fn subcommands(&self) -> impl Iterator<Item = &'static str> {
-        self.lines().map(|line| line.0).filter(|head| !head.starts_with('-'))
+        self.lines().map(|(head, _)| head).filter(|head| !head.starts_with('-'))
     }
 }
 
@@ -155,7 +156,7 @@ impl Options {
     }
 
     pub(super) fn all(&self, name: &str) -> Vec<&str> {
-        self.given.iter().filter(|it| it.0 == name).map(|it| &*it.1).collect()
+        self.given.iter().filter(|(option, _)| *option == name).map(|(_, value)| value.as_str()).collect()
     }
 
     pub(super) fn parsed<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
@@ -213,8 +214,9 @@ impl Options {
         for (old, new) in self.syntax.deprecated {
             known.extend(known.get(new).map(|option| (*old, *option)));
         }
-        let unsupported = self.syntax.unsupported.iter().filter_map(|it| it.0.strip_prefix("--"));
-        let long = self.syntax.short.iter().find(|it| it.0 == written).map_or(written, |it| it.1);
+        let unsupported = self.syntax.unsupported.iter().filter_map(|(name, _)| name.strip_prefix("--"));
+        let long =
+            self.syntax.short.iter().find(|(short, _)| *short == written).map_or(written, |(_, long)| *long);
         let spelling = expand_prefix(long.trim_start_matches('-'), known.keys().copied().chain(unsupported))?;
         known
             .get(spelling)
@@ -225,7 +227,7 @@ impl Options {
     fn unsupported_option_error(&self, what: &str) -> anyhow::Error {
         self.unsupported_error(
             what,
-            self.syntax.unsupported.iter().find(|it| it.0 == what).map_or("", |it| it.1),
+            self.syntax.unsupported.iter().find(|(name, _)| *name == what).map_or("", |(_, reason)| *reason),
         )
     }
 
@@ -235,7 +237,7 @@ impl Options {
         } else if self.subcommand.is_empty() {
             let found = expand_prefix(
                 word,
-                self.syntax.subcommands().chain(self.syntax.unsupported.iter().map(|it| it.0)),
+                self.syntax.subcommands().chain(self.syntax.unsupported.iter().map(|(name, _)| *name)),
             )?;
             self.subcommand = self
                 .syntax
