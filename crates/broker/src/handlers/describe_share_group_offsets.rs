@@ -109,9 +109,10 @@ async fn describe_topic<H: Host>(
 ) -> Vec<Partition> {
     let summaries = indexes.clone().into_iter().map(|index| async move {
         let key = ShareKey { group: group.clone(), topic: topic.id, partition: PartitionIndex(index) };
-        match topic.partitions.contains_key(&key.partition) {
-            true => persister::execute(broker, &key, Operation::Summarize).await,
-            false => Ok(ShareState::default()),
+        if topic.partitions.contains_key(&key.partition) {
+            persister::execute(broker, &key, Operation::Summarize).await
+        } else {
+            Ok(ShareState::default())
         }
     });
     let states = in_chunks(summaries).await;
@@ -175,9 +176,11 @@ async fn high_watermarks<H: Host>(
         let request = ListOffsetsRequest { replica_id: CONSUMER_ID, topics, ..Default::default() };
         broker.brokers.send(image, leader, &request, 1).await
     });
-    let results =
-        join_all(requests).await.into_iter().flatten().flat_map(|it| it.topics).flat_map(|it| it.partitions);
-    watermarks
-        .extend(results.filter(|it| it.error_code == 0).map(|it| (it.partition_index, Offset(it.offset))));
+    let responses = join_all(requests).await.into_iter().flatten();
+    for partition in responses.flat_map(|response| response.topics).flat_map(|topic| topic.partitions) {
+        if partition.error_code == 0 {
+            watermarks.insert(partition.partition_index, Offset(partition.offset));
+        }
+    }
     watermarks
 }

@@ -39,9 +39,10 @@ fn describe_page(
     is_visible: impl Fn(&str) -> bool,
 ) -> DescribeTopicPartitionsResponse {
     let wants_all = request.topics.is_empty();
-    let names: BTreeSet<&str> = match wants_all {
-        true => image.topic_ids().keys().map(|name| &**name).collect(),
-        false => request.topics.iter().map(|topic| &*topic.name).collect(),
+    let names: BTreeSet<&str> = if wants_all {
+        image.topic_ids().keys().map(|name| &**name).collect()
+    } else {
+        request.topics.iter().map(|topic| &*topic.name).collect()
     };
     let (first_topic, first_partition) =
         request.cursor.as_ref().map_or(("", 0), |cursor| (&*cursor.topic_name, cursor.partition_index));

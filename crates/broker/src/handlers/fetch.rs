@@ -8,8 +8,8 @@
 //! (`super::replica_fetch`). Kafka's debugging consumer, which has replica id -2, also reads up to the log
 //! end offset.
 //!
-//! A quota reduces the size of a response and makes the client wait afterwards. It empties only the first
-//! response on a connection whose quota is already exceeded (ADR 0024).
+//! A quota reduces the size of a response and makes the client wait afterwards. A response is empty only if
+//! it is the first on a connection whose quota is already exceeded (ADR 0024).
 //!
 //! - Version 5: the log start offset.
 //! - Version 7: fetch sessions (KIP-227).
@@ -112,18 +112,11 @@ pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> Handle
         .as_ref()
         .map(|access| authorization::denied_fetch_partitions(access, is_replica, &mut partitions))
         .unwrap_or_default();
-    let rejected = match is_replica && denied.is_empty() {
-        false => denied,
-        true => {
-            let epoch = BrokerEpoch(request.replica_state.replica_epoch);
-            replica_fetch::record_positions(
-                broker,
-                NodeId(replica_id),
-                epoch,
-                &partitions,
-                limits.uses_topic_ids,
-            )
-        }
+    let rejected = if is_replica && denied.is_empty() {
+        let epoch = BrokerEpoch(request.replica_state.replica_epoch);
+        replica_fetch::record_positions(broker, NodeId(replica_id), epoch, &partitions, limits.uses_topic_ids)
+    } else {
+        denied
     };
     let fetch = PendingFetch { meta, context, partitions, limits, min_bytes, is_replica, rejected };
     let result = fetch.read(broker);
@@ -243,9 +236,10 @@ impl PendingFetch {
 
     fn respond<H: Host>(&self, cx: &RequestContext<H>, result: ReadResult) -> HandlerOutcome {
         let broker = &cx.broker;
-        let payment = match self.is_replica {
-            true => FetchPayment::Afterwards { throttle_ms: 0 },
-            false => cx.account.pay_for_fetch(result.bytes, || broker.host.mono()),
+        let payment = if self.is_replica {
+            FetchPayment::Afterwards { throttle_ms: 0 }
+        } else {
+            cx.account.pay_for_fetch(result.bytes, || broker.host.mono())
         };
         let throttle_time_ms = match payment {
             FetchPayment::Afterwards { throttle_ms } => throttle_ms.cast_signed(),
@@ -258,9 +252,12 @@ impl PendingFetch {
             if !self.context.update_partition(key, session_summary(&read)) {
                 continue;
             }
-            let is_same_topic = responses.last().is_some_and(|last| match self.limits.uses_topic_ids {
-                true => last.topic_id == key.topic_id.0,
-                false => *last.topic == *key.topic,
+            let is_same_topic = responses.last().is_some_and(|last| {
+                if self.limits.uses_topic_ids {
+                    last.topic_id == key.topic_id.0
+                } else {
+                    *last.topic == *key.topic
+                }
             });
             if !is_same_topic {
                 responses.push(FetchableTopicResponse {
@@ -344,11 +341,9 @@ fn session_request<H: Host>(broker: &Broker<H>, request: &FetchRequest, version:
     let (session_id, epoch) =
         if version >= 7 { (request.session_id, request.session_epoch) } else { (0, -1) };
     // A name that is too long for a topic gets an error, and is never stored in a session.
+    let has_long_name = request.topics.iter().any(|topic| topic.topic.len() > topic_names::LENGTH_MAX);
     let partition_count_max =
-        match request.topics.iter().any(|topic| topic.topic.len() > topic_names::LENGTH_MAX) {
-            true => 0,
-            false => broker.image.load().partition_count() + UNKNOWN_PARTITIONS_MAX,
-        };
+        if has_long_name { 0 } else { broker.image.load().partition_count() + UNKNOWN_PARTITIONS_MAX };
     let uses_topic_ids = version >= 13;
     SessionRequest {
         session_id,

@@ -117,7 +117,10 @@ fn find<H: Host>(cx: &RequestContext<H>, key_type: i8, key: WireStr) -> Coordina
     let leader = partition.and_then(|partition| {
         let topic = image.topic_by_name(topic)?;
         let leader = image.broker(topic.partitions.get(&partition)?.leader)?;
-        (!leader.is_fenced).then(|| leader.endpoint(listener).map(|endpoint| (leader.id, endpoint)))?
+        if leader.is_fenced {
+            return None;
+        }
+        leader.endpoint(listener).map(|endpoint| (leader.id, endpoint))
     });
     match leader {
         None => failed(ErrorCode::CoordinatorNotAvailable, "the coordinator is not available"),
