@@ -382,7 +382,7 @@ impl Observer {
     fn choose_target(&self, now: MonoMs) -> Option<Address> {
         let leader = self.leader.as_ref().and_then(|leader| leader.address.as_ref());
         let is_silent = now.since_ms(self.last_leader_contact) > self.settings.fetch_timeout_ms;
-        if let Some(leader) = leader.filter(|_| !is_silent) {
+        if !is_silent && let Some(leader) = leader {
             return Some(leader.clone());
         }
         let servers = &self.settings.bootstrap_servers;

@@ -148,11 +148,9 @@ impl Member {
     pub(super) fn fail_pending_requests(&mut self, cx: EventContext<'_>, leading: LeaderState) {
         let fetched =
             FetchOutcome { error: ErrorCode::NotLeaderOrFollower, watermark: None, continuation: None };
-        self.actions.extend(
-            leading
-                .voter_change_caller
-                .map(|caller| Action::RespondToVoterChange(caller, Err(fetched.error.into()))),
-        );
+        if let Some(caller) = leading.voter_change_caller {
+            self.actions.push(Action::RespondToVoterChange(caller, Err(fetched.error.into())));
+        }
         for DelayedFetch { caller, .. } in leading.delayed_fetches {
             let response = messages::fetch_response(fetched, &self.leader_hint(cx.log));
             self.actions.push(Action::Respond(caller, Response::Follow(FollowerResponse::Fetch(response))));
@@ -175,10 +173,11 @@ impl Member {
             self.observer.commit(majority_end);
         }
         let is_settled = !self.is_log_changing && self.watermark().is_some() && self.are_voters_committed(cx);
-        if is_settled && let Role::Leader(leading) = &mut self.role {
-            self.actions.extend(
-                leading.voter_change_caller.take().map(|caller| Action::RespondToVoterChange(caller, Ok(()))),
-            );
+        if is_settled
+            && let Role::Leader(leading) = &mut self.role
+            && let Some(caller) = leading.voter_change_caller.take()
+        {
+            self.actions.push(Action::RespondToVoterChange(caller, Ok(())));
         }
         let next = self.complete_delayed_fetches(cx);
         // A leader that has removed itself from the voter set keeps leading until that change is committed.
@@ -250,14 +249,15 @@ impl Member {
             Ok(partition) => partition,
             Err(error) => {
                 let response = messages::fetch_error_response(error);
-                return self
-                    .actions
+                self.actions
                     .push(Action::Respond(caller, Response::Follow(FollowerResponse::Fetch(response))));
+                return;
             }
         };
         let error = self.leader_request_error(LeaderEpoch(partition.current_leader_epoch));
         if error != ErrorCode::None {
-            return self.respond_without_records(cx, caller, error, None);
+            self.respond_without_records(cx, caller, error, None);
+            return;
         }
         let from = Offset(partition.fetch_offset);
         let last_epoch = LeaderEpoch(partition.last_fetched_epoch);
@@ -270,7 +270,8 @@ impl Member {
             is_valid_position.then_some(from),
         );
         if !is_valid_position {
-            return self.respond_without_records(cx, caller, ErrorCode::None, Some(continuation));
+            self.respond_without_records(cx, caller, ErrorCode::None, Some(continuation));
+            return;
         }
         let wait_ms = u64::try_from(request.max_wait_ms).unwrap_or(0);
         let Role::Leader(leading) = &mut self.role else { return };
@@ -411,7 +412,7 @@ impl LeaderState {
             |voter: &Voter| self.replica_of(voter).map_or(self.elected_at, |replica| replica.last_fetch_at);
         let mut fetch_times: Vec<MonoMs> =
             voters.iter().filter(|voter| !own.matches(voter)).map(last_fetch_at).collect();
-        fetch_times.sort_unstable_by_key(|fetch_times| std::cmp::Reverse(*fetch_times));
+        fetch_times.sort_unstable_by_key(|time| std::cmp::Reverse(*time));
         let needed = voters.len() / 2 + 1 - usize::from(fetch_times.len() < voters.len());
         needed.checked_sub(1).and_then(|last| fetch_times.get(last)).copied()
     }

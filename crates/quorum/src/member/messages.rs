@@ -84,9 +84,9 @@ pub(super) struct FetchOutcome {
 }
 
 /// Rejects a request that is for another cluster. A request without a cluster id is accepted.
-fn check_cluster(requested: Option<&str>, own: &str) -> Result<(), ErrorCode> {
+fn check_cluster(requested: Option<&str>, cluster_id: &str) -> Result<(), ErrorCode> {
     match requested {
-        Some(named) if named != own => Err(ErrorCode::InconsistentClusterId),
+        Some(requested) if requested != cluster_id => Err(ErrorCode::InconsistentClusterId),
         _ => Ok(()),
     }
 }
@@ -315,8 +315,8 @@ pub(super) fn fetch_error_response(error: ErrorCode) -> FetchResponse {
 }
 
 pub(super) fn fetch_response(outcome: FetchOutcome, leader: &LeaderHint) -> FetchResponse {
-    let FetchOutcome { error, watermark, continuation: instead } = outcome;
-    let (snapshot_id, diverging_epoch) = match instead {
+    let FetchOutcome { error, watermark, continuation } = outcome;
+    let (snapshot_id, diverging_epoch) = match continuation {
         Some(Continuation::Snapshot(id)) => {
             (fetch::SnapshotId { end_offset: id.end_offset.0, epoch: id.epoch.0 }, EpochEndOffset::default())
         }

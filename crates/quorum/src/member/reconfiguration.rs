@@ -17,7 +17,10 @@ impl Member {
             !matches!(change, VoterChange::Add { ack_when_committed: false, .. } | VoterChange::Update(..));
         let voters = match self.next_voters(cx, change) {
             Ok(Some(voters)) => voters,
-            unchanged => return self.actions.push(Action::RespondToVoterChange(caller, unchanged.map(drop))),
+            unchanged => {
+                self.actions.push(Action::RespondToVoterChange(caller, unchanged.map(drop)));
+                return;
+            }
         };
         let version_record = (!cx.log.voters.is_dynamic).then_some(ControlRecord::KraftVersion(1));
         let records = version_record.into_iter().chain([ControlRecord::KraftVoters(voters)]);
@@ -55,7 +58,8 @@ impl Member {
             },
             VoterChange::Upgrade { .. } if is_dynamic => Ok(None),
             VoterChange::Upgrade { validate_only } => {
-                Ok(Some(self.announced_voters(cx)?).filter(|_| !validate_only))
+                let voters = self.announced_voters(cx)?;
+                Ok(if validate_only { None } else { Some(voters) })
             }
             _ if !is_dynamic => Err(ApiError::new(
                 ErrorCode::UnsupportedVersion,
