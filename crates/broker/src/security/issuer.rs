@@ -226,7 +226,9 @@ async fn refresh_loop<H: Host>(issuer: Weak<TokenIssuer>, host: H, failures: Cou
         failure_count = failure.as_ref().map_or(0, |_| failure_count.saturating_add(1));
         // A single failure may be only a partially written file or a server restart.
         failures.inc_by((failure_count >= 2).into());
-        if let Some(reason) = failure.filter(|_| failure_count == 2) {
+        if failure_count == 2
+            && let Some(reason) = failure
+        {
             tracing::error!("{}: {reason}; keeping the last valid keys and retrying", issuer.config_key);
         }
     }

@@ -121,7 +121,9 @@ impl NodeSecurity {
             let config = config.clone();
             host.offload(Pool::Flush, move || Self::read(&job_host, &config)).await?
         };
-        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        for warning in &warnings {
+            tracing::warn!("{warning}");
+        }
         for listener in security.listeners.values() {
             if let Some(issuer) = &listener.issuer {
                 issuer.start(host, security.failed_reloads.clone()).await?;
@@ -241,16 +243,17 @@ impl NodeSecurity {
                     configs.prefixed(key)
                 ));
             }
-            let own = security.own_principal();
+            let principal = security.own_principal();
             let is_controller_listener =
                 usage.opens.is_some() && config.controller_listener_name.as_ref() == Some(name);
             if is_controller_listener
-                && configured_authorizer(config).is_some_and(|it| !it.is_super_user(&own))
+                && configured_authorizer(config)
+                    .is_some_and(|authorizer| !authorizer.is_super_user(&principal))
             {
                 return Err(configs.error(
                     "super.users",
                     format!(
-                        "does not include {own}, the principal that controllers use with each other \
+                        "does not include {principal}, the principal that controllers use with each other \
                          before any ACL is loaded; add it"
                     ),
                 ));

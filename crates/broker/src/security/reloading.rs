@@ -51,9 +51,9 @@ impl NodeSecurity {
         let this = self.clone();
         let job_host = host.clone();
         let reload = move || {
-            this.secured_listeners().for_each(|(name, secured)| {
-                this.reload_one(&job_host, secured, this.configs(&job_host, name, &layers))
-            })
+            for (name, secured) in this.secured_listeners() {
+                this.reload_one(&job_host, secured, this.configs(&job_host, name, &layers));
+            }
         };
         host.offload(Pool::Flush, reload).await;
     }

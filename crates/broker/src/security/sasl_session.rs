@@ -87,7 +87,9 @@ impl SaslSession {
 
     /// Returns the authenticated identity, or `None` if authentication has not completed.
     pub(super) fn identity(&self) -> Result<Option<ClientIdentity>, CloseReason> {
-        self.failure().map_or(Ok(()), Err)?;
+        if let Some(reason) = self.failure() {
+            return Err(reason);
+        }
         Ok(self.authenticated.as_ref().map(|holder| {
             let mut identity = ClientIdentity::new(format!("User:{}", holder.user.1), self.peer);
             identity.is_token_authenticated = holder.token_id.is_some();
@@ -226,7 +228,9 @@ impl SaslSession {
             (SaslStep::Done(user, token), _) => (token, self.grant(host, &user, &server, &settings)?),
             (SaslStep::Continue(token), rejection) => {
                 // Report the failure in this round, because some clients disconnect before the next.
-                rejection.into_iter().for_each(|reason| self.fail(reason.to_string()));
+                if let Some(reason) = rejection {
+                    self.fail(reason.to_string());
+                }
                 if let (Some(Rejection::UnknownKey), Some(issuer)) = (rejection, issuer) {
                     issuer.saw_unknown_key.store(true, Ordering::Relaxed);
                 }
