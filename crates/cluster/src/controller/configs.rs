@@ -154,9 +154,12 @@ impl Controller {
         resource: &ConfigResource,
         changes: &[ConfigChange],
     ) -> Result<(), ApiError> {
-        let is_broker = resource.resource_type == ConfigResourceType::Broker;
-        let change = changes.iter().find(|change| change.name == MIN_INSYNC_REPLICAS);
-        let Some(change) = change.filter(|_| is_broker && self.image().has_eligible_leader_replicas()) else {
+        if resource.resource_type != ConfigResourceType::Broker
+            || !self.image().has_eligible_leader_replicas()
+        {
+            return Ok(());
+        }
+        let Some(change) = changes.iter().find(|change| change.name == MIN_INSYNC_REPLICAS) else {
             return Ok(());
         };
         let reject = |message: &str| Err(ApiError::new(ErrorCode::InvalidConfig, message));
@@ -185,7 +188,7 @@ impl Controller {
             ConfigResourceType::Broker if resource.name.is_empty() => Some(String::new()),
             _ => None,
         };
-        if let Some(topic_name) = topic_name.filter(|_| is_minimum_changed) {
+        if is_minimum_changed && let Some(topic_name) = topic_name {
             records.push(ClearElrRecord { topic_name: topic_name.into() }.into());
         }
         records

@@ -47,7 +47,7 @@ pub(super) fn partition_changes(
     partition_changes_by(controller, node, &[], |_, _| Some(event))
 }
 
-/// Like [`partition_changes`], but `event_of` chooses the event, if any, for each partition. The `silent`
+/// Like [`partition_changes`], but `choose_event` chooses the event, if any, for each partition. The `silent`
 /// brokers are unfenced but may be dead.
 pub(super) fn partition_changes_by(
     controller: &Controller,
@@ -463,9 +463,12 @@ impl<'a> Elector<'a> {
         if partition.replicas == replicas || !self.image.metadata_version().has_directories() {
             return None;
         }
-        let directory = |node: &NodeId| match partition.replicas.contains(node) {
-            true => partition.directory_of(*node).0,
-            false => self.image.broker(*node).map_or(Uuid::ZERO, |broker| broker.default_directory().0),
+        let directory = |node: &NodeId| {
+            if partition.replicas.contains(node) {
+                partition.directory_of(*node).0
+            } else {
+                self.image.broker(*node).map_or(Uuid::ZERO, |broker| broker.default_directory().0)
+            }
         };
         Some(replicas.iter().map(directory).collect())
     }

@@ -148,9 +148,6 @@ impl Controller {
         let is_eligible = |(node, epoch): &(NodeId, Option<BrokerEpoch>)| {
             self.image().is_isr_eligible(*node, Some(epoch.unwrap_or(BrokerEpoch(-1))))
         };
-        match request.isr.iter().all(is_eligible) {
-            true => Ok(()),
-            false => Err(ErrorCode::IneligibleReplica),
-        }
+        if request.isr.iter().all(is_eligible) { Ok(()) } else { Err(ErrorCode::IneligibleReplica) }
     }
 }
