@@ -17,8 +17,8 @@ pub(crate) trait Flushable: Send + Sync {
     fn key(&self) -> (TopicId, PartitionIndex);
     /// Returns the directory that currently holds the log. It changes when the log is moved.
     fn dir(&self) -> Arc<DirState>;
-    /// Returns `false` if a copy in the commit journal must not count as durable. A follower's log may be
-    /// truncated, and the next startup would then restore the truncated batches.
+    /// Returns whether a copy in the commit journal may count as durable. It may not for a follower's log,
+    /// which can be truncated: the next startup would then restore the truncated batches.
     fn may_be_journaled(&self) -> bool {
         true
     }
@@ -26,16 +26,17 @@ pub(crate) trait Flushable: Send + Sync {
     fn is_closed(&self) -> bool;
     /// Returns the approximate number of bytes that the next flush has to write.
     fn unflushed_bytes(&self) -> u64;
-    /// Starts a flush of everything written so far. Also returns the byte count to pass to
-    /// [`Flushable::flushed`].
+    /// Starts a flush of everything written so far for a commit round, which is a flush that producers or
+    /// readers are waiting for. Also returns the byte count to pass to [`Flushable::flushed`].
     fn begin_commit(&self) -> (u64, FlushJob);
-    /// Like `begin_commit`, but for a write-back. If readers wait for commits, the bytes are reported to them
-    /// by the next commit instead.
+    /// Like `begin_flush_for_commit`, but for a write-back, which is a background flush that no one is
+    /// waiting for. If readers see only durable data, the next commit round makes these bytes visible to
+    /// them.
     fn begin_write_back(&self) -> (u64, FlushJob);
     /// Writes most of a write-back's data to the device ahead of the flush, `chunk_bytes` at a time. Does
-    /// nothing if commits would have to wait for it.
+    /// nothing if the log is also flushed by commit rounds, which would have to wait for it.
     fn write_out(&self, job: &FlushJob, chunk_bytes: u32) -> Result<(), LogError>;
-    /// Called after a flush that covered `bytes` has published its end offset.
+    /// Called after a successful flush of `bytes` bytes, once the new durable end offset has been published.
     fn flushed(&self, bytes: u64);
     /// Called when a flush could not start. The `bytes` carry over to the next flush, and waiters keep
     /// waiting.

@@ -62,9 +62,9 @@ impl DirState {
     ) -> Vec<Arc<dyn Flushable>> {
         let _guard = RoundGuard(self);
         let jobs = self.begin_jobs(host, partitions, |partition| partition.begin_write_back());
-        if let Err(error) = jobs.iter().try_for_each(|(partition, _, job)| {
-            partition.write_out(job, WRITE_OUT_BYTES / H::SCALE_DOWN_FACTOR)
-        }) {
+        let chunk_bytes = WRITE_OUT_BYTES / H::SCALE_DOWN_FACTOR;
+        let written = jobs.iter().try_for_each(|(partition, _, job)| partition.write_out(job, chunk_bytes));
+        if let Err(error) = written {
             self.fail_all(error, &jobs);
             return Vec::new();
         }
