@@ -94,7 +94,9 @@ mod tests {
     #[test]
     fn quantiles_are_accurate_to_one_percent() {
         let mut latencies = Latencies::default();
-        (1..=1_000).for_each(|ms| latencies.add(Duration::from_millis(ms)));
+        for ms in 1..=1_000 {
+            latencies.add(Duration::from_millis(ms));
+        }
         assert!(
             [0.5, 0.99, 1.0]
                 .into_iter()

@@ -124,8 +124,8 @@ pub(crate) fn spread(mut plan: Plan, racks: &BTreeMap<i32, Option<String>>) -> R
         slot_count <= racks.len(),
         "a replication factor of {slot_count} requires at least as many brokers"
     );
-    // Round 0 moves replicas off the brokers that are not in `racks`. Later rounds make moves that improve
-    // the balance, until there are none left.
+    // Pass 0 moves replicas off the brokers that are not in `racks`. Later passes make moves that improve the
+    // balance, until there are none left.
     for round in 0.. {
         let mut has_moved = round == 0;
         for (index, replicas) in plan.values_mut().enumerate() {

@@ -111,7 +111,7 @@ impl Columns {
             .map(|cell| cell.to_lowercase().replace(|it: char| !it.is_alphabetic(), ""))
             .collect();
         let named = |candidates: &[&str]| {
-            candidates.iter().find_map(|candidates| names.iter().position(|name| name == candidates))
+            candidates.iter().find_map(|candidate| names.iter().position(|name| name == candidate))
         };
         let containing =
             |word: &str| named(&[word]).or_else(|| names.iter().position(|name| name.contains(word)));

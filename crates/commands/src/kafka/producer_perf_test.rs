@@ -238,7 +238,9 @@ impl Meter {
     }
 
     async fn record_acknowledged(&mut self) -> Result<()> {
-        while let Some((sent, size_bytes, delivery)) = self.in_flight.pop_front_if(|it| it.2.is_settled()) {
+        while let Some((sent, size_bytes, delivery)) =
+            self.in_flight.pop_front_if(|(_, _, delivery)| delivery.is_settled())
+        {
             delivery.await.map_err(|error| error.cause)?;
             let now = Instant::now();
             let is_steady = (1..=self.total.latencies.count).contains(&self.warmup_count);

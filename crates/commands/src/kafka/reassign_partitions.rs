@@ -99,7 +99,7 @@ async fn list(admin: &Admin) -> Result<()> {
         let parts = [("replicas", it.replicas), ("adding", it.adding), ("removing", it.removing)];
         let parts = parts
             .iter()
-            .filter(|it| !it.1.is_empty())
+            .filter(|(_, ids)| !ids.is_empty())
             .map(|(name, ids)| format!("{name}: {}.", joined(ids, ",")));
         out!("{topic_partition}: {}", joined(parts, " "));
     }
@@ -163,7 +163,8 @@ async fn generate(options: &Options, admin: &Admin) -> Result<()> {
 }
 
 async fn execute(options: &Options, admin: &Admin, plan: &Plan, dir_targets: &DirTargets) -> Result<()> {
-    let parse_rate = |name| options.parsed::<i64>(name).map(|it| it.and_then(|it| u64::try_from(it).ok()));
+    let parse_rate =
+        |name| options.parsed::<i64>(name).map(|parsed| parsed.and_then(|rate| u64::try_from(rate).ok()));
     let rate = parse_rate("throttle")?;
     let dir_rate = parse_rate("replica-alter-log-dirs-throttle")?;
     let current = check(options, admin, plan).await?;
@@ -182,7 +183,7 @@ async fn execute(options: &Options, admin: &Admin, plan: &Plan, dir_targets: &Di
     if let Some(rate) = dir_rate {
         throttle_dirs(
             admin,
-            dir_targets.keys().map(|it| it.0).collect(),
+            dir_targets.keys().map(|(id, _)| *id).collect(),
             ConfigChange::Set(rate.to_string()),
         )
         .await?;

@@ -79,7 +79,10 @@ async fn run(options: &Options) -> Result<()> {
         id.map_or_else(|| pattern.is_match(name), |id| it.id == id)
             && !(it.is_internal && options.has("exclude-internal"))
     });
-    if let Some(requested) = id.or(name).filter(|_| action != "list" && !options.has("if-exists")) {
+    if let Some(requested) = id.or(name)
+        && action != "list"
+        && !options.has("if-exists")
+    {
         ensure!(
             !topics.is_empty(),
             "Topic{} '{requested}' does not exist as expected",
@@ -88,7 +91,9 @@ async fn run(options: &Options) -> Result<()> {
     }
     match action {
         "list" => out!("{}", joined(topics.keys(), "\n")),
-        "delete" => _ = admin.delete_topics(topics.keys()).await?.all()?,
+        "delete" => {
+            admin.delete_topics(topics.keys()).await?.all()?;
+        }
         "alter" => {
             let count = options.required("partitions")?;
             let assignments = assignment(options)?;
@@ -120,7 +125,9 @@ fn check(options: &Options) -> Result<&'static str> {
     options.excludes("exclude-internal", &["create", "alter", "delete"])?;
     match action {
         "create" => options.excludes("replica-assignment", &["partitions", "replication-factor"])?,
-        "alter" => _ = options.required::<i32>("partitions")?,
+        "alter" => {
+            options.required::<i32>("partitions")?;
+        }
         _ => options.excludes(action, &["partitions", "replica-assignment"])?,
     }
     options.only_with("topic", &["create", "alter", "delete"])?;
@@ -157,7 +164,11 @@ async fn create(options: &Options, admin: &Admin) -> Result<()> {
         {
             Ok(())
         }
-        created => Ok(created.map(|_| out!("Created topic {name}."))?),
+        result => {
+            result?;
+            out!("Created topic {name}.");
+            Ok(())
+        }
     }
 }
 
@@ -178,8 +189,8 @@ async fn describe(
     let is_filtered = FILTERS.iter().any(|filter| options.has(filter));
     // In Java, the topics pass through two hash maps. The first determines the order within each bucket of
     // the second.
-    let topics = java::sized_hash_order(topics.len() * 4 / 3 + 1, topics, |it| java::hash(&it.0));
-    for (name, topic) in java::sized_hash_order(topics.len(), topics, |it| java::hash(&it.0)) {
+    let topics = java::sized_hash_order(topics.len() * 4 / 3 + 1, topics, |(name, _)| java::hash(name));
+    for (name, topic) in java::sized_hash_order(topics.len(), topics, |(name, _)| java::hash(name)) {
         let config = &configs[&resource(&name)];
         if !is_filtered {
             print_topic(options, &topic, config, moves.get(&TopicPartition::new(&name, 0)));
@@ -223,9 +234,9 @@ fn print_topic(
     config: &BTreeMap<String, ConfigEntry>,
     moving: Option<&Reassignment>,
 ) {
-    let overrides = java::hash_order(config, |it| java::hash(it.0))
+    let overrides = java::hash_order(config, |(key, _)| java::hash(key))
         .into_iter()
-        .filter(|it| it.1.source != ConfigSource::Default);
+        .filter(|(_, entry)| entry.source != ConfigSource::Default);
     let overrides =
         joined(overrides.map(|(key, it)| format!("{key}={}", display_or(it.value.as_ref(), "null"))), ",");
     let id = if topic.id == ZERO_ID { String::new() } else { format!("\tTopicId: {}", topic.id) };
