@@ -29,9 +29,10 @@ pub(super) fn add_to_produce<H: Host>(
     let image = newest_image(broker);
     let mut leaders = BTreeSet::new();
     for topic in &mut response.responses {
-        let topic_image = topic_of(&image, &topic.name, topic.topic_id);
+        let topic_image = find_topic(&image, &topic.name, topic.topic_id);
         for partition in &mut topic.partition_responses {
-            let Some((leader, epoch)) = leader_of(topic_image, partition.index, partition.error_code) else {
+            let Some((leader, epoch)) = leader_hint(topic_image, partition.index, partition.error_code)
+            else {
                 continue;
             };
             partition.current_leader =
@@ -63,9 +64,9 @@ pub(super) fn add_to_fetch<H: Host>(
     let image = newest_image(broker);
     let mut leaders = BTreeSet::new();
     for topic in &mut response.responses {
-        let topic_image = topic_of(&image, &topic.topic, topic.topic_id);
+        let topic_image = find_topic(&image, &topic.topic, topic.topic_id);
         for partition in &mut topic.partitions {
-            let hint = leader_of(topic_image, partition.partition_index, partition.error_code);
+            let hint = leader_hint(topic_image, partition.partition_index, partition.error_code);
             let Some((leader, epoch)) = hint else { continue };
             partition.current_leader = fetch::LeaderIdAndEpoch { leader_id: leader.0, leader_epoch: epoch.0 };
             leaders.insert(leader);
@@ -82,7 +83,8 @@ pub(super) fn add_to_fetch<H: Host>(
         .collect();
 }
 
-/// Defines the same function for a share group response, given the fields that hold a partition's errors.
+/// Defines a function like [`add_to_fetch`] for a share group response, given the fields that hold a
+/// partition's errors.
 macro_rules! add_to_share {
     ($name:ident, $api:ident::$response:ident, $($error:ident),+) => {
         pub(super) fn $name<H: Host>(broker: &Broker<H>, listener: &str, response: &mut $api::$response) {
@@ -91,8 +93,8 @@ macro_rules! add_to_share {
             let error = ErrorCode::NotLeaderOrFollower.code();
             for topic in &mut response.responses {
                 for partition in topic.partitions.iter_mut().filter(|it| $(it.$error == error)||+) {
-                    let known = topic_of(image.get_or_insert_with(|| newest_image(broker)), "", topic.topic_id);
-                    let (leader, epoch) = leader_of(known, partition.partition_index, error).unwrap_or_default();
+                    let topic_image = find_topic(image.get_or_insert_with(|| newest_image(broker)), "", topic.topic_id);
+                    let (leader, epoch) = leader_hint(topic_image, partition.partition_index, error).unwrap_or_default();
                     partition.current_leader = $api::LeaderIdAndEpoch { leader_id: leader.0, leader_epoch: epoch.0 };
                     leaders.insert(leader);
                 }
@@ -108,16 +110,20 @@ macro_rules! add_to_share {
 add_to_share!(add_to_share_fetch, share_fetch::ShareFetchResponse, error_code, acknowledge_error_code);
 add_to_share!(add_to_share_acknowledge, share_acknowledge::ShareAcknowledgeResponse, error_code);
 
-fn topic_of<'a>(image: &'a MetadataImage, name: &str, id: Uuid) -> Option<&'a TopicImage> {
+fn find_topic<'a>(image: &'a MetadataImage, name: &str, id: Uuid) -> Option<&'a TopicImage> {
     let known = if id == Uuid::ZERO { image.topic_by_name(name) } else { image.topic(TopicId(id)) };
     known.map(|known| &**known)
 }
 
-fn leader_of(topic: Option<&TopicImage>, partition: i32, error_code: i16) -> Option<(NodeId, LeaderEpoch)> {
+/// Returns the partition's leader and leader epoch if `error_code` is a leadership error.
+fn leader_hint(topic: Option<&TopicImage>, partition: i32, error_code: i16) -> Option<(NodeId, LeaderEpoch)> {
     let is_leadership_error = [ErrorCode::NotLeaderOrFollower, ErrorCode::FencedLeaderEpoch]
         .iter()
         .any(|error| error.code() == error_code);
-    let partition = topic.filter(|_| is_leadership_error)?.partitions.get(&PartitionIndex(partition))?;
+    if !is_leadership_error {
+        return None;
+    }
+    let partition = topic?.partitions.get(&PartitionIndex(partition))?;
     Some((partition.leader, partition.leader_epoch))
 }
 

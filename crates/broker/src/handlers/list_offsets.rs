@@ -35,7 +35,8 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
-/// How long a request waits for records that are written but not yet replicated. Healthy followers need milliseconds.
+/// How long a request waits for records that are written but not yet replicated. Healthy followers need only
+/// milliseconds.
 const REPLICATION_WAIT_MS_MAX: u64 = 250;
 
 pub(super) async fn handle<H: Host>(

@@ -34,9 +34,10 @@ pub(super) async fn handle<H: Host>(
     let states = known.iter().filter_map(state_of).collect_ordered();
     // Compiling a regular expression can take milliseconds and requires no permission, so it is offloaded and
     // charged to the client.
-    let filter = match request.transactional_id_pattern.is_some() {
-        true => cx.account.offload(&cx.broker.host, Pool::Cpu, move || filter(&request, states)).await,
-        false => filter(&request, states),
+    let filter = if request.transactional_id_pattern.is_some() {
+        cx.account.offload(&cx.broker.host, Pool::Cpu, move || filter(&request, states)).await
+    } else {
+        filter(&request, states)
     };
     match filter {
         Ok(filter) => match list(&cx.broker, &filter).await {

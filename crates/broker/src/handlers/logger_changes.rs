@@ -63,7 +63,9 @@ fn alter_levels<H: Host>(
     resource: &AlterConfigsResource,
     validate_only: bool,
 ) -> Result<(), ApiError> {
-    cx.access.iter().try_for_each(|access| access.cluster(Operation::AlterConfigs))?;
+    if let Some(access) = &cx.access {
+        access.cluster(Operation::AlterConfigs)?;
+    }
     let invalid = |message: &str| ApiError::new(ErrorCode::InvalidRequest, message);
     let node_id = cx.broker.config.node_id;
     let requested_id = &*resource.resource_name;

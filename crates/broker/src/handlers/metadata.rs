@@ -97,9 +97,12 @@ fn topics_to_create<H: Host>(
         .filter(|topic| topic.topic_id == Uuid::ZERO)
         .filter_map(|topic| topic.name.as_deref())
         .filter(|name| is_valid(name) && image.topic_by_name(name).is_none())
-        .filter_map(|name| match is_internal(name) {
-            true => find_coordinator::internal_topic_named(&broker.config, name),
-            false => Some(with_defaults(name)),
+        .filter_map(|name| {
+            if is_internal(name) {
+                find_coordinator::internal_topic_named(&broker.config, name)
+            } else {
+                Some(with_defaults(name))
+            }
         })
         .collect()
 }
@@ -133,9 +136,10 @@ fn build_response<H: Host>(
         cluster_id: Some(broker.cluster_id.to_string().into()),
         controller_id: broker.controller_id(image).0,
         topics,
-        cluster_authorized_operations: match request.include_cluster_authorized_operations {
-            true => authorized_operations::CLUSTER,
-            false => authorized_operations::NOT_REQUESTED,
+        cluster_authorized_operations: if request.include_cluster_authorized_operations {
+            authorized_operations::CLUSTER
+        } else {
+            authorized_operations::NOT_REQUESTED
         },
         ..Default::default()
     }
@@ -179,10 +183,8 @@ fn look_up_topic(
     if let Some(topic) = image.topic_by_name(&name) {
         return describe_topic(image, listener, topic, wants_operations, version);
     }
-    let error = match is_valid(&name) {
-        true => ErrorCode::UnknownTopicOrPartition,
-        false => ErrorCode::InvalidTopicException,
-    };
+    let error =
+        if is_valid(&name) { ErrorCode::UnknownTopicOrPartition } else { ErrorCode::InvalidTopicException };
     let topic_authorized_operations =
         if wants_operations { authorized_operations::TOPIC } else { authorized_operations::NOT_REQUESTED };
     MetadataResponseTopic { topic_authorized_operations, ..failed(error, Some(name), Uuid::ZERO) }

@@ -7,12 +7,12 @@
 //! - Version 9 adds the member id and epoch (KIP-848).
 //! - Version 10 uses topic ids.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | UNSTABLE_OFFSET_COMMIT | stable offsets are required, and an open transaction may replace the offset |
-//! | UNKNOWN_TOPIC_ID | the topic does not exist |
-//! | UNKNOWN_MEMBER_ID, STALE_MEMBER_EPOCH | the consumer group rejects the member |
-//! | NOT_COORDINATOR, COORDINATOR_LOAD_IN_PROGRESS | this broker is not the coordinator, or is still loading; for stable offsets, also if another broker may have taken over |
+//! | `UNSTABLE_OFFSET_COMMIT` | Stable offsets are required, and an open transaction may replace the offset. |
+//! | `UNKNOWN_TOPIC_ID` | The topic does not exist. |
+//! | `UNKNOWN_MEMBER_ID`, `STALE_MEMBER_EPOCH` | The consumer group rejected the member. |
+//! | `NOT_COORDINATOR`, `COORDINATOR_LOAD_IN_PROGRESS` | The coordinator is on another broker, or is still loading. A request for stable offsets also fails if another broker may have taken over. |
 
 use std::collections::{BTreeMap, BTreeSet};
 
