@@ -46,7 +46,7 @@ impl Settings {
             ("acks", acks != -1, "all"),
             ("retries", retries == 0, "1 or more"),
         ];
-        let conflict = conflicts.into_iter().find(|conflict| conflict.1);
+        let conflict = conflicts.into_iter().find(|(_, is_conflicting, _)| *is_conflicting);
         // As in Java, conflicting `acks` or `retries` turn idempotence off, unless it was requested
         // explicitly or transactions need it.
         let is_required = transactional_id.is_some()

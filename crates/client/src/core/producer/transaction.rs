@@ -101,7 +101,9 @@ impl TransactionManager {
 
     /// Begins a transaction. Call this only after [`TransactionManager::ready`] is fulfilled.
     pub(crate) fn begin(&mut self) -> Result<(), Error> {
-        self.fatal_error.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = &self.fatal_error {
+            return Err(error.clone());
+        }
         self.open = Some(OpenTransaction::default());
         self.ready = TransactionPromise::default();
         Ok(())
@@ -136,9 +138,9 @@ impl TransactionManager {
     pub(crate) fn fail(&mut self, cause: Error) {
         let error = self.fatal_error.get_or_insert(Error::Failed(Box::new(cause)));
         let promises = self.open.take().map(|open| open.outcome).into_iter().chain([self.ready.clone()]);
-        promises
-            .filter(|promise| promise.get().is_none())
-            .for_each(|promise| promise.fulfill(Err(error.clone())));
+        for promise in promises.filter(|promise| promise.get().is_none()) {
+            promise.fulfill(Err(error.clone()));
+        }
     }
 
     pub(crate) fn require_epoch_bump(&mut self) {
@@ -172,7 +174,9 @@ impl TransactionManager {
         {
             self.finish();
         }
-        self.next_request(is_drained).inspect(|_| self.has_request_in_flight = true)
+        let request = self.next_request(is_drained)?;
+        self.has_request_in_flight = true;
+        Some(request)
     }
 
     fn next_request(&mut self, is_drained: bool) -> Option<TransactionRequest> {
@@ -180,7 +184,9 @@ impl TransactionManager {
             if self.id.is_some() { self.identity } else { ProducerIdAndEpoch::NONE };
         let Some(open) = &mut self.open else {
             if self.epoch_bump == EpochBump::NotNeeded {
-                self.ready.get().is_none().then(|| self.ready.fulfill(Ok(())));
+                if self.ready.get().is_none() {
+                    self.ready.fulfill(Ok(()));
+                }
                 return None;
             }
             let transactional_id = self.id.clone();
@@ -382,11 +388,9 @@ impl TransactionManager {
             Some(Code::ConcurrentTransactions) => self.backoff.until = now.plus_ms(CONCURRENT_RETRY_MS),
             Some(code) => {
                 self.backoff.fail(now);
-                self.epoch_bump = self.epoch_bump.max(if code == Code::None {
-                    EpochBump::Advisable
-                } else {
-                    EpochBump::NotNeeded
-                });
+                if code == Code::None {
+                    self.epoch_bump = self.epoch_bump.max(EpochBump::Advisable);
+                }
             }
         }
         None

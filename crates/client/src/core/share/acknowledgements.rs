@@ -45,7 +45,9 @@ impl Acknowledgements {
         self.commits = *self.commits.start()..=commit;
         match self.batches.get_mut(at) {
             Some(batches) => push_merged(batches, batch),
-            None => _ = self.batches.insert(at.clone(), vec![batch]),
+            None => {
+                self.batches.insert(at.clone(), vec![batch]);
+            }
         }
     }
 
@@ -60,7 +62,9 @@ impl Acknowledgements {
     pub(super) fn sort(&mut self) {
         for batches in self.batches.values_mut() {
             batches.sort_unstable();
-            std::mem::take(batches).into_iter().for_each(|batch| push_merged(batches, batch));
+            for batch in std::mem::take(batches) {
+                push_merged(batches, batch);
+            }
         }
     }
 }
@@ -98,15 +102,21 @@ impl Commits {
     }
 
     /// Records that the acknowledgements for one partition have failed.
-    pub(super) fn fail(&mut self, acknowledgements: &Acknowledgements, at: &TopicPartition, error: &Error) {
-        self.failed_count += acknowledgements.count(at);
+    pub(super) fn fail(
+        &mut self,
+        acknowledgements: &Acknowledgements,
+        partition: &TopicPartition,
+        error: &Error,
+    ) {
+        self.failed_count += acknowledgements.count(partition);
         if acknowledgements.commits.contains(&self.next) {
-            tracing::warn!("failed to acknowledge records of {at}, so they may be delivered again: {error}");
+            tracing::warn!(
+                "failed to acknowledge records of {partition}, so they may be delivered again: {error}"
+            );
         }
-        acknowledgements
-            .commits
-            .clone()
-            .for_each(|number| _ = self.failures.entry(number).or_insert_with(|| error.clone()));
+        for number in acknowledgements.commits.clone() {
+            self.failures.entry(number).or_insert_with(|| error.clone());
+        }
     }
 
     pub(super) fn fail_next(&mut self, error: Error) {

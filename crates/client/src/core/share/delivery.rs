@@ -62,9 +62,9 @@ impl Delivery {
                 // The first offset that is neither returned as a record nor listed in `unread` yet.
                 let mut unhandled = next.offset;
                 let mut skip_to = |unhandled: &mut i64, to: i64, kind| {
-                    unpacked
-                        .unread
-                        .extend((*unhandled < to).then(|| (at.clone(), (*unhandled, to - 1, kind))));
+                    if *unhandled < to {
+                        unpacked.unread.push((at.clone(), (*unhandled, to - 1, kind)));
+                    }
                     *unhandled = to.max(*unhandled);
                 };
                 while let Some(rest) = chunk.as_mut().filter(|it| !it.is_done() && next.offset < end) {

@@ -177,9 +177,10 @@ impl Session {
     pub(super) fn accept_all(&mut self, now: MonoMs, commit: u64) -> bool {
         for (at, held) in std::mem::take(&mut self.held) {
             for (offset, lock) in held {
-                match now < lock.expires_at {
-                    true => self.queue_ack(now, commit, &at, (offset, offset, Acknowledge::Accept as i8)),
-                    false => self.has_lost_records = true,
+                if now < lock.expires_at {
+                    self.queue_ack(now, commit, &at, (offset, offset, Acknowledge::Accept as i8));
+                } else {
+                    self.has_lost_records = true;
                 }
             }
         }
@@ -212,9 +213,9 @@ impl Session {
                 lock.is_renewing = true;
                 let acks =
                     self.pending_renewals.get_or_insert_with(|| Acknowledgements::new(timer.now, commit));
-                ranges.iter().for_each(|(first, last)| {
-                    acks.push(commit, at, (*first, *last, Acknowledge::Renew as i8))
-                });
+                for (first, last) in &*ranges {
+                    acks.push(commit, at, (*first, *last, Acknowledge::Renew as i8));
+                }
             }
         }
         for (at, held) in &mut self.held {
@@ -222,11 +223,14 @@ impl Session {
             let renewable =
                 held.iter().filter(|(_, lock)| !lock.is_renewing && timer.now < lock.renews_until);
             due.extend(
-                renewable.filter(|(_, it)| next.is_due(halfway_point(it))).map(|it| (at.clone(), *it.0)),
+                renewable
+                    .filter(|(_, lock)| next.is_due(halfway_point(lock)))
+                    .map(|(offset, _)| (at.clone(), *offset)),
             );
         }
-        due.iter()
-            .for_each(|(at, it)| _ = self.acknowledge(timer.now, commit, (at, *it), Acknowledge::Renew));
+        for (topic_partition, offset) in &due {
+            self.acknowledge(timer.now, commit, (topic_partition, *offset), Acknowledge::Renew);
+        }
         self.has_lost_records |= expired_count > 0;
         self.next_lock_check_at = next.next;
         timer.wake_at(self.next_lock_check_at);
@@ -254,16 +258,16 @@ impl Session {
             // Offsets of a deleted topic do not apply to a new topic with the same name.
             if self.ids.insert(at.topic.clone(), id).is_some_and(|before| before != id) {
                 self.held.retain(|other, _| other.topic != at.topic);
-                self.pending_acks
-                    .iter_mut()
-                    .for_each(|it| it.batches.retain(|other, _| other.topic != at.topic));
+                if let Some(acks) = &mut self.pending_acks {
+                    acks.batches.retain(|other, _| other.topic != at.topic);
+                }
             }
         }
         let named = wanted.iter().map(|at| (self.ids[&at.topic], at.partition)).collect_ordered();
         let forgotten = Vec::from_iter(&std::mem::replace(&mut self.partitions, named) - &self.partitions);
         let forgotten = forgotten.chunk_by(|one, next| one.0 == next.0).map(|same| ForgottenTopic {
             topic_id: same[0].0,
-            partitions: same.iter().map(|it| it.1).collect(),
+            partitions: same.iter().map(|(_, index)| *index).collect(),
         });
         let acks = self.pending_acks.take();
         let acks = self.begin_request(now, true, acks);
@@ -339,7 +343,9 @@ impl Session {
         is_fetch: bool,
         mut acks: Option<Acknowledgements>,
     ) -> BTreeMap<TopicPartition, Vec<(i64, i64, i8)>> {
-        acks.iter_mut().for_each(Acknowledgements::sort);
+        if let Some(acks) = &mut acks {
+            acks.sort();
+        }
         let batches = acks.as_ref().map(|acks| acks.batches.clone()).unwrap_or_default();
         self.in_flight = Some(InFlightRequest { is_fetch, acks, sent_at });
         batches
@@ -393,7 +399,9 @@ impl Session {
     pub(super) fn reset(&mut self, commits: &mut Commits, error: &Error) {
         let in_flight = self.in_flight.take().and_then(|in_flight| in_flight.acks);
         for acks in in_flight.iter().chain(&self.pending_acks).chain(&self.pending_renewals) {
-            acks.batches.keys().for_each(|at| commits.fail(acks, at, error));
+            for topic_partition in acks.batches.keys() {
+                commits.fail(acks, topic_partition, error);
+            }
         }
         let has_lost_records = self.has_lost_records || self.held_count() > 0;
         *self = Self { number: self.number + 1, has_lost_records, ..Self::new(self.backoff.clone()) };
