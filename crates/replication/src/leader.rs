@@ -313,15 +313,15 @@ impl Leader {
     /// A follower that is in sync and eligible, but not yet in the ISR.
     fn follower_to_add(&self) -> Option<NodeId> {
         let can_join = |(node, follower): &(&NodeId, &Follower)| {
-            let end = follower.end.filter(|_| follower.is_isr_eligible);
             !self.assignment.isr.contains(node)
-                && end.is_some_and(|end| end >= self.watermark && end >= self.epoch_start)
+                && follower.is_isr_eligible
+                && follower.end.is_some_and(|end| end >= self.watermark && end >= self.epoch_start)
         };
         self.followers.iter().find(can_join).map(|(node, _)| *node)
     }
 
-    /// The lowest log start offset among the followers that are in the ISR or have fetched within `lag_ms_max`, or `None`
-    /// if there is no such follower.
+    /// The lowest log start offset among the followers that are in the ISR, or that are eligible for it and
+    /// have fetched within `lag_ms_max`. Returns `None` if there is no such follower.
     #[must_use]
     pub fn lowest_follower_start(&self, now: MonoMs, lag_ms_max: u64) -> Option<Offset> {
         let is_live = |(node, follower): &(&NodeId, &Follower)| {

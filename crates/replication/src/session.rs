@@ -47,7 +47,8 @@ impl<K: Ord + Clone, W: PartialEq + Clone> Session<K, W> {
     /// Handles a response with the given session id, which is 0 if the leader keeps no session.
     pub fn handle_response(&mut self, session_id: i32) {
         if session_id == 0 {
-            return self.reset();
+            self.reset();
+            return;
         }
         self.id = session_id;
         self.epoch = if self.epoch == i32::MAX { 1 } else { self.epoch + 1 };

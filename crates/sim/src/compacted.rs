@@ -87,7 +87,10 @@ pub fn last_values<'a>(
                 *producer == batch.header.producer_id.0 && (*first..*marker).contains(&batch.base())
             });
         for (offset, _, key, value) in records(batch) {
-            let Some(key) = key.filter(|_| offset >= log_start && !is_aborted) else { continue };
+            let Some(key) = key else { continue };
+            if offset < log_start || is_aborted {
+                continue;
+            }
             match value {
                 Some(value) => values.insert(key, value),
                 None => values.remove(&key),

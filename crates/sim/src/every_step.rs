@@ -60,8 +60,8 @@ pub const MUTATIONS: [Mutation; 17] = [
 pub struct Thoroughness {
     /// The number of random outcomes for unsynced writes that are tried at each step.
     pub draws: u64,
-    /// The recovery after a power cut is itself interrupted at every `start_stride`-th step. The chosen steps
-    /// shift from one power cut to the next.
+    /// The recovery after a power cut is itself interrupted at every `recovery_stride`-th step. The chosen
+    /// steps shift from one power cut to the next.
     pub start_stride: u64,
 }
 

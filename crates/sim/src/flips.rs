@@ -314,7 +314,7 @@ fn check_transactions(log: &Log, written: &Contents) -> Result<(), String> {
         .iter()
         .map(|transaction| (transaction.producer_id.0, transaction.first_offset.0, transaction.last_offset.0))
         .collect();
-    listed.sort_unstable_by_key(|transaction| transaction.2);
+    listed.sort_unstable_by_key(|(_, _, last_offset)| *last_offset);
     if listed == written.aborted() {
         return Ok(());
     }
