@@ -192,7 +192,9 @@ impl LogDirs {
             }
             let write = || checkpoints.log_starts.write(|starts| dir.directory.write_log_starts(starts));
             if let Err(error) = dir.state.reserve.with_space(LogError::is_full, write) {
-                is_durable.iter_mut().zip(is_here).for_each(|(is_durable, is_here)| *is_durable &= !is_here);
+                for (is_durable, is_here) in is_durable.iter_mut().zip(is_here) {
+                    *is_durable &= !is_here;
+                }
                 dir.state.record_error(&error);
                 tracing::error!(%error, "cannot checkpoint log start offsets");
             }

@@ -113,7 +113,9 @@ impl LogDirs {
     /// applier to retry. Returns false if there are none.
     pub fn retry_unopened(&self) -> bool {
         let unopened = self.unopened().clone();
-        unopened.iter().for_each(|(topic, index)| self.reopen(*topic, *index));
+        for (topic, index) in &unopened {
+            self.reopen(*topic, *index);
+        }
         !unopened.is_empty()
     }
 
@@ -209,10 +211,10 @@ pub fn log_report(report: &RecoveryReport) {
             Tail::Torn(reason) => {
                 tracing::warn!(%path, position = truncation.position, removed_bytes = truncation.removed_bytes, reason, "truncated a torn write at the end of the log");
             }
-            Tail::Corrupt { reason, saved_path: kept } => {
+            Tail::Corrupt { reason, saved_path } => {
                 tracing::error!(
                     %path, position = truncation.position, removed_bytes = truncation.removed_bytes, reason,
-                    kept = %kept.display(),
+                    kept = %saved_path.display(),
                     "found a corrupt batch followed by valid batches; the log was truncated and its \
                      tail saved to a separate file"
                 );
