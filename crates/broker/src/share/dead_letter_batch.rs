@@ -56,7 +56,9 @@ impl PendingDeadLetters {
                 while records.next_if(|record| record.offset < offset).is_some() {}
                 let record = records.next_if(|record| record.offset == offset);
                 let Some(has_record) = self.push(&mut batch, record) else { break 'batch };
-                bare_offsets.extend((self.copies_records && !has_record).then_some(offset));
+                if self.copies_records && !has_record {
+                    bare_offsets.push(offset);
+                }
                 source_range.start = offset;
             }
         }

@@ -84,7 +84,9 @@ pub(super) async fn run<H: Host>(broker: &Broker<H>, partition: &Arc<LiveSharePa
             );
         }
         partition.with_state(|state| {
-            taken.into_iter().for_each(|letters| state.finish_dead_letters(letters.offsets))
+            for letters in taken {
+                state.finish_dead_letters(letters.offsets);
+            }
         });
     }
 }
@@ -146,8 +148,9 @@ async fn copy_all<H: Host>(
                 {
                     tracing::warn!(
                         group = &*partition.key.group, topic = %partition.log.topic, partition = %partition.log.index, %error,
-                        "records are waiting for their dead-letter topic and blocking the queue; \
-                         restore the topic, or unset errors.deadletterqueue.topic.name to drop them"
+                        "cannot write to the dead-letter topic, so delivery is blocked; restore the \
+                         topic, or unset errors.deadletterqueue.topic.name to drop the waiting \
+                         records"
                     );
                 }
                 after(BACKOFF_MS[failed_count.min(BACKOFF_MS.len() - 1)]).await;

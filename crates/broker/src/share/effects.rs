@@ -35,7 +35,9 @@ pub(crate) async fn run<H: Host>(broker: Arc<Broker<H>>, mut stop: watch::Receiv
         () = executing => {}
         () = prune(&broker) => {}
     }
-    broker.share_partitions.all().iter().for_each(|live| live.close(None));
+    for live in broker.share_partitions.all() {
+        live.close(None);
+    }
 }
 
 async fn execute<H: Host>(broker: Arc<Broker<H>>, effect: GroupEffect) {
@@ -68,7 +70,9 @@ async fn execute<H: Host>(broker: Arc<Broker<H>>, effect: GroupEffect) {
             ShareKey { group: group.clone(), topic: partition.0, partition: PartitionIndex(partition.1) };
         let result = persister::execute(broker, &key, operation).await;
         // Other brokers notice the change when a session adds the partition, or on their next write.
-        broker.share_partitions.get(&key).inspect(|live| broker.share_partitions.remove(live));
+        if let Some(live) = broker.share_partitions.get(&key) {
+            broker.share_partitions.remove(&live);
+        }
         Some((partition, result.err()?.code))
     });
     let failed = in_chunks(failures).await.into_iter().flatten().collect_ordered();

@@ -110,7 +110,9 @@ impl<H: Host> ShareFetch<'_, H> {
                 queue_guards.extend(partitions.iter().map(|live| live.enqueue(&wait)));
                 wait
             });
-            partitions.iter().for_each(|live| live.log.expedite_commit(&broker.host));
+            for live in &partitions {
+                live.log.expedite_commit(&broker.host);
+            }
             // Yield, because the awaited condition may already be true on every iteration.
             tokio::task::consume_budget().await;
             tokio::select! { biased;
@@ -165,7 +167,8 @@ impl<H: Host> ShareFetch<'_, H> {
         }
     }
 
-    /// Returns a wait if fewer than `MinBytes` are available. No records are acquired during that wait.
+    /// Returns a `FetchWait` for the caller to await if fewer than `MinBytes` are available. No records are
+    /// acquired during that wait.
     fn wait_for_min_bytes(
         &self,
         partitions: &[Arc<LiveSharePartition>],
@@ -233,11 +236,10 @@ impl<H: Host> ShareFetch<'_, H> {
             checks_always,
         };
         for _ in 0..READS_MAX {
-            let Some(offsets) =
-                live.range_to_read(so_far.rules, demand.records_max).filter(|_| self.session.is_open())
-            else {
+            let Some(offsets) = live.range_to_read(so_far.rules, demand.records_max) else { break };
+            if !self.session.is_open() {
                 break;
-            };
+            }
             let readable = offsets.start..limits.isolation.limit(&live.log.view.limits()).offset;
             let request = SpanRequest { partition: live.log.clone(), offsets, limits };
             let hot = request.read(&broker.topics.load());
@@ -315,7 +317,9 @@ impl ShareFetchResult {
     /// Removes the partitions that failed to load, and records their errors.
     fn drop_failed(&mut self, partitions: &mut Vec<Arc<LiveSharePartition>>) {
         partitions.retain(|live| {
-            live.failure().inspect(|error| self.errors.push((topic_partition(live), *error))).is_none()
+            let Some(error) = live.failure() else { return true };
+            self.errors.push((topic_partition(live), error));
+            false
         });
     }
 }

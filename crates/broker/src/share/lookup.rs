@@ -26,7 +26,9 @@ pub(crate) fn leader_partition<H: Host>(
 ) -> Result<Arc<Partition>, ErrorCode> {
     let index = broker.topics.load();
     let topic = index.by_id(topic).ok_or(ErrorCode::UnknownTopicId)?;
-    access.map_or(Ok(()), |access| access.topic(Read, &topic.name))?;
+    if let Some(access) = access {
+        access.topic(Read, &topic.name)?;
+    }
     let log = topic.partition(partition).map_err(PartitionUnavailable::error_code)?;
     if log.is_closed() || broker.is_stopping() { Err(ErrorCode::NotLeaderOrFollower) } else { Ok(log) }
 }

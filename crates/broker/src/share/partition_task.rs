@@ -73,9 +73,13 @@ impl<H: Host> SharePartitionTask<H> {
                 Err(ErrorCode::CoordinatorNotAvailable) => self.back_off().await,
                 Err(error @ ErrorCode::GroupIdNotFound) => {
                     self.warn(&error, NO_STATE_WARNING);
-                    return self.live.close(Some(ErrorCode::UnknownServerError));
+                    self.live.close(Some(ErrorCode::UnknownServerError));
+                    return;
                 }
-                Err(error) => return self.live.close(Some(error)),
+                Err(error) => {
+                    self.live.close(Some(error));
+                    return;
+                }
             }
         };
         while self.live.is_current() {

@@ -77,21 +77,25 @@ macro_rules! exchange {
     ($($operation:pat => $api:ident::{$request:ident, $topic:ident} { $($field:ident: $value:expr),* },
         |$result:pat_param| $state:expr;)*) => {
         #[allow(unused_variables, reason = "the first operation is matched only to select the API")]
-        async fn exchange<H: Host>(broker: &Broker<H>, lane: &BatchKey, all: &[QueuedOperation]) -> Option<OperationResults> {
+        async fn exchange<H: Host>(
+            broker: &Broker<H>,
+            batch_key: &BatchKey,
+            operations: &[QueuedOperation],
+        ) -> Option<OperationResults> {
             let mut results = OperationResults::new();
-            match &all.first()?.operation {$($operation => {
-                let partition = |outgoing: &QueuedOperation| {
-                    let $operation = &outgoing.operation else { unreachable!("all operations in a batch use the same API") };
-                    let partition = outgoing.key.partition.0;
+            match &operations.first()?.operation {$($operation => {
+                let partition = |queued: &QueuedOperation| {
+                    let $operation = &queued.operation else { unreachable!("all operations in a batch use the same API") };
+                    let partition = queued.key.partition.0;
                     $api::PartitionData { partition, $($field: $value,)* ..Default::default() }
                 };
-                let topic = |same: &[QueuedOperation]| $api::$topic {
-                    topic_id: same[0].key.topic.0,
-                    partitions: same.iter().map(partition).collect(),
+                let topic = |same_topic: &[QueuedOperation]| $api::$topic {
+                    topic_id: same_topic[0].key.topic.0,
+                    partitions: same_topic.iter().map(partition).collect(),
                 };
-                let topics = all.chunk_by(|one, next| one.key.topic == next.key.topic).map(topic).collect();
-                let request = $api::$request { group_id: lane.group.to_string().into(), topics };
-                let response = broker.brokers.send(&broker.image.load_full(), lane.node, &request, 0).await;
+                let topics = operations.chunk_by(|one, next| one.key.topic == next.key.topic).map(topic).collect();
+                let request = $api::$request { group_id: batch_key.group.to_string().into(), topics };
+                let response = broker.brokers.send(&broker.image.load_full(), batch_key.node, &request, 0).await;
                 for topic in response.ok()?.results {
                     for result in topic.partitions {
                         let $result = &result;

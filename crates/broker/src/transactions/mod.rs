@@ -1,6 +1,6 @@
 //! The interface between the transaction coordinator and the rest of the broker.
 //!
-//! The functions here send requests to the coordinator. `performer` carries out the work that the
+//! The functions here send requests to the coordinator. [`effects`] carries out the work that the
 //! coordinator's state machines request, which is to write the markers of ended transactions. This module
 //! keeps no state and makes no decisions; `klamm_coordinator::transaction` does both.
 
