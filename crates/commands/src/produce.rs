@@ -251,8 +251,8 @@ impl InputSender<'_> {
             input.drain(..input.len() - rest.len());
             if input.len() > self.line_bytes_max {
                 bail!(
-                    "{}: the record does not end within {} bytes, which is more than max.request.size \
-                     allows",
+                    "{}: no record delimiter was found in {} bytes, which is too long for \
+                     max.request.size",
                     self.describe_position((file, line)),
                     input.len()
                 );
@@ -295,7 +295,7 @@ impl InputSender<'_> {
     }
 
     async fn collect_finished(&mut self) -> Result<()> {
-        while self.in_flight.front_mut().is_some_and(|first| first.1.is_settled()) {
+        while self.in_flight.front_mut().is_some_and(|(_, delivery)| delivery.is_settled()) {
             self.await_oldest().await?;
         }
         Ok(())

@@ -48,10 +48,11 @@ impl Report {
         &mut self,
         results: AdminResults<K, T>,
     ) -> std::collections::BTreeMap<K, T> {
-        results
-            .iter()
-            .filter_map(|(key, result)| Some((key, result.as_ref().err()?)))
-            .for_each(|(key, error)| self.fail(key, error));
+        for (key, result) in results.iter() {
+            if let Err(error) = result {
+                self.fail(key, error);
+            }
+        }
         results.successes()
     }
 

@@ -228,9 +228,9 @@ async fn delete(
     if is_permanent {
         registry.call("DELETE", &format!("{path}?permanent=true"), None).await?;
     }
-    numbers
-        .iter()
-        .for_each(|number| session.report.done_one("deleted", format!("{subject} version {number}")));
+    for number in &numbers {
+        session.report.done_one("deleted", format!("{subject} version {number}"));
+    }
     Ok(())
 }
 

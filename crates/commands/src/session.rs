@@ -89,14 +89,16 @@ impl Options {
         let env_bootstrap = env_var("KLAMM_BOOTSTRAP_SERVER").filter(|_| self.context.is_none());
         // These keys are cleared so that using an application's properties file cannot move that
         // application's offsets or fence its producer.
-        let mut explicit = env_bootstrap
-            .into_iter()
-            .fold(file.set("group.id", "").set("transactional.id", ""), |all, address| {
-                all.set("bootstrap.servers", address)
-            });
-        explicit = self.client_properties.iter().fold(explicit, |all, (key, value)| all.set(key, value));
-        explicit =
-            self.bootstrap_server.iter().fold(explicit, |all, address| all.set("bootstrap.servers", address));
+        let mut explicit = file.set("group.id", "").set("transactional.id", "");
+        if let Some(address) = env_bootstrap {
+            explicit = explicit.set("bootstrap.servers", address);
+        }
+        for (key, value) in &self.client_properties {
+            explicit = explicit.set(key, value);
+        }
+        if let Some(address) = &self.bootstrap_server {
+            explicit = explicit.set("bootstrap.servers", address);
+        }
         // The current context is ignored if a cluster was given by address, so that its password is not sent
         // to a different cluster.
         let context_name = self
@@ -121,10 +123,10 @@ impl Options {
                 "delivery.timeout.ms",
                 "socket.connection.setup.timeout.ms",
             ];
-            all = keys
-                .into_iter()
-                .fold(all, |all, key| all.set(key, ms))
-                .set("request.timeout.ms", (ms / 2).min(30_000));
+            for key in keys {
+                all = all.set(key, ms);
+            }
+            all = all.set("request.timeout.ms", (ms / 2).min(30_000));
         }
         Ok(all)
     }
