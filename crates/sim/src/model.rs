@@ -169,7 +169,7 @@ impl Contents {
     /// Returns true if any record has this timestamp.
     #[must_use]
     pub fn has_timestamp(&self, timestamp: i64) -> bool {
-        self.batches.iter().flat_map(Batch::timestamps).any(|record| record.1 == timestamp)
+        self.batches.iter().flat_map(Batch::timestamps).any(|(_, actual)| actual == timestamp)
     }
 
     /// Returns the offset and timestamp of the first record at or after the given time.

@@ -38,8 +38,11 @@ impl World {
             other => Some(FIRST_TRANSACTIONAL_ID + other - 4),
         };
         if let Some(id) = id {
-            let sequence =
-                log.producers().get(&id).and_then(|known| known.1.last()).map_or(0, |last| last.1 + 1);
+            let sequence = log
+                .producers()
+                .get(&id)
+                .and_then(|(_, batches)| batches.last())
+                .map_or(0, |(_, last_sequence, _)| last_sequence + 1);
             builder = builder.producer(ProducerId(id), ProducerEpoch(0), sequence);
             if id >= FIRST_TRANSACTIONAL_ID {
                 builder = builder.transactional();

@@ -134,7 +134,7 @@ impl World {
                 (transaction.producer_id.0, transaction.first_offset.0, transaction.last_offset.0)
             })
             .collect();
-        listed.sort_unstable_by_key(|transaction| transaction.2);
+        listed.sort_unstable_by_key(|(_, _, last_offset)| *last_offset);
         // Aborted transactions that compaction has removed need not be listed.
         if !self.config.is_compacted && listed != live.aborted() {
             return Err(format!("the aborted transactions are {listed:?} instead of {:?}", live.aborted()));

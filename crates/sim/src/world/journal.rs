@@ -65,6 +65,9 @@ impl World {
             (Some(journal), Some(full)) => journal.clear(full),
             _ => Ok(()),
         };
-        cleared.inspect_err(|_| self.log = None).map_err(error_text)
+        if cleared.is_err() {
+            self.log = None;
+        }
+        cleared.map_err(error_text)
     }
 }
