@@ -62,7 +62,9 @@ impl LogDirs {
             }
             Ok(None) => configured_id.map_or_else(|| new_uuid().to_string(), str::to_owned),
             Err(error) => {
-                opened.into_iter().for_each(|(directory, _)| directory.release_unused());
+                for (directory, _) in opened {
+                    directory.release_unused();
+                }
                 return Err(error);
             }
         };
@@ -151,7 +153,7 @@ impl LogDirs {
     }
 
     /// Starts using the directories: writes `meta.properties` in new ones, removes the clean-shutdown markers
-    /// and finds the partitions. `owner_of` returns the topic id that the metadata has for a topic name.
+    /// and finds the partitions. `topic_id_for` returns the topic id that the metadata has for a topic name.
     pub fn begin(&self, owner_of: impl Fn(&str) -> Option<TopicId>) -> Result<(), LogDirsError> {
         self.write_properties()?;
         let mut scan = DirScan::default();

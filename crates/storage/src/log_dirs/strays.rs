@@ -40,9 +40,9 @@ impl LogDirs {
             let mut locations = self.locations.lock().expect("the lock is not poisoned");
             locations.extract_if(.., |_, location| is_stray(location)).collect()
         };
-        for (key, location) in strays {
-            if let Err(error) = self.set_aside(&self.dirs[location.dir], &key.0, key.1) {
-                tracing::error!(topic = %key.0, partition = %key.1, %error, "cannot set a stray partition aside");
+        for ((topic, index), location) in strays {
+            if let Err(error) = self.set_aside(&self.dirs[location.dir], &topic, index) {
+                tracing::error!(%topic, partition = %index, %error, "cannot set a stray partition aside");
             }
         }
     }
@@ -81,8 +81,8 @@ impl LogDirs {
         self.cancel_move(&key);
         let _guard = self.renaming.lock().expect("the lock is not poisoned");
         let location = self.locations.lock().expect("the lock is not poisoned").remove(&key);
-        let Some(place) = location.map(|place| place.dir) else { return Ok(None) };
-        let dir = &self.dirs[place];
+        let Some(Location { dir: dir_index, .. }) = location else { return Ok(None) };
+        let dir = &self.dirs[dir_index];
         dir.partition_count.fetch_sub(1, Ordering::Relaxed);
         // If an offline directory is ever read again, these files are treated as a stray.
         if dir.state.is_offline() || !self.belongs_to(dir, topic, index)? {
@@ -92,7 +92,7 @@ impl LogDirs {
         let name = PartitionDirectory::marked_name(&topic.name, index, DirectoryKind::Delete, unique_id);
         dir.rename(&live, &name)?;
         dir.remove_offsets(&topic.name, index);
-        Ok(Some(PendingDeletion { dir_index: place, name }))
+        Ok(Some(PendingDeletion { dir_index, name }))
     }
 
     /// Returns true if a partition's directory belongs to `topic`. If the partition could not be opened, its

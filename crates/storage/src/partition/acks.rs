@@ -145,8 +145,8 @@ impl ParkedAcks {
 fn complete_all(acks: Vec<ParkedAck>, result: impl Fn(&ParkedAck) -> AppendResult) {
     let mut rest = acks.into_iter().peekable();
     while let Some(ack) = rest.next() {
-        let Ticket { slot, response_index: place, .. } = ack.ticket;
-        ack.owner.complete(Completion { slot, response_index: place, result: result(&ack) });
+        let Ticket { slot, response_index, .. } = ack.ticket;
+        ack.owner.complete(Completion { slot, response_index, result: result(&ack) });
         if rest.peek().is_none_or(|next| !Arc::ptr_eq(&next.owner, &ack.owner)) {
             ack.owner.wake();
         }

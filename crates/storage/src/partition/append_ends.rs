@@ -69,7 +69,9 @@ mod tests {
     #[test]
     fn memory_stays_bounded_when_a_follower_lags() {
         let mut ends = AppendEnds::default();
-        (0..100_000).for_each(|offset| ends.push(at(offset)));
+        for offset in 0..100_000 {
+            ends.push(at(offset));
+        }
         assert!(ends.0.len() <= POSITIONS_MAX);
         assert_eq!(ends.0.back(), Some(&at(99_999)));
     }

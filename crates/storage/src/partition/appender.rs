@@ -45,7 +45,8 @@ impl Partition {
         // Work arrives faster than this thread can write it. Hand the log off, so that the thread can return
         // to its own connection or to other partitions.
         if self.is_slow(host) {
-            return self.drain_offloaded(host, log);
+            self.drain_offloaded(host, log);
+            return;
         }
         let partition = self.clone();
         let task_host = host.clone();
@@ -175,10 +176,11 @@ impl Partition {
             _ => None,
         });
         if let Some(error) = storage_error {
-            match log.is_poisoned() {
+            if log.is_poisoned() {
                 // The failed write could not be truncated, so the directory fails whatever the error was.
-                true => self.dir.load().fail(error),
-                false => self.dir.load().record_error(error),
+                self.dir.load().fail(error);
+            } else {
+                self.dir.load().record_error(error);
             }
             if self.error_throttle.should_log_error(host.mono()) {
                 let advice = if error.is_full() {

@@ -127,12 +127,8 @@ impl Work {
             Self::Job(job) => job(None),
             Self::Append { group, owner } => {
                 owner.subtract_queued(group.batches.iter().map(|batch| batch.bytes.len()).sum());
-                for Ticket { slot, response_index: place, .. } in group.tickets {
-                    owner.complete(Completion {
-                        slot,
-                        response_index: place,
-                        result: Err(AppendFailure::Closed),
-                    });
+                for Ticket { slot, response_index, .. } in group.tickets {
+                    owner.complete(Completion { slot, response_index, result: Err(AppendFailure::Closed) });
                 }
                 owner.wake();
             }
@@ -427,7 +423,9 @@ impl Partition {
         let queued = self.log.close();
         self.fail_acks();
         self.replica_waiters.changed();
-        queued.into_iter().for_each(Work::reject);
+        for work in queued {
+            work.reject();
+        }
     }
 
     fn enqueue<H: Host>(self: &Arc<Self>, host: &H, job: Job) {
