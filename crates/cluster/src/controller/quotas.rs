@@ -27,9 +27,10 @@ impl Controller {
     pub(super) fn alter_quotas(&self, changes: Vec<QuotaChange>, validate_only: bool) -> Decision {
         let mut planned = BTreeMap::new();
         for change in changes {
-            let records = match planned.contains_key(&change.entity) {
-                true => Err("Ignoring duplicate entity".to_owned()),
-                false => validate_change(&change).map(|()| self.quota_records(&change)),
+            let records = if planned.contains_key(&change.entity) {
+                Err("Ignoring duplicate entity".to_owned())
+            } else {
+                validate_change(&change).map(|()| self.quota_records(&change))
             };
             planned.insert(change.entity, records);
         }

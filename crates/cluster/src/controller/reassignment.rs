@@ -97,13 +97,14 @@ impl Controller {
         for named in partitions {
             let elected = match self.find_named(&named) {
                 Err(missing) => {
-                    let message = format!("No such {missing}");
+                    let message = format!("Unable to find {missing}.");
                     Err(ApiError::new(ErrorCode::UnknownTopicOrPartition, message))
                 }
                 Ok((topic, partition)) => {
-                    let elected = match command.is_unclean {
-                        false => preferred_election(self, topic, named.1, partition),
-                        true => unclean_election(self, topic, named.1, partition, true),
+                    let elected = if command.is_unclean {
+                        unclean_election(self, topic, named.1, partition, true)
+                    } else {
+                        preferred_election(self, topic, named.1, partition)
                     };
                     elected.map_err(|error| ApiError::new(error, election_error_message(error)))
                 }
