@@ -51,7 +51,9 @@ mod tests {
         let start = Instant::now();
         let later = start + Duration::from_secs(1);
         attempts.record("good".to_owned(), Attempt::Accepted, start);
-        (0..ENTRIES_MAX).for_each(|guess| attempts.record(guess.to_string(), Attempt::Rejected, later));
+        for guess in 0..ENTRIES_MAX {
+            attempts.record(guess.to_string(), Attempt::Rejected, later);
+        }
         assert_eq!(attempts.0.len(), ENTRIES_MAX);
         assert_eq!(attempts.last("7", later), Some(Attempt::Rejected));
         let end = later + REJECTION_TTL;

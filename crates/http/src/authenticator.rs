@@ -165,7 +165,7 @@ impl Authenticator {
         credential: Option<&Credential>,
         ip: IpAddr,
     ) -> Result<Arc<AuthenticatedUser>, AuthError> {
-        let credential = credential.filter(|_| self.requires_credential());
+        let credential = if self.requires_credential() { credential } else { None };
         let address = ip.to_string();
         let key = match credential {
             None if self.requires_credential() => return Err(AuthError::MissingCredential),

@@ -23,11 +23,13 @@ impl Credential {
         if scheme.eq_ignore_ascii_case("bearer") {
             return Some(Self::Token(rest.trim().to_owned()));
         }
-        let bytes =
-            BASE64_STANDARD.decode(rest.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+        if !scheme.eq_ignore_ascii_case("basic") {
+            return None;
+        }
+        let bytes = BASE64_STANDARD.decode(rest.trim()).ok()?;
         // Fall back to Latin-1, which Python's `requests` sends.
         let text = String::from_utf8(bytes)
-            .unwrap_or_else(|it| it.into_bytes().into_iter().map(char::from).collect());
+            .unwrap_or_else(|error| error.into_bytes().into_iter().map(char::from).collect());
         text.split_once(':').map(|(user, password)| Self::Password(user.to_owned(), password.to_owned()))
     }
 

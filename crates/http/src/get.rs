@@ -28,7 +28,7 @@ pub async fn get(
     let runtime = TokioRuntime::current();
     let (mut status, mut body) = http.call(&runtime, &[], None, body_bytes_max).await?;
     let is_challenge = status == 401 && String::from_utf8_lossy(&body).contains(LOGIN_CHALLENGE);
-    if let Some(credential) = credential.filter(|_| is_challenge) {
+    if is_challenge && let Some(credential) = credential {
         if !is_private(url) {
             return Err(Error::Invalid(
                 "the server requires authentication, but credentials are not sent to a remote host \

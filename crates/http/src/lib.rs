@@ -3,8 +3,8 @@
 //! An [`HttpPort`] serves an axum router within limits on connections and memory.
 //!
 //! This crate stores no users or ACLs. An [`Authenticator`] connects to the cluster with the caller's
-//! credential, and the brokers decide whether to accept it. A [`Port`] decides whether callers may try that
-//! at its address at all.
+//! credential, and the brokers decide whether to accept it. A [`Port`] decides, from its address and
+//! settings, whether callers may try to authenticate at all.
 
 mod attempts;
 mod authenticator;

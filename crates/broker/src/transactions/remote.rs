@@ -96,7 +96,9 @@ pub(super) async fn write_markers<H: Host>(
     let mut results: BTreeMap<(String, i32), i16> = BTreeMap::new();
     for (node, response) in join_all(requests).await {
         match response {
-            Err(error) => drop(errors.insert(node, error)),
+            Err(error) => {
+                errors.insert(node, error);
+            }
             Ok(response) => {
                 for topic in response.markers.iter().flat_map(|marker| &marker.topics) {
                     for partition in &topic.partitions {
