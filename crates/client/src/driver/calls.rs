@@ -49,7 +49,7 @@ pub(crate) struct Alarm(Option<(MonoMs, BoxFuture<'static, ()>)>);
 
 impl Alarm {
     pub(crate) fn has_fired(&mut self, context: &mut Context<'_>, runtime: &dyn Runtime, at: MonoMs) -> bool {
-        if at < self.0.as_ref().map_or(NEVER, |set| set.0) {
+        if at < self.0.as_ref().map_or(NEVER, |(deadline, _)| *deadline) {
             self.0 = Some((at, runtime.sleep_until(at)));
         }
         self.0.take_if(|(_, sleep)| sleep.as_mut().poll(context).is_ready()).is_some()
@@ -93,10 +93,10 @@ impl<C> Calls<C> {
             while let Poll::Ready(Some(call)) = self.in_flight.poll_next_unpin(context) {
                 completed.push(call);
             }
-            match signal.take(context) || !completed.is_empty() || self.alarm.has_fired(context, runtime, at)
-            {
-                true => Poll::Ready(completed),
-                false => Poll::Pending,
+            if signal.take(context) || !completed.is_empty() || self.alarm.has_fired(context, runtime, at) {
+                Poll::Ready(completed)
+            } else {
+                Poll::Pending
             }
         })
         .await

@@ -35,8 +35,8 @@ pub(crate) struct Settings {
     pub(crate) client_id: WireStr,
     pub(crate) timeout_ms: u64,
     pub(crate) limits: Limits,
-    /// Hints to add to the error if the peer closes the connection before its first response, or before its
-    /// second.
+    /// Hints to add to the error if the peer closes the connection early, indexed by the number of responses
+    /// received so far.
     pub(crate) advice: [&'static str; 2],
 }
 
@@ -274,7 +274,9 @@ fn write(
     let mut total = 0;
     while !out.is_empty() {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-        slices.iter_mut().zip(&*out).for_each(|(slice, part)| *slice = IoSlice::new(part));
+        for (slice, part) in slices.iter_mut().zip(&*out) {
+            *slice = IoSlice::new(part);
+        }
         let Poll::Ready(mut count) =
             stream.as_mut().poll_write_vectored(context, &slices[..out.len().min(SLICES_MAX)])?
         else {
@@ -284,7 +286,9 @@ fn write(
         while let Some(written) = out.pop_front_if(|part| part.len() <= count) {
             count -= written.len();
         }
-        out.front_mut().into_iter().for_each(|part| part.advance(count));
+        if let Some(part) = out.front_mut() {
+            part.advance(count);
+        }
     }
     // TLS buffers the bytes that the socket did not accept, so the stream must be flushed.
     let _ = stream.poll_flush(context)?;

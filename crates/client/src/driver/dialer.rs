@@ -28,7 +28,10 @@ use crate::partition::to_wire_str;
 /// How long to wait before retrying a broker that has rejected the password. Quick retries can lock a user
 /// out, but the rejection may be temporary, for example while the user is being recreated.
 const AUTH_FAILURE_BACKOFF_MS: u64 = 30_000;
-
+/// The percentage of a SASL session's lifetime after which the connection re-authenticates.
+const REAUTHENTICATE_AT_PERCENT: u64 = 85;
+/// Kafka closes a connection that re-authenticates within one second of its last authentication.
+const REAUTHENTICATE_INTERVAL_MS_MIN: u64 = 1_000;
 pub(crate) struct Dialer {
     runtime: Arc<dyn Runtime>,
     settings: Settings,
@@ -97,7 +100,7 @@ impl Dialer {
         })
     }
 
-    /// Opens a new link, or re-authenticates `old` if it is still open.
+    /// Opens a new connection, or re-authenticates `old` if it is still open.
     pub(crate) fn dial<'a>(
         &'a self,
         address: &'a Address,
@@ -124,9 +127,10 @@ impl Dialer {
                             lock(&self.auth_failures).insert(address.clone(), (error.clone(), until));
                         }
                     })?;
-                // Kafka closes a connection that re-authenticates within one second.
                 link.reauthenticate_at = lifetime_ms.map_or(NEVER, |ms| {
-                    started_at.plus_ms(ms / 100 * 85).max(self.runtime.mono().plus_ms(1_000))
+                    let due_at = started_at.plus_ms(ms / 100 * REAUTHENTICATE_AT_PERCENT);
+                    let earliest = self.runtime.mono().plus_ms(REAUTHENTICATE_INTERVAL_MS_MIN);
+                    due_at.max(earliest)
                 });
             }
             Ok(link)
@@ -143,12 +147,21 @@ impl Dialer {
             stream = tls.wrap(stream, address).await?;
         }
         let connection = Connection::spawn(stream, &self.runtime, address.to_string(), self.settings.clone());
-        // Version 5 only adds fields for a client that knows which node it is connecting to, and it would
-        // cost an extra round trip with every older broker.
+        // `ApiVersions` v5 only adds fields for a client that knows which node it is connecting to, and it
+        // would cost an extra round trip with every older broker.
         let mut version = 4;
         loop {
-            let frame = connection.send(&api_versions_request(), version, 0, true)?.wait().await.clone()?;
-            if version == 0 || frame.get(4..6) != Some(&Code::UnsupportedVersion.code().to_be_bytes()) {
+            let request = api_versions_request();
+            let extra_timeout_ms = 0;
+            let expects_response = true;
+            let frame = connection
+                .send(&request, version, extra_timeout_ms, expects_response)?
+                .wait()
+                .await
+                .clone()?;
+            // The error code follows the four bytes of the correlation ID.
+            let is_unsupported = frame.get(4..6) == Some(&Code::UnsupportedVersion.code().to_be_bytes());
+            if version == 0 || !is_unsupported {
                 let response = connection.decode::<ApiVersionsRequest>(frame, version)?;
                 Error::check(response.error_code, address, None)?;
                 return Ok(Link {
@@ -192,7 +205,9 @@ impl Link {
         async move {
             let (version, response) = sent?;
             let mut response = response.await?;
-            if let Ok(ms @ 1..) = u64::try_from(R::throttle_ms(&response)) {
+            if let Ok(ms) = u64::try_from(R::throttle_ms(&response))
+                && ms > 0
+            {
                 connection.throttle(ms);
             }
             R::upgrade_response(&mut response, version);

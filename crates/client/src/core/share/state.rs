@@ -110,9 +110,9 @@ impl Core {
     }
 
     pub(crate) fn subscribe(&mut self, topics: BTreeSet<Arc<str>>) -> Result<(), Error> {
-        topics.first().ok_or_else(|| {
-            Error::Invalid("a share consumer must subscribe to at least one topic".to_owned())
-        })?;
+        if topics.is_empty() {
+            return Err(Error::Invalid("a share consumer must subscribe to at least one topic".to_owned()));
+        }
         topics.iter().try_for_each(|topic| check_topic_name(topic))?;
         self.hints.wanted = Some((topics.clone(), false));
         self.member.subscribe(topics);
@@ -155,7 +155,9 @@ impl Core {
         if self.is_terminated {
             return Err(Error::Closed);
         }
-        self.errors.pop_front().map_or(Ok(()), Err)?;
+        if let Some(error) = self.errors.pop_front() {
+            return Err(error);
+        }
         let mut count = 0;
         let mut record_count = 0;
         for delivery in &self.deliveries {
@@ -181,7 +183,9 @@ impl Core {
         let mut runs = RunList::default();
         let mut fetched_count = 0;
         for Unpacked { source, records, unread, errors } in deliveries {
-            errors.into_iter().for_each(|error| self.report(error));
+            for error in errors {
+                self.report(error);
+            }
             fetched_count += records.len();
             let session = self.sessions.get_mut(&source.node).filter(|it| it.number == source.session);
             let Some(session) = session else { continue };
@@ -227,9 +231,9 @@ impl Core {
                 return Ok(());
             }
         }
-        let (at, offset) = record;
+        let (partition, offset) = record;
         Err(Error::NotAssigned(format!(
-            "{at}, offset {offset} is already acknowledged, or its lock has expired (see \
+            "{partition}, offset {offset} is already acknowledged, or its lock has expired (see \
              share.record.lock.duration.ms)"
         )))
     }
@@ -260,7 +264,10 @@ impl Core {
     }
 
     fn accept_if_implicit(&mut self, now: MonoMs) {
-        for session in self.sessions.values_mut().filter(|_| self.is_implicit) {
+        if !self.is_implicit {
+            return;
+        }
+        for session in self.sessions.values_mut() {
             if !session.accept_all(now, self.commits.next) {
                 let reason =
                     "failed to accept records because their locks expired or their connection was closed";
@@ -287,33 +294,39 @@ impl Core {
     /// Stops the consumer immediately. Returns the heartbeat that leaves the group, if the consumer is still
     /// a member.
     pub(crate) fn terminate(&mut self, now: MonoMs) -> Option<ShareGroupHeartbeatRequest> {
-        self.sessions.values_mut().for_each(|session| session.reset(&mut self.commits, &Error::Closed));
+        for session in self.sessions.values_mut() {
+            session.reset(&mut self.commits, &Error::Closed);
+        }
         self.finish_commits();
         self.is_terminated = true;
         self.member.leave_request(now)
     }
 
     pub(crate) fn handle_view(&mut self, view: Arc<View>) {
-        view.failure.iter().filter(|error| !error.is_retriable()).for_each(|it| self.report(it.clone()));
+        if let Some(error) = view.failure.as_ref().filter(|error| !error.is_retriable()) {
+            self.report(error.clone());
+        }
         self.reported_missing_topics.retain(|topic| !view.topics.contains_key(topic));
         self.view = view;
         self.find_leaders();
     }
 
     fn find_leaders(&mut self) {
-        let Self { member, view, assignment_by_leader: wanted, .. } = self;
+        let Self { member, view, assignment_by_leader, .. } = self;
         let names: BTreeMap<_, _> =
             member.topics.iter().map(|name| (view.id_of(name), name)).collect_ordered();
         self.lacks_metadata = member.topics.iter().any(|topic| !view.topics.contains_key(topic));
-        wanted.clear();
+        assignment_by_leader.clear();
         for topic in &member.assignment {
             let name = names.get(&topic.topic_id).filter(|_| topic.topic_id != Uuid::ZERO);
             self.lacks_metadata |= name.is_none();
-            for at in
+            for partition in
                 name.into_iter().flat_map(|name| topic_partitions(name, topic.partitions.iter().copied()))
             {
-                match view.leader(&at) {
-                    Some(leader) => _ = wanted.entry(leader.node).or_default().insert(at),
+                match view.leader(&partition) {
+                    Some(leader) => {
+                        assignment_by_leader.entry(leader.node).or_default().insert(partition);
+                    }
                     None => self.lacks_metadata = true,
                 }
             }
@@ -380,8 +393,10 @@ impl Core {
         if self.polled_at.is_some() || self.is_stopped || !self.deliveries.is_empty() {
             return actions;
         }
-        let mut is_fetching =
-            self.sessions.values().any(|it| it.in_flight.as_ref().is_some_and(|it| it.is_fetch));
+        let mut is_fetching = self
+            .sessions
+            .values()
+            .any(|session| session.in_flight.as_ref().is_some_and(|request| request.is_fetch));
         let turn = self.last_fetched_leader;
         let turn_count = if self.is_strict { self.assignment_by_leader.len() as i32 } else { 1 };
         for (node, wanted) in self
@@ -419,7 +434,9 @@ impl Core {
     }
 
     pub(crate) fn handle_contact(&mut self, now: MonoMs, failure: Option<&Error>) {
-        self.contact.handle(now, failure).into_iter().for_each(|error| self.report(error));
+        if let Some(error) = self.contact.handle(now, failure) {
+            self.report(error);
+        }
     }
 
     pub(crate) fn handle_heartbeat(
@@ -427,7 +444,9 @@ impl Core {
         now: MonoMs,
         response: Result<ShareGroupHeartbeatResponse, Error>,
     ) {
-        self.member.handle_response(now, response).into_iter().for_each(|error| self.report(error));
+        if let Some(error) = self.member.handle_response(now, response) {
+            self.report(error);
+        }
         self.find_leaders();
     }
 
@@ -501,14 +520,16 @@ impl Core {
             }
         }
         if parts.is_empty() && !errors.is_empty() {
-            _ = session.backoff.fail(now)
+            session.backoff.fail(now);
         } else {
-            session.backoff.reset()
+            session.backoff.reset();
         }
         if !parts.is_empty() {
             self.deliveries.push(Delivery { source: SessionId { node, session: session.number }, parts });
         }
-        errors.into_iter().filter(|error| !error.is_retriable()).for_each(|error| self.report(error));
+        for error in errors.into_iter().filter(|error| !error.is_retriable()) {
+            self.report(error);
+        }
     }
 
     /// Returns the response if it has no top-level error. Any failure resets the session.
