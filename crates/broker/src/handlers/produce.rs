@@ -13,18 +13,18 @@
 //! - Version 9 is the first flexible version.
 //! - Version 13 uses topic ids (KIP-516).
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | UNKNOWN_TOPIC_OR_PARTITION, UNKNOWN_TOPIC_ID | the topic or partition does not exist |
-//! | INVALID_TOPIC_EXCEPTION | the topic is internal and the client id is not `__admin_client` |
-//! | INVALID_REQUIRED_ACKS | acks is not 0, 1 or -1 |
-//! | TRANSACTIONAL_ID_AUTHORIZATION_FAILED | the request has a transactional batch but no transactional id |
-//! | INVALID_PRODUCER_ID_MAPPING | the request has transactional batches from several producers |
-//! | INVALID_TXN_STATE | a transactional batch has no open transaction, or a non-transactional batch arrives during one |
-//! | errors from the transaction coordinator | see `transactional` |
-//! | errors from record batch validation | see `klamm_protocol::records` |
-//! | OUT_OF_ORDER_SEQUENCE_NUMBER, INVALID_PRODUCER_EPOCH | an idempotence check failed (KIP-98) |
-//! | KAFKA_STORAGE_ERROR | the log directory failed |
+//! | `UNKNOWN_TOPIC_OR_PARTITION`, `UNKNOWN_TOPIC_ID` | The topic or partition does not exist. |
+//! | `INVALID_TOPIC_EXCEPTION` | The topic is internal and the client id is not `__admin_client`. |
+//! | `INVALID_REQUIRED_ACKS` | `acks` is not 0, 1 or -1. |
+//! | `TRANSACTIONAL_ID_AUTHORIZATION_FAILED` | The request has a transactional batch but no transactional id. |
+//! | `INVALID_PRODUCER_ID_MAPPING` | The request has transactional batches from several producers. |
+//! | `INVALID_TXN_STATE` | A transactional batch has no open transaction, or a non-transactional batch arrives during one. |
+//! | Errors from the transaction coordinator | See `transactional`. |
+//! | Errors from record batch validation | See `klamm_protocol::records`. |
+//! | `OUT_OF_ORDER_SEQUENCE_NUMBER`, `INVALID_PRODUCER_EPOCH` | An idempotence check failed (KIP-98). |
+//! | `KAFKA_STORAGE_ERROR` | The log directory failed. |
 
 mod growth;
 mod transactional;
@@ -67,8 +67,9 @@ use transactional::may_begin;
 
 /// The client id that may write to internal topics, as in Kafka.
 const ADMIN_CLIENT_ID: &str = "__admin_client";
-/// The largest decompressed size of a batch that is validated on the connection's thread. This takes at most
-/// a millisecond (with gzip). Handing the work to another thread costs a twentieth of that.
+/// The largest decompressed size of a batch that is validated on the connection's thread. Validating that
+/// much takes at most a millisecond (with gzip), and handing the work to another thread costs a twentieth of
+/// that.
 const INLINE_BYTES_MAX: usize = 256 * 1024;
 /// The maximum number of per-record errors in one response. Further invalid batches get only a batch-level
 /// error.
@@ -191,9 +192,12 @@ fn try_collect<H: Host>(
             ..13 => index.by_name(&data.name).ok_or(ErrorCode::UnknownTopicOrPartition),
             _ => index.by_id(TopicId(data.topic_id)).ok_or(ErrorCode::UnknownTopicId),
         };
-        let topic = topic.and_then(|topic| match topic.is_internal && !may_write_internal {
-            true => Err(ErrorCode::InvalidTopicException),
-            false => Ok(topic),
+        let topic = topic.and_then(|topic| {
+            if topic.is_internal && !may_write_internal {
+                Err(ErrorCode::InvalidTopicException)
+            } else {
+                Ok(topic)
+            }
         });
         let topic = if are_acks_valid { topic } else { Err(ErrorCode::InvalidRequiredAcks) };
         let topic = match &cx.access {
@@ -263,7 +267,9 @@ fn try_collect<H: Host>(
         group.entries.truncate(first_entry);
         has_failed = true;
         let partitions = responses.iter_mut().flat_map(|topic| &mut topic.partition_responses);
-        partitions.for_each(|response| *response = failed(response.index, error));
+        for response in partitions {
+            *response = failed(response.index, error);
+        }
     } else if let TransactionSummary { producer: Some(producer), may_begin: true, .. } = transaction
         && let Some(transactional_id) = request.transactional_id
     {
@@ -420,7 +426,7 @@ fn needs_recompression(records: &[u8], rules: &ProduceRules) -> bool {
 }
 
 /// Appends the collected batches, with one append per partition. Adds to `uncommitted` the log directories
-/// that must commit before the appends complete.
+/// that must be flushed before the appends complete.
 pub(crate) fn append<H: Host>(
     cx: &ConnectionContext<H>,
     group: &mut ProduceGroup,
@@ -501,13 +507,11 @@ pub(crate) fn complete<H: Host>(
 fn record_result(
     slots: &mut Slots<ParkedProduce, Response>,
     slot: u64,
-    position: (u32, u32),
+    (topic, partition): (u32, u32),
     result: AppendResult,
 ) {
     let Some(parked) = slots.parked(slot) else { return };
-    let topic = position.0 as usize;
-    let partition = position.1 as usize;
-    let response = &mut parked.response.responses[topic].partition_responses[partition];
+    let response = &mut parked.response.responses[topic as usize].partition_responses[partition as usize];
     parked.pending_batch_count -= 1;
     write_result(response, result);
 }

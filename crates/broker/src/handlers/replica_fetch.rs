@@ -1,7 +1,7 @@
 //! Updates the leader's view of a follower from the follower's fetch request.
 //!
-//! The follower's position counts as soon as the request arrives. A position that is not on the leader's log
-//! never counts.
+//! The follower's fetch offset is recorded as soon as the request arrives. An offset that is outside the
+//! leader's log, or on a diverged part of the follower's, is never recorded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use klamm_storage::read::plan::{self, FetchKey, FetchParams, check_leader_epoch}
 const NO_EPOCH: BrokerEpoch = BrokerEpoch(-1);
 
 /// Records the fetch offsets of follower `node`. Returns the errors of rejected partitions, keyed by their
-/// index in `wanted`.
+/// index in `partitions`.
 pub(super) fn record_positions<H: Host>(
     broker: &Arc<Broker<H>>,
     node: NodeId,

@@ -3,13 +3,13 @@
 //!
 //! Version 2 adds the renewal of acquisition locks (KIP-1222).
 //!
-//! | partition error | when |
+//! | Partition error | Cause |
 //! |---|---|
-//! | INVALID_REQUEST | the batches are malformed, or lie beyond the last delivered offset |
-//! | INVALID_RECORD_STATE | the member has not acquired the record, or the group does not allow renewals |
-//! | COORDINATOR_NOT_AVAILABLE | the state could not be written; the member still holds the records |
-//! | NOT_LEADER_OR_FOLLOWER, GROUP_ID_NOT_FOUND | the partition's leadership changed, or its state was altered or deleted |
-//! | UNKNOWN_TOPIC_OR_PARTITION | also if the group has not fetched from the partition |
+//! | `INVALID_REQUEST` | The batches are malformed, or lie beyond the last delivered offset. |
+//! | `INVALID_RECORD_STATE` | The member has not acquired the record, or the group does not allow renewals. |
+//! | `COORDINATOR_NOT_AVAILABLE` | The state could not be written. The member still holds the records. |
+//! | `NOT_LEADER_OR_FOLLOWER`, `GROUP_ID_NOT_FOUND` | The partition's leadership changed, or its state was altered or deleted. |
+//! | `UNKNOWN_TOPIC_OR_PARTITION` | The partition does not exist, or the group has not fetched from it. |
 //!
 //! The top-level errors are the same as for [`super::share_fetch`], except that this request never opens a
 //! session.

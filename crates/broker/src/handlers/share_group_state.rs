@@ -1,12 +1,13 @@
-//! The requests that brokers send to a share coordinator (KIP-932): InitializeShareGroupState 0,
-//! ReadShareGroupState 0, WriteShareGroupState 0 and 1, DeleteShareGroupState 0, and
-//! ReadShareGroupStateSummary 0 and 1.
+//! The requests that brokers send to a share coordinator (KIP-932):
 //!
-//! Version 1 adds the delivery complete count, from which lag is computed (KIP-1226).
+//! - InitializeShareGroupState, ReadShareGroupState and DeleteShareGroupState, version 0.
+//! - WriteShareGroupState and ReadShareGroupStateSummary, versions 0 and 1. Version 1 adds the delivery
+//!   complete count, from which lag is computed (KIP-1226).
 //!
-//! Each partition gets the error of its state operation (see `klamm_coordinator::share_state`), or
-//! NOT_COORDINATOR, COORDINATOR_LOAD_IN_PROGRESS or COORDINATOR_NOT_AVAILABLE. As in Kafka, a request without
-//! a group id has no results, and `share.version` is not checked.
+//! Each partition has its own error code: either the error of its operation (see
+//! `klamm_coordinator::share_state`), or `NOT_COORDINATOR`, `COORDINATOR_LOAD_IN_PROGRESS` or
+//! `COORDINATOR_NOT_AVAILABLE`. As in Kafka, a request without a group id gets an empty response, and
+//! `share.version` is not checked.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +45,7 @@ macro_rules! handlers {
                     operations.push(((TopicId(topic.topic_id), PartitionIndex(partition.partition)), $operation));
                 }
             }
-            let outcomes = operate_all(&cx, (*request.group_id).into(), operations).await;
+            let outcomes = execute_all(&cx, (*request.group_id).into(), operations).await;
             let results = outcomes.into_iter().map(|(key @ (_, index), outcome)| {
                 let (error_code, error_message) = error_code_and_message(outcome.as_ref().map(|_| ()).map_err(Clone::clone));
                 let $state = outcome.unwrap_or_default();
@@ -95,7 +96,7 @@ handlers! {
 ///
 /// Kafka can put several writes for one partition into a request. All of them are applied, and the
 /// partition's result is an error if any of them fails.
-async fn operate_all<H: Host>(
+async fn execute_all<H: Host>(
     cx: &RequestContext<H>,
     group: Arc<str>,
     mut operations: Vec<(TopicPartition, Operation)>,
@@ -111,7 +112,9 @@ async fn operate_all<H: Host>(
     operations.sort_by_key(|(topic_partition, operation)| {
         (*topic_partition, std::cmp::Reverse(epoch_of(operation)))
     });
-    operations.dedup_by(|next, first| next.0 == first.0 && matches!(next.1, Operation::Read(_)));
+    operations.dedup_by(|(partition, operation), (previous_partition, _)| {
+        partition == previous_partition && matches!(operation, Operation::Read(_))
+    });
     let futures = operations.into_iter().map(|(topic_partition @ (topic, partition), operation)| {
         let key = ShareKey { group: group.clone(), topic, partition };
         async move { (topic_partition, persister::execute_locally(&cx.broker, key, operation).await) }

@@ -1,5 +1,5 @@
-//! ShareGroupHeartbeat 1, ShareGroupDescribe 1, AlterShareGroupOffsets 0 and DeleteShareGroupOffsets 0
-//! (KIP-932).
+//! ShareGroupHeartbeat and ShareGroupDescribe, version 1, and AlterShareGroupOffsets and
+//! DeleteShareGroupOffsets, version 0 (KIP-932).
 //!
 //! The group coordinator handles these requests. It delays a response until the share state that the response
 //! depends on has been initialized or deleted.

@@ -3,12 +3,12 @@
 //! The transaction coordinator verifies such a request first, and the connection handles no other request in
 //! the meantime. Batches that continue an open transaction never reach this module.
 //!
-//! | coordinator's error | error returned to the producer |
+//! | Coordinator's error | Error returned to the producer |
 //! |---|---|
-//! | PRODUCER_FENCED | INVALID_PRODUCER_EPOCH |
-//! | the partition was not added | TRANSACTION_ABORTABLE, or INVALID_TXN_STATE before version 11 |
-//! | COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR | NOT_ENOUGH_REPLICAS, which old clients retry |
-//! | CONCURRENT_TRANSACTIONS | NOT_ENOUGH_REPLICAS, or unchanged from version 12 on |
+//! | `PRODUCER_FENCED` | `INVALID_PRODUCER_EPOCH` |
+//! | The partition was not added. | `TRANSACTION_ABORTABLE`, or `INVALID_TXN_STATE` before version 11 |
+//! | `COORDINATOR_LOAD_IN_PROGRESS`, `COORDINATOR_NOT_AVAILABLE`, `NOT_COORDINATOR` | `NOT_ENOUGH_REPLICAS`, which old clients retry |
+//! | `CONCURRENT_TRANSACTIONS` | `NOT_ENOUGH_REPLICAS`, or unchanged from version 12 on |
 
 use std::sync::Arc;
 
