@@ -61,7 +61,7 @@ impl HistoryId {
     pub fn of_record(record: &MetadataRecord) -> Option<Self> {
         let MetadataRecord::Config(config) = record else { return None };
         let is_id = &*config.name == KEY && config.resource_name.parse() == Ok(PLACEHOLDER_BROKER.0);
-        config.value.as_deref().filter(|_| is_id)?.parse().ok()
+        if is_id { config.value.as_deref()?.parse().ok() } else { None }
     }
 
     /// Returns the record that sets this id.

@@ -80,7 +80,7 @@ pub enum AdmissionError {
     Feature(#[from] FeatureError),
 }
 
-/// Checks that the node `own`, whose metadata is stored in `directory`, may lead the cluster described by
+/// Checks that `local_node`, whose metadata is stored in `directory`, may lead the cluster described by
 /// `quorum` and `image`.
 ///
 /// # Errors
