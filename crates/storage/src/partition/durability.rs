@@ -121,7 +121,7 @@ impl Partition {
     /// round.
     pub fn request_commit<H: Host>(self: &Arc<Self>, host: &H) -> Arc<DirState> {
         let dir = self.dir();
-        // Otherwise the commit depends only on the other replicas, and no flush is needed.
+        // With other replicas and no flush required, the commit depends only on those replicas.
         if self.is_sole_replica() || self.watermark.follows_flushes() || self.is_flush_due() {
             dir.add_for_commit(host, self);
         }

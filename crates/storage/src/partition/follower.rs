@@ -56,7 +56,9 @@ impl Partition {
         let storage = |error: LogError| AppendFailure::from(AppendError::Storage(Arc::new(error)));
         let batches = batches_of(&fetched.batches)?;
         let written = self.write(host, log, &batches, AppendOrigin::Replication);
-        written.into_iter().try_for_each(|result| result.map(drop))?;
+        for result in written {
+            result?;
+        }
         self.raise_as_follower(fetched.high_watermark);
         let limits = self.view.limits();
         let log_start = fetched.log_start.min(limits.high_watermark.offset);
@@ -66,7 +68,8 @@ impl Partition {
         log.advance_log_start(log_start).map(Some).map_err(storage)
     }
 
-    /// Runs `truncate` on a thread that may block, unless the partition has stopped following the leader of `leader_epoch`.
+    /// Runs `truncate` on a thread that may block, unless the partition has stopped following the leader of
+    /// `leader_epoch`.
     pub(crate) async fn truncate_as_follower<H: Host>(
         self: &Arc<Self>,
         host: &H,

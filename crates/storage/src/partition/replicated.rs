@@ -75,7 +75,8 @@ impl Partition {
         }
     }
 
-    /// Takes over what `previous`, the same partition before it was closed and reopened, knew about its followers.
+    /// Takes over the follower state of `previous`, which is the same partition before it was closed and
+    /// reopened.
     pub fn continue_from(&self, previous: &Self, now: MonoMs) {
         let ReplicationState::Leading(previous) = std::mem::take(&mut *previous.replication()) else {
             return;
@@ -260,7 +261,7 @@ impl Partition {
         should_retry
     }
 
-    /// Updates whether a broker is eligible for the ISR. `is_isr_eligible` decides from the metadata, given the
+    /// Updates whether a broker is eligible for the ISR. `is_eligible` decides from the metadata, given the
     /// broker epoch.
     pub fn set_may_join(
         &self,
