@@ -126,7 +126,7 @@ impl World {
         let mut log = if exists {
             let (log, report) = Log::open(open).map_err(error_text)?;
             if was_clean && !report.truncations.is_empty() {
-                // Kafka's own tools read such a directory, and take zeros for corruption.
+                // Kafka's own tools read such a directory and would treat leftover zeros as corruption.
                 return Err(format!(
                     "the log needed truncation after a clean shutdown: {:?}",
                     report.truncations

@@ -22,7 +22,7 @@ impl World {
         if share % 8 == 7 { Ok(()) } else { self.remove(removal, is_start_durable) }
     }
 
-    /// Applies retention by size if `share` is even, and by age if it is odd.
+    /// Applies retention by size if `fraction` is even, and by age if it is odd.
     pub(super) fn retain(&mut self, share: u8) -> Outcome {
         let fraction_of = |total: u64| total * u64::from(share) / 255;
         let limits = if share.is_multiple_of(2) {
@@ -45,7 +45,10 @@ impl World {
     fn remove(&mut self, removal: Removal, is_start_durable: bool) -> Outcome {
         let removed = removal.mark_deleted(is_start_durable).and_then(|()| removal.unlink());
         // A disk failure here takes the directory offline.
-        removed.inspect_err(|_| self.log = None).map_err(error_text)
+        if removed.is_err() {
+            self.log = None;
+        }
+        removed.map_err(error_text)
     }
 
     pub(super) fn truncate(&mut self, share: u8) -> Outcome {
