@@ -76,7 +76,7 @@ impl OutQueue {
         }
     }
 
-    /// Frees the queue's memory if the queue is empty.
+    /// Frees the queue's memory if the queue is empty and has grown to hold more than 16 parts.
     pub fn shrink(&mut self) {
         if self.parts.is_empty() && self.parts.capacity() > 16 {
             self.parts = VecDeque::new();

@@ -155,10 +155,11 @@ impl Host for RealHost {
             result
         };
         let now = self.mono();
-        match pressure.is_slow(now) {
+        if pressure.is_slow(now) && !is_current_thread_runtime() {
             // Restart the timer, because the thread switch is not part of the write.
-            true if !is_current_thread_runtime() => tokio::task::block_in_place(|| timed(self.mono())),
-            _ => timed(now),
+            tokio::task::block_in_place(|| timed(self.mono()))
+        } else {
+            timed(now)
         }
     }
 

@@ -102,7 +102,9 @@ fn run_with<T, F: Future<Output = T>>(
         }
     };
     let trace = world.0.timeline.take_trace();
-    world.hosts().values().for_each(SimHost::kill_jobs);
+    for host in world.hosts().values() {
+        host.kill_jobs();
+    }
     drop(runtime);
     simulate_waits(None);
     (result, trace)

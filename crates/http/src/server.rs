@@ -48,7 +48,8 @@ const ACCEPT_RETRY_MS: u64 = 100;
 /// The limits that can differ between ports.
 #[derive(Clone, Copy)]
 pub struct Limits {
-    /// A connection beyond this limit evicts the longest idle one.
+    /// The maximum number of connections. A connection beyond this limit evicts another one, preferably an
+    /// idle one of the IP address that has the most.
     pub connections_max: usize,
     /// The maximum size of the request line and headers.
     pub head_bytes_max: usize,

@@ -41,10 +41,12 @@ impl Tls {
 
     pub(crate) fn current(&self) -> Arc<ServerConfig> {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let (last_stamp, config) = &mut *last;
         let stamp = self.source.stamp();
-        if std::mem::replace(&mut last.0, stamp) != stamp {
+        if *last_stamp != stamp {
+            *last_stamp = stamp;
             match self.source.read() {
-                Ok(config) => last.1 = config,
+                Ok(reloaded) => *config = reloaded,
                 Err(error) => {
                     tracing::error!(
                         "cannot reload the key store {}: {error}; the HTTP port keeps using its current \
@@ -54,7 +56,7 @@ impl Tls {
                 }
             }
         }
-        last.1.clone()
+        Arc::clone(config)
     }
 }
 

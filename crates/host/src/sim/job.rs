@@ -149,7 +149,9 @@ impl Jobs {
     /// Kills all jobs between two of their steps.
     pub(super) fn kill(&self) {
         let mut killed = std::mem::take(&mut *self.jobs());
-        killed.iter().for_each(|job| job.kill());
+        for job in &killed {
+            job.kill();
+        }
         while !killed.is_empty() {
             killed.retain(|job| self.resume(job).is_some());
         }
