@@ -253,7 +253,7 @@ impl Error {
         self.root_cause()
     }
 
-    /// Returns the Kafka error code if the [root cause](Self::root) is an error response from a broker.
+    /// Returns the Kafka error code if the [root cause](Self::root_cause) is an error response from a broker.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self.root_cause() {

@@ -38,7 +38,8 @@ struct IdleConnection {
     sender: SendRequest<String>,
     /// Runtimes have different monotonic clocks, so this is the wall clock.
     since: WallMs,
-    /// The tokio runtime that drives the connection. Another one must not use it, because this one may no longer be polled.
+    /// The tokio runtime that drives the connection. Other runtimes must not use the connection, because its
+    /// owner may have stopped running.
     owner: Option<tokio::runtime::Id>,
 }
 
@@ -252,7 +253,9 @@ mod tests {
         ];
         for (method, expected) in steps {
             // However slow this machine is, the connection has just been used.
-            lock(&client.idle).iter_mut().for_each(|connection| connection.since = runtime.wall());
+            for connection in lock(&client.idle).iter_mut() {
+                connection.since = runtime.wall();
+            }
             assert_eq!(connection_of(&client, &runtime, method).await, expected.map(Bytes::from));
         }
         lock(&client.idle)[0].since.0 -= IDLE_MS_MAX + 1;
