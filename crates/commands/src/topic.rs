@@ -212,7 +212,7 @@ pub(crate) async fn run(verb: TopicCommand, session: &mut Session) -> Result<()>
             };
             let offset_ranges = offset_ranges(&admin, partitions, session).await?;
             if let Some((topic_partition, offset)) = before.iter().find(|(topic_partition, offset)| {
-                offset_ranges.get(topic_partition).is_none_or(|range| range.1 < **offset)
+                offset_ranges.get(topic_partition).is_none_or(|(_, end)| *end < **offset)
             }) {
                 anyhow::bail!(
                     "nothing was changed: {topic_partition} ends before offset {offset}; use -p to select \
@@ -400,11 +400,11 @@ impl ListArgs {
             {
                 let range = offset_ranges.get(&topic_partition);
                 let size = size(&topic_partition, it.leader);
-                records += range.map_or(0, |range| range.1 - range.0);
+                records += range.map_or(0, |(start, end)| end - start);
                 size_bytes += size.unwrap_or(0);
                 partition_rows.push(self.select_columns(
                     row![name, it.partition, it.leader, it.replicas, it.isr],
-                    row![range.map(|it| it.0), range.map(|it| it.1)],
+                    row![range.map(|(start, _)| start), range.map(|(_, end)| end)],
                     row![size],
                 ));
             }
@@ -419,8 +419,12 @@ impl ListArgs {
                 row![records],
                 row![size_bytes],
             );
-            cells.extend(row![topic.id, overrides].into_iter().filter(|_| is_detailed));
-            topic_rows.extend((partition_rows.len() > rows_before).then_some(cells));
+            if is_detailed {
+                cells.extend(row![topic.id, overrides]);
+            }
+            if partition_rows.len() > rows_before {
+                topic_rows.push(cells);
+            }
         }
         let columns =
             |always, offsets| self.select_columns(vec![always], vec![offsets], vec!["size_bytes"]).join(" ");
@@ -442,8 +446,8 @@ impl ListArgs {
     fn select_columns<T>(&self, always: Vec<T>, offset_columns: Vec<T>, size_columns: Vec<T>) -> Vec<T> {
         [(true, always), (self.offsets, offset_columns), (self.sizes, size_columns)]
             .into_iter()
-            .filter(|it| it.0)
-            .flat_map(|it| it.1)
+            .filter(|(is_shown, _)| *is_shown)
+            .flat_map(|(_, columns)| columns)
             .collect()
     }
 }

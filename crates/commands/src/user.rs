@@ -83,8 +83,10 @@ pub(crate) async fn run(verb: UserCommand, session: &mut Session) -> Result<()> 
                 "user",
                 names.iter().filter(|_| !consent.yes).map(|name| row![name]),
             );
-            let is_confirmed = session.confirm(consent, "delete these users")?;
-            for it in mechanisms(mechanism).filter(|_| is_confirmed) {
+            if !session.confirm(consent, "delete these users")? {
+                return Ok(());
+            }
+            for it in mechanisms(mechanism) {
                 // An unknown user is included once, so that the broker reports that it does not exist.
                 let affected = names.iter().filter(|name| {
                     mechanism.is_some()

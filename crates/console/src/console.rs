@@ -87,9 +87,9 @@ impl Console {
                 .map(|it| Registry { remote: RegistryClient::in_process(it), auth: RegistryAuth::Caller }));
             clusters.insert(name.clone(), Cluster::new(lag, authenticator, needs_filtering, registry));
         };
-        settings.remote_clusters.iter().for_each(|(name, (_, authenticator))| {
-            add(name, authenticator.clone(), authenticator.requires_credential(), None)
-        });
+        for (name, (_, authenticator)) in &settings.remote_clusters {
+            add(name, authenticator.clone(), authenticator.requires_credential(), None);
+        }
         let (local, node_info) = local
             .map(|local| {
                 add(&settings.local_name, local.authenticator, local.has_authorizer, local.registry);
@@ -241,6 +241,8 @@ impl Monitoring {
     fn save(&self) {
         let clusters: BTreeMap<_, _> =
             self.lags.iter().map(|(name, lag)| (name.clone(), lag.get())).collect_ordered();
-        self.state_file.iter().for_each(|path| state::save(path, &clusters));
+        if let Some(path) = &self.state_file {
+            state::save(path, &clusters);
+        }
     }
 }

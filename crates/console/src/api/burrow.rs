@@ -69,14 +69,17 @@ fn route_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Opti
             lag.and_then(|lag| lag.topics.get(topic)).ok_or("cluster or topic not found").map(|topic| {
                 (
                     "topic offsets returned",
-                    json!({"offsets": Vec::from_iter(topic.partitions.iter().map(|it| it.1.end()))}),
+                    json!({"offsets": Vec::from_iter(topic.partitions.iter().map(|(_, ends)| ends.end()))}),
                 )
             })
         }
         ["topic", topic, "consumers"] => known.map(|lag| {
             let consumers =
-                lag.active_groups().filter(|(_, group)| group.pairs.keys().any(|at| *at.0 == *topic));
-            ("consumers of topic returned", json!({"consumers": Vec::from_iter(consumers.map(|it| it.0))}))
+                lag.active_groups().filter(|(_, group)| group.pairs.keys().any(|(name, _)| **name == *topic));
+            (
+                "consumers of topic returned",
+                json!({"consumers": Vec::from_iter(consumers.map(|(name, _)| name))}),
+            )
         }),
         ["consumer"] => known.map(|lag| {
             let statuses: BTreeMap<_, _> = lag

@@ -45,7 +45,7 @@ const FAMILIES: &[(&str, Scope)] = &[
     ("kafka_consumergroup_group_lag_seconds", Pairs(LAG_EXPORTER, |it| it.verdict.age_ms)),
     (
         "kafka_consumergroup_group_max_lag",
-        Groups(LAG_EXPORTER, |it| it.pairs.values().map(|it| it.verdict.lag).max()),
+        Groups(LAG_EXPORTER, |group| group.pairs.values().map(|pair| pair.verdict.lag).max()),
     ),
     ("kafka_consumergroup_group_max_lag_seconds", Groups(LAG_EXPORTER, Group::age_ms)),
     ("kafka_consumergroup_group_sum_lag", Groups(LAG_EXPORTER, |it| it.worst().map(|_| it.lag()))),
@@ -62,15 +62,17 @@ const FAMILIES: &[(&str, Scope)] = &[
     (
         "kafka_broker_info",
         Cluster(|lag, out| {
-            lag.brokers.iter().for_each(|(id, it)| out.sample(&[("id", id), ("address", it)], Some(1)))
+            for (id, address) in &lag.brokers {
+                out.sample(&[("id", id), ("address", address)], Some(1));
+            }
         }),
     ),
     (
         "kafka_topic_partitions",
         Cluster(|lag, out| {
-            lag.topics
-                .iter()
-                .for_each(|(name, it)| out.sample(&[("topic", name)], Some(it.partitions.len() as i64)))
+            for (name, topic) in &lag.topics {
+                out.sample(&[("topic", name)], Some(topic.partitions.len() as i64));
+            }
         }),
     ),
     ("kafka_topic_partition_current_offset", Partitions(|_, ends| ends.end())),
@@ -93,7 +95,9 @@ const FAMILIES: &[(&str, Scope)] = &[
     (
         "klamm_lag_missing_since_seconds",
         Cluster(|lag, out| {
-            lag.missing.iter().for_each(|(what, it)| out.sample(&[("what", what)], Some(it.0)))
+            for (what, (since, _)) in &lag.missing {
+                out.sample(&[("what", what)], Some(*since));
+            }
         }),
     ),
     ("klamm_lag_series_omitted", Cluster(|lag, out| out.sample(&[], Some(omitted_series_count(lag) as i64)))),
@@ -119,7 +123,11 @@ pub(super) fn respond(clusters: LagByCluster, failed_notifications: u64, query: 
 
 fn omitted_series_count(lag: &ClusterLag) -> usize {
     let pairs: usize = lag.groups.values().map(|group| group.pairs.len()).sum();
-    if pairs > PAIRS_MAX { pairs * FAMILIES.iter().filter(|it| matches!(it.1, Pairs(..))).count() } else { 0 }
+    if pairs > PAIRS_MAX {
+        pairs * FAMILIES.iter().filter(|(_, scope)| matches!(scope, Pairs(..))).count()
+    } else {
+        0
+    }
 }
 
 /// Writes a series for each unhealthy group. The reason label leaves out the numbers, which would create a
@@ -200,14 +208,13 @@ impl Writer {
             Groups(label, value) => self.sample(&[(label, &name)], value(group)),
             TopicSums(label, value) => {
                 let mut sums = BTreeMap::<_, i64>::new();
-                pairs.for_each(|(at, pair)| {
-                    _ = sums
-                        .entry(&at.0)
-                        .and_modify(|sum| *sum = sum.saturating_add(value(pair)))
-                        .or_insert(value(pair))
-                });
-                sums.into_iter()
-                    .for_each(|(topic, sum)| self.sample(&[(label, &name), ("topic", topic)], Some(sum)));
+                for ((topic, _), pair) in pairs {
+                    let sum = sums.entry(topic).or_default();
+                    *sum = sum.saturating_add(value(pair));
+                }
+                for (topic, sum) in sums {
+                    self.sample(&[(label, &name), ("topic", topic)], Some(sum));
+                }
             }
             Pairs(label, value) => {
                 for ((topic, index), pair) in pairs {

@@ -43,16 +43,21 @@ pub(crate) async fn handle(site: &Site, request: &Parts, ip: IpAddr) -> Response
 }
 
 async fn route(site: &Site, request: &Parts, ip: IpAddr) -> Result<Response, ApiError> {
-    site.lag_closed_reason().map_or(Ok(()), |message| Err((StatusCode::FORBIDDEN, message.to_owned())))?;
+    if let Some(message) = site.lag_closed_reason() {
+        return Err((StatusCode::FORBIDDEN, message.to_owned()));
+    }
     let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     let query = request.uri.query().unwrap_or_default();
     let credential = Credential::from_headers(&request.headers);
     let lags_for = async |name: Option<&str>| {
-        let selected: Vec<_> =
-            site.clusters.iter().filter(|it| name.is_none_or(|name| name == it.0)).collect();
+        let selected: Vec<_> = site
+            .clusters
+            .iter()
+            .filter(|(cluster_name, _)| name.is_none_or(|name| name == *cluster_name))
+            .collect();
         // Never send a password to a cluster that it may not be meant for.
         if !site.is_lag_public()
-            && selected.iter().filter(|it| it.1.authenticator.requires_credential()).count() > 1
+            && selected.iter().filter(|(_, cluster)| cluster.authenticator.requires_credential()).count() > 1
         {
             return Err((
                 StatusCode::BAD_REQUEST,
