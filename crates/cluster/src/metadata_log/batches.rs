@@ -117,7 +117,9 @@ pub enum BatchDecodeError {
     #[error("the metadata log is malformed")]
     Scan(#[from] ScanError),
     /// An entry uses a message format from before Kafka 0.11.
-    #[error("the metadata log contains an entry with magic {magic} at offset {offset}")]
+    #[error(
+        "the metadata log contains an entry in the unsupported message format v{magic} at offset {offset}"
+    )]
     Legacy {
         /// The entry's offset.
         offset: Offset,
