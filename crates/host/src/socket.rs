@@ -323,7 +323,9 @@ mod tests {
         let stream = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         stream.writable().await.unwrap();
         let mut queue = OutQueue::default();
-        (0..4).for_each(|_| queue.push(OutPart::Bytes(Bytes::from_static(&[7; 1000]))));
+        for _ in 0..4 {
+            queue.push(OutPart::Bytes(Bytes::from_static(&[7; 1000])));
+        }
         assert_eq!(TcpTransport(stream).try_send(&mut queue, 2500).unwrap().bytes, 2500);
         assert_eq!(queue.bytes(), 1500);
     }

@@ -302,7 +302,9 @@ impl Interface {
     fn close_with(&self, close: impl Fn(&Endpoint)) {
         self.network.state().ports.retain(|(machine, _), _| *machine != self.ip);
         let ends = self.endpoints().take();
-        ends.into_iter().flatten().filter_map(|end| end.upgrade()).for_each(|end| close(&end));
+        for end in ends.into_iter().flatten().filter_map(|end| end.upgrade()) {
+            close(&end);
+        }
     }
 
     fn endpoints(&self) -> MutexGuard<'_, Option<Vec<Weak<Endpoint>>>> {

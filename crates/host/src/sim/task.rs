@@ -42,7 +42,8 @@ impl Tasks {
         let mut state = self.state();
         if state.is_killed {
             drop(state);
-            return self.worker.as_killed(|| drop(task));
+            self.worker.as_killed(|| drop(task));
+            return;
         }
         let id = state.next_id;
         state.next_id += 1;
@@ -68,7 +69,9 @@ impl Tasks {
 
     pub(super) fn resume(&self) {
         let woken = self.state().suspended.take();
-        woken.into_iter().flatten().for_each(Waker::wake);
+        for waker in woken.into_iter().flatten() {
+            waker.wake();
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
