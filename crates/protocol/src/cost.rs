@@ -17,7 +17,8 @@ use crate::ids::Uuid;
 use crate::messages;
 use crate::wire::{DecodeError, Decoder, Source, Structure, Value, WireStr};
 
-/// The charge for one array element: its decoded form, its entry in the response, and an error message of ordinary length.
+/// The charge for one array element: its decoded form, its entry in the response, and an error message of
+/// ordinary length.
 pub const ITEM_COST_BYTES: usize = 512;
 /// The response for a created topic includes all of the topic's configuration values.
 const CREATED_TOPIC_COST_BYTES: usize = 8 * 1024;
@@ -107,7 +108,8 @@ impl<'a> Estimator<'a> {
         if count > self.rest.len() {
             return Err(DecodeError::ArrayTooLong { count, left_bytes: self.rest.len() });
         }
-        // Arrays of single bytes, such as acknowledgement types, are plain data without entries in the response.
+        // Arrays of single bytes, such as acknowledgement types, are plain data without entries in the
+        // response.
         let each_bytes = if element_bytes == 1 { 1 } else { ITEM_COST_BYTES + self.names_bytes };
         let surcharge_bytes = std::mem::take(&mut self.surcharge_bytes);
         self.charge(count.saturating_mul(each_bytes + surcharge_bytes))?;

@@ -1,5 +1,9 @@
-//! Kafka's wire protocol: ids, time types, error codes, messages and record batches. The crate also parses
-//! the Java properties format, which configures brokers and clients.
+//! Kafka's wire protocol: ids, time types, error codes, messages and record batches.
+//!
+//! The crate also holds a few utilities that brokers and clients share. [`properties`] parses the Java
+//! properties format, [`cost`] estimates the memory that a request needs, [`nearest`] suggests corrections
+//! for misspelled names, [`ordered`] collects iterators into ordered maps and sets, and [`otlp`] handles the
+//! OpenTelemetry format of client metrics.
 //!
 //! Decoding slices the input buffer, so records are never copied as they pass through. The crate deliberately
 //! does no I/O, reads no clocks and starts no threads.

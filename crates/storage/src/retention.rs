@@ -198,23 +198,22 @@ impl<H: Host> LogManager<H> {
         let job = move || {
             let moved: Vec<_> = removals.iter().map(|queued| queued.partition.clone()).collect();
             let is_durable = dirs.checkpoint_log_starts(&moved);
-            let marked = removals.into_iter().zip(is_durable).filter_map(|(queued, is_durable)| match queued
-                .removal
-                .mark_deleted(is_durable)
-            {
-                Ok(()) => Some((queued.removal, queued.delay_ms)),
-                Err(error) => {
-                    queued.partition.dir().record_error(&error);
-                    let topic = &queued.partition.topic;
-                    let partition = queued.partition.index;
-                    tracing::error!(
-                        %topic, %partition, %error,
-                        "cannot rename deleted segments; the next startup will remove them"
-                    );
-                    None
+            let mut marked = Vec::new();
+            for (queued, is_durable) in removals.into_iter().zip(is_durable) {
+                match queued.removal.mark_deleted(is_durable) {
+                    Ok(()) => marked.push((queued.removal, queued.delay_ms)),
+                    Err(error) => {
+                        queued.partition.dir().record_error(&error);
+                        let topic = &queued.partition.topic;
+                        let partition = queued.partition.index;
+                        tracing::error!(
+                            %topic, %partition, %error,
+                            "cannot rename deleted segments; the next startup will remove them"
+                        );
+                    }
                 }
-            });
-            marked.collect::<Vec<_>>()
+            }
+            marked
         };
         let marked = self.storage.host.offload(Pool::Flush, job).await;
         let now = self.storage.host.mono();

@@ -263,8 +263,8 @@ pub fn read_from_disk(
                 };
                 let read =
                     view.read_into(from, up_to, bytes_max, at_least_one, pooled.buffer(), &mut corruptions)?;
-                Ok(read.map(|CheckedRead { region, buffer_range: place }| {
-                    let bytes = place.map(|buffer_range| match region.len_bytes {
+                Ok(read.map(|CheckedRead { region, buffer_range }| {
+                    let bytes = buffer_range.map(|buffer_range| match region.len_bytes {
                         ..=COPY_BYTES_MAX => Bytes::copy_from_slice(pooled.buffer().bytes(buffer_range)),
                         _ => {
                             buffers_left -= 1;
@@ -276,7 +276,9 @@ pub fn read_from_disk(
             },
             Some(&mut repaired),
         );
-        corruptions.iter().for_each(|corruption| log_corruption(&partition, corruption));
+        for corruption in &corruptions {
+            log_corruption(&partition, corruption);
+        }
         for path in repaired {
             tracing::warn!(path = %path.display(), "rebuilt a transaction index that was missing aborted transactions");
         }
@@ -365,9 +367,10 @@ fn read_one(
         // An empty region means that the first batch exceeds the remaining budget and that an earlier
         // partition already returned records.
         Ok(found) => {
-            (read.region, read.bytes) = found
-                .filter(|(region, _)| region.len_bytes > 0)
-                .map_or((None, None), |(region, bytes)| (Some(region), bytes));
+            if let Some((region, bytes)) = found.filter(|(region, _)| region.len_bytes > 0) {
+                read.region = Some(region);
+                read.bytes = bytes;
+            }
         }
         Err(ReadError::Corrupt { .. }) => return Err(NeedsDiskRead { is_urgent: true }),
         Err(error) if error.would_block() => return Err(NeedsDiskRead { is_urgent: false }),
@@ -376,7 +379,7 @@ fn read_one(
             if code == ErrorCode::KafkaStorageError {
                 tracing::error!(topic = %partition.topic, partition = %partition.index, %error, "cannot read the partition");
             }
-            return Ok(failed(code, Some(limits).filter(|_| code != ErrorCode::OffsetOutOfRange)));
+            return Ok(failed(code, (code != ErrorCode::OffsetOutOfRange).then_some(limits)));
         }
     }
     if let (Some(aborted), Some(region)) = (&mut read.aborted, &read.region) {
