@@ -11,20 +11,20 @@
 //! - Version 6 uses topic ids, and adds GROUP_ID_NOT_FOUND and STALE_MEMBER_EPOCH. Older versions get
 //!   ILLEGAL_GENERATION.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | UNKNOWN_TOPIC_ID | the topic does not exist (from version 6); the other offsets are committed |
-//! | UNKNOWN_TOPIC_OR_PARTITION | the partition does not exist; the other offsets are committed |
-//! | INVALID_GROUP_ID | the group id is empty |
-//! | OFFSET_METADATA_TOO_LARGE | the metadata is longer than `offset.metadata.max.bytes` |
-//! | UNKNOWN_MEMBER_ID, ILLEGAL_GENERATION, FENCED_INSTANCE_ID | the group rejects the member |
-//! | INVALID_PRODUCER_EPOCH | the producer was fenced |
-//! | INVALID_PRODUCER_ID_MAPPING | the producer id is wrong or missing |
-//! | TRANSACTION_ABORTABLE, or INVALID_TXN_STATE before version 4 | the offsets were not added to the transaction |
-//! | INVALID_TXN_STATE | the transaction ended while the request was in progress |
-//! | CONCURRENT_TRANSACTIONS | the previous transaction has not completed yet |
-//! | UNKNOWN_SERVER_ERROR | the offsets, with their metadata and names, exceed `max.message.bytes` of the internal topic |
-//! | NOT_COORDINATOR, COORDINATOR_NOT_AVAILABLE, COORDINATOR_LOAD_IN_PROGRESS | this broker is not the coordinator, or is not ready yet |
+//! | `UNKNOWN_TOPIC_ID` | The topic does not exist (from version 6). The other offsets are still committed. |
+//! | `UNKNOWN_TOPIC_OR_PARTITION` | The partition does not exist. The other offsets are still committed. |
+//! | `INVALID_GROUP_ID` | The group id is empty. |
+//! | `OFFSET_METADATA_TOO_LARGE` | The metadata exceeds `offset.metadata.max.bytes`. |
+//! | `UNKNOWN_MEMBER_ID`, `ILLEGAL_GENERATION`, `FENCED_INSTANCE_ID` | The group rejected the member. |
+//! | `INVALID_PRODUCER_EPOCH` | The producer was fenced. |
+//! | `INVALID_PRODUCER_ID_MAPPING` | The producer id is wrong or missing. |
+//! | `TRANSACTION_ABORTABLE`, or `INVALID_TXN_STATE` before version 4 | The offsets were not added to the transaction. |
+//! | `INVALID_TXN_STATE` | The transaction ended while the request was in progress. |
+//! | `CONCURRENT_TRANSACTIONS` | The previous transaction has not completed yet. |
+//! | `UNKNOWN_SERVER_ERROR` | The offsets, with their metadata and names, exceed the internal topic's `max.message.bytes`. |
+//! | `NOT_COORDINATOR`, `COORDINATOR_NOT_AVAILABLE`, `COORDINATOR_LOAD_IN_PROGRESS` | This broker is not the coordinator, or is not ready yet. |
 
 use std::collections::BTreeMap;
 
@@ -154,9 +154,10 @@ fn response(
         .map(|(topic, partition)| ((topic, partition.partition_index), partition.error_code))
         .collect_ordered();
     let topics = map_partitions(requested, |topic, index| {
-        let absent = match version >= TOPIC_ID_VERSION_MIN && topic.name.is_empty() {
-            true => ErrorCode::UnknownTopicId,
-            false => ErrorCode::UnknownTopicOrPartition,
+        let absent = if version >= TOPIC_ID_VERSION_MIN && topic.name.is_empty() {
+            ErrorCode::UnknownTopicId
+        } else {
+            ErrorCode::UnknownTopicOrPartition
         };
         errors.get(&(&*topic.name, index)).copied().unwrap_or(absent.code())
     });

@@ -7,16 +7,16 @@
 //! A partition that is listed twice for a marker gets the marker once and has one result. Results are sorted
 //! by topic name and partition index.
 //!
-//! | error | when |
+//! | Error | Cause |
 //! |---|---|
-//! | UNKNOWN_TOPIC_OR_PARTITION | the partition does not exist, or its log directory has failed |
-//! | INVALID_PRODUCER_EPOCH | the producer has moved on to a later epoch |
-//! | TRANSACTION_COORDINATOR_FENCED | a later coordinator has written a marker |
-//! | NOT_LEADER_OR_FOLLOWER | the partition is moving, or its group coordinator is loading |
-//! | NOT_ENOUGH_REPLICAS | the ISR is smaller than `min.insync.replicas` |
-//! | REQUEST_TIMED_OUT | not all markers were committed within `request.timeout.ms` |
-//! | INVALID_TOPIC_EXCEPTION | the topic is an internal topic other than `__consumer_offsets` |
-//! | INVALID_REQUEST | the marker has no valid producer or transaction version |
+//! | `UNKNOWN_TOPIC_OR_PARTITION` | The partition does not exist, or its log directory has failed. |
+//! | `INVALID_PRODUCER_EPOCH` | The producer has moved on to a later epoch. |
+//! | `TRANSACTION_COORDINATOR_FENCED` | A later coordinator has written a marker. |
+//! | `NOT_LEADER_OR_FOLLOWER` | The partition is moving, or its group coordinator is loading. |
+//! | `NOT_ENOUGH_REPLICAS` | The ISR is smaller than `min.insync.replicas`. |
+//! | `REQUEST_TIMED_OUT` | Not all markers were committed within `request.timeout.ms`. |
+//! | `INVALID_TOPIC_EXCEPTION` | The topic is an internal topic other than `__consumer_offsets`. |
+//! | `INVALID_REQUEST` | The marker has no valid producer or transaction version. |
 
 use std::collections::BTreeMap;
 

@@ -162,9 +162,10 @@ impl<H: Host> Applier<H> {
             .configs_changed
             .iter()
             .filter(|resource| resource.resource_type == ConfigResourceType::Topic);
-        let topics: Vec<&Arc<Topic>> = match defaults_changed {
-            true => index.topics().collect(),
-            false => changed_topics.filter_map(|resource| index.by_name(&resource.name)).collect(),
+        let topics: Vec<&Arc<Topic>> = if defaults_changed {
+            index.topics().collect()
+        } else {
+            changed_topics.filter_map(|resource| index.by_name(&resource.name)).collect()
         };
         for topic in topics {
             let config = self.topic_config(image, &topic.name);

@@ -109,12 +109,14 @@ impl<H: Host> ControllerHost<H> {
                     before,
                 });
             }
-            Err(reason) => drop(reply_to.send(Err(reason.into()))),
+            Err(reason) => {
+                let _ = reply_to.send(Err(reason.into()));
+            }
         }
     }
 
-    /// Replies to the commands that are committed, and fails those that never will be. Returns whether the
-    /// log accepts proposals.
+    /// Replies to the commands that are committed, and fails those that never will be. Returns an error if
+    /// the log has stopped accepting proposals.
     pub(super) fn complete_pending(&mut self) -> Result<(), ProposalError> {
         let (committed, status) = self.log.progress();
         while let Some(first) = self.pending.pop_front_if(|first| first.outcome.end_offset <= committed) {

@@ -97,7 +97,8 @@ impl<H: Host> Applier<H> {
         let Some(state) = image.partitions.get(&index).filter(|state| state.replicas.contains(&self.node))
         else {
             // The partition was reassigned to other brokers during the move.
-            return self.dirs.forget_unopened(topic.id, index);
+            self.dirs.forget_unopened(topic.id, index);
+            return;
         };
         if topic.replica(index).is_ok_and(|partition| !partition.is_closed()) {
             // A metadata change has already reopened the partition.
