@@ -126,7 +126,9 @@ impl Authorizer {
             };
             if let Some(old) = old {
                 next.update_index(old, |entries| {
-                    drop(entries.iter().position(|acl| acl == old).map(|index| entries.remove(index)))
+                    if let Some(index) = entries.iter().position(|acl| acl == old) {
+                        entries.remove(index);
+                    }
                 });
             }
             if let Some(new) = new {
@@ -158,16 +160,16 @@ impl Authorizer {
         name: &str,
     ) -> Result<(), Option<&'a AclEntry>> {
         if client.principal == ClientIdentity::MONITOR {
-            return matches!(operation, Operation::Describe | Operation::DescribeConfigs | Operation::Read)
-                .then_some(())
-                .ok_or(None);
+            let is_read_only =
+                matches!(operation, Operation::Describe | Operation::DescribeConfigs | Operation::Read);
+            return if is_read_only { Ok(()) } else { Err(None) };
         }
         if client.principal == ClientIdentity::REGISTRY {
             use Operation::{Create, Describe, DescribeConfigs, Read, Write};
             let is_needed = operation == Describe
                 || kind == ResourceType::Topic && matches!(operation, DescribeConfigs | Read | Write)
                 || operation == Create;
-            return is_needed.then_some(()).ok_or(None);
+            return if is_needed { Ok(()) } else { Err(None) };
         }
         if self.is_super_user(&client.principal) {
             return Ok(());

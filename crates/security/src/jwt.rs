@@ -41,7 +41,8 @@ pub enum Rejection {
     #[error("the token has no subject in the claim named by sasl.oauthbearer.sub.claim.name")]
     Subject,
     #[error(
-        "the token's claim named by sasl.oauthbearer.scope.claim.name is not a string or a list of strings"
+        "the token's scope claim (sasl.oauthbearer.scope.claim.name) must be a string or a list of \
+         strings"
     )]
     Scope,
 }
@@ -99,7 +100,9 @@ impl KeySet {
         let algorithm = header["alg"].as_str().filter(|it| *it != "none").ok_or(Rejection::Malformed)?;
         let mut keys =
             self.0.iter().filter(|key| header["kid"].is_null() || key.id == header["kid"]).peekable();
-        keys.peek().ok_or(Rejection::UnknownKey)?;
+        if keys.peek().is_none() {
+            return Err(Rejection::UnknownKey);
+        }
         if !keys.take(CANDIDATES_MAX).any(|key| key.verifies(algorithm, signed.as_bytes(), &signature)) {
             return Err(Rejection::Signature);
         }
@@ -196,7 +199,11 @@ impl ExpectedClaims {
                 Rejection::Scope,
             ),
         ];
-        checks.into_iter().try_for_each(|(passed, rejection)| passed.then_some(()).ok_or(rejection))?;
+        for (passed, rejection) in checks {
+            if !passed {
+                return Err(rejection);
+            }
+        }
         let user = claims[&self.subject_claim].as_str().map(str::trim_ascii).filter(|user| !user.is_empty());
         Ok((user.ok_or(Rejection::Subject)?.to_owned(), expiry))
     }

@@ -250,7 +250,9 @@ mod tests {
         let bucket =
             |name: usize, now| quotas.bucket(Quota::Produce, 1e3, [None, Some(&name.to_string())], now);
         assert_eq!(bucket(0, NOW).spend(30e3, NOW), 20_000);
-        (1..BUCKETS_MAX + 9).for_each(|name| drop(bucket(name, NOW)));
+        for name in 1..BUCKETS_MAX + 9 {
+            drop(bucket(name, NOW));
+        }
         assert_eq!(quotas.buckets.lock().unwrap().0.len(), BUCKETS_MAX + 1);
         assert_eq!(bucket(0, MonoMs(15_000)).credit(MonoMs(15_000)), -5e3);
         assert_eq!(quotas.buckets.lock().unwrap().0.len(), 1);

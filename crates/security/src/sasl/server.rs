@@ -128,7 +128,9 @@ impl SaslServer {
             std::str::from_utf8(message).ok()?.strip_prefix("n,")?.split_once(",\x01")?;
         let (scheme, token) =
             pairs.split('\x01').find_map(|pair| pair.strip_prefix("auth="))?.split_once(' ')?;
-        scheme.eq_ignore_ascii_case("bearer").then_some(())?;
+        if !scheme.eq_ignore_ascii_case("bearer") {
+            return None;
+        }
         match expected.check(keys, token.trim(), self.tokens.now) {
             Ok((user, expiry)) => {
                 self.token_expiry = Some(expiry);
