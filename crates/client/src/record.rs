@@ -72,9 +72,9 @@ impl<'a, K, V> Record<'a, K, V> {
 
     /// Adds a header.
     pub fn header(mut self, name: &'a str, value: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
-        let Envelope { borrowed_headers: lent_headers, owned_headers: own_headers, .. } = &mut self.envelope;
-        own_headers.extend(std::mem::take(lent_headers));
-        own_headers.push((name.as_bytes(), Some(value.as_ref())));
+        let Envelope { borrowed_headers, owned_headers, .. } = &mut self.envelope;
+        owned_headers.extend(std::mem::take(borrowed_headers));
+        owned_headers.push((name.as_bytes(), Some(value.as_ref())));
         self
     }
 
@@ -91,14 +91,8 @@ impl<'a, K, V> Record<'a, K, V> {
         value: Option<&'b [u8]>,
         now_ms: impl FnOnce() -> i64,
     ) -> EncodedRecord<'b> {
-        let Envelope {
-            topic,
-            partition,
-            timestamp_ms,
-            borrowed_headers: lent_headers,
-            owned_headers: ref own_headers,
-        } = self.envelope;
-        let headers = if own_headers.is_empty() { lent_headers } else { own_headers };
+        let Envelope { topic, partition, timestamp_ms, borrowed_headers, ref owned_headers } = self.envelope;
+        let headers = if owned_headers.is_empty() { borrowed_headers } else { owned_headers };
         EncodedRecord {
             topic,
             partition,

@@ -46,9 +46,11 @@ impl GroupRunner {
         let cluster = consumer.0.cluster.clone();
         let mut work = HandlerPool::new(config, handler, cluster.runtime.clone(), group?.to_string());
         if let Some((_, delays)) = &work.config.retry_topics {
-            topics.first().ok_or_else(|| {
-                Error::Invalid("retry topics require a consumer that subscribes to topics by name".to_owned())
-            })?;
+            if topics.is_empty() {
+                return Err(Error::Invalid(
+                    "retry topics require a consumer that subscribes to topics by name".to_owned(),
+                ));
+            }
             work.retry_steps.extend(topics.iter().flat_map(|topic| {
                 (0..delays.len()).map(|step| (forward::retry_topic(topic, step), (topic.clone(), step + 1)))
             }));
@@ -100,13 +102,21 @@ impl GroupRunner {
 
     async fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Records(records) => records.iter().for_each(|record| self.schedule_record(&record)),
+            Event::Records(records) => {
+                for record in &records {
+                    self.schedule_record(&record);
+                }
+            }
             // A record may be written to a retry topic before its partition is first read, so start from the
             // beginning.
             Event::Assigned(new) => self.consumer.change(|core, _| {
                 self.owned.extend(new.iter().cloned());
-                for at in new.iter().filter(|at| self.work.retry_steps.contains_key(&*at.topic)) {
-                    let _ = core.positions().cursor(at).map(|cursor| cursor.resets_to_beginning = true);
+                for partition in
+                    new.iter().filter(|partition| self.work.retry_steps.contains_key(&*partition.topic))
+                {
+                    if let Ok(cursor) = core.positions().cursor(partition) {
+                        cursor.resets_to_beginning = true;
+                    }
                 }
             }),
             Event::Revoking(revoked) => {
@@ -159,14 +169,18 @@ impl GroupRunner {
     }
 
     fn warn_about_stuck_partitions(&mut self) {
-        for (at, seen) in
-            self.paused.iter_mut().filter(|(at, _)| !self.work.retry_steps.contains_key(&*at.topic))
+        for (partition, (last_first, unchanged_count)) in self
+            .paused
+            .iter_mut()
+            .filter(|(partition, _)| !self.work.retry_steps.contains_key(&*partition.topic))
         {
-            let first = self.work.scheduler.partitions[at].progress.pending.first().copied().unwrap_or(-1);
-            *seen = (first, if seen.0 == first { seen.1 + 1 } else { 0 });
-            if seen.1 == 1 {
+            let first =
+                self.work.scheduler.partitions[partition].progress.pending.first().copied().unwrap_or(-1);
+            *unchanged_count = if *last_first == first { *unchanged_count + 1 } else { 0 };
+            *last_first = first;
+            if *unchanged_count == 1 {
                 tracing::warn!(
-                    "{at} is paused because its buffer is full; the record at offset {first} has not \
+                    "{partition} is paused because its buffer is full; the record at offset {first} has not \
                      completed"
                 );
             }
@@ -192,7 +206,9 @@ impl GroupRunner {
     }
 
     fn forget(&mut self, partitions: &Partitions) {
-        partitions.iter().for_each(|at| self.work.scheduler.remove_partition(at));
+        for partition in partitions {
+            self.work.scheduler.remove_partition(partition);
+        }
         self.owned = &self.owned - partitions;
         self.paused.retain(|at, _| !partitions.contains(at));
     }
@@ -202,7 +218,9 @@ impl GroupRunner {
     fn try_shrink_metadata(&mut self, error: &Error) -> bool {
         let is_too_large =
             error.code() == Some(ErrorCode::OFFSET_METADATA_TOO_LARGE) && self.metadata_bytes_max > 0;
-        self.metadata_bytes_max >>= u8::from(is_too_large);
+        if is_too_large {
+            self.metadata_bytes_max /= 2;
+        }
         is_too_large
     }
 

@@ -135,7 +135,9 @@ impl HandlerPool {
         is_revoked: impl Fn(&TopicPartition) -> bool,
         poll_interval_ms_max: u64,
     ) {
-        self.scheduler.partitions.iter_mut().for_each(|(at, lane)| lane.is_closing = is_revoked(at));
+        for (partition, state) in &mut self.scheduler.partitions {
+            state.is_closing = is_revoked(partition);
+        }
         let deadline = self.runtime.mono().plus_ms(DRAIN_MS_MAX.min(poll_interval_ms_max / 2));
         while self.scheduler.partitions.values().any(|lane| lane.is_closing && lane.running > 0) {
             let Some(Some(finished)) = self.runtime.timeout_at(deadline, self.in_flight.next()).await else {
@@ -151,23 +153,27 @@ impl HandlerPool {
             Completion::Handler(items, None) if items.len() > 1 => {
                 self.running -= 1;
                 self.single_record_calls += items.len();
-                items.into_iter().rev().for_each(|item| self.scheduler.release(item, false));
+                for item in items.into_iter().rev() {
+                    self.scheduler.release(item, false);
+                }
             }
             Completion::Handler(mut items, result) => {
                 self.running -= 1;
                 if let Err(BatchFailure { index, failure }) =
                     result.unwrap_or_else(|| Err(BatchFailure::at(0, "the handler panicked")))
                 {
-                    items
-                        .drain(index.min(items.len() - 1) + 1..)
-                        .rev()
-                        .for_each(|item| self.scheduler.release(item, false));
+                    let failed_index = index.min(items.len() - 1);
+                    for item in items.drain(failed_index + 1..).rev() {
+                        self.scheduler.release(item, false);
+                    }
                     self.handle_failure(
                         items.pop().expect("a handler call has at least one record"),
                         failure,
                     );
                 }
-                items.into_iter().for_each(|item| self.finish(item, Acknowledge::Accept));
+                for item in items {
+                    self.finish(item, Acknowledge::Accept);
+                }
             }
             Completion::ReleasePause(item, was_set_aside) => {
                 self.set_aside_count -= usize::from(was_set_aside);
@@ -186,7 +192,8 @@ impl HandlerPool {
         let pause = self.config.retry.pause_after(item.failures).filter(|_| !is_final);
         if pause.is_some() || !self.scheduler.is_current(&item) {
             item.not_before = pause.map_or(MonoMs(0), |pause| self.runtime.deadline_after(pause));
-            return self.scheduler.release(item, false);
+            self.scheduler.release(item, false);
+            return;
         }
         let record = item.record.get();
         let (origin, step) = self
@@ -208,19 +215,23 @@ impl HandlerPool {
             (None, FailurePolicy::DeadLetter(producer, topic)) => (producer, topic.clone(), None),
             (None, FailurePolicy::Skip) => {
                 tracing::warn!("skipped {}", record.error(message));
-                return self.finish(item, Acknowledge::Accept);
+                self.finish(item, Acknowledge::Accept);
+                return;
             }
             (None, FailurePolicy::Stop) if self.share.is_some() && is_final => {
                 tracing::warn!("rejected {}", record.error(message));
-                return self.finish(item, Acknowledge::Reject);
+                self.finish(item, Acknowledge::Reject);
+                return;
             }
             (None, FailurePolicy::Stop) if self.share.is_some() => {
                 tracing::warn!("releasing {}", record.error(message));
-                return self.release_after_pause(item);
+                self.release_after_pause(item);
+                return;
             }
             (None, FailurePolicy::Stop) => {
                 self.failure.get_or_insert(record.error(message));
-                return self.scheduler.release(item, false);
+                self.scheduler.release(item, false);
+                return;
             }
         };
         let failed_record = FailedRecord {
@@ -263,7 +274,9 @@ impl HandlerPool {
         }
         // Errors are ignored: a record that this member no longer holds is redelivered, and the consumer has
         // already reported the cause.
-        self.share.iter().for_each(|share| _ = share.acknowledge(&item.record.get(), kind));
+        if let Some(share) = &self.share {
+            _ = share.acknowledge(&item.record.get(), kind);
+        }
         self.scheduler.release(item, true);
     }
 }

@@ -224,8 +224,11 @@ impl Producer {
             }
         }
         self.shared().report();
-        self.update(|sender| sender.unreported.check_since(known))
-            .inspect_err(|error| _ = self.known_failures.fetch_max(known + error.count, Relaxed))
+        let result = self.update(|sender| sender.unreported.check_since(known));
+        if let Err(error) = &result {
+            self.known_failures.fetch_max(known + error.count, Relaxed);
+        }
+        result
     }
 
     /// Flushes the producer, and then closes it together with all its clones. Records that are not
@@ -275,7 +278,9 @@ impl Producer {
         let value = record.value.encode(value_scratch).map_err(failed("value"))?;
         let record = record.encoded(key, value, || self.shared().cluster.runtime.wall().0);
         let mut extra_headers = Vec::new();
-        self.shared().hooks.interceptors.iter().for_each(|intercept| intercept(&record, &mut extra_headers));
+        for intercept in &self.shared().hooks.interceptors {
+            intercept(&record, &mut extra_headers);
+        }
         Ok((record, extra_headers))
     }
 

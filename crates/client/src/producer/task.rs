@@ -88,7 +88,11 @@ impl Shared {
     pub(super) fn report(&self) {
         let _in_order = lock(&self.reporting);
         let (reports, _) = self.update(|sender| std::mem::take(&mut sender.reports));
-        self.hooks.on_delivery.iter().for_each(|callback| reports.iter().for_each(callback));
+        if let Some(callback) = &self.hooks.on_delivery {
+            for report in &reports {
+                callback(report);
+            }
+        }
     }
 
     pub(super) fn abandon(&self) {
@@ -129,7 +133,9 @@ impl Task {
             let mut timer = Timer::at(cluster.runtime.mono());
             let view = cluster.view();
             let mut state = lock(state);
-            responses.into_iter().for_each(|handle| handle(&mut state, timer.now));
+            for handle in responses {
+                handle(&mut state, timer.now);
+            }
             let State { sender, links, is_abandoned } = &mut *state;
             let now = timer.now;
             if !Arc::ptr_eq(&view, &sender.view) {
@@ -219,7 +225,7 @@ fn start_transactional(
             }),
         TransactionRequest::AddOffsets(request) => {
             calls.start(cluster.send(target, kind, request), |it, now, response| {
-                it.sender.transactions.handle_add_offsets(now, response.map(|it| it.error_code))
+                it.sender.transactions.handle_add_offsets(now, response.map(|response| response.error_code))
             })
         }
         TransactionRequest::Offsets(request) => {
