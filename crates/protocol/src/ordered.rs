@@ -1,11 +1,13 @@
 //! Collects an iterator into a `BTreeMap` or `BTreeSet` without compiling a sort for it.
 //!
-//! `Iterator::collect` builds these types with a stable sort and a bulk loader, and the compiler generates both again for
-//! every iterator type: several kilobytes of machine code for each call site. Inserting the items one by one gives the
-//! same collection, and shares its code with every other use of the same key and value types.
+//! `Iterator::collect` builds these types with a stable sort and a bulk loader, and the compiler generates
+//! both again for every iterator type: several kilobytes of machine code for each call site. Inserting the
+//! items one by one gives the same collection, and shares its code with every other use of the same key and
+//! value types.
 //!
-//! Insertion costs more at run time: for 100,000 sorted items, about eight times the time and twice the memory. `collect`
-//! therefore stays where the broker builds a collection that grows with the whole cluster, and in the assignors.
+//! Insertion costs more at run time: for 100,000 sorted items, about eight times the time and twice the
+//! memory. `collect` is therefore used where the broker builds a collection that grows with the whole
+//! cluster, and in the assignors.
 
 /// Replaces `collect` where the target is a `BTreeMap` or a `BTreeSet`.
 pub trait CollectOrdered: Iterator + Sized {

@@ -44,13 +44,16 @@ fn read_metric<'a>(metric: &'a [u8], visit: &mut impl FnMut(Point<'a>)) -> Resul
     const DATA_POINTS: u64 = 1;
     let mut name = "";
     for_each_field(metric, NAME, |text| {
-        std::str::from_utf8(text).map(|text| name = text).map_err(|_| Malformed)
+        name = std::str::from_utf8(text).map_err(|_| Malformed)?;
+        Ok(())
     })?;
     GAUGE_AND_SUM.into_iter().try_for_each(|kind| {
         for_each_field(metric, kind, |data| {
             let is_delta = fields(data).any(|field| field == Ok(DELTA_TEMPORALITY));
             for_each_field(data, DATA_POINTS, |point| {
-                point_value(point)?.into_iter().for_each(|value| visit(Point { name, is_delta, value }));
+                if let Some(value) = point_value(point)? {
+                    visit(Point { name, is_delta, value });
+                }
                 Ok(())
             })
         })
