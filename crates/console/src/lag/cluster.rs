@@ -33,6 +33,7 @@ pub(crate) struct ClusterLag {
     pub(crate) incidents: BTreeMap<String, Incident>,
     /// The time at which the last round ended.
     pub(crate) time: i64,
+    /// The monitor's polling interval and grace period.
     #[serde(skip)]
     pub(crate) grain: Timing,
     #[serde(skip)]
@@ -223,17 +224,16 @@ impl ClusterLag {
             let (name, mut topic) =
                 existing.unwrap_or_else(|| (name.into(), Topic { id, partitions: Vec::new() }));
             topic.partitions.resize_with(placements.len(), Default::default);
-            topic
-                .partitions
-                .iter_mut()
-                .zip(placements)
-                .for_each(|(partition, placement)| partition.0 = placement);
+            for ((current, _), placement) in topic.partitions.iter_mut().zip(placements) {
+                *current = placement;
+            }
             self.topics.insert(name, topic);
         }
-        self.groups
-            .values_mut()
-            .filter(|_| !removed.is_empty())
-            .for_each(|group| group.pairs.retain(|at, _| !removed.contains_key(&at.0)));
+        if !removed.is_empty() {
+            for group in self.groups.values_mut() {
+                group.pairs.retain(|(topic, _), _| !removed.contains_key(topic));
+            }
+        }
     }
 
     pub(crate) fn end_offsets(&self, at: &TopicPartition) -> Option<&EndOffsets> {
@@ -292,7 +292,7 @@ impl ClusterLag {
             .into_iter()
             .rev()
             .take(PROBES_MAX)
-            .map(|(_, at, offset)| (TopicPartition::new(&at.0, at.1), offset))
+            .map(|(_, (topic, partition), offset)| (TopicPartition::new(topic, *partition), offset))
             .collect()
     }
 
@@ -303,10 +303,9 @@ impl ClusterLag {
         sees_all_commits: bool,
     ) {
         let grain = self.grain;
-        for (at, pair, ends) in self.observed_pairs(now) {
-            if let Some(probe) = probes
-                .get(&(TopicPartition { topic: at.0.clone(), partition: at.1 }, pair.first_unread(ends)))
-            {
+        for ((topic, partition), pair, ends) in self.observed_pairs(now) {
+            let topic_partition = TopicPartition { topic: topic.clone(), partition: *partition };
+            if let Some(probe) = probes.get(&(topic_partition, pair.first_unread(ends))) {
                 pair.handle_probe(*probe, ends);
             }
             pair.evaluate(now, ends, grain, sees_all_commits);

@@ -31,7 +31,9 @@ impl History {
         for (runs, (step_ms, count)) in self.0.iter_mut().zip(RESOLUTIONS) {
             let point = (now / step_ms) as u32;
             runs.pop_back_if(|run| run.first >= point);
-            runs.back_mut().into_iter().for_each(|run| run.last = run.last.min(point.saturating_sub(1)));
+            if let Some(run) = runs.back_mut() {
+                run.last = run.last.min(point.saturating_sub(1));
+            }
             match runs.back_mut() {
                 Some(run) if (run.last + 1, run.lag, run.age_seconds) == (point, lag, age_seconds) => {
                     run.last = point

@@ -66,7 +66,9 @@ impl NotificationPolicy {
                 notify(it, true);
             }
             it.is_calm = false;
-            it.told = it.told.filter(|_| is_notifier);
+            if !is_notifier {
+                it.told = None;
+            }
             true
         });
         lag.incidents = incidents;

@@ -110,6 +110,7 @@ pub(crate) struct Evaluation {
 pub(crate) struct GroupPartition {
     /// The recent commits, oldest first. Never empty.
     pub(crate) slots: VecDeque<CommitSample>,
+    /// The result of the last evaluation.
     pub(crate) verdict: Evaluation,
     #[serde(skip)]
     pub(crate) owner: Option<Arc<Owner>>,
@@ -129,8 +130,8 @@ pub(crate) struct GroupPartition {
     /// the schedule of a periodic job.
     pause: (i64, i64),
     unowned_at: i64,
-    /// Waiting time is counted from here at the earliest, because the cluster or the monitor was unavailable
-    /// before.
+    /// Waiting is never counted from before this time, because the cluster or the monitor was unavailable
+    /// until then.
     watched_since: i64,
 }
 
@@ -248,7 +249,9 @@ impl GroupPartition {
         if restarts_clock && self.status() < Status::Err {
             self.watched_since = now;
         }
-        self.unowned_at = if self.owner.is_none() { now } else { self.unowned_at };
+        if self.owner.is_none() {
+            self.unowned_at = now;
+        }
         let passed = if let Probe::NothingBefore(passed) = self.probe { passed } else { offset };
         let expired = ends.start.map_or(0, |start| start.min(end) - passed).max(0);
         let append_time = ends.append_time(self.first_unread(ends));
@@ -275,7 +278,9 @@ impl GroupPartition {
             _ if offset > end => Reason::BeyondEnd,
             reason => reason,
         };
-        if let Some(last) = self.slots.back_mut().filter(|_| lag == 0) {
+        if lag == 0
+            && let Some(last) = self.slots.back_mut()
+        {
             last.lag = 0;
         }
     }

@@ -104,19 +104,25 @@ impl CommitLog {
                 .offsets(topic.topic_partitions(), Position::Time(self.runtime.wall().0 - BACKFILL_MS))
                 .await?
                 .all()?;
-            from.iter_mut().for_each(|(at, offset)| *offset = (*offset).max(ends[at] - per_partition));
+            for (partition, offset) in &mut from {
+                *offset = (*offset).max(ends[partition] - per_partition);
+            }
             self.consumer.assign(topic.topic_partitions())?;
             from.iter().try_for_each(|(at, offset)| self.consumer.seek(at, Position::Offset(*offset)))?;
         }
         if ends.iter().map(|(at, end)| end - from[at]).sum::<i64>() > RECORDS_MAX {
-            return Err(Error::Invalid(format!("more than {RECORDS_MAX} commits arrived in one round")));
+            return Err(Error::Invalid(format!(
+                "more than {RECORDS_MAX} commits arrived since the last poll"
+            )));
         }
         ends.iter().try_for_each(|(at, end)| self.consumer.end_at(at, *end))?;
         // Decode only the last record of each key.
         let mut last = BTreeMap::<Vec<u8>, RawCommit>::new();
         while !from.is_empty() {
             match self.consumer.next().await? {
-                Some(Event::Ended(at)) => _ = from.remove(&at),
+                Some(Event::Ended(partition)) => {
+                    from.remove(&partition);
+                }
                 Some(Event::Records(records)) => {
                     for (key, record) in records
                         .iter()

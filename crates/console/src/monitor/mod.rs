@@ -132,7 +132,9 @@ impl Monitor {
                 lag.missing.entry(what).or_insert((started_at, String::new())).1 = reason;
             }
             lag.round_ms = Some(now - started_at);
-            lag.time = if is_down { now } else { lag.time };
+            if is_down {
+                lag.time = now;
+            }
         });
     }
 
@@ -158,7 +160,10 @@ impl Monitor {
 
     /// Returns the value, or records why `what` could not be fetched.
     fn ok_or_record<T>(&mut self, what: &'static str, result: Result<T, Error>) -> Option<T> {
-        result.inspect_err(|error| _ = self.missing.entry(what).or_insert_with(|| error.to_string())).ok()
+        if let Err(error) = &result {
+            self.missing.entry(what).or_insert_with(|| error.to_string());
+        }
+        result.ok()
     }
 
     /// Returns the successful results and records the failures. A group or topic that was deleted after it
@@ -198,12 +203,19 @@ impl Monitor {
         let starts = self.ok_or_record_each(
             "starts",
             admin
-                .offsets(with_leader.iter().filter(|_| is_full).map(|it| it.0.clone()), Position::Beginning)
+                .offsets(
+                    with_leader.iter().filter(|_| is_full).map(|(partition, _)| partition.clone()),
+                    Position::Beginning,
+                )
                 .await,
         );
         let ends = self.ok_or_record_each(
             "ends",
-            admin.offsets_for_times(with_leader.into_iter().map(|it| (it.0, -1)).collect_ordered()).await,
+            admin
+                .offsets_for_times(
+                    with_leader.into_iter().map(|(partition, _)| (partition, -1)).collect_ordered(),
+                )
+                .await,
         );
         let now = self.now().max(self.lag.get().time + 1);
         let sees_all_commits = groups.commits.is_some();
@@ -248,9 +260,9 @@ impl Monitor {
         // offsets topic hides every commit after it.
         let lag = self.lag.get();
         let is_moving = |name: &String| {
-            lag.groups.get(name).is_some_and(|it| {
-                it.seen_at == lag.time
-                    && it.pairs.values().all(|it| it.verdict.lag == 0 || it.last().time == lag.time)
+            lag.groups.get(name).is_some_and(|group| {
+                group.seen_at == lag.time
+                    && group.pairs.values().all(|pair| pair.verdict.lag == 0 || pair.last().time == lag.time)
             })
         };
         let (share_groups, mut names): (Vec<_>, Vec<_>) =
@@ -292,7 +304,7 @@ impl Monitor {
             before.get(*name) != Some(current)
                 || current.0 != "Empty" && (is_full || lag.groups[*name].status() > Status::Ok)
         };
-        let names: Vec<_> = self.described.iter().filter(is_due).map(|it| it.0.clone()).collect();
+        let names: Vec<_> = self.described.iter().filter(is_due).map(|(name, _)| name.clone()).collect();
         drop(lag);
         for chunk in names.chunks(GROUPS_PER_REQUEST) {
             for (name, GroupDescription { members, state, .. }) in
@@ -304,9 +316,9 @@ impl Monitor {
                     (Owner { member_id, client_id, host: it.host }, it.assignment)
                 });
                 self.lag.update(|lag| {
-                    lag.groups
-                        .get_mut(&name)
-                        .map(|group| group.handle_members(owners.collect(), state == "Stable"))
+                    if let Some(group) = lag.groups.get_mut(&name) {
+                        group.handle_members(owners.collect(), state == "Stable");
+                    }
                 });
             }
         }
@@ -410,28 +422,37 @@ impl FetchedGroups {
             if offsets.is_some() || self.commits.is_some() && group.seen_at == lag.time {
                 group.seen_at = now;
             }
-            group.pairs.retain(|at, _| {
-                offsets.is_none_or(|all| {
-                    all.contains_key(&TopicPartition { topic: at.0.clone(), partition: at.1 })
+            group.pairs.retain(|(topic, partition), _| {
+                offsets.is_none_or(|offsets| {
+                    offsets.contains_key(&TopicPartition { topic: topic.clone(), partition: *partition })
                 })
             });
         }
         // A pair accepts one offset per round. The log was read last, so apply its commits first to give them
         // precedence.
-        let Commits { is_backfill: is_past, all } = self.commits.unwrap_or_default();
-        for (name, at, commit) in all.iter().filter(|_| !is_past) {
-            commit.offset.and_then(|offset| lag.handle_offset(now, name, at, offset, true));
+        let Commits { is_backfill, all: commits } = self.commits.unwrap_or_default();
+        if !is_backfill {
+            for (name, partition, commit) in &commits {
+                if let Some(offset) = commit.offset {
+                    lag.handle_offset(now, name, partition, offset, true);
+                }
+            }
         }
         for (name, offsets) in &self.offsets {
-            offsets.iter().for_each(|(at, it)| _ = lag.handle_offset(now, name, at, it.offset, false));
+            for (partition, committed) in offsets {
+                lag.handle_offset(now, name, partition, committed.offset, false);
+            }
         }
-        for (name, at, commit) in all {
+        for (name, topic_partition, commit) in commits {
             let Some(group) = lag.groups.get_mut(&name) else { continue };
-            let key = (at.topic, at.partition);
+            let key = (topic_partition.topic, topic_partition.partition);
             match (commit.offset, group.pairs.get_mut(&key)) {
-                (None, _) if !is_past => _ = group.pairs.remove(&key),
-                (_, Some(pair)) if is_past => {
-                    pair.record_pause(commit.pause.0, now.min(commit.pause.1.saturating_add(ahead_ms)).max(0))
+                (None, _) if !is_backfill => {
+                    group.pairs.remove(&key);
+                }
+                (_, Some(pair)) if is_backfill => {
+                    let (length_ms, ended_at) = commit.pause;
+                    pair.record_pause(length_ms, now.min(ended_at.saturating_add(ahead_ms)).max(0));
                 }
                 _ => {}
             }
