@@ -318,9 +318,10 @@ impl<'a> ConsumedRecord<'a> {
     /// Returns an owned version of this record, which can be kept for later or moved to another task.
     #[must_use]
     pub fn detach(&self) -> OwnedRecord {
-        let bytes = match self.bytes.len() < SLICE_BYTES_MIN {
-            true => Bytes::copy_from_slice(self.bytes),
-            false => self.run.bytes.slice_ref(self.bytes),
+        let bytes = if self.bytes.len() < SLICE_BYTES_MIN {
+            Bytes::copy_from_slice(self.bytes)
+        } else {
+            self.run.bytes.slice_ref(self.bytes)
         };
         OwnedRecord(Run {
             partition: self.run.partition.clone(),

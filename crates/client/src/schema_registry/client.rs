@@ -241,7 +241,7 @@ impl SchemaRegistry {
         Box::pin(async move {
             let body = body.map(|body| body.to_string());
             let response = self.0.servers.send(method, path_and_query, body.as_deref()).await;
-            tracing::debug!(method, path = path_and_query, outcome = ?response.as_ref().map(|it| it.0), "schema registry request");
+            tracing::debug!(method, path = path_and_query, outcome = ?response.as_ref().map(|(status, _)| *status), "schema registry request");
             let (status, bytes) = response.map_err(RegistryError::Unreachable)?;
             let response: Value =
                 serde_json::from_slice(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into());
@@ -365,9 +365,10 @@ impl SchemaRegistry {
                 | RegistryError::Refused { code: 401 | 429 | 500..600 | 40100..40200 | 42900.., .. } => {
                     self.cache_failure(FailureKey::Registry, error);
                 }
-                _ => [id_key, subject_key]
-                    .into_iter()
-                    .for_each(|failure_key| self.cache_failure(failure_key, error)),
+                _ => {
+                    self.cache_failure(id_key, error);
+                    self.cache_failure(subject_key, error);
+                }
             })?;
             self.0.schemas.insert(key, schema.clone(), size_bytes.max(SCHEMA_BYTES_MIN));
             Ok(schema)

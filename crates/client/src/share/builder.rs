@@ -59,7 +59,9 @@ impl ShareConsumerBuilder {
             let settings = Settings::from_values(&values)?;
             let handle = ShareHandle(Shared::start(self.bootstrap.connect(values).await?, settings));
             let mut consumer = ShareConsumer { handle, scratch: Default::default() };
-            self.topics.map_or(Ok(()), |topics| consumer.subscribe(topics))?;
+            if let Some(topics) = self.topics {
+                consumer.subscribe(topics)?;
+            }
             Ok(consumer)
         })
     }
