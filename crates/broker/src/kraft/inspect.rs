@@ -270,7 +270,9 @@ impl InspectedLog {
                 }
             }
             BatchContent::Control(records) => {
-                records.iter().for_each(|(_, record)| self.quorum.apply(record));
+                for (_, record) in records {
+                    self.quorum.apply(record);
+                }
             }
         }
         self.replay.advance_to(batch.end_offset);
@@ -297,7 +299,10 @@ fn segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<(Offset, PathBuf)>, Metad
         .filter_map(|name| {
             let digits = name.strip_suffix(".log")?;
             let is_number = digits.len() == NAME_DIGITS && digits.bytes().all(|byte| byte.is_ascii_digit());
-            let base = digits.parse().ok().filter(|_| is_number)?;
+            if !is_number {
+                return None;
+            }
+            let base = digits.parse().ok()?;
             Some((Offset(base), dir.join(name)))
         })
         .collect();

@@ -342,38 +342,38 @@ impl<H: Host> MemberTask<H> {
                 }
             };
             event = tokio::select! { biased;
-                            () = &mut stopped, if stop_deadline.is_none() => {
-                                stop_deadline = Some(self.host.mono().plus_ms(self.log.request_timeout_ms));
-                                Event::Stop
-                            }
-                            Some((request_id, from, result)) = self.responses.1.recv() => match self.check_history(&from, result) {
-                                Ok(result) => self.handle_response(request_id, from, result),
-                                Err(error) => {
-                                    published.send_modify(|observed| observed.failure = Some(error.to_string()));
-                                    return Err(error);
-                                }
-                            },
-            Some(command) = commands.recv() => match command {
-                                MemberCommand::Request(request, reply_to) => {
-                                    self.last_caller_id += 1;
-                                    let caller = CallerId(self.last_caller_id);
-                                    self.pending_requests.insert(caller, reply_to);
-                                    Event::RequestReceived(caller, request)
-                                }
-                                MemberCommand::ChangeVoters(change, reply_to) => {
-                                    self.last_caller_id += 1;
-                                    let caller = CallerId(self.last_caller_id);
-                                    self.pending_voter_changes.insert(caller, reply_to);
-                                    Event::ChangeVoters(caller, change)
-                                }
-                                MemberCommand::Describe(reply_to) => {
-                                    let _ = reply_to.send(self.describe());
-                                    Event::Woken
-                                }
-                            },
-                            () = decided => Event::Woken,
-                            () = self.host.sleep_until(deadline) => Event::Woken,
-                        };
+                () = &mut stopped, if stop_deadline.is_none() => {
+                    stop_deadline = Some(self.host.mono().plus_ms(self.log.request_timeout_ms));
+                    Event::Stop
+                }
+                Some((request_id, from, result)) = self.responses.1.recv() => match self.check_history(&from, result) {
+                    Ok(result) => self.handle_response(request_id, from, result),
+                    Err(error) => {
+                        published.send_modify(|observed| observed.failure = Some(error.to_string()));
+                        return Err(error);
+                    }
+                },
+                Some(command) = commands.recv() => match command {
+                    MemberCommand::Request(request, reply_to) => {
+                        self.last_caller_id += 1;
+                        let caller = CallerId(self.last_caller_id);
+                        self.pending_requests.insert(caller, reply_to);
+                        Event::RequestReceived(caller, request)
+                    }
+                    MemberCommand::ChangeVoters(change, reply_to) => {
+                        self.last_caller_id += 1;
+                        let caller = CallerId(self.last_caller_id);
+                        self.pending_voter_changes.insert(caller, reply_to);
+                        Event::ChangeVoters(caller, change)
+                    }
+                    MemberCommand::Describe(reply_to) => {
+                        let _ = reply_to.send(self.describe());
+                        Event::Woken
+                    }
+                },
+                () = decided => Event::Woken,
+                () = self.host.sleep_until(deadline) => Event::Woken,
+            };
         }
     }
 
@@ -394,7 +394,9 @@ impl<H: Host> MemberTask<H> {
             let has_changed = actions.iter().any(changes_log);
             let messages;
             (self, messages) = self.perform_actions(actions).await?;
-            messages.into_iter().for_each(|message| self.send(message));
+            for message in messages {
+                self.send(message);
+            }
             // Flush after sending the responses, so that the leader and its followers write to their disks in
             // parallel.
             let facts = self.replica.summary();
@@ -407,7 +409,9 @@ impl<H: Host> MemberTask<H> {
             }
         }
         let committed = self.replica.take_committed(self.member.committed());
-        committed.iter().for_each(|batch| self.apply_committed(batch));
+        for batch in &committed {
+            self.apply_committed(batch);
+        }
         if !self.published.borrow().voters.is_dynamic && self.replica.summary().voters.is_dynamic {
             // Rewrite `quorum-state`, because its format shows whether the quorum is static or dynamic.
             self = self
@@ -448,13 +452,13 @@ impl<H: Host> MemberTask<H> {
             }
             OutboundMessage::Respond(caller, mut response) => {
                 self.add_history_id(&mut response);
-                if let Some(caller) = self.pending_requests.remove(&caller) {
-                    let _ = caller.send(response);
+                if let Some(reply_to) = self.pending_requests.remove(&caller) {
+                    let _ = reply_to.send(response);
                 }
             }
             OutboundMessage::RespondToVoterChange(caller, result) => {
-                if let Some(caller) = self.pending_voter_changes.remove(&caller) {
-                    let _ = caller.send(result);
+                if let Some(reply_to) = self.pending_voter_changes.remove(&caller) {
+                    let _ = reply_to.send(result);
                 }
             }
             OutboundMessage::ReportInvalidResponse(problem) => {
@@ -477,7 +481,7 @@ impl<H: Host> MemberTask<H> {
             Err(QuorumRequestError(_, problem)) => self.report_problem(&from, problem),
         }
         self.last_responder = Some(from);
-        Event::RequestCompleted(request_id, result.map_err(|error| error.0))
+        Event::RequestCompleted(request_id, result.map_err(|QuorumRequestError(failure, _)| failure))
     }
 
     fn report_problem(&mut self, controller: &Address, problem: &str) {
@@ -506,10 +510,10 @@ impl<H: Host> MemberTask<H> {
         // The controller has written nothing in this epoch yet, so the whole log is committed as soon as the
         // epoch's first record is.
         let is_fully_committed = self.member.watermark() == Some(self.replica.end());
-        let Some((epoch, options)) = leads.filter(|_| is_fully_committed).zip(self.controller.as_ref())
-        else {
+        if !is_fully_committed {
             return;
-        };
+        }
+        let Some((epoch, options)) = leads.zip(self.controller.as_ref()) else { return };
         let controller = Controller::new(options.settings.clone(), self.replay.clone());
         let active = ActiveController::start(
             &self.host,
@@ -529,7 +533,9 @@ impl<H: Host> MemberTask<H> {
         let is_leader_reachable = self.member.leading_epoch().is_some() || observer.has_live_leader();
         let epoch = hint.epoch;
         let leader = is_leader_reachable.then_some(hint.leader);
-        hint.address = hint.address.filter(|_| is_leader_reachable);
+        if !is_leader_reachable {
+            hint.address = None;
+        }
         let lag = observer.lag();
         let is_caught_up = observer.is_caught_up();
         if leader.is_some() && lag == 0 {
@@ -591,10 +597,9 @@ fn apply(replay: &mut Replay, batch: &DecodedBatch) {
     if let BatchContent::Records(records) = &batch.content {
         // A batch may start before the end of the snapshot.
         let start = replay.image().next_offset();
-        records
-            .iter()
-            .filter(|(offset, _)| *offset >= start)
-            .for_each(|(offset, record)| replay.apply(*offset, record));
+        for (offset, record) in records.iter().filter(|(offset, _)| *offset >= start) {
+            replay.apply(*offset, record);
+        }
     }
     replay.advance_to(batch.end_offset);
 }
