@@ -67,7 +67,7 @@ impl<'a> Reader<'a> {
                 data.len()
             } else {
                 block::decompress_to_buffer(data, Some(space.len() as i32), space)
-                    .map_err(|_| CodecError::Corrupt(NAME, "bad block"))?
+                    .map_err(|_| CodecError::Corrupt(NAME, "a block cannot be decompressed"))?
             };
             if let Some(content_hasher) = &mut self.content_hasher {
                 content_hasher.update(&space[..filled]);
@@ -103,7 +103,7 @@ pub(super) fn read_header(payload: &[u8]) -> Result<(FrameHeader, &[u8]), CodecE
     let flags = head[4];
     let descriptor = head[5];
     if head[..4] != MAGIC {
-        return Err(corrupt("bad magic"));
+        return Err(corrupt("it does not start with the LZ4 frame magic number"));
     }
     if flags & FLAGS_VERSION_MASK != FLAG_VERSION || flags & FLAGS_RESERVED != 0 {
         return Err(corrupt("unsupported flags"));
@@ -116,7 +116,7 @@ pub(super) fn read_header(payload: &[u8]) -> Result<(FrameHeader, &[u8]), CodecE
         0x50 => 256 << 10,
         0x60 => 1 << 20,
         0x70 => 4 << 20,
-        _ => return Err(corrupt("bad block size")),
+        _ => return Err(corrupt("the frame declares an invalid maximum block size")),
     };
     let has_size = flags & FLAG_CONTENT_SIZE != 0;
     let end = if has_size { 14 } else { 6 };
@@ -138,7 +138,7 @@ fn next_block<'a>(frame: &FrameHeader, input: &mut &'a [u8]) -> Result<Option<(b
     }
     let len = (word & !STORED) as usize;
     if len > frame.block_bytes_max {
-        return Err(CodecError::Corrupt(NAME, "bad block length"));
+        return Err(CodecError::Corrupt(NAME, "a block exceeds the frame's maximum block size"));
     }
     let (data, rest) = input.split_at_checked(len).ok_or(CodecError::Truncated(NAME))?;
     *input = rest;

@@ -62,7 +62,7 @@ impl<'a> Reader<'a> {
             }
             let filled = snap::raw::Decoder::new()
                 .decompress(block, window.space(len))
-                .map_err(|_| CodecError::Corrupt(NAME, "bad block"))?;
+                .map_err(|_| CodecError::Corrupt(NAME, "a block cannot be decompressed"))?;
             if filled > 0 {
                 window.commit(filled);
                 return Ok(FillOutcome::Bytes(filled));
@@ -76,7 +76,7 @@ impl<'a> Reader<'a> {
         }
         let (len, rest) = self.input.split_first_chunk::<4>().ok_or(CodecError::Truncated(NAME))?;
         let len = usize::try_from(i32::from_be_bytes(*len))
-            .map_err(|_| CodecError::Corrupt(NAME, "bad block length"))?;
+            .map_err(|_| CodecError::Corrupt(NAME, "a block has a negative length"))?;
         let (block, rest) = rest.split_at_checked(len).ok_or(CodecError::Truncated(NAME))?;
         self.input = rest;
         Ok(block)

@@ -58,7 +58,7 @@ impl<'a> Reader<'a> {
             let hint = self
                 .context
                 .decompress_stream(&mut out, &mut self.input)
-                .map_err(|_| CodecError::Corrupt(NAME, "bad frame"))?;
+                .map_err(|_| CodecError::Corrupt(NAME, "a frame cannot be decompressed"))?;
             let filled = out.pos();
             self.is_between_frames = hint == 0;
             if filled > 0 {
