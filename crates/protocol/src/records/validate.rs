@@ -451,9 +451,10 @@ impl Source for StreamSource<'_> {
 
     #[inline]
     fn begin_record(&mut self, len: i32) -> Result<(), StreamError> {
-        match len <= self.record_bytes_max {
-            true => Ok(()),
-            false => Err(RecordError::TooLarge { declared: len, allowed: self.record_bytes_max }.into()),
+        if len <= self.record_bytes_max {
+            Ok(())
+        } else {
+            Err(RecordError::TooLarge { declared: len, allowed: self.record_bytes_max }.into())
         }
     }
 
