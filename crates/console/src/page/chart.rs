@@ -11,7 +11,7 @@ const ROWS_MAX: usize = 30;
 pub(super) fn render(Chart { title, unit, step_ms, points }: &Chart) -> Markup {
     let Some(&(first, _)) = points.first() else { return html! {} };
     let Some(&(last, value)) = points.last() else { return html! {} };
-    let highest = |points: &[(i64, i64)]| points.iter().map(|point| point.1).max().unwrap_or(0);
+    let highest = |points: &[(i64, i64)]| points.iter().map(|&(_, value)| value).max().unwrap_or(0);
     let top = highest(points);
     let x = |time: i64| (time - first) * 1_000 / (last + step_ms - first);
     let stretches = points.chunk_by(|a, b| b.0 - a.0 <= *step_ms).map(|stretch| {

@@ -115,9 +115,11 @@ fn block(block: &Block, index: usize, page: &Page, frame: &Frame<'_>) -> Markup 
         Block::Heading(text) => html! { h2 { (text) } },
         Block::Text(text) => html! { p { (text) } },
         Block::Note(tone, text) => html! { p.note.(tone) { (text) } },
-        Block::Actions(all) => html! { p.actions { @for (name, link) in all { a href=(link) { (name) } } } },
-        Block::Facts(all) => {
-            html! { dl { @for (name, value) in all { div { dt { (name) } dd { (value) } } } } }
+        Block::Actions(links) => {
+            html! { p.actions { @for (name, link) in links { a href=(link) { (name) } } } }
+        }
+        Block::Facts(facts) => {
+            html! { dl { @for (name, value) in facts { div { dt { (name) } dd { (value) } } } } }
         }
         Block::Table(it) if it.rows.is_empty() => html! {},
         Block::Table(it) => table(it),
@@ -144,7 +146,7 @@ fn difference(old: &str, new: &str) -> Markup {
     }
 }
 
-fn table(Table { name, columns, rows, sort_links: orders, pagination: part }: &Table) -> Markup {
+fn table(Table { name, columns, rows, sort_links, pagination }: &Table) -> Markup {
     let classes: Vec<_> = (0..columns.len())
         .map(|index| rows.iter().any(|row| is_number(&row[index])).then_some("n"))
         .collect();
@@ -152,7 +154,7 @@ fn table(Table { name, columns, rows, sort_links: orders, pagination: part }: &T
         table.rows aria-label=(name) {
             thead { tr {
                 @for (column, class) in columns.iter().zip(&classes) {
-                    @if let Some((_, link, order)) = orders.iter().find(|it| it.0 == column.key()) {
+                    @if let Some((_, link, order)) = sort_links.iter().find(|(key, _, _)| *key == column.key()) {
                         th.sorts.n[class.is_some()] aria-sort=[order] { a href=(link) { (column) } }
                     } @else {
                         th class=[class] { (column) }
@@ -163,7 +165,7 @@ fn table(Table { name, columns, rows, sort_links: orders, pagination: part }: &T
                 @for ((cell, column), class) in row.iter().zip(columns).zip(&classes) { td class=[class] data-of=(column) { (cell) } }
             } } }
         }
-        @if let Some((before, count, links)) = part {
+        @if let Some((before, count, links)) = pagination {
             p.actions {
                 span { (Cell::from(before + 1)) " to " (Cell::from(before + rows.len())) " of " (Cell::from(*count)) }
                 @for (link, name) in links.iter().zip(["Previous", "Next"]) { @if let Some(link) = link { a href=(link) { (name) } } }
@@ -220,9 +222,9 @@ fn field(field: &Field, id: &str, error: Option<&str>, input: &Input) -> Markup 
             textarea id=(id) name=(name) aria-invalid=[invalid] aria-describedby=[&about] autofocus[invalid.is_some()]
                 rows=(typed.lines().count().clamp(3, 24)) spellcheck="false" { "\n" (typed) }
         },
-        FieldKind::Select(all) => html! {
+        FieldKind::Select(options) => html! {
             select id=(id) name=(name) aria-invalid=[invalid] aria-describedby=[&about] {
-                @for it in all { option value=(it) selected[it == typed] { @if it.is_empty() { "any" } @else { (it) } } }
+                @for text in options { option value=(text) selected[text == typed] { @if text.is_empty() { "any" } @else { (text) } } }
             }
         },
     };

@@ -15,10 +15,14 @@ pub(crate) fn render(page: &Page) -> String {
             Block::Heading(_) | Block::Form(_) => {}
             Block::Text(text) | Block::Note(_, text) => notes.push(value(text)),
             Block::Actions(links) => {
-                links.iter().for_each(|(name, link)| document["links"][name.key()] = link.as_str().into())
+                for (name, link) in links {
+                    document["links"][name.key()] = link.as_str().into();
+                }
             }
             Block::Facts(facts) => {
-                facts.iter().for_each(|(name, cell)| document["facts"][name.key()] = value(cell))
+                for (name, cell) in facts {
+                    document["facts"][name.key()] = value(cell);
+                }
             }
             Block::Listing(name, text) => document[Label::new(name).key()] = json!(text),
             Block::Diff(old, new) => document["difference"] = json!({"old": old, "new": new}),

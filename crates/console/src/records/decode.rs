@@ -55,8 +55,10 @@ impl RecordPart {
             }
             (_, Some(registry)) => {
                 let decoded = registry.decode(record.topic(), is_key, header, plain.bytes).await;
-                decoded.map(|it| {
-                    it.map(|it| (it.json, format!("{} with schema {}", it.schema_type.name(), it.id)))
+                decoded.map(|result| {
+                    result.map(|value| {
+                        (value.json, format!("{} with schema {}", value.schema_type.name(), value.id))
+                    })
                 })
             }
             (_, None) => None,

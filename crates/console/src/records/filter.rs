@@ -27,7 +27,9 @@ impl Filter {
                 .map_err(|_| "the search text is too long")
         };
         let equals = input.text("equals").map(str::to_owned);
-        equals.as_ref().map(|_| input.required("path")).transpose()?;
+        if equals.is_some() {
+            input.required("path")?;
+        }
         Ok(Self {
             key: input.raw("key").filter(|key| !key.is_empty()).map(str::to_owned),
             text: input.parsed("text", text)?,
@@ -70,8 +72,8 @@ impl Filter {
                 .any(|it| text.is_match(it))
         };
         let has_field = |(pointer, wanted): &(String, Option<String>)| {
-            let tree = value.as_ref().and_then(|it| {
-                it.text.as_ref().filter(|it| it.len() <= PARSED_BYTES_MAX)?.parse::<Value>().ok()
+            let tree = value.as_ref().and_then(|decoded| {
+                decoded.text.as_ref().filter(|text| text.len() <= PARSED_BYTES_MAX)?.parse::<Value>().ok()
             });
             tree.as_ref()
                 .and_then(|tree| tree.pointer(pointer))

@@ -105,9 +105,9 @@ impl Cursor {
 
 impl Search<'_> {
     pub(crate) async fn run(&self, offsets: BTreeMap<i32, Range<i64>>) -> Result<SearchResult, Error> {
-        let cursor = |(partition, rest)| Cursor {
+        let cursor = |(partition, remaining)| Cursor {
             partition,
-            remaining: rest,
+            remaining,
             window_length: 4,
             fetch_bytes: FETCH_BYTES.start,
             ..Cursor::default()
