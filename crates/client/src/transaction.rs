@@ -235,8 +235,8 @@ impl<'p> Transaction<'p> {
                 "a transaction that commits offsets must be begun with begin_with".to_owned(),
             ));
         }
-        if let Some((at, it)) = offsets.iter().find(|(_, it)| it.offset < 0) {
-            return Err(Error::Invalid(format!("{at}: the offset {} is negative", it.offset)));
+        if let Some((partition, committed)) = offsets.iter().find(|(_, committed)| committed.offset < 0) {
+            return Err(Error::Invalid(format!("{partition}: the offset {} is negative", committed.offset)));
         }
         self.offsets.get_or_insert_default().extend(offsets);
         Ok(())
@@ -246,7 +246,7 @@ impl<'p> Transaction<'p> {
     ///
     /// # Cancel safety
     ///
-    /// Cancelling this future has the same effect as dropping an [`PendingCommit`]: the outcome is unknown, and
+    /// Cancelling this future has the same effect as dropping a [`PendingCommit`]: the outcome is unknown, and
     /// the producer cannot be used any more.
     ///
     /// # Errors
@@ -338,9 +338,9 @@ impl Drop for Transaction<'_> {
             _ if has_failed => TransactionOutcome::Unknown,
             _ => TransactionOutcome::Aborted,
         };
-        self.consumer
-            .iter()
-            .for_each(|consumer| consumer.change(|core, _| core.handle_transaction_ended(ending)));
+        if let Some(consumer) = &self.consumer {
+            consumer.change(|core, _| core.handle_transaction_ended(ending));
+        }
     }
 }
 
@@ -350,7 +350,7 @@ impl Drop for Transaction<'_> {
 #[derive(Debug)]
 pub enum CommitError<'p> {
     /// The transaction was aborted, and you can begin a new one. The class of the error's
-    /// [`root`](Error::root) tells you whether a retry with the same records can succeed.
+    /// [root cause](Error::root_cause) tells you whether a retry with the same records can succeed.
     Aborted(Error),
     /// `max.block.ms` elapsed before the outcome was known. The transaction may still be committed.
     PendingCommit(PendingCommit<'p>),

@@ -4,7 +4,7 @@
 //! and does no I/O, `store` reads and writes the topic, and `http` serves the routes.
 //!
 //! Any number of registries can serve the same topic. There is no leader election and no forwarding, because
-//! the partition accepts only one decision for each state (ADR 0023).
+//! the partition accepts only one of several writes that were based on the same state (ADR 0023).
 
 mod client;
 mod registry;

@@ -126,7 +126,9 @@ impl Builder {
             .await;
             let result = tokio::time::timeout(SIMULATED_TIME_MAX, Box::pin(test(cluster.clone()))).await;
             assert!(result.is_ok(), "the test did not finish within six hours of virtual time (seed {seed})");
-            (1..=self.broker_count).for_each(|id| cluster.kill(id));
+            for id in 1..=self.broker_count {
+                cluster.kill(id);
+            }
         };
         let with_brokers = async |world| {
             let (process_sender, mut process_receiver) =
@@ -263,10 +265,13 @@ impl Cluster {
             "a broker can be suspended only in virtual time; in real time, set_delay has a similar \
              effect"
         );
-        self.node(id)
-            .simulated()
-            .into_iter()
-            .for_each(|host| if is_suspended { host.suspend() } else { host.resume() });
+        if let Some(host) = self.node(id).simulated() {
+            if is_suspended {
+                host.suspend();
+            } else {
+                host.resume();
+            }
+        }
     }
 
     /// Closes all client connections, including those with requests in flight.

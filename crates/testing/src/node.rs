@@ -137,7 +137,10 @@ async fn run_broker<H: Host, B>(
 ) {
     let (bound_port, _broker) = match started {
         Ok(started) => started,
-        Err(error) => return drop(failure.send(error.to_string())),
+        Err(error) => {
+            drop(failure.send(error.to_string()));
+            return;
+        }
     };
     port.store(bound_port, Relaxed);
     drop(failure);

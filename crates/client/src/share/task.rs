@@ -110,11 +110,15 @@ impl Task {
             let mut timer = Timer::at(runtime.mono());
             let view = cluster.view();
             let mut core = lock(&shared.core);
-            responses.into_iter().for_each(|handle| handle(&mut core, timer.now));
+            for handle in responses {
+                handle(&mut core, timer.now);
+            }
             if !Arc::ptr_eq(&view, &core.view) {
                 core.handle_view(view);
             }
-            core.poll(&mut timer).into_iter().for_each(|action| self.start(action));
+            for action in core.poll(&mut timer) {
+                self.start(action);
+            }
             cluster.hint(std::mem::take(&mut core.hints));
             if core.is_closing {
                 close_deadline =
