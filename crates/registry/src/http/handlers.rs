@@ -143,8 +143,9 @@ impl ApiRequest {
         let mut all = Aliases::new();
         if matches!(self.route, Route::Schemas) && self.flag("aliases") {
             let prefix = self.subject_prefix();
-            for (alias, target) in
-                state.aliases().filter(|it| prefix.as_ref().is_none_or(|prefix| has_prefix(it.0, prefix)))
+            for (alias, target) in state
+                .aliases()
+                .filter(|(alias, _)| prefix.as_ref().is_none_or(|prefix| has_prefix(alias, prefix)))
             {
                 all.entry(target).or_default().push(alias);
             }
@@ -438,8 +439,9 @@ impl<'a> RequestHandler<'a> {
                     qualified(version.context(), &reference.subject).into();
             }
         }
-        if let found @ [_, ..] = &self.found_tags(version)?[..] {
-            response["schemaTags"] = found.into();
+        let tags = self.found_tags(version)?;
+        if !tags.is_empty() {
+            response["schemaTags"] = tags.into();
         }
         if self.request.accepts_unknown_properties {
             response["deleted"] = version.is_deleted.into();

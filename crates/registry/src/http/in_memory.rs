@@ -44,7 +44,9 @@ impl InMemoryRegistry {
             });
         match decision {
             Ok(decision) => {
-                decision.records.iter().for_each(|record| self.append(&record.key, record.value.as_deref()));
+                for record in &decision.records {
+                    self.append(&record.key, record.value.as_deref());
+                }
                 decision.response
             }
             Err(error) => json!({ "error_code": error.code as u32, "message": error.message }),
@@ -59,7 +61,9 @@ impl InMemoryRegistry {
         let kept = Vec::from_iter(
             self.records.iter().rev().filter(|it| seen.insert(it.key.to_vec()) && it.value.is_some()),
         );
-        kept.iter().rev().for_each(|record| new.append(&record.key, record.value.as_deref()));
+        for record in kept.iter().rev() {
+            new.append(&record.key, record.value.as_deref());
+        }
         new
     }
 }

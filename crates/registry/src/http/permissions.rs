@@ -94,8 +94,12 @@ impl GrantCache {
                 .get(&key)
                 .filter(|it| now < it.fetched_at + GRANT_TTL && it.operations.contains(&needed))
             {
-                Some(grant) => _ = by_topic.insert(key.1, grant.operations),
-                None => _ = uncached.insert(key.1),
+                Some(grant) => {
+                    by_topic.insert(key.1, grant.operations);
+                }
+                None => {
+                    uncached.insert(key.1);
+                }
             }
         }
         if !uncached.is_empty() {

@@ -96,7 +96,10 @@ impl ApiRequest {
         let text = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
         let pairs = query.split_terminator('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let name = |raw: &str| {
-            SYNONYMS.iter().find(|it| it.0 == raw).map_or_else(|| text(raw), |it| it.1.to_owned())
+            SYNONYMS
+                .iter()
+                .find(|(synonym, _)| *synonym == raw)
+                .map_or_else(|| text(raw), |(_, name)| (*name).to_owned())
         };
         let query = pairs.map(|(raw, value)| (name(raw), text(value))).collect();
         let request = Self { route, context, query, accepts_unknown_properties, body: Value::Null };

@@ -156,10 +156,12 @@ impl Server {
         if !is_fresh && !accepts_stale_view(&api_request, &view) {
             // If no other context has ever been used, the id cannot be ambiguous, so consumers do not have to
             // wait for a fresh view.
-            (view, is_fresh) = match is_by_id(&api_request) && view.state.contexts().count() == 1 {
-                true => self.reader.recent(0).await?,
-                false => (self.reader.fresh().await?, true),
-            };
+            if is_by_id(&api_request) && view.state.contexts().count() == 1 {
+                (view, is_fresh) = self.reader.recent(0).await?;
+            } else {
+                view = self.reader.fresh().await?;
+                is_fresh = true;
+            }
         }
         let mut decision = decide(view.clone()).await;
         if !is_fresh && decision.is_err() {
@@ -310,7 +312,7 @@ impl Server {
     }
 
     fn timed_out(&self) -> Error {
-        let cause = self.reader.error().map(|fault| format!("; {fault}")).unwrap_or_default();
+        let cause = self.reader.error().map(|error| format!("; {error}")).unwrap_or_default();
         Code::TimedOut.because(format!(
             "the request timed out after {} s; a requested change may still take effect{cause}",
             REQUEST_TIME_MAX.as_secs()
