@@ -60,7 +60,8 @@ struct SettingsReader<'a>(&'a BTreeMap<String, String>);
 
 impl SettingsReader<'_> {
     fn text(&self, key: &str) -> &str {
-        self.0.get(key).map_or(KEYS.iter().find(|it| it.0 == key).map_or("", |it| it.1), |value| value.trim())
+        let default = KEYS.iter().find(|(name, _)| *name == key).map_or("", |(_, default)| *default);
+        self.0.get(key).map_or(default, |value| value.trim())
     }
 
     fn list(&self, key: &str) -> impl Iterator<Item = &str> {
@@ -79,9 +80,9 @@ impl SettingsReader<'_> {
     }
 
     fn one_of<T: Copy>(&self, key: &str, options: &[(&str, T)]) -> Result<T, String> {
-        let found = options.iter().find(|it| it.0.eq_ignore_ascii_case(self.text(key)));
-        found.map(|it| it.1).ok_or_else(|| {
-            self.invalid_value(key, &options.iter().map(|it| it.0).collect::<Vec<_>>().join(", "))
+        let selected = options.iter().find(|(name, _)| name.eq_ignore_ascii_case(self.text(key)));
+        selected.map(|(_, value)| *value).ok_or_else(|| {
+            self.invalid_value(key, &options.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "))
         })
     }
 
@@ -154,7 +155,7 @@ impl Settings {
         for (key, value) in properties
             .iter()
             .filter_map(|(key, value)| Some((key.strip_prefix("klamm.cluster.")?, value)))
-            .filter(|it| it.0 != "name")
+            .filter(|(key, _)| *key != "name")
         {
             // Search in reverse order, so that `eu.west` is tried before `eu`.
             let matched = clusters.iter_mut().rev().find_map(|(name, cluster_properties)| {
@@ -165,8 +166,8 @@ impl Settings {
             *cluster_properties = cluster_properties.clone().set(property, value);
         }
         let local = clusters.remove(local_name).unwrap_or_default();
-        if let Some((key, _)) = local.iter().find(|it| {
-            !["schema.registry.", "basic.auth.", "bearer.auth."].iter().any(|prefix| it.0.starts_with(prefix))
+        if let Some((key, _)) = local.iter().find(|(key, _)| {
+            !["schema.registry.", "basic.auth.", "bearer.auth."].iter().any(|prefix| key.starts_with(prefix))
         }) {
             return Err(format!(
                 "klamm.cluster.{local_name}.{key}: only schema registry settings, such as \
@@ -183,8 +184,10 @@ impl Settings {
     /// # Errors
     /// Fails if the key is unknown. The message suggests the most similar key.
     pub fn check_key(key: &str) -> Result<(), String> {
-        match klamm_protocol::nearest::nearest_key(key, KEYS.iter().map(|it| it.0).chain(PortSettings::KEYS))
-        {
+        match klamm_protocol::nearest::nearest_key(
+            key,
+            KEYS.iter().map(|(name, _)| *name).chain(PortSettings::KEYS),
+        ) {
             nearest if nearest == Some(key) || key.starts_with("klamm.cluster.") => Ok(()),
             Some(nearest) => Err(format!("{key} is not a console setting; did you mean {nearest}?")),
             None => Err(format!(
@@ -207,9 +210,10 @@ impl Settings {
             .check()
             .and_then(|_| Authenticator::from_properties(&properties))
             .map_err(|error| format!("cluster {name}: {error}"))?;
-        self.remote_clusters
-            .insert(name.clone(), (properties.into(), authenticator))
-            .map_or(Ok(()), |_| Err(format!("cluster {name} is configured twice")))
+        if self.remote_clusters.insert(name.clone(), (properties.into(), authenticator)).is_some() {
+            return Err(format!("cluster {name} is configured twice"));
+        }
+        Ok(())
     }
 
     fn add_registry(&mut self, cluster: &str, properties: &Properties) -> Result<(), String> {
@@ -217,7 +221,10 @@ impl Settings {
             return Ok(());
         };
         let has = |part| properties.iter().any(|(key, value)| key.contains(part) && !value.trim().is_empty());
-        let auth = match properties.iter().filter(|it| it.0.ends_with("basic.auth.credentials.source")).last()
+        let auth = match properties
+            .iter()
+            .filter(|(key, _)| key.ends_with("basic.auth.credentials.source"))
+            .last()
         {
             Some((_, source)) if source.trim().eq_ignore_ascii_case("SASL_INHERIT") => RegistryAuth::Caller,
             _ if url.contains('@') || ["basic.auth.", "bearer.auth.", "ssl.key"].into_iter().any(has) => {

@@ -29,11 +29,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<BTreeMap<String, ClusterLag>> {
     let (mut clusters, rest): (BTreeMap<_, ClusterLag>, _) =
         (*crc == crc32c(body).to_be_bytes()).then(|| postcard::take_from_bytes(body).ok())??;
     let histories: Vec<_> = postcard::from_bytes(rest).unwrap_or_default();
-    clusters
-        .values_mut()
-        .flat_map(|it| it.groups.values_mut())
-        .zip(histories)
-        .for_each(|(group, history)| group.history = history);
+    for (group, history) in clusters.values_mut().flat_map(|lag| lag.groups.values_mut()).zip(histories) {
+        group.history = history;
+    }
     Some(clusters)
 }
 

@@ -41,7 +41,8 @@ impl Risk {
     }
 
     pub(crate) fn describe(self, count: usize) -> String {
-        format!("{} {}", pluralize(count, self.parts().0), self.parts().1)
+        let (noun, problem) = self.parts();
+        format!("{} {problem}", pluralize(count, noun))
     }
 
     /// Returns the short text for a row in a list.

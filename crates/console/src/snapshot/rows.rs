@@ -113,7 +113,10 @@ impl ClusterSnapshot {
             && count(&lag) == monitored_count;
         let Visibility { topics, groups, mut missing } = visibility;
         let with_leader = topics.values().flat_map(|topic| topic.topic_partitions().zip(&topic.partitions));
-        let with_leader: Vec<_> = with_leader.filter(|it| it.1.leader.is_some()).map(|it| it.0).collect();
+        let with_leader: Vec<_> = with_leader
+            .filter(|(_, partition)| partition.leader.is_some())
+            .map(|(topic_partition, _)| topic_partition)
+            .collect();
         let directories = missing.ok_or_record_each("log directories", directories);
         let mut builder = SnapshotBuilder {
             lag,
@@ -138,14 +141,15 @@ impl ClusterSnapshot {
                 "topic configurations",
                 admin.describe_config_keys(resources.clone(), &KEYS).await,
             );
-            chunk
-                .iter()
-                .zip(&resources)
-                .for_each(|(topic, resource)| builder.add_topic(topic, configs.get(resource)));
+            for (topic, resource) in chunk.iter().zip(&resources) {
+                builder.add_topic(topic, configs.get(resource));
+            }
         }
-        directories
-            .into_iter()
-            .for_each(|(id, all)| all.into_iter().for_each(|it| builder.add_directory(id, it)));
+        for (id, broker_directories) in directories {
+            for directory in broker_directories {
+                builder.add_directory(id, directory);
+            }
+        }
         let mut groups: Vec<_> = groups.into_values().map(|it| builder.group_row(it)).collect();
         groups.sort_by_key(|it| std::cmp::Reverse(it.status));
         let (internal, mut topics): (Vec<_>, Vec<_>) =
@@ -157,7 +161,9 @@ impl ClusterSnapshot {
             .map(|it| &it.risks)
             .chain(groups.iter().map(|it| &it.risks))
             .chain(builder.brokers.values().map(|it| &it.risks));
-        all.flatten().for_each(|(risk, count)| *risks.entry(*risk).or_default() += count);
+        for (risk, count) in all.flatten() {
+            *risks.entry(*risk).or_default() += count;
+        }
         Ok(Self {
             time,
             cluster_id: cluster.cluster_id,
@@ -217,10 +223,9 @@ impl SnapshotBuilder {
             let open =
                 self.lag.end_offsets(&at).and_then(|ends| ends.append_time(*self.stable_offsets.get(&at)?));
             let hung = open.filter(|it| self.lag.time - it.by > DAY_MS / 24).map(|_| Risk::HungTransaction);
-            Risk::for_partition(partition, row.min_isr)
-                .into_iter()
-                .chain(hung)
-                .for_each(|risk| *row.risks.entry(risk).or_default() += 1);
+            for risk in Risk::for_partition(partition, row.min_isr).into_iter().chain(hung) {
+                *row.risks.entry(risk).or_default() += 1;
+            }
             for id in &partition.replicas {
                 let broker = self.brokers.entry(*id).or_default();
                 broker.replica_count += 1;
@@ -228,10 +233,12 @@ impl SnapshotBuilder {
             }
         }
         row.size_bytes = row.sizes_bytes.iter().flatten().copied().reduce(i64::saturating_add);
-        row.risks
-            .extend((row.replication_factor == 1 && self.brokers.len() > 1).then_some((Risk::SingleCopy, 1)));
-        row.risks
-            .extend((row.replication_factor > 1 && unclean == "true").then_some((Risk::UncleanElection, 1)));
+        if row.replication_factor == 1 && self.brokers.len() > 1 {
+            row.risks.insert(Risk::SingleCopy, 1);
+        }
+        if row.replication_factor > 1 && unclean == "true" {
+            row.risks.insert(Risk::UncleanElection, 1);
+        }
         self.topics.insert(topic.name.clone(), row);
     }
 
@@ -254,14 +261,11 @@ impl SnapshotBuilder {
             .zip(directory.total_bytes)
             .is_some_and(|(free, total)| (free - total / 100) as f64 <= growth_bytes);
         let row = self.brokers.entry(id).or_default();
-        row.risks.extend(
-            directory
-                .error
-                .as_ref()
-                .map(|_| Risk::OfflineDirectory)
-                .or(will_be_full.then_some(Risk::DiskFull))
-                .map(|it| (it, 1)),
-        );
+        if directory.error.is_some() {
+            row.risks.insert(Risk::OfflineDirectory, 1);
+        } else if will_be_full {
+            row.risks.insert(Risk::DiskFull, 1);
+        }
         row.directories.push((directory, replicas.values().map(|it| it.size_bytes).sum()));
     }
 
@@ -285,11 +289,12 @@ impl SnapshotBuilder {
                     pair.status() == Status::Ok,
                 )
             };
-            risks.extend(
-                (verdict.lag > 0 && row.retention.is_some_and(deletes_unread_soon))
-                    .then_some((Risk::Expiring, 1)),
-            );
-            risks.extend((verdict.expired > 0).then_some((Risk::DeletedUnread, 1)));
+            if verdict.lag > 0 && row.retention.is_some_and(deletes_unread_soon) {
+                risks.insert(Risk::Expiring, 1);
+            }
+            if verdict.expired > 0 {
+                risks.insert(Risk::DeletedUnread, 1);
+            }
         }
         GroupRow {
             listing,

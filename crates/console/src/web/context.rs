@@ -30,7 +30,7 @@ pub(super) struct RequestContext<'a> {
     pub(super) admin: &'a Admin,
     pub(super) registry: Option<RegistryClient>,
     pub(super) user: &'a str,
-    /// The key under which the user takes slots.
+    /// The key under which the user's requests count towards the concurrency limits.
     pub(super) caller: &'a str,
     pub(super) ip: IpAddr,
     /// The key of the user's entries in the caches.
@@ -161,7 +161,9 @@ impl RequestContext<'_> {
         let pattern = self.input.text("q").map(|it| {
             regex::RegexBuilder::new(&regex::escape(it)).case_insensitive(true).size_limit(1 << 20).build()
         });
-        move |text| pattern.as_ref().is_none_or(|it| it.as_ref().is_ok_and(|it| it.is_match(text)))
+        move |text| {
+            pattern.as_ref().is_none_or(|result| result.as_ref().is_ok_and(|regex| regex.is_match(text)))
+        }
     }
 
     /// Returns one page of a table, with up to `ROWS_MAX` rows. The page number comes from the parameter that
