@@ -40,9 +40,10 @@ impl SchemaResolver<'_> {
         if let Some(group) = config["compatibilityGroup"].as_str() {
             earlier.retain(|version| version.content().property(group) == content.property(group));
         }
-        let mut problems = match config["validateFields"] == true {
-            true => reserved_field_violations(content, schema, earlier.last().copied()),
-            false => Vec::new(),
+        let mut problems = if config["validateFields"] == true {
+            reserved_field_violations(content, schema, earlier.last().copied())
+        } else {
+            Vec::new()
         };
         let count = if level.ends_with("_TRANSITIVE") { earlier.len() } else { usize::from(level != "NONE") };
         for version in earlier.iter().rev().take(count) {

@@ -46,12 +46,16 @@ enum Shape {
 pub fn digest(digest: &mut Md5, metadata: &Value, rule_set: &Value) {
     if !metadata.is_null() {
         digest.update([1]);
-        METADATA.iter().for_each(|(name, _)| feed(digest, &metadata[name]));
+        for (name, _) in &METADATA {
+            feed(digest, &metadata[name]);
+        }
     }
     if !rule_set.is_null() {
         digest.update([1]);
         for rule in rules(rule_set) {
-            RULE.iter().for_each(|(name, _)| feed(digest, &rule[name]));
+            for (name, _) in &RULE {
+                feed(digest, &rule[name]);
+            }
         }
     }
 }
@@ -119,7 +123,9 @@ pub fn merge_metadata(base: &Value, overlay: &Value) -> Value {
                     existing.iter().chain(added).filter_map(Value::as_str).collect_ordered();
                 *existing = united.into_iter().map(Value::from).collect();
             }
-            _ => _ = merged.insert(name.clone(), value.clone()),
+            _ => {
+                merged.insert(name.clone(), value.clone());
+            }
         }
     }
     merged.into()
@@ -138,7 +144,9 @@ pub fn merge_rule_sets(base: &Value, overlay: &Value) -> Value {
                 existing.retain(|rule| !replaced.contains(&rule["name"].as_str()));
                 existing.extend(added.iter().cloned());
             }
-            _ => _ = merged.insert(name.clone(), value.clone()),
+            _ => {
+                merged.insert(name.clone(), value.clone());
+            }
         }
     }
     merged.into()
@@ -185,11 +193,17 @@ fn feed(digest: &mut Md5, value: &Value) {
     match value {
         Value::String(text) => digest.update(text),
         Value::Bool(true) => digest.update([1]),
-        Value::Array(all) => all.iter().for_each(|value| feed(digest, value)),
-        Value::Object(all) => all.iter().for_each(|(name, value)| {
-            digest.update(name);
-            feed(digest, value);
-        }),
+        Value::Array(items) => {
+            for item in items {
+                feed(digest, item);
+            }
+        }
+        Value::Object(object) => {
+            for (name, value) in object {
+                digest.update(name);
+                feed(digest, value);
+            }
+        }
         Value::Null | Value::Bool(false) | Value::Number(_) => {}
     }
 }

@@ -105,9 +105,10 @@ impl<'a> SchemaResolver<'a> {
         let content = self.apply_tags(subject, &submitted, live.last().copied())?;
         let as_submitted =
             self.candidate(subject, &content, !is_import && self.normalize(subject, normalize))?;
-        let mut candidate = match is_import && amended.is_none() {
-            true => as_submitted.clone(),
-            false => self.with_inherited_contract(subject, as_submitted.clone(), latest),
+        let mut candidate = if is_import && amended.is_none() {
+            as_submitted.clone()
+        } else {
+            self.with_inherited_contract(subject, as_submitted.clone(), latest)
         };
 
         let mut eligible = live.clone();
