@@ -243,7 +243,9 @@ impl RequestHandler<'_> {
     }
 
     fn end_session(&mut self) {
-        self.session.take().inspect(|(id, _)| self.sessions.end(self.cluster_name, id));
+        if let Some((id, _)) = self.session.take() {
+            self.sessions.end(self.cluster_name, &id);
+        }
     }
 
     fn redirect(&self, next: Option<&str>) -> Response {

@@ -28,7 +28,7 @@ fn broker_cells(row: &BrokerRow) -> Vec<Cell> {
         row.broker.as_ref().and_then(|it| it.rack.as_ref()),
         row.leader_count,
         row.replica_count,
-        row.directories.iter().map(|it| it.1).reduce(i64::saturating_add).map(Cell::Bytes),
+        row.directories.iter().map(|(_, bytes)| *bytes).reduce(i64::saturating_add).map(Cell::Bytes),
         state,
     ]
 }

@@ -176,10 +176,12 @@ impl RequestContext<'_> {
         mut items: Vec<&T>,
         row: impl Fn(&T) -> Vec<Cell>,
     ) -> Result<Table, EarlyExit> {
-        let names = Vec::from_iter([natural.0].into_iter().chain(sort_columns.iter().map(|it| it.0)));
+        let (natural_column, mut direction) = natural;
+        let names = Vec::from_iter(
+            [natural_column].into_iter().chain(sort_columns.iter().map(|(column, _)| *column)),
+        );
         let by = self.input.one_of("sort", &names)?;
-        let mut direction = natural.1;
-        if let Some((_, key)) = sort_columns.iter().find(|it| it.0 == by) {
+        if let Some((_, key)) = sort_columns.iter().find(|(column, _)| *column == by) {
             items.sort_by_cached_key(|it| std::cmp::Reverse(key(it)));
             direction = "descending";
         }
@@ -295,7 +297,7 @@ pub(super) fn previewed_offsets(
         .input
         .raw_or_empty("offsets")
         .split(' ')
-        .map(|it| it.parse().ok().filter(|it| *it >= 0))
+        .map(|text| text.parse().ok().filter(|offset| *offset >= 0))
         .collect();
     all.filter(|all| all.len() == count)
         .ok_or_else(|| ValidationError("offsets", "these offsets do not come from a preview".to_owned()))
@@ -309,7 +311,8 @@ pub(super) fn joined(all: impl IntoIterator<Item: ToString>, separator: &str) ->
 pub(super) fn require_all_succeeded<T>(
     results: klamm_client::admin::AdminResults<TopicPartition, T>,
 ) -> Result<(), EarlyExit> {
-    let succeeded = joined(results.iter().filter(|it| it.1.is_ok()).map(|it| it.0), ", ");
+    let succeeded =
+        joined(results.iter().filter(|(_, result)| result.is_ok()).map(|(partition, _)| partition), ", ");
     results.all().map(drop).map_err(|error| match EarlyExit::from(error) {
         EarlyExit::Failure(status, reason) if !succeeded.is_empty() => {
             EarlyExit::Failure(status, format!("{reason}. The change was applied to {succeeded}."))

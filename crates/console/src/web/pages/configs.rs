@@ -50,12 +50,16 @@ async fn fetch_entries(
         for (key, mut entry) in
             context.admin.describe_configs([ConfigResource::new(resource.kind, broker.id)]).await?.one()?
         {
-            entry.synonyms.retain(|it| it.0 != ConfigSource::Broker);
+            entry.synonyms.retain(|(source, _, _)| *source != ConfigSource::Broker);
             if entry.source == ConfigSource::Broker {
-                (entry.source, entry.value) =
-                    entry.synonyms.first().map_or((ConfigSource::Default, None), |it| (it.0, it.2.clone()));
+                (entry.source, entry.value) = entry
+                    .synonyms
+                    .first()
+                    .map_or((ConfigSource::Default, None), |(source, _, value)| (*source, value.clone()));
             }
-            entries.extend((!entry.is_read_only).then_some((key, entry)));
+            if !entry.is_read_only {
+                entries.insert(key, entry);
+            }
         }
     }
     Ok(entries)
@@ -73,7 +77,7 @@ fn format_value(key: &str, value: Option<&str>) -> String {
 /// Returns the value that applies if the resource's own value is removed.
 fn fallback(resource: &ConfigResource, key: &str, entry: &ConfigEntry) -> String {
     let unit = |key: &str| key.rsplit('.').next().map(str::to_owned);
-    match entry.synonyms.iter().find(|it| it.0 != resource.own_source()) {
+    match entry.synonyms.iter().find(|(source, _, _)| *source != resource.own_source()) {
         _ if entry.is_sensitive => SECRET.to_owned(),
         Some((_, name, value)) if unit(name) == unit(key) => format_value(key, value.as_deref()),
         Some((_, name, value)) => format!("from {name}={}", format_value(name, value.as_deref())),
@@ -106,16 +110,20 @@ pub(super) async fn list(
     page.form(Form::query(context.self_link(), "Search").text("q", "Name"));
     let entries = fetch_entries(context, &resource).await?;
     let matches = context.search_filter();
-    let (unchanged, mut rows): (Vec<_>, Vec<_>) =
-        entries.iter().filter(|it| matches(it.0)).partition(|it| it.1.source == ConfigSource::Default);
+    let (unchanged, mut rows): (Vec<_>, Vec<_>) = entries
+        .iter()
+        .filter(|(key, _)| matches(key))
+        .partition(|(_, entry)| entry.source == ConfigSource::Default);
     rows.extend(unchanged);
     page.table(context.paginate(
         "settings",
         &labels!["Name", "Value", "Source", "Default"],
         &rows,
         |&(key, entry)| {
-            let default =
-                entry.synonyms.iter().find(|it| it.0 == ConfigSource::Default && entry.source != it.0);
+            let default = entry
+                .synonyms
+                .iter()
+                .find(|(source, _, _)| *source == ConfigSource::Default && entry.source != *source);
             cells![
                 if context.may_change && !entry.is_read_only {
                     context.link(&["configs", kind, name, key]).named(key)

@@ -59,7 +59,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
                 it.age_ms.map(Cell::Duration),
                 it.member_count,
                 &it.listing.state,
-                it.description.as_ref().map(|it| truncate(it, 300)),
+                it.description.as_ref().map(|text| truncate(text, 300)),
                 &it.risks,
             ]
         },
@@ -109,7 +109,9 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     };
     let mut rows = Vec::from_iter(owners);
     rows.sort_by_cached_key(|(at, _)| {
-        std::cmp::Reverse(pair(at).map(|it| (it.status(), it.verdict.age_ms)).filter(|it| it.0 > Status::Ok))
+        std::cmp::Reverse(
+            pair(at).map(|it| (it.status(), it.verdict.age_ms)).filter(|(status, _)| *status > Status::Ok),
+        )
     });
     let status = rows.iter().filter_map(|(at, _)| Some(pair(at)?.status().min(Status::Err))).max();
     if let Some((at, _)) = rows.first()
@@ -145,9 +147,9 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
         ],
     );
     // The history sums all of the group's topics, so show it only to a user who may see them all.
-    if let Some(monitored) = monitored
-        .filter(|it| it.pairs.keys().all(|at| offsets.contains_key(&TopicPartition::new(&at.0, at.1))))
-    {
+    if let Some(monitored) = monitored.filter(|it| {
+        it.pairs.keys().all(|(topic, index)| offsets.contains_key(&TopicPartition::new(topic, *index)))
+    }) {
         charts(context, page, &monitored.history);
     }
     page.heading("Partitions");
@@ -213,13 +215,13 @@ fn charts(context: &RequestContext<'_>, page: &mut Page, history: &History) {
         title: Label::new("Lag in records").with_key("unread_records"),
         unit: Cell::Count,
         step_ms,
-        points: points().map(|it| (it.0, it.1)).collect(),
+        points: points().map(|(time, lag, _)| (time, lag)).collect(),
     }));
     page.add(Block::Chart(Chart {
         title: Label::new("Time lag").with_key("age_of_the_oldest"),
         unit: Cell::Duration,
         step_ms,
-        points: points().filter_map(|it| Some((it.0, it.2?))).collect(),
+        points: points().filter_map(|(time, _, age_ms)| Some((time, age_ms?))).collect(),
     }));
     page.text(
         context
