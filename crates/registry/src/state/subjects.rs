@@ -204,7 +204,11 @@ impl State {
         let value = value.map(|bytes| object(bytes).ok_or("a value that is not a JSON object")).transpose();
         match ParsedKey::parse(key_bytes)? {
             ParsedKey::Noop => {}
-            ParsedKey::ClearSubject(scope) => value?.iter().for_each(|_| self.clear(&scope)),
+            ParsedKey::ClearSubject(scope) => {
+                if value?.is_some() {
+                    self.clear(&scope);
+                }
+            }
             ParsedKey::Association => set(&mut self.associations, Bytes::copy_from_slice(key_bytes), value?),
             ParsedKey::Writable(key) => {
                 let mut all = self.key_encodings.remove(&key).unwrap_or_else(|| Vec::with_capacity(1));

@@ -105,7 +105,7 @@ impl Submission {
 
 /// Returns an entity and its tags in the API's JSON format.
 pub fn tags_to_json(entity: &Entity, tags: &[String]) -> Value {
-    let entity_type = ENTITY_TYPES.iter().find(|it| it.0 == entity.kind).map(|it| it.1);
+    let entity_type = ENTITY_TYPES.iter().find(|(kind, _)| *kind == entity.kind).map(|(_, name)| *name);
     json!({ "schemaEntity": { "entityPath": entity.path, "entityType": entity_type }, "tags": tags })
 }
 
@@ -152,7 +152,7 @@ fn tag_changes(body: &Value, [to_add, to_remove]: [&str; 2]) -> Result<BTreeMap<
 
 fn tags_from_json(entry: &Value) -> Option<(Entity, Vec<String>)> {
     let entity_type = entry["schemaEntity"]["entityType"].as_str()?;
-    let kind = ENTITY_TYPES.iter().find(|it| it.1.eq_ignore_ascii_case(entity_type))?.0;
+    let kind = ENTITY_TYPES.iter().find(|(_, name)| name.eq_ignore_ascii_case(entity_type))?.0;
     let path = entry["schemaEntity"]["entityPath"].as_str()?.to_owned();
     let tags = list(&entry["tags"])?.iter().map(|tag| tag.as_str().map(str::to_owned));
     Some((Entity { kind, path }, tags.collect::<Option<_>>()?))

@@ -1,6 +1,6 @@
 //! Reads the topic up to its end on demand.
 //!
-//! All callers that arrive during a round share the next round. An idle reader does nothing.
+//! A round is one attempt to read to the end. All callers that arrive during a round share the next one. An idle reader does nothing.
 //!
 //! **Invariant:** a view reflects the whole topic up to its `end`. If the log may have changed without the
 //! reader noticing, through a new leader or through compaction of records that it had not read yet, the
@@ -123,9 +123,10 @@ impl ReaderTask {
         let mut cached = None::<(Arc<View>, _)>;
         let mut is_failing = false;
         loop {
-            let request = match is_failing && cached.is_some() {
-                true => runtime.timeout_at(runtime.mono().plus_ms(IDLE_RETRY_MS), requests.changed()).await,
-                false => Some(requests.changed().await),
+            let request = if is_failing && cached.is_some() {
+                runtime.timeout_at(runtime.mono().plus_ms(IDLE_RETRY_MS), requests.changed()).await
+            } else {
+                Some(requests.changed().await)
             };
             if let Some(Err(_)) = request {
                 return;
