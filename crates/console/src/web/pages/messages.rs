@@ -59,7 +59,7 @@ fn encode_resume(remaining: &OffsetRanges, partition_count: i32, is_backward: bo
 }
 
 fn parse_resume(text: &str) -> Result<BTreeMap<i32, i64>, &'static str> {
-    let entries = (0..).zip(text.split('.')).filter(|it| !it.1.is_empty());
+    let entries = (0..).zip(text.split('.')).filter(|(_, text)| !text.is_empty());
     entries
         .map(|(partition, text)| {
             Ok((
@@ -155,10 +155,9 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &s
     };
     let mut result = search.run(ranges).await?;
     // A partition that is unavailable for this page keeps its position for the next page.
-    let unavailable = cursors
-        .into_iter()
-        .flatten()
-        .filter(|it| it.0 < partition_count && !bounds.contains_key(&TopicPartition::new(name, it.0)));
+    let unavailable = cursors.into_iter().flatten().filter(|(partition, _)| {
+        *partition < partition_count && !bounds.contains_key(&TopicPartition::new(name, *partition))
+    });
     result.remaining.extend(unavailable.map(|(partition, offset)| (partition, offset..offset)));
     show_results(context, page, &search, &result, offset_count(&full_ranges))?;
     if !result.remaining.is_empty() {
@@ -318,7 +317,9 @@ pub(super) async fn detail(
             context.link(&["topics", topic, "messages", partition, &offset.to_string(), "again"]),
         ),
     ));
-    actions.retain(|_| context.may_change);
+    if !context.may_change {
+        actions.clear();
+    }
     let around = with_aborted(context, context.link(&["topics", topic, "messages"]))
         .with("p", partition)
         .with("from", offset);
@@ -364,7 +365,9 @@ pub(super) async fn show_record(
             });
             continue;
         };
-        problem.inspect(|reason| page.note(Tone::Warn, format!("Decoding with a schema failed: {reason}")));
+        if let Some(reason) = problem {
+            page.note(Tone::Warn, format!("Decoding with a schema failed: {reason}"));
+        }
         let json = text.as_deref().and_then(pretty_json);
         let kind = format
             .as_deref()
@@ -385,7 +388,9 @@ pub(super) async fn show_record(
             format!("Format: {kind}. Size: {}{suffix}.", format_bytes(bytes.len() as i64)),
             download
         ]);
-        text.inspect(|text| page.add(Block::Listing(name, truncate(text, TEXT_SHOWN_BYTES))));
+        if let Some(text) = text {
+            page.add(Block::Listing(name, truncate(text, TEXT_SHOWN_BYTES)));
+        }
         if text.is_none() || format.is_some() {
             page.add(Block::Listing(bytes_label, hex_dump(&bytes[..bytes.len().min(DUMP_SHOWN_BYTES)])));
         }

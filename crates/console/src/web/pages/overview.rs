@@ -73,7 +73,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
                 .brokers
                 .values()
                 .flat_map(|it| &it.directories)
-                .map(|it| it.1)
+                .map(|(_, bytes)| *bytes)
                 .reduce(i64::saturating_add)
                 .map(Cell::Bytes),
             Cell::Time(snapshot.time),

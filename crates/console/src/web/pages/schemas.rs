@@ -120,7 +120,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
         .filter_map(Value::as_str)
         .filter(|it| matches(it))
         .map(|it| (it, snapshot.topic(topic_of(it))));
-    let rows: Vec<_> = rows.filter(|it| it.1.is_some() || !needs_filtering(context)).collect();
+    let rows: Vec<_> = rows.filter(|(_, topic)| topic.is_some() || !needs_filtering(context)).collect();
     page.table(context.paginate("subjects", &labels!["Subject", "Topic"], &rows, |(name, topic)| {
         cells![context.item_link("schemas", name), topic.map(|it| context.item_link("topics", &it.name))]
     })?);

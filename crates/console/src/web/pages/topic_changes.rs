@@ -135,7 +135,8 @@ pub(super) async fn delete_records(context: &RequestContext<'_>, page: &mut Page
     let bounds = context.all_bounds(context.selected_partitions("p", &topic)?).await?;
     let plan: Vec<_> =
         bounds.iter().map(|(at, it)| (at, it.start, before.clamp(it.start, it.end), it.end)).collect();
-    let count = pluralize(plan.iter().map(|it| it.2 - it.1).sum::<i64>(), "record");
+    let count =
+        pluralize(plan.iter().map(|(_, start, new_start, _)| new_start - start).sum::<i64>(), "record");
     let state = digest(&(&topic.id, plan.len()));
     page.note(Tone::Bad, format!("Up to {count} of {name} will be permanently deleted."));
     page.table(context.paginate(
@@ -153,7 +154,7 @@ pub(super) async fn delete_records(context: &RequestContext<'_>, page: &mut Page
     page.form(
         Form::destroy(context.self_link_with_params(&["offsets"]), format!("Delete {count}"))
             .hidden("shown", &state)
-            .hidden("offsets", joined(plan.iter().map(|it| it.2), " ")),
+            .hidden("offsets", joined(plan.iter().map(|(_, _, new_start, _)| new_start), " ")),
     );
     if !context.is_confirmed(&state)? {
         return Ok(());

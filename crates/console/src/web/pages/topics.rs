@@ -18,7 +18,7 @@ const SORT_COLUMNS: [SortColumn<TopicRow>; 4] = [
 
 /// Returns the lag of the group that is furthest behind.
 fn max_lag(row: &TopicRow) -> Option<i64> {
-    row.lags.values().map(|it| it.1).max()
+    row.lags.values().map(|(_, lag)| *lag).max()
 }
 
 fn retention_cell(it: Retention) -> Cell {

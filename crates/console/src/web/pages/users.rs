@@ -19,7 +19,7 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     let matches = context.search_filter();
     context.add_change_actions(page, vec![("Add a user", context.link(&["users", "set"]))]);
     page.form(Form::query(context.self_link(), "Search").text("q", "Name"));
-    let rows = Vec::from_iter(users.iter().filter(|it| matches(it.0)));
+    let rows = Vec::from_iter(users.iter().filter(|(name, _)| matches(name)));
     let columns = labels!["User", "Mechanisms", "ACLs" => "rights", "Actions" => "change"];
     page.table(context.paginate(
         "users",
