@@ -51,8 +51,10 @@ impl Sessions {
         let oldest = entries
             .iter()
             .min_by_key(|(_, it)| (it.credential != credential, it.last_used_at))
-            .map(|it| it.0.clone());
-        if let Some(oldest) = oldest.filter(|_| entries.len() == SESSIONS_MAX) {
+            .map(|(key, _)| key.clone());
+        if entries.len() == SESSIONS_MAX
+            && let Some(oldest) = oldest
+        {
             entries.remove(&oldest);
         }
         entries.insert(
