@@ -15,13 +15,13 @@ const EPOCH_MS_MIN: i64 = 100_000_000_000;
 /// `2h` or `2h ago`, which is relative to `now`. A date without an offset is in `zone`, unless it ends with `UTC`.
 #[must_use]
 pub fn parse_time_ms(text: &str, zone: &TimeZone, now: Timestamp) -> Option<i64> {
-    let text = text.trim().to_lowercase();
-    if let Ok(ms) = text.parse::<i64>() {
-        return (ms == 0 || ms >= EPOCH_MS_MIN).then_some(ms);
+    let text = text.trim();
+    if let Ok(ms @ (0 | EPOCH_MS_MIN..)) = text.parse::<i64>() {
+        return Some(ms);
     }
-    let (text, zone) = match text.strip_suffix("utc") {
+    let (text, zone) = match text.strip_suffix("UTC").or(text.strip_suffix("utc")) {
         Some(rest) => (rest.trim_end(), &TimeZone::UTC),
-        None => (text.as_str(), zone),
+        None => (text, zone),
     };
     let text = text.replace(" +", "+").replace(" -", "-");
     if let Ok(timestamp) = text.parse::<Timestamp>() {
@@ -30,6 +30,9 @@ pub fn parse_time_ms(text: &str, zone: &TimeZone, now: Timestamp) -> Option<i64>
     if let Ok(date_time) = text.parse::<civil::DateTime>() {
         return Some(date_time.to_zoned_datetime(zone.clone()).ok()?.timestamp().as_millisecond());
     }
+    if text.parse::<f64>().is_ok() {
+        return None;
+    }
     let age_ms = i64::try_from(parse_span(&text)?.abs().as_millis()).ok()?;
     Some(now.as_millisecond().saturating_sub(age_ms).max(0))
 }
@@ -37,11 +40,13 @@ pub fn parse_time_ms(text: &str, zone: &TimeZone, now: Timestamp) -> Option<i64>
 /// Parses a duration such as `500ms`, `1h30m`, `2d` or `PT5S`. A bare number means seconds.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    parse_span(text).or_else(|| parse_span(&format!("{text}s")))?.try_into().ok()
+    parse_span(text)?.try_into().ok()
 }
 
+/// A final number without a unit counts as seconds.
 fn parse_span(text: &str) -> Option<SignedDuration> {
-    text.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()
+    let span = text.parse::<Span>().or_else(|_| format!("{text}s").parse()).ok()?;
+    span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()
 }
 
 #[cfg(test)]
@@ -67,12 +72,14 @@ mod tests {
         ] {
             assert_eq!(parse_in_utc_plus_one(text), Some(MIDNIGHT_UTC_MS), "{text}");
         }
-        assert_eq!(parse_in_utc_plus_one("2026-01-31"), Some(MIDNIGHT_UTC_MS - HOUR_MS));
+        for text in ["2026-01-31", "20260131"] {
+ assert_eq!(parse_in_utc_plus_one(text), Some(MIDNIGHT_UTC_MS - HOUR_MS), "{text}");
+}
     }
 
     #[test]
     fn an_age_counts_back_from_now() {
-        for text in ["2h", "2H ago", "PT2H", "120m"] {
+        for text in ["2h", "2h ago", "PT2H", "120m", "119m60"] {
             assert_eq!(parse_in_utc_plus_one(text), Some(MIDNIGHT_UTC_MS - 2 * HOUR_MS), "{text}");
         }
         assert_eq!(parse_in_utc_plus_one("99999d"), Some(0));
@@ -80,7 +87,7 @@ mod tests {
 
     #[test]
     fn years_and_seconds_are_not_mistaken_for_milliseconds() {
-        for text in ["2026", "1769817600", "-1", "1.5", "", "utc", "99999999999999999999"] {
+        for text in ["2026", "1769817600", "-1", "1.5", "", "utc", "5M", "99999999999999999999"] {
             assert_eq!(parse_in_utc_plus_one(text), None, "{text}");
         }
         assert_eq!(parse_in_utc_plus_one("0"), Some(0));

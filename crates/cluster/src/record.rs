@@ -191,7 +191,13 @@ impl MetadataRecord {
     /// Returns an [`EncodeError`] if the record contains data that this version cannot represent.
     pub fn encode(&self, metadata_version: MetadataVersion) -> Result<Vec<u8>, EncodeError> {
         let version = self.version(metadata_version);
-        let body = self.encode_body(version)?;
+        let body = match self {
+            // These versions predate KIP-858, so the directory of every replica is unknown.
+            Self::Partition(record) if !metadata_version.has_directories() => {
+                Self::from(PartitionRecord { directories: Vec::new(), ..record.clone() }).encode_body(version)?
+            }
+            _ => self.encode_body(version)?,
+        };
         let mut value = Vec::with_capacity(body.len() + 3);
         write_varint(FRAME_VERSION, &mut value);
         // The API key and the version are both small and non-negative.

@@ -46,7 +46,7 @@ fn is_honoured(definition: &&Definition) -> bool {
 #[test]
 fn the_page_lists_every_honoured_broker_key() {
     let mut expected =
-        "| key | type | default | while running | what it decides |\n|---|---|---|---|---|\n".to_owned();
+        "| Setting | Type | Default | Dynamic update | Description |\n|---|---|---|---|---|\n".to_owned();
     for definition in broker_definitions().iter().filter(is_honoured) {
         // Listeners and providers are dynamic in Kafka, but Klamm reads them only at startup.
         let is_dynamic = definition.update_mode == UpdateMode::ClusterWide
@@ -60,7 +60,7 @@ fn the_page_lists_every_honoured_broker_key() {
 #[test]
 fn the_page_lists_every_honoured_topic_key() {
     let mut expected =
-        "| key | type | default | broker's key | what it decides |\n|---|---|---|---|---|\n".to_owned();
+        "| Setting | Type | Default | Broker setting | Description |\n|---|---|---|---|---|\n".to_owned();
     let mut definitions: Vec<_> = topic_definitions().iter().filter(is_honoured).collect();
     definitions.sort_by_key(|definition| definition.name);
     for definition in definitions {

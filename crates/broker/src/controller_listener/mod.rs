@@ -108,7 +108,7 @@ impl<H: Host> ControllerNode<H> {
         });
         host.spawn("controller registration", registration::run(node.clone(), registration));
         host.spawn("liveness", broker_liveness::run(node.clone()));
-        host.spawn("enlisting", auto_join::run(node.clone(), voter, auto_join));
+        host.spawn("auto-join", auto_join::run(node.clone(), voter, auto_join));
         if let Some(interval_ms) = node.config.leader_balance_interval_ms {
             host.spawn(
                 "leader balance",

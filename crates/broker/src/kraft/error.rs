@@ -115,6 +115,20 @@ pub enum MetadataError {
     /// A record cannot be encoded at the current metadata version.
     #[error("cannot encode a metadata record: {0}")]
     Encode(#[from] EncodeError),
+    /// Recovery found the end of the log elsewhere than the inspection before it.
+    #[error(
+        "{} ends at offset {opened} after recovery, but had valid records up to offset {inspected}; restore the \
+         directory from a backup, because the next start continues without those records",
+        path.display()
+    )]
+    EndMismatch {
+        /// The log's directory.
+        path: PathBuf,
+        /// The end offset after recovery.
+        opened: Offset,
+        /// The end offset before recovery.
+        inspected: Offset,
+    },
     /// The disk was full, and nothing was written.
     #[error("cannot write the metadata log: no space left on the device")]
     NoSpace,

@@ -135,8 +135,8 @@ fn an_unsupported_cluster_is_rejected_without_changes() {
         (RegisterBrokerRecord { broker_id: 2, ..Default::default() }.into(), "broker 2 is registered"),
         (config.into(), "the topic t has remote.storage.enable=true"),
         (AccessControlEntryRecord { id: Uuid(3), ..Default::default() }.into(), "1 ACLs"),
-        (level.into(), "metadata.version at level 34"),
-        (feature.into(), "later.version at level 1"),
+        (level.into(), "metadata.version finalized at level 34"),
+        (feature.into(), "later.version finalized at level 1"),
     ];
     for (record, expected) in cases {
         let disk = stopped_broker_disk();
@@ -428,7 +428,7 @@ fn a_directory_formatted_for_a_static_quorum_stays_static() {
     );
     // Start again, this time with an existing log.
     start_and_fetch(&disk);
-    assert!(String::from_utf8(read(&disk, QUORUM_STATE)).unwrap().contains(r#""leaderEpoch":2"#));
+    assert!(String::from_utf8(read(&disk, QUORUM_STATE)).unwrap().contains(r#""leaderEpoch":3"#));
 }
 
 #[test]
@@ -442,7 +442,7 @@ fn a_corrupt_bootstrap_checkpoint_is_ignored_once_the_cluster_exists() {
 fn an_unknown_feature_level_in_the_bootstrap_records_is_rejected() {
     let level = FeatureLevelRecord { name: "metadata.version".into(), feature_level: 34 };
     let disk = formatted_disk(None, &[level.into()]);
-    assert!(start_error(&disk).to_string().contains("metadata.version at level 34"));
+    assert!(start_error(&disk).to_string().contains("metadata.version finalized at level 34"));
 }
 
 #[test]
@@ -505,4 +505,36 @@ fn power_loss_during_startup_loses_no_data() {
     with_power_cuts(&stopped_broker_disk(), |disk, step| {
         assert_eq!(start_and_fetch(disk), ["a"], "step {step}");
     });
+}
+
+#[test]
+fn a_stale_leader_epoch_checkpoint_does_not_discard_the_log_after_a_snapshot() {
+    let disk = stopped_broker_disk();
+    // The first start writes snapshots in a later epoch, and the second one adds a topic after the last of them.
+    for (topic, snapshot_bytes) in [("before", 1), ("after", 1 << 20)] {
+        sim::run_on(4, disk.clone(), move |host| async move {
+            let setting = format!("metadata.log.max.record.bytes.between.snapshots={snapshot_bytes}");
+            let running = start_with(&host, &[setting]).await.unwrap();
+            Client::connect(&host, &running).create_topic(topic, 1).await;
+            running.stop().await;
+        });
+    }
+    write(&disk, &format!("{DIR}/leader-epoch-checkpoint"), b"0\n1\n1 0\n");
+    sim::run_on(5, disk, |host| async move {
+        assert!(start(&host).await.broker().topics.load().by_name("after").is_some());
+    });
+}
+
+#[test]
+fn topics_can_be_created_at_a_metadata_version_without_directories() {
+    let level = FeatureLevelRecord { name: "metadata.version".into(), feature_level: 14 };
+    let disk = formatted_disk(None, &[level.into()]);
+    sim::run_on(1, disk.clone(), |host| async move {
+        let running = start_with(&host, &["metadata.log.max.record.bytes.between.snapshots=1".to_owned()]).await.unwrap();
+        let mut client = Client::connect(&host, &running);
+        client.create_topic("t", 1).await;
+        client.call(&produce_request("t", 0, batch(&["a"])), 9).await;
+        running.stop().await;
+    });
+    assert_eq!(start_and_fetch(&disk), ["a"]);
 }

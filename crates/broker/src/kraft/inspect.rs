@@ -54,7 +54,7 @@ pub(crate) struct InspectedLog {
     /// The end offset of the snapshot.
     start: Offset,
     /// The log end offset.
-    pub(super) end: Offset,
+    pub(crate) end: Offset,
     /// The highest epoch in the snapshot, the log or `quorum-state`.
     pub(super) epoch: LeaderEpoch,
     pub(crate) has_torn_tail: bool,

@@ -41,6 +41,7 @@ use super::error::MetadataError;
 use super::history;
 use super::observed::ObservedCluster;
 use super::replica::MetadataReplica;
+pub(crate) use super::replica::SoleCopy;
 use crate::peers::connection::IdlePeers;
 use crate::security::OutboundIdentity;
 use klamm_host::{Host, Pool};
@@ -85,8 +86,7 @@ pub(crate) struct ControllerOptions {
 /// take over.
 #[derive(Clone)]
 pub(crate) struct StandaloneOptions {
-    /// Whether the log was closed cleanly and has no torn tail, so that it can be opened without recovery.
-    pub(crate) was_clean: bool,
+    pub(crate) log: SoleCopy,
     /// Receives the error of a failed write, which may take the log directory offline.
     pub(crate) dirs: Arc<LogDirs>,
 }
@@ -248,11 +248,11 @@ impl<H: Host> MemberTask<H> {
         let voters = controller.as_ref().map(|controller| controller.voters.clone());
         let standalone = controller.as_ref().and_then(|controller| controller.standalone.as_ref());
         let may_join = is_controller && standalone.is_none();
-        let was_clean = standalone.is_some_and(|standalone| standalone.was_clean);
+        let sole_copy = standalone.map(|standalone| standalone.log);
         let reserve = log.reserve.clone();
         let open = move || {
             let history = history::read(&*disk, &dir)?;
-            let (mut replica, image) = MetadataReplica::open(disk, dir, reserve, voters, was_clean, now)?;
+            let (mut replica, image) = MetadataReplica::open(disk, dir, reserve, voters, sole_copy, now)?;
             let election = replica.election()?;
             let is_new = election.is_none() && replica.end() == Offset(0);
             let initial_election = ElectionState { epoch: LeaderEpoch(0), leader: None, voted: None };
@@ -445,7 +445,7 @@ impl<H: Host> MemberTask<H> {
                 };
                 let responses = self.responses.0.clone();
                 let timeout_ms = self.log.request_timeout_ms;
-                self.host.spawn("question", async move {
+                self.host.spawn("quorum request", async move {
                     let result = client.send(&to, request, timeout_ms).await;
                     let _ = responses.send((request_id, to, result)).await;
                 });

@@ -71,17 +71,26 @@ pub(crate) struct MetadataReplica {
     bytes_since_snapshot: u64,
 }
 
+/// What a standalone node has found out about its log before opening it. That log is the only copy, so no part of it
+/// may be discarded.
+#[derive(Clone, Copy)]
+pub(crate) struct SoleCopy {
+    /// Whether the log was closed cleanly and has no torn tail, so that it can be opened without recovery.
+    pub(crate) was_clean: bool,
+    /// The offset after the last valid batch.
+    pub(crate) end: Offset,
+}
+
 impl MetadataReplica {
     /// Opens or creates the log in `dir`, and returns it with the image of its newest snapshot.
     ///
-    /// `static_voters` is `Some` on a controller, and applies if the log names no voters. If `was_clean` is
-    /// set, the log is opened without recovery.
+    /// `static_voters` is `Some` on a controller, and applies if the log names no voters.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
         reserve: Arc<Reserve>,
         static_voters: Option<Vec<Voter>>,
-        was_clean: bool,
+        sole_copy: Option<SoleCopy>,
         now: WallMs,
     ) -> Result<(Self, MetadataImage), MetadataError> {
         disk.create_dir_all(&dir).map_err(|source| io_error("create", &dir, source))?;
@@ -106,7 +115,7 @@ impl MetadataReplica {
             recovery_point: Offset(0),
             log_start: Offset(0),
             high_watermark: None,
-            was_clean,
+            was_clean: sole_copy.is_some_and(|copy| copy.was_clean),
             journaled: JournaledBatches::default(),
             now,
         };
@@ -124,8 +133,11 @@ impl MetadataReplica {
         if limits.log_start > start && static_voters.is_some() {
             return Err(MetadataError::Gap { path: dir, first: limits.log_start });
         }
+        if let Some(copy) = sole_copy.filter(|copy| copy.end != limits.end.offset.max(start)) {
+            return Err(MetadataError::EndMismatch { path: dir, opened: limits.end.offset, inspected: copy.end });
+        }
         // A crash has left behind a log that a fetched snapshot was meant to replace.
-        let is_replaced = id.zip(log.view().latest_epoch()).is_some_and(|(id, last)| last < id.epoch);
+        let is_replaced = sole_copy.is_none() && id.zip(log.view().latest_epoch()).is_some_and(|(id, last)| last < id.epoch);
         if limits.end.offset < start
             || limits.log_start > start
             || is_replaced && limits.end.offset > limits.log_start

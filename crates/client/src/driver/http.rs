@@ -1,5 +1,8 @@
 //! A minimal HTTP/1.1 client on the Kafka client's runtime, for token endpoints, schema registries, webhooks and
 //! monitors. It reuses connections for a short time, and does not follow redirects.
+//!
+//! A server may close an idle connection just as a request is sent on it. A request that gets no response on a reused
+//! connection is therefore sent once more on a new one, so every request must be safe to repeat.
 
 use std::sync::Mutex;
 
@@ -20,7 +23,7 @@ use crate::error::Error;
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
 /// How long a connection may be idle and still be reused. Common servers close idle connections after five seconds or
-/// more, and a request that crosses that close fails.
+/// more.
 const IDLE_MS_MAX: i64 = 2_000;
 /// How many idle connections a client keeps.
 const IDLE_CONNECTIONS_MAX: usize = 8;
@@ -153,12 +156,7 @@ impl HttpClient {
             if let Some(mut sender) = self.take_idle(runtime.wall())
                 && sender.ready().await.is_ok()
             {
-                match sender.try_send_request(request.clone()).await {
-                    Ok(response) => reused = Some((sender, response)),
-                    // The server has closed the connection. Repeat the request only if it cannot take effect twice.
-                    Err(error) if error.message().is_some() || request.method() == Method::GET => {}
-                    Err(error) => return Err(error.into_error().into()),
-                }
+                reused = sender.send_request(request.clone()).await.ok().map(|response| (sender, response));
             }
             let (sender, response) = match reused {
                 Some(reused) => reused,
@@ -240,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_are_reused_and_only_a_get_is_repeated_when_one_closes() {
+    async fn connections_are_reused_and_a_request_is_repeated_when_one_closes() {
         let client = HttpClient::new("http://localhost", &Properties::new()).unwrap();
         let runtime = server();
         let steps = [
@@ -248,7 +246,6 @@ mod tests {
             ("GET", Some("1")),
             ("GET", Some("2")),
             ("POST", Some("2")),
-            ("POST", None),
             ("POST", Some("3")),
         ];
         for (method, expected) in steps {

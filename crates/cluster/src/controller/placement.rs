@@ -105,6 +105,9 @@ pub(super) fn new_partition(
         return Err(ApiError::new(ErrorCode::InvalidReplicaAssignment, message));
     };
     let directory = |node: &NodeId| {
+        if !image.metadata_version().has_directories() {
+            return DirectoryId::MIGRATING;
+        }
         image.broker(*node).map_or(DirectoryId::UNASSIGNED, |broker| broker.default_directory())
     };
     Ok(PartitionImage {

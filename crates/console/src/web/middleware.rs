@@ -203,10 +203,11 @@ impl RequestHandler<'_> {
         }
         let form = axum::body::to_bytes(body, if is_login { LOGIN_BYTES_MAX } else { FORM_BYTES_MAX }).await;
         let form = form.map_err(|_| {
-            EarlyExit::Failure(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                "The form is larger than 2 MiB. Use klamm produce to send larger records.".to_owned(),
-            )
+            let message = match is_login {
+                true => "The login form is larger than 16 KiB.",
+                false => "The form is larger than 2 MiB. Use klamm produce to send larger records.",
+            };
+            EarlyExit::Failure(StatusCode::PAYLOAD_TOO_LARGE, message.to_owned())
         })?;
         self.input = Input::parse(self.request.uri.query().unwrap_or_default(), &form);
         // A link from another site arrives without the session cookie, so the token of a login form is always

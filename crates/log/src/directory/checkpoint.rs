@@ -66,16 +66,13 @@ pub(crate) fn read_lines(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<(usi
     let mut lines = text.lines().enumerate().map(|(index, line)| (index + 1, line.to_owned()));
     match lines.next() {
         Some((_, version)) if version.trim() == "0" => {}
-        version => return Err(malformed(1, format!("expected version 0, but found {version:?}"))),
+        _ => return Err(malformed(1, "expected version 0".to_owned())),
     }
     let count = lines.next().and_then(|(_, line)| line.trim().parse::<usize>().ok());
     let entries: Vec<(usize, String)> = lines.filter(|(_, line)| !line.trim().is_empty()).collect();
     match count {
         Some(count) if count == entries.len() => Ok(Some(entries)),
-        _ => Err(malformed(
-            2,
-            format!("the file has {} entries, but its count line says {count:?}", entries.len()),
-        )),
+        _ => Err(malformed(2, format!("expected the number of entries, which is {}", entries.len()))),
     }
 }
 

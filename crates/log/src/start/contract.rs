@@ -38,8 +38,7 @@ pub struct OpenLog {
     pub now: WallMs,
 }
 
-/// The problems found and the repairs made while opening a log, for the caller to log. Rebuilt indexes are
-/// routine and need not be logged.
+/// The problems found and the repairs made while opening a log, for the caller to log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
     /// The number of bytes that were verified.

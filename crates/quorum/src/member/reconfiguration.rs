@@ -64,7 +64,7 @@ impl Member {
             _ if !is_dynamic => Err(ApiError::new(
                 ErrorCode::UnsupportedVersion,
                 "The voter set is fixed by controller.quorum.voters; to allow changes, run \
-                 kafka-features.sh upgrade --feature kraft.version=1",
+                 klamm cluster features set kraft.version=1",
             )),
             VoterChange::Add { voter, .. } => self.with_voter(cx, voter).map(Some),
             VoterChange::Remove(key) => without_voter(&cx.log.voters.all, key).map(Some),

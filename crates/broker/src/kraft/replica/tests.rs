@@ -48,7 +48,7 @@ fn value(image: &MetadataImage) -> Option<u32> {
 
 fn open(disk: Arc<MemoryDisk>) -> Result<(MetadataReplica, MetadataImage), MetadataError> {
     let reserve = Arc::new(Reserve::load(disk.clone(), Path::new("/metadata")));
-    MetadataReplica::open(disk, DIR.into(), reserve, Some(Vec::new()), false, NOW)
+    MetadataReplica::open(disk, DIR.into(), reserve, Some(Vec::new()), None, NOW)
 }
 
 /// Opens the log and replicates all of `leader`, treating it as committed.

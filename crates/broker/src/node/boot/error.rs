@@ -31,7 +31,7 @@ pub enum StartError {
     /// An initial SCRAM user was given, but the cluster was already bootstrapped without it.
     #[error(
         "--add-scram applies only to a cluster's first start, and this cluster was created without \
-         the user {0:?}; remove the option and add the user with kafka-configs.sh"
+         the user {0:?}; remove the option and add the user with `klamm user set`"
     )]
     AlreadyBootstrapped(String),
     /// The log directories cannot be opened.
@@ -86,7 +86,7 @@ pub enum StartError {
     #[error(
         "{origin} has the voters {actual:?}, and controller.quorum.voters names {configured:?} here; set \
          controller.quorum.voters to the same value on every node. To change the voters, first run \
-         kafka-features.sh upgrade --feature kraft.version=1"
+         klamm cluster features set kraft.version=1"
     )]
     VoterMismatch {
         /// Where the other voters were found: another controller, or this node's directory.

@@ -28,7 +28,7 @@ use crate::kraft::client::{ControllerClient, LocalController};
 use crate::kraft::error::{ControllerCallError, MetadataError};
 use crate::kraft::follower::spawn_follower;
 use crate::kraft::inspect::InspectedLog;
-use crate::kraft::member::{ControllerOptions, MemberHandle, MetadataLogSettings, StandaloneOptions};
+use crate::kraft::member::{ControllerOptions, MemberHandle, MetadataLogSettings, SoleCopy, StandaloneOptions};
 use crate::kraft::observed::ObservedCluster;
 use crate::kraft::stored_quorum::{self, StoredQuorum};
 use crate::security::OutboundIdentity;
@@ -136,8 +136,8 @@ async fn open<H: Host>(host: &H, config: &BrokerConfig) -> Result<(StandaloneOpt
                 .cloned()
                 .unwrap_or(Voter { directory: DirectoryId::UNASSIGNED, ..voter })
         };
-        let standalone =
-            StandaloneOptions { was_clean: was_clean && !inspected.has_torn_tail, dirs: Arc::new(dirs) };
+        let log = SoleCopy { was_clean: was_clean && !inspected.has_torn_tail, end: inspected.end };
+        let standalone = StandaloneOptions { log, dirs: Arc::new(dirs) };
         Ok::<_, StartError>((standalone, voter))
     });
     opened.await
