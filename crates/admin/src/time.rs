@@ -73,8 +73,8 @@ mod tests {
             assert_eq!(parse_in_utc_plus_one(text), Some(MIDNIGHT_UTC_MS), "{text}");
         }
         for text in ["2026-01-31", "20260131"] {
- assert_eq!(parse_in_utc_plus_one(text), Some(MIDNIGHT_UTC_MS - HOUR_MS), "{text}");
-}
+            assert_eq!(parse_in_utc_plus_one(text), Some(MIDNIGHT_UTC_MS - HOUR_MS), "{text}");
+        }
     }
 
     #[test]

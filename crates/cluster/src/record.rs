@@ -194,7 +194,8 @@ impl MetadataRecord {
         let body = match self {
             // These versions predate KIP-858, so the directory of every replica is unknown.
             Self::Partition(record) if !metadata_version.has_directories() => {
-                Self::from(PartitionRecord { directories: Vec::new(), ..record.clone() }).encode_body(version)?
+                Self::from(PartitionRecord { directories: Vec::new(), ..record.clone() })
+                    .encode_body(version)?
             }
             _ => self.encode_body(version)?,
         };

@@ -530,7 +530,9 @@ fn topics_can_be_created_at_a_metadata_version_without_directories() {
     let level = FeatureLevelRecord { name: "metadata.version".into(), feature_level: 14 };
     let disk = formatted_disk(None, &[level.into()]);
     sim::run_on(1, disk.clone(), |host| async move {
-        let running = start_with(&host, &["metadata.log.max.record.bytes.between.snapshots=1".to_owned()]).await.unwrap();
+        let running = start_with(&host, &["metadata.log.max.record.bytes.between.snapshots=1".to_owned()])
+            .await
+            .unwrap();
         let mut client = Client::connect(&host, &running);
         client.create_topic("t", 1).await;
         client.call(&produce_request("t", 0, batch(&["a"])), 9).await;

@@ -134,10 +134,15 @@ impl MetadataReplica {
             return Err(MetadataError::Gap { path: dir, first: limits.log_start });
         }
         if let Some(copy) = sole_copy.filter(|copy| copy.end != limits.end.offset.max(start)) {
-            return Err(MetadataError::EndMismatch { path: dir, opened: limits.end.offset, inspected: copy.end });
+            return Err(MetadataError::EndMismatch {
+                path: dir,
+                opened: limits.end.offset,
+                inspected: copy.end,
+            });
         }
         // A crash has left behind a log that a fetched snapshot was meant to replace.
-        let is_replaced = sole_copy.is_none() && id.zip(log.view().latest_epoch()).is_some_and(|(id, last)| last < id.epoch);
+        let is_replaced = sole_copy.is_none()
+            && id.zip(log.view().latest_epoch()).is_some_and(|(id, last)| last < id.epoch);
         if limits.end.offset < start
             || limits.log_start > start
             || is_replaced && limits.end.offset > limits.log_start

@@ -20,7 +20,7 @@ gives 3 'ssl.keystore.location' by $TLS topic list -X ssl.keystore.location=eve.
 gives 3 'ssl.keystore.location' by $TLS topic list -X ssl.keystore.location=
 gives 2 'client.properties:4: ssl.keystore.location: .*password is wrong' by $TLS topic list -X ssl.keystore.password=no
 gives 3 'plaintext.*security.protocol' by $B topic list
-gives 3 'speaks TLS.*security.protocol' klamm topic list -b $TLS
+gives 3 'uses TLS.*security.protocol' klamm topic list -b $TLS
 gives 3 'speaks HTTP.*bootstrap.servers' klamm topic list -b $HTTP
 gives 3 'requires authentication.*SASL_SSL' by $LOGINS topic list
 

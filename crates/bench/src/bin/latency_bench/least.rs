@@ -38,8 +38,8 @@ pub fn run(options: &Options) -> Result<()> {
         TcpListener::bind(options.listen).with_context(|| format!("listen on {}", options.listen))?;
     for number in 0.. {
         let dir = &options.log_dir;
-        let file =
-            tempfile::tempfile_in(dir).with_context(|| format!("cannot create a file in {}", dir.display()))?;
+        let file = tempfile::tempfile_in(dir)
+            .with_context(|| format!("cannot create a file in {}", dir.display()))?;
         let (stream, _) = listener.accept()?;
         std::thread::spawn(move || {
             if let Err(error) = serve(&stream, file) {

@@ -90,7 +90,8 @@ pub struct OldSegments(Vec<PathBuf>);
 impl OldSegments {
     pub fn find(log_dir: &Path, old: &Partition) -> Result<Self> {
         let folder = log_dir.join(format!("{}-{}", old.topic, old.index));
-        let entries = std::fs::read_dir(&folder).with_context(|| format!("cannot list {}", folder.display()))?;
+        let entries =
+            std::fs::read_dir(&folder).with_context(|| format!("cannot list {}", folder.display()))?;
         let mut paths = Vec::new();
         for entry in entries {
             let path = entry?.path();

@@ -28,7 +28,9 @@ use crate::kraft::client::{ControllerClient, LocalController};
 use crate::kraft::error::{ControllerCallError, MetadataError};
 use crate::kraft::follower::spawn_follower;
 use crate::kraft::inspect::InspectedLog;
-use crate::kraft::member::{ControllerOptions, MemberHandle, MetadataLogSettings, SoleCopy, StandaloneOptions};
+use crate::kraft::member::{
+    ControllerOptions, MemberHandle, MetadataLogSettings, SoleCopy, StandaloneOptions,
+};
 use crate::kraft::observed::ObservedCluster;
 use crate::kraft::stored_quorum::{self, StoredQuorum};
 use crate::security::OutboundIdentity;
