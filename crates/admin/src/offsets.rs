@@ -69,7 +69,7 @@ pub async fn plan_reset(
     };
     let changes = bounds.iter().filter_map(|(partition, bounds)| {
         let old = committed.get(partition).copied();
-        let wanted = match target {
+        let requested = match target {
             ResetTarget::At(Position::Beginning) => bounds.start,
             ResetTarget::At(Position::End) => bounds.end,
             ResetTarget::At(Position::Offset(offset)) => *offset,
@@ -78,16 +78,16 @@ pub async fn plan_reset(
             ResetTarget::Shift(shift) => old?.saturating_add(*shift),
             ResetTarget::Offsets(offsets) => *offsets.get(partition)?,
         };
-        Some((partition.clone(), OffsetChange::new(bounds, old, wanted)))
+        Some((partition.clone(), OffsetChange::new(bounds, old, requested)))
     });
     Ok(changes.collect_ordered())
 }
 
 impl OffsetChange {
-    fn new(bounds: &Range<i64>, old: Option<i64>, wanted: i64) -> Self {
+    fn new(bounds: &Range<i64>, old: Option<i64>, requested: i64) -> Self {
         // The bounds come from two requests, so the start may have passed the end, which `clamp` would panic on.
         let within_bounds = |offset: i64| offset.min(bounds.end).max(bounds.start);
-        let new = within_bounds(wanted);
+        let new = within_bounds(requested);
         Self { old, new, distance: old.map_or(0, |old| new - within_bounds(old)) }
     }
 }
@@ -98,8 +98,8 @@ mod tests {
 
     #[test]
     fn a_change_stays_within_the_log_and_counts_only_existing_records() {
-        let change = |bounds, old, wanted| {
-            let change = OffsetChange::new(&bounds, old, wanted);
+        let change = |bounds, old, requested| {
+            let change = OffsetChange::new(&bounds, old, requested);
             (change.new, change.distance)
         };
         assert_eq!(change(10..20, Some(15), 12), (12, -3));

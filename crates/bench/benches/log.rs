@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
 use klamm_log::disk::RealDisk;
-use klamm_log::{AppendContext, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLog, trusted_batch};
+use klamm_log::{
+    AppendContext, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLogOptions, trusted_batch,
+};
 use klamm_protocol::ids::{LeaderEpoch, Offset, TopicId, Uuid};
 use klamm_protocol::records::{BatchBuilder, ValidatedBatch};
 use klamm_protocol::time::WallMs;
@@ -16,7 +18,7 @@ const CONTEXT: AppendContext =
 
 fn log_in(dir: &Path) -> Log {
     let config = LogConfig { segment_bytes: 256 << 20, ..LogConfig::default() };
-    Log::create(OpenLog {
+    Log::create(OpenLogOptions {
         disk: Arc::new(RealDisk),
         dir: dir.join("bench-0"),
         topic_id: TopicId(Uuid(1000)),
@@ -25,7 +27,7 @@ fn log_in(dir: &Path) -> Log {
         log_start: Offset(0),
         high_watermark: None,
         was_clean: true,
-        journaled: JournaledBatches::default(),
+        journaled_batches: JournaledBatches::default(),
         now: WallMs(1),
     })
     .expect("a log in an empty directory")

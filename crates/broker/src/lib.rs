@@ -24,7 +24,7 @@ mod transactions;
 
 pub use klamm_host as host;
 pub use kraft::observed::ObservedCluster;
-pub use node::boot::{Progress, QuorumRecovery, RecoveryError, StartError, new_cluster_id};
+pub use node::boot::{QuorumRecovery, RecoveryError, StartError, StartupProgress, new_cluster_id};
 pub use node::http;
 pub use node::in_process::{MonitorConnector, RegistryConnector, UserConnector};
 pub use node::server::{

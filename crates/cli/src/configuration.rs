@@ -15,7 +15,7 @@ use crate::host_name;
 #[derive(Subcommand)]
 pub enum ConfigCommand {
     #[command(flatten)]
-    OfCluster(Box<klamm_commands::ConfigCommand>),
+    Cluster(Box<klamm_commands::ConfigCommand>),
     /// Validate a configuration and the key stores that it names, without opening ports, reading data or
     /// writing files.
     Check {
@@ -31,7 +31,7 @@ pub enum ConfigCommand {
 /// exit code.
 pub fn run(command: ConfigCommand) -> anyhow::Result<ExitCode> {
     let (file, set) = match command {
-        ConfigCommand::OfCluster(command) => return Ok(command.run()),
+        ConfigCommand::Cluster(command) => return Ok(command.run()),
         ConfigCommand::Check { file, set } => (file, set),
     };
     let LoadedConfig { config, warnings } = load(&sources(Some(&file), &set)?)?;

@@ -13,7 +13,7 @@ use clap::Args;
 use klamm_broker::BrokerServer;
 use klamm_broker::config::{BrokerConfig, HostPort};
 use klamm_client::Properties;
-use klamm_console::{Console, LocalCluster, Settings};
+use klamm_console::{Console, ConsoleSettings, LocalCluster};
 use klamm_http::{Authenticator, Port, PortSettings};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -53,7 +53,7 @@ pub struct ConsoleArgs {
 /// Runs the console until the process receives SIGTERM or SIGINT.
 pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
     crate::logging::init(crate::logging::LogFormat::Text)?;
-    let (settings, rules, listener) = args.settings()?;
+    let (settings, port_settings, listener) = args.settings()?;
     let names = settings.clusters().collect::<Vec<_>>().join(", ");
     anyhow::ensure!(
         !names.is_empty(),
@@ -64,7 +64,8 @@ pub fn run(args: ConsoleArgs) -> Result<ExitCode> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let address = HostPort::parse(listener.as_deref().unwrap_or("127.0.0.1:8080"))
             .with_context(|| format!("{LISTENER}: expected HOST:PORT"))?;
-        let mut port = HttpPort::bind(&address.host, address.port, listener.is_none(), &rules).await?;
+        let mut port =
+            HttpPort::bind(&address.host, address.port, listener.is_none(), &port_settings).await?;
         let console = Console::start(settings, None, Some(port.port()), args.state)?;
         port.serve(console.router().route("/livez", get(async || "live\n"))).await?;
         // Standard output may be closed. The console keeps running regardless.
@@ -92,7 +93,7 @@ pub fn banner_lines(console: &Console, port: &Port) -> [(&'static str, String); 
 }
 
 impl ConsoleArgs {
-    fn settings(&self) -> Result<(Settings, PortSettings, Option<String>)> {
+    fn settings(&self) -> Result<(ConsoleSettings, PortSettings, Option<String>)> {
         let file = |path: &Option<PathBuf>| {
             path.as_ref().map(Properties::from_file).transpose().map(Option::unwrap_or_default)
         };
@@ -107,8 +108,8 @@ impl ConsoleArgs {
         let listener = properties_by_key.remove(LISTENER);
         let mut settings = properties_by_key
             .keys()
-            .try_for_each(|key| Settings::check_key(key))
-            .and_then(|()| Settings::from_properties(&properties_by_key))
+            .try_for_each(|key| ConsoleSettings::check_key(key))
+            .and_then(|()| ConsoleSettings::from_properties(&properties_by_key))
             .map_err(|reason| anyhow!(reason))?;
         if self.bootstrap_server.is_some() || self.command_config.is_some() {
             let mut properties = file(&self.command_config)?;
@@ -135,7 +136,7 @@ impl ConsoleArgs {
 
 /// The validated settings of a broker's embedded console, prepared before the broker starts.
 pub struct PreparedConsole {
-    settings: Settings,
+    settings: ConsoleSettings,
     has_authorizer: bool,
     state_file: Option<PathBuf>,
 }
@@ -143,8 +144,8 @@ pub struct PreparedConsole {
 impl PreparedConsole {
     /// Validates the console settings, so that an invalid key is reported before anything starts.
     pub fn from_config(config: &BrokerConfig) -> Result<Self> {
-        let settings =
-            Settings::from_properties(&config.layers.static_config).map_err(|reason| anyhow!(reason))?;
+        let settings = ConsoleSettings::from_properties(&config.layers.static_config)
+            .map_err(|reason| anyhow!(reason))?;
         Ok(Self {
             settings,
             has_authorizer: config.has_authorizer,

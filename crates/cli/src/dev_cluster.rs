@@ -77,8 +77,8 @@ enum FirstPort {
 }
 
 /// Rejects settings that the dev cluster cannot pass on to its nodes.
-pub fn check(given: &BTreeMap<String, RawSetting>) -> anyhow::Result<()> {
-    for (key, RawSetting { value, origin }) in given {
+pub fn check(settings: &BTreeMap<String, RawSetting>) -> anyhow::Result<()> {
+    for (key, RawSetting { value, origin }) in settings {
         let advice = "remove it, or start the nodes individually as described in docs/cluster.md";
         if PER_NODE_KEYS.contains(&key.as_str()) {
             bail!("{origin}: {key}: --dev-cluster sets this for each node; {advice}");
@@ -263,11 +263,12 @@ fn start(node: &Node, nodes: &[Node], options: &Options, cluster_id: &str) -> an
     let key_of = |property: &str| property.split('=').next().unwrap_or_default().trim().to_owned();
     let in_environment: Vec<_> =
         std::env::vars_os().filter_map(|(name, _)| env_var_to_key(name.to_str()?)).collect();
-    let is_among =
+    let has_same_key =
         |others: &[String], property: &str| others.iter().any(|other| key_of(other) == key_of(property));
-    let defaults = defaults.iter().filter(|it| !is_among(&options.set, it) && !is_among(&in_environment, it));
+    let defaults =
+        defaults.iter().filter(|it| !has_same_key(&options.set, it) && !has_same_key(&in_environment, it));
     for property in defaults
-        .chain(options.set.iter().filter(|it| !is_among(&node_properties, it)))
+        .chain(options.set.iter().filter(|it| !has_same_key(&node_properties, it)))
         .chain(&node_properties)
     {
         command.args(["--set", property]);
@@ -318,8 +319,9 @@ fn banner(nodes: &[Node], pids: impl Iterator<Item = u32>, cluster_id: &str, ela
     if !urls.is_empty() {
         let _ = writeln!(text, "  registry {}", urls.join(","));
     }
-    let all: Vec<_> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.port)).collect();
-    let _ = writeln!(text, "  try      {} cluster describe -b {}", crate::banner::program(), all.join(","));
+    let addresses: Vec<_> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.port)).collect();
+    let _ =
+        writeln!(text, "  try      {} cluster describe -b {}", crate::banner::program(), addresses.join(","));
     let _ =
         writeln!(text, "           kill -9 one of the processes: the others keep running, and it restarts");
     let _ = writeln!(text, "  Ctrl-C stops all nodes and keeps their data");
@@ -355,13 +357,13 @@ mod tests {
 
     #[test]
     fn settings_that_would_be_ignored_are_rejected() {
-        let checked = |property: &str| {
+        let check_property = |property: &str| {
             let sources =
                 klamm_broker::config::Sources { set: vec![property.to_owned()], ..Default::default() };
             check(&sources.merge().unwrap().0)
         };
         for property in ["listeners=PLAINTEXT://localhost:1", "klamm.http.listener=", "num.partitions=3"] {
-            assert!(checked(property).is_ok(), "{property}");
+            assert!(check_property(property).is_ok(), "{property}");
         }
         for property in [
             "listeners=SASL_SSL://127.0.0.1:1",
@@ -371,7 +373,7 @@ mod tests {
             "node.id=7",
             "log.dirs=a,b",
         ] {
-            assert!(checked(property).is_err(), "{property}");
+            assert!(check_property(property).is_err(), "{property}");
         }
     }
 }

@@ -17,7 +17,7 @@ const LISTENER: &str = "klamm.http.login.listener";
 /// The HTTP authentication settings, validated before anything starts.
 pub struct HttpAuth {
     /// The access rules, which apply to all HTTP ports.
-    pub rules: PortSettings,
+    pub port_settings: PortSettings,
     listener: String,
 }
 
@@ -36,7 +36,7 @@ impl HttpAuth {
                 None => names.clone().find(|it| config.protocols[*it].has_sasl()).or(names.next()),
             };
         Ok(Self {
-            rules: PortSettings::from_properties(&config.layers.static_config)
+            port_settings: PortSettings::from_properties(&config.layers.static_config)
                 .map_err(|reason| anyhow!(reason))?,
             listener: listener.cloned().unwrap_or_default(),
         })

@@ -74,7 +74,7 @@ Exit codes: 0 success, 1 rejected or failed, 2 usage or configuration error, 3 c
 
 /// Supports options before the subcommand, as in `klamm -v -b HOST topic list`. These options belong to the
 /// subcommands, so they are moved after the first subcommand name.
-fn with_leading_options_moved(mut arguments: Vec<OsString>) -> Vec<OsString> {
+fn move_leading_options(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let mut end = 1;
     loop {
         match arguments.get(end).and_then(|argument| argument.to_str()) {
@@ -94,7 +94,7 @@ fn main() -> ExitCode {
     if let Some(code) = klamm_commands::kafka::run(std::env::args_os().collect()) {
         return code;
     }
-    let cli = Cli::parse_from(with_leading_options_moved(std::env::args_os().collect()));
+    let cli = Cli::parse_from(move_leading_options(std::env::args_os().collect()));
     let outcome = match cli.command {
         Command::Serve(args) => serve::run(args),
         Command::Config(command) => configuration::run(command),

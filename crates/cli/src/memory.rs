@@ -11,7 +11,7 @@
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub(crate) fn limit_arenas() {
     /// The `mallopt` parameter that limits the number of arenas, from `malloc.h`.
-    const ARENA_MAX: i32 = -8;
+    const M_ARENA_MAX: i32 = -8;
     /// With only two arenas, the same load used about 10% more CPU.
     const ARENAS_MIN: i32 = 4;
     // SAFETY: the signature matches the declaration in `malloc.h`.
@@ -26,7 +26,7 @@ pub(crate) fn limit_arenas() {
     let arenas = i32::try_from(2 * cpus).unwrap_or(i32::MAX).max(ARENAS_MIN);
     // SAFETY: this calls a glibc function with the types it expects, and no other thread is running yet. If
     // the call fails, the allocator is left unchanged.
-    let _ = unsafe { mallopt(ARENA_MAX, arenas) };
+    let _ = unsafe { mallopt(M_ARENA_MAX, arenas) };
 }
 
 /// Does nothing, because other C libraries have no arenas.

@@ -12,18 +12,18 @@ use klamm_broker::BrokerServer;
 use klamm_broker::config::{BrokerConfig, HostPort};
 use klamm_client::Properties;
 use klamm_http::{Admission, Authenticator, PortSettings};
-use klamm_registry::{Registry, Settings};
+use klamm_registry::{Registry, RegistrySettings};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::http_auth::in_process_bootstrap;
-use klamm_http::{HttpPort, Limits, ListenError};
+use klamm_http::{HttpLimits, HttpPort, ListenError};
 
 const LISTENER: &str = "klamm.registry.listener";
 const DEFAULT_LISTENER: &str = "127.0.0.1:8081";
 /// The connection limit is high because every producer and consumer may keep a connection open. The request
 /// head has space for the longest subject name together with a large token.
-const LIMITS: Limits = Limits { connections_max: 4096, head_bytes_max: 32 << 10 };
+const LIMITS: HttpLimits = HttpLimits { connections_max: 4096, head_bytes_max: 32 << 10 };
 
 /// Options of `klamm registry`.
 #[derive(Args)]
@@ -47,7 +47,7 @@ pub struct RegistryArgs {
 
 /// The settings and port of a broker's embedded registry, prepared before the broker starts.
 pub struct PreparedRegistry {
-    settings: Settings,
+    settings: RegistrySettings,
     /// The bound listener, or the reason why the registry is off.
     listener: Result<Listener, String>,
 }
@@ -71,15 +71,15 @@ pub fn run(args: RegistryArgs) -> Result<ExitCode> {
     crate::process::raise_open_files_limit();
     let properties = args.registry_properties()?;
     let cluster = args.client_properties()?;
-    let settings = Settings::from_properties(&properties).map_err(|error| anyhow!(error))?;
-    let rules = PortSettings::from_properties(&properties).map_err(|error| anyhow!(error))?;
+    let settings = RegistrySettings::from_properties(&properties).map_err(|error| anyhow!(error))?;
+    let port_settings = PortSettings::from_properties(&properties).map_err(|error| anyhow!(error))?;
     let authenticator = Authenticator::from_properties(&cluster)?;
     tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        let listener = Listener::bind(&properties, &rules).await?;
-        if let Admission::Closed(error) = listener.port.port().admission(&authenticator) {
-            bail!("cannot start the registry: its port would be {error}");
+        let listener = Listener::bind(&properties, &port_settings).await?;
+        if let Admission::Closed(reason) = listener.port.port().admission(&authenticator) {
+            bail!("cannot start the registry: its port would be {reason}");
         }
         let registry = Registry::new(settings, cluster.into(), authenticator.clone());
         registry.load().await?;
@@ -99,12 +99,14 @@ impl RegistryArgs {
     fn registry_properties(&self) -> Result<BTreeMap<String, String>> {
         let file = self.config.as_ref().map(Properties::from_file).transpose()?.unwrap_or_default();
         let set = self.set.iter().map(|text| text.split_once('=').context("--set expects KEY=VALUE"));
-        let known = [&[LISTENER][..], &Settings::KEYS, &PortSettings::KEYS].concat();
-        let checked = |pair: Result<(&str, &str)>| match pair? {
-            (key, value) if known.contains(&key.trim()) => Ok((key.trim().to_owned(), value.to_owned())),
-            (key, _) => bail!("{key} is not a registry setting; the valid keys are {}", known.join(", ")),
+        let valid_keys = [&[LISTENER][..], &RegistrySettings::KEYS, &PortSettings::KEYS].concat();
+        let check_key = |pair: Result<(&str, &str)>| match pair? {
+            (key, value) if valid_keys.contains(&key.trim()) => Ok((key.trim().to_owned(), value.to_owned())),
+            (key, _) => {
+                bail!("{key} is not a registry setting; the valid keys are {}", valid_keys.join(", "))
+            }
         };
-        file.iter().map(Ok).chain(set).map(checked).collect()
+        file.iter().map(Ok).chain(set).map(check_key).collect()
     }
 
     fn client_properties(&self) -> Result<Properties> {
@@ -121,19 +123,21 @@ impl RegistryArgs {
 impl PreparedRegistry {
     /// Validates the settings and binds the registry's port. Fails if a key is invalid or an explicitly
     /// configured port is unavailable, so that these errors are reported before anything starts.
-    pub async fn from_config(config: &BrokerConfig, rules: &PortSettings) -> Result<Self> {
+    pub async fn from_config(config: &BrokerConfig, port_settings: &PortSettings) -> Result<Self> {
         let properties = &config.layers.static_config;
-        let mut settings = Settings::from_properties(properties).map_err(|error| anyhow!(error))?;
+        let mut settings = RegistrySettings::from_properties(properties).map_err(|error| anyhow!(error))?;
         settings.has_authorizer = config.has_authorizer;
         let listener = match properties.get(LISTENER) {
             Some(address) if address.trim().is_empty() => Err("off".to_owned()),
-            Some(_) => Ok(Listener::bind(properties, rules).await?),
+            Some(_) => Ok(Listener::bind(properties, port_settings).await?),
             // A configuration that was written without the registry in mind may use its default port for the
             // HTTP listener.
             None if config.http_listener.as_ref().is_some_and(|it| it.port == 8081) => {
                 Err(default_port_in_use_message())
             }
-            None => Listener::bind(properties, rules).await.map_err(|_| default_port_in_use_message()),
+            None => {
+                Listener::bind(properties, port_settings).await.map_err(|_| default_port_in_use_message())
+            }
         };
         Ok(Self { settings, listener })
     }
@@ -168,11 +172,11 @@ impl PreparedRegistry {
 }
 
 impl Listener {
-    async fn bind(properties: &BTreeMap<String, String>, rules: &PortSettings) -> Result<Self> {
+    async fn bind(properties: &BTreeMap<String, String>, port_settings: &PortSettings) -> Result<Self> {
         let address = properties.get(LISTENER).map(|address| address.trim());
         let host_port = HostPort::parse(address.unwrap_or(DEFAULT_LISTENER))
             .with_context(|| format!("{LISTENER}: expected HOST:PORT"))?;
-        let mut port = HttpPort::bind(&host_port.host, host_port.port, false, rules)
+        let mut port = HttpPort::bind(&host_port.host, host_port.port, false, port_settings)
             .await
             .map_err(|error| listen_error(host_port, &error))?;
         port.limits = LIMITS;
@@ -188,7 +192,7 @@ impl Listener {
             .map_err(|error| listen_error(port.address, &error))?;
         let url = format!("{}://{}", if port.settings.has_tls() { "https" } else { "http" }, port.address);
         Ok(match port.admission(authenticator) {
-            Admission::Closed(error) => error.to_owned(),
+            Admission::Closed(reason) => reason.to_owned(),
             Admission::ReadOnly => format!("{url}, read-only because klamm.console.anonymous=read"),
             Admission::Full => url,
         })

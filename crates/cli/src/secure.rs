@@ -181,11 +181,11 @@ impl SecureSetup {
     /// least `RENEWAL_MS`.
     fn renew(&self) -> anyhow::Result<()> {
         let now = RealHost::new().wall();
-        let mut later = now;
-        later.0 += RENEWAL_MS;
+        let mut renewal_horizon = now;
+        renewal_horizon.0 += RENEWAL_MS;
         let store = Store::read(self.read(SERVER_FILE)?.unwrap_or_default().as_bytes(), None, Some(""))
             .unwrap_or_default();
-        if Identity::from_store(&store, later).is_ok_and(|it| it.certificate.names == self.names) {
+        if Identity::from_store(&store, renewal_horizon).is_ok_and(|it| it.certificate.names == self.names) {
             return Ok(());
         }
         let key = self.read(CA_KEY_FILE)?.with_context(|| {
@@ -198,7 +198,7 @@ impl SecureSetup {
         let path = self.dir.join(name);
         match fs::read_to_string(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            read => read.map(Some).with_context(|| format!("cannot read {}", path.display())),
+            result => result.map(Some).with_context(|| format!("cannot read {}", path.display())),
         }
     }
 

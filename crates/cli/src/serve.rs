@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use clap::Args;
 use klamm_broker::config::{self, BrokerConfig, HostPort, KeyFetcher, Listener, SecurityProtocol};
 use klamm_broker::host::{Host as _, RealHost};
-use klamm_broker::{BrokerServer, ControllerServer, Progress, StartError, http};
+use klamm_broker::{BrokerServer, ControllerServer, StartError, StartupProgress, http};
 use klamm_client::Properties;
 use klamm_client::runtime::TokioRuntime;
 use klamm_http::HttpClient;
@@ -39,7 +39,7 @@ pub struct ServeArgs {
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
     /// The cluster ID for formatting new directories. It must be the same on all nodes.
-    #[arg(long, value_name = "ID", value_parser = cluster_id)]
+    #[arg(long, value_name = "ID", value_parser = parse_cluster_id)]
     cluster_id: Option<String>,
     /// Start a development cluster of N nodes on loopback, with their data under one directory (log.dirs).
     /// The first node uses the ports in listeners, klamm.http.listener and klamm.registry.listener, and the
@@ -101,21 +101,21 @@ async fn serve(
     let console = console::PreparedConsole::from_config(&config)?;
     let http_auth = HttpAuth::from_config(&config)?;
     let mut http_port = match &config.http_listener {
-        Some(HostPort { host, port }) => {
-            Some(HttpPort::bind(host, *port, config.is_http_listener_default, &http_auth.rules).await?)
-        }
+        Some(HostPort { host, port }) => Some(
+            HttpPort::bind(host, *port, config.is_http_listener_default, &http_auth.port_settings).await?,
+        ),
         None => None,
     };
-    let waits_for_others = config.controller_quorum.is_some();
-    let progress = Progress::default();
-    if waits_for_others && let Some(port) = &mut http_port {
+    let is_multi_node = config.controller_quorum.is_some();
+    let progress = StartupProgress::default();
+    if is_multi_node && let Some(port) = &mut http_port {
         let progress = progress.clone();
         port.serve(http::starting_router(move || progress.text())).await?;
     }
     if !config.is_broker {
         return serve_controller(&config, http_port, &progress, [terminate, interrupt], started).await;
     }
-    let registry = registry::PreparedRegistry::from_config(&config, &http_auth.rules).await?;
+    let registry = registry::PreparedRegistry::from_config(&config, &http_auth.port_settings).await?;
     let log_dirs = config.log_dirs.iter().map(|dir| absolute(dir)).collect::<Vec<_>>();
     let is_plaintext = config.protocols[&config.listeners[0].name] == SecurityProtocol::Plaintext;
     let listeners = config.listeners.clone();
@@ -124,7 +124,7 @@ async fn serve(
             server.map_err(|error| suggest_free_port(error, &listeners))?
         }
         // Abandoning startup here is safe: it leaves the same state as a killed process.
-        () = shutdown_signal(&mut terminate, &mut interrupt), if waits_for_others => {
+        () = shutdown_signal(&mut terminate, &mut interrupt), if is_multi_node => {
             anyhow::bail!("stopped before joining the cluster")
         }
     };
@@ -206,7 +206,7 @@ async fn serve(
 async fn serve_controller(
     config: &BrokerConfig,
     http_port: Option<HttpPort>,
-    progress: &Progress,
+    progress: &StartupProgress,
     [mut terminate, mut interrupt]: [Signal; 2],
     started: Instant,
 ) -> anyhow::Result<ExitCode> {
@@ -286,7 +286,7 @@ async fn fetch_keys(
     response.await.map(|(status, body)| (status, body.into())).map_err(|error| error.to_string())
 }
 
-fn cluster_id(text: &str) -> Result<String, String> {
+fn parse_cluster_id(text: &str) -> Result<String, String> {
     match config::is_cluster_id(text) {
         true => Ok(text.to_owned()),
         false => Err("a cluster ID must have 22 characters, like the output of kafka-storage.sh random-uuid"
@@ -313,7 +313,7 @@ fn suggest_free_port(error: StartError, listeners: &[Listener]) -> anyhow::Error
     let Some(free) = (failed.bind.port..u16::MAX).skip(1).take(100).find(is_free) else {
         return error.into();
     };
-    let all = listeners.iter().map(|listener| {
+    let new_listeners = listeners.iter().map(|listener| {
         let port = if has_failed(listener) { free } else { listener.bind.port };
         format!("{}://{}", listener.name, HostPort { port, ..listener.bind.clone() })
     });
@@ -321,29 +321,29 @@ fn suggest_free_port(error: StartError, listeners: &[Listener]) -> anyhow::Error
     anyhow::anyhow!(
         "cannot listen on {name}://{address}: the port is in use. To use a free one: {} --set listeners={}",
         arguments.join(" "),
-        all.collect::<Vec<_>>().join(",")
+        new_listeners.collect::<Vec<_>>().join(",")
     )
 }
 
 /// Returns the command line, quoted for a shell, with the `listeners` setting removed and secrets masked.
 fn arguments_without_listeners(arguments: Vec<String>) -> Vec<String> {
-    let mut others = Vec::with_capacity(arguments.len());
+    let mut kept = Vec::with_capacity(arguments.len());
     let mut rest = arguments.into_iter().peekable();
     while let Some(argument) = rest.next() {
         if argument == "--set" && rest.next_if(|value| value.starts_with("listeners=")).is_some() {
             continue;
         }
-        if has_secret(others.last().map(String::as_str), &argument) {
-            others.push("'(as before)'".to_owned());
+        if has_secret(kept.last().map(String::as_str), &argument) {
+            kept.push("'(as before)'".to_owned());
             continue;
         }
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_=./:,@%+".contains(c);
-        others.push(match argument.chars().all(is_plain) {
+        kept.push(match argument.chars().all(is_plain) {
             true => argument,
             false => format!("'{}'", argument.replace('\'', "'\\''")),
         });
     }
-    others
+    kept
 }
 
 /// Returns whether `argument`, which follows `previous`, may contain a secret. Uses the same rules as the

@@ -74,8 +74,8 @@ impl Bootstrap {
     /// Returns [`Error::Config`] if a value is invalid, or if a key that was set in code is unknown.
     pub fn check(&self) -> Result<Vec<String>, Error> {
         let values = |role| ConfigValues::check(&self.properties, role, &|_, _| None);
-        crate::core::producer::Settings::from_values(&values(Role::Producer)?)?;
-        crate::core::consumer::Settings::from_values(&values(Role::Consumer)?)?;
+        crate::core::producer::ProducerSettings::from_values(&values(Role::Producer)?)?;
+        crate::core::consumer::ConsumerSettings::from_values(&values(Role::Consumer)?)?;
         Ok(values(Role::Any)?.unknown.into_keys().collect())
     }
 

@@ -83,10 +83,10 @@ pub(crate) fn by_topic<'a, P, T>(
     mut topic: impl FnMut(WireStr, Vec<P>) -> T,
 ) -> Vec<T> {
     let mut topics: Vec<(&str, Vec<P>)> = Vec::new();
-    for (at, item) in partitions {
+    for (topic_partition, item) in partitions {
         match topics.last_mut() {
-            Some((name, items)) if **name == *at.topic => items.push(item),
-            _ => topics.push((&at.topic, vec![item])),
+            Some((name, items)) if **name == *topic_partition.topic => items.push(item),
+            _ => topics.push((&topic_partition.topic, vec![item])),
         }
     }
     topics.into_iter().map(|(name, items)| topic(to_wire_str(name), items)).collect()
@@ -97,7 +97,10 @@ pub(crate) fn indexes_by_topic<'a, T>(
     partitions: impl IntoIterator<Item = &'a TopicPartition>,
     topic: impl FnMut(WireStr, Vec<i32>) -> T,
 ) -> Vec<T> {
-    by_topic(partitions.into_iter().map(|at| (at, at.partition)), topic)
+    by_topic(
+        partitions.into_iter().map(|topic_partition| (topic_partition, topic_partition.partition)),
+        topic,
+    )
 }
 
 /// Returns a [`TopicPartition`] for each of the given indexes in `topic`.

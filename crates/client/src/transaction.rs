@@ -333,13 +333,13 @@ impl Drop for Transaction<'_> {
     fn drop(&mut self) {
         self.abandon();
         let has_failed = self.producer.0.update(|sender| sender.transactions.fatal_error.is_some());
-        let ending = match self.stage {
+        let outcome = match self.stage {
             Stage::Committed => TransactionOutcome::Committed(self.offsets.as_ref()),
             _ if has_failed => TransactionOutcome::Unknown,
             _ => TransactionOutcome::Aborted,
         };
         if let Some(consumer) = &self.consumer {
-            consumer.change(|core, _| core.handle_transaction_ended(ending));
+            consumer.change(|core, _| core.handle_transaction_ended(outcome));
         }
     }
 }
@@ -363,8 +363,8 @@ impl std::fmt::Display for CommitError<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Aborted(error) | Self::Fatal(error) => error.fmt(f),
-            Self::PendingCommit(undecided) => {
-                write!(f, "the outcome of the commit is not known yet: {}", undecided.cause)
+            Self::PendingCommit(pending) => {
+                write!(f, "the outcome of the commit is not known yet: {}", pending.cause)
             }
         }
     }
@@ -384,7 +384,7 @@ impl From<CommitError<'_>> for Error {
     fn from(error: CommitError<'_>) -> Self {
         match error {
             CommitError::Aborted(error) | CommitError::Fatal(error) => error,
-            CommitError::PendingCommit(undecided) => Self::Failed(Box::new(undecided.cause)),
+            CommitError::PendingCommit(pending) => Self::Failed(Box::new(pending.cause)),
         }
     }
 }

@@ -189,11 +189,11 @@ pub enum FeatureError {
 /// # Errors
 /// Returns a [`FeatureError`] if the feature or its level is unknown.
 pub fn check_level(name: &str, level: i16) -> Result<(), FeatureError> {
-    let Some(known) = SUPPORTED_FEATURES.iter().find(|feature| feature.name == name) else {
+    let Some(definition) = SUPPORTED_FEATURES.iter().find(|feature| feature.name == name) else {
         // Level 0 disables a feature, so it does not matter that the feature is unknown.
         return if level == 0 { Ok(()) } else { Err(FeatureError::Unknown { name: name.to_owned(), level }) };
     };
-    let supported = known.level_min..=known.level_max;
+    let supported = definition.level_min..=definition.level_max;
     if supported.contains(&level) {
         Ok(())
     } else {

@@ -13,7 +13,7 @@ use klamm_protocol::messages::metadata_records::{ConfigRecord, ProducerIdsRecord
 
 use crate::image::{ConfigResource, MetadataImage};
 use crate::record::MetadataRecord;
-use crate::snapshot::records_of;
+use crate::snapshot::records_from_image;
 
 /// The history id is stored as a config of this nonexistent broker. Kafka and every release of Klamm preserve
 /// such a config in their snapshots, but never act on it or list it.
@@ -52,13 +52,13 @@ impl HistoryId {
 
     /// Returns the id of the log that `image` was replayed from.
     #[must_use]
-    pub fn of_image(image: &MetadataImage) -> Option<Self> {
+    pub fn from_image(image: &MetadataImage) -> Option<Self> {
         image.config_value(&ConfigResource::broker(PLACEHOLDER_BROKER), KEY)?.parse().ok()
     }
 
     /// Returns the id that `record` sets, if it sets one.
     #[must_use]
-    pub fn of_record(record: &MetadataRecord) -> Option<Self> {
+    pub fn from_record(record: &MetadataRecord) -> Option<Self> {
         let MetadataRecord::Config(config) = record else { return None };
         let is_id = &*config.name == KEY && config.resource_name.parse() == Ok(PLACEHOLDER_BROKER.0);
         if is_id { config.value.as_deref()?.parse().ok() } else { None }
@@ -95,7 +95,7 @@ pub struct Ancestor {
 impl Ancestor {
     /// Returns the ancestors of the log that `image` was replayed from, oldest first.
     #[must_use]
-    pub fn all_of(image: &MetadataImage) -> Vec<Self> {
+    pub fn all_from_image(image: &MetadataImage) -> Vec<Self> {
         let parse = |entry: &str| {
             let (id, end) = entry.split_once(':')?;
             Some(Self { id: id.parse().ok()?, end: Offset(end.parse().ok()?) })
@@ -141,10 +141,10 @@ impl RecoveredState {
     /// `offset` and `epoch`. This ensures that no number is used twice.
     #[must_use]
     pub fn from_image(image: &MetadataImage, id: HistoryId, offset: Offset, epoch: LeaderEpoch) -> Self {
-        let mut records = records_of(image);
+        let mut records = records_from_image(image);
         records.retain(|record| !matches!(record, MetadataRecord::ProducerIds(_)));
-        let parent = HistoryId::of_image(image).map(|id| Ancestor { id, end: image.next_offset() });
-        let ancestors = Ancestor::all_of(image).into_iter().chain(parent);
+        let parent = HistoryId::from_image(image).map(|id| Ancestor { id, end: image.next_offset() });
+        let ancestors = Ancestor::all_from_image(image).into_iter().chain(parent);
         let ancestors: Vec<String> = ancestors.map(|it| format!("{}:{}", it.id, it.end)).collect();
         records.extend([id.record(), config_record(ANCESTORS_KEY, ancestors.join(","))]);
         for record in &mut records {
@@ -169,12 +169,12 @@ mod tests {
     use klamm_protocol::messages::metadata_records::{PartitionRecord, TopicRecord};
 
     use super::*;
-    use crate::snapshot::image_of;
+    use crate::snapshot::image_from_records;
 
     #[test]
     fn a_recovery_starts_a_new_history_and_skips_every_counter_ahead() {
         let id = HistoryId::from_random(u64::MAX);
-        assert_eq!(HistoryId::of_record(&id.record()), Some(id));
+        assert_eq!(HistoryId::from_record(&id.record()), Some(id));
         let new_id = HistoryId::from_random(8);
         let topic_id = Uuid(7);
         let partition = PartitionRecord {
@@ -185,12 +185,16 @@ mod tests {
             ..Default::default()
         };
         let records = [id.record(), TopicRecord { name: "t".into(), topic_id }.into(), partition.into()];
-        let recovered =
-            RecoveredState::from_image(&image_of(Offset(50), &records), new_id, Offset(50), LeaderEpoch(2));
+        let recovered = RecoveredState::from_image(
+            &image_from_records(Offset(50), &records),
+            new_id,
+            Offset(50),
+            LeaderEpoch(2),
+        );
         assert_eq!((recovered.end_offset, recovered.epoch), (Offset(100_000_050), LeaderEpoch(10_002)));
-        let image = image_of(recovered.end_offset, &recovered.records);
-        assert_eq!(HistoryId::of_image(&image), Some(new_id));
-        assert_eq!(Ancestor::all_of(&image), [Ancestor { id, end: Offset(50) }]);
+        let image = image_from_records(recovered.end_offset, &recovered.records);
+        assert_eq!(HistoryId::from_image(&image), Some(new_id));
+        assert_eq!(Ancestor::all_from_image(&image), [Ancestor { id, end: Offset(50) }]);
         assert_eq!(image.next_producer_id().0, 100_000_000);
         let partition = image.partition(TopicId(topic_id), PartitionIndex(0)).unwrap();
         assert_eq!(partition.leader_epoch, LeaderEpoch(10_003));

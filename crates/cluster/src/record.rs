@@ -267,8 +267,8 @@ fn registration_change_version(change: &BrokerRegistrationChangeRecord) -> i16 {
 }
 
 fn decode_message<M: Message>(name: &'static str, version: u32, body: Bytes) -> Result<M, RecordError> {
-    let known = i16::try_from(version).ok().filter(|version| M::VERSIONS.contains(version));
-    let version = known.ok_or(RecordError::UnknownVersion { name, version })?;
+    let supported = i16::try_from(version).ok().filter(|version| M::VERSIONS.contains(version));
+    let version = supported.ok_or(RecordError::UnknownVersion { name, version })?;
     wire::decode_data(body, version).map_err(|source| RecordError::Body { name, source })
 }
 

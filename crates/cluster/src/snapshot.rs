@@ -19,7 +19,7 @@ use crate::record::MetadataRecord;
 
 /// Returns the records that rebuild `image`.
 #[must_use]
-pub fn records_of(image: &MetadataImage) -> Vec<MetadataRecord> {
+pub fn records_from_image(image: &MetadataImage) -> Vec<MetadataRecord> {
     let mut records = Vec::with_capacity(image.partition_count() + 64);
     feature_records(image, &mut records);
     node_records(image, &mut records);
@@ -41,7 +41,7 @@ pub fn records_of(image: &MetadataImage) -> Vec<MetadataRecord> {
 }
 
 /// Builds the image from the records of a snapshot that covers all offsets below `end_offset`.
-pub fn image_of<'a>(
+pub fn image_from_records<'a>(
     end_offset: Offset,
     records: impl IntoIterator<Item = &'a MetadataRecord>,
 ) -> MetadataImage {
@@ -179,7 +179,12 @@ fn principal_records(image: &MetadataImage, records: &mut Vec<MetadataRecord>) {
         records.push(ProducerIdsRecord { broker_id: -1, broker_epoch: -1, next_producer_id }.into());
     }
     records.extend(image.acls().iter().map(|(id, acl)| acl.to_record(*id).into()));
-    records.extend(image.scram().iter().map(|((mechanism, user), it)| it.to_record(*mechanism, user).into()));
+    records.extend(
+        image
+            .scram()
+            .iter()
+            .map(|((mechanism, user), credential)| credential.to_record(*mechanism, user).into()),
+    );
     records.extend(image.tokens().iter().map(|(id, token)| token.to_record(id).into()));
 }
 

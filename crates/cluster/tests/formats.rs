@@ -9,7 +9,7 @@ use klamm_cluster::metadata_log::batches::{
 use klamm_cluster::metadata_log::checkpoint::Checkpoint;
 use klamm_cluster::record::{MetadataRecord, RecordError};
 use klamm_cluster::replay::Replay;
-use klamm_cluster::snapshot::{image_of, records_of};
+use klamm_cluster::snapshot::{image_from_records, records_from_image};
 use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex};
 use klamm_protocol::messages::metadata_records::{ConfigRecord, NoOpRecord};
 use klamm_protocol::time::WallMs;
@@ -101,7 +101,7 @@ fn kafka_log_round_trips_byte_for_byte() {
     let partition = &topic.partitions[&PartitionIndex(0)];
     assert_eq!((partition.leader, &partition.isr[..]), (NodeId(-1), &[][..]));
     assert_eq!((&partition.elr[..], &partition.last_known_elr[..]), (&[NodeId(1)][..], &[NodeId(1)][..]));
-    assert_eq!(image_of(image.next_offset(), &records_of(image)), *image);
+    assert_eq!(image_from_records(image.next_offset(), &records_from_image(image)), *image);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use klamm_cluster::image::{MetadataDelta, MetadataImage};
 use klamm_cluster::metadata_log::checkpoint::Checkpoint;
 use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::replay::Replay;
-use klamm_cluster::snapshot::{image_of, records_of};
+use klamm_cluster::snapshot::{image_from_records, records_from_image};
 use klamm_protocol::ids::{LeaderEpoch, Offset, Uuid};
 use klamm_protocol::messages::metadata_records::*;
 use klamm_protocol::time::WallMs;
@@ -77,13 +77,13 @@ proptest! {
     #[test]
     fn an_image_round_trips_through_a_snapshot(records in prop::collection::vec(any_record(), 0..80)) {
         let image = applied(&records);
-        let snapshot_records = records_of(&image);
-        prop_assert_eq!(&image_of(image.next_offset(), &snapshot_records), &image);
+        let snapshot_records = records_from_image(&image);
+        prop_assert_eq!(&image_from_records(image.next_offset(), &snapshot_records), &image);
 
         let checkpoint = Checkpoint { records: snapshot_records, ..Checkpoint::default() };
         let parts = checkpoint.encode(LeaderEpoch(1), WallMs(1), MetadataVersion::LATEST).unwrap();
         let read = Checkpoint::decode(&Bytes::from(parts.concat())).unwrap();
-        prop_assert_eq!(image_of(image.next_offset(), &read.records), image);
+        prop_assert_eq!(image_from_records(image.next_offset(), &read.records), image);
     }
 
     #[test]
@@ -110,20 +110,20 @@ proptest! {
             offset = offset.plus(1);
         };
         before.iter().for_each(|record| apply(&mut replay, record));
-        let expected = records_of(replay.image());
+        let expected = records_from_image(replay.image());
         let stable = replay.stable_image().clone();
         apply(&mut replay, &BeginTransactionRecord::default().into());
         within.iter().for_each(|record| apply(&mut replay, record));
-        prop_assert_eq!(records_of(replay.stable_image()), expected.clone());
+        prop_assert_eq!(records_from_image(replay.stable_image()), expected.clone());
         if ends_with_abort {
             let abort = replay.abort_open_transaction().unwrap();
             apply(&mut replay, &abort);
-            prop_assert_eq!(records_of(replay.image()), expected);
+            prop_assert_eq!(records_from_image(replay.image()), expected);
             prop_assert!(MetadataDelta::between(&stable, replay.stable_image()).is_empty());
         } else {
             apply(&mut replay, &EndTransactionRecord::default().into());
             let all: Vec<MetadataRecord> = before.iter().chain(&within).cloned().collect();
-            prop_assert_eq!(records_of(replay.image()), records_of(&applied(&all)));
+            prop_assert_eq!(records_from_image(replay.image()), records_from_image(&applied(&all)));
         }
         prop_assert!(!replay.is_in_transaction());
         prop_assert_eq!(replay.image().next_offset().0 as usize, before.len() + within.len() + 2);

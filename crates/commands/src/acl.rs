@@ -165,19 +165,19 @@ impl AclArgs {
                 return Err(usage_error(format!("{kind}:{name} would match no user; use User:{name}")));
             }
         }
-        let to_acl = |it: AclFilter| {
+        let to_acl = |filter: AclFilter| {
             Some(Acl {
-                resource_type: it.resource_type?,
-                name: it.name?,
-                pattern_type: it.pattern_type?,
-                principal: it.principal?,
-                host: it.host.unwrap_or("*".to_owned()),
-                operation: it.operation?,
-                permission: it.permission?,
+                resource_type: filter.resource_type?,
+                name: filter.name?,
+                pattern_type: filter.pattern_type?,
+                principal: filter.principal?,
+                host: filter.host.unwrap_or("*".to_owned()),
+                operation: filter.operation?,
+                permission: filter.permission?,
             })
         };
-        let all: Option<_> = self.filters(PatternType::Literal)?.into_iter().map(to_acl).collect();
-        all.ok_or_else(|| {
+        let acls: Option<_> = self.filters(PatternType::Literal)?.into_iter().map(to_acl).collect();
+        acls.ok_or_else(|| {
             usage_error(
                 "specify a principal (--allow, --deny), an operation (--operation, --as) and a resource \
              (--topic, --group, --transactional-id, --cluster)",
@@ -186,15 +186,15 @@ impl AclArgs {
     }
 }
 
-pub(crate) async fn run(verb: AclCommand, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(command: AclCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
     let find = async |filters: Vec<AclFilter>| {
-        let found =
+        let matching =
             futures_util::future::try_join_all(filters.iter().map(|filter| admin.describe_acls(filter)))
                 .await?;
-        anyhow::Ok(found.concat().into_iter().collect_ordered::<std::collections::BTreeSet<_>>())
+        anyhow::Ok(matching.concat().into_iter().collect_ordered::<std::collections::BTreeSet<_>>())
     };
-    match verb {
+    match command {
         AclCommand::List(rules) => show("acls", &find(rules.filters(PatternType::Match)?).await?, session),
         AclCommand::Add { rules, dry_run: true } => show("plan", &rules.acls()?, session),
         AclCommand::Add { rules, .. } => {
@@ -205,15 +205,18 @@ pub(crate) async fn run(verb: AclCommand, session: &mut Session) -> Result<()> {
             if filters == [AclFilter::default()] {
                 return Err(usage_error("specify which ACLs to remove by principal, operation or resource"));
             }
-            let found = find(filters).await?;
-            anyhow::ensure!(!found.is_empty(), "no ACL matches all of the given options; see klamm acl list");
-            show("plan", found.iter().filter(|_| !consent.yes), session);
+            let matching = find(filters).await?;
+            anyhow::ensure!(
+                !matching.is_empty(),
+                "no ACL matches all of the given options; see klamm acl list"
+            );
+            show("plan", matching.iter().filter(|_| !consent.yes), session);
             if session.confirm(consent, "remove these ACLs")? {
-                let deleted = admin.delete_acls(found.iter().cloned().map(AclFilter::from)).await?;
+                let deleted = admin.delete_acls(matching.iter().cloned().map(AclFilter::from)).await?;
                 session.report.done(
                     "removed",
                     AdminResults(
-                        found
+                        matching
                             .into_iter()
                             .map(|acl| (acl.clone(), deleted[&acl.into()].clone()))
                             .collect_ordered(),
@@ -226,15 +229,15 @@ pub(crate) async fn run(verb: AclCommand, session: &mut Session) -> Result<()> {
 }
 
 fn show<'a>(name: &str, acls: impl IntoIterator<Item = &'a Acl>, session: &mut Session) {
-    let rows = acls.into_iter().map(|it| {
+    let rows = acls.into_iter().map(|acl| {
         row![
-            it.resource_type.to_string(),
-            it.name,
-            it.pattern_type.to_string(),
-            it.permission.to_string(),
-            it.principal,
-            it.operation.to_string(),
-            it.host
+            acl.resource_type.to_string(),
+            acl.name,
+            acl.pattern_type.to_string(),
+            acl.permission.to_string(),
+            acl.principal,
+            acl.operation.to_string(),
+            acl.host
         ]
     });
     session.report.table(name, "resource name pattern permission principal operation host", rows);

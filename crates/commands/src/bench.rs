@@ -12,7 +12,7 @@ use klamm_client::{Consumer, Event, Partitions, Position, Producer, Properties, 
 use tokio::time::Instant;
 
 use crate::exit::interruption;
-use crate::load::{Latencies, Pacer, Values, rate};
+use crate::load::{Latencies, Pacer, Values, parse_rate};
 use crate::progress::Progress;
 use crate::report::row;
 use crate::session::Session;
@@ -48,7 +48,7 @@ pub struct LoadArgs {
     #[arg(long = "size", value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u64).range(..=1 << 27))]
     value_bytes: u64,
     /// Records per second, summed over all clients [default: unlimited]
-    #[arg(long, value_parser = rate)]
+    #[arg(long, value_parser = parse_rate)]
     rate: Option<f64>,
     /// The acknowledgements to wait for: all, 1 or 0 [default: all]
     #[arg(long, allow_negative_numbers = true)]
@@ -83,9 +83,9 @@ impl Stats {
     }
 }
 
-pub(crate) async fn run(verb: BenchCommand, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(command: BenchCommand, session: &mut Session) -> Result<()> {
     let progress = session.progress("records");
-    progress.set_total(match &verb {
+    progress.set_total(match &command {
         BenchCommand::Produce(load) => load.size.records.unwrap_or(PRODUCE_RECORDS),
         BenchCommand::Consume(size) => size.records.unwrap_or(0),
         BenchCommand::Latency(load) => load.size.records.unwrap_or(LATENCY_RECORDS),
@@ -93,7 +93,7 @@ pub(crate) async fn run(verb: BenchCommand, session: &mut Session) -> Result<()>
     let latencies = Latencies::default();
     let stats = RefCell::new(Stats { started: Instant::now(), records: 0, bytes: 0, latencies, progress });
     let work = async {
-        match verb {
+        match command {
             BenchCommand::Produce(load) => {
                 load.produce(&load.connect(&session.properties).await?, &stats, None).await
             }
@@ -144,7 +144,7 @@ impl LoadArgs {
         header: Option<&str>,
     ) -> Result<()> {
         let values = Values::new(self.value_bytes as usize);
-        let mut pace = Pacer::new(self.rate);
+        let mut pacer = Pacer::new(self.rate);
         let mut in_flight = VecDeque::new();
         let started = Instant::now();
         stats.borrow_mut().started = started;
@@ -160,13 +160,13 @@ impl LoadArgs {
         for (number, producer) in
             (0..self.size.records.unwrap_or(PRODUCE_RECORDS)).zip(producers.iter().cycle())
         {
-            let mut turn = std::pin::pin!(pace.next());
+            let mut next_send = std::pin::pin!(pacer.next());
             let scheduled = loop {
                 let is_settled =
                     in_flight.front_mut().map(|first: &mut (_, klamm_client::Delivery)| first.1.is_settled());
                 tokio::select! {
                     biased;
-                    scheduled = &mut turn, if is_settled != Some(true) => break scheduled.unwrap_or_else(Instant::now),
+                    scheduled = &mut next_send, if is_settled != Some(true) => break scheduled.unwrap_or_else(Instant::now),
                     settled = await_oldest(&mut in_flight), if is_settled.is_some() => settled?,
                 }
             };

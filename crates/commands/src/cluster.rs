@@ -108,9 +108,9 @@ pub struct Reassign {
     consent: Consent,
 }
 
-pub(crate) async fn run(verb: ClusterCommand, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(command: ClusterCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
-    match verb {
+    match command {
         ClusterCommand::Describe => describe(&admin, session).await?,
         ClusterCommand::Features { set } => features(set, &admin, session).await?,
         ClusterCommand::LogDirs { brokers, topics } => log_dirs(&brokers, &topics, &admin, session).await?,
@@ -124,23 +124,25 @@ pub(crate) async fn run(verb: ClusterCommand, session: &mut Session) -> Result<(
             let voters = quorum
                 .voters
                 .iter()
-                .map(|it| (if it.id == quorum.leader_id { "leader" } else { "follower" }, it));
-            let rows = voters.chain(quorum.observers.iter().map(|it| ("observer", it))).map(|(role, it)| {
-                row![
-                    it.id,
-                    role,
-                    it.log_end_offset,
-                    (quorum.high_watermark - it.log_end_offset).max(0),
-                    it.last_fetch_ms.map(|ms| (now_ms() - ms).max(0)),
-                    it.directory_id,
-                    it.endpoints
-                ]
-            });
+                .map(|node| (if node.id == quorum.leader_id { "leader" } else { "follower" }, node));
+            let rows =
+                voters.chain(quorum.observers.iter().map(|node| ("observer", node))).map(|(role, node)| {
+                    row![
+                        node.id,
+                        role,
+                        node.log_end_offset,
+                        (quorum.high_watermark - node.log_end_offset).max(0),
+                        node.last_fetch_ms.map(|ms| (now_ms() - ms).max(0)),
+                        node.directory_id,
+                        node.endpoints
+                    ]
+                });
             session.report.table("nodes", "node role end lag silent_ms directory endpoints", rows);
         }
         ClusterCommand::ApiVersions { brokers } => {
-            let all = session.report.keep_successes(filter_brokers(admin.api_versions().await?, &brokers)?);
-            let rows = all.iter().flat_map(|(id, apis)| {
+            let apis_by_broker =
+                session.report.keep_successes(filter_brokers(admin.api_versions().await?, &brokers)?);
+            let rows = apis_by_broker.iter().flat_map(|(id, apis)| {
                 apis.iter().filter_map(move |api| {
                     api.served.as_ref().map(|it| row![id, api.key, api.name, it.start(), it.end()])
                 })
@@ -195,16 +197,16 @@ async fn describe(admin: &Admin, session: &mut Session) -> Result<()> {
 }
 
 async fn features(set: Option<SetFeatures>, admin: &Admin, session: &mut Session) -> Result<()> {
-    let all = admin.describe_features().await?.features;
+    let features = admin.describe_features().await?.features;
     let Some(SetFeatures::Set { levels, consent }) = set else {
         session.report.table(
             "features",
             "feature level min max",
-            all.iter().map(|(name, it)| row![name, it.level, it.supported.start(), it.supported.end()]),
+            features.iter().map(|(name, it)| row![name, it.level, it.supported.start(), it.supported.end()]),
         );
         return Ok(());
     };
-    let current = |name: &String| all.get(name).map_or(0, |it| it.level);
+    let current = |name: &String| features.get(name).map_or(0, |it| it.level);
     let to_update = |(name, level): &(String, i16)| {
         (name.clone(), (*level, if *level < current(name) { Upgrade::SafeDown } else { Upgrade::Up }))
     };
@@ -224,18 +226,19 @@ async fn features(set: Option<SetFeatures>, admin: &Admin, session: &mut Session
 }
 
 async fn log_dirs(brokers: &[i32], topics: &[Selection], admin: &Admin, session: &mut Session) -> Result<()> {
-    let all = session.report.keep_successes(filter_brokers(admin.describe_log_dirs().await?, brokers)?);
-    let dirs = all.iter().flat_map(|(id, dirs)| dirs.iter().map(move |dir| (id, dir)));
+    let dirs_by_broker =
+        session.report.keep_successes(filter_brokers(admin.describe_log_dirs().await?, brokers)?);
+    let dirs = dirs_by_broker.iter().flat_map(|(id, dirs)| dirs.iter().map(move |dir| (id, dir)));
     if topics.is_empty() {
-        let rows = dirs.map(|(id, it)| {
+        let rows = dirs.map(|(id, dir)| {
             row![
                 id,
-                it.path,
-                it.error.is_none(),
-                it.replicas.len(),
-                it.replicas.values().map(|replica| replica.size_bytes).sum::<i64>(),
-                it.usable_bytes,
-                it.total_bytes
+                dir.path,
+                dir.error.is_none(),
+                dir.replicas.len(),
+                dir.replicas.values().map(|replica| replica.size_bytes).sum::<i64>(),
+                dir.usable_bytes,
+                dir.total_bytes
             ]
         });
         session.report.table("dirs", "broker path online replicas size_bytes free_bytes total_bytes", rows);
@@ -243,15 +246,15 @@ async fn log_dirs(brokers: &[i32], topics: &[Selection], admin: &Admin, session:
         let selected = &partitions_of(admin, topics).await?;
         let rows = dirs.flat_map(|(id, dir)| {
             dir.replicas.iter().filter(|(topic_partition, _)| selected.contains(topic_partition)).map(
-                move |(topic_partition, it)| {
+                move |(topic_partition, replica)| {
                     row![
                         id,
                         dir.path,
                         *topic_partition.topic,
                         topic_partition.partition,
-                        it.size_bytes,
-                        it.offset_lag,
-                        it.is_future
+                        replica.size_bytes,
+                        replica.offset_lag,
+                        replica.is_future
                     ]
                 },
             )
@@ -269,23 +272,30 @@ async fn elect(
     session: &mut Session,
 ) -> Result<()> {
     let selected = partitions_of(admin, topics).await?;
-    let all = admin
+    let partitions = admin
         .describe_topics(selected.iter().map(|topic_partition| &topic_partition.topic))
         .await?
         .all()?
         .into_values()
         .flat_map(|it| it.topic_partitions().zip(it.partitions));
-    let candidates: BTreeMap<_, _> = all
-        .filter(|(topic_partition, it)| {
+    let candidates: BTreeMap<_, _> = partitions
+        .filter(|(topic_partition, partition)| {
             selected.contains(topic_partition)
-                && (it.leader.is_none() || !is_unclean && it.leader.as_ref() != it.replicas.first())
+                && (partition.leader.is_none()
+                    || !is_unclean && partition.leader.as_ref() != partition.replicas.first())
         })
         .collect_ordered();
     session.report.table(
         "plan",
         "topic partition leader replicas isr",
-        candidates.iter().map(|(topic_partition, it)| {
-            row![*topic_partition.topic, topic_partition.partition, it.leader, it.replicas, it.isr]
+        candidates.iter().map(|(topic_partition, partition)| {
+            row![
+                *topic_partition.topic,
+                topic_partition.partition,
+                partition.leader,
+                partition.replicas,
+                partition.isr
+            ]
         }),
     );
     let consent = Consent { yes: consent.yes || !is_unclean && !consent.dry_run, ..consent };
@@ -316,13 +326,13 @@ impl Reassign {
             session.report.table(
                 "moves",
                 "topic partition replicas adding removing",
-                moving.iter().map(|(topic_partition, it)| {
+                moving.iter().map(|(topic_partition, reassignment)| {
                     row![
                         *topic_partition.topic,
                         topic_partition.partition,
-                        it.replicas,
-                        it.adding,
-                        it.removing
+                        reassignment.replicas,
+                        reassignment.adding,
+                        reassignment.removing
                     ]
                 }),
             );
@@ -374,7 +384,7 @@ impl Reassign {
         session.report.table(
             "dirs",
             "broker new_path partitions",
-            dirs.iter().map(|((id, path), all)| row![id, path, crate::report::to_strings(all)]),
+            dirs.iter().map(|((id, path), partitions)| row![id, path, crate::report::to_strings(partitions)]),
         );
         if self.consent.dry_run {
             moves::check(admin, &plan, &dirs).await?;

@@ -84,10 +84,10 @@ impl ConfigCommand {
         let (Self::Get(Get { options, .. })
         | Self::Set(Set { options, .. })
         | Self::Unset(Unset { options, .. })) = &self;
-        Session::run(options.clone(), self, async |verb, session| {
+        Session::run(options.clone(), self, async |command, session| {
             let admin = session.admin().await?;
-            match verb {
-                Self::Get(it) => get(it, &admin, session).await,
+            match command {
+                Self::Get(args) => get(args, &admin, session).await,
                 Self::Set(Set { what, values, .. }) => {
                     set(resource(what.kind, &what.name), &values, what.dry_run, &admin, session).await
                 }
@@ -125,16 +125,16 @@ async fn get(Get { kind, name, keys, all, .. }: Get, admin: &Admin, session: &mu
                 nearest.map_or(String::new(), |key| format!("; did you mean {key}?"))
             );
         }
-        let shown = entries.iter().filter(|(key, it)| {
-            if keys.is_empty() { all || it.source == resource.own_source() } else { keys.contains(key) }
+        let shown = entries.iter().filter(|(key, entry)| {
+            if keys.is_empty() { all || entry.source == resource.own_source() } else { keys.contains(key) }
         });
         let name = if resource.name.is_empty() { "default" } else { &resource.name };
-        rows.extend(shown.map(|(key, it)| {
+        rows.extend(shown.map(|(key, entry)| {
             row![
                 name,
                 key,
-                it.source.to_string(),
-                if it.is_sensitive { Some("(secret)") } else { it.value.as_deref() }
+                entry.source.to_string(),
+                if entry.is_sensitive { Some("(secret)") } else { entry.value.as_deref() }
             ]
         }));
     }

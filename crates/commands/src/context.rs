@@ -40,13 +40,13 @@ pub enum ContextCommand {
     Delete { name: String },
 }
 
-pub(crate) fn run(verb: ContextCommand) -> Result<()> {
+pub(crate) fn run(command: ContextCommand) -> Result<()> {
     let mut contexts = Contexts::load()?;
     let mut report = Report::default();
-    match verb {
+    match command {
         ContextCommand::List { output } => {
             report.is_json = output == Output::Json;
-            let rows = contexts.all.keys().map(|name| {
+            let rows = contexts.by_name.keys().map(|name| {
                 let properties = contexts.properties(name)?;
                 let is_current = contexts.current.as_ref() == Some(name);
                 Ok(row![
@@ -96,11 +96,11 @@ pub(crate) fn run(verb: ContextCommand) -> Result<()> {
                 );
             }
             report.done_one("set", &name);
-            contexts.all.insert(name, table.into());
+            contexts.by_name.insert(name, table.into());
         }
         ContextCommand::Delete { name } => {
             contexts.properties(&name)?;
-            contexts.all.remove(&name);
+            contexts.by_name.remove(&name);
             contexts.current.take_if(|current| *current == name);
             report.done_one("deleted", name);
         }

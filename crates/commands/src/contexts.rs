@@ -15,7 +15,7 @@ use crate::exit::usage_error;
 #[derive(Default)]
 pub(crate) struct Contexts {
     pub(crate) current: Option<String>,
-    pub(crate) all: Table,
+    pub(crate) by_name: Table,
 }
 
 pub(crate) fn env_var(name: &str) -> Option<String> {
@@ -31,8 +31,8 @@ pub fn context_properties(name: &str) -> Result<Properties> {
 }
 
 fn path() -> Option<PathBuf> {
-    let folder = env_var("XDG_CONFIG_HOME").or_else(|| Some(env_var("HOME")? + "/.config"))?;
-    Some(PathBuf::from(folder).join("klamm/config.toml"))
+    let dir = env_var("XDG_CONFIG_HOME").or_else(|| Some(env_var("HOME")? + "/.config"))?;
+    Some(PathBuf::from(dir).join("klamm/config.toml"))
 }
 
 impl Contexts {
@@ -51,25 +51,25 @@ impl Contexts {
                 .count();
             usage_error(format!("{}:{line}: {}", path.display(), error.message()))
         })?;
-        let all = file.remove("context").and_then(|all| all.try_into().ok()).unwrap_or_default();
-        Ok(Self { current: file.get("current").and_then(Value::as_str).map(str::to_owned), all })
+        let by_name = file.remove("context").and_then(|by_name| by_name.try_into().ok()).unwrap_or_default();
+        Ok(Self { current: file.get("current").and_then(Value::as_str).map(str::to_owned), by_name })
     }
 
     pub(crate) fn properties(&self, name: &str) -> Result<Properties> {
-        let known = || self.all.keys().cloned().collect::<Vec<_>>().join(", ");
-        let context = self.all.get(name).ok_or_else(|| {
+        let known_names = || self.by_name.keys().cloned().collect::<Vec<_>>().join(", ");
+        let context = self.by_name.get(name).ok_or_else(|| {
             usage_error(format!(
                 "context {name} does not exist (known contexts: {}); create it with klamm context set",
-                known()
+                known_names()
             ))
         })?;
-        Ok(flattened(Properties::new(), "", context))
+        Ok(flatten_into(Properties::new(), "", context))
     }
 
     pub(crate) fn save(self) -> Result<()> {
         let path = path().context("neither XDG_CONFIG_HOME nor HOME is set")?;
         let path = path.canonicalize().unwrap_or(path);
-        let mut file = Table::from_iter([("context".to_owned(), Value::Table(self.all))]);
+        let mut file = Table::from_iter([("context".to_owned(), Value::Table(self.by_name))]);
         if let Some(name) = self.current {
             file.insert("current".to_owned(), name.into());
         }
@@ -78,9 +78,10 @@ impl Contexts {
             if let Some(dir) = path.parent() {
                 std::fs::create_dir_all(dir)?;
             }
-            let mut new = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
-            new.write_all(file.to_string().as_bytes())?;
-            new.sync_all()?;
+            let mut new_file =
+                OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+            new_file.write_all(file.to_string().as_bytes())?;
+            new_file.sync_all()?;
             std::fs::rename(&temporary, &path)
         };
         let result = write();
@@ -92,13 +93,13 @@ impl Contexts {
 }
 
 /// Flattens nested tables into dotted keys. In TOML, an unquoted `bootstrap.servers = ..` is a nested table.
-fn flattened(all: Properties, key: &str, value: &Value) -> Properties {
+fn flatten_into(properties: Properties, key: &str, value: &Value) -> Properties {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     match value {
-        Value::Table(table) => table.iter().fold(all, |all, (name, value)| {
-            flattened(all, format!("{key}.{name}").trim_start_matches('.'), value)
+        Value::Table(table) => table.iter().fold(properties, |properties, (name, value)| {
+            flatten_into(properties, format!("{key}.{name}").trim_start_matches('.'), value)
         }),
-        Value::Array(items) => all.set(key, items.iter().map(text).collect::<Vec<_>>().join(",")),
-        value => all.set(key, text(value)),
+        Value::Array(items) => properties.set(key, items.iter().map(text).collect::<Vec<_>>().join(",")),
+        value => properties.set(key, text(value)),
     }
 }

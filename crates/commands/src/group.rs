@@ -110,9 +110,9 @@ struct Lag {
     seconds: Option<i64>,
 }
 
-pub(crate) async fn run(verb: GroupCommand, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(command: GroupCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
-    match verb {
+    match command {
         GroupCommand::List(filter) => show(&[], &filter, None, &admin, session).await,
         GroupCommand::Describe { groups, filter, members } => {
             show(&groups, &filter, Some(members), &admin, session).await
@@ -172,9 +172,9 @@ fn is_share(group: &GroupDescription) -> bool {
 
 impl Filter {
     fn matches(&self, group_type: &str, state: &str) -> bool {
-        [(&self.types, group_type), (&self.states, state)]
-            .iter()
-            .all(|(all, actual)| all.is_empty() || all.iter().any(|it| it.eq_ignore_ascii_case(actual)))
+        [(&self.types, group_type), (&self.states, state)].iter().all(|(allowed, actual)| {
+            allowed.is_empty() || allowed.iter().any(|it| it.eq_ignore_ascii_case(actual))
+        })
     }
 }
 
@@ -229,28 +229,30 @@ async fn show(
     session.report.table("groups", &columns, rows);
     if by_member == Some(true) {
         let rows = groups.iter().flat_map(|(name, group)| {
-            group.members.iter().map(move |it| {
+            group.members.iter().map(move |member| {
                 row![
                     name,
-                    it.member_id,
-                    it.instance_id,
-                    it.client_id,
-                    it.host,
+                    member.member_id,
+                    member.instance_id,
+                    member.client_id,
+                    member.host,
                     group.assignor,
-                    to_strings(&it.assignment)
+                    to_strings(&member.assignment)
                 ]
             })
         });
         session.report.table("members", "group member instance client host assignor partitions", rows);
     } else if by_member.is_some() {
-        let rows = lags.iter().flat_map(|(name, all)| all.iter().map(move |it| (name, it))).map(
-            |(name, (topic_partition, lag))| {
+        let rows = lags
+            .iter()
+            .flat_map(|(name, group_lags)| group_lags.iter().map(move |entry| (name, entry)))
+            .map(|(name, (topic_partition, lag))| {
                 let members =
                     groups[name].members.iter().filter(|member| member.assignment.contains(topic_partition));
                 // A share group may have hundreds of members on one partition, so duplicates are removed.
                 let distinct = |field: fn(&GroupMember) -> &str| {
-                    let all = Vec::from_iter(members.clone().map(field).collect_ordered::<BTreeSet<_>>());
-                    (!all.is_empty()).then(|| all.join(","))
+                    let values = Vec::from_iter(members.clone().map(field).collect_ordered::<BTreeSet<_>>());
+                    (!values.is_empty()).then(|| values.join(","))
                 };
                 row![
                     name,
@@ -263,8 +265,7 @@ async fn show(
                     distinct(|it| &it.client_id),
                     distinct(|it| &it.host)
                 ]
-            },
-        );
+            });
         session.report.table(
             "partitions",
             "group topic partition committed end lag lag_seconds client host",
@@ -290,12 +291,15 @@ async fn lags(
             .iter()
             .flat_map(|member| &member.assignment)
             .map(|topic_partition| (topic_partition.clone(), Lag::default()));
-        let committed = offsets.get(name).into_iter().flatten().map(|(topic_partition, it)| {
-            (topic_partition.clone(), Lag { committed: Some(it.offset), ..Lag::default() })
+        let committed = offsets.get(name).into_iter().flatten().map(|(topic_partition, offset)| {
+            (topic_partition.clone(), Lag { committed: Some(offset.offset), ..Lag::default() })
         });
         let share_starts = starts.get(name).into_iter().flatten();
-        let share_starts = share_starts.map(|(topic_partition, it)| {
-            (topic_partition.clone(), Lag { committed: it.start_offset, records: it.lag, ..Lag::default() })
+        let share_starts = share_starts.map(|(topic_partition, offset)| {
+            (
+                topic_partition.clone(),
+                Lag { committed: offset.start_offset, records: offset.lag, ..Lag::default() },
+            )
         });
         (name.clone(), assigned.chain(committed).chain(share_starts).collect_ordered())
     };
@@ -358,7 +362,7 @@ impl Reset {
         }
         let file_offsets = self.from_file.as_ref().map(|path| read_offsets(path, group)).transpose()?;
         let partitions: Partitions = match &file_offsets {
-            Some(all) => all.keys().cloned().collect_ordered(),
+            Some(offsets) => offsets.keys().cloned().collect_ordered(),
             None if self.topics.is_empty() => current.keys().cloned().collect_ordered(),
             None => partitions_of(admin, &self.topics).await?,
         };
@@ -376,11 +380,11 @@ impl Reset {
             (None, Some(offsets)) => ResetTarget::Offsets(offsets),
             (None, None) => ResetTarget::Shift(self.shift.unwrap_or(0)),
         };
-        let new = spec::new_offsets(admin, &partitions, &current, &target).await?;
+        let new_offsets = spec::new_offsets(admin, &partitions, &current, &target).await?;
         session.report.table(
             "plan",
             "group topic partition committed new",
-            new.iter().map(|(topic_partition, offset)| {
+            new_offsets.iter().map(|(topic_partition, offset)| {
                 row![
                     group,
                     *topic_partition.topic,
@@ -391,19 +395,20 @@ impl Reset {
             }),
         );
         if session.confirm(self.consent, "set these offsets")? {
-            let done = if is_share {
-                admin.alter_share_group_offsets(group, new).await?
+            let results = if is_share {
+                admin.alter_share_group_offsets(group, new_offsets).await?
             } else {
                 admin
                     .alter_group_offsets(
                         group,
-                        new.into_iter()
+                        new_offsets
+                            .into_iter()
                             .map(|(topic_partition, it)| (topic_partition, it.into()))
                             .collect_ordered(),
                     )
                     .await?
             };
-            session.report.done("reset", done);
+            session.report.done("reset", results);
         }
         Ok(())
     }
@@ -411,22 +416,22 @@ impl Reset {
 
 async fn export(group: &str, topics: &[Selection], admin: &Admin, session: &mut Session) -> Result<()> {
     let is_share = admin.describe_groups([group]).await?.one().is_ok_and(|it| is_share(&it));
-    let mut all = offsets(admin, group, is_share).await?;
+    let mut group_offsets = offsets(admin, group, is_share).await?;
     if !topics.is_empty() {
         let selected = partitions_of(admin, topics).await?;
-        all.retain(|topic_partition, _| selected.contains(topic_partition));
+        group_offsets.retain(|topic_partition, _| selected.contains(topic_partition));
     }
-    if all.is_empty() {
+    if group_offsets.is_empty() {
         bail!("group {group} has no offsets{}", if topics.is_empty() { "" } else { " in these topics" });
     }
     if session.report.is_json {
-        let rows = all
+        let rows = group_offsets
             .iter()
             .map(|(topic_partition, offset)| row![*topic_partition.topic, topic_partition.partition, offset]);
         session.report.table("offsets", "topic partition offset", rows);
         return Ok(());
     }
-    let lines: String = all
+    let lines: String = group_offsets
         .iter()
         .map(|(topic_partition, offset)| {
             format!("{},{},{offset}\n", topic_partition.topic, topic_partition.partition)
@@ -438,14 +443,14 @@ async fn export(group: &str, topics: &[Selection], admin: &Admin, session: &mut 
 /// Returns the committed offsets of a group, or the start offsets of a share group.
 async fn offsets(admin: &Admin, group: &str, is_share: bool) -> Result<BTreeMap<TopicPartition, i64>> {
     if is_share {
-        let all = admin.share_group_offsets([group]).await?.one()?;
-        return Ok(all
+        let offsets = admin.share_group_offsets([group]).await?.one()?;
+        return Ok(offsets
             .into_iter()
             .filter_map(|(topic_partition, it)| Some((topic_partition, it.start_offset?)))
             .collect_ordered());
     }
-    let all = admin.group_offsets([group]).await?.one()?;
-    Ok(all.into_iter().map(|(topic_partition, it)| (topic_partition, it.offset)).collect_ordered())
+    let offsets = admin.group_offsets([group]).await?.one()?;
+    Ok(offsets.into_iter().map(|(topic_partition, it)| (topic_partition, it.offset)).collect_ordered())
 }
 
 fn read_offsets(path: &Path, group: &str) -> Result<BTreeMap<TopicPartition, i64>> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-pub(crate) fn rate(text: &str) -> Result<f64, &'static str> {
+pub(crate) fn parse_rate(text: &str) -> Result<f64, &'static str> {
     text.parse()
         .ok()
         .filter(|rate| (0.001..=1e9).contains(rate))
@@ -79,11 +79,11 @@ impl Latencies {
     /// Returns the latency at `quantile`, in milliseconds. A quantile of 1.0 gives the maximum.
     pub(crate) fn quantile_ms(&self, quantile: f64) -> f64 {
         let mut seen = 0;
-        let found = self.counts.iter().find(|(_, count)| {
+        let bucket = self.counts.iter().find(|(_, count)| {
             seen += **count;
             seen as f64 >= quantile * self.count as f64
         });
-        found.map_or(0.0, |(us, _)| *us as f64 / 1_000.0)
+        bucket.map_or(0.0, |(us, _)| *us as f64 / 1_000.0)
     }
 }
 

@@ -34,21 +34,24 @@ pub(crate) fn parse(text: &str) -> Result<(Plan, Dirs)> {
     };
     let mut plan = Plan::new();
     let mut dirs = Dirs::new();
-    for (number, it) in (1..).zip(json["partitions"].as_array().ok_or_else(malformed)?) {
-        if let Some(name) =
-            it.as_object().into_iter().flat_map(|it| it.keys()).find(|name| !FIELDS.contains(&name.as_str()))
+    for (number, entry) in (1..).zip(json["partitions"].as_array().ok_or_else(malformed)?) {
+        if let Some(name) = entry
+            .as_object()
+            .into_iter()
+            .flat_map(|it| it.keys())
+            .find(|name| !FIELDS.contains(&name.as_str()))
         {
             tracing::warn!(
                 "the plan contains the unknown field \"{name}\"; the valid fields are {}",
                 FIELDS.join(", ")
             );
         }
-        let fields = FIELDS.into_iter().map(|name| it[name].clone()).collect();
+        let fields = FIELDS.into_iter().map(|name| entry[name].clone()).collect();
         let (topic, partition, replicas, paths): (String, i32, Vec<i32>, Option<Vec<String>>) =
             serde_json::from_value(fields).map_err(|error| {
                 usage_error(format!(
                     "entry {number} of the plan, {:.200}: {error}; {}",
-                    it.to_string(),
+                    entry.to_string(),
                     malformed()
                 ))
             })?;
@@ -72,14 +75,15 @@ pub(crate) async fn check(admin: &Admin, plan: &Plan, dirs: &Dirs) -> Result<()>
     let (cluster, topics) = tokio::try_join!(admin.describe_cluster(), admin.list_topics())?;
     let holders =
         topics.values().flat_map(|topic| &topic.partitions).flat_map(|it| it.replicas.iter().copied());
-    let known: BTreeSet<i32> = cluster.brokers.iter().map(|it| it.id).chain(holders).collect_ordered();
+    let known_brokers: BTreeSet<i32> =
+        cluster.brokers.iter().map(|it| it.id).chain(holders).collect_ordered();
     for (topic_partition, replicas) in plan {
         let count = topics.get(&*topic_partition.topic).map_or(0, |topic| topic.partitions.len() as i32);
         ensure!(
             (0..count).contains(&topic_partition.partition),
             "{topic_partition}: UNKNOWN_TOPIC_OR_PARTITION"
         );
-        if let Some(id) = replicas.iter().find(|id| !known.contains(id)) {
+        if let Some(id) = replicas.iter().find(|id| !known_brokers.contains(id)) {
             bail!("{topic_partition}: broker {id} does not exist");
         }
         let distinct: BTreeSet<&i32> = replicas.iter().collect_ordered();
@@ -93,7 +97,7 @@ pub(crate) async fn check(admin: &Admin, plan: &Plan, dirs: &Dirs) -> Result<()>
         for (id, path) in dirs.keys() {
             let is_missing = existing
                 .get(id)
-                .is_some_and(|all| !all.iter().any(|dir| Path::new(&dir.path) == Path::new(path)));
+                .is_some_and(|log_dirs| !log_dirs.iter().any(|dir| Path::new(&dir.path) == Path::new(path)));
             ensure!(!is_missing, "broker {id} has no log directory {path}");
         }
     }
@@ -107,8 +111,8 @@ pub(crate) async fn current(admin: &Admin, partitions: &Partitions) -> Result<Pl
         .await?
         .successes()
         .into_values();
-    let all = topics.flat_map(|topic| topic.topic_partitions().zip(topic.partitions));
-    Ok(all
+    let described = topics.flat_map(|topic| topic.topic_partitions().zip(topic.partitions));
+    Ok(described
         .filter(|(topic_partition, _)| partitions.contains(topic_partition))
         .map(|(topic_partition, it)| (topic_partition, it.replicas))
         .collect_ordered())
@@ -117,8 +121,10 @@ pub(crate) async fn current(admin: &Admin, partitions: &Partitions) -> Result<Pl
 /// Spreads the replicas evenly over the brokers in `racks`, with few moves. No move puts more replicas of a
 /// partition in one rack than necessary.
 pub(crate) fn spread(mut plan: Plan, racks: &BTreeMap<i32, Option<String>>) -> Result<Plan> {
-    let mut loads: BTreeMap<_, _> =
-        racks.keys().map(|id| (*id, plan.values().filter(|all| all.contains(id)).count())).collect_ordered();
+    let mut loads: BTreeMap<_, _> = racks
+        .keys()
+        .map(|id| (*id, plan.values().filter(|replicas| replicas.contains(id)).count()))
+        .collect_ordered();
     let slot_count = plan.values().map(Vec::len).max().unwrap_or(0);
     ensure!(
         slot_count <= racks.len(),
@@ -126,16 +132,18 @@ pub(crate) fn spread(mut plan: Plan, racks: &BTreeMap<i32, Option<String>>) -> R
     );
     // Pass 0 moves replicas off the brokers that are not in `racks`. Later passes make moves that improve the
     // balance, until there are none left.
-    for round in 0.. {
-        let mut has_moved = round == 0;
+    for pass in 0.. {
+        let mut has_moved = pass == 0;
         for (index, replicas) in plan.values_mut().enumerate() {
             for slot in (0..replicas.len()).map(|slot| (slot + index) % replicas.len()).collect::<Vec<_>>() {
                 let current_broker = replicas[slot];
                 let same_rack_count = |id: &i32| {
                     replicas
                         .iter()
-                        .filter(|it| {
-                            **it != current_broker && racks[id].is_some() && racks.get(it) == racks.get(id)
+                        .filter(|other| {
+                            **other != current_broker
+                                && racks[id].is_some()
+                                && racks.get(other) == racks.get(id)
                         })
                         .count()
                 };
@@ -147,7 +155,7 @@ pub(crate) fn spread(mut plan: Plan, racks: &BTreeMap<i32, Option<String>>) -> R
                 if let Some((_, id)) = best.filter(|(cost, _)| {
                     loads
                         .get(&current_broker)
-                        .is_none_or(|load| round > 0 && *cost < (same_rack_count(&current_broker), *load))
+                        .is_none_or(|load| pass > 0 && *cost < (same_rack_count(&current_broker), *load))
                 }) {
                     loads.entry(current_broker).and_modify(|load| *load -= 1);
                     loads.entry(id).and_modify(|load| *load += 1);
@@ -234,7 +242,7 @@ mod tests {
                 &racks.iter().map(|(id, rack)| (*id, rack.map(str::to_owned))).collect(),
             )
             .unwrap();
-            [1, 2, 3].map(|id| plan.values().filter(|all| all.contains(&id)).count())
+            [1, 2, 3].map(|id| plan.values().filter(|replicas| replicas.contains(&id)).count())
         };
         assert_eq!(loads(&[(1, None), (2, None), (3, None)]), [4, 4, 4]);
         assert_eq!(loads(&[(2, None), (3, None)]), [0, 6, 6]);

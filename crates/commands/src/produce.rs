@@ -10,7 +10,7 @@ use klamm_client::{Delivery, Error, Producer, Properties, Record, RecordMetadata
 
 use crate::exit::{Interrupted, interruption, usage_error};
 use crate::format::{Format, RecordFields};
-use crate::load::{Pacer, rate};
+use crate::load::{Pacer, parse_rate};
 use crate::progress::{self, Progress};
 use crate::schemas::{Encoder, SchemaFormats, SchemaSources};
 use crate::session::{Options, Session, key_value, with_flags};
@@ -67,7 +67,7 @@ pub struct Produce {
     #[arg(long, value_name = "ID")]
     transactional_id: Option<String>,
     /// Send at most this many records per second.
-    #[arg(long, value_parser = rate)]
+    #[arg(long, value_parser = parse_rate)]
     rate: Option<f64>,
     /// Print the partition and offset of each record.
     #[arg(long)]
@@ -91,7 +91,7 @@ struct InputSender<'a> {
     encoders: Vec<Encoder>,
     /// The unacknowledged records, each with its file index and line number.
     in_flight: VecDeque<((usize, u64), Delivery)>,
-    pace: Pacer,
+    pacer: Pacer,
     line_bytes_max: usize,
     prints_json: bool,
     /// Set if each line is JSON, in which case a blank line is not a record.
@@ -145,7 +145,7 @@ pub(crate) async fn run(args: Produce, session: &mut Session) -> Result<()> {
         format,
         encoders,
         in_flight: VecDeque::new(),
-        pace: Pacer::new(args.rate),
+        pacer: Pacer::new(args.rate),
         line_bytes_max,
         prints_json: session.report.is_json,
         written_count: 0,
@@ -180,7 +180,7 @@ impl InputSender<'_> {
         if self.args.files.is_empty() && std::io::stdin().is_terminal() {
             session.hint("each line is sent as one record; press Ctrl-D to finish");
         }
-        let all = async {
+        let send_all = async {
             for file in 0..self.args.files.len().max(1) {
                 self.send_file(sink, file).await?;
             }
@@ -194,7 +194,7 @@ impl InputSender<'_> {
         let mut outcome = tokio::select! {
             biased;
             () = interruption() => Err(Interrupted.into()),
-            outcome = all => outcome,
+            outcome = send_all => outcome,
         };
         if let Sink::Plain(producer) = sink {
             // Each failure is reported below, together with its line.
@@ -235,7 +235,7 @@ impl InputSender<'_> {
                 .with_context(|| self.describe_position((file, line)))?
             {
                 if !(self.skips_blank_lines && rest[..count].trim_ascii().is_empty()) {
-                    self.pace.next().await;
+                    self.pacer.next().await;
                     let delivery = self
                         .send(sink, record)
                         .await

@@ -68,16 +68,16 @@ fn key_number(text: &str) -> Result<(String, Option<f64>), &'static str> {
     Ok((key, Some(value.trim().parse().map_err(|_| "the value must be a plain number")?)))
 }
 
-pub(crate) async fn run(verb: QuotaCommand, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(command: QuotaCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
-    let (entity, changes, is_dry_run) = match verb {
+    let (entity, changes, is_dry_run) = match command {
         QuotaCommand::List(args) => {
-            let all = admin.describe_quotas(&args.entity()).await?;
+            let quotas_by_entity = admin.describe_quotas(&args.entity()).await?;
             session.report.table(
                 "quotas",
                 "entity key value",
-                all.iter().flat_map(|(entity, all)| {
-                    all.iter().map(|(key, value)| row![entity.to_string(), key, value])
+                quotas_by_entity.iter().flat_map(|(entity, quotas)| {
+                    quotas.iter().map(|(key, value)| row![entity.to_string(), key, value])
                 }),
             );
             return Ok(());

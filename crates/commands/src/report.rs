@@ -79,9 +79,9 @@ impl Report {
     pub(crate) fn done<K: Display + Ord, T>(&mut self, verb: &str, results: AdminResults<K, T>) {
         let names: Vec<_> = self.keep_successes(results).keys().map(ToString::to_string).collect();
         self.text.extend(names.iter().map(|name| format!("{verb} {}\n", printable(name))));
-        if let Value::Array(all) = self.object.entry("done").or_insert(json!([])) {
-            all.extend(names.into_iter().map(Value::from));
-            self.has_any_success = !all.is_empty();
+        if let Value::Array(done) = self.object.entry("done").or_insert(json!([])) {
+            done.extend(names.into_iter().map(Value::from));
+            self.has_any_success = !done.is_empty();
         }
     }
 
@@ -139,8 +139,8 @@ fn cell(value: &Value) -> String {
     let text = match value {
         Value::Null => String::new(),
         Value::String(text) => printable(text),
-        Value::Array(all) => all.iter().map(cell).collect::<Vec<_>>().join(","),
-        Value::Object(all) => all
+        Value::Array(items) => items.iter().map(cell).collect::<Vec<_>>().join(","),
+        Value::Object(fields) => fields
             .iter()
             .map(|(key, value)| format!("{}={}", printable(key), cell(value)))
             .collect::<Vec<_>>()
@@ -158,8 +158,8 @@ fn printable(text: &str) -> String {
         .collect()
 }
 
-pub(crate) fn to_strings(all: impl IntoIterator<Item: Display>) -> Vec<String> {
-    all.into_iter().map(|it| it.to_string()).collect()
+pub(crate) fn to_strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {
+    items.into_iter().map(|it| it.to_string()).collect()
 }
 
 #[cfg(test)]

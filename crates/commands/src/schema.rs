@@ -148,10 +148,10 @@ async fn list(
             numbers.iter().map(|number| (subject.clone(), number.to_string())).collect()
         }
         None => {
-            let all = registry.call("GET", &format!("/subjects?deleted={deleted}"), None).await?;
-            let all: Vec<String> =
-                serde_json::from_value(all).context("the response is not a list of subjects")?;
-            all.into_iter().map(|subject| (subject, "latest".to_owned())).collect()
+            let subjects = registry.call("GET", &format!("/subjects?deleted={deleted}"), None).await?;
+            let subjects: Vec<String> =
+                serde_json::from_value(subjects).context("the response is not a list of subjects")?;
+            subjects.into_iter().map(|subject| (subject, "latest".to_owned())).collect()
         }
     };
     let progress = session.progress("schemas read");
@@ -165,10 +165,14 @@ async fn list(
     let mut rows = Vec::new();
     while let Some((subject, response)) = fetches.next().await {
         match response {
-            Ok(it) => {
-                let mut cells =
-                    row![subject, it["version"], it["id"], it["schemaType"].as_str().unwrap_or("AVRO")];
-                cells.extend(deleted.then(|| json!(it["deleted"] == true)));
+            Ok(schema) => {
+                let mut cells = row![
+                    subject,
+                    schema["version"],
+                    schema["id"],
+                    schema["schemaType"].as_str().unwrap_or("AVRO")
+                ];
+                cells.extend(deleted.then(|| json!(schema["deleted"] == true)));
                 rows.push(cells);
             }
             Err(error) if error.code().is_some() => {

@@ -164,7 +164,7 @@ impl Schemas {
     }
 
     pub(crate) async fn encoders(&self, topic: &str, sources: &SchemaSources) -> Result<Vec<Encoder>> {
-        let mut all = Vec::new();
+        let mut encoders = Vec::new();
         for (part, schema_type) in self.parts.iter().copied() {
             let name = part.name();
             let subject = part.subject(topic);
@@ -185,12 +185,12 @@ impl Schemas {
                 Err(error) if error.code() == Some(UNKNOWN_SUBJECT) => {
                     bail!("{error}; use --{name}-schema FILE to register a schema")
                 }
-                found => found?,
+                result => result?,
             };
             check_type(&schema, schema_type).context(subject)?;
-            all.push(Encoder { part, form: self.form, id, schema, message });
+            encoders.push(Encoder { part, form: self.form, id, schema, message });
         }
-        Ok(all)
+        Ok(encoders)
     }
 
     async fn register(&self, subject: &str, body: Value) -> Result<i32> {

@@ -80,7 +80,7 @@ pub(crate) struct Session {
 
 impl Options {
     fn properties(&self) -> Result<Properties> {
-        let mut all = Properties::new()
+        let mut properties = Properties::new()
             .set("bootstrap.servers", "127.0.0.1:9092")
             .set("klamm.connect.wait.ms", STARTUP_WAIT_MS)
             .set("default.api.timeout.ms", 15_000)
@@ -110,10 +110,10 @@ impl Options {
         {
             let contexts = Contexts::load()?;
             if let Some(name) = context_name.as_ref().or(contexts.current.as_ref()) {
-                all = all.and(&contexts.properties(name)?);
+                properties = properties.and(&contexts.properties(name)?);
             }
         }
-        all = all.and(&explicit);
+        properties = properties.and(&explicit);
         if let Some(ms) = self.timeout.map(|timeout| timeout.as_millis().clamp(100, i32::MAX as u128)) {
             let keys = [
                 "default.api.timeout.ms",
@@ -124,18 +124,18 @@ impl Options {
                 "socket.connection.setup.timeout.ms",
             ];
             for key in keys {
-                all = all.set(key, ms);
+                properties = properties.set(key, ms);
             }
-            all = all.set("request.timeout.ms", (ms / 2).min(30_000));
+            properties = properties.set("request.timeout.ms", (ms / 2).min(30_000));
         }
-        Ok(all)
+        Ok(properties)
     }
 }
 
 impl Session {
     pub(crate) fn run<V>(
         options: Options,
-        verb: V,
+        args: V,
         command: impl AsyncFnOnce(V, &mut Self) -> Result<()>,
     ) -> ExitCode {
         if !options.quiet {
@@ -144,7 +144,7 @@ impl Session {
         exit::finish(options.properties().and_then(|properties| {
             let mut session = Self { properties, report: Report::default(), is_quiet: options.quiet };
             session.report.is_json = options.output == Output::Json;
-            let outcome = exit::block_on(Box::pin(command(verb, &mut session)));
+            let outcome = exit::block_on(Box::pin(command(args, &mut session)));
             let code = session.report.finish();
             outcome.and(code.map_err(Into::into))
         }))
@@ -200,13 +200,13 @@ pub(crate) fn log_to_stderr(verbosity: u8) {
 
 /// Sets a property for each flag that was given.
 pub(crate) fn with_flags<'a>(
-    all: Properties,
+    properties: Properties,
     flags: impl IntoIterator<Item = (&'a str, Option<&'a str>)>,
 ) -> Properties {
     flags
         .into_iter()
         .filter_map(|(key, value)| Some((key, value?)))
-        .fold(all, |all, (key, value)| all.set(key, value))
+        .fold(properties, |properties, (key, value)| properties.set(key, value))
 }
 
 pub(crate) fn key_value(text: &str) -> Result<(String, String), &'static str> {
@@ -271,7 +271,7 @@ pub(crate) async fn partitions_of(admin: &Admin, selections: &[Selection]) -> Re
             .collect_ordered());
     }
     let topics = admin.describe_topics(selections.iter().map(|it| &it.topic)).await?.all()?;
-    let mut all = Partitions::new();
+    let mut selected = Partitions::new();
     for Selection { topic, partitions } in selections {
         let count = topics[topic].partitions.len() as i32;
         if let Some(unknown) = partitions.iter().find(|it| !(0..count).contains(it)) {
@@ -281,11 +281,11 @@ pub(crate) async fn partitions_of(admin: &Admin, selections: &[Selection]) -> Re
                 count - 1
             );
         }
-        all.extend(topics[topic].topic_partitions().filter(|topic_partition| {
+        selected.extend(topics[topic].topic_partitions().filter(|topic_partition| {
             partitions.is_empty() || partitions.contains(&topic_partition.partition)
         }));
     }
-    Ok(all)
+    Ok(selected)
 }
 
 /// Reads a text file, whichever encoding an editor saved it in.

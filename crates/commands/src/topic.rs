@@ -132,9 +132,9 @@ fn brokers(text: &str) -> Result<Brokers, std::num::ParseIntError> {
     text.split(':').map(|id| id.trim().parse()).collect()
 }
 
-pub(crate) async fn run(verb: TopicCommand, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(command: TopicCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
-    match verb {
+    match command {
         TopicCommand::List(args) => args.show(&admin, session, false).await?,
         TopicCommand::Describe(args) => args.show(&admin, session, true).await?,
         TopicCommand::Create { topics, shape, replication_factor, if_not_exists } => {
@@ -168,19 +168,21 @@ pub(crate) async fn run(verb: TopicCommand, session: &mut Session) -> Result<()>
             }
         }
         TopicCommand::Delete { topics, matching, if_exists, consent } => {
-            let found = ListArgs { topics, matching, ..ListArgs::default() }.topics(&admin).await?;
-            let found = session.report.keep_successes(ignoring_error(
-                found,
+            let selected = ListArgs { topics, matching, ..ListArgs::default() }.topics(&admin).await?;
+            let selected = session.report.keep_successes(ignoring_error(
+                selected,
                 if_exists,
                 ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
             ));
             session.report.table(
                 "plan",
                 "topic partitions",
-                found.values().filter(|_| !consent.yes).map(|it| row![it.name, it.partitions.len()]),
+                selected.values().filter(|_| !consent.yes).map(|it| row![it.name, it.partitions.len()]),
             );
-            if !found.is_empty() && session.confirm(consent, "delete these topics and all their records")? {
-                session.report.done("deleted", admin.delete_topics(found.keys()).await?);
+            if !selected.is_empty()
+                && session.confirm(consent, "delete these topics and all their records")?
+            {
+                session.report.done("deleted", admin.delete_topics(selected.keys()).await?);
             }
         }
         TopicCommand::Offsets { topics, at: Some(spec) } => {
@@ -325,30 +327,30 @@ impl TopicSettings {
 
 impl ListArgs {
     async fn topics(&self, admin: &Admin) -> Result<AdminResults<String, TopicDescription>> {
-        let mut found = admin.describe_topics(&self.topics).await?;
+        let mut results = admin.describe_topics(&self.topics).await?;
         if self.topics.is_empty() {
             // Health filters include internal topics, because problems there matter just as much.
-            let all = admin
+            let listed = admin
                 .list_topics()
                 .await?
                 .into_iter()
                 .filter(|(_, it)| self.internal || self.has_health_filter() || !it.is_internal);
-            found.0.extend(all.map(|(name, it)| (name, Ok(it))));
+            results.0.extend(listed.map(|(name, it)| (name, Ok(it))));
         }
-        found.0.retain(|name, _| self.matching.as_ref().is_none_or(|pattern| pattern.is_match(name)));
-        Ok(found)
+        results.0.retain(|name, _| self.matching.as_ref().is_none_or(|pattern| pattern.is_match(name)));
+        Ok(results)
     }
 
     fn has_health_filter(&self) -> bool {
         self.under_replicated || self.unavailable || self.under_min_isr || self.at_min_isr
     }
 
-    fn shows(&self, it: &PartitionDescription, isr_min: usize) -> bool {
+    fn shows(&self, partition: &PartitionDescription, isr_min: usize) -> bool {
         !self.has_health_filter()
-            || self.under_replicated && it.isr.len() < it.replicas.len()
-            || (self.unavailable || self.under_min_isr) && it.leader.is_none()
-            || self.under_min_isr && it.isr.len() < isr_min
-            || self.at_min_isr && it.isr.len() == isr_min
+            || self.under_replicated && partition.isr.len() < partition.replicas.len()
+            || (self.unavailable || self.under_min_isr) && partition.leader.is_none()
+            || self.under_min_isr && partition.isr.len() < isr_min
+            || self.at_min_isr && partition.isr.len() == isr_min
     }
 
     async fn show(&self, admin: &Admin, session: &mut Session, is_detailed: bool) -> Result<()> {
@@ -395,15 +397,17 @@ impl ListArgs {
             let rows_before = partition_rows.len();
             let mut records = 0_i64;
             let mut size_bytes = 0_i64;
-            for (topic_partition, it) in
-                topic.topic_partitions().zip(&topic.partitions).filter(|(_, it)| self.shows(it, isr_min))
+            for (topic_partition, partition) in topic
+                .topic_partitions()
+                .zip(&topic.partitions)
+                .filter(|(_, partition)| self.shows(partition, isr_min))
             {
                 let range = offset_ranges.get(&topic_partition);
-                let size = size(&topic_partition, it.leader);
+                let size = size(&topic_partition, partition.leader);
                 records += range.map_or(0, |(start, end)| end - start);
                 size_bytes += size.unwrap_or(0);
                 partition_rows.push(self.select_columns(
-                    row![name, it.partition, it.leader, it.replicas, it.isr],
+                    row![name, partition.partition, partition.leader, partition.replicas, partition.isr],
                     row![range.map(|(start, _)| start), range.map(|(_, end)| end)],
                     row![size],
                 ));

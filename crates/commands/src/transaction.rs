@@ -67,13 +67,14 @@ const STATES: [&str; 7] = [
     "PrepareEpochFence",
 ];
 
-pub(crate) async fn run(verb: TransactionCommand, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(command: TransactionCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
-    match verb {
+    match command {
         TransactionCommand::List { states, older_than } => {
-            let all = session.report.keep_successes(admin.list_transactions().await?).into_values().flatten();
-            let selected = all.filter(|it| {
-                states.is_empty() || states.iter().any(|state| state.eq_ignore_ascii_case(&it.state))
+            let listed =
+                session.report.keep_successes(admin.list_transactions().await?).into_values().flatten();
+            let selected = listed.filter(|transaction| {
+                states.is_empty() || states.iter().any(|state| state.eq_ignore_ascii_case(&transaction.state))
             });
             describe(selected.map(|it| it.transactional_id).collect(), older_than, &admin, session).await?;
         }
@@ -83,16 +84,16 @@ pub(crate) async fn run(verb: TransactionCommand, session: &mut Session) -> Resu
                 partitions_of(&admin, topic.map(|topic| Selection { topic, partitions }).as_slice()).await?;
             let rows =
                 admin.hanging_transactions(partitions, older_than.as_millis() as i64).await?.into_iter().map(
-                    |it| {
-                        let topic_partition = it.partition;
-                        let it = it.producer;
+                    |hanging| {
+                        let topic_partition = hanging.partition;
+                        let producer = hanging.producer;
                         row![
                             *topic_partition.topic,
                             topic_partition.partition,
-                            it.transaction_start_offset,
-                            it.producer_id,
-                            it.producer_epoch,
-                            now_ms().saturating_sub(it.last_timestamp_ms) / 1_000
+                            producer.transaction_start_offset,
+                            producer.producer_id,
+                            producer.producer_epoch,
+                            now_ms().saturating_sub(producer.last_timestamp_ms) / 1_000
                         ]
                     },
                 );
@@ -153,20 +154,20 @@ async fn describe(
     session: &mut Session,
 ) -> Result<()> {
     let rows = session.report.keep_successes(admin.describe_transactions(ids).await?).into_iter().filter_map(
-        |(id, it)| {
-            let open_ms = it
+        |(id, transaction)| {
+            let open_ms = transaction
                 .start_time_ms
-                .filter(|_| !it.partitions.is_empty())
+                .filter(|_| !transaction.partitions.is_empty())
                 .map(|start_ms| (now_ms() - start_ms).max(0) as u128);
             (open_ms >= older_than.map(|age| age.as_millis())).then(|| {
                 row![
                     id,
-                    it.state,
-                    it.producer_id,
-                    it.producer_epoch,
+                    transaction.state,
+                    transaction.producer_id,
+                    transaction.producer_epoch,
                     open_ms.map(|ms| ms / 1_000),
-                    it.timeout_ms,
-                    to_strings(&it.partitions)
+                    transaction.timeout_ms,
+                    to_strings(&transaction.partitions)
                 ]
             })
         },

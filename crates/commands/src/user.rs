@@ -39,7 +39,7 @@ pub enum UserCommand {
     },
 }
 
-pub(crate) async fn run(verb: UserCommand, session: &mut Session) -> Result<()> {
+pub(crate) async fn run(command: UserCommand, session: &mut Session) -> Result<()> {
     let admin = session.admin().await?;
     let mechanisms = |only: Option<ScramMechanism>| {
         ScramMechanism::ALL.iter().copied().filter(move |it| only.is_none_or(|only| only == *it))
@@ -53,24 +53,24 @@ pub(crate) async fn run(verb: UserCommand, session: &mut Session) -> Result<()> 
         session.report.done(verb, AdminResults(results.collect_ordered()));
         anyhow::Ok(())
     };
-    match verb {
+    match command {
         UserCommand::List => {
             let users = admin.list_users().await?;
             session.report.table(
                 "users",
                 "user mechanism iterations",
-                users.iter().flat_map(|(name, all)| {
-                    all.iter().map(move |(it, count)| row![name, it.to_string(), count])
+                users.iter().flat_map(|(name, credentials)| {
+                    credentials.iter().map(move |(mechanism, count)| row![name, mechanism.to_string(), count])
                 }),
             );
         }
         UserCommand::Set { name, mechanism, iterations } => {
             let password = read_password(&name)?;
-            for it in mechanisms(mechanism) {
+            for mechanism in mechanisms(mechanism) {
                 change(
                     "set",
-                    it,
-                    singleton((name.clone(), ScramChange::Set(it, password.clone(), iterations))),
+                    mechanism,
+                    singleton((name.clone(), ScramChange::Set(mechanism, password.clone(), iterations))),
                     session,
                 )
                 .await?;
@@ -86,18 +86,18 @@ pub(crate) async fn run(verb: UserCommand, session: &mut Session) -> Result<()> 
             if !session.confirm(consent, "delete these users")? {
                 return Ok(());
             }
-            for it in mechanisms(mechanism) {
+            for candidate in mechanisms(mechanism) {
                 // An unknown user is included once, so that the broker reports that it does not exist.
                 let affected = names.iter().filter(|name| {
                     mechanism.is_some()
-                        || users
-                            .get(*name)
-                            .map_or(it == ScramMechanism::Sha512, |credentials| credentials.contains_key(&it))
+                        || users.get(*name).map_or(candidate == ScramMechanism::Sha512, |credentials| {
+                            credentials.contains_key(&candidate)
+                        })
                 });
                 change(
                     "deleted",
-                    it,
-                    affected.map(|name| (name.clone(), ScramChange::Delete(it))).collect_ordered(),
+                    candidate,
+                    affected.map(|name| (name.clone(), ScramChange::Delete(candidate))).collect_ordered(),
                     session,
                 )
                 .await?;

@@ -22,7 +22,7 @@ use tokio::time::{MissedTickBehavior, timeout};
 use crate::lag::cluster::ClusterLag;
 use crate::monitor::{Monitor, OFFSETS_TOPIC, SharedLag};
 use crate::notifier::Notifier;
-use crate::settings::Settings;
+use crate::settings::ConsoleSettings;
 use crate::site::{Cluster, NodeInfo, Registry, RegistryAuth, Site};
 use crate::{routes, state};
 
@@ -60,7 +60,7 @@ pub struct Console {
 struct Monitoring {
     lags: BTreeMap<String, SharedLag>,
     failed_notifications: Arc<AtomicU64>,
-    settings: Settings,
+    settings: ConsoleSettings,
     notifier: Option<Notifier>,
     state_file: Option<PathBuf>,
     incidents_changed: Notify,
@@ -74,7 +74,7 @@ impl Console {
     /// # Errors
     /// Fails if the console's thread cannot be started.
     pub fn start(
-        mut settings: Settings,
+        mut settings: ConsoleSettings,
         local: Option<LocalCluster>,
         port: Option<Port>,
         state_file: Option<PathBuf>,
@@ -82,9 +82,9 @@ impl Console {
         let mut clusters = BTreeMap::new();
         let mut registries = std::mem::take(&mut settings.registries);
         let mut add = |name: &String, authenticator, needs_filtering, routes: Option<Router>| {
-            let lag = SharedLag::new(ClusterLag { grain: settings.timing, ..Default::default() });
+            let lag = SharedLag::new(ClusterLag { timing: settings.timing, ..Default::default() });
             let registry = registries.remove(name).or(routes
-                .map(|it| Registry { remote: RegistryClient::in_process(it), auth: RegistryAuth::Caller }));
+                .map(|it| Registry { client: RegistryClient::in_process(it), auth: RegistryAuth::Caller }));
             clusters.insert(name.clone(), Cluster::new(lag, authenticator, needs_filtering, registry));
         };
         for (name, (_, authenticator)) in &settings.remote_clusters {
@@ -171,7 +171,7 @@ impl Monitoring {
         let runtime: Arc<dyn Runtime> = Arc::new(TokioRuntime::current());
         for (name, saved) in self.state_file.iter().flat_map(|path| state::load(path, runtime.wall().0)) {
             if let Some(lag) = self.lags.get(&name) {
-                lag.update(|lag| *lag = ClusterLag { grain: lag.grain, ..saved });
+                lag.update(|lag| *lag = ClusterLag { timing: lag.timing, ..saved });
             }
         }
         let local = local.map(|(bootstrap, node_id)| {

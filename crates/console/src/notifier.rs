@@ -14,7 +14,7 @@ use crate::api::burrow;
 use crate::lag::cluster::ClusterLag;
 use crate::lag::incident::Notification;
 use crate::page::link::Link;
-use crate::settings::{Format, Webhook};
+use crate::settings::{Webhook, WebhookFormat};
 
 const QUEUE_MAX: usize = 1_000;
 const PARTITIONS_MAX: usize = 50;
@@ -72,20 +72,20 @@ impl Notifier {
         let state = if *is_open { "open" } else { "closed" };
         let time = |ms| jiff::Timestamp::from_millisecond(ms).unwrap_or_default().to_string();
         match self.webhook.format {
-            Format::Json => json!({
+            WebhookFormat::Json => json!({
                 "id": id, "state": state, "cluster": cluster, "group": group, "status": status, "since": since,
                 "lag": details["totallag"], "lag_seconds": details["lag_seconds"], "reason": reason, "url": url,
                 "partitions": Vec::from_iter(details["partitions"].as_array().into_iter().flatten().take(PARTITIONS_MAX)),
             }),
             // A group name is untrusted text, so escape it to prevent mentions such as `<!channel>`.
-            Format::Slack => {
+            WebhookFormat::Slack => {
                 let text = format!("{summary}: {reason} (incident {id}, {state})");
                 json!({"text": text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"), "mrkdwn": false})
             }
-            Format::Alertmanager => {
+            WebhookFormat::Alertmanager => {
                 // Alertmanager resolves an alert after five minutes unless it has an explicit end time.
                 let lasts_ms =
-                    if self.repeat_ms > 0 { 3 * self.repeat_ms.max(lag.grain.interval_ms) } else { YEAR_MS };
+                    if self.repeat_ms > 0 { 3 * self.repeat_ms.max(lag.timing.interval_ms) } else { YEAR_MS };
                 json!([{
                     "labels": {"alertname": "ConsumerLag", "cluster": cluster, "group": group},
                     "annotations": {"summary": summary, "description": reason, "incident": id},
@@ -156,9 +156,14 @@ mod tests {
                 &notification,
             )
         };
-        assert!(body(Format::Slack, true)["text"].as_str().unwrap().contains("group &lt;!channel&gt; in c"));
+        assert!(
+            body(WebhookFormat::Slack, true)["text"]
+                .as_str()
+                .unwrap()
+                .contains("group &lt;!channel&gt; in c")
+        );
         assert_eq!(
-            [true, false].map(|is_open| body(Format::Alertmanager, is_open)[0]["endsAt"].take()),
+            [true, false].map(|is_open| body(WebhookFormat::Alertmanager, is_open)[0]["endsAt"].take()),
             ["1970-01-01T03:00:00Z", "1970-01-01T00:00:00Z"]
         );
     }

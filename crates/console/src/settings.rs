@@ -31,7 +31,7 @@ const KEYS: [(&str, &str); 11] = [
 ];
 
 /// Which clusters the console monitors, how it monitors them, and where it sends notifications.
-pub struct Settings {
+pub struct ConsoleSettings {
     pub(crate) local_name: String,
     pub(crate) remote_clusters: BTreeMap<String, (Bootstrap, Authenticator)>,
     /// The schema registries by cluster name, including the local cluster.
@@ -45,12 +45,12 @@ pub struct Settings {
 
 pub(crate) struct Webhook {
     pub(crate) http: HttpClient,
-    pub(crate) format: Format,
+    pub(crate) format: WebhookFormat,
     pub(crate) headers: Vec<(String, String)>,
 }
 
 #[derive(Clone, Copy)]
-pub(crate) enum Format {
+pub(crate) enum WebhookFormat {
     Json,
     Slack,
     Alertmanager,
@@ -91,7 +91,11 @@ impl SettingsReader<'_> {
     fn webhook(&self) -> Result<Option<Webhook>, String> {
         let format = self.one_of(
             "klamm.lag.notify.format",
-            &[("json", Format::Json), ("slack", Format::Slack), ("alertmanager", Format::Alertmanager)],
+            &[
+                ("json", WebhookFormat::Json),
+                ("slack", WebhookFormat::Slack),
+                ("alertmanager", WebhookFormat::Alertmanager),
+            ],
         )?;
         let header = |text: &str| {
             let (name, value) = text
@@ -116,7 +120,7 @@ impl SettingsReader<'_> {
     }
 }
 
-impl Settings {
+impl ConsoleSettings {
     /// Reads the console's settings from `properties`, and ignores all other keys.
     ///
     /// # Errors
@@ -125,7 +129,7 @@ impl Settings {
         let reader = SettingsReader(properties);
         let groups_key = "klamm.lag.notify.groups";
         let interval_ms = reader.ms("klamm.lag.interval.ms")?;
-        let mut this = Self {
+        let mut settings = Self {
             local_name: validated_name(reader.text("klamm.cluster.name"))?,
             remote_clusters: BTreeMap::new(),
             registries: BTreeMap::new(),
@@ -174,9 +178,11 @@ impl Settings {
                  schema.registry.url, can be set for the local cluster"
             ));
         }
-        this.add_registry(local_name, &local)?;
-        clusters.into_iter().try_for_each(|(name, properties)| this.add_cluster(Some(name), properties))?;
-        Ok(this)
+        settings.add_registry(local_name, &local)?;
+        clusters
+            .into_iter()
+            .try_for_each(|(name, properties)| settings.add_cluster(Some(name), properties))?;
+        Ok(settings)
     }
 
     /// Checks that `key` is a console setting. This is for callers that accept no other settings.
@@ -234,7 +240,7 @@ impl Settings {
         };
         let remote = RegistryClient::from_url(url, properties)
             .map_err(|error| format!("cluster {cluster}: schema.registry.url: {error}"))?;
-        self.registries.insert(cluster.to_owned(), Registry { remote, auth });
+        self.registries.insert(cluster.to_owned(), Registry { client: remote, auth });
         Ok(())
     }
 
@@ -267,7 +273,7 @@ mod tests {
                 .split(' ')
                 .filter_map(|it| it.split_once('='))
                 .map(|(key, value)| (format!("klamm.{key}"), value.to_owned()));
-            Settings::from_properties(&properties.collect())
+            ConsoleSettings::from_properties(&properties.collect())
                 .map_or_else(|error| error, |it| it.clusters().collect())
         };
         assert_eq!(

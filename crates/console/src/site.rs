@@ -49,7 +49,7 @@ pub(crate) struct Cluster {
 
 #[derive(Clone)]
 pub(crate) struct Registry {
-    pub(crate) remote: RegistryClient,
+    pub(crate) client: RegistryClient,
     pub(crate) auth: RegistryAuth,
 }
 

@@ -101,7 +101,7 @@ pub trait Coordinator: Sized + Send + 'static {
     }
 
     /// Applies one log record to the durable state.
-    fn apply(&mut self, at: RecordPosition, record: &Self::Record);
+    fn apply(&mut self, position: RecordPosition, record: &Self::Record);
 
     /// Applies a transaction marker: the transaction's records either take effect or are discarded.
     fn end_transaction(&mut self, producer: ProducerId, is_committed: bool);

@@ -87,13 +87,13 @@ fn rewrite(pattern: &str) -> Result<String, &'static str> {
                 }
                 None => out.push_str("\\{"),
             },
-            '[' => class_chars += class(&mut rest, &mut out)?,
+            '[' => class_chars += rewrite_class(&mut rest, &mut out)?,
             '(' => {
                 let start = out.len();
                 out.push('(');
                 if rest.eat("?") {
                     out.push('?');
-                    flags(&mut rest, &mut out)?;
+                    rewrite_flags(&mut rest, &mut out)?;
                 }
                 ignores_case |= out[start..].contains('i');
                 open_group_count += usize::from(!out.ends_with(')'));
@@ -109,7 +109,7 @@ fn rewrite(pattern: &str) -> Result<String, &'static str> {
                 out.push_str(&regex::escape(quoted));
                 rest = Cursor(after);
             }
-            '\\' => escape(&mut rest, &mut out, false)?,
+            '\\' => rewrite_escape(&mut rest, &mut out, false)?,
             c => push_literal(&mut out, c),
         }
         if is_repeated {
@@ -175,7 +175,7 @@ fn push_literal(out: &mut String, c: char) {
 }
 
 /// Rewrites what follows `(?`, which is either a group name or flags that RE2/J supports.
-fn flags(rest: &mut Cursor<'_>, out: &mut String) -> Result<(), &'static str> {
+fn rewrite_flags(rest: &mut Cursor<'_>, out: &mut String) -> Result<(), &'static str> {
     if rest.eat("P<") || rest.eat("<") {
         let (name, after) = rest.0.split_once('>').ok_or(NAMED_GROUP)?;
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
@@ -202,7 +202,7 @@ fn flags(rest: &mut Cursor<'_>, out: &mut String) -> Result<(), &'static str> {
 }
 
 /// Rewrites an escape sequence after its backslash. RE2/J's `\d`, `\w` and `\s` classes are ASCII-only.
-fn escape(rest: &mut Cursor<'_>, out: &mut String, is_in_class: bool) -> Result<(), &'static str> {
+fn rewrite_escape(rest: &mut Cursor<'_>, out: &mut String, is_in_class: bool) -> Result<(), &'static str> {
     let c = rest.next().ok_or("trailing backslash at end of expression")?;
     let class = match c {
         'd' | 'D' => "0-9",
@@ -272,7 +272,7 @@ fn escaped_char(c: char, rest: &mut Cursor<'_>) -> Result<char, &'static str> {
 
 /// Rewrites a character class after its opening bracket. A hyphen that does not form a range is a literal.
 /// Returns the approximate number of characters in the class's ranges and negated parts.
-fn class(rest: &mut Cursor<'_>, out: &mut String) -> Result<usize, &'static str> {
+fn rewrite_class(rest: &mut Cursor<'_>, out: &mut String) -> Result<usize, &'static str> {
     let mut char_count = 0;
     out.push('[');
     if rest.eat("^") {
@@ -288,8 +288,9 @@ fn class(rest: &mut Cursor<'_>, out: &mut String) -> Result<usize, &'static str>
         if rest.0.starts_with("[:")
             && let Some((name, after)) = rest.0.split_once(":]")
         {
-            let known = name.get(2..).is_some_and(|name| CLASS_NAMES.contains(&name.trim_start_matches('^')));
-            if !known {
+            let is_known =
+                name.get(2..).is_some_and(|name| CLASS_NAMES.contains(&name.trim_start_matches('^')));
+            if !is_known {
                 return Err(CLASS_RANGE);
             }
             char_count += if name.contains('^') { ALL_CHARS } else { 0 };
@@ -301,7 +302,7 @@ fn class(rest: &mut Cursor<'_>, out: &mut String) -> Result<usize, &'static str>
         if rest.0.starts_with("\\") && rest.0[1..].starts_with(['d', 'D', 'w', 'W', 's', 'S', 'p', 'P']) {
             rest.next();
             char_count += if rest.0.starts_with(['D', 'W', 'S']) { ALL_CHARS } else { 0 };
-            escape(rest, out, true)?;
+            rewrite_escape(rest, out, true)?;
             continue;
         }
         let first = class_char(rest)?;

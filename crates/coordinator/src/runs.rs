@@ -32,7 +32,7 @@ impl<T: Copy + PartialEq> Runs<T> {
     }
 
     pub(crate) fn end(&self) -> Offset {
-        self.start_of(self.runs.len())
+        self.run_start(self.runs.len())
     }
 
     pub(crate) fn covered(&self) -> Range<Offset> {
@@ -45,9 +45,9 @@ impl<T: Copy + PartialEq> Runs<T> {
 
     /// Returns the runs, clipped to `offsets`.
     pub(crate) fn within(&self, offsets: Range<Offset>) -> impl Iterator<Item = (Range<Offset>, T)> {
-        (self.index_of(offsets.start)..self.runs.len()).map_while(move |index| {
+        (self.run_index(offsets.start)..self.runs.len()).map_while(move |index| {
             let (end, value) = self.runs[index];
-            let part = self.start_of(index).max(offsets.start)..end.min(offsets.end);
+            let part = self.run_start(index).max(offsets.start)..end.min(offsets.end);
             (!part.is_empty()).then_some((part, value))
         })
     }
@@ -66,11 +66,11 @@ impl<T: Copy + PartialEq> Runs<T> {
             return;
         }
         // Include one neighbour on each side, since it may have to be merged.
-        let touched = self.index_of(offsets.start).saturating_sub(1)
-            ..self.runs.len().min(self.index_of(offsets.end) + 1);
+        let touched = self.run_index(offsets.start).saturating_sub(1)
+            ..self.runs.len().min(self.run_index(offsets.end) + 1);
         let mut changed = Vec::with_capacity(touched.len() + 2);
         for index in touched.clone() {
-            let start = self.start_of(index);
+            let start = self.run_start(index);
             let (end, value) = self.runs[index];
             let part = offsets.start.clamp(start, end)..offsets.end.clamp(start, end);
             if start < part.start {
@@ -91,18 +91,18 @@ impl<T: Copy + PartialEq> Runs<T> {
         if start <= self.start {
             return;
         }
-        self.runs.drain(..self.index_of(start));
+        self.runs.drain(..self.run_index(start));
         self.start = start;
         if self.runs.len() < self.runs.capacity() / 4 {
             self.runs.shrink_to(MIN_CAPACITY.max(2 * self.runs.len()));
         }
     }
 
-    fn index_of(&self, offset: Offset) -> usize {
+    fn run_index(&self, offset: Offset) -> usize {
         self.runs.partition_point(|(end, _)| *end <= offset)
     }
 
-    fn start_of(&self, index: usize) -> Offset {
+    fn run_start(&self, index: usize) -> Offset {
         index.checked_sub(1).map_or(self.start, |before| self.runs[before].0)
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use klamm_coordinator::share_partition::*;
-use klamm_coordinator::share_state::Progress;
+use klamm_coordinator::share_state::DeliveryProgress;
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 use proptest::prelude::*;
@@ -92,7 +92,7 @@ impl Cell {
 struct Harness {
     partition: SharePartition,
     store: Store,
-    in_flight: Option<Progress>,
+    in_flight: Option<DeliveryProgress>,
     /// The cells from offset 0 to the end of the window.
     cells: Vec<Cell>,
     stored_start: usize,
@@ -222,7 +222,7 @@ impl Harness {
         assert_eq!(persisted.collect::<Vec<_>>(), changed.collect::<Vec<_>>());
     }
 
-    fn end_write(&mut self, written: Progress, is_stored: bool, has_succeeded: bool) {
+    fn end_write(&mut self, written: DeliveryProgress, is_stored: bool, has_succeeded: bool) {
         assert_eq!(self.partition.begin_write(), None, "only one write may be in flight");
         if is_stored {
             self.stored_start = self.stored_start.max(written.start_offset.0 as usize);
@@ -330,7 +330,7 @@ proptest! {
         steps in prop::collection::vec(step(), 0..200),
     ) {
         let rules = DeliveryRules { delivery_count_limit, has_dead_letters, record_locks_max: WINDOW as i64, ..RULES };
-        let partition = SharePartition::load(rules, &Progress::at(Offset(0)));
+        let partition = SharePartition::load(rules, &DeliveryProgress::starting_at(Offset(0)));
         let mut harness = Harness { partition, store: Store::new(), in_flight: None, cells: Vec::new(), stored_start: 0, now_ms: 0 };
         for step in steps {
             harness.apply(step);

@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use klamm_coordinator::share_partition::*;
-use klamm_coordinator::share_state::{Progress, StateBatch};
+use klamm_coordinator::share_state::{DeliveryProgress, StateBatch};
 use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 
@@ -75,7 +75,7 @@ impl Queue {
         self.partition.acknowledge(self.now, &member.into(), &checked(acknowledgements, true)?)
     }
 
-    fn write(&mut self) -> Progress {
+    fn write(&mut self) -> DeliveryProgress {
         let written = self.partition.begin_write().expect("there are changes to write");
         self.partition.write_succeeded();
         written

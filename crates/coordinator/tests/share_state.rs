@@ -35,8 +35,8 @@ pub fn batch(offsets: Range<i64>, delivery_state: i8, delivery_count: i16) -> St
     StateBatch { offsets: Offset(offsets.start)..Offset(offsets.end), delivery_state, delivery_count }
 }
 
-pub fn progress(start: i64, delivery_complete_count: i32, batches: &[StateBatch]) -> Progress {
-    Progress { start_offset: Offset(start), delivery_complete_count, batches: batches.to_vec() }
+pub fn progress(start: i64, delivery_complete_count: i32, batches: &[StateBatch]) -> DeliveryProgress {
+    DeliveryProgress { start_offset: Offset(start), delivery_complete_count, batches: batches.to_vec() }
 }
 
 fn initialize(state_epoch: i32, start: i64) -> Operation {
@@ -61,12 +61,12 @@ impl Store {
         store
     }
 
-    pub fn write(&mut self, progress: Progress) {
+    pub fn write(&mut self, progress: DeliveryProgress) {
         self.operate(0, Operation::Write(ShareState { state_epoch: 1, progress, ..Default::default() }))
             .unwrap();
     }
 
-    pub fn read(&mut self) -> Progress {
+    pub fn read(&mut self) -> DeliveryProgress {
         self.operate(0, Operation::Read(LeaderEpoch(0))).unwrap().progress
     }
 

@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 
 use klamm_log::disk::{Disk, MemoryDisk, OpenMode, write_all_at};
 use klamm_log::{
-    AppendContext, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLog, ReadError, RecoveryReport,
+    AppendContext, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLogOptions, ReadError, RecoveryReport,
     TransactionClaim, read_journal, trusted_batch,
 };
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, ProducerId, TopicId, Uuid};
@@ -111,7 +111,7 @@ pub fn run(data: &[u8]) {
     let mut input = Input(data);
     let flags = input.byte();
     let disk = if flags & 1 == 0 { intact_disk().fork() } else { empty_disk() };
-    let open = OpenLog {
+    let open = OpenLogOptions {
         recovery_point: Offset(input.offset()),
         log_start: Offset(input.offset()),
         high_watermark: (flags & 2 != 0).then(|| Offset(input.offset())),
@@ -130,19 +130,19 @@ pub fn run(data: &[u8]) {
     }
     let mut journal = read_journal(&disk, Path::new("/logs")).expect("the disk has no injected faults");
     let journaled = journal.remove(&(open.topic_id, PartitionIndex(0))).unwrap_or_default();
-    let open = OpenLog { journaled, ..open };
+    let open = OpenLogOptions { journaled_batches: journaled, ..open };
     let Ok((log, first)) = Log::open(open.clone()) else {
         // The log was rejected. A second attempt must not panic or hang either.
         let _ = Log::open(open);
         return;
     };
     let mut corrupt_paths: BTreeSet<PathBuf> =
-        first.corrupt.iter().map(|corruption| corruption.path.clone()).collect();
+        first.corruptions.iter().map(|corruption| corruption.path.clone()).collect();
     read_all(&log, &mut corrupt_paths);
     let Some(end) = append_and_close(log, &mut corrupt_paths) else { return };
     for was_clean in [true, false] {
         let recovery_point = Offset(end);
-        let reopen = OpenLog { recovery_point, was_clean, high_watermark: None, ..open.clone() };
+        let reopen = OpenLogOptions { recovery_point, was_clean, high_watermark: None, ..open.clone() };
         let (log, report) = Log::open(reopen).expect("a log that was closed cleanly should reopen");
         check_reopen_report(&report, &corrupt_paths, open.log_start);
         assert_eq!(log.view().limits().end.offset.0, end, "the log end offset should not change");
@@ -164,8 +164,8 @@ fn config() -> LogConfig {
     LogConfig { segment_bytes: 1_500, index_interval_bytes: 250, ..LogConfig::default() }
 }
 
-fn options(disk: &MemoryDisk) -> OpenLog {
-    OpenLog {
+fn options(disk: &MemoryDisk) -> OpenLogOptions {
+    OpenLogOptions {
         disk: Arc::new(disk.clone()),
         dir: PathBuf::from(DIR),
         topic_id: TopicId(Uuid(5000)),
@@ -174,7 +174,7 @@ fn options(disk: &MemoryDisk) -> OpenLog {
         log_start: Offset(0),
         high_watermark: None,
         was_clean: true,
-        journaled: JournaledBatches::default(),
+        journaled_batches: JournaledBatches::default(),
         now: NOW,
     }
 }
@@ -393,14 +393,14 @@ fn append_and_close(mut log: Log, corrupt_paths: &mut BTreeSet<PathBuf>) -> Opti
 }
 
 fn check_reopen_report(report: &RecoveryReport, corrupt_paths: &BTreeSet<PathBuf>, log_start: Offset) {
-    assert!(report.truncations.is_empty() && report.ignored.is_empty(), "{report:?}");
+    assert!(report.truncations.is_empty() && report.ignored_files.is_empty(), "{report:?}");
     // A segment that ended at the log start offset is removed once another segment follows it.
     let base = |path: &PathBuf| path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
     let is_below = |path: &PathBuf| base(path).is_some_and(|base: i64| base < log_start.0);
     assert!(report.leftovers.iter().all(is_below), "{report:?}");
     assert!(report.bad_snapshots.is_empty(), "{report:?}");
     let is_known = |corruption: &klamm_log::CorruptLocation| corrupt_paths.contains(&corruption.path);
-    assert!(report.corrupt.iter().all(is_known), "{report:?} after {corrupt_paths:?}");
+    assert!(report.corruptions.iter().all(is_known), "{report:?} after {corrupt_paths:?}");
 }
 
 #[cfg(test)]

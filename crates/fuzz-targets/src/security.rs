@@ -17,7 +17,7 @@ pub fn run(data: &[u8]) {
         0 => drop(Store::read(data, None, Some("secret"))),
         1 => drop(Certificate::parse(data)),
         2 => drop((jaas::parse(&text), jaas::parse_file(&text), jaas::expand(&text, &Default::default()))),
-        3 => drop(MappingRules::parse(&text).map(|rules| rules.name_of("CN=ä,O=b"))),
+        3 => drop(MappingRules::parse(&text).map(|rules| rules.user_name("CN=ä,O=b"))),
         4 => drop(scram::parse_user(&text, 1)),
         5 => {
             let login = SaslCredentials { mechanism, user: "a".to_owned(), password: "b".to_owned() };

@@ -33,7 +33,7 @@ impl OutQueue {
 
     /// The number of bytes left to send.
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub fn remaining_bytes(&self) -> usize {
         self.bytes
     }
 
@@ -101,9 +101,9 @@ mod tests {
         queue.push(OutPart::Bytes(Bytes::from_static(b"abc")));
         queue.push(OutPart::Bytes(Bytes::new()));
         queue.push(OutPart::Bytes(Bytes::from_static(b"defg")));
-        assert_eq!(queue.bytes(), 7);
+        assert_eq!(queue.remaining_bytes(), 7);
         queue.advance(4);
-        assert_eq!(queue.bytes(), 3);
+        assert_eq!(queue.remaining_bytes(), 3);
         let rest: Vec<_> = queue.parts().collect();
         assert!(matches!(rest.as_slice(), [OutPart::Bytes(b)] if b.as_ref() == b"efg"));
         queue.advance(3);

@@ -83,7 +83,7 @@ fn run_with<T, F: Future<Output = T>>(
         .build()
         .expect("a runtime without I/O can always be built");
     let entered = runtime.enter();
-    let world = SimWorld(Arc::new(World {
+    let world = SimWorld(Arc::new(WorldState {
         timeline: Timeline::new(seed),
         network: Arc::default(),
         worker: Arc::default(),
@@ -113,9 +113,9 @@ fn run_with<T, F: Future<Output = T>>(
 /// A network of simulated machines, each with a name, an address, a disk and one process. Clones share the
 /// world.
 #[derive(Clone)]
-pub struct SimWorld(Arc<World>);
+pub struct SimWorld(Arc<WorldState>);
 
-struct World {
+struct WorldState {
     timeline: Timeline,
     network: Arc<Network>,
     worker: Arc<Worker>,
@@ -171,7 +171,7 @@ impl SimWorld {
     }
 
     fn start_at(&self, ip: IpAddr, name: &str, disk: Arc<MemoryDisk>) -> SimHost {
-        let World { timeline, network, worker, interleaves_jobs, .. } = &*self.0;
+        let WorldState { timeline, network, worker, interleaves_jobs, .. } = &*self.0;
         let is_free = self.hosts().get(&ip).is_none_or(SimHost::is_killed);
         assert!(is_free, "{name} is still running");
         let timeline = timeline.for_node(name);

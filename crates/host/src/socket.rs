@@ -327,7 +327,7 @@ mod tests {
             queue.push(OutPart::Bytes(Bytes::from_static(&[7; 1000])));
         }
         assert_eq!(TcpTransport(stream).try_send(&mut queue, 2500).unwrap().bytes, 2500);
-        assert_eq!(queue.bytes(), 1500);
+        assert_eq!(queue.remaining_bytes(), 1500);
     }
 
     #[tokio::test]
@@ -341,7 +341,7 @@ mod tests {
         assert_eq!(far.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     }
 
-    async fn peer_of(listener: &mut TcpListener, to: SocketAddr) -> IpAddr {
+    async fn accepted_peer_ip(listener: &mut TcpListener, to: SocketAddr) -> IpAddr {
         let connecting = tokio::net::TcpStream::connect(to);
         let (connected, accepted) = tokio::join!(connecting, listener.accept());
         connected.unwrap();
@@ -380,11 +380,14 @@ mod tests {
             "the port is reserved before the socket listens"
         );
         listener.listen().unwrap();
-        assert_eq!(peer_of(&mut listener, on_port(Ipv4Addr::LOCALHOST.into())).await, Ipv4Addr::LOCALHOST);
+        assert_eq!(
+            accepted_peer_ip(&mut listener, on_port(Ipv4Addr::LOCALHOST.into())).await,
+            Ipv4Addr::LOCALHOST
+        );
         // Not every machine has IPv6.
         if std::net::TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() {
             assert_eq!(
-                peer_of(&mut listener, on_port(Ipv6Addr::LOCALHOST.into())).await,
+                accepted_peer_ip(&mut listener, on_port(Ipv6Addr::LOCALHOST.into())).await,
                 Ipv6Addr::LOCALHOST
             );
         }
@@ -404,7 +407,7 @@ mod tests {
         listener.listen().unwrap();
         let port = listener.local_address().unwrap().port();
         for ip in &addresses[..2] {
-            peer_of(&mut listener, SocketAddr::new(*ip, port)).await;
+            accepted_peer_ip(&mut listener, SocketAddr::new(*ip, port)).await;
         }
         assert!(TcpListener::bind(&addresses[2..], 0).is_err());
         let taken = TcpListener::bind(&addresses, port).and_then(|mut listener| listener.listen());

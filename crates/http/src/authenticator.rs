@@ -132,7 +132,7 @@ impl Authenticator {
         };
         let without_sasl = properties.iter().filter(|(key, _)| !key.starts_with("sasl."));
         let without_sasl =
-            without_sasl.fold(Properties::new(), |all, (key, value)| all.set_verbatim(key, value));
+            without_sasl.fold(Properties::new(), |kept, (key, value)| kept.set_verbatim(key, value));
         Ok(Self::new(requirements, move |_| Bootstrap::from(&without_sasl)))
     }
 

@@ -23,5 +23,5 @@ pub use crate::authenticator::{AuthError, AuthRequirements, AuthenticatedUser, A
 pub use crate::credential::{Credential, Signer};
 pub use crate::get::get;
 pub use crate::port::{Admission, Anonymous, Peer, Port, PortSettings};
-pub use crate::server::{HttpPort, Limits, ListenError};
+pub use crate::server::{HttpLimits, HttpPort, ListenError};
 pub use crate::slots::{HoldsSlot, Slot, Slots};

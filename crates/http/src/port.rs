@@ -96,7 +96,7 @@ impl PortSettings {
                 [one_of(anonymous, &["none", "lag", "read", "full"])?],
             hosts: get(hosts)
                 .iter()
-                .flat_map(|all| all.split(','))
+                .flat_map(|list| list.split(','))
                 .map(|it| it.trim().to_lowercase())
                 .filter(|it| !it.is_empty())
                 .collect(),
@@ -280,9 +280,14 @@ mod tests {
             ("host=localhost:80 sec-fetch-site=same-site", false),
         ] {
             let pairs = headers.split(' ').filter_map(|it| it.split_once('='));
-            let all = pairs.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+            let header_map =
+                pairs.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
             let port = port("127.0.0.1", "http.hosts=proxy.example");
-            assert_eq!(port.is_allowed_host(&all) && port.is_same_origin(&all), is_allowed, "{headers}");
+            assert_eq!(
+                port.is_allowed_host(&header_map) && port.is_same_origin(&header_map),
+                is_allowed,
+                "{headers}"
+            );
         }
     }
 }

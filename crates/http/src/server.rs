@@ -29,7 +29,7 @@ use crate::slots::HoldsSlot;
 
 /// The default limits, sized for monitoring systems, probes and a few browsers. The request head can be large
 /// because the URL that continues a message search holds an offset for each partition.
-const LIMITS: Limits = Limits { connections_max: 1024, head_bytes_max: 96 << 10 };
+const DEFAULT_LIMITS: HttpLimits = HttpLimits { connections_max: 1024, head_bytes_max: 96 << 10 };
 /// Responses up to this size do not count towards the limit on unsent bytes.
 const SMALL_RESPONSE_BYTES: u64 = 16 << 10;
 /// The time allowed for a request to arrive, measured from the start of the connection or from its last
@@ -47,7 +47,7 @@ const ACCEPT_RETRY_MS: u64 = 100;
 
 /// The limits that can differ between ports.
 #[derive(Clone, Copy)]
-pub struct Limits {
+pub struct HttpLimits {
     /// The maximum number of connections. A connection beyond this limit evicts another one, preferably an
     /// idle one of the IP address that has the most.
     pub connections_max: usize,
@@ -86,7 +86,7 @@ pub struct HttpPort {
     /// Whether the address is the default one, in which case any free port may be used instead.
     is_default: bool,
     /// Changes take effect only if they are made before the first call to `serve`.
-    pub limits: Limits,
+    pub limits: HttpLimits,
 }
 
 impl HttpPort {
@@ -100,21 +100,21 @@ impl HttpPort {
         is_default: bool,
         settings: &PortSettings,
     ) -> Result<Self, ListenError> {
-        let failed = |source| ListenError::new(host, port, source);
+        let listen_error = |source| ListenError::new(host, port, source);
         let mut socket = bind(host, port).await;
         if is_default && socket.as_ref().is_err_and(is_address_in_use) {
             // Port 8080 is often in use. The banner shows which port was chosen.
             socket = bind(host, 0).await;
         }
-        let socket = socket.map_err(failed)?;
+        let socket = socket.map_err(listen_error)?;
         Ok(Self {
-            address: socket.local_addr().map_err(failed)?,
+            address: socket.local_addr().map_err(listen_error)?,
             socket: Some(socket),
             settings: settings.clone(),
             routes: watch::Sender::default(),
             host: host.to_owned(),
             is_default,
-            limits: LIMITS,
+            limits: DEFAULT_LIMITS,
         })
     }
 
@@ -131,15 +131,15 @@ impl HttpPort {
         drop(self.routes.send_replace(router));
         let Some(socket) = self.socket.take() else { return Ok(self.address) };
         let port = self.address.port();
-        let failed = |source| ListenError::new(&self.host, port, source);
+        let listen_error = |source| ListenError::new(&self.host, port, source);
         let listener = match socket.listen(BACKLOG) {
             Err(error) if self.is_default && is_address_in_use(&error) => {
                 bind(&self.host, 0).await.and_then(|socket| socket.listen(BACKLOG))
             }
             listening => listening,
         };
-        let listener = listener.map_err(failed)?;
-        self.address = listener.local_addr().map_err(failed)?;
+        let listener = listener.map_err(listen_error)?;
+        self.address = listener.local_addr().map_err(listen_error)?;
         tokio::spawn(accept(listener, self.routes.subscribe(), self.settings.clone(), self.limits));
         Ok(self.address)
     }
@@ -149,7 +149,7 @@ async fn accept(
     listener: TcpListener,
     routes: watch::Receiver<Router>,
     settings: PortSettings,
-    limits: Limits,
+    limits: HttpLimits,
 ) {
     let connections = Connections::new(limits.connections_max);
     loop {
@@ -179,7 +179,7 @@ async fn accept(
 struct Client {
     peer: Peer,
     router: Router,
-    limits: Limits,
+    limits: HttpLimits,
     connection: Arc<Connection>,
 }
 

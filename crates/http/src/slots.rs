@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// A caller waits for its own allowance first, so its backlog is never queued ahead of another caller.
 #[derive(Debug)]
 pub struct Slots {
-    all: Arc<Semaphore>,
+    shared: Arc<Semaphore>,
     per_caller_max: usize,
     by_caller: Mutex<BTreeMap<String, Weak<Semaphore>>>,
 }
@@ -33,14 +33,14 @@ impl Slots {
     /// Creates `count` slots, of which one caller may hold at most `per_caller_max`.
     #[must_use]
     pub fn new(count: usize, per_caller_max: usize) -> Self {
-        Self { all: Arc::new(Semaphore::new(count)), per_caller_max, by_caller: Mutex::default() }
+        Self { shared: Arc::new(Semaphore::new(count)), per_caller_max, by_caller: Mutex::default() }
     }
 
     /// Waits until a slot is available to `caller`, and takes it.
     pub async fn take(&self, caller: &str) -> Slot {
         let caller_permit =
             self.allowance(caller).acquire_owned().await.expect("the semaphore is never closed");
-        let shared_permit = self.all.clone().acquire_owned().await.expect("the semaphore is never closed");
+        let shared_permit = self.shared.clone().acquire_owned().await.expect("the semaphore is never closed");
         Slot { _shared_permit: shared_permit, _caller_permit: caller_permit }
     }
 
@@ -49,7 +49,7 @@ impl Slots {
     pub fn try_take(&self, caller: &str) -> Option<Slot> {
         let caller_permit = self.allowance(caller).try_acquire_owned().ok()?;
         Some(Slot {
-            _shared_permit: self.all.clone().try_acquire_owned().ok()?,
+            _shared_permit: self.shared.clone().try_acquire_owned().ok()?,
             _caller_permit: caller_permit,
         })
     }

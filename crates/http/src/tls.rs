@@ -73,7 +73,7 @@ impl KeyStoreFile {
         let identity =
             Identity::from_store(&store, WallMs(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as i64))?;
         let ciphers =
-            Ciphers::new(&["TLSv1.2", "TLSv1.3"].map(str::to_owned), &[]).map_err(|(_, why)| why)?;
+            Ciphers::new(&["TLSv1.2", "TLSv1.3"].map(str::to_owned), &[]).map_err(|(_, reason)| reason)?;
         Ok(ciphers.server(&identity, None)?)
     }
 }

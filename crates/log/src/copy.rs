@@ -100,18 +100,20 @@ impl LogCopy {
         for (base, copied) in &self.segments {
             if !copied.is_complete {
                 self.copy_indexes(*base)?;
-                copied.target.sync_all().map_err(LogError::io("flush", &self.path_of(*base)))?;
+                copied.target.sync_all().map_err(LogError::io("flush", &self.target_path(*base)))?;
             }
         }
         for entry in names.iter().filter(|entry| !entry.is_dir) {
-            if entry.name == LEADER_EPOCH_CHECKPOINT || files::base_of(&entry.name, SNAPSHOT).is_some() {
+            if entry.name == LEADER_EPOCH_CHECKPOINT
+                || files::parse_base_offset(&entry.name, SNAPSHOT).is_some()
+            {
                 self.copy_file(&entry.name)?;
             }
         }
         self.disk.sync_dir(&self.to).map_err(LogError::io("sync", &self.to))
     }
 
-    fn path_of(&self, base: Offset) -> PathBuf {
+    fn target_path(&self, base: Offset) -> PathBuf {
         files::segment_file(&self.to, base, LOG)
     }
 
@@ -136,7 +138,7 @@ impl LogCopy {
         budget: &mut u64,
     ) -> Result<u64, LogError> {
         let base = segment.base_offset();
-        let path = self.path_of(base);
+        let path = self.target_path(base);
         if !self.segments.contains_key(&base) {
             let target = self.disk.open(&path, OpenMode::Create).map_err(LogError::io("create", &path))?;
             let source = Arc::clone(segment.file());
@@ -149,9 +151,9 @@ impl LogCopy {
         let bytes_before = copied.bytes;
         let mut buffer = vec![0; CHUNK_BYTES];
         while copied.bytes < size && *budget > 0 {
-            let wanted = CHUNK_BYTES.min((size - copied.bytes) as usize);
+            let chunk_bytes = CHUNK_BYTES.min((size - copied.bytes) as usize);
             let source = copied.source.get().map_err(LogError::io("open", copied.source.path()))?;
-            let read = source.read_at(&mut buffer[..wanted], u64::from(copied.bytes));
+            let read = source.read_at(&mut buffer[..chunk_bytes], u64::from(copied.bytes));
             let count = read.map_err(LogError::io("read", copied.source.path()))?;
             if count == 0 {
                 let error = io::Error::new(

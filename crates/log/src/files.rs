@@ -42,7 +42,7 @@ pub(crate) fn segment_file(dir: &Path, base: Offset, suffix: &str) -> PathBuf {
 }
 
 /// Parses the base offset from a file name that ends in `suffix`. Returns `None` for other names.
-pub(crate) fn base_of(name: &str, suffix: &str) -> Option<Offset> {
+pub(crate) fn parse_base_offset(name: &str, suffix: &str) -> Option<Offset> {
     let digits = name.strip_suffix(suffix)?;
     if digits.len() < 20 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
@@ -112,9 +112,9 @@ mod tests {
     fn segment_file_names_round_trip_and_other_names_are_rejected() {
         let path = segment_file(Path::new("/d"), Offset(42), LOG);
         assert_eq!(path, Path::new("/d/00000000000000000042.log"));
-        assert_eq!(base_of("00000000000000000042.log", LOG), Some(Offset(42)));
+        assert_eq!(parse_base_offset("00000000000000000042.log", LOG), Some(Offset(42)));
         for name in ["42.log", "00000000000000000042.index", "0000000000000000004x.log", ".log"] {
-            assert_eq!(base_of(name, LOG), None, "{name}");
+            assert_eq!(parse_base_offset(name, LOG), None, "{name}");
         }
     }
 }

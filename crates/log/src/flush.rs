@@ -26,7 +26,7 @@ use crate::disk::read_full_at;
 use crate::error::LogError;
 use crate::files;
 use crate::flush_state::FlushState;
-use crate::limits::{Limits, LogPosition};
+use crate::limits::{LogLimits, LogPosition};
 use crate::read::PartitionView;
 use crate::segment::{Segment, SegmentFile};
 
@@ -242,7 +242,7 @@ impl FlushJob {
         self.view.advance(|current| {
             let advances =
                 self.generation == current.generation && self.target.offset > current.durable.offset;
-            advances.then_some(Limits { durable: self.target, ..*current })
+            advances.then_some(LogLimits { durable: self.target, ..*current })
         });
         Ok(self.target)
     }
@@ -297,7 +297,7 @@ impl FlushJob {
             let is_current = self.generation == current.generation;
             let advances =
                 is_current && self.target.offset >= current.flushed.offset && current.flushed != self.target;
-            advances.then_some(Limits { flushed: self.target, ..*current })
+            advances.then_some(LogLimits { flushed: self.target, ..*current })
         });
         self.target
     }

@@ -58,7 +58,7 @@ pub use journal::{
     CommitJournal, FullHalf, JournalRound, JournaledBatches, JournaledTails, read_journal, remove_journal,
 };
 pub use leader_epochs::{EpochEnd, EpochStart, LeaderEpochs};
-pub use limits::{Limits, LogPosition};
+pub use limits::{LogLimits, LogPosition};
 pub use log::Log;
 pub use plan::{AppendContext, AppendPlan, BatchAppendInfo, trusted_batch};
 pub use producer::{
@@ -71,5 +71,5 @@ pub use removal::Removal;
 pub use reserve::Reserve;
 pub use retention::{HeadTruncation, RetentionLimits};
 pub use segment::{AbortedTransaction, FileRegion, Segment, SegmentFile};
-pub use start::{CorruptLocation, OpenLog, RecoveryReport, Tail, Truncation};
+pub use start::{CorruptLocation, OpenLogOptions, RecoveryReport, Tail, Truncation};
 pub use tail::{Kind as TailKind, examine as examine_tail};

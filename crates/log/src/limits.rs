@@ -28,7 +28,7 @@ pub struct LogPosition {
 
 /// The boundaries of a log for its different kinds of reader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Limits {
+pub struct LogLimits {
     /// The log start offset, which is the first offset that may be read.
     pub log_start: Offset,
     /// The position after the last batch (the log end offset).
@@ -54,11 +54,11 @@ const SPINS_MAX: usize = 64;
 pub(crate) struct LimitsCell {
     sequence: AtomicU64,
     words: [AtomicU64; WORDS],
-    writer: Mutex<Limits>,
+    writer: Mutex<LogLimits>,
 }
 
 impl LimitsCell {
-    pub(crate) fn new(limits: Limits) -> Self {
+    pub(crate) fn new(limits: LogLimits) -> Self {
         Self {
             sequence: AtomicU64::new(0),
             words: to_words(&limits).map(AtomicU64::new),
@@ -66,7 +66,7 @@ impl LimitsCell {
         }
     }
 
-    pub(crate) fn load(&self) -> Limits {
+    pub(crate) fn load(&self) -> LogLimits {
         for _ in 0..SPINS_MAX {
             let before = self.sequence.load(Ordering::Acquire);
             if before & 1 == 0 {
@@ -84,7 +84,7 @@ impl LimitsCell {
 
     /// Updates the limits, which is the only way to change them. `compute` receives the current limits and
     /// returns the new ones, or `None` to leave them unchanged.
-    pub(crate) fn update(&self, compute: impl FnOnce(&Limits) -> Option<Limits>) -> Option<Limits> {
+    pub(crate) fn update(&self, compute: impl FnOnce(&LogLimits) -> Option<LogLimits>) -> Option<LogLimits> {
         let mut current = self.writer.lock().expect("mutex poisoned");
         let next = compute(&current)?;
         *current = next;
@@ -99,7 +99,7 @@ impl LimitsCell {
     }
 }
 
-fn to_words(limits: &Limits) -> [u64; WORDS] {
+fn to_words(limits: &LogLimits) -> [u64; WORDS] {
     let mut words = [0; WORDS];
     words[0] = limits.log_start.0 as u64;
     let log_positions =
@@ -113,13 +113,13 @@ fn to_words(limits: &Limits) -> [u64; WORDS] {
     words
 }
 
-fn from_words(words: &[u64; WORDS]) -> Limits {
+fn from_words(words: &[u64; WORDS]) -> LogLimits {
     let log_position = |at: usize| LogPosition {
         offset: Offset(words[at] as i64),
         segment_base: Offset(words[at + 1] as i64),
         position: words[at + 2] as u32,
     };
-    Limits {
+    LogLimits {
         log_start: Offset(words[0] as i64),
         end: log_position(1),
         flushed: log_position(4),
@@ -134,10 +134,10 @@ fn from_words(words: &[u64; WORDS]) -> Limits {
 mod tests {
     use super::*;
 
-    fn uniform(value: i64) -> Limits {
+    fn uniform(value: i64) -> LogLimits {
         let log_position =
             LogPosition { offset: Offset(value), segment_base: Offset(value), position: value as u32 };
-        Limits {
+        LogLimits {
             log_start: Offset(value),
             end: log_position,
             flushed: log_position,
@@ -152,7 +152,7 @@ mod tests {
     fn every_field_round_trips() {
         let log_position =
             |n: i64| LogPosition { offset: Offset(n), segment_base: Offset(-n), position: n as u32 };
-        let limits = Limits {
+        let limits = LogLimits {
             log_start: Offset(-1),
             end: log_position(2),
             flushed: log_position(3),

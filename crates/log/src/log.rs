@@ -20,7 +20,7 @@ use crate::error::LogError;
 use crate::files::{self, INDEX, LOG, TIME_INDEX, remove_if_exists};
 use crate::flush::FlushJob;
 use crate::leader_epochs::LeaderEpochs;
-use crate::limits::{Limits, LogPosition};
+use crate::limits::{LogLimits, LogPosition};
 use crate::prefill::Prefill;
 use crate::producer::{ProducerState, Verifications, write_snapshot};
 use crate::read::{PartitionView, Segments};
@@ -205,8 +205,8 @@ impl Log {
             ignore_disk_full(Err(LogError::io("write the indexes of", path)(error)))?;
         }
         for segment in self.view.segments().iter() {
-            let failed = LogError::io("write the .txnindex of", segment.file().path());
-            ignore_disk_full(segment.transactions.write_missing().map_err(failed))?;
+            let write_error = LogError::io("write the .txnindex of", segment.file().path());
+            ignore_disk_full(segment.transactions.write_missing().map_err(write_error))?;
         }
         ignore_disk_full(self.take_snapshot(self.view.limits().end.offset, is_durable))
     }
@@ -259,8 +259,8 @@ impl Log {
             return Ok(());
         }
         let active = Arc::clone(&self.active.segment);
-        let failed = LogError::io("flush the .txnindex of", active.file().path());
-        active.transactions.sync().map_err(failed)?;
+        let flush_error = LogError::io("flush the .txnindex of", active.file().path());
+        active.transactions.sync().map_err(flush_error)?;
         write_snapshot(&*self.disk, &self.dir, offset, &self.producers, is_durable)
             .map_err(LogError::io("write a producer snapshot in", &self.dir))?;
         self.last_snapshot = offset;
@@ -295,9 +295,9 @@ impl Log {
                 // If the empty file stayed, it would mark the end of the log at the next startup, even though
                 // smaller batches may still be appended to the previous segment.
                 let path = files::segment_file(&self.dir, base, LOG);
-                if let Err(repair) = remove_if_exists(&*self.disk, &path) {
+                if let Err(remove_error) = remove_if_exists(&*self.disk, &path) {
                     self.poison(format!(
-                        "a segment roll failed ({error}) and its new file could not be deleted ({repair})"
+                        "a segment roll failed ({error}) and its new file could not be deleted ({remove_error})"
                     ));
                 }
                 // The next flush makes the deletion durable.
@@ -318,7 +318,7 @@ impl Log {
         self.active.prefill = Prefill::new(0, self.view.individual_flush_count());
         self.version += 1;
         let end = LogPosition { segment_base: base, position: 0, ..self.view.limits().end };
-        self.view.advance(|current| Some(Limits { end, ..*current }));
+        self.view.advance(|current| Some(LogLimits { end, ..*current }));
         Ok(())
     }
 }

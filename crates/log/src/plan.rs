@@ -97,7 +97,7 @@ pub fn trusted_batch(bytes: Bytes) -> Result<ValidatedBatch, AppendError> {
 }
 
 /// The provisional state of the log after the batches planned so far.
-struct Progress {
+struct ProvisionalState {
     next_offset: Offset,
     shape: SegmentShape,
     producers: ProducerState,
@@ -128,7 +128,7 @@ impl Log {
     /// Plans the append of `batches` to the log in its current state.
     pub fn plan(&self, context: &AppendContext, batches: &[ValidatedBatch]) -> AppendPlan {
         let limits = self.view.limits();
-        let mut progress = Progress {
+        let mut provisional = ProvisionalState {
             next_offset: limits.end.offset,
             shape: self.active.shape,
             producers: ProducerState::default(),
@@ -137,7 +137,7 @@ impl Log {
         };
         let steps = batches
             .iter()
-            .map(|batch| match self.plan_batch(context, batch, &mut progress) {
+            .map(|batch| match self.plan_batch(context, batch, &mut provisional) {
                 Ok(step) => step,
                 Err(error) => PlanStep::Done(Err(error)),
             })
@@ -149,7 +149,7 @@ impl Log {
         &self,
         context: &AppendContext,
         batch: &ValidatedBatch,
-        progress: &mut Progress,
+        provisional: &mut ProvisionalState,
     ) -> Result<PlanStep, AppendError> {
         let mut header = batch.header;
         let batch_bytes = header.batch_bytes;
@@ -168,15 +168,15 @@ impl Log {
             });
         }
         if context.origin == AppendOrigin::Replication {
-            if header.base_offset < progress.next_offset {
+            if header.base_offset < provisional.next_offset {
                 return Err(AppendError::UnexpectedOffset {
                     base_offset: header.base_offset,
-                    end: progress.next_offset,
+                    end: provisional.next_offset,
                     partition: self.name.clone(),
                 });
             }
         } else {
-            header.base_offset = progress.next_offset;
+            header.base_offset = provisional.next_offset;
             header.leader_epoch = context.leader_epoch;
         }
         if header.next_offset() > OFFSET_MAX {
@@ -192,19 +192,19 @@ impl Log {
             return Err(AppendError::InvalidBatch("a client cannot write control batches".to_owned()));
         }
         if header.has_producer_id()
-            && let Some(duplicate) = self.check_producer(context, &header, marker.as_ref(), progress)?
+            && let Some(duplicate) = self.check_producer(context, &header, marker.as_ref(), provisional)?
         {
             return Ok(PlanStep::Done(Ok(duplicate)));
         }
         let max_timestamp = header.max_timestamp;
         let last_offset = header.last_offset();
         let rolls =
-            progress.shape.must_roll(&self.config, batch_bytes, max_timestamp, last_offset, context.now);
+            provisional.shape.must_roll(&self.config, batch_bytes, max_timestamp, last_offset, context.now);
         if rolls {
-            progress.shape = SegmentShape::new(header.base_offset, context.now);
+            provisional.shape = SegmentShape::new(header.base_offset, context.now);
         }
-        progress.shape.add(batch_bytes, max_timestamp);
-        progress.next_offset = header.next_offset();
+        provisional.shape.add(batch_bytes, max_timestamp);
+        provisional.next_offset = header.next_offset();
         let mut head = [0; BATCH_HEADER_BYTES];
         header.write_to(&mut head);
         let log_append_time_ms = match header.attributes.timestamp_type() {
@@ -215,7 +215,7 @@ impl Log {
             base_offset: header.base_offset,
             last_offset,
             log_append_time_ms,
-            log_start_offset: progress.log_start,
+            log_start_offset: provisional.log_start,
             is_duplicate: false,
             bytes: batch_bytes,
         };
@@ -236,30 +236,30 @@ impl Log {
         context: &AppendContext,
         header: &BatchHeader,
         marker: Option<&EndMarker>,
-        progress: &mut Progress,
+        provisional: &mut ProvisionalState,
     ) -> Result<Option<BatchAppendInfo>, AppendError> {
         let id = header.producer_id;
-        let known = progress.producers.get(id).or_else(|| self.producers.get(id));
-        if let Some(entry) = known.filter(|_| context.origin == AppendOrigin::Client)
+        let existing = provisional.producers.get(id).or_else(|| self.producers.get(id));
+        if let Some(entry) = existing.filter(|_| context.origin == AppendOrigin::Client)
             && let Some(original) = entry.duplicate_of(header)
         {
             return Ok(Some(BatchAppendInfo {
                 base_offset: original.first_offset(),
                 last_offset: original.last_offset,
                 log_append_time_ms: original.timestamp,
-                log_start_offset: progress.log_start,
+                log_start_offset: provisional.log_start,
                 is_duplicate: true,
                 bytes: 0,
             }));
         }
-        let entry = known.copied().unwrap_or_else(ProducerEntry::default);
+        let entry = existing.copied().unwrap_or_else(ProducerEntry::default);
         let attributes = header.attributes;
         let mut verification = None;
         if attributes.is_control() {
-            progress.ended.push(id);
+            provisional.ended.push(id);
         } else if attributes.is_transactional() && context.origin != AppendOrigin::Replication {
             let epoch = header.producer_epoch;
-            let needs_verification = !entry.has_open_transaction(epoch) && !progress.ended.contains(&id);
+            let needs_verification = !entry.has_open_transaction(epoch) && !provisional.ended.contains(&id);
             verification = self.verifications.get(id, epoch).filter(|_| needs_verification);
             self.check_transaction_started(&entry, id, epoch, verification)?;
         }
@@ -272,9 +272,9 @@ impl Log {
         if !header.attributes.is_control() || marker.is_some() {
             check_batch(&check, &entry, header, marker)?;
         }
-        progress.producers.restore(id, entry, None);
+        provisional.producers.restore(id, entry, None);
         // The position at which a transaction starts only matters to readers, not to these checks.
-        progress.producers.apply(header, LogPosition::default(), marker, context.now);
+        provisional.producers.apply(header, LogPosition::default(), marker, context.now);
         Ok(None)
     }
 }

@@ -52,15 +52,15 @@ impl Prefill {
     /// The window is twice the number of bytes appended since the last window, so a log that grows slowly
     /// gets a small one. It never extends past the maximum segment size.
     pub(crate) fn window(&mut self, size: u32, flushes: u64, segment_bytes: u32) -> u32 {
-        let since = flushes.saturating_sub(self.flushes);
-        if size < self.end || since < FLUSHES_MIN {
+        let new_flushes = flushes.saturating_sub(self.flushes);
+        if size < self.end || new_flushes < FLUSHES_MIN {
             return 0;
         }
         let bytes = size.saturating_sub(self.decided_at);
         self.decided_at = size;
         self.flushes = flushes;
         self.end = size;
-        if u64::from(bytes) / since > FLUSH_BYTES_MAX {
+        if u64::from(bytes) / new_flushes > FLUSH_BYTES_MAX {
             return 0;
         }
         let capacity_left = segment_bytes.saturating_sub(size);
@@ -102,10 +102,10 @@ mod tests {
 
     #[test]
     fn the_window_grows_with_the_log_up_to_its_limit() {
-        let found = windows(KIB, 2_000, u32::MAX);
-        assert_eq!(found[..3], [6 * KIB, 12 * KIB, 24 * KIB]);
-        assert!(found[6..].iter().all(|window| *window == WINDOW_BYTES_MAX), "{found:?}");
-        assert!(found.len() > 10, "{found:?}");
+        let sizes = windows(KIB, 2_000, u32::MAX);
+        assert_eq!(sizes[..3], [6 * KIB, 12 * KIB, 24 * KIB]);
+        assert!(sizes[6..].iter().all(|window| *window == WINDOW_BYTES_MAX), "{sizes:?}");
+        assert!(sizes.len() > 10, "{sizes:?}");
     }
 
     #[test]

@@ -50,8 +50,8 @@ impl Quarantine {
     pub(crate) fn add(&self, range: QuarantinedRange) -> bool {
         let slot = self.0.get_or_init(|| Box::new(Mutex::new(Ranges::default())));
         let mut ranges = slot.lock().expect("mutex poisoned");
-        let at = ranges.partition_point(|known| known.end_position <= range.position);
-        if ranges.get(at).is_some_and(|known| known.position < range.end_position) {
+        let at = ranges.partition_point(|existing| existing.end_position <= range.position);
+        if ranges.get(at).is_some_and(|existing| existing.position < range.end_position) {
             return false;
         }
         let mut list = ranges.to_vec();

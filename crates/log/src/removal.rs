@@ -105,8 +105,8 @@ impl PendingRemovals {
 
     /// Renames all pending segments. Call this before the log reuses their file names.
     pub(crate) fn rename_all(&self) -> Result<(), LogError> {
-        let all = self.waiting().clone();
-        self.rename(all, false)
+        let bases = self.waiting().clone();
+        self.rename(bases, false)
     }
 
     /// Drops all pending renames when the log is closed, because its path may soon belong to another log.
@@ -115,14 +115,18 @@ impl PendingRemovals {
         self.waiting().clear();
     }
 
-    fn rename(&self, bases: impl IntoIterator<Item = Offset>, is_durable: bool) -> Result<(), LogError> {
+    fn rename(
+        &self,
+        bases: impl IntoIterator<Item = Offset>,
+        is_start_durable: bool,
+    ) -> Result<(), LogError> {
         let _guard = self.lock_renaming();
         let mut has_renamed = false;
         for base in bases {
             if !self.waiting().contains(&base) {
                 continue;
             }
-            if has_renamed && !is_durable {
+            if has_renamed && !is_start_durable {
                 self.disk.sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))?;
             }
             for suffix in SUFFIXES {

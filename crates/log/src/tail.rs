@@ -48,8 +48,8 @@ pub(crate) fn is_prefill(file: &dyn ReadAt, position: u64, len: u64) -> io::Resu
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut at = position;
     while at < len {
-        let wanted = ((len - at) as usize).min(CHUNK_BYTES);
-        let read = read_full_at(file, &mut chunk[..wanted], at)?;
+        let chunk_bytes = ((len - at) as usize).min(CHUNK_BYTES);
+        let read = read_full_at(file, &mut chunk[..chunk_bytes], at)?;
         if read == 0 || !is_blank(&chunk[..read], at == position) {
             return Ok(read == 0);
         }
@@ -109,8 +109,8 @@ pub(crate) fn copy(disk: &dyn Disk, file: &dyn ReadAt, position: u64, len: u64, 
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut at = position;
     while at < len {
-        let wanted = ((len - at) as usize).min(CHUNK_BYTES);
-        let read = read_full_at(file, &mut chunk[..wanted], at)?;
+        let chunk_bytes = ((len - at) as usize).min(CHUNK_BYTES);
+        let read = read_full_at(file, &mut chunk[..chunk_bytes], at)?;
         if read == 0 {
             break;
         }

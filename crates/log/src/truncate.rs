@@ -17,14 +17,14 @@ use crate::error::LogError;
 use crate::files::{self, LOG, remove_if_exists, remove_segment};
 use crate::journal::JournaledBatches;
 use crate::leader_epochs::LeaderEpochs;
-use crate::limits::{Limits, LogPosition};
+use crate::limits::{LogLimits, LogPosition};
 use crate::log::Log;
 use crate::producer::{list_snapshots, snapshot_path};
 use crate::read::Segments;
 use crate::removal::Removal;
 use crate::retention::HeadTruncation;
 use crate::segment::Segment;
-use crate::start::{OpenLog, Recovered, Recovery, RecoveryReport, rebuild_producers};
+use crate::start::{OpenLogOptions, Recovered, Recovery, RecoveryReport, rebuild_producers};
 
 /// The minimum size at which `DeleteRecords` also deletes the active segment. Kafka Streams deletes the
 /// records that it has read every 30 seconds, and rolling a new segment each time would cost more than
@@ -112,7 +112,7 @@ impl Log {
         }
         if offset > limits.log_start {
             self.version += 1;
-            self.view.advance(|current| Some(Limits { log_start: offset, ..*current }));
+            self.view.advance(|current| Some(LogLimits { log_start: offset, ..*current }));
             if self.epochs.truncate_from_start(offset) {
                 // The checkpoint file may lag behind, because opening the log truncates it to the log start
                 // offset.
@@ -168,7 +168,7 @@ impl Log {
         self.version += 1;
         let lower = |limit: LogPosition| if limit.offset > end.offset { end } else { limit };
         self.view.advance(|current| {
-            Some(Limits {
+            Some(LogLimits {
                 log_start,
                 end,
                 flushed: lower(current.flushed),
@@ -216,17 +216,17 @@ impl Log {
             .take_while(|segment| segment.base_offset() <= end.segment_base)
             .map(|segment| (segment.base_offset(), segment.size_bytes()))
             .collect();
-        let open = self.open_params(now);
+        let options = self.open_options(now);
         let mut report = RecoveryReport::default();
         let Recovered { segments: mut list, active, .. } =
-            Recovery::new(&open, &mut self.epochs, &mut report).run(bases)?;
+            Recovery::new(&options, &mut self.epochs, &mut report).run(bases)?;
         list.push(Arc::clone(&active.segment));
         self.active = active;
         // Otherwise, index entries for the truncated batches could be mistaken for entries of the batches
         // that replace them.
         self.write_indexes()?;
         self.view.publish_segments(Segments::new(list));
-        self.rebuild_producers(&open)
+        self.rebuild_producers(&options)
     }
 
     fn reset(&mut self, segments: &[Arc<Segment>], end: LogPosition, now: WallMs) -> Result<(), LogError> {
@@ -240,12 +240,12 @@ impl Log {
         let active = ActiveSegment::create(&self.disk, &self.dir, end.offset, now)?;
         self.view.record_dir_change();
         self.version += 1;
-        self.view.advance(|current| Some(Limits { generation: current.generation + 1, ..*current }));
+        self.view.advance(|current| Some(LogLimits { generation: current.generation + 1, ..*current }));
         self.view.publish_segments(Segments::new(vec![Arc::clone(&active.segment)]));
         self.active = active;
         self.view.publish_unstable(Vec::new());
         self.view.advance(|current| {
-            Some(Limits {
+            Some(LogLimits {
                 log_start: end.offset,
                 end,
                 flushed: end,
@@ -257,18 +257,18 @@ impl Log {
         });
         self.epochs = LeaderEpochs::default();
         self.store_epochs()?;
-        self.rebuild_producers(&self.open_params(now))
+        self.rebuild_producers(&self.open_options(now))
     }
 
     /// Rebuilds the producer state. Snapshots past the log end offset describe truncated data, so they are
     /// deleted first.
-    fn rebuild_producers(&mut self, open: &OpenLog) -> Result<(), LogError> {
+    fn rebuild_producers(&mut self, options: &OpenLogOptions) -> Result<(), LogError> {
         let end = self.view.limits().end.offset;
         let offsets = list_snapshots(&*self.disk, &self.dir).map_err(LogError::io("list", &self.dir))?;
         for offset in offsets.into_iter().filter(|offset| *offset > end) {
             remove_if_exists(&*self.disk, &snapshot_path(&self.dir, offset))?;
         }
-        let rebuilt = rebuild_producers(open, &self.view, &mut RecoveryReport::default())?;
+        let rebuilt = rebuild_producers(options, &self.view, &mut RecoveryReport::default())?;
         self.producers = rebuilt.state;
         self.verifications.clear();
         self.last_snapshot = rebuilt.last_snapshot;
@@ -277,8 +277,8 @@ impl Log {
         Ok(())
     }
 
-    fn open_params(&self, now: WallMs) -> OpenLog {
-        OpenLog {
+    fn open_options(&self, now: WallMs) -> OpenLogOptions {
+        OpenLogOptions {
             disk: Arc::clone(&self.disk),
             dir: self.dir.clone(),
             topic_id: TopicId::default(),
@@ -287,7 +287,7 @@ impl Log {
             log_start: self.view.limits().log_start,
             high_watermark: None,
             was_clean: true,
-            journaled: JournaledBatches::default(),
+            journaled_batches: JournaledBatches::default(),
             now,
         }
     }

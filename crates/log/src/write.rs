@@ -16,7 +16,7 @@ use klamm_protocol::time::WallMs;
 
 use crate::disk::{DiskFile, ZEROS, write_all_vectored_at};
 use crate::error::{AppendError, LogError};
-use crate::limits::{Limits, LogPosition};
+use crate::limits::{LogLimits, LogPosition};
 use crate::log::Log;
 use crate::plan::{AppendPlan, BatchAppendInfo, PlanStep, PlannedBatch};
 use crate::prefill::{END_MARK, Prefill};
@@ -183,7 +183,7 @@ impl Log {
         if is_unstable_changed {
             self.publish_unstable();
         }
-        self.view.advance(|current| Some(Limits { end, ..*current }));
+        self.view.advance(|current| Some(LogLimits { end, ..*current }));
     }
 }
 

@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
-use klamm_log::{AppendOrigin, Log, LogConfig, OpenLog, trusted_batch};
+use klamm_log::{AppendOrigin, Log, LogConfig, OpenLogOptions, trusted_batch};
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::records::BatchBuilder;
 
@@ -73,7 +73,7 @@ fn aborted_per_offset(log: &Log) -> (Vec<AbortedList>, usize) {
 
 fn open(disk: &MemoryDisk, was_clean: bool, point: i64) -> Log {
     let recovery_point = Offset(point);
-    Log::open(OpenLog { was_clean, recovery_point, ..open_params(disk, config()) }).unwrap().0
+    Log::open(OpenLogOptions { was_clean, recovery_point, ..open_params(disk, config()) }).unwrap().0
 }
 
 #[test]

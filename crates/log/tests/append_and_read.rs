@@ -4,13 +4,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use klamm_log::disk::{Disk, MemoryDisk, RealDisk};
-use klamm_log::{AppendContext, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLog, trusted_batch};
+use klamm_log::{
+    AppendContext, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLogOptions, trusted_batch,
+};
 use klamm_protocol::ids::{LeaderEpoch, Offset, TopicId, Uuid};
 use klamm_protocol::records::{BatchBuilder, BatchHeader, ValidatedBatch};
 use klamm_protocol::time::WallMs;
 
-fn open_with(disk: Arc<dyn Disk>, dir: &Path, was_clean: bool) -> OpenLog {
-    OpenLog {
+fn open_with(disk: Arc<dyn Disk>, dir: &Path, was_clean: bool) -> OpenLogOptions {
+    OpenLogOptions {
         disk,
         dir: dir.to_owned(),
         topic_id: TopicId(Uuid(5000)),
@@ -19,7 +21,7 @@ fn open_with(disk: Arc<dyn Disk>, dir: &Path, was_clean: bool) -> OpenLog {
         log_start: Offset(0),
         high_watermark: None,
         was_clean,
-        journaled: JournaledBatches::default(),
+        journaled_batches: JournaledBatches::default(),
         now: WallMs(1000),
     }
 }

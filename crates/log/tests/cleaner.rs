@@ -10,7 +10,7 @@ use crate::support::*;
 use bytes::Bytes;
 use klamm_log::cleaner::{CleanableRange, CompactionLags};
 use klamm_log::disk::{Disk, MemoryDisk, RealDisk};
-use klamm_log::{AppendOrigin, Log, LogConfig, OpenLog, trusted_batch};
+use klamm_log::{AppendOrigin, Log, LogConfig, OpenLogOptions, trusted_batch};
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::records::{BatchBuilder, BatchHeader, Codec, ValidatedBatch};
 use klamm_protocol::time::WallMs;
@@ -493,7 +493,7 @@ fn missing_transaction_index_does_not_let_aborted_records_supersede_committed_on
 #[test]
 fn records_without_a_timestamp_use_the_file_modification_time() {
     let dir = tempfile::tempdir().unwrap();
-    let on_disk = OpenLog {
+    let on_disk = OpenLogOptions {
         disk: Arc::new(RealDisk),
         dir: dir.path().join("t-0"),
         ..open_params(&MemoryDisk::new(), config())

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::support::cleaning::*;
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
-use klamm_log::{AppendOrigin, Log, LogConfig, OpenLog, trusted_batch};
+use klamm_log::{AppendOrigin, Log, LogConfig, OpenLogOptions, trusted_batch};
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::records::BatchBuilder;
 
@@ -42,7 +42,7 @@ fn populated_disk() -> MemoryDisk {
 }
 
 fn open(disk: &MemoryDisk, was_clean: bool) -> Log {
-    let open = OpenLog { was_clean, ..open_params(disk, config()) };
+    let open = OpenLogOptions { was_clean, ..open_params(disk, config()) };
     let (mut log, report) = Log::open(open).unwrap();
     assert!(report.truncations.is_empty(), "{report:?}");
     log.assign_leader_epoch(EPOCH).unwrap();
@@ -111,7 +111,7 @@ fn power_cut_at_any_cleaning_step_is_invisible_to_readers() {
             if variant % 2 == 1 {
                 // Cut the power again during one of the recovery steps.
                 rebooted.cut_power_after(step % 11);
-                drop(Log::open(OpenLog { was_clean: false, ..open_params(&rebooted, config()) }));
+                drop(Log::open(OpenLogOptions { was_clean: false, ..open_params(&rebooted, config()) }));
                 rebooted = rebooted.after_power_cut(seed);
             }
             let mut log = open(&rebooted, false);
@@ -163,9 +163,9 @@ fn recovery_point_in_a_compaction_gap_is_not_reported_as_corruption() {
     drop(log);
     for point in 0..=end.offset.0 {
         let recovery_point = Offset(point);
-        let open = OpenLog { was_clean: false, recovery_point, ..open_params(&disk.fork(), config()) };
+        let open = OpenLogOptions { was_clean: false, recovery_point, ..open_params(&disk.fork(), config()) };
         let (log, report) = Log::open(open).unwrap();
-        assert!(report.corrupt.is_empty() && report.truncations.is_empty(), "{point}: {report:?}");
+        assert!(report.corruptions.is_empty() && report.truncations.is_empty(), "{point}: {report:?}");
         assert_eq!(read_all(&log).1.iter().map(|record| record.offset).collect::<Vec<_>>(), offsets);
     }
 }

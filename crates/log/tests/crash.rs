@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::support::*;
 use klamm_log::disk::{Disk, DiskOperation, Fault, MemoryDisk};
 use klamm_log::{
-    AppendError, AppendOrigin, BatchAppendInfo, Limits, Log, LogConfig, OpenLog, Tail, trusted_batch,
+    AppendError, AppendOrigin, BatchAppendInfo, Log, LogConfig, LogLimits, OpenLogOptions, Tail,
+    trusted_batch,
 };
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::records::{BatchBuilder, check_crc};
@@ -249,7 +250,7 @@ fn append_marker(log: &mut Log, id: i64, is_commit: bool) {
 }
 
 fn last_stable(log: &Log) -> i64 {
-    let Limits { last_stable, .. } = log.view().limits();
+    let LogLimits { last_stable, .. } = log.view().limits();
     last_stable.offset.0
 }
 
@@ -375,14 +376,14 @@ fn producers_expire_by_append_time_not_record_timestamp() {
     let (log, _) = populated_log(&disk, 2);
     let expiration_ms = log.config().producer_id_expiration_ms;
     let append_old = |log: &mut Log| append(log, &[idempotent_batch(3, 0, 0, &[1])]).remove(0).unwrap();
-    let open_at = |ms| OpenLog { now: WallMs(ms), ..open_params(&disk, config()) };
+    let open_at = |ms| OpenLogOptions { now: WallMs(ms), ..open_params(&disk, config()) };
     // The state comes from the snapshot after a clean shutdown, and from the batches after a kill.
     log.close().unwrap();
     let (mut log, _) = Log::open(open_at(NOW.0 + expiration_ms - 1)).unwrap();
     let first = append_old(&mut log);
     drop(log);
     let killed =
-        OpenLog { was_clean: false, recovery_point: Offset(2), ..open_at(NOW.0 + 2 * expiration_ms) };
+        OpenLogOptions { was_clean: false, recovery_point: Offset(2), ..open_at(NOW.0 + 2 * expiration_ms) };
     let (mut log, _) = Log::open(killed).unwrap();
     let repeated = BatchAppendInfo { is_duplicate: true, bytes: 0, log_append_time_ms: 1, ..first };
     assert_eq!(append_old(&mut log), repeated);

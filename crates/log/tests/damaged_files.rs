@@ -14,7 +14,7 @@
 
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
-use klamm_log::{Log, LogConfig, OpenLog, ReadError, RecoveryReport, Tail};
+use klamm_log::{Log, LogConfig, OpenLogOptions, ReadError, RecoveryReport, Tail};
 use klamm_protocol::ids::Offset;
 
 const DAMAGES: [&str; 5] = ["missing", "empty", "truncated", "garbage", "stale"];
@@ -83,7 +83,7 @@ fn damage(stored: &StoredLog, disk: &MemoryDisk, name: &std::path::Path, damage_
 }
 
 fn reopen(stored: &StoredLog, disk: &MemoryDisk, is_killed: bool) -> (Log, RecoveryReport) {
-    let open = OpenLog {
+    let open = OpenLogOptions {
         was_clean: !is_killed,
         recovery_point: Offset(stored.model.end),
         ..open_params(disk, config())
@@ -95,7 +95,7 @@ fn reopen(stored: &StoredLog, disk: &MemoryDisk, is_killed: bool) -> (Log, Recov
 /// damaged.
 fn check(case: &str, log: &Log, stored: &StoredLog, report: &RecoveryReport) {
     println!("{case}: {report:?}");
-    assert_eq!((&report.truncations[..], &report.corrupt[..]), (&[][..], &[][..]), "{case}");
+    assert_eq!((&report.truncations[..], &report.corruptions[..]), (&[][..], &[][..]), "{case}");
     check_reads(log, &stored.model, 300);
     for timestamp in [0, 5, 17, 33, 34] {
         check_timestamps(log, &stored.model, timestamp);
@@ -190,7 +190,9 @@ fn tolerates_damaged_newest_producer_snapshot() {
 fn tolerates_damaged_leader_epoch_checkpoint() {
     check_every_damage(
         |_| dir().join("leader-epoch-checkpoint"),
-        |report, damage_kind| (["truncated", "garbage"].contains(&damage_kind)) != report.ignored.is_empty(),
+        |report, damage_kind| {
+            (["truncated", "garbage"].contains(&damage_kind)) != report.ignored_files.is_empty()
+        },
     );
 }
 
@@ -200,7 +202,7 @@ fn leader_epoch_checkpoint_that_contradicts_the_batches_is_ignored() {
     let disk = stored.disk.fork();
     disk.write_file_atomically(&dir().join("leader-epoch-checkpoint"), b"0\n2\n0 0\n5 3\n").unwrap();
     let (log, report) = reopen(&stored, &disk, false);
-    assert_eq!(report.ignored, [dir().join("leader-epoch-checkpoint")]);
+    assert_eq!(report.ignored_files, [dir().join("leader-epoch-checkpoint")]);
     check("wrong epochs", &log, &stored, &report);
 }
 
@@ -291,7 +293,7 @@ fn loss_of_flushed_records_is_reported() {
         .unwrap();
         let (log, report) = reopen(&stored, &disk, true);
         assert_eq!(log.view().limits().end.offset.0, stored.model.end - 2);
-        let [location] = &report.corrupt[..] else { panic!("{report:?}") };
+        let [location] = &report.corruptions[..] else { panic!("{report:?}") };
         assert!(location.reason.contains("had been flushed"), "{location:?}");
         assert!(report.truncations.iter().all(|truncation| truncation.tail == Tail::Zeros), "{report:?}");
     }
@@ -304,7 +306,8 @@ fn corrupt_offset_past_the_log_end_does_not_move_the_high_watermark() {
     disk.tamper(&segment_path(0, ".log"), |bytes| bytes[..8].copy_from_slice(&(1i64 << 40).to_be_bytes()))
         .unwrap();
     for high_watermark in (0..stored.model.end).map(Offset) {
-        let open = OpenLog { high_watermark: Some(high_watermark), ..open_params(&disk.fork(), config()) };
+        let open =
+            OpenLogOptions { high_watermark: Some(high_watermark), ..open_params(&disk.fork(), config()) };
         let (log, report) = Log::open(open).unwrap();
         // Only the first batch has a wrong offset.
         let expected = if high_watermark == Offset(0) { Offset(0) } else { high_watermark };

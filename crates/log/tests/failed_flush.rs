@@ -47,7 +47,7 @@ fn data_recovered_after_a_failed_flush_survives_the_next_reboot() {
     log.flush().unwrap();
     for seed in 0..20 {
         let (log, report) = reopen_unclean(&disk.after_power_cut(seed), config(), Offset(1));
-        assert_eq!((log_end_offset(&log), report.corrupt), (100, vec![]), "seed {seed}");
+        assert_eq!((log_end_offset(&log), report.corruptions), (100, vec![]), "seed {seed}");
     }
 }
 

@@ -8,8 +8,8 @@ use std::path::Path;
 use crate::support::{EPOCH, NOW, append, create, open_params, plain_batch, small_config};
 use klamm_log::disk::{Disk, DiskFile, Fault, MemoryDisk, OpenMode, write_all_at};
 use klamm_log::{
-    AppendContext, AppendOrigin, CommitJournal, JournalRound, JournaledBatches, Log, LogConfig, OpenLog,
-    read_journal, remove_journal,
+    AppendContext, AppendOrigin, CommitJournal, JournalRound, JournaledBatches, Log, LogConfig,
+    OpenLogOptions, read_journal, remove_journal,
 };
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
 use proptest::prelude::*;
@@ -53,9 +53,14 @@ fn journaled_batches(disk: &MemoryDisk) -> JournaledBatches {
 /// Recovers the log, and returns its end offset and the number of batches restored from the journal.
 fn recover(disk: &MemoryDisk, recovery_point: Offset) -> (i64, u64) {
     let journaled = journaled_batches(disk);
-    let open = OpenLog { was_clean: false, recovery_point, journaled, ..open_params(disk, config()) };
+    let open = OpenLogOptions {
+        was_clean: false,
+        recovery_point,
+        journaled_batches: journaled,
+        ..open_params(disk, config())
+    };
     let (log, report) = Log::open(open).unwrap();
-    assert!(report.corrupt.is_empty(), "{report:?}");
+    assert!(report.corruptions.is_empty(), "{report:?}");
     (log.view().limits().end.offset.0, report.restored_batches)
 }
 

@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
-use klamm_log::{AppendError, Log, OpenLog, Removal, RetentionLimits};
+use klamm_log::{AppendError, Log, OpenLogOptions, Removal, RetentionLimits};
 use klamm_protocol::ids::Offset;
 use klamm_protocol::records::{BATCH_HEADER_BYTES, RecordIter, ValidatedBatch};
 use proptest::prelude::*;
@@ -108,8 +108,12 @@ impl Fixture {
 
     fn reopen(&mut self, was_clean: bool, recovery_point: Offset) {
         let log_start = Offset(self.model.log_start);
-        let open =
-            OpenLog { was_clean, recovery_point, log_start, ..open_params(&self.disk, small_config()) };
+        let open = OpenLogOptions {
+            was_clean,
+            recovery_point,
+            log_start,
+            ..open_params(&self.disk, small_config())
+        };
         let (mut log, report) = Log::open(open).unwrap();
         log.assign_leader_epoch(EPOCH).unwrap();
         // No tail may be saved as corrupt, except when lost data leaves the log start offset past the end.

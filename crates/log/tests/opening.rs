@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use klamm_log::disk::{Disk, DiskOperation, Fault, MemoryDisk};
-use klamm_log::{AppendError, Log, LogConfig, LogError, OpenLog};
+use klamm_log::{AppendError, Log, LogConfig, LogError, OpenLogOptions};
 use klamm_protocol::ids::{LeaderEpoch, Offset, TopicId, Uuid};
 
 fn populate(disk: &MemoryDisk) -> (Model, Vec<i64>) {
@@ -98,7 +98,7 @@ fn directory_of_another_topic_is_rejected_and_left_unchanged() {
     let disk = MemoryDisk::new();
     let (model, _) = populate(&disk);
     let before = disk.list_dir(&dir()).unwrap();
-    let open = OpenLog { topic_id: TopicId(Uuid(6000)), ..open_params(&disk, small_config()) };
+    let open = OpenLogOptions { topic_id: TopicId(Uuid(6000)), ..open_params(&disk, small_config()) };
     assert!(matches!(Log::open(open), Err(LogError::TopicIdMismatch { .. })));
     assert_eq!(disk.list_dir(&dir()).unwrap(), before);
     check(&disk, &model);
@@ -175,7 +175,7 @@ fn opening_an_idle_log_after_a_kill_neither_flushes_nor_writes() {
     let (model, bases) = populate(&disk);
     let _ = disk.take_journal();
     let (mut log, _) = {
-        let open = OpenLog {
+        let open = OpenLogOptions {
             was_clean: false,
             recovery_point: Offset(model.end),
             ..open_params(&disk, small_config())
@@ -216,7 +216,8 @@ fn log_start_past_the_end_resets_the_log_and_deletes_nothing() {
             names.map(|entry| disk.metadata(&dir().join(entry.name)).unwrap().len_bytes).sum()
         };
         let before = bytes(".log");
-        let open = OpenLog { was_clean, log_start: Offset(1 << 40), ..open_params(&disk, small_config()) };
+        let open =
+            OpenLogOptions { was_clean, log_start: Offset(1 << 40), ..open_params(&disk, small_config()) };
         let (mut log, report) = Log::open(open).unwrap();
         assert_eq!(log.view().limits().log_start, Offset(1 << 40));
         assert_eq!(report.truncations.len(), bases.len(), "{report:?}");
@@ -249,13 +250,13 @@ fn append_rejects_offsets_that_recovery_would_reject() {
     assert!(results[0].is_ok());
     assert!(matches!(&results[1], Err(AppendError::InvalidBatch(_))), "{:?}", results[1]);
     log.close().unwrap();
-    let open = OpenLog {
+    let open = OpenLogOptions {
         log_start: Offset(LAST - 2),
         recovery_point: Offset(LAST),
         ..open_params(&disk, small_config())
     };
     let (log, report) = Log::open(open).unwrap();
-    assert!(report.corrupt.is_empty(), "{report:?}");
+    assert!(report.corruptions.is_empty(), "{report:?}");
     assert_eq!(log.view().limits().end.offset, Offset(LAST));
 }
 

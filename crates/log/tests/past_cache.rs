@@ -16,7 +16,7 @@ fn config() -> LogConfig {
 
 fn open(disk: &MemoryDisk, recovery_point: i64) -> Log {
     let recovery_point = Offset(recovery_point);
-    Log::open(klamm_log::OpenLog { recovery_point, ..open_params(disk, config()) }).unwrap().0
+    Log::open(klamm_log::OpenLogOptions { recovery_point, ..open_params(disk, config()) }).unwrap().0
 }
 
 /// Creates a log with three closed segments and an active one.

@@ -116,7 +116,7 @@ fn prefill_left_by_a_kill_is_not_reported_as_corruption() {
         report.truncations.iter().map(|truncation| &truncation.tail).collect::<Vec<_>>(),
         [&Tail::Zeros]
     );
-    assert!(report.corrupt.is_empty(), "{report:?}");
+    assert!(report.corruptions.is_empty(), "{report:?}");
     assert_eq!(prefill_bytes(&disk, &log, 0), 0);
     (20..40).for_each(|n| append_flushed(&mut log, &mut model, n));
     check_reads(&log, &model, 1);

@@ -3,7 +3,7 @@
 
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk};
-use klamm_log::{Log, LogConfig, LogCopy, OpenLog, ReadError, RecoveryReport, Tail};
+use klamm_log::{Log, LogConfig, LogCopy, OpenLogOptions, ReadError, RecoveryReport, Tail};
 use klamm_protocol::ids::{Offset, TopicId, Uuid};
 
 /// Byte positions that corrupt each part of a batch: offset, length, epoch, magic, CRC and records.
@@ -80,7 +80,7 @@ fn log_start_or_high_watermark_in_a_corrupt_batch_does_not_prevent_startup() {
                         }
                     }
                 }
-                let open = OpenLog {
+                let open = OpenLogOptions {
                     was_clean,
                     recovery_point: Offset(model.end),
                     log_start: Offset(offset),
@@ -110,8 +110,10 @@ fn high_watermark_never_advances_past_a_corrupt_batch_at_startup() {
     // Corrupt the length, so that only a byte-by-byte search can find the next batch.
     disk.tamper(&segment_path(segment, ".log"), |bytes| bytes[at + 9] ^= 4).unwrap();
     for checkpointed in first - 3..first + 6 {
-        let open =
-            OpenLog { high_watermark: Some(Offset(checkpointed)), ..open_params(&disk, small_config()) };
+        let open = OpenLogOptions {
+            high_watermark: Some(Offset(checkpointed)),
+            ..open_params(&disk, small_config())
+        };
         let (log, _) = Log::open(open).unwrap();
         let high_watermark = log.view().limits().high_watermark.offset.0;
         // Expect the start of the batch that contains the offset, even if that is the corrupt batch.
@@ -143,8 +145,11 @@ fn startup_succeeds_with_many_corrupt_batches() {
     }
     for was_clean in [true, false] {
         let disk = disk.fork();
-        let open =
-            OpenLog { was_clean, recovery_point: Offset(model.end), ..open_params(&disk, config.clone()) };
+        let open = OpenLogOptions {
+            was_clean,
+            recovery_point: Offset(model.end),
+            ..open_params(&disk, config.clone())
+        };
         let (log, report) = Log::open(open).unwrap();
         let case = format!("clean: {was_clean}, {report:?}");
         assert_eq!(check(&log, &model, &bad, &case), bad.len() * RECORDS);
@@ -217,7 +222,7 @@ fn saved_segment_is_not_overwritten_by_a_later_one() {
     for n in 0..2i64 {
         // With the log start offset past the end, all segments are set aside.
         let segment = disk.read_file(&segment_path(0, ".log"), 1 << 20).unwrap();
-        let open = OpenLog { log_start: Offset(1 << 40), ..open_params(&disk, config.clone()) };
+        let open = OpenLogOptions { log_start: Offset(1 << 40), ..open_params(&disk, config.clone()) };
         let (log, report) = Log::open(open).unwrap();
         drop(log);
         disk.remove_file(&segment_path(1 << 40, ".log")).unwrap();

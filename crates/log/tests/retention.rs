@@ -7,7 +7,8 @@ use std::sync::Arc;
 use crate::support::*;
 use klamm_log::disk::{Disk, MemoryDisk, RealDisk};
 use klamm_log::{
-    AppendOrigin, Log, LogConfig, LogError, OpenLog, ReadError, Removal, RetentionLimits, trusted_batch,
+    AppendOrigin, Log, LogConfig, LogError, OpenLogOptions, ReadError, Removal, RetentionLimits,
+    trusted_batch,
 };
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::records::BatchBuilder;
@@ -180,7 +181,7 @@ fn segments_left_below_the_log_start_by_a_kill_are_deleted_at_startup() {
     drop(apply_retention(&mut log, BY_AGE, WallMs(1000)));
     drop(log);
     // The log start offset was checkpointed, but no file has been renamed yet.
-    let open = OpenLog { log_start: bases[2], was_clean: false, ..open_params(&disk, small_config()) };
+    let open = OpenLogOptions { log_start: bases[2], was_clean: false, ..open_params(&disk, small_config()) };
     let (log, report) = Log::open(open).unwrap();
     let end = log.view().limits().end;
     assert!(is_out_of_range(log.view().read(Offset(bases[2].0 - 1), end, 100, true)));
@@ -214,7 +215,7 @@ fn aborted_transactions_of_a_deleted_segment_are_out_of_range() {
 fn retention_uses_the_file_modification_time_if_records_have_no_timestamp() {
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path().join("t-0");
-    let open = OpenLog {
+    let open = OpenLogOptions {
         disk: Arc::new(RealDisk),
         dir: dir.clone(),
         ..open_params(&MemoryDisk::new(), LogConfig::default())

@@ -4,7 +4,7 @@
 use crate::support::transactions::*;
 use crate::support::*;
 use klamm_log::disk::MemoryDisk;
-use klamm_log::{AppendOrigin, Log, LogConfig, OpenLog};
+use klamm_log::{AppendOrigin, Log, LogConfig, OpenLogOptions};
 use klamm_protocol::ids::{Offset, ProducerEpoch, ProducerId};
 use klamm_protocol::time::WallMs;
 
@@ -156,7 +156,7 @@ fn five_in_flight_batches_are_deduplicated_after_a_restart() {
         } else {
             drop(log);
         }
-        let (mut log, _) = Log::open(OpenLog { was_clean, ..open_params(&disk, config()) }).unwrap();
+        let (mut log, _) = Log::open(OpenLogOptions { was_clean, ..open_params(&disk, config()) }).unwrap();
         assert_eq!(error_kind(&append_one(&mut log, data_batch(1, 0, 1, false)).unwrap_err()), "sequence");
         for sequence in 2..7 {
             let append_info = append_one(&mut log, data_batch(1, 0, sequence, false)).unwrap();
@@ -204,7 +204,7 @@ fn trigger_rebuild(log: Log, disk: &MemoryDisk, trigger: RebuildTrigger, recover
                 drop(log);
             }
             let recovery_point = Offset(recovery_point);
-            let open = OpenLog { log_start, was_clean, recovery_point, ..open_params(disk, config()) };
+            let open = OpenLogOptions { log_start, was_clean, recovery_point, ..open_params(disk, config()) };
             log = Log::open(open).unwrap().0;
         }
     }

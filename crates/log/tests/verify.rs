@@ -28,8 +28,10 @@ fn populate(disk: &MemoryDisk) -> (Model, Vec<i64>) {
 }
 
 fn open(disk: &MemoryDisk, recovery_point: i64) -> Log {
-    let open =
-        klamm_log::OpenLog { recovery_point: Offset(recovery_point), ..open_params(disk, small_config()) };
+    let open = klamm_log::OpenLogOptions {
+        recovery_point: Offset(recovery_point),
+        ..open_params(disk, small_config())
+    };
     Log::open(open).unwrap().0
 }
 

@@ -48,9 +48,9 @@ impl KilledLog {
             let (log, report) = reopen_unclean(&disk, self.config.clone(), point);
             let case = format!("recovery point {point}: {report:?}");
             self.check_log(&log, &report, index, &case);
-            assert_eq!(report.corrupt.len(), usize::from(point.0 <= segment_end), "{case}");
+            assert_eq!(report.corruptions.len(), usize::from(point.0 <= segment_end), "{case}");
             log.close().unwrap();
-            let clean = klamm_log::OpenLog {
+            let clean = klamm_log::OpenLogOptions {
                 recovery_point: Offset(self.model.end),
                 ..open_params(&disk, self.config.clone())
             };
@@ -135,7 +135,8 @@ fn corrupt_batch_whose_offset_goes_backwards_is_the_one_quarantined() {
         bytes[2 * len + 90] ^= 1;
     })
     .unwrap();
-    let open = klamm_log::OpenLog { recovery_point: Offset(13), ..open_params(&disk, one_segment(true)) };
+    let open =
+        klamm_log::OpenLogOptions { recovery_point: Offset(13), ..open_params(&disk, one_segment(true)) };
     let (log, _) = Log::open(open).unwrap();
     let view = log.view();
     let mut corruptions: Vec<Corruption> = Vec::new();

@@ -197,7 +197,7 @@ mod tests {
     use crate::wire::arbitrary::arbitrary;
     use crate::wire::{Request, encode_data};
 
-    fn cost_of<R: Request>(request: &R, version: i16, bytes_max: usize) -> Result<usize, DecodeError> {
+    fn estimate<R: Request>(request: &R, version: i16, bytes_max: usize) -> Result<usize, DecodeError> {
         let body = Decoder::new(encode_data(request, version).unwrap(), 0);
         request_cost(R::API_KEY, version, &body, bytes_max)
     }
@@ -210,8 +210,8 @@ mod tests {
         };
         let request = DescribeProducersRequest { topics: vec![topic(1_000, 10), topic(5, 20)] };
         let expected = 32 * ITEM_COST_BYTES + (10 + STRING_COPIES) * 1_000 + (20 + STRING_COPIES) * 5;
-        assert_eq!(cost_of(&request, 0, expected), Ok(expected));
-        assert!(matches!(cost_of(&request, 0, expected - 1), Err(DecodeError::BudgetExceeded { .. })));
+        assert_eq!(estimate(&request, 0, expected), Ok(expected));
+        assert!(matches!(estimate(&request, 0, expected - 1), Err(DecodeError::BudgetExceeded { .. })));
     }
 
     #[test]
@@ -219,7 +219,7 @@ mod tests {
         fn check<R: Request>() {
             for version in R::VERSIONS {
                 for seed in 0..20 {
-                    let cost = cost_of(&arbitrary::<R>(seed, version), version, usize::MAX);
+                    let cost = estimate(&arbitrary::<R>(seed, version), version, usize::MAX);
                     assert!(cost.is_ok(), "{} version {version}, seed {seed}: {cost:?}", R::NAME);
                 }
             }

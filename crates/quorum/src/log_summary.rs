@@ -77,17 +77,17 @@ impl LogSummary {
                 return Continuation::Snapshot(snapshot);
             }
         }
-        let (known, known_end) = self.end_of(epoch);
-        if known == epoch && (Offset(0)..=known_end).contains(&end) {
+        let (local_epoch, local_end) = self.epoch_end(epoch);
+        if local_epoch == epoch && (Offset(0)..=local_end).contains(&end) {
             Continuation::Records
         } else {
-            Continuation::Diverging(known, known_end)
+            Continuation::Diverging(local_epoch, local_end)
         }
     }
 
     /// Returns the largest epoch that is at most `epoch`, and its end offset.
-    fn end_of(&self, epoch: LeaderEpoch) -> (LeaderEpoch, Offset) {
-        let above = self.epochs.partition_point(|(known, _)| *known <= epoch);
+    fn epoch_end(&self, epoch: LeaderEpoch) -> (LeaderEpoch, Offset) {
+        let above = self.epochs.partition_point(|(local_epoch, _)| *local_epoch <= epoch);
         let end = self.epochs.get(above).map_or(self.end, |(_, start)| *start);
         match above.checked_sub(1) {
             Some(index) => (self.epochs[index].0, end),

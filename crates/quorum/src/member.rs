@@ -123,16 +123,16 @@ impl Member {
         seed: u64,
     ) -> Self {
         let InitialState { election, committed, has_joined } = start;
-        let own = settings.observer.node;
+        let own_id = settings.observer.node;
         let election = if log.last_epoch() > election.epoch {
             ElectionState { epoch: log.last_epoch(), leader: None, voted: None }
         } else {
             election
         };
-        let mut this = Self {
+        let mut member = Self {
             observer: Observer::new(settings.observer.clone(), election.epoch, committed, seed as usize),
             settings,
-            role: if election.leader == Some(own) { Role::Resigned } else { Role::Follower },
+            role: if election.leader == Some(own_id) { Role::Resigned } else { Role::Follower },
             role_epoch: election.epoch,
             voted: election.voted.map(|voted| (election.epoch, voted)),
             persisted: election,
@@ -150,14 +150,14 @@ impl Member {
             rng_state: seed,
             actions: Vec::new(),
         };
-        this.has_moved = this.is_recorded_elsewhere(log);
-        this.election_at = this.election_timeout(now);
-        if let Some(leader) = election.leader.filter(|leader| *leader != own) {
-            let address = this.address_of(leader, log);
+        member.has_moved = member.is_recorded_elsewhere(log);
+        member.election_at = member.election_timeout(now);
+        if let Some(leader) = election.leader.filter(|leader| *leader != own_id) {
+            let address = member.node_address(leader, log);
             let hint = LeaderHint { epoch: election.epoch, leader, address };
-            let _ = this.observer.update_leader(now, hint);
+            let _ = member.observer.update_leader(now, hint);
         }
-        this
+        member
     }
 
     /// Handles `event`, given the current state of the log, and returns the actions to perform. The caller
@@ -287,13 +287,13 @@ impl Member {
     #[must_use]
     pub fn leader_hint(&self, log: &LogSummary) -> LeaderHint {
         let (epoch, leader) = self.leader();
-        let address = leader.and_then(|leader| self.address_of(leader, log));
+        let address = leader.and_then(|leader| self.node_address(leader, log));
         // A Kafka node shuts down if it is given a leader without an address.
         let leader = if address.is_some() { leader } else { None };
         LeaderHint { epoch, leader: leader.unwrap_or(NodeId(-1)), address }
     }
 
-    fn address_of(&self, node: NodeId, log: &LogSummary) -> Option<Address> {
+    fn node_address(&self, node: NodeId, log: &LogSummary) -> Option<Address> {
         let listener = self.listener();
         let address = |endpoints: &[(String, String, u16)]| {
             let (_, host, port) = endpoints.iter().find(|(name, ..)| name == listener)?;
@@ -314,9 +314,10 @@ impl Member {
 
     /// Whether the address that the log records for this node differs from its current address.
     fn is_recorded_elsewhere(&self, log: &LogSummary) -> bool {
-        let own = log.voters.all.iter().find(|voter| self.key().matches(voter));
+        let own_voter = log.voters.all.iter().find(|voter| self.key().matches(voter));
         log.voters.is_dynamic
-            && own.is_some_and(|own| own.endpoints.first() != self.settings.endpoints.first())
+            && own_voter
+                .is_some_and(|own_voter| own_voter.endpoints.first() != self.settings.endpoints.first())
     }
 
     /// The name of the listener that controllers use to reach each other.
@@ -339,10 +340,12 @@ impl Member {
     /// removed may stand too, because it may be the only one whose log is complete enough to win.
     fn may_be_candidate(&self, cx: EventContext<'_>) -> bool {
         let previous = cx.log.previous_voters.iter().filter(|_| !self.are_voters_committed(cx));
-        let own = cx.log.voters.all.iter().chain(previous).find(|voter| voter.node == self.key().node);
-        let own = own.filter(|own| self.key().matches(own));
+        let own_voter = cx.log.voters.all.iter().chain(previous).find(|voter| voter.node == self.key().node);
+        let own_voter = own_voter.filter(|own_voter| self.key().matches(own_voter));
         !self.is_stopping
-            && own.is_some_and(|own| cx.log.end == Offset(0) || self.has_voter_history(cx, own.directory))
+            && own_voter.is_some_and(|own_voter| {
+                cx.log.end == Offset(0) || self.has_voter_history(cx, own_voter.directory)
+            })
     }
 
     /// Whether this disk has everything that the voter with `directory` has ever stored. That holds if it has
@@ -420,12 +423,12 @@ impl Member {
     /// leader.
     fn update_leader(&mut self, cx: EventContext<'_>, hint: LeaderHint) -> Result<(), InvalidResponse> {
         let LeaderHint { epoch, leader, address } = hint;
-        let own = self.key().node;
+        let own_id = self.key().node;
         let is_own_epoch = epoch == self.role_epoch && matches!(self.role, Role::Leader(_) | Role::Resigned);
-        if is_own_epoch && leader != own && leader.0 >= 0 {
-            return Err(InvalidResponse::SecondLeader { epoch, known: own, named: leader });
+        if is_own_epoch && leader != own_id && leader.0 >= 0 {
+            return Err(InvalidResponse::SecondLeader { epoch, known: own_id, named: leader });
         }
-        let leader = if leader == own { NodeId(-1) } else { leader };
+        let leader = if leader == own_id { NodeId(-1) } else { leader };
         if self.observer.update_leader(cx.now, LeaderHint { epoch, leader, address })? {
             // The response to an earlier fetch would belong to an epoch that has ended.
             self.in_flight_fetch = None;

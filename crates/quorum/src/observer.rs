@@ -323,8 +323,8 @@ impl Observer {
         let Some(address) = self.choose_target(now) else { return Step::Wait(now.plus_ms(ERROR_BACKOFF_MS)) };
         self.request_epoch = self.epoch;
         let request = match self.download {
-            Some(download) => FollowerRequest::FetchSnapshot(self.fetch_snapshot(download)),
-            None => FollowerRequest::Fetch(self.fetch(log)),
+            Some(download) => FollowerRequest::FetchSnapshot(self.fetch_snapshot_request(download)),
+            None => FollowerRequest::Fetch(self.fetch_request(log)),
         };
         Step::SendRequest(address, request)
     }
@@ -396,7 +396,7 @@ impl Observer {
         self.retry_at = now.plus_ms(backoff_ms);
     }
 
-    fn fetch(&self, log: &LogSummary) -> FetchRequest {
+    fn fetch_request(&self, log: &LogSummary) -> FetchRequest {
         let partition = FetchPartition {
             partition: 0,
             current_leader_epoch: self.epoch.0,
@@ -423,7 +423,7 @@ impl Observer {
         }
     }
 
-    fn fetch_snapshot(&self, download: Download) -> FetchSnapshotRequest {
+    fn fetch_snapshot_request(&self, download: Download) -> FetchSnapshotRequest {
         let Download { id, position } = download;
         let partition = RequestPartitionSnapshot {
             partition: 0,

@@ -5,7 +5,7 @@ use klamm_cluster::image::MetadataImage;
 use klamm_cluster::metadata_log::batches::{BatchContent, decode_batches};
 use klamm_cluster::metadata_log::checkpoint::Checkpoint;
 use klamm_cluster::replay::Replay;
-use klamm_cluster::snapshot::image_of;
+use klamm_cluster::snapshot::image_from_records;
 use klamm_protocol::ids::{BrokerEpoch, DirectoryId, LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
 use klamm_protocol::messages::alter_partition::AlterPartitionRequest;
 use klamm_protocol::messages::broker_registration::BrokerRegistrationRequest;
@@ -72,7 +72,7 @@ impl Log {
                     return;
                 }
                 let checkpoint = Checkpoint::decode(&self.snapshot.clone().into()).expect("a snapshot");
-                self.replay = Replay::from_image(image_of(id.end_offset, &checkpoint.records));
+                self.replay = Replay::from_image(image_from_records(id.end_offset, &checkpoint.records));
                 self.summary = LogSummary { snapshot: Some(id), end: id.end_offset, ..LogSummary::default() };
             }
         }

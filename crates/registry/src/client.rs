@@ -70,19 +70,21 @@ impl std::ops::Deref for RegistryClient {
 }
 
 impl RegistryTransport for InProcess {
-    fn send<'a>(&'a self, call: RegistryRequest<'a>) -> BoxFuture<'a, RegistryResponse> {
+    fn send<'a>(&'a self, registry_request: RegistryRequest<'a>) -> BoxFuture<'a, RegistryResponse> {
         Box::pin(async move {
-            let mut builder =
-                Request::builder().method(call.method).uri(call.target).header("host", "localhost");
-            for (name, value) in call.headers {
+            let mut builder = Request::builder()
+                .method(registry_request.method)
+                .uri(registry_request.target)
+                .header("host", "localhost");
+            for (name, value) in registry_request.headers {
                 builder = builder.header(*name, *value);
             }
-            let body = Body::from(call.body.unwrap_or_default().to_owned());
+            let body = Body::from(registry_request.body.unwrap_or_default().to_owned());
             let mut request = builder.body(body).map_err(|error| error.to_string())?;
             *request.extensions_mut() = self.extensions.clone();
             let Ok(response) = self.router.clone().call(request).await;
             let status = response.status().as_u16();
-            let body = axum::body::to_bytes(response.into_body(), call.response_bytes_max).await;
+            let body = axum::body::to_bytes(response.into_body(), registry_request.response_bytes_max).await;
             Ok((status, body.map_err(|error| error.to_string())?))
         })
     }

@@ -17,7 +17,7 @@ const TOPIC_BYTES_MAX: usize = 249;
 
 /// The registry's settings, other than its listener address.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct RegistrySettings {
     topic: String,
     group: String,
     /// Whether the cluster may have an authorizer. Only then does the registry query each caller's
@@ -38,7 +38,7 @@ pub struct NotReady {
     pub is_transient: bool,
 }
 
-impl Settings {
+impl RegistrySettings {
     /// The configuration keys that these settings are read from.
     pub const KEYS: [&str; 2] = ["klamm.registry.topic", "klamm.registry.group"];
 
@@ -70,7 +70,7 @@ impl Registry {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     #[must_use]
-    pub fn new(settings: Settings, cluster: Bootstrap, authenticator: Authenticator) -> Self {
+    pub fn new(settings: RegistrySettings, cluster: Bootstrap, authenticator: Authenticator) -> Self {
         let topic = Topic {
             name: settings.topic,
             group: settings.group,
@@ -93,9 +93,9 @@ impl Registry {
     fn load_boxed(&self) -> BoxFuture<'_, Result<(), NotReady>> {
         Box::pin(async move {
             let view = self.0.reader.round().await;
-            let view = view.map_err(|fault| NotReady {
-                message: fault.to_string(),
-                is_transient: fault.is_transient(),
+            let view = view.map_err(|error| NotReady {
+                message: error.to_string(),
+                is_transient: error.is_transient(),
             })?;
             if view.topic_id.is_some()
                 && let Some(warning) = self.0.writer.other_registry_warning().await

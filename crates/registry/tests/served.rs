@@ -13,7 +13,7 @@ use klamm_client::{NewTopic, Properties};
 use klamm_http::{Authenticator, Port, PortSettings};
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
 use klamm_protocol::messages::leave_group::LeaveGroupRequest;
-use klamm_registry::{Registry, Settings};
+use klamm_registry::{Registry, RegistrySettings};
 use klamm_testing::Cluster;
 use serde_json::{Value, json};
 use tower_service::Service as _;
@@ -23,7 +23,7 @@ use crate::routes::Line;
 const FIRST: &str = r#"POST /subjects/s/versions {"schema":<A>} => {"id":1}"#;
 
 pub fn registry(cluster: &Cluster) -> Registry {
-    let mut settings = Settings::from_properties(&BTreeMap::new()).unwrap();
+    let mut settings = RegistrySettings::from_properties(&BTreeMap::new()).unwrap();
     settings.has_authorizer = false;
     Registry::new(
         settings,

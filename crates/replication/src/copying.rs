@@ -11,13 +11,13 @@ use klamm_protocol::records::{BatchHeader, ScanError, ScannedEntry, check_crc, s
 #[must_use]
 pub fn common_end(epochs: &[(LeaderEpoch, Offset)], end: Offset, diverging: (LeaderEpoch, Offset)) -> Offset {
     let (epoch, leader_end) = diverging;
-    let above = epochs.partition_point(|(known, _)| *known <= epoch);
-    let own_end = epochs.get(above).map_or(end, |(_, start)| *start);
+    let above = epochs.partition_point(|(local_epoch, _)| *local_epoch <= epoch);
+    let local_end = epochs.get(above).map_or(end, |(_, start)| *start);
     let is_known = above > 0 && epochs[above - 1].0 == epoch;
     // If every local epoch is later than the leader's, the logs diverge before the local log starts. That
     // happens after an unclean election, when the log start offset had moved past the new leader's log end
     // offset.
-    if is_known || above == 0 { own_end.min(leader_end) } else { own_end }
+    if is_known || above == 0 { local_end.min(leader_end) } else { local_end }
 }
 
 /// Returns the complete batches at the start of `region` whose epoch is at most `request_epoch`. A leader may

@@ -110,7 +110,7 @@ impl Leader {
         now: MonoMs,
     ) -> Self {
         assert!(watermark.0 >= 0 && epoch_start.0 >= 0, "negative offsets: {watermark}, {epoch_start}");
-        let mut this = Self {
+        let mut leader = Self {
             node,
             assignment,
             epoch_start,
@@ -119,8 +119,8 @@ impl Leader {
             proposal: None,
             end: epoch_start,
         };
-        this.sync_followers(now);
-        this
+        leader.sync_followers(now);
+        leader
     }
 
     fn sync_followers(&mut self, now: MonoMs) {
@@ -231,15 +231,15 @@ impl Leader {
         let Some(follower) = self.followers.get_mut(&fetch.node) else { return false };
         if fetch.offset >= log_end {
             follower.caught_up_at = Some(now);
-        } else if let Some((at, end)) = follower.last_fetch
+        } else if let Some((fetched_at, end)) = follower.last_fetch
             && fetch.offset >= end
         {
             // The follower now has everything that the leader had at the time of its previous fetch.
-            follower.caught_up_at = follower.caught_up_at.max(Some(at));
+            follower.caught_up_at = follower.caught_up_at.max(Some(fetched_at));
         }
         follower.end = Some(fetch.offset);
         follower.log_start = fetch.log_start;
-        follower.followed_at = follower.last_fetch.map(|(at, _)| at);
+        follower.followed_at = follower.last_fetch.map(|(fetched_at, _)| fetched_at);
         follower.last_fetch = Some((now, log_end));
         follower.broker_epoch = Some(fetch.broker_epoch);
         follower.is_isr_eligible = fetch.is_isr_eligible;

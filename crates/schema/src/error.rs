@@ -47,10 +47,10 @@ const REASON_BYTES_MAX: usize = 600;
 /// The crate's internal error for an invalid schema or record. It collects its path as it propagates, and is
 /// boxed to keep recursive stack frames small.
 #[derive(Debug)]
-pub(crate) struct Fault(Box<FaultDetails>);
+pub(crate) struct InputError(Box<ErrorDetails>);
 
 #[derive(Debug, Default)]
-struct FaultDetails {
+struct ErrorDetails {
     reason: String,
     reversed_path: Vec<String>,
     line_and_column: Option<(usize, usize)>,
@@ -58,23 +58,23 @@ struct FaultDetails {
     is_fatal: bool,
 }
 
-/// Evaluates to an `Err` that holds a [`Fault`] with a formatted reason.
+/// Evaluates to an `Err` that holds a [`InputError`] with a formatted reason.
 macro_rules! fail {
-    ($($argument:tt)*) => { Err($crate::error::Fault::new(format_args!($($argument)*))) };
+    ($($argument:tt)*) => { Err($crate::error::InputError::new(format_args!($($argument)*))) };
 }
 pub(crate) use fail;
 
-impl Fault {
+impl InputError {
     pub(crate) fn new(reason: impl fmt::Display) -> Self {
-        Self(Box::new(FaultDetails { reason: truncated(reason), ..FaultDetails::default() }))
+        Self(Box::new(ErrorDetails { reason: truncated(reason), ..ErrorDetails::default() }))
     }
 
     /// Creates an error that trying another union branch cannot fix, because a limit was reached or the
     /// result cannot be determined.
     pub(crate) fn fatal(reason: impl fmt::Display) -> Self {
-        let mut fault = Self::new(reason);
-        fault.0.is_fatal = true;
-        fault
+        let mut error = Self::new(reason);
+        error.0.is_fatal = true;
+        error
     }
 
     pub(crate) fn is_fatal(&self) -> bool {
@@ -116,41 +116,41 @@ impl Fault {
     }
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for InputError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "at {}: {}", self.location(), self.0.reason)
     }
 }
 
-impl std::error::Error for Fault {}
+impl std::error::Error for InputError {}
 
-impl serde::ser::Error for Fault {
+impl serde::ser::Error for InputError {
     fn custom<T: fmt::Display>(reason: T) -> Self {
         Self::new(reason)
     }
 }
 
-impl serde::de::Error for Fault {
+impl serde::de::Error for InputError {
     fn custom<T: fmt::Display>(reason: T) -> Self {
         Self::new(reason)
     }
 }
 
-impl From<Fault> for InvalidSchema {
-    fn from(fault: Fault) -> Self {
-        Self { location: fault.location(), reason: fault.0.reason }
+impl From<InputError> for InvalidSchema {
+    fn from(error: InputError) -> Self {
+        Self { location: error.location(), reason: error.0.reason }
     }
 }
 
-impl From<Fault> for DecodeError {
-    fn from(fault: Fault) -> Self {
-        Self { location: fault.location(), reason: fault.0.reason }
+impl From<InputError> for DecodeError {
+    fn from(error: InputError) -> Self {
+        Self { location: error.location(), reason: error.0.reason }
     }
 }
 
-impl From<Fault> for EncodeError {
-    fn from(fault: Fault) -> Self {
-        Self { location: fault.location(), reason: fault.0.reason }
+impl From<InputError> for EncodeError {
+    fn from(error: InputError) -> Self {
+        Self { location: error.location(), reason: error.0.reason }
     }
 }
 
@@ -159,9 +159,9 @@ pub(crate) trait PathContext {
     fn within(self, step: impl fmt::Display) -> Self;
 }
 
-impl<T> PathContext for Result<T, Fault> {
+impl<T> PathContext for Result<T, InputError> {
     fn within(self, step: impl fmt::Display) -> Self {
-        self.map_err(|fault| fault.within(step))
+        self.map_err(|error| error.within(step))
     }
 }
 

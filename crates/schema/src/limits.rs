@@ -1,7 +1,7 @@
 //! The limits on every loop and recursion. The depth limits are chosen to fit a 2 MiB stack in an unoptimized
 //! build.
 
-use crate::error::{Fault, fail};
+use crate::error::{InputError, fail};
 
 /// The maximum nesting depth of arrays and objects in a schema or a record.
 pub const NESTING_MAX: usize = 200;
@@ -44,28 +44,28 @@ impl Budget {
         Self(input_bytes.saturating_mul(8).saturating_add(1_000_000))
     }
 
-    pub(crate) fn spend(&mut self, step_count: usize) -> Result<(), Fault> {
+    pub(crate) fn spend(&mut self, step_count: usize) -> Result<(), InputError> {
         self.0 = self.0.saturating_sub(step_count);
-        if self.0 == 0 { Err(Fault::fatal("too complex to check")) } else { Ok(()) }
+        if self.0 == 0 { Err(InputError::fatal("too complex to check")) } else { Ok(()) }
     }
 }
 
 /// Returns `depth + 1`, or an error if that exceeds `depth_max`.
-pub(crate) fn next_depth(depth: usize, depth_max: usize) -> Result<usize, Fault> {
+pub(crate) fn next_depth(depth: usize, depth_max: usize) -> Result<usize, InputError> {
     if depth >= depth_max {
-        return Err(Fault::fatal(format_args!("nested deeper than {depth_max} levels")));
+        return Err(InputError::fatal(format_args!("nested deeper than {depth_max} levels")));
     }
     Ok(depth + 1)
 }
 
-pub(crate) fn check_record_size(bytes: usize, bytes_max: usize) -> Result<(), Fault> {
+pub(crate) fn check_record_size(bytes: usize, bytes_max: usize) -> Result<(), InputError> {
     if bytes > bytes_max {
-        return Err(Fault::fatal(format_args!("the record exceeds the limit of {bytes_max} bytes")));
+        return Err(InputError::fatal(format_args!("the record exceeds the limit of {bytes_max} bytes")));
     }
     Ok(())
 }
 
-pub(crate) fn check_name_size(name: &str) -> Result<(), Fault> {
+pub(crate) fn check_name_size(name: &str) -> Result<(), InputError> {
     if name.len() > NAME_BYTES_MAX {
         return fail!("the name `{name:.40}…` is longer than {NAME_BYTES_MAX} bytes");
     }

@@ -3,7 +3,7 @@
 
 use crate::avro::{self, Avro, Form};
 use crate::comparison::{Incompatibility, Policy};
-use crate::error::{DecodeError, EncodeError, Fault, InvalidSchema, TooComplex};
+use crate::error::{DecodeError, EncodeError, InputError, InvalidSchema, TooComplex};
 use crate::json::{self, Json};
 use crate::json_schema::JsonSchema;
 use crate::limits::{RECORD_BYTES_MAX, TEXT_BYTES_MAX, check_record_size};
@@ -48,7 +48,7 @@ impl Schema {
         if text.len() + dependencies.iter().map(|dependency| dependency.text.len()).sum::<usize>()
             > TEXT_BYTES_MAX
         {
-            return Err(Fault::new(format_args!(
+            return Err(InputError::new(format_args!(
                 "the schema and its references exceed {TEXT_BYTES_MAX} bytes"
             ))
             .into());
@@ -72,7 +72,7 @@ impl Schema {
             Language::Protobuf(protobuf) => protobuf.canonical(),
         };
         if canonical.len() > TEXT_BYTES_MAX {
-            return Err(Fault::new(format_args!(
+            return Err(InputError::new(format_args!(
                 "the canonical form of the schema exceeds {TEXT_BYTES_MAX} bytes"
             ))
             .into());
@@ -149,7 +149,7 @@ impl Schema {
             _ if self.is_same_as(writer) => Ok(Vec::new()),
             (Language::Avro(reader), Language::Avro(writer)) => reader.check_can_read(writer),
             (Language::Json(reader), Language::Json(writer)) => reader.check_can_read(writer, policy),
-            (Language::Protobuf(reader), Language::Protobuf(writer)) => reader.reads(writer),
+            (Language::Protobuf(reader), Language::Protobuf(writer)) => reader.check_can_read(writer),
             _ => Ok(vec![Incompatibility {
                 path: "/".to_owned(),
                 rule: "SCHEMA_TYPE_CHANGED",
@@ -202,7 +202,7 @@ impl Schema {
     pub fn deserialize<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, DecodeError> {
         Ok(match &self.language {
             Language::Avro(avro) => avro.deserialize(payload),
-            Language::Json(_) => serde_json::from_slice(payload).map_err(Fault::new),
+            Language::Json(_) => serde_json::from_slice(payload).map_err(InputError::new),
             Language::Protobuf(protobuf) => T::deserialize(&protobuf.decode_for_serde(payload)?),
         }?)
     }
@@ -252,7 +252,7 @@ impl Schema {
         message: Option<&str>,
     ) -> Result<Vec<u8>, EncodeError> {
         if self.schema_type() == SchemaType::Json {
-            return self.encode(&serde_json::to_string(value).map_err(Fault::new)?, message);
+            return self.encode(&serde_json::to_string(value).map_err(InputError::new)?, message);
         }
         let value = Json::from_serde(value)?;
         Ok(self.encode_value(&value, value.size_bytes(), message, JsonForm::Readable, false)?)
@@ -265,7 +265,7 @@ impl Schema {
         message: Option<&str>,
         form: JsonForm,
         is_decoder_output: bool,
-    ) -> Result<Vec<u8>, Fault> {
+    ) -> Result<Vec<u8>, InputError> {
         match &self.language {
             Language::Avro(avro) => avro.encode(value, input_bytes, form, is_decoder_output),
             Language::Json(schema) => schema.encode(value, input_bytes),
@@ -312,7 +312,7 @@ impl Schema {
     }
 
     /// Visits a copy of the schema, and returns the copy's text.
-    fn visit_entities(&self, visitor: &mut EntityVisitor<'_>) -> Result<String, Fault> {
+    fn visit_entities(&self, visitor: &mut EntityVisitor<'_>) -> Result<String, InputError> {
         match &self.language {
             Language::Avro(_) => {
                 let mut document = json::parse(&self.canonical)?;

@@ -40,7 +40,7 @@ impl FromStr for SchemaType {
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         [Self::Avro, Self::Json, Self::Protobuf]
             .into_iter()
-            .find(|known| known.name().eq_ignore_ascii_case(name))
+            .find(|schema_type| schema_type.name().eq_ignore_ascii_case(name))
             .ok_or_else(|| UnknownSchemaType(name.to_owned()))
     }
 }

@@ -4,7 +4,7 @@
 //! Each language module finds its own entities and passes them to a visitor. Paths have the same format as in
 //! Confluent's API.
 
-use crate::error::{Fault, fail};
+use crate::error::{InputError, fail};
 use crate::json::{Json, Object};
 use crate::limits::check_name_size;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,7 +46,7 @@ pub struct TagChange {
 pub(crate) type EntityVisitor<'a> = dyn FnMut(&[Entity], &mut Vec<String>) + 'a;
 
 impl Entity {
-    pub(crate) fn new(kind: EntityKind, path: String) -> Result<Self, Fault> {
+    pub(crate) fn new(kind: EntityKind, path: String) -> Result<Self, InputError> {
         check_name_size(&path)?;
         Ok(Self { kind, path })
     }
@@ -67,8 +67,8 @@ pub(crate) fn visit_attribute(object: &mut Object, names: &[Entity], visitor: &m
 /// Applies `changes` to the entities that `visit_all` finds, and returns the text that it prints.
 pub(crate) fn apply(
     changes: &BTreeMap<Entity, TagChange>,
-    visit_all: impl Fn(&mut EntityVisitor<'_>) -> Result<String, Fault>,
-) -> Result<String, Fault> {
+    visit_all: impl Fn(&mut EntityVisitor<'_>) -> Result<String, InputError>,
+) -> Result<String, InputError> {
     // For each name in `changes`, the primary names of the entities that it matches.
     let mut matches: BTreeMap<Entity, Vec<Entity>> = BTreeMap::new();
     visit_all(&mut |names, _| {

@@ -196,10 +196,10 @@ impl Authorizer {
         let kind = ResourceType::Topic;
         let write = Operation::Write;
         let is_dominated = |allow: &AclEntry| {
-            let rules = self
+            let acls = self
                 .matching_buckets(kind, &allow.resource_name)
                 .flat_map(|bucket| client.applicable_acls(bucket));
-            rules.filter(|acl| acl.permission_type != ALLOW && covers_operation(acl, write)).any(|deny| {
+            acls.filter(|acl| acl.permission_type != ALLOW && covers_operation(acl, write)).any(|deny| {
                 allow.pattern_type == LITERAL || deny.pattern_type == PREFIXED || &*deny.resource_name == "*"
             })
         };
@@ -223,11 +223,11 @@ impl Authorizer {
     }
 
     fn matching_buckets(&self, kind: ResourceType, name: &str) -> impl Iterator<Item = &Bucket> {
-        let found = self.buckets_for_type(kind).flat_map(move |(length, buckets)| match length {
+        let candidates = self.buckets_for_type(kind).flat_map(move |(length, buckets)| match length {
             None => [buckets.get(name), buckets.get("*")],
             Some(length) => [name.get(..length).and_then(|prefix| buckets.get(prefix)), None],
         });
-        found.flatten()
+        candidates.flatten()
     }
 
     /// Updates the index entry for `acl` and removes any containers left empty. An empty bucket must not
@@ -275,8 +275,8 @@ mod tests {
         let principals = select(&["User:a", "User:b", "User:*"][..]);
         let hosts = select(&["*", "10.0.0.1", "10.0.0.9/24", "::/0"][..]);
         (2..=3i8, "[aä*]{1,3}", LITERAL..=PREFIXED, principals, hosts, 2..=11i8, DENY..=ALLOW).prop_map(
-            |it| {
-                let (resource_type, name, pattern_type, principal, host, operation, permission_type) = it;
+            |fields| {
+                let (resource_type, name, pattern_type, principal, host, operation, permission_type) = fields;
                 let resource_name = name.into();
                 let principal = principal.into();
                 let host = host.into();

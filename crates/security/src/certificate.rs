@@ -33,17 +33,21 @@ impl Certificate {
         let (_, parsed) = X509Certificate::from_der(der).ok()?;
         let alternatives = parsed.subject_alternative_name().ok()?;
         let names =
-            alternatives.iter().flat_map(|it| &it.value.general_names).filter_map(|name| match name {
-                GeneralName::DNSName(name) => Some((*name).to_owned()),
-                GeneralName::IPAddress(bytes) => match <[u8; 4]>::try_from(*bytes) {
-                    Ok(octets) => Some(core::net::IpAddr::from(octets).to_string()),
-                    Err(_) => Some(core::net::IpAddr::from(<[u8; 16]>::try_from(*bytes).ok()?).to_string()),
-                },
-                _ => None,
+            alternatives.iter().flat_map(|extension| &extension.value.general_names).filter_map(|name| {
+                match name {
+                    GeneralName::DNSName(name) => Some((*name).to_owned()),
+                    GeneralName::IPAddress(bytes) => match <[u8; 4]>::try_from(*bytes) {
+                        Ok(octets) => Some(core::net::IpAddr::from(octets).to_string()),
+                        Err(_) => {
+                            Some(core::net::IpAddr::from(<[u8; 16]>::try_from(*bytes).ok()?).to_string())
+                        }
+                    },
+                    _ => None,
+                }
             });
         Some(Self {
             subject: format_distinguished_name(parsed.subject()),
-            common_name: parsed.subject().iter_common_name().last().and_then(text_of),
+            common_name: parsed.subject().iter_common_name().last().and_then(attribute_text),
             names: names.collect_ordered(),
             is_version_3: parsed.version() == X509Version::V3,
             issuer: format_distinguished_name(parsed.issuer()),
@@ -99,7 +103,7 @@ fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
         other => other,
     };
     let mut formatted = format!("{keyword}=");
-    let Some(text) = text_of(attribute).filter(|_| keyword != id) else {
+    let Some(text) = attribute_text(attribute).filter(|_| keyword != id) else {
         formatted.push('#');
         formatted.extend(
             attribute.attr_value().to_der_vec().unwrap_or_default().iter().map(|byte| format!("{byte:02x}")),
@@ -120,7 +124,7 @@ fn format_attribute(attribute: &AttributeTypeAndValue<'_>) -> String {
     formatted
 }
 
-fn text_of(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+fn attribute_text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let value = attribute.attr_value();
     match value.tag() {
         Tag::BmpString => String::from_utf16(

@@ -177,7 +177,7 @@ impl ExpectedClaims {
     pub fn check(&self, keys: &KeySet, token: &str, now: WallMs) -> Result<(String, WallMs), Rejection> {
         let claims = keys.verified_claims(token)?;
         let time = |name: &str| claims[name].as_f64().map(|seconds| WallMs((seconds * 1e3) as i64));
-        let values_of = |name: &str| {
+        let claim_values = |name: &str| {
             claims[name].as_array().map_or(std::slice::from_ref(&claims[name]), Vec::as_slice).iter()
         };
         let expiry = time("iat").and(time("exp")).ok_or(Rejection::MissingTimestamps)?;
@@ -185,7 +185,7 @@ impl ExpectedClaims {
         // useless.
         let expiry = if expiry > now { expiry } else { expiry.plus_ms(self.skew_ms) };
         let audience_matches = self.audiences.is_empty()
-            || values_of("aud").any(|it| self.audiences.iter().any(|audience| it == audience));
+            || claim_values("aud").any(|claimed| self.audiences.iter().any(|audience| claimed == audience));
         let checks = [
             (expiry > now, Rejection::Expired),
             (
@@ -195,7 +195,7 @@ impl ExpectedClaims {
             (self.issuer.as_ref().is_none_or(|issuer| claims["iss"] == *issuer), Rejection::Issuer),
             (audience_matches, Rejection::Audience),
             (
-                values_of(&self.scope_claim).all(|scope| scope.is_null() || scope.is_string()),
+                claim_values(&self.scope_claim).all(|scope| scope.is_null() || scope.is_string()),
                 Rejection::Scope,
             ),
         ];

@@ -46,7 +46,7 @@ impl MappingRules {
 
     /// Returns the user name produced by the first rule that matches the whole of `subject`.
     #[must_use]
-    pub fn name_of(&self, subject: &str) -> Option<String> {
+    pub fn user_name(&self, subject: &str) -> Option<String> {
         self.0.iter().find_map(|rule| match rule {
             None => Some(subject.to_owned()),
             Some(rule) => rule.anchored.is_match(subject).then(|| (rule.case)(&rule.replace_all(subject))),
@@ -134,7 +134,7 @@ mod tests {
             ("RULE:CN=Anna/x/", None),
         ] {
             assert_eq!(
-                MappingRules::parse(rules).unwrap().name_of("CN=Anna,OU=a/b").as_deref(),
+                MappingRules::parse(rules).unwrap().user_name("CN=Anna,OU=a/b").as_deref(),
                 expected,
                 "{rules}"
             );

@@ -149,11 +149,11 @@ impl Quotas {
     }
 
     fn bucket(&self, quota: Quota, rate: f64, names: [Option<&str>; 2], now: MonoMs) -> Arc<Bucket> {
-        let (buckets, swept) = &mut *self.buckets.lock().expect("no code panics while holding this lock");
-        if now.since_ms(*swept) >= SWEEP_INTERVAL_MS {
+        let (buckets, swept_at) = &mut *self.buckets.lock().expect("no code panics while holding this lock");
+        if now.since_ms(*swept_at) >= SWEEP_INTERVAL_MS {
             // A full bucket is equivalent to a new one, so it can be dropped.
             buckets.retain(|_, bucket| Arc::strong_count(bucket) > 1 || bucket.time_until_full_ms(now) > 0.0);
-            *swept = now;
+            *swept_at = now;
         }
         let mut key =
             (quota, rate.to_bits(), names.map(|name| Some(name?.chars().take(NAME_CHARS_MAX).collect())));
@@ -197,7 +197,7 @@ mod tests {
             }
             .into()
         });
-        klamm_cluster::snapshot::image_of(Offset(0), &records.collect::<Vec<_>>())
+        klamm_cluster::snapshot::image_from_records(Offset(0), &records.collect::<Vec<_>>())
     }
 
     #[test]

@@ -113,7 +113,8 @@ fn decrypt(encrypted: &[u8], password: &str) -> Option<Vec<u8>> {
         [head, &length, content].concat()
     };
     let typed = |id: &[u8], content: &[u8]| element(0x30, &[id, &element(0xa0, content)].concat());
-    let data_of = |content: &[u8]| typed(DATA, &element(0x04, &element(0x30, content)));
-    let store = element(0x30, &[VERSION_3, &data_of(&data_of(&typed(SHROUDED_KEY, encrypted)))].concat());
+    let wrap_as_data = |content: &[u8]| typed(DATA, &element(0x04, &element(0x30, content)));
+    let store =
+        element(0x30, &[VERSION_3, &wrap_as_data(&wrap_as_data(&typed(SHROUDED_KEY, encrypted)))].concat());
     Some(Pkcs12Archive::from_pkcs12(&store, password).ok()?.keys.first()?.key.as_der().to_vec())
 }

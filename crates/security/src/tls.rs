@@ -46,19 +46,18 @@ impl Identity {
                 continue;
             };
             "its key does not match any of its certificates".clone_into(&mut reason);
-            for leaf in certificates
-                .iter()
-                .filter(|(_, it)| key.public_key().is_some_and(|public| *public == *it.public_key))
-            {
+            for leaf in certificates.iter().filter(|(_, certificate)| {
+                key.public_key().is_some_and(|public| *public == *certificate.public_key)
+            }) {
                 if let Err(date_error) = leaf.1.check_dates(now) {
                     reason = date_error;
                     continue;
                 }
                 let chain = std::iter::successors(Some(leaf), |(_, last)| {
-                    let issuers = certificates
-                        .iter()
-                        .filter(|(_, it)| it.subject == last.issuer && last.subject != last.issuer);
-                    issuers.min_by_key(|(_, it)| it.check_dates(now).is_err())
+                    let issuers = certificates.iter().filter(|(_, certificate)| {
+                        certificate.subject == last.issuer && last.subject != last.issuer
+                    });
+                    issuers.min_by_key(|(_, certificate)| certificate.check_dates(now).is_err())
                 });
                 let chain = chain.take(certificates.len()).map(|(der, _)| (*der).clone()).collect();
                 return Ok(Self {
@@ -147,13 +146,13 @@ impl Ciphers {
         provider.cipher_suites.retain(|suite| versions.contains(&suite.version()));
         let name =
             |suite: &rustls::SupportedCipherSuite| format!("{:?}", suite.suite()).replace("TLS13_", "TLS_");
-        let known: Vec<String> = provider.cipher_suites.iter().map(name).collect();
+        let supported: Vec<String> = provider.cipher_suites.iter().map(name).collect();
         provider.cipher_suites.retain(|suite| suites.is_empty() || suites.contains(&name(suite)));
         versions.retain(|version| provider.cipher_suites.iter().any(|suite| suite.version() == *version));
         if versions.is_empty() {
             return Err((
                 "ssl.cipher.suites",
-                format!("lists no supported cipher suite; allowed: {}", known.join(", ")),
+                format!("lists no supported cipher suite; allowed: {}", supported.join(", ")),
             ));
         }
         Ok(Self { provider: Arc::new(provider), versions })

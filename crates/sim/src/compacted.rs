@@ -53,8 +53,8 @@ fn check_rewritten(found: &Batch, written: &Batch) -> Result<(), String> {
     if identity(&found.header) != identity(&written.header) {
         return Err(format!("the header of {found:?} does not match the original {written:?}"));
     }
-    let all = records(written);
-    match records(found).into_iter().find(|record| !all.contains(record)) {
+    let originals = records(written);
+    match records(found).into_iter().find(|record| !originals.contains(record)) {
         Some(record) => Err(format!("{record:?} is not in {written:?}")),
         None => Ok(()),
     }

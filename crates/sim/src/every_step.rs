@@ -21,7 +21,7 @@ pub enum Mutation {
     Commit,
     Roll,
     Truncation,
-    StartAnew,
+    Reset,
     DeleteRecords,
     Retention,
     Checkpoint,
@@ -31,7 +31,7 @@ pub enum Mutation {
     SecondCompaction,
     Move,
     Quarantine,
-    SettingAside,
+    SaveCorruptTail,
 }
 
 /// All mutations.
@@ -42,7 +42,7 @@ pub const MUTATIONS: [Mutation; 17] = [
     Mutation::Commit,
     Mutation::Roll,
     Mutation::Truncation,
-    Mutation::StartAnew,
+    Mutation::Reset,
     Mutation::DeleteRecords,
     Mutation::Retention,
     Mutation::Checkpoint,
@@ -52,17 +52,17 @@ pub const MUTATIONS: [Mutation; 17] = [
     Mutation::SecondCompaction,
     Mutation::Move,
     Mutation::Quarantine,
-    Mutation::SettingAside,
+    Mutation::SaveCorruptTail,
 ];
 
 /// How exhaustively to test.
 #[derive(Clone, Copy, Debug)]
 pub struct Thoroughness {
     /// The number of random outcomes for unsynced writes that are tried at each step.
-    pub draws: u64,
+    pub outcomes_per_step: u64,
     /// The recovery after a power cut is itself interrupted at every `recovery_stride`-th step. The chosen
     /// steps shift from one power cut to the next.
-    pub start_stride: u64,
+    pub recovery_stride: u64,
 }
 
 /// The result of testing one mutation.
@@ -122,7 +122,7 @@ fn scenarios(mutation: Mutation) -> Vec<Scenario> {
             let open = [append(5, 7), append(5, 8)];
             build(&[end(0, false), end(1, true)], &open, &[PRODUCERS, BOTH])
         }
-        Mutation::Flush => build(&[Step::Flush, Step::FlushBesideAppend { seed: 4 }], &[], &[PLAIN, BOTH]),
+        Mutation::Flush => build(&[Step::Flush, Step::FlushDuringAppend { seed: 4 }], &[], &[PLAIN, BOTH]),
         // Covers committing through the journal, writing the segments back afterwards, and changing a log
         // whose journal holds more than its segments.
         Mutation::Commit => {
@@ -132,7 +132,7 @@ fn scenarios(mutation: Mutation) -> Vec<Scenario> {
         }
         Mutation::Roll => build(&[Step::Roll], &[], &[PLAIN, PRODUCERS]),
         Mutation::Truncation => build(&[Step::Truncate(200), Step::Truncate(90)], &[], &[PLAIN, PRODUCERS]),
-        Mutation::StartAnew => build(&[Step::StartAnew], &[], &[PLAIN, COMPACTED]),
+        Mutation::Reset => build(&[Step::Reset], &[], &[PLAIN, COMPACTED]),
         // Once with a checkpoint before the renames, and once without.
         Mutation::DeleteRecords => {
             build(&[Step::AdvanceStart(200), Step::AdvanceStart(201)], &flushed, &[PLAIN, COMPACTED])
@@ -170,7 +170,7 @@ fn scenarios(mutation: Mutation) -> Vec<Scenario> {
             scenarios
         }
         // Recovery finds a corrupt batch after the recovery point, at several positions.
-        Mutation::SettingAside => {
+        Mutation::SaveCorruptTail => {
             let with_corruption = |seed| build(&[Step::Kill], &[Step::Flush, corrupt(seed, false)], &[PLAIN]);
             let mut scenarios: Vec<Scenario> = (1..=4).flat_map(with_corruption).collect();
             // A saved tail must move with its log.
@@ -186,7 +186,7 @@ fn append(batches: u8, seed: u64) -> Step {
 }
 
 fn corrupt(seed: u64, is_below_point: bool) -> Step {
-    Step::Corrupt { seed, is_below_point }
+    Step::Corrupt { seed, is_below_recovery_point: is_below_point }
 }
 
 fn end(producer: u8, is_commit: bool) -> Step {
@@ -235,31 +235,31 @@ impl Scenario {
         thoroughness: Thoroughness,
         total: &mut Stats,
     ) -> Result<u64, String> {
-        let Thoroughness { draws, start_stride } = thoroughness;
-        let at = self.before.len() + initial_steps(self.has_producers, is_flushed_mode, seed).len();
+        let Thoroughness { outcomes_per_step, recovery_stride } = thoroughness;
+        let step_index = self.before.len() + initial_steps(self.has_producers, is_flushed_mode, seed).len();
         // Returns `None` if the mutation finished before the power was cut.
         let mut cut = |cut: PowerCut| {
             let case = self.case(seed, is_flushed_mode, cut);
             match std::panic::catch_unwind(|| run(&case, Sabotage::None)) {
-                Ok(Ok(stats)) if stats.first_struck != Some(at) => Ok(None),
+                Ok(Ok(stats)) if stats.first_interrupted_step != Some(step_index) => Ok(None),
                 Ok(Ok(stats)) => {
                     total.add(stats.clone());
                     Ok(Some(stats))
                 }
-                _ => Err(format!("step {at} with {cut:?}:\n{}", transcript(&case, Sabotage::None))),
+                _ => Err(format!("step {step_index} with {cut:?}:\n{}", transcript(&case, Sabotage::None))),
             }
         };
         for after in 0..STEPS_MAX {
-            for draw in 0..draws {
-                let seed = after * draws + draw;
+            for outcome in 0..outcomes_per_step {
+                let seed = after * outcomes_per_step + outcome;
                 if cut(PowerCut { after, seed, again_after: None })?.is_none() {
                     return Ok(after);
                 }
             }
-            for again in (after % start_stride..STEPS_MAX).step_by(start_stride as usize) {
+            for again in (after % recovery_stride..STEPS_MAX).step_by(recovery_stride as usize) {
                 let seed = after * STEPS_MAX + again;
                 let stats = cut(PowerCut { after, seed, again_after: Some(again) })?;
-                if stats.is_some_and(|stats| stats.cut_starts == 0) {
+                if stats.is_some_and(|stats| stats.interrupted_startups == 0) {
                     break;
                 }
             }

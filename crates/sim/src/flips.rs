@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use klamm_log::disk::{Disk, MemoryDisk, SeededRng};
 use klamm_log::{
-    AppendContext, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLog, ReadError, RecoveryReport,
+    AppendContext, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLogOptions, ReadError, RecoveryReport,
     trusted_batch,
 };
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicId, Uuid};
@@ -25,29 +25,29 @@ const NOW: WallMs = WallMs(1_000);
 
 /// The results of flipping bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Flips {
+pub struct FlipReport {
     /// The number of flips, each followed by opening the log.
     pub count: u64,
     /// The number of flips after which all data was served.
     pub harmless: u64,
     /// The number of flips after which batches were rejected, truncated or set aside.
-    pub noticed: u64,
+    pub detected: u64,
     /// The number of durable batches served with a wrong offset or leader epoch, which the CRC does not
     /// cover.
-    pub mistaken_headers: u64,
+    pub wrong_headers: u64,
     /// The number of flips after which the log could not be opened, by file type.
-    pub refused: BTreeMap<String, u64>,
+    pub open_failures: BTreeMap<String, u64>,
 }
 
 /// Flips `count` random bits, each in a fresh copy of the same log.
 ///
 /// # Errors
 /// Describes the first incorrect result.
-pub fn flip(seed: u64, count: u64) -> Result<Flips, String> {
+pub fn flip(seed: u64, count: u64) -> Result<FlipReport, String> {
     let mut rng = SeededRng::new(seed);
     let closed = ClosedLog::write(&mut rng)?;
     let points = closed.recovery_points();
-    let mut flips = Flips::default();
+    let mut flips = FlipReport::default();
     for _ in 0..count {
         let bit = rng.below(closed.bits);
         // Choose a clean start, or a recovery that scans all, part or none of the log.
@@ -66,9 +66,9 @@ pub fn flip(seed: u64, count: u64) -> Result<Flips, String> {
 ///
 /// # Errors
 /// Describes up to 100 incorrect results.
-pub fn flip_every_bit(seed: u64) -> Result<Flips, String> {
+pub fn flip_every_bit(seed: u64) -> Result<FlipReport, String> {
     let closed = ClosedLog::write(&mut SeededRng::new(seed))?;
-    let mut flips = Flips::default();
+    let mut flips = FlipReport::default();
     let mut errors = Vec::new();
     for recovery_point in closed.recovery_points() {
         for bit in 0..closed.bits {
@@ -106,7 +106,7 @@ impl ClosedLog {
         [None, Some(0)].into_iter().chain(ends).collect()
     }
 
-    fn flip(&self, bit: u64, recovery_point: Option<i64>, flips: &mut Flips) -> Result<(), String> {
+    fn flip(&self, bit: u64, recovery_point: Option<i64>, flips: &mut FlipReport) -> Result<(), String> {
         let mut bit_in_file = bit;
         let found = self.files.iter().find(|(_, len)| {
             let is_here = bit_in_file < len * 8;
@@ -128,8 +128,8 @@ fn error_text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-fn open(disk: &MemoryDisk, recovery_point: Option<i64>) -> OpenLog {
-    OpenLog {
+fn open_options(disk: &MemoryDisk, recovery_point: Option<i64>) -> OpenLogOptions {
+    OpenLogOptions {
         disk: Arc::new(disk.clone()),
         dir: PathBuf::from(DIR),
         topic_id: TopicId(Uuid(5000)),
@@ -143,14 +143,14 @@ fn open(disk: &MemoryDisk, recovery_point: Option<i64>) -> OpenLog {
         log_start: Offset(0),
         high_watermark: None,
         was_clean: recovery_point.is_none(),
-        journaled: JournaledBatches::default(),
+        journaled_batches: JournaledBatches::default(),
         now: NOW,
     }
 }
 
 /// Writes a log of a few segments in three leader epochs, with producers and aborted transactions.
 fn write(disk: &MemoryDisk, rng: &mut SeededRng) -> Result<Contents, String> {
-    let mut log = Log::create(open(disk, None)).map_err(error_text)?;
+    let mut log = Log::create(open_options(disk, None)).map_err(error_text)?;
     let mut written = Contents::default();
     let mut sequences = [0; 3];
     for n in 0..24 {
@@ -199,12 +199,12 @@ fn check_recovery(
     written: &Contents,
     recovery_point: Option<i64>,
     path: &Path,
-    flips: &mut Flips,
+    flips: &mut FlipReport,
 ) -> Result<(), String> {
     // A clean shutdown leaves the recovery point at the end of the log.
-    let options = OpenLog {
+    let options = OpenLogOptions {
         recovery_point: Offset(recovery_point.unwrap_or(written.end)),
-        ..open(disk, recovery_point)
+        ..open_options(disk, recovery_point)
     };
     let (log, report) = match Log::open(options) {
         Ok(opened) => opened,
@@ -214,7 +214,7 @@ fn check_recovery(
                 return Err(format!("opening the log failed without naming the file: {error}"));
             }
             let kind = path.extension().or(path.file_name()).unwrap_or_default();
-            *flips.refused.entry(kind.to_string_lossy().into_owned()).or_default() += 1;
+            *flips.open_failures.entry(kind.to_string_lossy().into_owned()).or_default() += 1;
             return Ok(());
         }
     };
@@ -226,7 +226,7 @@ fn check_recovery(
     }
     match is_intact {
         true => flips.harmless += 1,
-        false => flips.noticed += 1,
+        false => flips.detected += 1,
     }
     Ok(())
 }
@@ -236,25 +236,25 @@ fn check_reads(
     log: &Log,
     written: &Contents,
     report: &RecoveryReport,
-    point: Option<i64>,
-    flips: &mut Flips,
+    recovery_point: Option<i64>,
+    flips: &mut FlipReport,
 ) -> Result<bool, String> {
     let view = log.view();
-    let limits = view.limits();
-    let end = limits.end.offset.0;
+    let offsets = view.limits();
+    let end = offsets.end.offset.0;
     if end != written.end && report.truncations.is_empty() {
         return Err(format!(
             "the log ends at {end} instead of {}, but no truncation was reported",
             written.end
         ));
     }
-    if limits.log_start.0 != 0 {
-        return Err(format!("the log starts at {}", limits.log_start));
+    if offsets.log_start.0 != 0 {
+        return Err(format!("the log starts at {}", offsets.log_start));
     }
     let mut is_intact = end == written.end;
     let mut corruptions = Vec::new();
     for batch in written.batches.iter().filter(|batch| batch.base() < end) {
-        match view.read_checked(Offset(batch.base()), limits.end, 1, true, &mut corruptions) {
+        match view.read_checked(Offset(batch.base()), offsets.end, 1, true, &mut corruptions) {
             Ok(Some(region)) => {
                 let bytes = region.read().map_err(error_text)?;
                 if bytes == batch.bytes {
@@ -263,12 +263,12 @@ fn check_reads(
                 let found = Batch::read(&bytes);
                 // The offset, length and epoch come before the bytes that the CRC covers.
                 let is_written = written.batches.iter().any(|one| one.bytes[16..] == bytes[16..]);
-                if !is_written || point.is_some_and(|point| batch.base() >= point) {
+                if !is_written || recovery_point.is_some_and(|point| batch.base() >= point) {
                     return Err(format!("{found:?} is served instead of {batch:?}"));
                 }
                 // Durable batches are not truncated because of fields that the CRC does not cover. If a batch
                 // has few neighbours, nothing reveals that its offset or epoch is wrong.
-                flips.mistaken_headers += 1;
+                flips.wrong_headers += 1;
             }
             Ok(None) => return Err(format!("nothing is served at {}", batch.base())),
             Err(ReadError::Quarantined { .. } | ReadError::Corrupt { .. }) => is_intact = false,
@@ -285,7 +285,7 @@ fn check_timestamps(
     log: &Log,
     written: &Contents,
     recovery_point: Option<i64>,
-    flips: &mut Flips,
+    flips: &mut FlipReport,
 ) -> Result<(), String> {
     let view = log.view();
     let end = view.limits().end;
@@ -294,7 +294,7 @@ fn check_timestamps(
         if !written.has_record(found.offset.0, found.timestamp) {
             let is_durable = recovery_point.is_none_or(|point| found.offset.0 < point);
             if is_durable && written.has_timestamp(found.timestamp) {
-                flips.mistaken_headers += 1;
+                flips.wrong_headers += 1;
                 continue;
             }
             return Err(format!("looking up timestamp {target} returned {found:?}, which was never written"));

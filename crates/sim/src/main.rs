@@ -33,7 +33,7 @@ struct Arguments {
 fn main() -> ExitCode {
     let Arguments { seeds, first, flips, every_bit, every_step, sabotage } = Arguments::parse();
     if every_step > 0 {
-        return cut_every_mutation(Thoroughness { draws: every_step, start_stride: 1 });
+        return cut_every_mutation(Thoroughness { outcomes_per_step: every_step, recovery_stride: 1 });
     }
     if sabotage {
         return detect_every_sabotage(first, seeds);

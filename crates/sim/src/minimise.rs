@@ -12,7 +12,7 @@ use klamm_log::disk::DiskOperation;
 
 use crate::sabotage::Sabotage;
 use crate::step::{Case, PowerCut};
-use crate::world::{Violation, World, run};
+use crate::world::{Simulation, Violation, run};
 
 /// Returns true if the case reports a violation or panics.
 fn fails(case: &Case, sabotage: Sabotage) -> bool {
@@ -44,41 +44,41 @@ fn quietly<T>(work: impl FnOnce() -> T) -> T {
 /// Shrinks a case as far as possible while it still fails.
 #[must_use]
 pub fn minimise(case: &Case, sabotage: Sabotage) -> Case {
-    quietly(|| smallest(case, sabotage))
+    quietly(|| shrink(case, sabotage))
 }
 
-fn smallest(case: &Case, sabotage: Sabotage) -> Case {
-    let mut small = case.clone();
-    let mut chunk = small.steps.len().div_ceil(2);
+fn shrink(case: &Case, sabotage: Sabotage) -> Case {
+    let mut smallest = case.clone();
+    let mut chunk = smallest.steps.len().div_ceil(2);
     while chunk > 0 {
-        let mut at = 0;
+        let mut index = 0;
         let mut has_shrunk = false;
-        while at < small.steps.len() {
-            let mut candidate = small.clone();
-            candidate.steps.drain(at..(at + chunk).min(small.steps.len()));
+        while index < smallest.steps.len() {
+            let mut candidate = smallest.clone();
+            candidate.steps.drain(index..(index + chunk).min(smallest.steps.len()));
             if fails(&candidate, sabotage) {
-                small = candidate;
+                smallest = candidate;
                 has_shrunk = true;
             } else {
-                at += chunk;
+                index += chunk;
             }
         }
         if !has_shrunk {
             chunk /= 2;
         }
     }
-    for at in 0..small.steps.len() {
-        let Some(cut) = small.steps[at].cut else { continue };
+    for index in 0..smallest.steps.len() {
+        let Some(cut) = smallest.steps[index].cut else { continue };
         for simpler in [None, Some(PowerCut { again_after: None, ..cut })] {
-            let mut candidate = small.clone();
-            candidate.steps[at].cut = simpler;
+            let mut candidate = smallest.clone();
+            candidate.steps[index].cut = simpler;
             if fails(&candidate, sabotage) {
-                small = candidate;
+                smallest = candidate;
                 break;
             }
         }
     }
-    small
+    smallest
 }
 
 /// Describes a case step by step, including the changes that each step made to the disk.
@@ -98,7 +98,7 @@ pub fn transcript(case: &Case, sabotage: Sabotage) -> String {
     }
     let outcome = std::panic::catch_unwind(|| {
         let mut lines = String::new();
-        let outcome = World::new(case, sabotage).run(case, &mut |disk, line| {
+        let outcome = Simulation::new(case, sabotage).run(case, &mut |disk, line| {
             for operation in disk.take_journal() {
                 if !matches!(operation, DiskOperation::Read { .. }) {
                     let _ = writeln!(lines, "      {operation:?}");

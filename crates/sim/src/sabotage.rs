@@ -25,9 +25,9 @@ pub enum Sabotage {
     /// A failed flush is reported as successful.
     IgnoreFlushError,
     /// A truncated file is left one byte too long.
-    CutTooLate,
+    TruncateOneByteLong,
     /// A truncated file is left one byte too short.
-    CutTooEarly,
+    TruncateOneByteShort,
     /// Pages that a failed flush lost stay in the page cache while they are rewritten.
     KeepLostPages,
 }
@@ -39,8 +39,8 @@ impl Sabotage {
         Self::SkipDirectoryFlush,
         Self::RenameBeforeFlush,
         Self::IgnoreFlushError,
-        Self::CutTooLate,
-        Self::CutTooEarly,
+        Self::TruncateOneByteLong,
+        Self::TruncateOneByteShort,
         Self::KeepLostPages,
     ];
 }
@@ -69,7 +69,7 @@ fn is_temporary(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "tmp")
 }
 
-fn ignored(result: io::Result<()>, sabotage: Sabotage) -> io::Result<()> {
+fn apply_to_flush_result(result: io::Result<()>, sabotage: Sabotage) -> io::Result<()> {
     if sabotage == Sabotage::IgnoreFlushError { Ok(()) } else { result }
 }
 
@@ -110,7 +110,7 @@ impl Disk for Saboteur {
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         match self.sabotage {
             Sabotage::SkipDirectoryFlush => Ok(()),
-            sabotage => ignored(self.disk.sync_dir(path), sabotage),
+            sabotage => apply_to_flush_result(self.disk.sync_dir(path), sabotage),
         }
     }
 
@@ -151,14 +151,14 @@ impl DiskFile for SaboteurFile {
     }
 
     fn write_out(&self, position: u64, len_bytes: u64) -> io::Result<()> {
-        ignored(self.file.write_out(position, len_bytes), self.sabotage)
+        apply_to_flush_result(self.file.write_out(position, len_bytes), self.sabotage)
     }
 
     fn sync_data(&self) -> io::Result<()> {
         match self.sabotage {
             Sabotage::SkipFlush => Ok(()),
             Sabotage::RenameBeforeFlush if self.is_temporary => Ok(()),
-            sabotage => ignored(self.file.sync_data(), sabotage),
+            sabotage => apply_to_flush_result(self.file.sync_data(), sabotage),
         }
     }
 
@@ -168,10 +168,10 @@ impl DiskFile for SaboteurFile {
 
     fn set_len(&self, len_bytes: u64) -> io::Result<()> {
         match self.sabotage {
-            Sabotage::CutTooLate if len_bytes > 0 && len_bytes < self.file.len()? => {
+            Sabotage::TruncateOneByteLong if len_bytes > 0 && len_bytes < self.file.len()? => {
                 self.file.set_len(len_bytes + 1)
             }
-            Sabotage::CutTooEarly if len_bytes > 0 => self.file.set_len(len_bytes - 1),
+            Sabotage::TruncateOneByteShort if len_bytes > 0 => self.file.set_len(len_bytes - 1),
             _ => self.file.set_len(len_bytes),
         }
     }

@@ -69,7 +69,7 @@ pub enum Step {
         seed: u64,
     },
     /// Begins a flush, appends more records, and then runs the flush.
-    FlushBesideAppend {
+    FlushDuringAppend {
         /// The seed for the batches' contents.
         seed: u64,
     },
@@ -94,7 +94,7 @@ pub enum Step {
     /// Truncates the log at this fraction (out of 255), as a follower does in a new epoch.
     Truncate(u8),
     /// Deletes all records and restarts the log at an offset past its end.
-    StartAnew,
+    Reset,
     /// Writes the offset checkpoints.
     Checkpoint,
     /// Writes a producer snapshot.
@@ -105,7 +105,7 @@ pub enum Step {
         seed: u64,
         /// True to write a checkpoint and corrupt a batch below its recovery point. False to corrupt one
         /// after the existing recovery point.
-        is_below_point: bool,
+        is_below_recovery_point: bool,
     },
     /// Kills the process and restarts it. The page cache survives.
     Kill,
@@ -119,7 +119,7 @@ pub enum Step {
         after: u8,
     },
     /// Limits the free disk space to this many bytes. `u16::MAX` removes the limit.
-    Room(u16),
+    LimitFreeSpace(u16),
 }
 
 /// A fault that can be injected into a disk operation.
@@ -151,21 +151,21 @@ impl Step {
             Self::Flush => "flush",
             Self::Commit => "commit",
             Self::WriteBack { .. } => "write back",
-            Self::FlushBesideAppend { .. } => "flush during append",
+            Self::FlushDuringAppend { .. } => "flush during append",
             Self::Roll => "roll",
             Self::AdvanceStart(_) => "advance start",
             Self::Retain(_) => "retain",
             Self::Compact { .. } => "compact",
             Self::Move { .. } => "move",
             Self::Truncate(_) => "truncate",
-            Self::StartAnew => "reset",
+            Self::Reset => "reset",
             Self::Checkpoint => "checkpoint",
             Self::Snapshot => "snapshot",
             Self::Corrupt { .. } => "corrupt",
             Self::Kill => "kill",
             Self::CleanStop => "clean stop",
             Self::Fault { .. } => "fault",
-            Self::Room(_) => "limit free space",
+            Self::LimitFreeSpace(_) => "limit free space",
         }
     }
 }
@@ -207,17 +207,17 @@ fn random_step(rng: &mut SeededRng, has_producers: bool, is_compacted: bool) -> 
             }
             30..34 if !has_producers => Step::AdvanceStart(rng.below(256) as u8),
             34..41 => Step::Flush,
-            41..43 => Step::FlushBesideAppend { seed: rng.next_u64() },
+            41..43 => Step::FlushDuringAppend { seed: rng.next_u64() },
             43..45 => Step::Roll,
             45..48 => Step::Truncate(rng.below(256) as u8),
-            48 if !has_producers => Step::StartAnew,
+            48 if !has_producers => Step::Reset,
             49..53 => Step::Checkpoint,
             53 => Step::Snapshot,
             54..56 => Step::Kill,
             56..58 => Step::CleanStop,
             58..62 => Step::Fault { kind: random_fault(rng), after: rng.below(6) as u8 },
-            62 => Step::Room(rng.below(2000) as u16),
-            63 => Step::Room(u16::MAX),
+            62 => Step::LimitFreeSpace(rng.below(2000) as u16),
+            63 => Step::LimitFreeSpace(u16::MAX),
             64 => Step::Move { seed: rng.next_u64() },
             65 if !has_producers => Step::Retain(rng.below(256) as u8),
             66..72 if is_compacted => Step::Compact { ms: rng.below(256) as u8, seed: rng.next_u64() },

@@ -42,9 +42,9 @@ pub struct Stats {
     /// The number of power cuts, each followed by a restart.
     pub power_cuts: u64,
     /// The number of those power cuts that interrupted a startup.
-    pub cut_starts: u64,
+    pub interrupted_startups: u64,
     /// The number of startups of any kind.
-    pub starts: u64,
+    pub startups: u64,
     /// The number of acknowledged batches.
     pub batches: u64,
     /// The number of commits that only needed a write to the journal.
@@ -52,9 +52,9 @@ pub struct Stats {
     /// The number of faults that were armed.
     pub faults: u64,
     /// The number of power cuts during each kind of step, by [`Step::name`].
-    pub struck: BTreeMap<&'static str, u64>,
+    pub power_cuts_by_step: BTreeMap<&'static str, u64>,
     /// The index of the step that the first power cut of the first case interrupted.
-    pub first_struck: Option<usize>,
+    pub first_interrupted_step: Option<usize>,
 }
 
 /// An incorrect behaviour of the log.
@@ -71,10 +71,10 @@ pub struct Violation {
 /// # Errors
 /// Returns the first behaviour that differs from the model.
 pub fn run(case: &Case, sabotage: Sabotage) -> Result<Stats, Violation> {
-    World::new(case, sabotage).run(case, &mut |_, _| {})
+    Simulation::new(case, sabotage).run(case, &mut |_, _| {})
 }
 
-pub(crate) struct World {
+pub(crate) struct Simulation {
     disk: MemoryDisk,
     sabotage: Sabotage,
     config: LogConfig,
@@ -99,13 +99,13 @@ pub(crate) struct World {
     stats: Stats,
 }
 
-type Outcome = Result<(), String>;
+type StepResult = Result<(), String>;
 
 fn error_text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-impl World {
+impl Simulation {
     pub(crate) fn new(case: &Case, sabotage: Sabotage) -> Self {
         Self {
             disk: MemoryDisk::new(),
@@ -158,8 +158,8 @@ impl World {
             report(&self.disk, format!("{:?} -> {summary}", planned.step));
             match outcome {
                 _ if is_off => {
-                    *self.stats.struck.entry(planned.step.name()).or_default() += 1;
-                    self.stats.first_struck.get_or_insert(index);
+                    *self.stats.power_cuts_by_step.entry(planned.step.name()).or_default() += 1;
+                    self.stats.first_interrupted_step.get_or_insert(index);
                     let cut = cut.take().expect("the power is cut only when a cut was planned");
                     let started = self.restart_after_power_cut(cut);
                     report(&self.disk, format!("power cut, start -> log {}", self.describe()));
@@ -200,13 +200,13 @@ impl World {
     }
 
     fn describe(&self) -> String {
-        let limits = self.log.as_ref().map(|log| log.view().limits());
-        limits.map_or("none".to_owned(), |limits| {
-            format!("{}..{}, flushed {}", limits.log_start, limits.end.offset, limits.flushed.offset)
+        let offsets = self.log.as_ref().map(|log| log.view().limits());
+        offsets.map_or("none".to_owned(), |offsets| {
+            format!("{}..{}, flushed {}", offsets.log_start, offsets.end.offset, offsets.flushed.offset)
         })
     }
 
-    fn do_step(&mut self, planned: &PlannedStep) -> Outcome {
+    fn do_step(&mut self, planned: &PlannedStep) -> StepResult {
         if self.log.is_none() {
             self.restart(ShutdownKind::Kill)?;
         }
@@ -219,7 +219,7 @@ impl World {
             }
             Step::Commit => self.commit(),
             Step::WriteBack { seed } => self.write_back(seed),
-            Step::FlushBesideAppend { seed } => {
+            Step::FlushDuringAppend { seed } => {
                 let job = self.log().begin_flush().map_err(error_text)?;
                 let appended = self.append(2, seed);
                 job.run().map_err(error_text)?;
@@ -228,25 +228,25 @@ impl World {
                 self.flushed()
             }
             Step::Roll => self.log().roll_if_due(WallMs(i64::MAX)).map(drop).map_err(error_text),
-            Step::AdvanceStart(share) => self.advance_start(share),
-            Step::Retain(share) => self.retain(share),
-            Step::Truncate(share) => self.truncate(share),
-            Step::StartAnew => self.reset(),
+            Step::AdvanceStart(fraction) => self.advance_start(fraction),
+            Step::Retain(fraction) => self.retain(fraction),
+            Step::Truncate(fraction) => self.truncate(fraction),
+            Step::Reset => self.reset(),
             Step::Compact { ms, seed } => self.compact(ms, seed),
             Step::Move { seed } => self.move_log(seed),
             Step::Checkpoint => self.checkpoint(),
             Step::Snapshot => self.log().snapshot_producers().map_err(error_text),
-            Step::Corrupt { seed, is_below_point } => self.corrupt(seed, is_below_point),
+            Step::Corrupt { seed, is_below_recovery_point } => self.corrupt(seed, is_below_recovery_point),
             Step::Kill => self.restart(ShutdownKind::Kill),
             Step::CleanStop => {
                 self.stop_cleanly()?;
                 self.restart(ShutdownKind::Clean)
             }
             Step::Fault { kind, after } => {
-                self.arm(kind, after);
+                self.arm_fault(kind, after);
                 Ok(())
             }
-            Step::Room(bytes) => {
+            Step::LimitFreeSpace(bytes) => {
                 let limit = (bytes != u16::MAX).then(|| self.disk.used_bytes() + u64::from(bytes));
                 self.expects_errors |= limit.is_some();
                 self.disk.set_capacity_bytes(limit);
@@ -259,7 +259,7 @@ impl World {
         self.log.as_mut().expect("the log is open at the start of a step")
     }
 
-    fn arm(&mut self, kind: FaultKind, after: u8) {
+    fn arm_fault(&mut self, kind: FaultKind, after: u8) {
         self.expects_errors = true;
         self.stats.faults += 1;
         let error = std::io::ErrorKind::Other;
@@ -280,14 +280,14 @@ impl Stats {
     /// Adds the statistics of another run.
     pub fn add(&mut self, other: Self) {
         self.power_cuts += other.power_cuts;
-        self.cut_starts += other.cut_starts;
-        self.starts += other.starts;
+        self.interrupted_startups += other.interrupted_startups;
+        self.startups += other.startups;
         self.batches += other.batches;
         self.journaled += other.journaled;
         self.faults += other.faults;
-        self.first_struck = self.first_struck.or(other.first_struck);
-        for (name, count) in other.struck {
-            *self.struck.entry(name).or_default() += count;
+        self.first_interrupted_step = self.first_interrupted_step.or(other.first_interrupted_step);
+        for (name, count) in other.power_cuts_by_step {
+            *self.power_cuts_by_step.entry(name).or_default() += count;
         }
     }
 }

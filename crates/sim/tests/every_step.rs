@@ -3,7 +3,7 @@
 use klamm_sim::every_step::{Mutation, Thoroughness, cut_at_every_step};
 
 /// For a more thorough check, run `cargo run --release -p klamm-sim -- --every-step 20`.
-const THOROUGHNESS: Thoroughness = Thoroughness { draws: 3, start_stride: 5 };
+const THOROUGHNESS: Thoroughness = Thoroughness { outcomes_per_step: 3, recovery_stride: 5 };
 
 fn check(mutation: Mutation, steps_min: u64) {
     let report = cut_at_every_step(mutation, THOROUGHNESS).unwrap_or_else(|error| panic!("{error}"));
@@ -43,7 +43,7 @@ fn truncation_is_crash_safe() {
 
 #[test]
 fn reset_is_crash_safe() {
-    check(Mutation::StartAnew, 10);
+    check(Mutation::Reset, 10);
 }
 
 #[test]
@@ -93,5 +93,5 @@ fn log_with_quarantined_batches_is_crash_safe() {
 
 #[test]
 fn saving_a_corrupt_tail_is_crash_safe() {
-    check(Mutation::SettingAside, 10);
+    check(Mutation::SaveCorruptTail, 10);
 }

@@ -9,11 +9,11 @@ fn check(seed: u64) {
     let flips = flip(seed, FLIPS_PER_LOG).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     assert_eq!(flips.count, FLIPS_PER_LOG);
     assert!(
-        flips.noticed > FLIPS_PER_LOG / 2,
+        flips.detected > FLIPS_PER_LOG / 2,
         "most bits are in records or batch headers, so most flips are detected: {flips:?}"
     );
     assert!(
-        flips.mistaken_headers < FLIPS_PER_LOG / 200,
+        flips.wrong_headers < FLIPS_PER_LOG / 200,
         "undetected flips are rare and only affect fields outside the CRC: {flips:?}"
     );
 }

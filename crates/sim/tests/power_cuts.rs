@@ -23,7 +23,7 @@ fn acknowledged_data_survives_ten_thousand_power_cuts() {
         };
         total.add(stats);
     }
-    assert!(total.power_cuts >= 10_000 && total.cut_starts >= 1_000, "{total:?}");
+    assert!(total.power_cuts >= 10_000 && total.interrupted_startups >= 1_000, "{total:?}");
     assert!(total.faults >= 1_000 && total.batches >= 50_000, "{total:?}");
 }
 

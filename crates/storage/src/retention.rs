@@ -42,7 +42,7 @@ struct Candidate {
     delay_ms: u64,
 }
 
-struct LogManager<H: Host> {
+struct RetentionTask<H: Host> {
     storage: Arc<Storage<H>>,
     /// Renamed files, keyed by their deletion time and a number that makes the key unique.
     pending_unlinks: BTreeMap<(MonoMs, u64), Removal>,
@@ -62,7 +62,7 @@ fn compacted_interval_ms(layers: &ConfigLayers) -> u64 {
     layers.integer("log.cleaner.backoff.ms").and_then(|ms| u64::try_from(ms).ok()).unwrap_or(0).max(1)
 }
 
-fn limits_of(config: &TopicConfig) -> RetentionLimits {
+fn retention_limits(config: &TopicConfig) -> RetentionLimits {
     match config.cleanup_policy.delete {
         true => RetentionLimits {
             bytes_max: u64::try_from(config.retention_bytes).ok(),
@@ -84,7 +84,7 @@ pub async fn run<H: Host>(
     let removals = storage.removals.clone();
     let mut next_check = storage.host.mono().plus_ms(initial_delay_ms);
     let mut next_compacted_check = next_check;
-    let mut manager = LogManager {
+    let mut task = RetentionTask {
         storage,
         pending_unlinks: BTreeMap::new(),
         next_number: 0,
@@ -92,23 +92,23 @@ pub async fn run<H: Host>(
     };
     loop {
         let next = next_check.min(next_compacted_check);
-        let due = manager.pending_unlinks.keys().next().map_or(next, |(due, _)| next.min(*due));
+        let due = task.pending_unlinks.keys().next().map_or(next, |(due, _)| next.min(*due));
         tokio::select! { biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = removals.arrived() => {}
-            () = manager.storage.host.sleep_until(due) => {}
+            () = task.storage.host.sleep_until(due) => {}
         }
         let queued = removals.take();
         if !queued.is_empty() {
-            manager.mark_deleted(queued).await;
+            task.mark_deleted(queued).await;
         }
-        manager.unlink_due().await;
-        let now = manager.storage.host.mono();
+        task.unlink_due().await;
+        let now = task.storage.host.mono();
         let is_check_due = now >= next_check;
         if is_check_due || now >= next_compacted_check {
-            manager.check(is_check_due, &stop).await;
-            let now = manager.storage.host.mono();
-            next_compacted_check = now.plus_ms(compacted_interval_ms(&manager.storage.layers.load()));
+            task.check(is_check_due, &stop).await;
+            let now = task.storage.host.mono();
+            next_compacted_check = now.plus_ms(compacted_interval_ms(&task.storage.layers.load()));
             if is_check_due {
                 next_check = now.plus_ms(interval_ms);
             }
@@ -116,7 +116,7 @@ pub async fn run<H: Host>(
     }
 }
 
-impl<H: Host> LogManager<H> {
+impl<H: Host> RetentionTask<H> {
     /// Applies retention to all topics, or only to those that are also compacted.
     async fn check(&mut self, includes_all_topics: bool, stop: &watch::Receiver<bool>) {
         let mut candidates = Vec::new();
@@ -126,7 +126,7 @@ impl<H: Host> LogManager<H> {
             if !includes_all_topics && !is_compact_and_delete {
                 continue;
             }
-            let limits = limits_of(&config);
+            let limits = retention_limits(&config);
             let delay_ms = delete_delay_ms(&config);
             let partitions = topic.partitions.load();
             let to_candidate =

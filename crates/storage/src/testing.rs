@@ -7,7 +7,7 @@ use std::sync::Arc;
 use klamm_cluster::config::{Durability, TopicConfig};
 use klamm_host::{DirPressure, Host as _, RealHost};
 use klamm_log::disk::MemoryDisk;
-use klamm_log::{AppendOrigin, JournaledBatches, Log, LogConfig, OpenLog, Reserve, trusted_batch};
+use klamm_log::{AppendOrigin, JournaledBatches, Log, LogConfig, OpenLogOptions, Reserve, trusted_batch};
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
 use klamm_protocol::records::BatchBuilder;
 use klamm_protocol::time::WallMs;
@@ -42,7 +42,7 @@ pub fn partition_in(
     index: i32,
     durability: Durability,
 ) -> Arc<Partition> {
-    let log = Log::create(OpenLog {
+    let log = Log::create(OpenLogOptions {
         disk: Arc::new(disk.clone()),
         dir: PathBuf::from(format!("/d/t-{index}")),
         topic_id: TopicId(Uuid(7)),
@@ -51,7 +51,7 @@ pub fn partition_in(
         log_start: Offset(0),
         high_watermark: None,
         was_clean: true,
-        journaled: JournaledBatches::default(),
+        journaled_batches: JournaledBatches::default(),
         now: WallMs(1),
     })
     .expect("the log can be created");

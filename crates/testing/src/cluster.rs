@@ -170,7 +170,7 @@ pub struct Cluster(Arc<Shared>);
 
 struct Shared {
     nodes: Vec<Mutex<Node>>,
-    world: Environment,
+    environment: Environment,
     /// In real time, keeps the listener at `address` running.
     _listener: Option<ProcessGuard>,
     runtime: Arc<dyn Runtime>,
@@ -192,19 +192,19 @@ impl Cluster {
 
     async fn launch(
         mut nodes: Vec<Node>,
-        (world, _listener): (Environment, Option<ProcessGuard>),
+        (environment, _listener): (Environment, Option<ProcessGuard>),
         runtime: Arc<dyn Runtime>,
         proxy: Arc<Proxy>,
         address: String,
     ) -> Self {
-        let starts: Vec<_> = nodes.iter_mut().map(|node| node.start(&world)).collect();
+        let starts: Vec<_> = nodes.iter_mut().map(|node| node.start(&environment)).collect();
         join_all(starts).await;
         let admin = Admin::connect(Bootstrap::from(&address).runtime(runtime.clone()))
             .await
             .expect("failed to connect to the test cluster");
         Self(Arc::new(Shared {
             nodes: nodes.into_iter().map(Mutex::new).collect(),
-            world,
+            environment,
             _listener,
             runtime,
             proxy,
@@ -251,7 +251,7 @@ impl Cluster {
     /// The restart begins immediately. The returned future completes when the broker is serving requests.
     pub fn restart(&self, id: i32) -> impl Future<Output = ()> + use<> {
         self.kill(id);
-        self.node(id).start(&self.0.world)
+        self.node(id).start(&self.0.environment)
     }
 
     /// Suspends a broker as `SIGSTOP` does, or resumes it.
@@ -261,7 +261,7 @@ impl Cluster {
     /// Panics unless the cluster runs in virtual time.
     pub fn set_suspended(&self, id: i32, is_suspended: bool) {
         assert!(
-            matches!(self.0.world, Environment::Simulated(..)),
+            matches!(self.0.environment, Environment::Simulated(..)),
             "a broker can be suspended only in virtual time; in real time, set_delay has a similar \
              effect"
         );

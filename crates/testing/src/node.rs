@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
 
 use futures_util::future::{LocalBoxFuture, select};
 use klamm_broker::config::{self, Sources};
-use klamm_broker::{BrokerServer, Progress, SimulatedBroker, StartError};
+use klamm_broker::{BrokerServer, SimulatedBroker, StartError, StartupProgress};
 use klamm_host::sim::{SimHost, SimWorld};
 use klamm_host::{Host, RealHost};
 use klamm_log::disk::MemoryDisk;
@@ -65,7 +65,7 @@ impl Node {
 
     /// Starts the broker unless it is already running. The future completes when the broker is serving or has
     /// been killed.
-    pub(crate) fn start(&mut self, world: &Environment) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn start(&mut self, environment: &Environment) -> impl Future<Output = ()> + use<> {
         let (error_sender, error_receiver) = oneshot::channel();
         if self.process.is_none() {
             let loaded = config::load(
@@ -76,7 +76,7 @@ impl Node {
             config.cluster_id = Some("kLaMmTeStInG000000000A".to_owned());
             let disk = self.disk.clone();
             let port = self.port.clone();
-            self.process = Some(match world {
+            self.process = Some(match environment {
                 Environment::Simulated(sim_world, _) => {
                     let host = sim_world.start(&self.name, disk.clone());
                     let process = Some(host.clone());
@@ -85,16 +85,17 @@ impl Node {
                         let started = broker.map(|broker| (broker.addresses()[0].1.port(), broker));
                         run_broker(host, started, disk, port, error_sender).await;
                     };
-                    (process, world.spawn(main))
+                    (process, environment.spawn(main))
                 }
                 Environment::Real => {
                     let main = async move || {
                         let host = RealHost::with_disk(disk.clone());
-                        let broker = BrokerServer::start(host.clone(), config, &Progress::default()).await;
+                        let broker =
+                            BrokerServer::start(host.clone(), config, &StartupProgress::default()).await;
                         let started = broker.map(|broker| (broker.addresses()[0].1.port(), broker));
                         run_broker(host, started, disk, port, error_sender).await;
                     };
-                    (None, world.spawn(main))
+                    (None, environment.spawn(main))
                 }
             });
         }

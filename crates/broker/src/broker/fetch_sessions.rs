@@ -193,13 +193,13 @@ impl FetchSessions {
             self.close(request.session_id);
             return Ok((FetchContext::Sessionless, Vec::new()));
         }
-        let all: Vec<_> =
+        let partitions: Vec<_> =
             state.order.values().map(|cached| (cached.key.clone(), cached.params.clone())).collect();
         drop(state);
-        if all.len() != count_before {
-            self.resize(request.session_id, all.len(), request.partition_count_max)?;
+        if partitions.len() != count_before {
+            self.resize(request.session_id, partitions.len(), request.partition_count_max)?;
         }
-        Ok((FetchContext::Incremental { session_id: request.session_id, session }, all))
+        Ok((FetchContext::Incremental { session_id: request.session_id, session }, partitions))
     }
 
     pub(crate) fn close(&self, session_id: i32) {
@@ -356,7 +356,7 @@ mod tests {
     }
 
     fn order(partitions: &[(FetchKey, FetchParams)]) -> Vec<(i32, i64)> {
-        partitions.iter().map(|(key, wanted)| (key.partition.0, wanted.fetch_offset)).collect()
+        partitions.iter().map(|(key, params)| (key.partition.0, params.fetch_offset)).collect()
     }
 
     #[test]

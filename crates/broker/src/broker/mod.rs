@@ -67,7 +67,7 @@ pub struct Broker<H: Host> {
     pub(crate) controller: ControllerClient<H>,
     pub(crate) security: Arc<NodeSecurity>,
     /// `None` if authorization is disabled.
-    pub(crate) authorizing: Option<AuthorizerCache>,
+    pub(crate) authorizer: Option<AuthorizerCache>,
     pub(crate) brokers: BrokerClient<H>,
     /// Present if the cluster's controllers are other nodes.
     pub(crate) membership: Option<Membership>,
@@ -144,7 +144,7 @@ impl<H: Host> Broker<H> {
         self.share_partitions.render(&mut out);
         self.security.render(&mut out, self.host.wall());
         out.family("denials", "counter", "Authorization checks that were denied");
-        out.sample("_total", &[], self.authorizing.as_ref().map_or(0, AuthorizerCache::denial_count));
+        out.sample("_total", &[], self.authorizer.as_ref().map_or(0, AuthorizerCache::denial_count));
         self.telemetry.series().render(&mut out, self.host.mono());
         out.family("flush_seconds", "summary", "Number and duration of flushes that a caller waited for");
         for dir in self.dirs.states() {
@@ -166,7 +166,7 @@ impl<H: Host> Broker<H> {
 
     /// Updates the replication gauges. They do not apply to a standalone node, which has no other replicas.
     fn set_replication_metrics(&self, image: &MetadataImage) {
-        let mut led = 0;
+        let mut leader_count = 0;
         let mut under_replicated = 0;
         let mut under_min_isr = 0;
         for topic in self.topics.load().topics() {
@@ -174,14 +174,14 @@ impl<H: Host> Broker<H> {
                 topic.partitions.load().iter().flatten().filter(|partition| partition.is_leader())
             {
                 let isr_status = partition.isr_status();
-                led += 1;
+                leader_count += 1;
                 under_replicated += i64::from(isr_status.is_under_replicated);
                 under_min_isr += i64::from(isr_status.is_under_min_isr);
             }
         }
         let partitions = image.topics().values().flat_map(|topic| topic.partitions.values());
         let offline = partitions.filter(|partition| !partition.has_leader()).count();
-        self.metrics.partitions.set(led);
+        self.metrics.partitions.set(leader_count);
         self.metrics.under_replicated_partitions.set(under_replicated);
         self.metrics.under_min_isr_partitions.set(under_min_isr);
         self.metrics.offline_partitions.set(i64::try_from(offline).unwrap_or(i64::MAX));
@@ -291,10 +291,11 @@ impl<H: Host> Broker<H> {
     /// Returns the controller id to report to clients. Any live broker will do, because every broker forwards
     /// admin requests to the controller.
     pub(crate) fn controller_id(&self, image: &MetadataImage) -> NodeId {
-        let own = self.config.node_id;
-        let is_own = self.controller.remote().is_none() || image.is_active(own);
-        let alive = || image.brokers().values().find(|broker| !broker.is_fenced).map(|broker| broker.id);
-        if is_own { own } else { alive().unwrap_or(NO_NODE) }
+        let local_id = self.config.node_id;
+        let can_report_self = self.controller.remote().is_none() || image.is_active(local_id);
+        let first_unfenced =
+            || image.brokers().values().find(|broker| !broker.is_fenced).map(|broker| broker.id);
+        if can_report_self { local_id } else { first_unfenced().unwrap_or(NO_NODE) }
     }
 
     /// Records a new connection, and returns when it may start under the broker's and the listener's

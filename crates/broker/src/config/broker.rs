@@ -174,11 +174,11 @@ impl BrokerConfig {
     /// Builds the typed configuration from values that have each been validated individually. Also returns
     /// any warnings.
     pub(super) fn build(
-        given: &BTreeMap<String, RawSetting>,
+        settings: &BTreeMap<String, RawSetting>,
         host_name: Option<&str>,
     ) -> Result<(Self, Vec<String>), Problem> {
         let mut values: BTreeMap<String, String> =
-            given.iter().map(|(key, setting)| (key.clone(), setting.value.clone())).collect_ordered();
+            settings.iter().map(|(key, setting)| (key.clone(), setting.value.clone())).collect_ordered();
         let mut warnings = Vec::new();
         let node_id = node_id(&mut values)?;
         let mut layers = ConfigLayers::new(values);
@@ -308,7 +308,7 @@ fn listeners(
 ) -> Result<(Listeners, BTreeMap<String, SecurityProtocol>), Problem> {
     const MAP: &str = "listener.security.protocol.map";
     let protocols = reader.text(MAP).unwrap_or_default();
-    let keys = ListenerSettings {
+    let settings = ListenerSettings {
         listeners: reader.list("listeners").unwrap_or_default(),
         advertised: reader.list("advertised.listeners"),
         protocols: &protocols,
@@ -319,7 +319,7 @@ fn listeners(
 
         host_name,
     };
-    Ok((resolve_listeners(&keys)?, listeners::protocols(&keys)?))
+    Ok((resolve_listeners(&settings)?, listeners::protocols(&settings)?))
 }
 
 fn log_dirs(reader: &ConfigReader<'_>) -> Result<Vec<PathBuf>, Problem> {

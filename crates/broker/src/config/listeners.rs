@@ -117,15 +117,15 @@ pub struct ListenerSettings<'a> {
 
 /// Returns the client listeners and the controller listeners.
 pub(super) fn resolve_listeners(
-    keys: &ListenerSettings<'_>,
+    settings: &ListenerSettings<'_>,
 ) -> Result<(Vec<Listener>, Vec<Listener>), Problem> {
-    let bound = parse_endpoints("listeners", &keys.listeners)?;
+    let bound = parse_endpoints("listeners", &settings.listeners)?;
     check_ports(&bound)?;
-    protocols(keys)?;
+    protocols(settings)?;
     let controller_names: Vec<String> =
-        keys.controller_names.iter().map(|name| name.to_uppercase()).collect();
+        settings.controller_names.iter().map(|name| name.to_uppercase()).collect();
     let is_bound = |name: &&String| bound.iter().any(|(bound, _)| bound == *name);
-    if keys.is_broker_only {
+    if settings.is_broker_only {
         if let Some(opened) = controller_names.iter().find(is_bound) {
             let problem = format!(
                 "{opened} is a controller listener, but this node is only a broker; remove it from \
@@ -138,14 +138,14 @@ pub(super) fn resolve_listeners(
             format!("{unknown} is not in listeners; add it there, or use the name of an existing listener");
         return Err(("controller.listener.names", problem));
     }
-    let mut advertised = match &keys.advertised {
+    let mut advertised = match &settings.advertised {
         Some(texts) => parse_endpoints("advertised.listeners", texts)?,
         None => Vec::new(),
     };
     for (name, address) in &mut advertised {
         let key = "advertised.listeners";
         if address.host.is_empty()
-            && let Some(host) = keys.host_name
+            && let Some(host) = settings.host_name
         {
             host.clone_into(&mut address.host);
         }
@@ -166,18 +166,18 @@ pub(super) fn resolve_listeners(
     for (name, bind) in bound {
         let is_controller = controller_names.contains(&name);
         let advertised_address = advertised.iter().find(|(advertised, _)| *advertised == name);
-        let advertised_address = match (is_controller, advertised_address, &keys.advertised) {
+        let advertised_address = match (is_controller, advertised_address, &settings.advertised) {
             (true, advertised_address, _) => advertised_address
                 .map(|(_, address)| address.clone())
                 .filter(|advertised_address| !advertised_address.is_wildcard()),
             (false, Some((_, address)), _) => Some(address.clone()),
             (false, None, Some(_)) => None,
-            (false, None, None) => Some(advertise(&name, &bind, keys.host_name)?),
+            (false, None, None) => Some(default_advertised_address(&name, &bind, settings.host_name)?),
         };
         let listener = Listener { name, bind, advertised: advertised_address };
         if is_controller { controller_listeners.push(listener) } else { client_listeners.push(listener) }
     }
-    if keys.is_controller_only {
+    if settings.is_controller_only {
         return match client_listeners.first() {
             None => Ok((client_listeners, controller_listeners)),
             Some(other) => {
@@ -202,7 +202,11 @@ pub(super) fn resolve_listeners(
 }
 
 /// Returns the address to advertise for a listener when `advertised.listeners` is not set.
-fn advertise(name: &str, bind: &HostPort, host_name: Option<&str>) -> Result<HostPort, Problem> {
+fn default_advertised_address(
+    name: &str,
+    bind: &HostPort,
+    host_name: Option<&str>,
+) -> Result<HostPort, Problem> {
     if !bind.is_wildcard() {
         return Ok(bind.clone());
     }
@@ -229,7 +233,7 @@ fn parse_endpoints(key: &'static str, texts: &[String]) -> Result<Vec<(String, H
             return Err((key, problem));
         };
         let name = name.to_uppercase();
-        if endpoints.iter().any(|(known, _)| *known == name) {
+        if endpoints.iter().any(|(existing, _)| *existing == name) {
             let problem = format!("{name} is listed twice; every listener needs a unique name");
             return Err((key, problem));
         }
@@ -246,8 +250,8 @@ fn check_ports(endpoints: &[(String, HostPort)]) -> Result<(), Problem> {
     for (index, (name, address)) in endpoints.iter().enumerate() {
         for (other_name, other) in &endpoints[..index] {
             let families = (address.host.parse::<IpAddr>(), other.host.parse::<IpAddr>());
-            let differ = matches!(families, (Ok(one), Ok(two)) if one.is_ipv4() != two.is_ipv4());
-            if address.port != 0 && address.port == other.port && !differ {
+            let families_differ = matches!(families, (Ok(one), Ok(two)) if one.is_ipv4() != two.is_ipv4());
+            if address.port != 0 && address.port == other.port && !families_differ {
                 let problem = format!(
                     "{other_name} and {name} share port {}; give each listener its own port",
                     address.port
@@ -260,10 +264,12 @@ fn check_ports(endpoints: &[(String, HostPort)]) -> Result<(), Problem> {
 }
 
 /// Returns the security protocol of each listener that this node opens or connects to.
-pub(super) fn protocols(keys: &ListenerSettings<'_>) -> Result<BTreeMap<String, SecurityProtocol>, Problem> {
+pub(super) fn protocols(
+    settings: &ListenerSettings<'_>,
+) -> Result<BTreeMap<String, SecurityProtocol>, Problem> {
     let key = "listener.security.protocol.map";
     let mut protocols = BTreeMap::new();
-    for entry in keys.protocols.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+    for entry in settings.protocols.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let Some((name, protocol)) = entry.rsplit_once(':') else {
             return Err((key, format!("cannot parse {entry:?}; use NAME:PROTOCOL")));
         };
@@ -287,14 +293,14 @@ pub(super) fn protocols(keys: &ListenerSettings<'_>) -> Result<BTreeMap<String, 
         }
     }
     let controller_names: Vec<String> =
-        keys.controller_names.iter().map(|name| name.to_uppercase()).collect();
-    let outbound = if keys.is_broker_only { controller_names.first().cloned() } else { None };
+        settings.controller_names.iter().map(|name| name.to_uppercase()).collect();
+    let outbound = if settings.is_broker_only { controller_names.first().cloned() } else { None };
     let names =
-        parse_endpoints("listeners", &keys.listeners)?.into_iter().map(|(name, _)| name).chain(outbound);
+        parse_endpoints("listeners", &settings.listeners)?.into_iter().map(|(name, _)| name).chain(outbound);
     let mapped = names.map(|name| match protocols.get(&name) {
         Some(protocol) => Ok((name, *protocol)),
         // As in Kafka, controller listeners default to plaintext unless the map is set explicitly.
-        None if controller_names.contains(&name) && !keys.has_explicit_protocols => {
+        None if controller_names.contains(&name) && !settings.has_explicit_protocols => {
             Ok((name, SecurityProtocol::Plaintext))
         }
         None => {

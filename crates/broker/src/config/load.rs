@@ -20,7 +20,7 @@ use super::{
     sources::{Origin, RawSetting, SourceError, Sources},
 };
 
-const UNKNOWN: &str = "is not a known key and has no effect";
+const UNKNOWN_KEY_WARNING: &str = "is not a known key and has no effect";
 
 /// A valid configuration, with which the broker can start.
 #[derive(Clone, Debug)]
@@ -90,8 +90,8 @@ pub fn load(sources: &Sources, host_name: Option<&str>) -> Result<LoadedConfig, 
         }
     }
     let to_problem = |(key, problem): (String, String)| ConfigProblem {
-        origin: origin_of(&settings, &key),
-        problem: redact_embedded(&problem, settings.get(&key).map_or("", |given| &given.value)),
+        origin: origin_label(&settings, &key),
+        problem: redact_embedded(&problem, settings.get(&key).map_or("", |setting| &setting.value)),
         key,
     };
     Err(ConfigProblems::Values(problems.into_iter().map(to_problem).collect()))
@@ -114,7 +114,7 @@ fn validate_keys(
         match validate_key(key, setting) {
             Ok(None) => {}
             Ok(Some(warning))
-                if warning == UNKNOWN
+                if warning == UNKNOWN_KEY_WARNING
                     && matches!(origin, Origin::File { .. })
                     && is_stray_continuation(key, &setting.value) =>
             {
@@ -155,8 +155,9 @@ fn check_security_settings(
 
 /// Returns the missing prerequisite of a security setting, if it has no effect without one.
 fn missing_prerequisite(config: &BrokerConfig, key: &str, setting: &RawSetting) -> Option<&'static str> {
-    let definition = broker_definition(key)
-        .filter(|it| it.support == Support::Honoured && !is_empty_or_default(it, &setting.value))?;
+    let definition = broker_definition(key).filter(|definition| {
+        definition.support == Support::Honoured && !is_empty_or_default(definition, &setting.value)
+    })?;
     let listener_name = key.strip_prefix("listener.name.").and_then(|rest| rest.split('.').next());
     let mut protocols = config.protocols.iter().filter_map(|(name, protocol)| {
         listener_name.is_none_or(|listener_name| listener_name.eq_ignore_ascii_case(name)).then_some(protocol)
@@ -193,8 +194,9 @@ fn misspelled_security_key(config: &BrokerConfig, key: &str, value: &str) -> Opt
         return None;
     }
     let letters: String = key.to_lowercase().chars().filter(char::is_ascii_alphabetic).collect();
-    let is_near =
-        |guard: &str| nearest_key(listener.map_or(key, |(_, base)| base), [guard].into_iter()).is_some();
+    let is_near = |security_key: &str| {
+        nearest_key(listener.map_or(key, |(_, base)| base), [security_key].into_iter()).is_some()
+    };
     // The value must look like a class name, because Kubernetes sets `KAFKA_AUTHORIZER_*` variables for a
     // service named `kafka-authorizer`.
     let means_authorizer =
@@ -207,10 +209,14 @@ fn misspelled_security_key(config: &BrokerConfig, key: &str, value: &str) -> Opt
         let unprefixed = if protocol.has_sasl() { None } else { is_required(CLIENT_AUTH) };
         is_required(&format!("listener.name.{name}.{CLIENT_AUTH}")).or(unprefixed) == Some(true)
     };
-    let with_tls =
-        config.protocols.iter().filter(|(_, it)| it.has_tls()).map(|(name, it)| (name.to_lowercase(), it));
-    let unprotected =
-        Vec::from_iter(with_tls.filter(|(name, it)| !requires_certificates(name, it)).map(|(name, _)| name));
+    let with_tls = config
+        .protocols
+        .iter()
+        .filter(|(_, protocol)| protocol.has_tls())
+        .map(|(name, protocol)| (name.to_lowercase(), protocol));
+    let unprotected = Vec::from_iter(
+        with_tls.filter(|(name, protocol)| !requires_certificates(name, protocol)).map(|(name, _)| name),
+    );
     let advice = if means_authorizer && !config.has_authorizer {
         format!("did you mean {AUTHORIZER}?")
     } else if means_client_auth && !unprotected.is_empty() {
@@ -225,8 +231,8 @@ fn misspelled_security_key(config: &BrokerConfig, key: &str, value: &str) -> Opt
     Some(format!("has no effect, and starting without it would leave the broker unprotected; {advice}"))
 }
 
-fn origin_of(settings: &BTreeMap<String, RawSetting>, key: &str) -> String {
-    settings.get(key).map(|given| given.origin.to_string()).unwrap_or_default()
+fn origin_label(settings: &BTreeMap<String, RawSetting>, key: &str) -> String {
+    settings.get(key).map(|setting| setting.origin.to_string()).unwrap_or_default()
 }
 
 /// Validates one key. Returns `Ok(Some(_))` for a warning and `Err(_)` for an error.
@@ -284,7 +290,7 @@ fn unknown_key_warning(key: &str) -> String {
     let known = broker_definitions().iter().map(|definition| definition.name);
     match nearest_key(key, known) {
         Some(nearest) => format!("is not a known key and has no effect; did you mean {nearest}?"),
-        None => UNKNOWN.to_owned(),
+        None => UNKNOWN_KEY_WARNING.to_owned(),
     }
 }
 
@@ -363,11 +369,11 @@ mod tests {
     fn every_default_is_valid_and_only_ignored_keys_warn() {
         for definition in broker_definitions().iter() {
             let Some(default) = definition.default else { continue };
-            let given = RawSetting { value: default.to_owned(), origin: Origin::CommandLine };
+            let setting = RawSetting { value: default.to_owned(), origin: Origin::CommandLine };
             if definition.name == "controller.listener.names" {
                 continue;
             }
-            let warning = validate_key(definition.name, &given).expect("the default is valid");
+            let warning = validate_key(definition.name, &setting).expect("the default is valid");
             let silent = matches!(definition.support, Support::Honoured | Support::DefaultOnly);
             assert_eq!(warning.is_none(), silent, "{}", definition.name);
         }

@@ -19,11 +19,11 @@ fn code(text: &str) -> String {
 }
 
 fn default(definition: &Definition) -> String {
-    let own = definition.default.map_or("none".to_owned(), code);
+    let klamm_default = definition.default.map_or("none".to_owned(), code);
     match definition.kafka_default {
-        None => own,
-        Some(None) => format!("{own} (Kafka requires one)"),
-        Some(Some(kafka)) => format!("{own} (Kafka: {})", code(kafka)),
+        None => klamm_default,
+        Some(None) => format!("{klamm_default} (Kafka requires one)"),
+        Some(Some(kafka)) => format!("{klamm_default} (Kafka: {})", code(kafka)),
     }
 }
 

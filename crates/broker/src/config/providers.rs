@@ -47,7 +47,7 @@ pub(super) fn resolve(values: &mut BTreeMap<String, RawSetting>, sources: &Sourc
     let settings = values.extract_if(.., |key, _| key.starts_with("config.providers."));
     let providers = Providers {
         settings: settings.collect(),
-        names: values.get(PROVIDERS).map(|given| split_list(&given.value)).unwrap_or_default(),
+        names: values.get(PROVIDERS).map(|setting| split_list(&setting.value)).unwrap_or_default(),
         sources,
     };
     let mut problems =
@@ -163,7 +163,7 @@ impl Providers<'_> {
         let is_below = |allowed: &String| normalized(path).starts_with(normalized(Path::new(allowed)));
         if self
             .setting(provider, "param.allowed.paths")
-            .is_some_and(|all| !split_list(all).iter().any(is_below))
+            .is_some_and(|paths| !split_list(paths).iter().any(is_below))
         {
             return Err(format!(
                 "the file is not allowed; add its directory to {PROVIDERS}.{provider}.param.allowed.paths"

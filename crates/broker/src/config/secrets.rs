@@ -42,7 +42,7 @@ pub(crate) fn redacted_setting(resource_type: ConfigResourceType, key: &str, val
         _ => broker_definition(key),
     };
     match definition {
-        Some(it) if !it.is_sensitive() && embedded_secrets(value).next().is_none() => {
+        Some(definition) if !definition.is_sensitive() && embedded_secrets(value).next().is_none() => {
             format!("{key}={}", value.escape_debug())
         }
         None if is_stray_continuation(key, value) => "[hidden]".to_owned(),

@@ -165,10 +165,10 @@ impl Sources {
     }
 
     fn environment_values(&self) -> Vec<(String, RawSetting)> {
-        let mut found = Vec::new();
+        let mut settings = Vec::new();
         for (variable, value) in &self.environment {
             if let Some(key) = env_var_to_key(variable) {
-                found.push((
+                settings.push((
                     key,
                     RawSetting { value: value.clone(), origin: Origin::Environment(variable.clone()) },
                 ));
@@ -176,10 +176,10 @@ impl Sources {
         }
         // If two variables set the same key, the one that sorts last wins. That is Bitnami's, unless it is
         // empty.
-        found.sort_by_key(|(key, setting)| {
+        settings.sort_by_key(|(key, setting)| {
             (key.clone(), !setting.value.is_empty(), setting.origin.to_string().starts_with(BITNAMI_PREFIX))
         });
-        found
+        settings
     }
 
     fn argument_values(&self) -> Result<Vec<(String, RawSetting)>, SourceError> {
@@ -303,8 +303,10 @@ mod tests {
     #[test]
     fn a_higher_precedence_source_also_overrides_synonyms() {
         let (merged, warnings) = sources().merge().expect("the sources are valid");
-        let lines: Vec<_> =
-            merged.iter().map(|(key, given)| format!("{} {key}={}", given.origin, given.value)).collect();
+        let lines: Vec<_> = merged
+            .iter()
+            .map(|(key, setting)| format!("{} {key}={}", setting.origin, setting.value))
+            .collect();
         assert_eq!(
             lines,
             [

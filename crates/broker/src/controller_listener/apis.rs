@@ -63,7 +63,7 @@ serve! {
 }
 
 /// Returns every API that a controller serves.
-pub(super) fn served() -> &'static [ApiKey] {
+pub(super) fn served_apis() -> &'static [ApiKey] {
     static ALL: LazyLock<Vec<ApiKey>> =
         LazyLock::new(|| CONTROLLER_APIS.iter().chain(ADMIN_APIS).copied().collect());
     &ALL
@@ -73,7 +73,7 @@ pub(super) fn api_versions<H: Host>(node: &ControllerNode<H>, mut frame: Frame) 
     let mut meta = frame.meta();
     if !ApiKey::ApiVersions.versions().contains(&meta.version) {
         meta.version = 0;
-        let api_keys = vec![entry(ApiKey::ApiVersions)];
+        let api_keys = vec![api_version_entry(ApiKey::ApiVersions)];
         let error_code = ErrorCode::UnsupportedVersion.code();
         return meta.reply(&ApiVersionsResponse { error_code, api_keys, ..Default::default() });
     }
@@ -82,7 +82,7 @@ pub(super) fn api_versions<H: Host>(node: &ControllerNode<H>, mut frame: Frame) 
     }
     let observed = node.observed.borrow();
     let mut response = features(&observed.image, observed.voters.is_dynamic, meta.version);
-    response.api_keys = served().iter().copied().map(entry).collect();
+    response.api_keys = served_apis().iter().copied().map(api_version_entry).collect();
     response.supported_features.push(SupportedFeatureKey {
         name: KLAMM_CONTROLLER.into(),
         min_version: 1,
@@ -92,7 +92,7 @@ pub(super) fn api_versions<H: Host>(node: &ControllerNode<H>, mut frame: Frame) 
     meta.reply(&response)
 }
 
-fn entry(api: ApiKey) -> ApiVersion {
+fn api_version_entry(api: ApiKey) -> ApiVersion {
     let versions = api.advertised_versions();
     ApiVersion {
         api_key: api.code(),

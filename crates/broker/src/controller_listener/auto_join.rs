@@ -38,13 +38,13 @@ enum VoterRequest {
 
 /// Runs until the node stops.
 pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, local_voter: Voter, mut auto_join: bool) {
-    let leader = node.remote(CHANGE_TIMEOUT_MS);
+    let leader = node.remote_controller(CHANGE_TIMEOUT_MS);
     let mut observed = node.observed.clone();
-    let mut granted = None;
+    let mut last_accepted = None;
     let mut failure_count = 0;
     loop {
         let change = required_change(&observed.borrow_and_update(), &local_voter, &mut auto_join);
-        let is_already_sent = matches!(change, Some(VoterRequest::Update(_))) && change == granted;
+        let is_already_sent = matches!(change, Some(VoterRequest::Update(_))) && change == last_accepted;
         let Some(change) = change.filter(|_| !is_already_sent) else {
             match observed.changed().await {
                 Ok(()) => continue,
@@ -53,7 +53,7 @@ pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, local_voter: Vote
         };
         match send(&leader, &node.cluster_id, &local_voter, change).await {
             Ok(()) => {
-                granted = Some(change);
+                last_accepted = Some(change);
                 failure_count = 0;
             }
             Err(reason) => {

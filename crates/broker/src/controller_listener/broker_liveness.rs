@@ -59,7 +59,7 @@ impl MembershipSnapshot {
 /// listeners they can reach.
 pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>) {
     let mut probes = ProbeHistory::new();
-    let mut checked: Option<MembershipSnapshot> = None;
+    let mut last_checked: Option<MembershipSnapshot> = None;
     loop {
         let next = node.host.mono().plus_ms(CHECK_INTERVAL_MS);
         tokio::select! { biased;
@@ -92,10 +92,10 @@ pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>) {
         }
         let membership = MembershipSnapshot::capture(&node, active.epoch);
         let has_fenced = membership.brokers.iter().any(|(_, is_active)| !is_active);
-        if has_fenced && checked.as_ref() != Some(&membership) {
+        if has_fenced && last_checked.as_ref() != Some(&membership) {
             let _ = active.call(requests::remove_fenced_replicas(membership.silent.clone())).await;
         }
-        checked = Some(membership);
+        last_checked = Some(membership);
     }
 }
 

@@ -99,7 +99,8 @@ async fn serve<H: Host>(
     };
     let mut heartbeat_broker = None;
     let work = async {
-        let (channel, session, lease) = unless_evicted(&slot, authenticator.authenticate(socket)).await?;
+        let (channel, session, sasl_session) =
+            unless_evicted(&slot, authenticator.authenticate(socket)).await?;
         drop(slot);
         let slot = take_slot(node, session.owner())?;
         let bytes_max = usize::try_from(node.config.socket_request_max_bytes).unwrap_or(0);
@@ -109,7 +110,7 @@ async fn serve<H: Host>(
             input: InputBuffer::new(node.request_memory.clone(), bytes_max),
             memory: node.response_memory.holding(session.owner()),
             session,
-            lease,
+            sasl_session,
             is_node: false,
         };
         let eviction = connection.memory.eviction();
@@ -136,7 +137,7 @@ struct Connection<'a, H: Host> {
     /// This connection's share of the response memory budget.
     memory: Holding,
     session: ClientSession,
-    lease: Option<Box<SaslSession>>,
+    sasl_session: Option<Box<SaslSession>>,
     /// Whether the last request had the `ClusterAction` permission, which marks the peer as a node. A node's
     /// idle connection stays open, so that it is ready for an election.
     is_node: bool,
@@ -153,23 +154,27 @@ impl<H: Host> Connection<'_, H> {
         let node = self.node;
         let client = self.session.identity.clone();
         while let Some(bytes) = self.read_frame().await? {
-            let frame = Frame::parse(bytes, apis::served(), node.config.response_bytes_max)?;
+            let frame = Frame::parse(bytes, apis::served_apis(), node.config.response_bytes_max)?;
             self.reserve(frame.cost_bytes).await?;
-            if let Some(lease) = &self.lease {
-                lease.check(&node.host, frame.api, (authenticator.image)().as_deref())?;
+            if let Some(sasl_session) = &self.sasl_session {
+                sasl_session.check(&node.host, frame.api, (authenticator.image)().as_deref())?;
             }
             let access = node.access(&client, &frame)?;
             self.is_node = access.as_ref().is_none_or(|it| it.allows_on_cluster(Operation::ClusterAction));
             if frame.api == ApiKey::BrokerHeartbeat && self.is_node {
                 *heartbeat_broker = Some(NodeId(frame.clone().decode::<BrokerHeartbeatRequest>()?.broker_id));
             }
-            let renewed =
-                self.lease.as_mut().filter(|lease| lease.is_reauthentication(&node.host, frame.api));
-            let handled = match renewed {
-                Some(lease) => lease.reauthenticate(&node.host, frame, (authenticator.image)())?,
+            let reauthenticating = self
+                .sasl_session
+                .as_mut()
+                .filter(|sasl_session| sasl_session.is_reauthentication(&node.host, frame.api));
+            let outcome = match reauthenticating {
+                Some(sasl_session) => {
+                    sasl_session.reauthenticate(&node.host, frame, (authenticator.image)())?
+                }
                 None => audit::with_audit(&client, frame, |frame| apis::handle(node, &client, access, frame)),
             };
-            self.respond(handled).await?;
+            self.respond(outcome).await?;
         }
         Ok(())
     }
@@ -178,7 +183,7 @@ impl<H: Host> Connection<'_, H> {
     /// connection.
     async fn read_frame(&mut self) -> Result<Option<Bytes>, CloseReason> {
         let host = &self.node.host;
-        let dismissal = Arc::<RequestEviction>::default();
+        let eviction = Arc::<RequestEviction>::default();
         let mut unfinished: Option<UnfinishedRequest> = None;
         let mut last_read = host.mono();
         loop {
@@ -199,7 +204,7 @@ impl<H: Host> Connection<'_, H> {
             self.input.release_unused();
             if self.input.is_large_and_unfinished() {
                 let request = unfinished.get_or_insert_with(|| {
-                    self.node.unfinished.begin(self.memory.owner(), now, dismissal.clone())
+                    self.node.unfinished.begin(self.memory.owner(), now, eviction.clone())
                 });
                 is_starved = self.input.report_progress(request, now, is_starved);
             }
@@ -210,7 +215,7 @@ impl<H: Host> Connection<'_, H> {
             let may_idle = self.is_node && self.input.len() == 0;
             let idle_at = last_read.plus_ms(self.node.config.idle_ms_max());
             tokio::select! { biased;
-                () = dismissal.evicted() => return Err(CloseReason::Slowest),
+                () = eviction.evicted() => return Err(CloseReason::Slowest),
                 ready = self.channel.ready(Interest { read: true, write: false }), if !is_starved => ready?,
                 () = async { host.sleep_until(now.plus_ms(RETRY_MS)).await }, if is_starved => {}
                 () = async { host.sleep_until(idle_at).await }, if !may_idle => return Err(CloseReason::Idle),
@@ -236,14 +241,17 @@ impl<H: Host> Connection<'_, H> {
         Ok(())
     }
 
-    async fn respond(&mut self, handled: HandlerOutcome) -> Result<(), CloseReason> {
+    async fn respond(&mut self, outcome: HandlerOutcome) -> Result<(), CloseReason> {
         let host = &self.node.host;
         let mut output = OutQueue::default();
-        for part in handled.finish().await?.parts {
+        for part in outcome.finish().await?.parts {
             output.push(part);
         }
         self.input.release_unused();
-        self.memory.set(if output.bytes() > UNCHARGED_BYTES_MAX { output.bytes() } else { 0 }, host.mono());
+        self.memory.set(
+            if output.remaining_bytes() > UNCHARGED_BYTES_MAX { output.remaining_bytes() } else { 0 },
+            host.mono(),
+        );
         let idle_at = host.mono().plus_ms(self.node.config.idle_ms_max());
         tokio::select! { biased;
             sent = send_all(&mut self.channel, output) => sent?,

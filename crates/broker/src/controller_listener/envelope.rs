@@ -44,7 +44,8 @@ pub(super) fn handle<H: Host>(
     let Some(client) = original_client(&request).map(Arc::new) else {
         return error_response(ErrorCode::PrincipalDeserializationFailure);
     };
-    let Ok(embedded) = Frame::parse(request.request_data, apis::served(), meta.response_bytes_max) else {
+    let Ok(embedded) = Frame::parse(request.request_data, apis::served_apis(), meta.response_bytes_max)
+    else {
         return error_response(ErrorCode::UnsupportedVersion);
     };
     if !FORWARDED.contains(&embedded.api) {

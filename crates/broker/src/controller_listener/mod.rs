@@ -60,7 +60,7 @@ pub(crate) struct ControllerNode<H: Host> {
     cluster_id: String,
     config: Arc<BrokerConfig>,
     security: Arc<NodeSecurity>,
-    authorizing: Option<AuthorizerCache>,
+    authorizer: Option<AuthorizerCache>,
     /// The quotas. The controller enforces the partition mutation quota for the whole cluster.
     quotas: Quotas,
     connection_slots: Arc<FairBudget>,
@@ -93,7 +93,7 @@ impl<H: Host> ControllerNode<H> {
             host: host.clone(),
             cluster_id,
             security,
-            authorizing: AuthorizerCache::from_config(&config),
+            authorizer: AuthorizerCache::from_config(&config),
             quotas: Quotas::new(&config.layers),
             connection_slots: FairBudget::new(CONNECTIONS_MAX),
             request_memory: MemoryBudget::new(config.request_memory_bytes()),
@@ -158,16 +158,16 @@ impl<H: Host> ControllerNode<H> {
         self.connection_closed.notify_one();
     }
 
-    fn caller(&self) -> OutboundIdentity {
+    fn outbound_identity(&self) -> OutboundIdentity {
         self.security.outbound_identity(self.config.controller_listener_name.as_deref())
     }
 
     /// Returns the permissions for a request. Until the ACLs are loaded, only super users are served, and
     /// other clients must reconnect later.
     fn access(&self, client: &Arc<ClientIdentity>, frame: &Frame) -> Result<Option<Access>, CloseReason> {
-        let Some(authorizing) = &self.authorizing else { return Ok(None) };
+        let Some(authorizer) = &self.authorizer else { return Ok(None) };
         let observed = self.observed.borrow();
-        let access = authorizing.access(client.clone(), Arc::new(observed.image.clone()), frame);
+        let access = authorizer.access(client.clone(), Arc::new(observed.image.clone()), frame);
         if !observed.has_caught_up && !access.is_super_user() {
             return Err(CloseReason::Rejected(format!(
                 "the ACLs are not loaded yet, and {:?} is not listed in super.users",
@@ -178,13 +178,13 @@ impl<H: Host> ControllerNode<H> {
     }
 
     /// Returns a client for the active controller, like the one that brokers use.
-    fn remote(&self, request_timeout_ms: u64) -> RemoteController<H> {
+    fn remote_controller(&self, request_timeout_ms: u64) -> RemoteController<H> {
         let cluster_id = self.cluster_id.clone();
         let observed = self.observed.clone();
         RemoteController::new(
             self.host.clone(),
             self.config.node_id,
-            &self.caller(),
+            &self.outbound_identity(),
             cluster_id,
             observed,
             request_timeout_ms,

@@ -69,7 +69,7 @@ fn flatten<A>(result: Result<Result<A, ApiError>, ErrorCode>) -> Result<A, Error
     result.and_then(|result| result.map_err(|error| error.code))
 }
 
-fn code_of<A>(result: &Result<A, ErrorCode>) -> i16 {
+fn to_error_code<A>(result: &Result<A, ErrorCode>) -> i16 {
     result.as_ref().err().map_or(ErrorCode::None, |error| *error).code()
 }
 
@@ -146,7 +146,7 @@ pub(super) async fn register_controller<H: Host>(
         features,
     };
     let result = flatten(node.call_active(requests::register_controller(registration)).await);
-    ControllerRegistrationResponse { error_code: code_of(&result), ..Default::default() }
+    ControllerRegistrationResponse { error_code: to_error_code(&result), ..Default::default() }
 }
 
 pub(super) async fn heartbeat<H: Host>(
@@ -212,7 +212,7 @@ pub(super) async fn alter_partition<H: Host>(
     if let Some(partitions) = withdrawal::partitions(&request) {
         let result =
             node.call_active(requests::withdraw_replicas(broker, partitions, node.silent_brokers())).await;
-        return AlterPartitionResponse { error_code: code_of(&flatten(result)), ..Default::default() };
+        return AlterPartitionResponse { error_code: to_error_code(&flatten(result)), ..Default::default() };
     }
     let isr_request = |topic: Uuid, partition: &alter_partition::RequestPartitionData| {
         let without_epochs = partition.new_isr.iter().map(|member| (NodeId(*member), None));
@@ -307,7 +307,7 @@ pub(super) async fn assign_replicas<H: Host>(
         topics: topics(&directory.topics),
     });
     AssignReplicasToDirsResponse {
-        error_code: code_of(&result),
+        error_code: to_error_code(&result),
         directories: if result.is_ok() { directories.collect() } else { Vec::new() },
         ..Default::default()
     }

@@ -15,7 +15,7 @@ const RETRY_MS: u64 = 1_000;
 /// Registers this process once the metadata version supports it, and again whenever its registration is
 /// missing.
 pub(super) async fn run<H: Host>(node: Arc<ControllerNode<H>>, registration: NodeRegistration) {
-    let controller = node.remote(RETRY_MS);
+    let controller = node.remote_controller(RETRY_MS);
     let mut observed = node.observed.clone();
     loop {
         let needs_registration = |observed: &ObservedCluster| {

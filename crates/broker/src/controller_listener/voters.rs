@@ -70,8 +70,8 @@ impl<H: Host> ControllerNode<H> {
         else {
             return Ok(());
         };
-        let caller = self.caller();
-        let connecting = Peer::connect(&self.host, host, *port, &caller);
+        let identity = self.outbound_identity();
+        let connecting = Peer::connect(&self.host, host, *port, &identity);
         let (code, reason) = match with_timeout(&self.host, PROBE_TIMEOUT_MS, connecting).await {
             Ok(peer) if peer.feature_level(KLAMM_CONTROLLER).is_some() => return Ok(()),
             Ok(_) => (ErrorCode::InvalidRequest, "it is not a Klamm controller".to_owned()),

@@ -73,15 +73,15 @@ impl<C: Coordinator> CommitQueue<C> {
 
     /// Sends `reply` once the log is committed up to `end`.
     pub(super) fn hold(&self, end: Offset, sender: ReplySender<C::Reply>, reply: C::Reply) {
-        self.hold_any(end, Deferred::Reply(sender, reply, None));
+        self.hold_item(end, Deferred::Reply(sender, reply, None));
     }
 
     /// Releases `effect` once the log is committed up to `end`.
     pub(super) fn hold_effect(&self, end: Offset, effect: C::Effect) {
-        self.hold_any(end, Deferred::Effect(effect));
+        self.hold_item(end, Deferred::Effect(effect));
     }
 
-    fn hold_any(&self, end: Offset, held: Deferred<C>) {
+    fn hold_item(&self, end: Offset, held: Deferred<C>) {
         let mut inner = self.locked();
         if inner.has_failed {
             held.fail(CoordinatorUnavailable::NotCoordinator);

@@ -35,7 +35,7 @@ pub(super) enum LoadError {
 
 /// The reason why records cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unreadable {
+pub(super) enum UnreadableReason {
     #[error(transparent)]
     Corrupt(ReadError),
     #[error("invalid batch at offset {offset}: {source}")]
@@ -43,7 +43,7 @@ pub(super) enum Unreadable {
     #[error("invalid record in the batch at offset {offset}: {source}")]
     Record { offset: Offset, source: BatchRecordError },
     #[error("cannot decode the record at offset {offset}: {source}")]
-    Content { offset: Offset, source: RecordError },
+    Decode { offset: Offset, source: RecordError },
 }
 
 /// The state that was replayed from a partition, and its log end offset.
@@ -57,9 +57,9 @@ pub(super) struct ReplayedPartition<C: Coordinator> {
 /// Unreadable records that no later record has replaced.
 pub(super) struct MissingRecords<R> {
     pub(super) offset: Offset,
-    pub(super) reason: Unreadable,
+    pub(super) reason: UnreadableReason,
     /// A tombstone for the key of each missing record, or `None` if the keys are also unreadable.
-    pub(super) records: Option<Vec<R>>,
+    pub(super) tombstones: Option<Vec<R>>,
 }
 
 /// Replays all of `view`, reading about `buffer_bytes` at a time. A single batch may be larger than that.
@@ -69,24 +69,28 @@ pub(super) fn load<C: Coordinator + Default>(
 ) -> Result<ReplayedPartition<C>, LoadError> {
     let mut replay =
         Replay { machine: C::default(), rewriter: BatchRewriter::new(), record_count: 0, gaps: Vec::new() };
-    let (limits, _) = view.load();
-    let mut next = limits.log_start;
-    while next < limits.end.offset {
+    let (offsets, _) = view.load();
+    let mut next = offsets.log_start;
+    while next < offsets.end.offset {
         let mut corrupt = Vec::new();
         let at_least_one_batch = true;
-        let region = match view.read_checked(next, limits.end, buffer_bytes, at_least_one_batch, &mut corrupt)
-        {
-            Ok(Some(region)) => region,
-            Ok(None) => break,
-            Err(ReadError::Quarantined { path, range }) if range.end_offset > next => {
-                next = range.end_offset;
-                let bytes = repair::read_quarantined(view, &path, &range)?;
-                let offset = range.offset;
-                replay.replay_corrupt_batch(bytes.as_deref(), offset, ReadError::Quarantined { path, range });
-                continue;
-            }
-            Err(error) => return Err(error.into()),
-        };
+        let region =
+            match view.read_checked(next, offsets.end, buffer_bytes, at_least_one_batch, &mut corrupt) {
+                Ok(Some(region)) => region,
+                Ok(None) => break,
+                Err(ReadError::Quarantined { path, range }) if range.end_offset > next => {
+                    next = range.end_offset;
+                    let bytes = repair::read_quarantined(view, &path, &range)?;
+                    let offset = range.offset;
+                    replay.replay_corrupt_batch(
+                        bytes.as_deref(),
+                        offset,
+                        ReadError::Quarantined { path, range },
+                    );
+                    continue;
+                }
+                Err(error) => return Err(error.into()),
+            };
         let bytes = region.read()?;
         let before = next;
         for entry in scan_batches(&bytes) {
@@ -102,7 +106,7 @@ pub(super) fn load<C: Coordinator + Default>(
     }
     let Replay { machine, record_count, gaps, .. } = replay;
     let missing = gaps.into_iter().filter_map(Gap::into_missing).collect();
-    Ok(ReplayedPartition { machine, end: limits.end.offset, record_count, missing })
+    Ok(ReplayedPartition { machine, end: offsets.end.offset, record_count, missing })
 }
 
 struct Replay<C> {
@@ -129,7 +133,7 @@ impl<C: Coordinator> Replay<C> {
         let records = match self.rewriter.records(header, bytes, DECOMPRESSED_BYTES_MAX) {
             Ok(records) => records,
             Err(source) => {
-                self.gaps.push(Gap::new(offset, Unreadable::Batch { offset, source }, None));
+                self.gaps.push(Gap::new(offset, UnreadableReason::Batch { offset, source }, None));
                 return;
             }
         };
@@ -137,14 +141,14 @@ impl<C: Coordinator> Replay<C> {
             let record = match record {
                 Ok(record) => record,
                 Err(source) => {
-                    self.gaps.push(Gap::new(offset, Unreadable::Record { offset, source }, None));
+                    self.gaps.push(Gap::new(offset, UnreadableReason::Record { offset, source }, None));
                     return;
                 }
             };
             let offset = record.offset;
             let key = record.key.unwrap_or_default();
             for gap in &mut self.gaps {
-                C::Record::replaced_keys(key).iter().for_each(|key| gap.replace(key, transaction));
+                C::Record::replaced_keys(key).iter().for_each(|key| gap.mark_superseded(key, transaction));
             }
             let copy = |bytes: Option<&[u8]>| bytes.map(Bytes::copy_from_slice);
             match C::Record::decode(copy(record.key), copy(record.value)) {
@@ -152,7 +156,7 @@ impl<C: Coordinator> Replay<C> {
                 Ok(None) => {}
                 Err(source) => {
                     let keys = Some(singleton(key.to_vec()));
-                    self.gaps.push(Gap::new(offset, Unreadable::Content { offset, source }, keys));
+                    self.gaps.push(Gap::new(offset, UnreadableReason::Decode { offset, source }, keys));
                 }
             }
             self.record_count += 1;
@@ -169,7 +173,7 @@ impl<C: Coordinator> Replay<C> {
             self.replay_batch(&header, repaired);
         } else {
             let keys = bytes.and_then(|bytes| repair::keys(bytes, offset));
-            self.gaps.push(Gap::new(offset, Unreadable::Corrupt(error), keys));
+            self.gaps.push(Gap::new(offset, UnreadableReason::Corrupt(error), keys));
         }
     }
 }
@@ -177,7 +181,7 @@ impl<C: Coordinator> Replay<C> {
 /// A range of unreadable records, and what is known about them.
 struct Gap {
     offset: Offset,
-    reason: Unreadable,
+    reason: UnreadableReason,
     /// The keys that no later record has replaced, or `None` if the keys are unreadable.
     keys: Option<BTreeSet<Vec<u8>>>,
     /// The keys that records in open transactions have written since the gap. Each is removed from `keys` if
@@ -186,13 +190,13 @@ struct Gap {
 }
 
 impl Gap {
-    fn new(offset: Offset, reason: Unreadable, keys: Option<BTreeSet<Vec<u8>>>) -> Self {
+    fn new(offset: Offset, reason: UnreadableReason, keys: Option<BTreeSet<Vec<u8>>>) -> Self {
         Self { offset, reason, keys, pending: Vec::new() }
     }
 
     /// Marks `key` as superseded by a later record. If that record is transactional, this takes effect when
     /// the transaction commits.
-    fn replace(&mut self, key: &[u8], transaction: Option<ProducerId>) {
+    fn mark_superseded(&mut self, key: &[u8], transaction: Option<ProducerId>) {
         let Some(keys) = self.keys.as_mut().filter(|keys| keys.contains(key)) else { return };
         match transaction {
             None => {
@@ -214,9 +218,9 @@ impl Gap {
     fn into_missing<R: Codec>(self) -> Option<MissingRecords<R>> {
         let Self { offset, reason, keys, .. } = self;
         let decode = |key: Vec<u8>| R::decode(Some(key.into()), None).transpose();
-        let records: Option<Vec<R>> =
+        let tombstones: Option<Vec<R>> =
             keys.and_then(|keys| keys.into_iter().filter_map(decode).collect::<Result<_, _>>().ok());
-        let is_missing = records.as_ref().is_none_or(|records| !records.is_empty());
-        is_missing.then_some(MissingRecords { offset, reason, records })
+        let is_missing = tombstones.as_ref().is_none_or(|tombstones| !tombstones.is_empty());
+        is_missing.then_some(MissingRecords { offset, reason, tombstones })
     }
 }

@@ -181,7 +181,7 @@ impl InternalTopic {
 /// Reads a codec setting. Codecs are numbered as in a batch's attributes.
 fn codec(layers: &ConfigLayers, name: &str) -> Codec {
     let codec = i16::try_from(layers.integer(name).unwrap_or(0)).map(Attributes);
-    codec.ok().and_then(|numbered| numbered.compression().ok()).unwrap_or_default()
+    codec.ok().and_then(|attributes| attributes.compression().ok()).unwrap_or_default()
 }
 
 fn buffer_bytes(layers: &ConfigLayers, name: &str) -> u32 {
@@ -297,7 +297,7 @@ where
 
     /// Returns the shard that `key` belongs to, if this broker leads its partition.
     pub(crate) fn shard_for_key(&self, key: &str) -> Option<Arc<Shard<H, C>>> {
-        self.shard_for_partition(self.partition_of(key)?)
+        self.shard_for_partition(self.partition_for_key(key)?)
     }
 
     /// Returns the shard of `partition`, if this broker leads it.
@@ -311,15 +311,15 @@ where
     }
 
     /// Returns the partition that `key` belongs to, or `None` if the topic does not exist yet.
-    pub(crate) fn partition_of(&self, key: &str) -> Option<PartitionIndex> {
+    pub(crate) fn partition_for_key(&self, key: &str) -> Option<PartitionIndex> {
         let image = self.shared.image.load();
         let count = i32::try_from(image.topic_by_name(self.topic)?.partitions.len()).ok()?;
         (count > 0).then(|| PartitionIndex(non_negative_java_hash(key) % count))
     }
 
     /// Returns the leader of the partition that `key` belongs to, according to the metadata.
-    pub(crate) fn leader_of(&self, key: &str) -> Option<NodeId> {
-        let partition = self.partition_of(key)?;
+    pub(crate) fn leader_for_key(&self, key: &str) -> Option<NodeId> {
+        let partition = self.partition_for_key(key)?;
         let image = self.shared.image.load();
         Some(image.topic_by_name(self.topic)?.partitions.get(&partition)?.leader)
     }

@@ -305,10 +305,10 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 self.unload(active);
                 return;
             }
-            let Some((reacquired, round)) = self.lock.release(active) else { return };
+            let Some((reacquired, queued)) = self.lock.release(active) else { return };
             active = reacquired;
             if !may_block && self.partition.is_slow(&self.shared.host) {
-                self.lock.requeue(round);
+                self.lock.requeue(queued);
                 let shard = self.clone();
                 let job = move || shard.drain_queue(active, true);
                 self.partition.dir().spawn_blocking(&self.shared.host, job);
@@ -316,9 +316,9 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             }
             let _guard = PanicGuard(self);
             let mut dirty = None;
-            let mut round = round.into_iter();
+            let mut queued = queued.into_iter();
             let mut lend = None;
-            for work in round.by_ref() {
+            for work in queued.by_ref() {
                 match work {
                     ShardWork::Lend(borrower) => {
                         lend = Some(borrower);
@@ -333,7 +333,7 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             if let Some(lend) = lend {
                 // The borrower may release the state machine immediately, so the remaining work must be back
                 // in the queue first.
-                self.lock.requeue(round.collect());
+                self.lock.requeue(queued.collect());
                 match lend(active) {
                     Some(returned) => active = returned,
                     None => return,
@@ -396,8 +396,8 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
 
     /// Publishes the earliest deadline to the shard's task, which sleeps until then.
     fn publish_next_timer(&self, active: &ActiveState<C>) {
-        let at = active.timers.next_deadline().unwrap_or(MonoMs(u64::MAX));
-        self.timer_at_ms.store(at.0, Ordering::SeqCst);
+        let deadline = active.timers.next_deadline().unwrap_or(MonoMs(u64::MAX));
+        self.timer_at_ms.store(deadline.0, Ordering::SeqCst);
         self.changed.notify_one();
     }
 

@@ -37,7 +37,7 @@ async fn add<H: Host>(broker: &Arc<Broker<H>>, request: &AddOffsetsToTxnRequest)
     // Finding the group's coordinator would create the topic, but some clients only do that after this
     // request.
     find_coordinator::create_offsets_topic(broker).await;
-    let partition = broker.coordinators.groups.partition_of(&request.group_id);
+    let partition = broker.coordinators.groups.partition_for_key(&request.group_id);
     let mut partitions = Partitions::default();
     partitions.insert(OFFSETS_TOPIC, partition.ok_or(ErrorCode::CoordinatorNotAvailable)?);
     let producer =

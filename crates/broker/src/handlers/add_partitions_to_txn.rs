@@ -76,8 +76,8 @@ async fn add_all<H: Host>(
     let topics = &transaction.topics;
     let image = broker.image.load();
     let exists = |topic: &str, partition: i32| {
-        let known = image.topic_by_name(topic);
-        known.is_some_and(|known| known.partitions.contains_key(&PartitionIndex(partition)))
+        let topic_image = image.topic_by_name(topic);
+        topic_image.is_some_and(|topic_image| topic_image.partitions.contains_key(&PartitionIndex(partition)))
     };
     if let Some(errors) = validate_partitions(topics, version < BATCH_VERSION_MIN, exists) {
         return errors;

@@ -21,7 +21,7 @@ pub(super) async fn handle<H: Host>(
         let parts = entry
             .entity
             .iter()
-            .map(|it| ((&*it.entity_type).into(), it.entity_name.as_deref().map(Into::into)));
+            .map(|part| ((&*part.entity_type).into(), part.entity_name.as_deref().map(Into::into)));
         QuotaChange {
             entity: parts.collect_ordered::<BTreeMap<_, _>>().into_iter().collect(),
             values: entry

@@ -33,7 +33,7 @@ pub(super) async fn handle_incremental<H: Host>(
 ) -> IncrementalAlterConfigsResponse {
     let mut alterations = Alterations::new(&cx);
     for resource in &request.resources {
-        let ops: Result<Vec<_>, _> = resource.configs.iter().map(to_op).collect();
+        let ops: Result<Vec<_>, _> = resource.configs.iter().map(to_config_change).collect();
         alterations.record_ignored_keys(
             resource.resource_type,
             &resource.resource_name,
@@ -45,12 +45,12 @@ pub(super) async fn handle_incremental<H: Host>(
         );
         alterations.add(resource.resource_type, &resource.resource_name, ops);
     }
-    let without_effect = std::mem::take(&mut alterations.without_effect);
+    let ignored_keys = std::mem::take(&mut alterations.ignored_keys);
     let (rejected, resources) = alterations.split();
     let command = AlterConfigs { resources, validate_only: request.validate_only };
     let outcomes =
         send_to_controller(&cx.controller, rejected, command, requests::incremental_alter_configs).await;
-    warn_about_ignored_keys(&without_effect, &outcomes);
+    warn_about_ignored_keys(&ignored_keys, &outcomes);
     let responses = outcomes.into_iter().map(|(resource, outcome)| {
         let (error_code, error_message) = error_code_and_message(outcome);
         incremental::AlterConfigsResourceResponse {
@@ -82,11 +82,11 @@ pub(super) async fn handle_full<H: Host>(
         );
         alterations.add(resource.resource_type, &resource.resource_name, Ok(values));
     }
-    let without_effect = std::mem::take(&mut alterations.without_effect);
+    let ignored_keys = std::mem::take(&mut alterations.ignored_keys);
     let (rejected, resources) = alterations.split();
     let command = AlterConfigs { resources, validate_only: request.validate_only };
     let outcomes = send_to_controller(&cx.controller, rejected, command, requests::alter_configs).await;
-    warn_about_ignored_keys(&without_effect, &outcomes);
+    warn_about_ignored_keys(&ignored_keys, &outcomes);
     let responses = outcomes.into_iter().map(|(resource, outcome)| {
         let (error_code, error_message) = error_code_and_message(outcome);
         full::AlterConfigsResourceResponse {
@@ -107,14 +107,14 @@ struct Alterations<C> {
     node: Option<NodeId>,
     by_resource: BTreeMap<ConfigResource, Result<C, ApiError>>,
     /// Keys that are stored and described, but have no effect in Klamm.
-    without_effect: Vec<(ConfigResource, String)>,
+    ignored_keys: Vec<(ConfigResource, String)>,
 }
 
 impl<C> Alterations<C> {
     fn new<H: Host>(cx: &AdminContext<H>) -> Self {
         let is_controller = matches!(cx.controller, ControllerClient::Active(_));
         let node = (!is_controller).then_some(cx.config.node_id);
-        Self { node, by_resource: BTreeMap::new(), without_effect: Vec::new() }
+        Self { node, by_resource: BTreeMap::new(), ignored_keys: Vec::new() }
     }
 
     fn record_ignored_keys<'a>(
@@ -135,7 +135,7 @@ impl<C> Alterations<C> {
                 matches!(definition.support, Support::NotImplemented | Support::NotApplicable)
             })
         };
-        self.without_effect.extend(keys.filter(is_ignored).map(|key| (resource.clone(), key.to_owned())));
+        self.ignored_keys.extend(keys.filter(is_ignored).map(|key| (resource.clone(), key.to_owned())));
     }
 
     fn add(&mut self, resource_type: i8, name: &str, changes: Result<C, ApiError>) {
@@ -178,10 +178,10 @@ impl<C> Alterations<C> {
 }
 
 /// Logs a warning for each stored key that has no effect, because the operator who set it may expect one.
-fn warn_about_ignored_keys(without_effect: &[(ConfigResource, String)], outcomes: &[ResourceResult]) {
+fn warn_about_ignored_keys(ignored_keys: &[(ConfigResource, String)], outcomes: &[ResourceResult]) {
     let altered = outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(resource, _)| resource);
     let altered: BTreeSet<_> = altered.collect_ordered();
-    for (resource, key) in without_effect {
+    for (resource, key) in ignored_keys {
         if altered.contains(resource) {
             tracing::warn!(
                 key,
@@ -212,7 +212,7 @@ async fn send_to_controller<H: Host, C>(
     outcomes
 }
 
-fn to_op(config: &incremental::AlterableConfig) -> Result<ConfigChange, ApiError> {
+fn to_config_change(config: &incremental::AlterableConfig) -> Result<ConfigChange, ApiError> {
     let op = AlterOp::from_code(config.config_operation).ok_or_else(|| {
         ApiError::new(
             ErrorCode::InvalidRequest,

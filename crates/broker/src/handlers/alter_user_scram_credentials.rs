@@ -15,16 +15,17 @@ pub(super) async fn handle<H: Host>(
     cx: AdminContext<H>,
     request: AlterUserScramCredentialsRequest,
 ) -> Result<AlterUserScramCredentialsResponse, CloseReason> {
-    let deleted = request.deletions.iter().map(|it| ScramChange {
-        user: it.name.to_string(),
-        mechanism: it.mechanism,
+    let deleted = request.deletions.iter().map(|deletion| ScramChange {
+        user: deletion.name.to_string(),
+        mechanism: deletion.mechanism,
         credential: None,
     });
-    let upserted = request.upsertions.iter().map(|it| {
+    let upserted = request.upsertions.iter().map(|upsertion| {
         // The controller rejects unknown mechanisms.
-        let hash = if it.mechanism == Hash::Sha256 as i8 { Hash::Sha256 } else { Hash::Sha512 };
-        let credential = Some(hash.credential(&it.salt, &it.salted_password, it.iterations));
-        ScramChange { user: it.name.to_string(), mechanism: it.mechanism, credential }
+        let hash = if upsertion.mechanism == Hash::Sha256 as i8 { Hash::Sha256 } else { Hash::Sha512 };
+        let credential =
+            Some(hash.credential(&upsertion.salt, &upsertion.salted_password, upsertion.iterations));
+        ScramChange { user: upsertion.name.to_string(), mechanism: upsertion.mechanism, credential }
     });
     let command = requests::alter_scram(deleted.chain(upserted).collect());
     let results = cx.call_controller(command).await?.into_iter().map(|(user, result)| {

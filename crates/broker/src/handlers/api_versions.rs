@@ -42,8 +42,8 @@ pub(crate) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> Handle
         Err(reason) => return HandlerOutcome::Close(reason),
     };
     let has_valid_software = meta.version < 3
-        || is_software_name(&request.client_software_name)
-            && is_software_name(&request.client_software_version);
+        || is_valid_software_name(&request.client_software_name)
+            && is_valid_software_name(&request.client_software_version);
     if has_valid_software && meta.version >= 3 {
         let software = [&request.client_software_name, &request.client_software_version];
         cx.client_software.get_or_init(|| software.map(|text| label(text).to_owned()));
@@ -130,7 +130,7 @@ pub(crate) fn features(image: &MetadataImage, is_dynamic: bool, version: i16) ->
 
 /// Returns true if `text` matches Kafka's pattern (KIP-511): letters and digits, with dots and dashes only
 /// between them.
-fn is_software_name(text: &str) -> bool {
+fn is_valid_software_name(text: &str) -> bool {
     let is_inner = |c: u8| c.is_ascii_alphanumeric() || c == b'-' || c == b'.';
     let bytes = text.as_bytes();
     match (bytes.first(), bytes.last()) {
@@ -150,10 +150,10 @@ mod tests {
     #[test]
     fn software_names_follow_kafkas_pattern() {
         for name in ["a", "librdkafka", "apache-kafka-java", "4.3.1", "v1.2-3"] {
-            assert!(is_software_name(name), "{name}");
+            assert!(is_valid_software_name(name), "{name}");
         }
         for name in ["", "-a", "a-", ".", "a b", "ä", "a_b"] {
-            assert!(!is_software_name(name), "{name}");
+            assert!(!is_valid_software_name(name), "{name}");
         }
     }
 }

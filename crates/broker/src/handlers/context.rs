@@ -89,9 +89,9 @@ impl<H: Host> RequestContext<H> {
     pub(crate) fn new(connection: &Arc<ConnectionContext<H>>, frame: &Frame) -> Self {
         let ConnectionContext { broker, session, .. } = &**connection;
         let access = broker
-            .authorizing
+            .authorizer
             .as_ref()
-            .map(|it| it.access(session.identity.clone(), broker.image.load_full(), frame));
+            .map(|authorizer| authorizer.access(session.identity.clone(), broker.image.load_full(), frame));
         Self { connection: connection.clone(), access, version: frame.header.api_version }
     }
 

@@ -139,8 +139,11 @@ pub(super) async fn describe<H: Host>(
             return DescribeDelegationTokenResponse { error_code: error.code(), ..Default::default() };
         }
     };
-    let owners: Option<BTreeSet<_>> = request.owners.map(|all| {
-        all.iter().map(|it| format!("{}:{}", it.principal_type, it.principal_name)).collect_ordered()
+    let owners: Option<BTreeSet<_>> = request.owners.map(|owners| {
+        owners
+            .iter()
+            .map(|owner| format!("{}:{}", owner.principal_type, owner.principal_name))
+            .collect_ordered()
     });
     let visible = cx.image.tokens().iter().filter(|(id, token)| {
         let principals = || token.renewers.iter().chain([&token.owner, &token.requester]);
@@ -227,7 +230,7 @@ async fn change_by_hmac<H: Host>(
     hmac: &[u8],
     change: TokenChange,
 ) -> Result<(i16, i64), CloseReason> {
-    let found = match token_key(cx) {
+    let token_id = match token_key(cx) {
         // The search computes an HMAC for every existing token, so it runs on the CPU pool.
         Ok(key) => {
             let key = key.clone();
@@ -238,7 +241,7 @@ async fn change_by_hmac<H: Host>(
         }
         Err(error) => Err(error),
     };
-    let expiry = match found {
+    let expiry = match token_id {
         Ok(id) => {
             let expiry =
                 cx.call_controller(requests::change_token(id.to_string(), change, cx.host.wall())).await?;

@@ -17,7 +17,7 @@ pub(super) async fn handle<H: Host>(
     cx: AdminContext<H>,
     request: DeleteTopicsRequest,
 ) -> DeleteTopicsResponse {
-    let by_state = request.topics.iter().map(to_ref);
+    let by_state = request.topics.iter().map(to_topic_ref);
     let by_name = request.topic_names.iter().map(|name| Ok(TopicRef::Name(name.to_string())));
     let requested: Vec<Result<TopicRef, DeletableTopicResult>> = by_state.chain(by_name).collect();
     if !cx.config.delete_topic_enable {
@@ -59,7 +59,7 @@ pub(super) async fn handle<H: Host>(
 }
 
 /// Returns the topic's name or id. Specifying both or neither is an error for that topic.
-fn to_ref(topic: &DeleteTopicState) -> Result<TopicRef, DeletableTopicResult> {
+fn to_topic_ref(topic: &DeleteTopicState) -> Result<TopicRef, DeletableTopicResult> {
     let invalid = |message: &'static str| DeletableTopicResult {
         name: topic.name.clone(),
         topic_id: topic.topic_id,

@@ -17,7 +17,7 @@ const ENTITY_TYPES: [&str; 3] = [USER, CLIENT_ID, IP];
 
 /// The condition on an entity's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Match {
+enum NameMatch {
     /// Matches this name. `None` matches the default entity.
     Exactly(Option<String>),
     Any,
@@ -27,7 +27,7 @@ pub(super) async fn handle<H: Host>(
     cx: RequestContext<H>,
     request: DescribeClientQuotasRequest,
 ) -> DescribeClientQuotasResponse {
-    let filter = match filter(&request.components) {
+    let filter = match parse_filter(&request.components) {
         Ok(filter) => filter,
         Err((error, message)) => {
             return DescribeClientQuotasResponse {
@@ -62,9 +62,9 @@ pub(super) async fn handle<H: Host>(
     DescribeClientQuotasResponse { entries: Some(entries.collect()), ..Default::default() }
 }
 
-type Filter = BTreeMap<String, Match>;
+type Filter = BTreeMap<String, NameMatch>;
 
-fn filter(components: &[ComponentData]) -> Result<Filter, (ErrorCode, String)> {
+fn parse_filter(components: &[ComponentData]) -> Result<Filter, (ErrorCode, String)> {
     let invalid = |message: String| Err((ErrorCode::InvalidRequest, message));
     let mut filter = Filter::new();
     for component in components {
@@ -78,15 +78,15 @@ fn filter(components: &[ComponentData]) -> Result<Filter, (ErrorCode, String)> {
         if !ENTITY_TYPES.contains(&entity_type) {
             return Err((ErrorCode::UnsupportedVersion, format!("Unsupported entity type {entity_type}")));
         }
-        let wanted = match (component.match_type, &component.r#match) {
-            (0, Some(name)) => Match::Exactly(Some(name.to_string())),
+        let name_match = match (component.match_type, &component.r#match) {
+            (0, Some(name)) => NameMatch::Exactly(Some(name.to_string())),
             (0, None) => {
                 return invalid(
                     "Request specified MATCH_TYPE_EXACT, but set match string to null.".to_owned(),
                 );
             }
-            (1, None) => Match::Exactly(None),
-            (2, None) => Match::Any,
+            (1, None) => NameMatch::Exactly(None),
+            (2, None) => NameMatch::Any,
             (kind @ (1 | 2), Some(_)) => {
                 let kind = if kind == 1 { "DEFAULT" } else { "SPECIFIED" };
                 return invalid(format!(
@@ -95,7 +95,7 @@ fn filter(components: &[ComponentData]) -> Result<Filter, (ErrorCode, String)> {
             }
             (kind, _) => return invalid(format!("Unknown match type {kind}")),
         };
-        filter.insert(entity_type.to_owned(), wanted);
+        filter.insert(entity_type.to_owned(), name_match);
     }
     if filter.contains_key(IP) && filter.len() > 1 {
         return invalid(
@@ -108,12 +108,12 @@ fn filter(components: &[ComponentData]) -> Result<Filter, (ErrorCode, String)> {
 }
 
 fn matches_filter(entity: &QuotaEntity, filter: &Filter, is_strict: bool) -> bool {
-    let matches = |(filter_type, name_match): (&String, &Match)| {
+    let matches = |(filter_type, name_match): (&String, &NameMatch)| {
         entity.iter().any(|(entity_type, name)| {
             **entity_type == **filter_type
                 && match name_match {
-                    Match::Exactly(expected) => name.as_deref() == expected.as_deref(),
-                    Match::Any => true,
+                    NameMatch::Exactly(expected) => name.as_deref() == expected.as_deref(),
+                    NameMatch::Any => true,
                 }
         })
     };
@@ -150,7 +150,7 @@ mod tests {
             (vec![component("user", 2, None)], false, [true, true, true]),
             (vec![component("client-id", 2, None)], false, [false, false, true]),
         ] {
-            let filter = filter(&components).unwrap();
+            let filter = parse_filter(&components).unwrap();
             let actual = [&alice, &default, &both].map(|entity| matches_filter(entity, &filter, is_strict));
             assert_eq!(actual, expected, "{components:?} {is_strict}");
         }
@@ -167,7 +167,7 @@ mod tests {
             (vec![component("user", 2, None), component("user", 2, None)], ErrorCode::InvalidRequest),
             (vec![component("user", 2, None), component("ip", 2, None)], ErrorCode::InvalidRequest),
         ] {
-            assert_eq!(filter(&components).unwrap_err().0, error, "{components:?}");
+            assert_eq!(parse_filter(&components).unwrap_err().0, error, "{components:?}");
         }
     }
 }

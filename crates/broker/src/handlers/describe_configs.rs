@@ -67,8 +67,11 @@ pub(super) async fn handle<H: Host>(
                     if !is_exempt {
                         entries_left = entries_left.saturating_sub(entries.len());
                     }
-                    let scope =
-                        if request.include_documentation { scope_of(resource.resource_type) } else { None };
+                    let scope = if request.include_documentation {
+                        config_scope(resource.resource_type)
+                    } else {
+                        None
+                    };
                     let requested_keys =
                         resource.configuration_keys.as_deref().filter(|keys| !keys.is_empty());
                     result.configs = entries
@@ -172,7 +175,7 @@ fn describe_loggers() -> Vec<ConfigEntry> {
 }
 
 /// Returns the set of keys that applies to a resource type.
-fn scope_of(resource_type: i8) -> Option<ConfigScope> {
+fn config_scope(resource_type: i8) -> Option<ConfigScope> {
     match ConfigResourceType::from_code(resource_type) {
         ConfigResourceType::Topic => Some(ConfigScope::Topic),
         ConfigResourceType::Broker => Some(ConfigScope::Broker),

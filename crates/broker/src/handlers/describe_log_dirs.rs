@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use klamm_log::Limits;
+use klamm_log::LogLimits;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::describe_log_dirs::{
     DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeLogDirsResult,
@@ -28,8 +28,8 @@ pub(super) async fn handle<H: Host>(
     request: DescribeLogDirsRequest,
 ) -> DescribeLogDirsResponse {
     let dirs = cx.broker.dirs.clone();
-    let described = cx.broker.host.offload(Pool::ColdRead, move || dirs.describe()).await;
-    let mut results: Vec<DescribeLogDirsResult> = described.into_iter().map(to_result).collect();
+    let descriptions = cx.broker.host.offload(Pool::ColdRead, move || dirs.describe()).await;
+    let mut results: Vec<DescribeLogDirsResult> = descriptions.into_iter().map(to_result).collect();
     let topics = cx.broker.topics.load_full();
     match request.topics {
         None => topics.topics().for_each(|topic| add_topic(&cx.broker.dirs, &mut results, topic, None)),
@@ -46,21 +46,21 @@ pub(super) async fn handle<H: Host>(
     DescribeLogDirsResponse { results, ..Default::default() }
 }
 
-fn to_result(described: LogDirDescription) -> DescribeLogDirsResult {
-    let error = if described.volume.is_some() { ErrorCode::None } else { ErrorCode::KafkaStorageError };
+fn to_result(description: LogDirDescription) -> DescribeLogDirsResult {
+    let error = if description.volume.is_some() { ErrorCode::None } else { ErrorCode::KafkaStorageError };
     let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     DescribeLogDirsResult {
         error_code: error.code(),
-        log_dir: described.path.display().to_string().into(),
-        total_bytes: described.volume.as_ref().map_or(-1, |volume| bytes(volume.total_bytes)),
-        usable_bytes: described.volume.as_ref().map_or(-1, |volume| bytes(volume.usable_bytes)),
-        is_cordoned: described.is_cordoned,
+        log_dir: description.path.display().to_string().into(),
+        total_bytes: description.volume.as_ref().map_or(-1, |volume| bytes(volume.total_bytes)),
+        usable_bytes: description.volume.as_ref().map_or(-1, |volume| bytes(volume.usable_bytes)),
+        is_cordoned: description.is_cordoned,
         ..Default::default()
     }
 }
 
 /// Estimates how many offsets remain to be copied when `copied` of the log's `size` bytes have been copied.
-fn estimate_lag(limits: &Limits, size: u64, copied: u64) -> i64 {
+fn estimate_lag(limits: &LogLimits, size: u64, copied: u64) -> i64 {
     let count = i128::from(limits.end.offset.0 - limits.log_start.0);
     let remaining = i128::from(size.saturating_sub(copied));
     i64::try_from(count * remaining / i128::from(size.max(1))).unwrap_or(0)
@@ -85,7 +85,7 @@ fn add_topic(
         let (limits, segments) = partition.view.load();
         let size: u64 = segments.iter().map(|segment| u64::from(segment.size_bytes())).sum();
         let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-        let described = |partition_size, offset_lag, is_future_key| DescribeLogDirsPartition {
+        let partition_entry = |partition_size, offset_lag, is_future_key| DescribeLogDirsPartition {
             partition_index: index,
             partition_size,
             offset_lag,
@@ -93,11 +93,11 @@ fn add_topic(
             ..Default::default()
         };
         // The lag is how far the log end is below the high watermark, which is always 0 on a leader.
-        let current = described(bytes(size), 0, false);
+        let current = partition_entry(bytes(size), 0, false);
         by_dir.entry(partition.dir().path.clone()).or_default().push(current);
         if let Some((target, copied)) = dirs.moving_to(&topic.name, partition.index) {
             let lag = estimate_lag(&limits, size, copied);
-            by_dir.entry(target.to_owned()).or_default().push(described(bytes(copied), lag, true));
+            by_dir.entry(target.to_owned()).or_default().push(partition_entry(bytes(copied), lag, true));
         }
     }
     for result in results.iter_mut().filter(|result| result.error_code == ErrorCode::None.code()) {

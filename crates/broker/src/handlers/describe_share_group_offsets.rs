@@ -11,7 +11,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use klamm_cluster::image::{MetadataImage, TopicImage};
 use klamm_coordinator::group::requests;
-use klamm_coordinator::group::share::is_served;
+use klamm_coordinator::group::share::is_enabled;
 use klamm_coordinator::share_state::{NO_START, Operation, OperationResult, ShareKey, ShareState};
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
@@ -62,7 +62,7 @@ async fn describe_group<H: Host>(
 ) -> Result<Vec<Topic>, ErrorCode> {
     let image = broker.image.load_full();
     let group = Arc::from(&*requested.group_id);
-    if !is_served(&image) {
+    if !is_enabled(&image) {
         return Err(ErrorCode::UnsupportedVersion);
     }
     let partitions_by_topic = match requested.topics {
@@ -70,7 +70,7 @@ async fn describe_group<H: Host>(
             distinct_partitions(topics.into_iter().map(|topic| (topic.topic_name, topic.partitions)))
         }
         None => {
-            let all = broker
+            let group_partitions = broker
                 .coordinators
                 .groups
                 .call(&group, requests::share_group_partitions(requested.group_id))
@@ -78,7 +78,7 @@ async fn describe_group<H: Host>(
             let with_topic_name = |(id, partitions)| {
                 Some((WireStr::from(image.topic(id)?.name.to_string()), Vec::from_iter(partitions)))
             };
-            all.into_iter().filter_map(with_topic_name).collect_ordered()
+            group_partitions.into_iter().filter_map(with_topic_name).collect_ordered()
         }
     };
     let mut topics = Vec::new();

@@ -53,7 +53,7 @@ fn describe_page(
         let Some(topic) = image.topic_by_name(name) else {
             // When all topics are listed, a topic that was deleted since the cursor was issued is skipped.
             if !wants_all {
-                response.topics.push(unknown(name));
+                response.topics.push(unknown_topic_response(name));
             }
             continue;
         };
@@ -82,7 +82,7 @@ fn describe_page(
     response
 }
 
-fn unknown(name: &str) -> DescribeTopicPartitionsResponseTopic {
+fn unknown_topic_response(name: &str) -> DescribeTopicPartitionsResponseTopic {
     let error =
         if is_valid(name) { ErrorCode::UnknownTopicOrPartition } else { ErrorCode::InvalidTopicException };
     DescribeTopicPartitionsResponseTopic {

@@ -53,7 +53,7 @@ async fn end_transaction<H: Host>(
     if request.transactional_id.is_empty() {
         return Err(ErrorCode::InvalidRequest);
     }
-    let command = |fresh| {
+    let command = |new_producer_id| {
         requests::end_txn(EndTxn {
             transactional_id: (*request.transactional_id).into(),
             producer: Producer {
@@ -62,7 +62,7 @@ async fn end_transaction<H: Host>(
             },
             ending: if request.committed { TransactionResult::Commit } else { TransactionResult::Abort },
             client_version: if version >= BUMP_VERSION_MIN { EPOCH_BUMP_LEVEL } else { 0 },
-            new_producer_id: fresh,
+            new_producer_id,
         })
     };
     call_with_fresh_id(broker, &request.transactional_id, command).await

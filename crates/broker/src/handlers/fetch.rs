@@ -307,14 +307,14 @@ fn session_request<H: Host>(broker: &Broker<H>, request: &FetchRequest, version:
     let index = broker.topics.load();
     // Sessions outlive the request buffer, so names are shared with the topic if it is known, and copied
     // otherwise. A request that uses topic ids needs no names, and neither does its response.
-    let name_of = |name: &str| match version {
+    let session_topic_name = |name: &str| match version {
         13.. => Arc::from(""),
         _ => index.by_name(name).map_or_else(|| Arc::from(name), |topic| topic.name.clone()),
     };
     let mut partitions = Vec::new();
     for topic in &request.topics {
         let topic_id = TopicId(topic.topic_id);
-        let name: Arc<str> = name_of(&topic.topic);
+        let name: Arc<str> = session_topic_name(&topic.topic);
         partitions.extend(topic.partitions.iter().map(|partition| {
             let key =
                 FetchKey { topic_id, topic: name.clone(), partition: PartitionIndex(partition.partition) };
@@ -331,7 +331,7 @@ fn session_request<H: Host>(broker: &Broker<H>, request: &FetchRequest, version:
     let mut forgotten = Vec::new();
     for topic in &request.forgotten_topics_data {
         let topic_id = TopicId(topic.topic_id);
-        let name = name_of(&topic.topic);
+        let name = session_topic_name(&topic.topic);
         forgotten.extend(topic.partitions.iter().map(|partition| FetchKey {
             topic_id,
             topic: name.clone(),

@@ -100,10 +100,12 @@ fn find<H: Host>(cx: &RequestContext<H>, key_type: i8, key: WireStr) -> Coordina
         ..Default::default()
     };
     let (topic, partition) = match key_type {
-        GROUP_KEY => (OFFSETS_TOPIC, broker.coordinators.groups.partition_of(&key)),
-        TRANSACTION_KEY => (TRANSACTION_STATE_TOPIC, broker.coordinators.transactions.partition_of(&key)),
+        GROUP_KEY => (OFFSETS_TOPIC, broker.coordinators.groups.partition_for_key(&key)),
+        TRANSACTION_KEY => {
+            (TRANSACTION_STATE_TOPIC, broker.coordinators.transactions.partition_for_key(&key))
+        }
         SHARE_KEY if cx.version >= SHARE_VERSION_MIN => match ShareKey::parse(&key) {
-            Some(key) => (SHARE_STATE_TOPIC, broker.coordinators.shares.partition_of(&key.to_string())),
+            Some(key) => (SHARE_STATE_TOPIC, broker.coordinators.shares.partition_for_key(&key.to_string())),
             None => {
                 return failed(
                     ErrorCode::InvalidRequest,

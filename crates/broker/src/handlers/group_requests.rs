@@ -26,5 +26,5 @@ pub(super) fn consumer_groups_enabled<H: Host>(broker: &Broker<H>) -> bool {
 
 /// Returns true if streams groups (KIP-1071) are enabled both on this broker and in the cluster.
 pub(super) fn streams_groups_enabled<H: Host>(broker: &Broker<H>) -> bool {
-    streams::is_served(&broker.coordinators.groups.settings(), &broker.image.load())
+    streams::is_enabled(&broker.coordinators.groups.settings(), &broker.image.load())
 }

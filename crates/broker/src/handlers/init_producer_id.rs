@@ -65,12 +65,12 @@ async fn init<H: Host>(broker: &Broker<H>, request: &InitProducerIdRequest) -> R
     if transactional_id.is_empty() {
         return Err(ErrorCode::InvalidRequest);
     }
-    let command = |fresh| {
+    let command = |new_producer_id| {
         requests::init_producer_id(InitProducerId {
             transactional_id: (**transactional_id).into(),
             timeout_ms: request.transaction_timeout_ms,
             expected: (previous != unset).then_some(previous),
-            new_producer_id: fresh,
+            new_producer_id,
         })
     };
     call_with_fresh_id(broker, transactional_id, command).await

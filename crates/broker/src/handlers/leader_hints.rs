@@ -111,8 +111,8 @@ add_to_share!(add_to_share_fetch, share_fetch::ShareFetchResponse, error_code, a
 add_to_share!(add_to_share_acknowledge, share_acknowledge::ShareAcknowledgeResponse, error_code);
 
 fn find_topic<'a>(image: &'a MetadataImage, name: &str, id: Uuid) -> Option<&'a TopicImage> {
-    let known = if id == Uuid::ZERO { image.topic_by_name(name) } else { image.topic(TopicId(id)) };
-    known.map(|known| &**known)
+    let topic = if id == Uuid::ZERO { image.topic_by_name(name) } else { image.topic(TopicId(id)) };
+    topic.map(|topic| &**topic)
 }
 
 /// Returns the partition's leader and leader epoch if `error_code` is a leadership error.

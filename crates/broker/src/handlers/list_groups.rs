@@ -51,7 +51,7 @@ struct NameFilter(BTreeSet<String>);
 
 impl NameFilter {
     /// The longest filter that is passed to a shard. It exceeds the number of states and of types.
-    const SHORT_COUNT_MAX: usize = 16;
+    const SHARD_NAMES_MAX: usize = 16;
 
     fn new(names: &[WireStr]) -> Self {
         Self(names.iter().map(|name| name.to_ascii_lowercase()).collect_ordered())
@@ -60,7 +60,7 @@ impl NameFilter {
     /// Returns the names to pass to a shard. A shard compares each name with each group, so it gets only
     /// short filters.
     fn for_shard(&self) -> Vec<String> {
-        if self.0.len() <= Self::SHORT_COUNT_MAX { self.0.iter().cloned().collect() } else { Vec::new() }
+        if self.0.len() <= Self::SHARD_NAMES_MAX { self.0.iter().cloned().collect() } else { Vec::new() }
     }
 
     fn matches(&self, name: &str) -> bool {

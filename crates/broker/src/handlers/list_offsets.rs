@@ -97,10 +97,10 @@ fn build_response(index: &TopicIndex, request: &ListOffsetsRequest, version: i16
         partitions: partitions
             .into_iter()
             .map(|(partition_index, query)| {
-                let found = query.ok_or(ErrorCode::InvalidRequest).and_then(|query| {
+                let result = query.ok_or(ErrorCode::InvalidRequest).and_then(|query| {
                     look_up(index, name, query, request.isolation_level, version, request.replica_id >= 0)
                 });
-                to_response(partition_index, found, version)
+                to_response(partition_index, result, version)
             })
             .collect(),
         ..Default::default()
@@ -140,36 +140,38 @@ fn look_up(
         // A previous leader may have reported a higher offset, and the latest offset must not move backwards.
         return Err(if version >= 5 { ErrorCode::OffsetNotAvailable } else { ErrorCode::LeaderNotAvailable });
     }
-    let at = |offset: Offset, epoch: LeaderEpoch| OffsetLookup {
+    let lookup_at = |offset: Offset, epoch: LeaderEpoch| OffsetLookup {
         timestamp: -1,
         offset: offset.0,
         leader_epoch: epoch.0,
     };
     match query.timestamp {
-        LATEST => Ok(at(readable.offset, partition.leader_epoch())),
-        EARLIEST => Ok(at(limits.log_start, epoch_at(&partition, limits.log_start))),
-        EARLIEST_LOCAL if version >= 8 => Ok(at(limits.log_start, epoch_at(&partition, limits.log_start))),
+        LATEST => Ok(lookup_at(readable.offset, partition.leader_epoch())),
+        EARLIEST => Ok(lookup_at(limits.log_start, epoch_at(&partition, limits.log_start))),
+        EARLIEST_LOCAL if version >= 8 => {
+            Ok(lookup_at(limits.log_start, epoch_at(&partition, limits.log_start)))
+        }
         LATEST_TIERED if version >= 9 => Ok(NOT_FOUND),
         EARLIEST_PENDING_UPLOAD if version >= 11 => Ok(NOT_FOUND),
         MAX_TIMESTAMP if version >= 7 => {
-            let found =
+            let record =
                 partition.view.max_timestamp(readable).map_err(|error| read_failed(&partition, &error))?;
-            Ok(found.map_or(NOT_FOUND, from_log))
+            Ok(record.map_or(NOT_FOUND, from_log))
         }
         timestamp if timestamp >= 0 => {
-            let found = partition
+            let record = partition
                 .view
                 .offset_for_timestamp(timestamp, readable)
                 .map_err(|error| read_failed(&partition, &error))?;
-            Ok(found.map_or(NOT_FOUND, from_log))
+            Ok(record.map_or(NOT_FOUND, from_log))
         }
         // A special timestamp that this version does not have.
         _ => Err(ErrorCode::UnsupportedVersion),
     }
 }
 
-fn from_log(found: klamm_log::TimestampOffset) -> OffsetLookup {
-    OffsetLookup { timestamp: found.timestamp, offset: found.offset.0, leader_epoch: found.leader_epoch.0 }
+fn from_log(record: klamm_log::TimestampOffset) -> OffsetLookup {
+    OffsetLookup { timestamp: record.timestamp, offset: record.offset.0, leader_epoch: record.leader_epoch.0 }
 }
 
 fn epoch_at(partition: &Partition, offset: Offset) -> LeaderEpoch {
@@ -190,19 +192,19 @@ fn read_failed(partition: &Partition, error: &ReadError) -> ErrorCode {
 
 fn to_response(
     partition_index: i32,
-    found: Result<OffsetLookup, ErrorCode>,
+    result: Result<OffsetLookup, ErrorCode>,
     version: i16,
 ) -> ListOffsetsPartitionResponse {
-    let (error, found) = match found {
-        Ok(found) => (ErrorCode::None, found),
+    let (error, lookup) = match result {
+        Ok(lookup) => (ErrorCode::None, lookup),
         Err(error) => (error, NOT_FOUND),
     };
     ListOffsetsPartitionResponse {
         partition_index,
         error_code: error.code(),
-        timestamp: found.timestamp,
-        offset: found.offset,
-        leader_epoch: if version >= 4 { found.leader_epoch } else { -1 },
+        timestamp: lookup.timestamp,
+        offset: lookup.offset,
+        leader_epoch: if version >= 4 { lookup.leader_epoch } else { -1 },
         ..Default::default()
     }
 }

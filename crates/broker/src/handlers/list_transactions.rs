@@ -27,17 +27,18 @@ pub(super) async fn handle<H: Host>(
     cx: RequestContext<H>,
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
-    let state_of = |name: &WireStr| TransactionState::ALL.into_iter().find(|state| state.name() == &**name);
+    let parse_state =
+        |name: &WireStr| TransactionState::ALL.into_iter().find(|state| state.name() == &**name);
     let (known, unknown): (Vec<_>, Vec<_>) =
         request.state_filters.iter().cloned().partition(|name| is_kafka_state(name));
     let mut response = ListTransactionsResponse { unknown_state_filters: unknown, ..Default::default() };
-    let states = known.iter().filter_map(state_of).collect_ordered();
+    let states = known.iter().filter_map(parse_state).collect_ordered();
     // Compiling a regular expression can take milliseconds and requires no permission, so it is offloaded and
     // charged to the client.
     let filter = if request.transactional_id_pattern.is_some() {
-        cx.account.offload(&cx.broker.host, Pool::Cpu, move || filter(&request, states)).await
+        cx.account.offload(&cx.broker.host, Pool::Cpu, move || build_filter(&request, states)).await
     } else {
-        filter(&request, states)
+        build_filter(&request, states)
     };
     match filter {
         Ok(filter) => match list(&cx.broker, &filter).await {
@@ -56,7 +57,7 @@ fn is_kafka_state(name: &str) -> bool {
         || TransactionState::ALL.into_iter().any(|state| state.name() == name)
 }
 
-fn filter(
+fn build_filter(
     request: &ListTransactionsRequest,
     states: BTreeSet<TransactionState>,
 ) -> Result<TransactionFilter, ErrorCode> {
@@ -74,17 +75,19 @@ async fn list<H: Host>(
     broker: &Broker<H>,
     filter: &TransactionFilter,
 ) -> Result<Vec<ListedTransaction>, ErrorCode> {
-    let mut all = Vec::new();
+    let mut transactions = Vec::new();
     let mut long_ids = LongIdBudget::new(broker.config.response_bytes_max);
     for shard in broker.coordinators.transactions.all() {
         match shard.call(requests::list(filter.clone())).await {
-            Ok(listed) => all.extend(listed.into_iter().filter(|it| long_ids.admit(&it.transactional_id))),
+            Ok(listed) => {
+                transactions.extend(listed.into_iter().filter(|it| long_ids.admit(&it.transactional_id)))
+            }
             Err(CoordinatorUnavailable::NotCoordinator | CoordinatorUnavailable::TooLarge) => {}
             Err(error) => return Err(error.error_code()),
         }
     }
     long_ids.finish(broker);
-    Ok(all)
+    Ok(transactions)
 }
 
 fn to_response(listed: ListedTransaction) -> ListedState {

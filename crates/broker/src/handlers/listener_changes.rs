@@ -60,9 +60,10 @@ fn layers_after<H: Host>(
     cx: &RequestContext<H>,
     request: &IncrementalAlterConfigsRequest,
 ) -> Option<ConfigLayers> {
-    let own = ConfigResource::broker(cx.broker.config.node_id);
-    let resources = request.resources.iter().filter(|it| {
-        ConfigResource::new(ConfigResourceType::from_code(it.resource_type), &*it.resource_name) == own
+    let local_broker = ConfigResource::broker(cx.broker.config.node_id);
+    let resources = request.resources.iter().filter(|resource| {
+        ConfigResource::new(ConfigResourceType::from_code(resource.resource_type), &*resource.resource_name)
+            == local_broker
     });
     let mut layers = None;
     for change in resources

@@ -62,19 +62,19 @@ fn take_unknown(
 ) -> Vec<OffsetCommitResponseTopic> {
     let mut rejected = Vec::new();
     request.topics.retain_mut(|topic| {
-        let (known, error) = match version {
+        let (topic_image, error) = match version {
             ..TOPIC_ID_VERSION_MIN => (image.topic_by_name(&topic.name), ErrorCode::UnknownTopicOrPartition),
             _ => (image.topic(TopicId(topic.topic_id)), ErrorCode::UnknownTopicId),
         };
-        let Some(known) = known else {
+        let Some(topic_image) = topic_image else {
             rejected.push(failed(topic, error));
             return false;
         };
-        topic.topic_id = known.id.0;
-        topic.name = WireStr::from(known.name.to_string());
+        topic.topic_id = topic_image.id.0;
+        topic.name = WireStr::from(topic_image.name.to_string());
         let mut missing = OffsetCommitRequestTopic { partitions: Vec::new(), ..topic.clone() };
         topic.partitions.retain(|partition| {
-            let exists = known.partitions.contains_key(&PartitionIndex(partition.partition_index));
+            let exists = topic_image.partitions.contains_key(&PartitionIndex(partition.partition_index));
             if !exists {
                 missing.partitions.push(partition.clone());
             }

@@ -47,9 +47,10 @@ pub(super) async fn handle<H: Host>(
 fn take_unknown(image: &MetadataImage, request: &mut OffsetDeleteRequest) -> Vec<OffsetDeleteResponseTopic> {
     let mut unknown = Vec::new();
     for topic in &mut request.topics {
-        let known = image.topic_by_name(&topic.name);
-        let is_known =
-            |index: i32| known.is_some_and(|known| known.partitions.contains_key(&PartitionIndex(index)));
+        let topic_image = image.topic_by_name(&topic.name);
+        let is_known = |index: i32| {
+            topic_image.is_some_and(|topic_image| topic_image.partitions.contains_key(&PartitionIndex(index)))
+        };
         let (existing, missing): (Vec<_>, Vec<_>) =
             topic.partitions.drain(..).partition(|partition| is_known(partition.partition_index));
         topic.partitions = existing;

@@ -101,7 +101,8 @@ async fn fetch<H: Host>(
     if version >= TOPIC_ID_VERSION_MIN {
         let image = broker.image.load();
         for topic in response.topics.iter_mut().filter(|topic| topic.topic_id == Uuid::ZERO) {
-            topic.topic_id = image.topic_by_name(&topic.name).map_or(Uuid::ZERO, |known| known.id.0);
+            topic.topic_id =
+                image.topic_by_name(&topic.name).map_or(Uuid::ZERO, |topic_image| topic_image.id.0);
         }
         // These versions cannot represent a topic that has no id.
         response.topics.retain(|topic| topic.topic_id != Uuid::ZERO);
@@ -131,8 +132,8 @@ fn take_unknown(
     let mut unknown_topics = Vec::new();
     for topics in group.topics.iter_mut() {
         topics.retain_mut(|topic| match image.topic(TopicId(topic.topic_id)) {
-            Some(known) => {
-                topic.name = WireStr::from(known.name.to_string());
+            Some(topic_image) => {
+                topic.name = WireStr::from(topic_image.name.to_string());
                 true
             }
             None => {

@@ -238,11 +238,10 @@ fn try_collect<H: Host>(
                                 return has_memory.map(|_| None);
                             }
                             response.log_start_offset = partition.view.limits().log_start.0;
-                            let position = (topic_position as u32, partition_position as u32);
+                            let response_index = (topic_position as u32, partition_position as u32);
                             let waits_for_commit = request.acks == -1;
                             let deadline = deadline(broker, request.timeout_ms);
-                            let ticket =
-                                Ticket { slot, response_index: position, waits_for_commit, deadline };
+                            let ticket = Ticket { slot, response_index, waits_for_commit, deadline };
                             let entry = PendingBatch { partition, batch, ticket };
                             transaction.add_batch(broker, &entry, meta.version);
                             group.entries.push(entry);
@@ -290,10 +289,10 @@ fn try_collect<H: Host>(
         group.has_unacknowledged_failure |= has_failed;
         return Ok(Some(ProduceOutcome::NoResponse(meta)));
     }
-    let waiting_count = (group.entries.len() - first_entry) as u32;
+    let pending_batch_count = (group.entries.len() - first_entry) as u32;
     group.slots.push(slot);
     let response = ProduceResponse { responses, ..Default::default() };
-    Ok(Some(ProduceOutcome::Parked(ParkedProduce { meta, response, pending_batch_count: waiting_count })))
+    Ok(Some(ProduceOutcome::Parked(ParkedProduce { meta, response, pending_batch_count })))
 }
 
 /// A summary of the transactional batches in one request.
@@ -466,7 +465,7 @@ pub(crate) fn append<H: Host>(
             AppendOutcome::Done(results) => {
                 if results.iter().any(Option::is_none) {
                     let dir = partition.request_commit(&broker.host);
-                    if !uncommitted.iter().any(|known| Arc::ptr_eq(known, &dir)) {
+                    if !uncommitted.iter().any(|listed| Arc::ptr_eq(listed, &dir)) {
                         uncommitted.push(dir);
                     }
                 }

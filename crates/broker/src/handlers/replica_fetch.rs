@@ -24,16 +24,17 @@ pub(super) fn record_positions<H: Host>(
     broker: &Arc<Broker<H>>,
     node: NodeId,
     epoch: BrokerEpoch,
-    wanted: &[(FetchKey, FetchParams)],
+    partitions: &[(FetchKey, FetchParams)],
     uses_topic_ids: bool,
 ) -> BTreeMap<usize, ErrorCode> {
     // ISR eligibility and the broker epoch must be read from the same image.
     let index = broker.topics.load();
     let image = broker.image.load();
-    let may_join = image.is_isr_eligible(node, Some(epoch));
-    let is_stale = epoch != NO_EPOCH && image.broker(node).is_some_and(|known| known.epoch > epoch);
+    let is_isr_eligible = image.is_isr_eligible(node, Some(epoch));
+    let is_stale =
+        epoch != NO_EPOCH && image.broker(node).is_some_and(|registration| registration.epoch > epoch);
     let mut errors = BTreeMap::new();
-    for (position, (key, params)) in wanted.iter().enumerate() {
+    for (position, (key, params)) in partitions.iter().enumerate() {
         let Ok(partition) = plan::find(&index, key, uses_topic_ids) else { continue };
         if check_leader_epoch(&partition, params.current_leader_epoch).is_err()
             || !is_on_log(&partition, params)
@@ -50,7 +51,7 @@ pub(super) fn record_positions<H: Host>(
             broker_epoch: epoch,
             offset: Offset(params.fetch_offset),
             log_start: Offset(params.log_start_offset),
-            is_isr_eligible: may_join,
+            is_isr_eligible,
         };
         match partition.on_follower_fetch(broker.host.mono(), fetch) {
             Ok(false) => {}

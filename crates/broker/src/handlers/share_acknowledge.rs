@@ -39,7 +39,7 @@ pub(super) async fn handle<H: Host>(
         Ok(member) => member,
         Err(error) => return ShareAcknowledgeResponse { error_code: error.code(), ..Default::default() },
     };
-    let rules = lookup::rules(broker, &member.group);
+    let rules = lookup::delivery_rules(broker, &member.group);
     let results =
         take_acknowledgements!(request).apply(broker, cx.access.as_ref(), &member, rules).results().await;
     let partitions = results.into_iter().map(|(topic_partition @ (_, index), result)| {

@@ -65,7 +65,7 @@ pub(super) fn handle<H: Host>(cx: RequestContext<H>, mut frame: Frame) -> Handle
         }
         Err(error) => return error_response(error),
     };
-    let rules = lookup::rules(&cx.broker, &member.group);
+    let rules = lookup::delivery_rules(&cx.broker, &member.group);
     // Apply the acknowledgements before the first await, so that they take effect even if the member
     // disconnects right after its request.
     let pending_acks = acknowledgements.apply(&cx.broker, cx.access.as_ref(), &member, rules);
@@ -110,7 +110,7 @@ fn enter_session<H: Host>(
     let epoch = request.share_session_epoch;
     let member = member(broker, request.group_id.as_deref(), request.member_id.as_deref())?;
     let mut acknowledgements = take_acknowledgements!(request);
-    let named = acknowledgements.batches.keys().copied().collect_ordered();
+    let requested = acknowledgements.batches.keys().copied().collect_ordered();
     acknowledgements.batches.retain(|_, batches| !batches.is_empty());
     let wants_records =
         [request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records] != [0; 4];
@@ -128,7 +128,7 @@ fn enter_session<H: Host>(
     let session_request = ShareSessionRequest {
         epoch,
         connection: cx.share_sessions.id(&broker.share_partitions),
-        requested: named,
+        requested,
         forgotten: forgotten.collect_ordered(),
         session_count_max: usize::try_from(session_count_max).unwrap_or(0),
         partition_count_max: broker.image.load().partition_count() + UNKNOWN_PARTITIONS_MAX,

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use klamm_coordinator::share_state::{Operation, OperationResult, Progress, ShareKey, ShareState};
+use klamm_coordinator::share_state::{DeliveryProgress, Operation, OperationResult, ShareKey, ShareState};
 use klamm_host::Host;
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 use klamm_protocol::messages::{
@@ -72,7 +72,7 @@ handlers! {
         |data| Operation::Write(ShareState {
             state_epoch: data.state_epoch,
             leader_epoch: LeaderEpoch(data.leader_epoch),
-            progress: Progress {
+            progress: DeliveryProgress {
                 start_offset: Offset(data.start_offset),
                 delivery_complete_count: data.delivery_complete_count,
                 batches: data.state_batches.iter().map(Into::into).collect(),
@@ -107,10 +107,10 @@ async fn execute_all<H: Host>(
     }
     // Each repeated read would allocate another copy of the state, so only the read with the highest epoch
     // runs.
-    let epoch_of =
+    let read_epoch =
         |operation: &Operation| if let Operation::Read(epoch) = operation { Some(*epoch) } else { None };
     operations.sort_by_key(|(topic_partition, operation)| {
-        (*topic_partition, std::cmp::Reverse(epoch_of(operation)))
+        (*topic_partition, std::cmp::Reverse(read_epoch(operation)))
     });
     operations.dedup_by(|(partition, operation), (previous_partition, _)| {
         partition == previous_partition && matches!(operation, Operation::Read(_))

@@ -8,7 +8,7 @@
 //! COORDINATOR_LOAD_IN_PROGRESS.
 
 use klamm_coordinator::contract::CoordinatorRequest;
-use klamm_coordinator::group::share::is_served;
+use klamm_coordinator::group::share::is_enabled;
 use klamm_coordinator::group::{GroupCoordinator, requests};
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
@@ -109,7 +109,7 @@ async fn call_coordinator<H: Host, A>(
     coordinator_request: CoordinatorRequest<GroupCoordinator, A>,
 ) -> Result<A, ErrorCode> {
     cx.broker.coordinators.groups.call(group_id, coordinator_request).await.map_err(|error| match group_id {
-        _ if !is_served(&cx.broker.image.load()) => ErrorCode::UnsupportedVersion,
+        _ if !is_enabled(&cx.broker.image.load()) => ErrorCode::UnsupportedVersion,
         "" => empty_id_error,
         _ => error,
     })

@@ -1,6 +1,6 @@
 //! Helpers shared by the share group request handlers.
 
-use klamm_coordinator::group::share::is_served;
+use klamm_coordinator::group::share::is_enabled;
 use klamm_host::Host;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
@@ -17,7 +17,7 @@ pub(super) fn member<H: Host>(
     group: Option<&str>,
     id: Option<&str>,
 ) -> Result<ShareMember, ErrorCode> {
-    if !is_served(&broker.image.load()) {
+    if !is_enabled(&broker.image.load()) {
         return Err(ErrorCode::UnsupportedVersion);
     }
     let id = id.filter(|id| (1..=MEMBER_ID_LENGTH_MAX).contains(&id.encode_utf16().count()));

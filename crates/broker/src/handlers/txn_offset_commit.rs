@@ -69,8 +69,8 @@ pub(super) async fn handle<H: Host>(
     if request.topics.is_empty() {
         return response(&requested, &[], cx.version);
     }
-    let known = request.topics.clone();
-    let all_failed = |error| all_failed(&known, error);
+    let existing_topics = request.topics.clone();
+    let all_failed = |error| all_failed(&existing_topics, error);
     let results = match commit(&cx.broker, request, cx.version).await {
         Ok(topics) => topics,
         Err(ErrorCode::CoordinatorLoadInProgress) if cx.version < LOADING_VERSION_MIN => {
@@ -122,16 +122,16 @@ fn to_coordinator_error(error: ErrorCode) -> ErrorCode {
 /// Resolves topic ids to names. An unknown topic gets an empty name.
 fn resolve_topic_names(image: &MetadataImage, request: &mut TxnOffsetCommitRequest) {
     for topic in &mut request.topics {
-        let known = image.topic(TopicId(topic.topic_id));
-        topic.name = known.map(|known| known.name.to_string().into()).unwrap_or_default();
+        let topic_image = image.topic(TopicId(topic.topic_id));
+        topic.name = topic_image.map(|topic_image| topic_image.name.to_string().into()).unwrap_or_default();
     }
 }
 
 /// Removes unknown topics and partitions from the request.
 fn remove_unknown(image: &MetadataImage, request: &mut TxnOffsetCommitRequest) {
     request.topics.retain_mut(|topic| {
-        let Some(known) = image.topic_by_name(&topic.name) else { return false };
-        let exists = |index: i32| known.partitions.contains_key(&PartitionIndex(index));
+        let Some(topic_image) = image.topic_by_name(&topic.name) else { return false };
+        let exists = |index: i32| topic_image.partitions.contains_key(&PartitionIndex(index));
         topic.partitions.retain(|partition| exists(partition.partition_index));
         !topic.partitions.is_empty()
     });
@@ -166,7 +166,7 @@ fn response(
 
 fn map_partitions(
     topics: &[TxnOffsetCommitRequestTopic],
-    error_of: impl Fn(&TxnOffsetCommitRequestTopic, i32) -> i16,
+    error_code_for: impl Fn(&TxnOffsetCommitRequestTopic, i32) -> i16,
 ) -> Vec<TxnOffsetCommitResponseTopic> {
     let topic_response = |topic: &TxnOffsetCommitRequestTopic| TxnOffsetCommitResponseTopic {
         name: topic.name.clone(),
@@ -176,7 +176,7 @@ fn map_partitions(
             .iter()
             .map(|partition| TxnOffsetCommitResponsePartition {
                 partition_index: partition.partition_index,
-                error_code: error_of(topic, partition.partition_index),
+                error_code: error_code_for(topic, partition.partition_index),
                 ..Default::default()
             })
             .collect(),

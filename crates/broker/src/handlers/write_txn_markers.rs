@@ -87,7 +87,7 @@ struct MarkerEntry {
 impl From<WritableTxnMarker> for MarkerEntry {
     fn from(entry: WritableTxnMarker) -> Self {
         let producer_id = entry.producer_id;
-        let marker = marker_of(&entry);
+        let marker = to_marker(&entry);
         let topics = entry.topics.into_iter().map(|topic| (topic.name, topic.partition_indexes));
         Self { producer_id, marker, topics: distinct_partitions(topics) }
     }
@@ -103,7 +103,7 @@ impl MarkerEntry {
 }
 
 /// Returns `None` for an invalid marker, which must not be written to any log.
-fn marker_of(entry: &WritableTxnMarker) -> Option<Marker> {
+fn to_marker(entry: &WritableTxnMarker) -> Option<Marker> {
     let is_valid = entry.producer_id >= 0 && entry.producer_epoch >= 0 && entry.transaction_version >= 0;
     is_valid.then(|| Marker {
         producer_id: ProducerId(entry.producer_id),

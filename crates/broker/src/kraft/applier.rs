@@ -38,7 +38,7 @@ pub(crate) struct PublishedMetadata {
     pub(crate) image: Arc<ArcSwap<MetadataImage>>,
     pub(crate) topics: Arc<ArcSwap<TopicIndex>>,
     pub(crate) layers: Arc<ArcSwap<ConfigLayers>>,
-    pub(crate) shared: Arc<ReplicatedPartitions>,
+    pub(crate) replicated_partitions: Arc<ReplicatedPartitions>,
 }
 
 /// Applies metadata images to this broker.
@@ -121,9 +121,9 @@ impl<H: Host> Applier<H> {
         if others.is_empty() {
             return;
         }
-        for partition in self.published.shared.led().values() {
+        for partition in self.published.replicated_partitions.led().values() {
             for node in &others {
-                partition.set_may_join(*node, |epoch| image.is_isr_eligible(*node, epoch));
+                partition.set_isr_eligible(*node, |epoch| image.is_isr_eligible(*node, epoch));
             }
         }
     }
@@ -137,12 +137,13 @@ impl<H: Host> Applier<H> {
     /// Publishes the dynamic cluster-wide and per-broker configuration. Returns whether it changed.
     fn apply_broker_configs(&self, image: &MetadataImage, delta: &MetadataDelta) -> bool {
         let cluster = ConfigResource::broker_default();
-        let own = ConfigResource::broker(self.node);
-        let has_changed = delta.configs_changed.contains(&cluster) || delta.configs_changed.contains(&own);
+        let local_broker = ConfigResource::broker(self.node);
+        let has_changed =
+            delta.configs_changed.contains(&cluster) || delta.configs_changed.contains(&local_broker);
         if has_changed {
             let mut layers = ConfigLayers::clone(&self.published.layers.load());
             layers.cluster = Arc::new(dynamic_configs(image, &cluster));
-            layers.broker = Arc::new(dynamic_configs(image, &own));
+            layers.broker = Arc::new(dynamic_configs(image, &local_broker));
             self.dirs.update_cordons(&layers);
             self.published.layers.store(Arc::new(layers));
         }

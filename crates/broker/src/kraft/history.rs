@@ -18,7 +18,7 @@ use klamm_protocol::messages::fetch::{
 use super::error::{MetadataError, io_error};
 
 /// The name of the file that stores the id. Kafka ignores this file.
-pub(super) const HISTORY_ID: &str = "history-id";
+pub(super) const HISTORY_ID_FILE: &str = "history-id";
 const FILE_BYTES_MAX: u64 = 64;
 /// The value sent by a leader whose log has no id yet. The id is carried in `last_stable_offset` and the
 /// ancestors in `aborted_transactions`, because KRaft uses neither field.
@@ -40,7 +40,7 @@ pub(crate) enum Lineage {
 
 /// Reads the id that the log in `dir` is bound to.
 pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<HistoryId>, MetadataError> {
-    let path = dir.join(HISTORY_ID);
+    let path = dir.join(HISTORY_ID_FILE);
     match disk.read_file(&path, FILE_BYTES_MAX) {
         // A corrupt file is ignored, and is later rewritten from the log.
         Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).parse().ok()),
@@ -51,7 +51,7 @@ pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<HistoryId>, Met
 
 /// Durably binds the log in `dir` to `id`.
 pub(super) fn write(disk: &dyn Disk, dir: &Path, id: HistoryId) -> Result<(), MetadataError> {
-    let path = dir.join(HISTORY_ID);
+    let path = dir.join(HISTORY_ID_FILE);
     Ok(disk
         .write_file_atomically(&path, format!("{id}\n").as_bytes())
         .map_err(|source| io_error("write", &path, source))?)

@@ -72,11 +72,11 @@ impl InspectedLog {
         local_voter: &Voter,
         has_authorizer: bool,
     ) -> Result<Self, MetadataError> {
-        let this = Self::read_unchecked(disk, dir)?;
-        if !this.is_new {
-            this.admit(local_voter, has_authorizer)?;
+        let inspected = Self::read_unchecked(disk, dir)?;
+        if !inspected.is_new {
+            inspected.admit(local_voter, has_authorizer)?;
         }
-        Ok(this)
+        Ok(inspected)
     }
 
     /// Reads the log in `dir` without checking that this node can lead it.
@@ -92,8 +92,8 @@ impl InspectedLog {
             _ => Vec::new(),
         };
         let quorum_state = read_quorum_state(disk, &dir)?;
-        let mut this = Self {
-            replay: Replay::from_image(snapshot::image_of(id.end_offset, &checkpoint.records)),
+        let mut inspected = Self {
+            replay: Replay::from_image(snapshot::image_from_records(id.end_offset, &checkpoint.records)),
             quorum: Quorum::from_checkpoint(&checkpoint),
             start: id.end_offset,
             end: id.end_offset,
@@ -104,26 +104,26 @@ impl InspectedLog {
             bootstrap: None,
             dir,
         };
-        this.read_segments(disk, snapshot_error)?;
+        inspected.read_segments(disk, snapshot_error)?;
         if let Some(QuorumStateFormat::Static { voters, .. }) =
-            this.quorum_state.as_ref().map(|state| &state.format)
-            && !this.quorum.is_dynamic()
+            inspected.quorum_state.as_ref().map(|state| &state.format)
+            && !inspected.quorum.is_dynamic()
         {
             // `quorum-state` is written at every start, before the leader records the voters in the log.
-            this.quorum.last_election_voters.clone_from(voters);
+            inspected.quorum.last_election_voters.clone_from(voters);
         }
         // Some releases treated the first snapshot's records as state and never wrote them to the log, so
         // even a non-empty log may lack them.
-        if !bootstrap_data.is_empty() && !this.image().features().contains_key(METADATA_VERSION) {
-            this.bootstrap = Some(bootstrap_data);
-        } else if this.image().is_empty() {
-            this.bootstrap = read_bootstrap(disk, &this.dir)?;
+        if !bootstrap_data.is_empty() && !inspected.image().features().contains_key(METADATA_VERSION) {
+            inspected.bootstrap = Some(bootstrap_data);
+        } else if inspected.image().is_empty() {
+            inspected.bootstrap = read_bootstrap(disk, &inspected.dir)?;
         }
-        this.is_new = !has_checkpoint
-            && this.end == Offset(0)
-            && this.quorum_state.is_none()
-            && this.bootstrap.is_none();
-        Ok(this)
+        inspected.is_new = !has_checkpoint
+            && inspected.end == Offset(0)
+            && inspected.quorum_state.is_none()
+            && inspected.bootstrap.is_none();
+        Ok(inspected)
     }
 
     /// Returns the metadata image of the log. It excludes an open metadata transaction, which will be
@@ -138,7 +138,8 @@ impl InspectedLog {
     }
 
     fn admit(&self, local_voter: &Voter, has_authorizer: bool) -> Result<(), MetadataError> {
-        let bootstrap_data = self.bootstrap.as_ref().map(|records| snapshot::image_of(Offset(0), records));
+        let bootstrap_data =
+            self.bootstrap.as_ref().map(|records| snapshot::image_from_records(Offset(0), records));
         [Some(self.image()), bootstrap_data.as_ref()]
             .into_iter()
             .flatten()
@@ -229,7 +230,7 @@ impl InspectedLog {
                         error @ (BatchDecodeError::Scan(_)
                         | BatchDecodeError::Corrupt { .. }
                         | BatchDecodeError::Legacy { .. }),
-                    ) => return Ok(Some(InvalidBatch { position, reason: reason(&error) })),
+                    ) => return Ok(Some(InvalidBatch { position, reason: describe_error(&error) })),
                     Err(source) => {
                         return Err(MetadataError::UnsupportedRecord { path: path.to_owned(), source });
                     }
@@ -285,7 +286,7 @@ struct InvalidBatch {
     reason: String,
 }
 
-fn reason(error: &BatchDecodeError) -> String {
+fn describe_error(error: &BatchDecodeError) -> String {
     match std::error::Error::source(error) {
         Some(source) => source.to_string(),
         None => error.to_string(),

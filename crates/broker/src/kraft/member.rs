@@ -60,7 +60,7 @@ pub(crate) struct MetadataLogSettings {
     /// The log's directory.
     pub(crate) dir: PathBuf,
     /// The client identity and security settings for connections to controllers.
-    pub(crate) caller: OutboundIdentity,
+    pub(crate) identity: OutboundIdentity,
     /// The reserve file of the log directory.
     pub(crate) reserve: Arc<Reserve>,
     /// `metadata.log.max.record.bytes.between.snapshots`.
@@ -103,15 +103,15 @@ pub async fn observe<H: Host>(
     snapshot_after_bytes: u64,
 ) -> Result<watch::Receiver<ObservedCluster>, MetadataError> {
     let reserve = Arc::new(Reserve::load(host.disk(), &dir));
-    let caller = OutboundIdentity::plain(format!("raft-client-{}", settings.node));
+    let identity = OutboundIdentity::plain(format!("raft-client-{}", settings.node));
     let log = MetadataLogSettings {
         dir,
-        caller,
+        identity,
         reserve,
         snapshot_after_bytes,
         request_timeout_ms: REQUEST_TIMEOUT_MS,
     };
-    let (member, observed) = MemberTask::open(host, observing(settings), log, None).await?;
+    let (member, observed) = MemberTask::open(host, observer_member_settings(settings), log, None).await?;
     let published = member.published.clone();
     let task_host = host.clone();
     let (_, commands) = mpsc::channel(1);
@@ -125,7 +125,7 @@ pub async fn observe<H: Host>(
 }
 
 /// Returns the settings of a member that does not vote.
-pub(crate) fn observing(observer: ObserverSettings) -> MemberSettings {
+pub(crate) fn observer_member_settings(observer: ObserverSettings) -> MemberSettings {
     MemberSettings { observer, endpoints: Vec::new(), election_timeout_ms: 0, election_backoff_ms_max: 0 }
 }
 
@@ -314,7 +314,7 @@ impl<H: Host> MemberTask<H> {
                 Ok(this) => this,
                 Err(error) => {
                     if let Some((standalone, error)) = standalone.zip(error.storage_error()) {
-                        standalone.dirs.note_metadata_error(error);
+                        standalone.dirs.record_metadata_error(error);
                     }
                     tracing::error!(%error, "the metadata log failed; this node applies no metadata changes until it is \
                          restarted");
@@ -333,7 +333,8 @@ impl<H: Host> MemberTask<H> {
             if stop_deadline.is_some() && !must_keep_voting {
                 return Ok(self.replica);
             }
-            let deadline = stop_deadline.map_or(self.member.deadline(), |by| self.member.deadline().min(by));
+            let deadline =
+                stop_deadline.map_or(self.member.deadline(), |stop_at| self.member.deadline().min(stop_at));
             let log = self.active.borrow().as_ref().map(|active| active.log.clone());
             let decided = async {
                 match log {
@@ -399,8 +400,8 @@ impl<H: Host> MemberTask<H> {
             }
             // Flush after sending the responses, so that the leader and its followers write to their disks in
             // parallel.
-            let facts = self.replica.summary();
-            let has_to_flush = self.controller.is_some() && facts.durable_end < facts.end;
+            let summary = self.replica.summary();
+            let has_to_flush = self.controller.is_some() && summary.durable_end < summary.end;
             if has_to_flush {
                 self = self.offload(|this| this.replica.flush()).await?;
             }
@@ -416,7 +417,9 @@ impl<H: Host> MemberTask<H> {
             // Rewrite `quorum-state`, because its format shows whether the quorum is static or dynamic.
             self = self
                 .offload(|this| {
-                    this.replica.election()?.map_or(Ok(()), |it| this.replica.persist_election(&it))
+                    this.replica
+                        .election()?
+                        .map_or(Ok(()), |election| this.replica.persist_election(&election))
                 })
                 .await?;
         }
@@ -440,7 +443,7 @@ impl<H: Host> MemberTask<H> {
                 let client = QuorumClient {
                     host: self.host.clone(),
                     peers: self.peers.clone(),
-                    caller: self.log.caller.clone(),
+                    identity: self.log.identity.clone(),
                     cluster_id: self.cluster_id.clone(),
                 };
                 let responses = self.responses.0.clone();
@@ -498,9 +501,9 @@ impl<H: Host> MemberTask<H> {
     fn update_active_controller(&mut self) {
         let active = self.active.borrow().clone();
         let committed = self.member.committed();
-        let leads = self.member.leading_epoch();
+        let leading_epoch = self.member.leading_epoch();
         if let Some(active) = active {
-            if leads == Some(active.epoch) {
+            if leading_epoch == Some(active.epoch) {
                 active.log.commit(committed);
                 return;
             }
@@ -513,7 +516,7 @@ impl<H: Host> MemberTask<H> {
         if !is_fully_committed {
             return;
         }
-        let Some((epoch, options)) = leads.zip(self.controller.as_ref()) else { return };
+        let Some((epoch, options)) = leading_epoch.zip(self.controller.as_ref()) else { return };
         let controller = Controller::new(options.settings.clone(), self.replay.clone());
         let active = ActiveController::start(
             &self.host,
@@ -526,8 +529,8 @@ impl<H: Host> MemberTask<H> {
     }
 
     fn publish(&mut self, has_committed: bool) {
-        let facts = self.replica.summary();
-        let mut hint = self.member.leader_hint(&facts);
+        let summary = self.replica.summary();
+        let mut hint = self.member.leader_hint(&summary);
         let observer = self.member.observer();
         // Do not publish a last known leader that is not responding, because requests to it would fail.
         let is_leader_reachable = self.member.leading_epoch().is_some() || observer.has_live_leader();
@@ -548,7 +551,7 @@ impl<H: Host> MemberTask<H> {
                 || current.leader_address != hint.address
                 || is_caught_up && !current.has_caught_up
                 || current.problem != problem
-                || current.voters != facts.voters
+                || current.voters != summary.voters
                 || current.image.next_offset() != self.replay.stable_image().next_offset();
             if has_changed {
                 *current = ObservedCluster {
@@ -556,7 +559,7 @@ impl<H: Host> MemberTask<H> {
                     epoch,
                     leader,
                     leader_address: hint.address,
-                    voters: facts.voters,
+                    voters: summary.voters,
                     has_caught_up: current.has_caught_up || is_caught_up,
                     lag,
                     problem,

@@ -14,13 +14,13 @@ use klamm_cluster::metadata_log::checkpoint::CheckpointId;
 use klamm_cluster::metadata_log::control::Voter;
 use klamm_cluster::metadata_log::quorum::Quorum;
 use klamm_cluster::metadata_log::quorum_state::{QUORUM_STATE, QuorumState, QuorumStateFormat};
-use klamm_cluster::snapshot::image_of;
+use klamm_cluster::snapshot::image_from_records;
 use klamm_log::disk::Disk;
 use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId};
 use klamm_protocol::time::WallMs;
 
 use super::error::{MetadataError, io_error};
-use super::history::{self, HISTORY_ID};
+use super::history::{self, HISTORY_ID_FILE};
 use super::inspect::InspectedLog;
 use super::snapshots::{self, SNAPSHOT_BYTES_MAX, Snapshot, file_names};
 
@@ -73,10 +73,10 @@ impl SurvivingLog {
         }
         let RecoveredState { end_offset, epoch, records } =
             RecoveredState::from_image(&self.image, history_id, offset, epoch);
-        let image = image_of(end_offset, &records);
+        let image = image_from_records(end_offset, &records);
         let id = CheckpointId { end_offset, epoch };
         // Remove the history id file first, because the new snapshot has a different id.
-        let history_path = dir.join(HISTORY_ID);
+        let history_path = dir.join(HISTORY_ID_FILE);
         if disk.exists(&history_path).map_err(|source| io_error("stat", &history_path, source))? {
             disk.remove_file(&history_path).map_err(|source| io_error("remove", &history_path, source))?;
         }

@@ -27,7 +27,7 @@ use klamm_cluster::record::MetadataRecord;
 use klamm_cluster::snapshot;
 use klamm_log::disk::{Disk, OpenMode, write_all_at};
 use klamm_log::{
-    AppendContext, AppendError, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLog, Reserve,
+    AppendContext, AppendError, AppendOrigin, JournaledBatches, Log, LogConfig, OpenLogOptions, Reserve,
     trusted_batch,
 };
 use klamm_protocol::ids::Offset;
@@ -107,7 +107,7 @@ impl MetadataReplica {
         };
         let (id, checkpoint) = newest.unzip();
         let start = id.map_or(Offset(0), |id: CheckpointId| id.end_offset);
-        let open = OpenLog {
+        let open = OpenLogOptions {
             disk: disk.clone(),
             dir: dir.clone(),
             topic_id: METADATA_TOPIC_ID,
@@ -116,7 +116,7 @@ impl MetadataReplica {
             log_start: Offset(0),
             high_watermark: None,
             was_clean: sole_copy.is_some_and(|copy| copy.was_clean),
-            journaled: JournaledBatches::default(),
+            journaled_batches: JournaledBatches::default(),
             now,
         };
         let has_log = file_names(&*disk, &dir)?.iter().any(|name| name.ends_with(".log"));
@@ -178,7 +178,7 @@ impl MetadataReplica {
         }
         // Data written by a killed process may exist only in the page cache.
         this.flush()?;
-        Ok((this, snapshot::image_of(start, &checkpoint.records)))
+        Ok((this, snapshot::image_from_records(start, &checkpoint.records)))
     }
 
     /// Returns the summary of the log that the quorum state machine needs.
@@ -258,7 +258,7 @@ impl MetadataReplica {
     pub(crate) fn uncommitted_history(&self) -> Option<HistoryId> {
         self.uncommitted.iter().find_map(|batch| match &batch.content {
             BatchContent::Records(records) => {
-                records.iter().find_map(|(_, record)| HistoryId::of_record(record))
+                records.iter().find_map(|(_, record)| HistoryId::from_record(record))
             }
             BatchContent::Control(_) => None,
         })
@@ -350,8 +350,8 @@ impl MetadataReplica {
     }
 
     fn decode(&self, region: &Bytes) -> Result<Vec<DecodedBatch>, MetadataError> {
-        let unknown = |source| MetadataError::UnsupportedRecord { path: self.dir.clone(), source };
-        decode_batches(region).collect::<Result<_, _>>().map_err(unknown)
+        let unsupported_record = |source| MetadataError::UnsupportedRecord { path: self.dir.clone(), source };
+        decode_batches(region).collect::<Result<_, _>>().map_err(unsupported_record)
     }
 
     /// Loads the batches after the snapshot. They count as uncommitted until a leader reports otherwise.
@@ -360,8 +360,8 @@ impl MetadataReplica {
         let end = view.limits().end;
         let mut next = start;
         let dir = self.dir.clone();
-        let failed = |error| io_error("read", &dir, std::io::Error::other(error));
-        while let Some(region) = view.read(next, end, READ_BYTES, true).map_err(failed)? {
+        let read_error = |error| io_error("read", &dir, std::io::Error::other(error));
+        while let Some(region) = view.read(next, end, READ_BYTES, true).map_err(read_error)? {
             let bytes = Bytes::from(region.read().map_err(|source| io_error("read", &self.dir, source))?);
             let complete_len =
                 scan_batches(&bytes).take_while(Result::is_ok).fold(0, |_, scanned| match scanned {
@@ -425,7 +425,7 @@ impl MetadataReplica {
             self.voters = vec![Voters { all, end: Some(id.end_offset), is_dynamic: true }];
         }
         self.quorum = Quorum { kraft_version, voters, ..Quorum::default() };
-        Ok(snapshot::image_of(id.end_offset, &records))
+        Ok(snapshot::image_from_records(id.end_offset, &records))
     }
 
     /// Flushes the log to disk.

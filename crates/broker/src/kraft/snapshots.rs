@@ -43,7 +43,7 @@ pub(super) fn write(
         last_contained_log_timestamp_ms: last_written_at.0,
         kraft_version: Some(quorum.kraft_version.unwrap_or(0)),
         voters: quorum.voters.clone(),
-        records: snapshot::records_of(image),
+        records: snapshot::records_from_image(image),
     };
     let bytes = checkpoint.encode(id.epoch, now, image.metadata_version())?.concat();
     let path = dir.join(id.file_name());

@@ -53,7 +53,7 @@ pub(crate) fn bootstrap_quorum(
     // Keep any feature levels that formatting has written.
     let bootstrap_records = newest_checkpoint(disk, dir)?.0.map(|(_, checkpoint)| checkpoint.records);
     let image = bootstrap_records.map_or_else(MetadataImage::default, |records| {
-        klamm_cluster::snapshot::image_of(Offset(0), &records)
+        klamm_cluster::snapshot::image_from_records(Offset(0), &records)
     });
     snapshots::write(
         disk,

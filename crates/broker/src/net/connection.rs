@@ -114,7 +114,9 @@ pub(crate) async fn serve<H: Host>(
         _ = stop.wait_for(|stop| *stop) => Err(CloseReason::Stopping),
     };
     let reason = match authenticated {
-        Ok((channel, session, lease)) => new_connection(channel, context(session), lease, stop).run().await,
+        Ok((channel, session, sasl_session)) => {
+            new_connection(channel, context(session), sasl_session, stop).run().await
+        }
         Err(reason) => reason,
     };
     authenticator.log_close(&reason);
@@ -139,7 +141,7 @@ pub(crate) async fn serve_in_process<H: Host>(
 fn new_connection<H: Host>(
     transport: Channel<H::Transport>,
     context: Arc<ConnectionContext<H>>,
-    lease: Option<Box<SaslSession>>,
+    sasl_session: Option<Box<SaslSession>>,
     mut stop: watch::Receiver<bool>,
 ) -> Connection<H> {
     let broker = context.broker.clone();
@@ -167,19 +169,19 @@ fn new_connection<H: Host>(
         is_long_poll: false,
         is_peer_closed: false,
         last_activity: now,
-        lease,
+        sasl_session,
         turn_us: 0,
         last_response_us: 0,
         throttled_until: None,
         starved_since: None,
         unfinished: None,
-        dismissal: Arc::default(),
+        request_eviction: Arc::default(),
         close_reason: None,
         transport,
         broker,
     };
     connection.set_idle_timer(now);
-    connection.watch_dismissal();
+    connection.watch_request_eviction();
     connection.watch_eviction();
     connection.rare_events.push(async move {
         let _ = stop.wait_for(|stop| *stop).await;
@@ -211,7 +213,7 @@ struct Connection<H: Host> {
     is_peer_closed: bool,
     last_activity: MonoMs,
     /// The SASL session, if the client authenticated with SASL.
-    lease: Option<Box<SaslSession>>,
+    sasl_session: Option<Box<SaslSession>>,
     /// The start time of this turn. One clock reading serves everything that the turn reads, handles and
     /// sends.
     turn_us: u64,
@@ -224,7 +226,7 @@ struct Connection<H: Host> {
     /// Tracks the first buffered request while it is large and only partly received.
     unfinished: Option<UnfinishedRequest>,
     /// Notified when the `unfinished` request must give up its memory.
-    dismissal: Arc<RequestEviction>,
+    request_eviction: Arc<RequestEviction>,
     /// This connection's share of the response memory budget.
     response_reservation: Holding,
     /// The part of `response_reservation` that in-flight requests have reserved.
@@ -253,7 +255,7 @@ enum Event {
 enum RareEvent {
     ThrottleTimer,
     IdleTimer,
-    Dismissed,
+    RequestEvicted,
     Evicted,
     Stop,
 }
@@ -280,7 +282,7 @@ impl<H: Host> Connection<H> {
                 match event {
                     RareEvent::ThrottleTimer => self.on_throttle_timer(),
                     RareEvent::IdleTimer => self.on_idle_timer()?,
-                    RareEvent::Dismissed => self.on_dismissal()?,
+                    RareEvent::RequestEvicted => self.on_request_eviction()?,
                     RareEvent::Evicted => return Err(CloseReason::Evicted),
                     RareEvent::Stop => self.close_reason = Some(CloseReason::Stopping),
                 }
@@ -326,9 +328,9 @@ impl<H: Host> Connection<H> {
             self.out.shrink();
             self.track_unfinished_request();
             match self.next_event().await? {
-                Event::BarrierCompleted(handled) => {
+                Event::BarrierCompleted(outcome) => {
                     self.barrier = None;
-                    self.process_handled(handled)?;
+                    self.process_outcome(outcome)?;
                 }
                 Event::OffloadCompleted(result) => {
                     let (group, collected, claim) = *result;
@@ -398,7 +400,7 @@ impl<H: Host> Connection<H> {
             || self.waiting_barrier.is_some()
             || self.throttled_until.is_some()
             || self.slots.is_full()
-            || self.out.bytes() > OUT_BYTES_MAX
+            || self.out.remaining_bytes() > OUT_BYTES_MAX
             || self.waker.queued_bytes() > QUEUED_BYTES_MAX
     }
 
@@ -511,8 +513,8 @@ impl<H: Host> Connection<H> {
         let image = self.broker.image.load();
         let mut frame =
             Frame::parse(bytes, handlers::served_apis(&self.broker), self.broker.config.response_bytes_max)?;
-        if let Some(lease) = &self.lease
-            && let Err(reason) = lease.check(&self.broker.host, frame.api, Some(&image))
+        if let Some(sasl_session) = &self.sasl_session
+            && let Err(reason) = sasl_session.check(&self.broker.host, frame.api, Some(&image))
         {
             self.close_reason = Some(reason);
             return Ok(None);
@@ -543,7 +545,7 @@ impl<H: Host> Connection<H> {
     fn dispatch(&mut self, barrier: BarrierRequest) -> Result<(), CloseReason> {
         self.is_long_poll =
             matches!(&barrier, BarrierRequest::Frame(Frame { api: ApiKey::Fetch | ApiKey::ShareFetch, .. }));
-        let handled = match barrier {
+        let outcome = match barrier {
             BarrierRequest::Frame(mut frame) => {
                 if frame.api == ApiKey::Fetch {
                     // A fetch that has to wait makes its own, smaller reservation.
@@ -551,17 +553,17 @@ impl<H: Host> Connection<H> {
                         self.reserved_bytes.saturating_sub(std::mem::take(&mut frame.cost_bytes));
                 }
                 match self
-                    .lease
+                    .sasl_session
                     .as_mut()
-                    .filter(|lease| lease.is_reauthentication(&self.broker.host, frame.api))
+                    .filter(|sasl_session| sasl_session.is_reauthentication(&self.broker.host, frame.api))
                 {
-                    Some(lease) => {
-                        let reply = lease.reauthenticate(
+                    Some(sasl_session) => {
+                        let reply = sasl_session.reauthenticate(
                             &self.broker.host,
                             frame,
                             Some(self.broker.image.load_full()),
                         )?;
-                        self.close_reason = lease.failure().or(self.close_reason.take());
+                        self.close_reason = sasl_session.failure().or(self.close_reason.take());
                         reply
                     }
                     None => audit::with_audit(&self.context.session.identity, frame, |frame| {
@@ -572,17 +574,17 @@ impl<H: Host> Connection<H> {
             BarrierRequest::Produce(produce, claim) => {
                 let future = produce.run(self.broker.clone());
                 HandlerOutcome::Pending(Box::pin(async move {
-                    let handled = future.await;
+                    let outcome = future.await;
                     drop(claim);
-                    handled
+                    outcome
                 }))
             }
         };
-        self.process_handled(handled)
+        self.process_outcome(outcome)
     }
 
-    fn process_handled(&mut self, handled: HandlerOutcome) -> Result<(), CloseReason> {
-        match handled {
+    fn process_outcome(&mut self, outcome: HandlerOutcome) -> Result<(), CloseReason> {
+        match outcome {
             HandlerOutcome::Reply(response) => {
                 self.send(response, self.broker.host.mono_us());
                 Ok(())

@@ -127,14 +127,14 @@ async fn admit<H: Host>(
     listener: &str,
     ip: IpAddr,
 ) -> Option<[ConnectionPermit; 2]> {
-    let listener_allowance = || ConnectionCaps {
+    let listener_caps = || ConnectionCaps {
         count_max: listener_setting(broker, listener, "max.connections"),
         per_ip_max: usize::MAX,
     };
-    let broker_allowance = || broker.allowed_connections(listener, ip);
+    let broker_caps = || broker.allowed_connections(listener, ip);
     Some([
-        acquire_permit(&broker.host, listener_limits, ip, listener_allowance).await?,
-        acquire_permit(&broker.host, &broker.connection_limits, ip, broker_allowance).await?,
+        acquire_permit(&broker.host, listener_limits, ip, listener_caps).await?,
+        acquire_permit(&broker.host, &broker.connection_limits, ip, broker_caps).await?,
     ])
 }
 
@@ -142,10 +142,10 @@ async fn acquire_permit<H: Host>(
     host: &H,
     limits: &Arc<ConnectionLimits>,
     ip: IpAddr,
-    allowed: impl Fn() -> ConnectionCaps,
+    caps: impl Fn() -> ConnectionCaps,
 ) -> Option<ConnectionPermit> {
     loop {
-        match limits.admit(ip, allowed()) {
+        match limits.admit(ip, caps()) {
             Ok(permit) => return Some(permit),
             Err(LimitExceeded::PerIp) => return None,
             Err(LimitExceeded::Total) => {}

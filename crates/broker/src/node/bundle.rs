@@ -198,8 +198,8 @@ fn listing(disk: &dyn Disk, dir: &Path) -> Vec<String> {
     /// The number of files listed for each partition. The newest files are chosen.
     const FILES_MAX: usize = 12;
     let names = |dir: &Path| {
-        disk.list_dir(dir).map(|all| {
-            all.into_iter().map(|entry| entry.name).collect_ordered::<std::collections::BTreeSet<_>>()
+        disk.list_dir(dir).map(|entries| {
+            entries.into_iter().map(|entry| entry.name).collect_ordered::<std::collections::BTreeSet<_>>()
         })
     };
     let size = |path: &Path| disk.metadata(path).map_or(0, |it| it.len_bytes);
@@ -214,7 +214,7 @@ fn listing(disk: &dyn Disk, dir: &Path) -> Vec<String> {
         Err(_) => format!("{} {}", path.display(), size(path)),
     };
     match names(dir) {
-        Ok(all) => all.iter().map(|name| line(&dir.join(name))).collect(),
+        Ok(entries) => entries.iter().map(|name| line(&dir.join(name))).collect(),
         Err(error) => vec![format!("{}: {error}", dir.display())],
     }
 }

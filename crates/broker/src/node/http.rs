@@ -46,11 +46,11 @@ pub(crate) fn router<H: Host>(broker: Arc<Broker<H>>) -> Router {
 /// for.
 ///
 /// Each response closes its connection, so that a later request reaches the routes of the running node.
-pub fn starting_router(waits_for: impl Fn() -> String + Clone + Send + Sync + 'static) -> Router {
+pub fn starting_router(startup_progress: impl Fn() -> String + Clone + Send + Sync + 'static) -> Router {
     const CLOSE: [(header::HeaderName, &str); 1] = [(header::CONNECTION, "close")];
-    Router::new()
-        .route("/livez", get(|| async { (CLOSE, "live\n") }))
-        .fallback(move || async move { (CLOSE, readiness(Some(&format!("starting: {}", waits_for())))) })
+    Router::new().route("/livez", get(|| async { (CLOSE, "live\n") })).fallback(move || async move {
+        (CLOSE, readiness(Some(&format!("starting: {}", startup_progress()))))
+    })
 }
 
 /// Renders the metrics on a blocking thread, because with many topics this takes milliseconds, which is too
@@ -60,15 +60,15 @@ async fn metrics<H: Host>(broker: Arc<Mutex<Arc<Broker<H>>>>) -> String {
     broker.host.clone().offload(Pool::Flush, move || process::metrics() + &broker.render_metrics()).await
 }
 
-fn readiness(not_ready_because: Option<&str>) -> (StatusCode, String) {
-    match not_ready_because {
+fn readiness(not_ready_reason: Option<&str>) -> (StatusCode, String) {
+    match not_ready_reason {
         None => (StatusCode::OK, "ready\n".to_owned()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }
 }
 
-fn sync_state(not_synced_because: Option<&str>) -> (StatusCode, String) {
-    match not_synced_because {
+fn sync_state(not_synced_reason: Option<&str>) -> (StatusCode, String) {
+    match not_synced_reason {
         None => (StatusCode::OK, "in sync\n".to_owned()),
         reason => readiness(reason),
     }

@@ -235,9 +235,9 @@ async fn relay(
             .filter(|length| *length <= requests.len())
         {
             let frame = requests.split_to(length).freeze();
-            if allowed_apis
-                .is_some_and(|all| !all.iter().any(|api| frame[4..].starts_with(&api.code().to_be_bytes())))
-            {
+            if allowed_apis.is_some_and(|allowed| {
+                !allowed.iter().any(|api| frame[4..].starts_with(&api.code().to_be_bytes()))
+            }) {
                 return Err(io::ErrorKind::PermissionDenied.into());
             }
             out.push(OutPart::Bytes(frame));

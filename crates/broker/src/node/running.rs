@@ -23,7 +23,7 @@ use crate::handlers::delegation_tokens;
 use crate::kraft::applier::PublishedMetadata;
 use crate::kraft::member::MemberHandle;
 use crate::net::listener::accept_loop;
-use crate::node::boot::{self, BootedNode, Progress, StartError};
+use crate::node::boot::{self, BootedNode, StartError, StartupProgress};
 use crate::node::directories::{moving, space, watching};
 use crate::observability::metrics::Metrics;
 use crate::peers::brokers::BrokerClient;
@@ -67,7 +67,7 @@ impl<H: Host> Broker<H> {
     /// [`StartError`] says what is wrong and what to do.
     #[cfg(test)]
     pub async fn start(host: H, config: BrokerConfig) -> Result<RunningBroker<H>, StartError> {
-        Self::start_with(host, config, &Progress::default()).await
+        Self::start_with(host, config, &StartupProgress::default()).await
     }
 
     /// Starts a broker, and reports to `progress` what it is waiting for. The broker is serving when this returns.
@@ -77,7 +77,7 @@ impl<H: Host> Broker<H> {
     pub async fn start_with(
         host: H,
         config: BrokerConfig,
-        progress: &Progress,
+        progress: &StartupProgress,
     ) -> Result<RunningBroker<H>, StartError> {
         let config = Arc::new(config);
         let security = NodeSecurity::open(&host, &config).await?;
@@ -96,7 +96,7 @@ impl<H: Host> Broker<H> {
             boot::boot(&host, &config, &security, &bound, progress).await.map_err(StartError::with_advice)?;
         let BootedNode { published, member, follower, controller, identity, dirs, coordinators, membership } =
             booted;
-        let PublishedMetadata { image, topics, layers, shared } = published;
+        let PublishedMetadata { image, topics, layers, replicated_partitions: shared } = published;
         let to_usize = |value: i32| usize::try_from(value).unwrap_or(0);
         let broker = Arc::new(Self {
             cluster_id: dirs.cluster_id().to_owned(),
@@ -128,7 +128,7 @@ impl<H: Host> Broker<H> {
             quotas: Quotas::new(&config.layers),
             activity: Default::default(),
             telemetry: Default::default(),
-            authorizing: AuthorizerCache::from_config(&config),
+            authorizer: AuthorizerCache::from_config(&config),
             security,
             dirs,
             removals: Arc::default(),
@@ -168,8 +168,8 @@ impl<H: Host> Broker<H> {
         let watching = watching::run(broker.clone(), identity, stopped.clone(), fatal_error_sender);
         broker.host.spawn("directories", watching);
         broker.host.spawn("disk space", space::run(broker.clone(), identity, stopped.clone()));
-        let performing = transactions::effects::run(broker.clone(), stopped.clone());
-        broker.host.spawn("transactions", performing);
+        let transaction_effects = transactions::effects::run(broker.clone(), stopped.clone());
+        broker.host.spawn("transactions", transaction_effects);
         broker.host.spawn("share groups", share::effects::run(broker.clone(), stopped.clone()));
         let storage = Arc::new(Storage {
             host: broker.host.clone(),

@@ -21,7 +21,7 @@ use crate::config::BrokerConfig;
 use crate::kraft::error::MetadataError;
 use crate::kraft::member;
 use crate::kraft::observed::ObservedCluster;
-use crate::node::boot::{Progress, QuorumRecovery, RecoveryError, RunningController, StartError};
+use crate::node::boot::{QuorumRecovery, RecoveryError, RunningController, StartError, StartupProgress};
 use crate::node::bundle;
 use crate::node::http;
 use crate::node::in_process::{MonitorConnector, RegistryConnector, UserConnector};
@@ -39,7 +39,7 @@ impl BrokerServer {
     pub fn start(
         host: RealHost,
         config: BrokerConfig,
-        progress: &Progress,
+        progress: &StartupProgress,
     ) -> LocalBoxFuture<'_, Result<Self, StartError>> {
         Box::pin(async move { Broker::start_with(host, config, progress).await.map(Self) })
     }
@@ -147,7 +147,7 @@ impl ControllerServer {
     /// Panics if `config` does not describe a controller.
     pub fn start<'a>(
         config: &'a BrokerConfig,
-        progress: &'a Progress,
+        progress: &'a StartupProgress,
     ) -> LocalBoxFuture<'a, Result<Self, StartError>> {
         Box::pin(async move { RunningController::start(RealHost::new(), config, progress).await.map(Self) })
     }
@@ -167,12 +167,12 @@ impl ControllerServer {
     /// The listener's name and the address that it is bound to.
     #[must_use]
     pub fn address(&self) -> &(String, SocketAddr) {
-        self.0.address()
+        self.0.listener()
     }
 
     /// The routes `/metrics`, `/livez`, `/readyz` and `/syncedz`.
     pub fn router(&self) -> Router {
-        http::controller_router(self.0.observed(), self.0.key())
+        http::controller_router(self.0.observed(), self.0.replica_key())
     }
 
     /// Resolves, with the reason, when the controller cannot continue.

@@ -9,7 +9,7 @@ use klamm_host::sim::SimHost;
 
 use crate::broker::Broker;
 use crate::config::BrokerConfig;
-use crate::node::boot::{Progress, StartError};
+use crate::node::boot::{StartError, StartupProgress};
 use crate::node::running::RunningBroker;
 
 /// A broker that runs until its simulated host is killed.
@@ -21,7 +21,7 @@ impl SimulatedBroker {
     /// # Errors
     /// [`StartError`] says what is wrong and how to fix it.
     pub fn start(host: SimHost, config: BrokerConfig) -> LocalBoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(async move { Broker::start_with(host, config, &Progress::default()).await.map(Self) })
+        Box::pin(async move { Broker::start_with(host, config, &StartupProgress::default()).await.map(Self) })
     }
 
     /// Each listener's name and the address that it is bound to.

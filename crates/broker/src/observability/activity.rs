@@ -58,9 +58,9 @@ struct LatencyHistogram {
 impl ClientCounts {
     pub(crate) fn record_response(&self, api: ApiKey, elapsed_us: u64, error_code: i16) {
         let mut counts = lock(&self.0);
-        let times = counts.latencies.entry(api).or_default();
-        times.buckets[BOUNDS_US.iter().take_while(|bound| **bound < elapsed_us).count()] += 1;
-        times.sum_us += elapsed_us;
+        let histogram = counts.latencies.entry(api).or_default();
+        histogram.buckets[BOUNDS_US.iter().take_while(|bound| **bound < elapsed_us).count()] += 1;
+        histogram.sum_us += elapsed_us;
         if error_code != 0 {
             *counts.errors.entry((api, ErrorCode::of(error_code).name())).or_default() += 1;
         }
@@ -105,11 +105,11 @@ impl ClientActivity {
         };
         out.family("client_request_seconds", "summary", "Number and total duration of requests, by client");
         for (user, client, counts) in per_client() {
-            for (api, times) in &counts.latencies {
+            for (api, histogram) in &counts.latencies {
                 out.count_and_sum(
                     &[user, client, ("api", api.name())],
-                    times.buckets.iter().sum(),
-                    times.sum_us,
+                    histogram.buckets.iter().sum(),
+                    histogram.sum_us,
                 );
             }
         }
@@ -156,11 +156,11 @@ impl Clients {
 impl Counts {
     fn add(&mut self, other: &Self) {
         for (api, added) in &other.latencies {
-            let times = self.latencies.entry(*api).or_default();
-            for (count, added_count) in times.buckets.iter_mut().zip(added.buckets) {
+            let histogram = self.latencies.entry(*api).or_default();
+            for (count, added_count) in histogram.buckets.iter_mut().zip(added.buckets) {
                 *count += added_count;
             }
-            times.sum_us += added.sum_us;
+            histogram.sum_us += added.sum_us;
         }
         for (key, count) in &other.errors {
             *self.errors.entry(*key).or_default() += count;
@@ -174,11 +174,11 @@ impl Counts {
             "Time from the start of a request's handling until its response is ready, including long \
              polls",
         );
-        for (api, times) in &self.latencies {
+        for (api, histogram) in &self.latencies {
             let api = ("api", api.name());
             let mut count = 0;
-            for (bound_us, more) in BOUNDS_US.into_iter().zip(times.buckets) {
-                count += more;
+            for (bound_us, bucket_count) in BOUNDS_US.into_iter().zip(histogram.buckets) {
+                count += bucket_count;
                 let bound = if bound_us == u64::MAX {
                     "+Inf".to_owned()
                 } else {
@@ -186,7 +186,7 @@ impl Counts {
                 };
                 out.sample("_bucket", &[api, ("le", &bound)], count);
             }
-            out.count_and_sum(&[api], count, times.sum_us);
+            out.count_and_sum(&[api], count, histogram.sum_us);
         }
         out.family("request_errors", "counter", "Responses with an error, by first error code");
         for ((api, error), count) in &self.errors {

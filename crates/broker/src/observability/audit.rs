@@ -88,26 +88,39 @@ fn describe_change(frame: &Frame) -> Option<String> {
             decode!(delete_share_group_offsets::DeleteShareGroupOffsetsRequest).group_id.to_string()
         }
         ApiKey::AlterConfigs => {
-            list(decode!(alter_configs::AlterConfigsRequest, unless_dry).resources, |it| {
-                describe_configs(it.resource_type, &it.resource_name, list(it.configs, |config| config.name))
+            list(decode!(alter_configs::AlterConfigsRequest, unless_dry).resources, |resource| {
+                describe_configs(
+                    resource.resource_type,
+                    &resource.resource_name,
+                    list(resource.configs, |config| config.name),
+                )
             })
         }
         ApiKey::IncrementalAlterConfigs => list(
             decode!(incremental_alter_configs::IncrementalAlterConfigsRequest, unless_dry).resources,
-            |it| {
-                describe_configs(it.resource_type, &it.resource_name, list(it.configs, |config| config.name))
+            |resource| {
+                describe_configs(
+                    resource.resource_type,
+                    &resource.resource_name,
+                    list(resource.configs, |config| config.name),
+                )
             },
         ),
-        ApiKey::CreateAcls => list(decode!(create_acls::CreateAclsRequest).creations, |it| {
+        ApiKey::CreateAcls => list(decode!(create_acls::CreateAclsRequest).creations, |acl| {
             describe_acl(
-                [it.permission_type, it.operation, it.resource_type, it.resource_pattern_type],
-                [it.principal, it.host, it.resource_name].map(Some),
+                [acl.permission_type, acl.operation, acl.resource_type, acl.resource_pattern_type],
+                [acl.principal, acl.host, acl.resource_name].map(Some),
             )
         }),
-        ApiKey::DeleteAcls => list(decode!(delete_acls::DeleteAclsRequest).filters, |it| {
+        ApiKey::DeleteAcls => list(decode!(delete_acls::DeleteAclsRequest).filters, |filter| {
             describe_acl(
-                [it.permission_type, it.operation, it.resource_type_filter, it.pattern_type_filter],
-                [it.principal_filter, it.host_filter, it.resource_name_filter],
+                [
+                    filter.permission_type,
+                    filter.operation,
+                    filter.resource_type_filter,
+                    filter.pattern_type_filter,
+                ],
+                [filter.principal_filter, filter.host_filter, filter.resource_name_filter],
             )
         }),
         ApiKey::AlterClientQuotas => {
@@ -149,11 +162,11 @@ fn describe_change(frame: &Frame) -> Option<String> {
     })
 }
 
-fn list<T, N: ToString>(all: impl IntoIterator<Item = T>, name: impl Fn(T) -> N) -> String {
-    let mut all = all.into_iter();
+fn list<T, N: ToString>(items: impl IntoIterator<Item = T>, name: impl Fn(T) -> N) -> String {
+    let mut items = items.into_iter();
     let names: Vec<_> =
-        all.by_ref().take(NAMES_MAX).map(|one| format!("{:.500}", name(one).to_string())).collect();
-    match all.count() {
+        items.by_ref().take(NAMES_MAX).map(|item| format!("{:.500}", name(item).to_string())).collect();
+    match items.count() {
         0 => names.join(", "),
         more => format!("{} and {more} more", names.join(", ")),
     }
@@ -179,11 +192,11 @@ fn describe_acl([permission, operation, kind, pattern]: [i8; 4], names: [Option<
 }
 
 fn describe_quotas(entry: m::alter_client_quotas::RequestEntryData) -> String {
-    let entity = list(entry.entity, |it| {
-        format!("{} {}", it.entity_type, it.entity_name.as_deref().unwrap_or("<default>"))
+    let entity = list(entry.entity, |entity| {
+        format!("{} {}", entity.entity_type, entity.entity_name.as_deref().unwrap_or("<default>"))
     });
-    let values = list(entry.ops, |it| {
-        if it.remove { format!("no {}", it.key) } else { format!("{}={}", it.key, it.value) }
+    let values = list(entry.ops, |op| {
+        if op.remove { format!("no {}", op.key) } else { format!("{}={}", op.key, op.value) }
     });
     format!("{entity} ({values})")
 }

@@ -34,7 +34,7 @@ pub(crate) fn metrics() -> String {
         (
             "process_open_fds",
             "Open files and sockets",
-            fs::read_dir("/proc/self/fd").ok().map(|all| all.count() as f64),
+            fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count() as f64),
         ),
         (
             "process_max_fds",

@@ -71,7 +71,7 @@ impl<H: Host> BrokerClient<H> {
         node: NodeId,
         request: &R,
         version_min: i16,
-        keeps_connection: fn(&R::Response) -> bool,
+        should_keep_connection: fn(&R::Response) -> bool,
     ) -> Result<R::Response, ErrorCode> {
         let round_trip = async {
             let address = self.address(image, node)?;
@@ -93,7 +93,7 @@ impl<H: Host> BrokerClient<H> {
         };
         match result {
             Ok((address, peer, response)) => {
-                if keeps_connection(&response) {
+                if should_keep_connection(&response) {
                     self.idle.put(address, peer);
                 }
                 Ok(response)

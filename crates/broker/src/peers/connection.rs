@@ -277,10 +277,10 @@ impl<T: Transport> Peer<T> {
         version_min: i16,
     ) -> Result<(Self, R::Response), PeerError> {
         let api = R::API_KEY;
-        let own = api.versions();
+        let supported = api.versions();
         let (peer_min, peer_max) = self.versions.get(&api.code()).copied().unwrap_or((0, -1));
-        let version = peer_max.min(*own.end());
-        if version < peer_min.max(*own.start()).max(version_min) {
+        let version = peer_max.min(*supported.end());
+        if version < peer_min.max(*supported.start()).max(version_min) {
             return Err(PeerError::NoCommonVersion { api });
         }
         if let Some((_, sasl_client)) =

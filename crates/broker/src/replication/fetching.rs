@@ -81,7 +81,7 @@ struct FetchState {
 }
 
 impl FetchState {
-    fn of(partition: &Partition) -> Self {
+    fn from_partition(partition: &Partition) -> Self {
         let limits = partition.view.limits();
         let position = FetchPosition { leader_epoch: partition.leader_epoch(), offset: limits.end.offset };
         let last_epoch = partition.view.latest_epoch().unwrap_or(LeaderEpoch(-1));
@@ -144,7 +144,7 @@ impl<H: Host> Fetcher<H> {
                 let unflushed = partitions.values().filter(|partition| partition.needs_flush());
                 join_all(unflushed.map(|partition| partition.flushed(host))).await;
                 if self.broker.dirs.states().any(|dir| dir.is_full()) {
-                    Box::pin(self.follow_starts_while_full(&partitions)).await;
+                    Box::pin(self.follow_log_starts_while_full(&partitions)).await;
                 }
                 let requested = self.fetchable_partitions(&partitions);
                 if requested.is_empty() {
@@ -215,7 +215,7 @@ impl<H: Host> Fetcher<H> {
             !self.pauses.contains_key(key) && !partition.is_leader() && may_fetch
         };
         let due = partitions.iter().filter(|(key, partition)| is_due(key, partition));
-        due.map(|(key, partition)| (*key, FetchState::of(partition))).collect()
+        due.map(|(key, partition)| (*key, FetchState::from_partition(partition))).collect()
     }
 
     async fn fetch(&mut self, requested: &BTreeMap<Key, FetchState>) -> Result<FetchResponse, PeerError> {
@@ -394,7 +394,8 @@ async fn apply_response<H: Host>(
     let epochs = partition.view.leader_epochs();
     let epochs: Vec<_> =
         epochs.entries().iter().map(|entry| (entry.leader_epoch, entry.start_offset)).collect();
-    let own = FollowerLog { epochs: &epochs, start: fetch_state.log_start, end: fetch_state.position.offset };
+    let local_log =
+        FollowerLog { epochs: &epochs, start: fetch_state.log_start, end: fetch_state.position.offset };
     let diverging = &data.diverging_epoch;
     let response = LeaderResponse {
         error: ErrorCode::of(data.error_code),
@@ -405,7 +406,7 @@ async fn apply_response<H: Host>(
     };
     let leader_epoch = fetch_state.position.leader_epoch;
     let high_watermark = Offset(data.high_watermark);
-    let copied = |from, batches| LeaderData {
+    let leader_data = |from, batches| LeaderData {
         leader_epoch,
         fetch_offset: from,
         batches,
@@ -419,14 +420,14 @@ async fn apply_response<H: Host>(
             .await
             .map_err(|error| error.to_string())
     };
-    let result = match follower::next_step(fetch_state.position, own, &response) {
-        Ok(Step::Append(batches)) => copy(broker, partition, copied(own.end, batches)).await,
+    let result = match follower::next_step(fetch_state.position, local_log, &response) {
+        Ok(Step::Append(batches)) => copy(broker, partition, leader_data(local_log.end, batches)).await,
         Ok(Step::ResetAndAppend(offset, batches)) => match truncate(Truncation::Reset(offset)).await {
-            Ok(()) => copy(broker, partition, copied(offset, batches)).await,
+            Ok(()) => copy(broker, partition, leader_data(offset, batches)).await,
             failed => failed,
         },
         Ok(Step::Truncate(to)) => {
-            if to < own.end {
+            if to < local_log.end {
                 tracing::info!(topic = %partition.topic, partition = %partition.index, %to, "the log has diverged from the leader's; truncating it");
             }
             truncate(Truncation::To(to)).await
@@ -442,10 +443,10 @@ async fn apply_response<H: Host>(
 async fn copy<H: Host>(
     broker: &Broker<H>,
     partition: &Arc<Partition>,
-    copied: LeaderData,
+    data: LeaderData,
 ) -> Result<(), String> {
     if let Some(removal) =
-        partition.append_as_follower(&broker.host, copied).await.map_err(|error| error.to_string())?
+        partition.append_as_follower(&broker.host, data).await.map_err(|error| error.to_string())?
     {
         let topic = broker.topics.load().by_id(partition.topic_id).cloned();
         let delay_ms = topic.map_or(0, |topic| delete_delay_ms(&topic.config.load()));

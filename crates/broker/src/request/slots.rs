@@ -20,13 +20,13 @@ enum Slot<P, R> {
 #[derive(Debug)]
 pub(crate) struct Slots<P, R> {
     /// The number of the slot at the front of `queue`.
-    first: u64,
+    head_number: u64,
     queue: VecDeque<Slot<P, R>>,
 }
 
 impl<P, R> Default for Slots<P, R> {
     fn default() -> Self {
-        Self { first: 0, queue: VecDeque::new() }
+        Self { head_number: 0, queue: VecDeque::new() }
     }
 }
 
@@ -41,7 +41,7 @@ impl<P, R> Slots<P, R> {
 
     /// Returns the number that the next slot will have.
     pub(crate) fn next_number(&self) -> u64 {
-        self.first + self.queue.len() as u64
+        self.head_number + self.queue.len() as u64
     }
 
     pub(crate) fn push_parked(&mut self, work: P) -> u64 {
@@ -52,7 +52,7 @@ impl<P, R> Slots<P, R> {
 
     /// Returns the pending request in a slot, or `None` once the slot is complete.
     pub(crate) fn parked(&mut self, number: u64) -> Option<&mut P> {
-        let index = usize::try_from(number.checked_sub(self.first)?).ok()?;
+        let index = usize::try_from(number.checked_sub(self.head_number)?).ok()?;
         match self.queue.get_mut(index)? {
             Slot::Parked(work) => Some(work),
             Slot::Ready(_) => None,
@@ -66,7 +66,8 @@ impl<P, R> Slots<P, R> {
         number: u64,
         build_response: impl FnOnce(P) -> Result<R, E>,
     ) -> Result<(), E> {
-        let Some(index) = number.checked_sub(self.first).and_then(|index| usize::try_from(index).ok()) else {
+        let Some(index) = number.checked_sub(self.head_number).and_then(|index| usize::try_from(index).ok())
+        else {
             return Ok(());
         };
         match self.queue.remove(index) {
@@ -82,7 +83,7 @@ impl<P, R> Slots<P, R> {
         match self.queue.front()? {
             Slot::Parked(_) => None,
             Slot::Ready(_) => {
-                self.first += 1;
+                self.head_number += 1;
                 match self.queue.pop_front()? {
                     Slot::Ready(response) => Some(response),
                     Slot::Parked(_) => None,

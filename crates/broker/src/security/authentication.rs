@@ -143,11 +143,11 @@ impl<H: Host> Authenticator<'_, H> {
                 self.authenticate_sasl(listener, &settings, &mut connection).await?;
             return Ok((connection.channel, session(identity), Some(Box::new(sasl_session))));
         }
-        let Some((der, rules)) = channel.certificate().zip(settings.rules.as_ref()) else {
+        let Some((der, rules)) = channel.certificate().zip(settings.principal_rules.as_ref()) else {
             return Ok((channel, ClientSession::anonymous(self.peer), None));
         };
         let subject = Certificate::parse(der).map(|certificate| certificate.subject);
-        match subject.as_ref().and_then(|subject| rules.name_of(subject)) {
+        match subject.as_ref().and_then(|subject| rules.user_name(subject)) {
             Some(name) => {
                 let identity = ClientIdentity::new(format!("User:{name}"), self.peer);
                 listener.record_authentication(CERTIFICATE, self.peer, "ok", Ok(&identity.principal));
@@ -271,14 +271,14 @@ impl<T: Transport> Unauthenticated<T> {
     /// Reads exactly `bytes` bytes, because anything after the authentication must be left for the
     /// connection's normal reader.
     async fn read_exact(&mut self, bytes: usize) -> Result<Bytes, CloseReason> {
-        let mut all = Vec::new();
-        while all.len() < bytes {
-            let mut chunk = BytesMut::with_capacity((bytes - all.len()).min(CHUNK_BYTES));
+        let mut received = Vec::new();
+        while received.len() < bytes {
+            let mut chunk = BytesMut::with_capacity((bytes - received.len()).min(CHUNK_BYTES));
             match self.channel.try_read(&mut chunk) {
                 Ok(0) => return Err(CloseReason::PeerClosed),
                 Ok(count) => {
                     self.allowance.charge(count)?;
-                    all.extend_from_slice(&chunk);
+                    received.extend_from_slice(&chunk);
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     drop(chunk);
@@ -287,11 +287,11 @@ impl<T: Transport> Unauthenticated<T> {
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(all.into())
+        Ok(received.into())
     }
 
-    async fn respond(&mut self, handled: HandlerOutcome) -> Result<(), CloseReason> {
-        self.send(handled.finish().await?.parts).await
+    async fn respond(&mut self, outcome: HandlerOutcome) -> Result<(), CloseReason> {
+        self.send(outcome.finish().await?.parts).await
     }
 
     async fn send(&mut self, parts: Vec<OutPart>) -> Result<(), CloseReason> {

@@ -293,7 +293,7 @@ mod tests {
         let (key, authority) = authority::create(now).unwrap();
         let issued = authority::issue(&key, "a", vec!["a".to_owned()], now).unwrap();
         let trusted = Store::read(authority.as_bytes(), None, Some("")).unwrap();
-        let own = Store::read(issued.as_bytes(), None, Some("")).unwrap();
+        let key_store = Store::read(issued.as_bytes(), None, Some("")).unwrap();
         for (protocol, width, bytes) in [
             ("TLSv1.3", 1, 17_000),
             ("TLSv1.2", 1, 300),
@@ -302,11 +302,11 @@ mod tests {
         ] {
             let ciphers = Ciphers::new(&[protocol.to_owned()], &[]).unwrap();
             let server = ServerConnection::new(
-                ciphers.server(&Identity::from_store(&own, now).unwrap(), None).unwrap(),
+                ciphers.server(&Identity::from_store(&key_store, now).unwrap(), None).unwrap(),
             );
             let client =
                 ClientConnection::new(ciphers.client(None, &trusted, true).unwrap(), "a".try_into().unwrap());
-            let body: Vec<u8> = (0..bytes).map(|at: u32| (at % 251) as u8).collect();
+            let body: Vec<u8> = (0..bytes).map(|index: u32| (index % 251) as u8).collect();
             let up = Arc::default();
             let down = Arc::default();
             let ends =

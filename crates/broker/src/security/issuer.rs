@@ -80,7 +80,7 @@ impl TokenIssuer {
                 return Err(configs.error(&key(&format!("expected.{claim}")), problem));
             }
         }
-        let (first, refresh_ms) = match &source {
+        let (initial_keys, refresh_ms) = match &source {
             KeySource::File(path) => (
                 read_key_file(disk, path).map_err(|reason| configs.error(&key(URL_KEY), reason))?,
                 POLL_INTERVAL_MS,
@@ -91,7 +91,7 @@ impl TokenIssuer {
         };
         Ok(Self {
             expected: Arc::new(expected),
-            keys: ArcSwap::from_pointee(first),
+            keys: ArcSwap::from_pointee(initial_keys),
             saw_unknown_key: false.into(),
             source,
             config_key: configs.error(&key(URL_KEY), "").key,

@@ -90,8 +90,8 @@ impl SecurityConfigs {
     /// Returns the effective key for a mechanism: prefixed with the mechanism's name if the listener sets
     /// that key, and otherwise `key` itself.
     pub(super) fn mechanism_key(&self, mechanism: Mechanism, key: &str) -> String {
-        let own = format!("{}.{key}", mechanism.name().to_lowercase());
-        if self.listener_override(&own).is_some() { own } else { key.to_owned() }
+        let prefixed_key = format!("{}.{key}", mechanism.name().to_lowercase());
+        if self.listener_override(&prefixed_key).is_some() { prefixed_key } else { key.to_owned() }
     }
 
     pub(super) fn is(&self, key: &str, value: &str) -> bool {

@@ -63,7 +63,7 @@ pub(crate) struct ListenerSecurity {
     /// Whether clients must present a certificate.
     pub(crate) requires_certificate: bool,
     /// The rules that map a certificate to a principal, if certificates identify clients.
-    pub(super) rules: Option<MappingRules>,
+    pub(super) principal_rules: Option<MappingRules>,
     /// The enabled SASL mechanisms. Empty if the listener does not use SASL.
     pub(crate) mechanisms: Vec<Mechanism>,
     pub(super) plain_users: BTreeMap<String, String>,
@@ -103,8 +103,10 @@ impl ListenerSecurity {
 
     /// Returns the principal as which other nodes authenticate this node.
     pub(super) fn own_principal(&self) -> String {
-        let by_certificate = || self.rules.as_ref()?.name_of(&self.identity.as_ref()?.certificate.subject);
-        let name = self.credentials.as_ref().map(|login| login.user.clone()).or_else(by_certificate);
+        let by_certificate =
+            || self.principal_rules.as_ref()?.user_name(&self.identity.as_ref()?.certificate.subject);
+        let name =
+            self.credentials.as_ref().map(|credentials| credentials.user.clone()).or_else(by_certificate);
         name.map_or_else(|| ClientIdentity::ANONYMOUS.to_owned(), |name| format!("User:{name}"))
     }
 
@@ -163,7 +165,7 @@ impl ListenerSecurity {
             })
         };
         let unusable = |error| configs.error(TRUST_STORE, error);
-        let verifies_host_name = configs.get("ssl.endpoint.identification.algorithm").is_some();
+        let verify_host_name = configs.get("ssl.endpoint.identification.algorithm").is_some();
         // As in Kafka, a SASL_SSL listener ignores ssl.client.auth unless it has the listener's prefix.
         let client_auth = if usage.protocol.has_sasl() {
             configs.listener_override(CLIENT_AUTH)
@@ -184,11 +186,11 @@ impl ListenerSecurity {
             };
             self.requires_certificate = clients.is_some_and(|(_, is_required)| is_required);
             self.user_client =
-                trusted.as_ref().and_then(|trusted| ciphers.client(None, trusted, verifies_host_name).ok());
+                trusted.as_ref().and_then(|trusted| ciphers.client(None, trusted, verify_host_name).ok());
             self.server = Some(ciphers.server(identity, clients).map_err(unusable)?);
             if clients.is_some() && !usage.protocol.has_sasl() {
                 let key = "ssl.principal.mapping.rules";
-                self.rules = Some(
+                self.principal_rules = Some(
                     MappingRules::parse(configs.get(key).unwrap_or("DEFAULT"))
                         .map_err(|reason| configs.error(key, reason))?,
                 );
@@ -197,16 +199,20 @@ impl ListenerSecurity {
         if usage.connects.is_some() {
             self.client = Some(
                 ciphers
-                    .client(self.identity.as_ref(), trust("the other nodes")?, verifies_host_name)
+                    .client(self.identity.as_ref(), trust("the other nodes")?, verify_host_name)
                     .map_err(unusable)?,
             );
             let roles = CertificateRoles {
                 is_server: usage.opens.is_some(),
-                server_name: usage.advertised_host.as_deref().filter(|_| verifies_host_name),
+                server_name: usage.advertised_host.as_deref().filter(|_| verify_host_name),
                 is_client: client_auth.is_some(),
             };
             let trusted = trust("the other nodes")?;
-            match self.identity.as_ref().map_or(Ok(()), |own| ciphers.verify_own(own, trusted, roles, now)) {
+            match self
+                .identity
+                .as_ref()
+                .map_or(Ok(()), |identity| ciphers.verify_own(identity, trusted, roles, now))
+            {
                 Ok(()) => {}
                 Err(warning @ OwnCertificateError::SelfSigned) => {
                     self.warning = Some(configs.error(KEY_STORE, warning).to_string());
@@ -370,8 +376,10 @@ pub(super) fn jaas_options(
                 let sections = jaas::parse_file(&decode_text(configs.file("KAFKA_OPTS", path)?));
                 let mut sections =
                     sections.map_err(|error| configs.error("KAFKA_OPTS", format!("{path} {error}")))?;
-                let own = sections.remove(&format!("{}.KafkaServer", configs.name.to_lowercase()));
-                let mut modules = own.or_else(|| sections.remove("KafkaServer")).unwrap_or_default();
+                let listener_section =
+                    sections.remove(&format!("{}.KafkaServer", configs.name.to_lowercase()));
+                let mut modules =
+                    listener_section.or_else(|| sections.remove("KafkaServer")).unwrap_or_default();
                 for (option, value) in modules.iter_mut().flat_map(|module| &mut module.options) {
                     *value = jaas::expand(value, &configs.java_properties)
                         .map_err(|error| configs.error("KAFKA_OPTS", format!("{path}: {option} {error}")))?;

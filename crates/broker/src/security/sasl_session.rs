@@ -90,9 +90,9 @@ impl SaslSession {
         if let Some(reason) = self.failure() {
             return Err(reason);
         }
-        Ok(self.authenticated.as_ref().map(|holder| {
-            let mut identity = ClientIdentity::new(format!("User:{}", holder.user.1), self.peer);
-            identity.is_token_authenticated = holder.token_id.is_some();
+        Ok(self.authenticated.as_ref().map(|principal| {
+            let mut identity = ClientIdentity::new(format!("User:{}", principal.user.1), self.peer);
+            identity.is_token_authenticated = principal.token_id.is_some();
             identity
         }))
     }
@@ -209,11 +209,13 @@ impl SaslSession {
         };
         let settings = self.listener.current.load_full();
         let issuer = self.listener.issuer.clone();
-        let own = settings
+        let own_credentials = settings
             .credentials
             .as_ref()
-            .filter(|login| image.is_none() && login.mechanism == self.mechanism);
-        let extra = own.map(|login| login.user.as_str()).zip(settings.own_credential.as_ref());
+            .filter(|credentials| image.is_none() && credentials.mechanism == self.mechanism);
+        let extra = own_credentials
+            .map(|credentials| credentials.user.as_str())
+            .zip(settings.own_credential.as_ref());
         self.auth_image = self.auth_image.take().or_else(|| image.clone());
         let users = KnownUsers { plain: &settings.plain_users, image: &image.unwrap_or_default(), extra };
         let signed = issuer.as_ref().map(|issuer| (issuer.keys.load_full(), issuer.expected.clone()));
@@ -262,11 +264,9 @@ impl SaslSession {
         server: &SaslServer,
         settings: &ListenerSecurity,
     ) -> Option<u64> {
-        if self
-            .authenticated
-            .as_ref()
-            .is_some_and(|it| *it.user.1 != *user || it.token_id.is_some() != server.token_id.is_some())
-        {
+        if self.authenticated.as_ref().is_some_and(|previous| {
+            *previous.user.1 != *user || previous.token_id.is_some() != server.token_id.is_some()
+        }) {
             self.fail("the client re-authenticated as a different principal".to_owned());
             return None;
         }
@@ -331,7 +331,8 @@ impl SaslSession {
             return true;
         };
         let is_same = |current: Option<&Incarnation>| {
-            current.is_some_and(|current| incarnation.as_ref().is_none_or(|own| own.is_same(current)))
+            current
+                .is_some_and(|current| incarnation.as_ref().is_none_or(|original| original.is_same(current)))
         };
         match (self.mechanism, token_id, image) {
             (Mechanism::Plain, ..) => !is_same(self.listener.current.load().plain_incarnations.get(&*user.1)),

@@ -32,7 +32,7 @@ pub(super) struct PendingDeadLetters {
     pub(super) live: Arc<LiveSharePartition>,
     /// Never empty.
     pub(super) remaining: VecDeque<DeadLetters>,
-    pub(super) copies_records: bool,
+    pub(super) copy_records: bool,
     pub(super) batch_bytes_max: usize,
     pub(super) now: WallMs,
 }
@@ -56,7 +56,7 @@ impl PendingDeadLetters {
                 while records.next_if(|record| record.offset < offset).is_some() {}
                 let record = records.next_if(|record| record.offset == offset);
                 let Some(has_record) = self.push(&mut batch, record) else { break 'batch };
-                if self.copies_records && !has_record {
+                if self.copy_records && !has_record {
                     bare_offsets.push(offset);
                 }
                 source_range.start = offset;
@@ -71,7 +71,7 @@ impl PendingDeadLetters {
 
     /// Reads the batch that contains `offset`.
     fn source(&self, offset: Offset) -> Option<(BatchHeader, Vec<u8>)> {
-        let view = self.copies_records.then_some(&self.live.log.view)?;
+        let view = self.copy_records.then_some(&self.live.log.view)?;
         let region = view.read_checked(offset, view.limits().high_watermark, 0, true, &mut Vec::new());
         let bytes = region.ok()??.read().ok()?;
         Some((BatchHeader::parse(&bytes).ok()?, bytes))

@@ -177,7 +177,7 @@ async fn copy_batch<H: Host>(
     let letters = PendingDeadLetters {
         live: partition.clone(),
         remaining,
-        copies_records: ShareConfig::for_group(&image, &partition.key.group).copies_records(),
+        copy_records: ShareConfig::for_group(&image, &partition.key.group).copies_records(),
         batch_bytes_max: usize::try_from(config.max_message_bytes.min(config.segment_bytes)).unwrap_or(0),
         now: broker.host.wall(),
     };

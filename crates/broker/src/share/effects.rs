@@ -46,17 +46,17 @@ async fn execute<H: Host>(broker: Arc<Broker<H>>, effect: GroupEffect) {
     let retry_interval_ms =
         broker.config_layers.load().integer("group.share.initialize.retry.interval.ms").unwrap_or(0);
     let start_deadline = broker.host.mono().plus_ms(retry_interval_ms.unsigned_abs() / 2);
-    let (group_id, ticket, operations): (_, _, Vec<_>) = match effect {
-        GroupEffect::InitializeShareState { group_id, ticket, state_epoch, start_offsets } => {
+    let (group_id, effect_id, operations): (_, _, Vec<_>) = match effect {
+        GroupEffect::InitializeShareState { group_id, effect_id, state_epoch, start_offsets } => {
             persister::create_topic(&broker, persister::state_topic(&broker.config)).await;
             let initialize = |(partition, start)| {
                 (partition, Operation::Initialize { state_epoch, start_offset: Offset(start) })
             };
-            (group_id, ticket, start_offsets.into_iter().map(initialize).collect())
+            (group_id, effect_id, start_offsets.into_iter().map(initialize).collect())
         }
-        GroupEffect::DeleteShareState { group_id, ticket, partitions } => (
+        GroupEffect::DeleteShareState { group_id, effect_id, partitions } => (
             group_id,
-            ticket,
+            effect_id,
             partitions.into_iter().map(|partition| (partition, Operation::Delete)).collect(),
         ),
     };
@@ -76,7 +76,7 @@ async fn execute<H: Host>(broker: Arc<Broker<H>>, effect: GroupEffect) {
         Some((partition, result.err()?.code))
     });
     let failed = in_chunks(failures).await.into_iter().flatten().collect_ordered();
-    let outcome = ShareStateOutcome { group_id: group.clone(), ticket, failed };
+    let outcome = ShareStateOutcome { group_id: group.clone(), effect_id, failed };
     let _ = broker.coordinators.groups.call(group, requests::share_state_changed(outcome)).await;
 }
 

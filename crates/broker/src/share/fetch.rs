@@ -80,8 +80,9 @@ impl<H: Host> ShareFetch<'_, H> {
         let mut fetched = ShareFetchResult { delivered: Vec::new(), errors: Vec::new(), rules };
         // Offsets can be altered while a group is empty, so the state is re-read when a partition joins a
         // session.
-        let known = session.added.iter().filter_map(|name| broker.share_partitions.get(&member.key(*name)));
-        let reloads = known.map(|live| live.revalidate()).collect();
+        let open_partitions =
+            session.added.iter().filter_map(|name| broker.share_partitions.get(&member.key(*name)));
+        let reloads = open_partitions.map(|live| live.revalidate()).collect();
         self.wait_for_state(reloads).await;
         if limits.demand.records_max <= 0 || limits.bytes_max == 0 {
             return fetched;
@@ -119,7 +120,7 @@ impl<H: Host> ShareFetch<'_, H> {
                 () = wait.ready() => { broker.share_partitions.metrics.fetch_wakeups.inc(); }
                 () = broker.host.sleep_until(limits.deadline) => {}
             }
-            fetched.rules = lookup::rules(broker, &member.group);
+            fetched.rules = lookup::delivery_rules(broker, &member.group);
             if !partitions.iter().all(|live| live.is_current()) {
                 queue_guards.clear();
                 fetched.drop_failed(&mut partitions);
@@ -224,19 +225,19 @@ impl<H: Host> ShareFetch<'_, H> {
         live: &LiveSharePartition,
         demand: AcquireLimits,
         bytes_max: u64,
-        so_far: &ShareFetchResult,
+        fetched: &ShareFetchResult,
     ) -> Result<Option<DeliveredRecords>, ErrorCode> {
         let broker = self.broker;
-        let is_first = so_far.delivered.is_empty();
+        let is_first = fetched.delivered.is_empty();
         let checks_always = broker.config.fetch_check_crcs == FetchCheckCrcs::Always;
         let limits = ReadLimits {
-            isolation: isolation(&so_far.rules),
+            isolation: isolation(&fetched.rules),
             bytes_max,
             uses_topic_ids: true,
             checks_always,
         };
         for _ in 0..READS_MAX {
-            let Some(offsets) = live.range_to_read(so_far.rules, demand.records_max) else { break };
+            let Some(offsets) = live.range_to_read(fetched.rules, demand.records_max) else { break };
             if !self.session.is_open() {
                 break;
             }

@@ -14,7 +14,7 @@ use crate::broker::share_partitions::sessions::TopicPartition;
 use crate::security::Access;
 
 /// Returns the current rules of `group`.
-pub(crate) fn rules<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> DeliveryRules {
+pub(crate) fn delivery_rules<H: Host>(broker: &Broker<H>, group: &Arc<str>) -> DeliveryRules {
     ShareConfig::for_group(&broker.image.load(), group).rules(&broker.config_layers.load())
 }
 

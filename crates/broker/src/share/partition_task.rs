@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use klamm_coordinator::share_partition::{OffsetReset, ShareConfig, SharePartition};
-use klamm_coordinator::share_state::{Operation, Progress, ShareState};
+use klamm_coordinator::share_state::{DeliveryProgress, Operation, ShareState};
 use klamm_host::{Host, Pool};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Offset;
@@ -95,21 +95,21 @@ impl<H: Host> SharePartitionTask<H> {
         let ShareState { state_epoch, mut progress, .. } =
             self.execute(Operation::Read(live.leader_epoch)).await?;
         if progress.start_offset.0 < 0 {
-            progress = Progress::at(self.initial_start_offset().await?);
+            progress = DeliveryProgress::starting_at(self.initial_start_offset().await?);
             self.write(state_epoch, progress.clone()).await?;
         }
         // The log has lost records that were delivered. New records at those offsets must not be treated as
         // complete.
         let log_end = live.log.view.limits().end.offset;
         if progress.batches.last().map_or(progress.start_offset, |last| last.offsets.end) > log_end {
-            progress = Progress::at(progress.start_offset.min(log_end));
+            progress = DeliveryProgress::starting_at(progress.start_offset.min(log_end));
             tracing::warn!(
                 group = &*live.key.group, topic = %live.log.topic, partition = %live.log.index, start = progress.start_offset.0,
                 "share group state is past the log end offset; resetting it"
             );
             self.execute(Operation::Initialize { state_epoch, start_offset: progress.start_offset }).await?;
         }
-        live.set_loaded(SharePartition::load(lookup::rules(broker, &live.key.group), &progress));
+        live.set_loaded(SharePartition::load(lookup::delivery_rules(broker, &live.key.group), &progress));
         Ok(StoredState {
             state_epoch,
             start_offset: progress.start_offset,
@@ -137,7 +137,7 @@ impl<H: Host> SharePartitionTask<H> {
 
     async fn write_changes(&self, stored: &mut StoredState) {
         let Self { broker, live, .. } = self;
-        let rules = lookup::rules(broker, &live.key.group);
+        let rules = lookup::delivery_rules(broker, &live.key.group);
         let Some((progress, waiters)) = live.begin_write(rules) else { return };
         let start_offset = progress.start_offset;
         stored.start_offset_max = stored.start_offset_max.max(start_offset);
@@ -196,7 +196,7 @@ impl<H: Host> SharePartitionTask<H> {
             // A session may outlive its member, and only the group's coordinator learns when the state is
             // altered in the meantime.
             if now >= next_revalidation
-                && broker.coordinators.groups.leader_of(&live.key.group) != Some(broker.config.node_id)
+                && broker.coordinators.groups.leader_for_key(&live.key.group) != Some(broker.config.node_id)
             {
                 next_revalidation = now.plus_ms(CHECK_INTERVAL_MS);
                 drop(live.revalidate());
@@ -214,7 +214,7 @@ impl<H: Host> SharePartitionTask<H> {
         }
     }
 
-    async fn write(&self, state_epoch: i32, progress: Progress) -> Result<(), ErrorCode> {
+    async fn write(&self, state_epoch: i32, progress: DeliveryProgress) -> Result<(), ErrorCode> {
         let state = ShareState { state_epoch, leader_epoch: self.live.leader_epoch, progress };
         self.execute(Operation::Write(state)).await.map(drop)
     }

@@ -31,7 +31,7 @@ pub(crate) async fn execute<H: Host>(
         let name = key.to_string();
         let mut backoff_ms = RETRY_MS_MIN;
         loop {
-            let result = match broker.coordinators.shares.leader_of(&name) {
+            let result = match broker.coordinators.shares.leader_for_key(&name) {
                 Some(node) if node == broker.config.node_id => {
                     execute_on_shard(broker, &name, key, operation.clone()).await
                 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use klamm_cluster::controller::ApiError;
 use klamm_coordinator::share_state::{
-    Operation, OperationResult, Progress, ShareKey, ShareState, UNKNOWN_COUNT,
+    DeliveryProgress, Operation, OperationResult, ShareKey, ShareState, UNKNOWN_COUNT,
 };
 use klamm_host::Host;
 use klamm_protocol::api_key::ApiKey;
@@ -121,7 +121,7 @@ exchange! {
         read::{ReadShareGroupStateRequest, ReadStateData} { leader_epoch: leader_epoch.0 },
         |result| ShareState {
             state_epoch: result.state_epoch,
-            progress: Progress {
+            progress: DeliveryProgress {
                 start_offset: Offset(result.start_offset),
                 delivery_complete_count: UNKNOWN_COUNT,
                 batches: result.state_batches.iter().map(Into::into).collect(),
@@ -145,9 +145,9 @@ exchange! {
         |result| ShareState {
             state_epoch: result.state_epoch,
             leader_epoch: LeaderEpoch(result.leader_epoch),
-            progress: Progress {
+            progress: DeliveryProgress {
                 delivery_complete_count: result.delivery_complete_count,
-                ..Progress::at(Offset(result.start_offset))
+                ..DeliveryProgress::starting_at(Offset(result.start_offset))
             },
         };
 }

@@ -24,7 +24,7 @@ use klamm_host::sim::{self, SimHost, SimWorld};
 use klamm_log::disk::MemoryDisk;
 use tokio::sync::Notify;
 
-use crate::Progress;
+use crate::StartupProgress;
 use crate::broker::Broker;
 use crate::config::{self, BrokerConfig, Sources};
 use crate::node::boot::RunningController;
@@ -67,7 +67,7 @@ struct Process {
     host: SimHost,
     /// Starts and runs the node as the binary does, and resolves to the exit reason.
     node_future: Pin<Box<dyn Future<Output = String>>>,
-    progress: Progress,
+    progress: StartupProgress,
     sigterm: Arc<Notify>,
 }
 
@@ -133,7 +133,7 @@ async fn run_in<T>(world: SimWorld, settings: &[&str], scenario: impl AsyncFnOnc
 async fn run_node(
     host: SimHost,
     config: BrokerConfig,
-    progress: Progress,
+    progress: StartupProgress,
     sigterm: Arc<Notify>,
     status: Rc<ProcessStatus>,
 ) -> String {
@@ -225,7 +225,7 @@ impl Cluster {
         let disk = self.machine(node).disk.clone();
         let status = self.machine(node).status.clone();
         let host = self.world.start(&host_name(node), disk);
-        let progress = Progress::default();
+        let progress = StartupProgress::default();
         let sigterm = Arc::<Notify>::default();
         status.set_phase(Phase::Starting);
         let node_future = Box::pin(run_node(host.clone(), config, progress.clone(), sigterm.clone(), status));

@@ -323,9 +323,9 @@ async fn inject_random_fault(incarnation: Incarnation) {
             let free_bytes = incarnation.run_state.random_below(500);
             incarnation
                 .disk
-                .set_capacity_bytes_of(dir, Some(incarnation.disk.used_bytes_of(dir) + free_bytes));
+                .set_dir_capacity_bytes(dir, Some(incarnation.disk.dir_used_bytes(dir) + free_bytes));
             incarnation.sleep_ms(lasts_ms).await;
-            incarnation.disk.set_capacity_bytes_of(dir, None);
+            incarnation.disk.set_dir_capacity_bytes(dir, None);
         }
         _ => {
             log_fault("no descriptors", "the process");
@@ -491,7 +491,7 @@ fn run_simulation(seed: u64) {
         {
             disk = Arc::new(disk.after_power_cut(run_state.random_below(u64::MAX)));
         }
-        DIRS.iter().for_each(|dir| disk.set_capacity_bytes_of(Path::new(dir), None));
+        DIRS.iter().for_each(|dir| disk.set_dir_capacity_bytes(Path::new(dir), None));
         disk.clear_faults();
     }
 }

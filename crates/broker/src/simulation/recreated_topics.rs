@@ -165,13 +165,13 @@ fn deleting_a_topic_frees_a_full_disk_and_stale_checkpoint_entries_are_ignored()
                 let response = client.call(&delete_records(&[("t", 8)]), 1).await;
                 assert_eq!(response.topics[0].partitions[0].error_code, 0);
                 wait_ms(&host, 61_000).await;
-                let before = full.used_bytes_of(Path::new("/a"));
-                full.set_capacity_bytes_of(Path::new("/a"), Some(0));
+                let before = full.dir_used_bytes(Path::new("/a"));
+                full.set_dir_capacity_bytes(Path::new("/a"), Some(0));
                 delete_topic(&mut client, "t").await;
                 wait_ms(&host, 100).await;
-                let after = full.used_bytes_of(Path::new("/a"));
+                let after = full.dir_used_bytes(Path::new("/a"));
                 assert!(after < before / 2, "{after} of {before} bytes are still in use");
-                full.set_capacity_bytes_of(Path::new("/a"), None);
+                full.set_dir_capacity_bytes(Path::new("/a"), None);
                 if !has_restart {
                     client.create_topic("t", 1).await;
                     assert!(produce(&mut client, "new").await);

@@ -243,12 +243,13 @@ fn split_by_leader<H: Host>(
     partitions: Vec<LocalPartition>,
 ) -> (Vec<LocalPartition>, Vec<RemotePartition>) {
     let image = broker.image.load();
-    let own_id = broker.config.node_id;
+    let local_node = broker.config.node_id;
     let mut local = Vec::new();
     let mut on_other_brokers = Vec::new();
     for (topic, partition) in partitions {
         let metadata = image.topic_by_name(&topic).and_then(|metadata| metadata.partitions.get(&partition));
-        match metadata.map(|metadata| metadata.leader).filter(|leader| leader.0 >= 0 && *leader != own_id) {
+        match metadata.map(|metadata| metadata.leader).filter(|leader| leader.0 >= 0 && *leader != local_node)
+        {
             Some(leader) => on_other_brokers.push((leader, topic, partition)),
             None => local.push((topic, partition)),
         }

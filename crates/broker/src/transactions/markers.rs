@@ -47,10 +47,10 @@ pub(crate) async fn write_marker<H: Host>(
     marker: &Marker,
 ) -> Result<(), MarkerError> {
     let local_topic = broker.topics.load().by_name(topic).cloned().ok_or(MarkerError::UnknownPartition)?;
-    let partition = local_topic.partition(index).map_err(|missing| match missing {
+    let partition = local_topic.partition(index).map_err(|error| match error {
         PartitionUnavailable::Unknown => MarkerError::UnknownPartition,
         PartitionUnavailable::Offline | PartitionUnavailable::NotLeader => {
-            MarkerError::Unavailable(missing.error_code())
+            MarkerError::Unavailable(error.error_code())
         }
     })?;
     if !partition.has_enough_in_sync() {

@@ -105,7 +105,7 @@ async fn add_or_verify<H: Host>(
     verify_only: bool,
 ) -> Result<Partitions, ErrorCode> {
     let own_id = broker.config.node_id;
-    let coordinator = broker.coordinators.transactions.leader_of(transactional_id);
+    let coordinator = broker.coordinators.transactions.leader_for_key(transactional_id);
     match coordinator.filter(|leader| leader.0 >= 0 && *leader != own_id) {
         Some(node) => {
             require_non_empty(transactional_id)?;

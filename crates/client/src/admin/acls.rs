@@ -140,13 +140,13 @@ impl Admin {
         Box::pin(async move {
             use describe_acls::DescribeAclsRequest;
             self.call_one(Route::Any, filter!(DescribeAclsRequest, filter), |response| {
-                let mut all: Vec<_> = response
+                let mut acls: Vec<_> = response
                     .resources
                     .iter()
                     .flat_map(|resource| resource.acls.iter().map(|it| acl!(resource, it)))
                     .collect();
-                all.sort();
-                item("ACLs", response.error_code, response.error_message.as_deref(), all).1
+                acls.sort();
+                item("ACLs", response.error_code, response.error_message.as_deref(), acls).1
             })
             .await
         })
@@ -162,17 +162,18 @@ impl Admin {
 
     fn create_acls_boxed(&self, acls: Vec<Acl>) -> Call<'_, AdminResults<Acl, ()>> {
         Box::pin(async move {
-            let creation = |it: &Acl| create_acls::AclCreation {
-                resource_type: it.resource_type as i8,
-                resource_name: to_wire_str(&it.name),
-                resource_pattern_type: it.pattern_type as i8,
-                principal: to_wire_str(&it.principal),
-                host: to_wire_str(&it.host),
-                operation: it.operation as i8,
-                permission_type: it.permission as i8,
+            let creation = |acl: &Acl| create_acls::AclCreation {
+                resource_type: acl.resource_type as i8,
+                resource_name: to_wire_str(&acl.name),
+                resource_pattern_type: acl.pattern_type as i8,
+                principal: to_wire_str(&acl.principal),
+                host: to_wire_str(&acl.host),
+                operation: acl.operation as i8,
+                permission_type: acl.permission as i8,
             };
-            let build =
-                |all: &[_]| create_acls::CreateAclsRequest { creations: all.iter().map(creation).collect() };
+            let build = |acls: &[_]| create_acls::CreateAclsRequest {
+                creations: acls.iter().map(creation).collect(),
+            };
             self.call_each(
                 acls,
                 |_| Route::Any,
@@ -200,8 +201,8 @@ impl Admin {
     fn delete_acls_boxed(&self, filters: Vec<AclFilter>) -> Call<'_, AdminResults<AclFilter, Vec<Acl>>> {
         Box::pin(async move {
             use delete_acls::*;
-            let build = |all: &[AclFilter]| DeleteAclsRequest {
-                filters: all.iter().map(|it| filter!(DeleteAclsFilter, it)).collect(),
+            let build = |filters: &[AclFilter]| DeleteAclsRequest {
+                filters: filters.iter().map(|it| filter!(DeleteAclsFilter, it)).collect(),
             };
             let deleted = |result: &DeleteAclsFilterResult| {
                 Error::check(result.error_code, "ACLs", result.error_message.as_deref())?;

@@ -8,7 +8,7 @@ use klamm_protocol::records::Scratch;
 
 use super::scatter::Route;
 use super::{Admin, Call};
-use crate::core::consumer::Settings;
+use crate::core::consumer::ConsumerSettings;
 use crate::core::consumer::chunk::{Chunk, OffsetAndEpoch};
 use crate::error::Error;
 use crate::partition::{TopicPartition, to_wire_str};
@@ -36,7 +36,7 @@ impl Admin {
         offset: i64,
     ) -> Call<'a, (Records, i64)> {
         Box::pin(async move {
-            let settings = Settings::from_values(&self.cluster.values)?;
+            let settings = ConsumerSettings::from_values(&self.cluster.values)?;
             let partition = FetchPartition {
                 partition: topic_partition.partition,
                 fetch_offset: offset,

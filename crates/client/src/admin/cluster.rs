@@ -127,11 +127,11 @@ impl Admin {
         Box::pin(async move {
             self.call_one(Route::Any, metadata_request([""; 0]), |mut response| {
                 response.brokers.sort_by_key(|it| it.node_id);
-                let brokers = response.brokers.iter().map(|it| Broker {
-                    id: it.node_id,
-                    host: it.host.to_string(),
-                    port: it.port,
-                    rack: it.rack.as_ref().map(String::from),
+                let brokers = response.brokers.iter().map(|broker| Broker {
+                    id: broker.node_id,
+                    host: broker.host.to_string(),
+                    port: broker.port,
+                    rack: broker.rack.as_ref().map(String::from),
                 });
                 item(
                     "the cluster",
@@ -167,7 +167,7 @@ impl Admin {
                 served.extend(
                     response.api_keys.iter().map(|it| (it.api_key, Some(it.min_version..=it.max_version))),
                 );
-                let all = served.into_iter().map(|(key, served)| {
+                let versions = served.into_iter().map(|(key, served)| {
                     let api = ApiKey::from_code(key);
                     ApiVersion {
                         key,
@@ -176,7 +176,7 @@ impl Admin {
                         known: api.map(ApiKey::versions),
                     }
                 });
-                item(id, response.error_code, None, all.collect()).1
+                item(id, response.error_code, None, versions.collect()).1
             })
             .await
         })
@@ -197,10 +197,13 @@ impl Admin {
                         .find(|it| &it.name == name)
                         .map_or(0, |it| it.max_version_level)
                 };
-                let features = response.supported_features.iter().map(|it| {
+                let features = response.supported_features.iter().map(|feature| {
                     (
-                        it.name.to_string(),
-                        Feature { supported: it.min_version..=it.max_version, level: level(&it.name) },
+                        feature.name.to_string(),
+                        Feature {
+                            supported: feature.min_version..=feature.max_version,
+                            level: level(&feature.name),
+                        },
                     )
                 });
                 item(
@@ -279,13 +282,13 @@ impl Admin {
                         .filter(move |node| node.node_id == id)
                         .flat_map(|node| &node.listeners)
                 };
-                let replica = |it: &ReplicaState| QuorumReplica {
-                    id: it.replica_id,
-                    directory_id: it.replica_directory_id.to_string(),
-                    log_end_offset: it.log_end_offset,
-                    last_fetch_ms: non_negative(it.last_fetch_timestamp),
-                    last_caught_up_ms: non_negative(it.last_caught_up_timestamp),
-                    endpoints: listeners(it.replica_id)
+                let replica = |state: &ReplicaState| QuorumReplica {
+                    id: state.replica_id,
+                    directory_id: state.replica_directory_id.to_string(),
+                    log_end_offset: state.log_end_offset,
+                    last_fetch_ms: non_negative(state.last_fetch_timestamp),
+                    last_caught_up_ms: non_negative(state.last_caught_up_timestamp),
+                    endpoints: listeners(state.replica_id)
                         .map(|it| format!("{}://{}:{}", it.name, it.host, it.port))
                         .collect(),
                 };

@@ -153,24 +153,24 @@ impl Admin {
     ) -> Call<'a, AdminResults<ConfigResource, BTreeMap<String, ConfigEntry>>> {
         Box::pin(async move {
             use describe_configs::*;
-            let resource = |it: &ConfigResource| DescribeConfigsResource {
-                resource_type: it.kind as i8,
-                resource_name: to_wire_str(&it.name),
+            let resource = |resource: &ConfigResource| DescribeConfigsResource {
+                resource_type: resource.kind as i8,
+                resource_name: to_wire_str(&resource.name),
                 configuration_keys: (!keys.is_empty()).then(|| keys.iter().map(to_wire_str).collect()),
             };
-            let entry = |it: &DescribeConfigsResourceResult| ConfigEntry {
-                value: it.value.as_ref().map(String::from),
-                source: ConfigSource::of(it.config_source),
-                is_sensitive: it.is_sensitive,
-                is_read_only: it.read_only,
-                synonyms: it
+            let entry = |config: &DescribeConfigsResourceResult| ConfigEntry {
+                value: config.value.as_ref().map(String::from),
+                source: ConfigSource::of(config.config_source),
+                is_sensitive: config.is_sensitive,
+                is_read_only: config.read_only,
+                synonyms: config
                     .synonyms
                     .iter()
-                    .map(|it| {
+                    .map(|synonym| {
                         (
-                            ConfigSource::of(it.source),
-                            it.name.to_string(),
-                            it.value.as_ref().map(String::from),
+                            ConfigSource::of(synonym.source),
+                            synonym.name.to_string(),
+                            synonym.value.as_ref().map(String::from),
                         )
                     })
                     .collect(),
@@ -181,17 +181,20 @@ impl Admin {
                 ..Default::default()
             };
             self.call_each(resources, ConfigResource::route, build, |_, response| {
-                let all = response.results.iter().map(|it| {
-                    let entries =
-                        it.configs.iter().map(|it| (it.name.to_string(), entry(it))).collect_ordered();
+                let results = response.results.iter().map(|result| {
+                    let entries = result
+                        .configs
+                        .iter()
+                        .map(|config| (config.name.to_string(), entry(config)))
+                        .collect_ordered();
                     item(
-                        ConfigResource::new(ConfigKind::of(it.resource_type), &it.resource_name),
-                        it.error_code,
-                        it.error_message.as_deref(),
+                        ConfigResource::new(ConfigKind::of(result.resource_type), &result.resource_name),
+                        result.error_code,
+                        result.error_message.as_deref(),
                         entries,
                     )
                 });
-                Ok(all.collect())
+                Ok(results.collect())
             })
             .await
         })
@@ -223,10 +226,10 @@ impl Admin {
                 };
                 AlterableConfig { name: to_wire_str(name), config_operation, value: value.map(to_wire_str) }
             };
-            let resource = |it: &ConfigResource| AlterConfigsResource {
-                resource_type: it.kind as i8,
-                resource_name: to_wire_str(&it.name),
-                configs: changes[it].iter().map(config).collect(),
+            let resource = |resource: &ConfigResource| AlterConfigsResource {
+                resource_type: resource.kind as i8,
+                resource_name: to_wire_str(&resource.name),
+                configs: changes[resource].iter().map(config).collect(),
             };
             let build = |all: &[_]| IncrementalAlterConfigsRequest {
                 resources: all.iter().map(resource).collect(),
@@ -236,11 +239,11 @@ impl Admin {
                 Ok(response
                     .responses
                     .iter()
-                    .map(|it| {
+                    .map(|result| {
                         item(
-                            ConfigResource::new(ConfigKind::of(it.resource_type), &it.resource_name),
-                            it.error_code,
-                            it.error_message.as_deref(),
+                            ConfigResource::new(ConfigKind::of(result.resource_type), &result.resource_name),
+                            result.error_code,
+                            result.error_message.as_deref(),
                             (),
                         )
                     })

@@ -9,7 +9,7 @@ use klamm_protocol::records::{BatchHeader, Scratch};
 
 use super::scatter::{Route, partitions};
 use super::{Admin, AdminResults, Call};
-use crate::core::consumer::Settings;
+use crate::core::consumer::ConsumerSettings;
 use crate::core::consumer::chunk::{Chunk, OffsetAndEpoch};
 use crate::error::Error;
 use crate::partition::{TopicPartition, by_topic};
@@ -23,8 +23,8 @@ const RECORDS_MAX: usize = 500;
 /// This is an iterator over [`Records`]. It validates and decompresses the batches as it advances.
 pub struct Fetched {
     chunk: Option<Chunk>,
-    settings: Arc<Settings>,
-    wanted: Range<i64>,
+    settings: Arc<ConsumerSettings>,
+    range: Range<i64>,
     next: OffsetAndEpoch,
     /// The high watermark, or the last stable offset when reading committed records only.
     readable_end: i64,
@@ -55,9 +55,9 @@ impl Admin {
         reads_committed: bool,
     ) -> Call<'_, AdminResults<TopicPartition, Fetched>> {
         Box::pin(async move {
-            let settings = Arc::new(Settings::from_values(&self.cluster.values)?);
-            let build = |all: &[TopicPartition]| {
-                let partitions = all.iter().map(|topic_partition| {
+            let settings = Arc::new(ConsumerSettings::from_values(&self.cluster.values)?);
+            let build = |requested: &[TopicPartition]| {
+                let partitions = requested.iter().map(|topic_partition| {
                     (
                         topic_partition,
                         FetchPartition {
@@ -98,7 +98,7 @@ impl Admin {
                         )
                     }),
                     settings: settings.clone(),
-                    wanted: wanted[topic_partition].0.clone(),
+                    range: wanted[topic_partition].0.clone(),
                     next: OffsetAndEpoch { offset: wanted[topic_partition].0.start, epoch: -1 },
                     readable_end: if reads_committed { data.last_stable_offset } else { data.high_watermark },
                     is_first,
@@ -110,10 +110,11 @@ impl Admin {
                 build,
                 |requested, response| {
                     Error::check(response.error_code, "a fetch", None)?;
-                    let all: Result<Vec<_>, Error> =
+                    let results: Result<Vec<_>, Error> =
                         partitions!(response.responses, topic, partitions, |it| it.partition_index, None, it);
-                    let requested_partitions =
-                        all?.into_iter().filter(|(topic_partition, _)| wanted.contains_key(topic_partition));
+                    let requested_partitions = results?
+                        .into_iter()
+                        .filter(|(topic_partition, _)| wanted.contains_key(topic_partition));
                     Ok(requested_partitions
                         .map(|(topic_partition, data)| {
                             (
@@ -134,7 +135,7 @@ impl Admin {
 impl std::fmt::Debug for Fetched {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Fetched")
-            .field("wanted", &self.wanted)
+            .field("wanted", &self.range)
             .field("next_offset", &self.next.offset)
             .finish_non_exhaustive()
     }
@@ -146,9 +147,9 @@ impl Fetched {
     #[must_use]
     pub fn next_offset(&self) -> i64 {
         let is_empty = self.is_first
-            && self.next.offset == self.wanted.start
+            && self.next.offset == self.range.start
             && self.chunk.as_ref().is_none_or(Chunk::is_done);
-        if is_empty || self.next.offset >= self.readable_end { self.wanted.end } else { self.next.offset }
+        if is_empty || self.next.offset >= self.readable_end { self.range.end } else { self.next.offset }
     }
 }
 
@@ -163,19 +164,14 @@ impl Iterator for Fetched {
         let mut records = RunList::default();
         while records.runs().is_empty() {
             let chunk =
-                self.chunk.as_mut().filter(|chunk| !chunk.is_done() && self.next.offset < self.wanted.end)?;
-            match chunk.read(
-                &mut self.next,
-                self.wanted.end,
-                RECORDS_MAX,
-                &self.settings,
-                &mut Scratch::new(),
-            ) {
+                self.chunk.as_mut().filter(|chunk| !chunk.is_done() && self.next.offset < self.range.end)?;
+            match chunk.read(&mut self.next, self.range.end, RECORDS_MAX, &self.settings, &mut Scratch::new())
+            {
                 Ok(Some(run)) => records.push(run),
                 Ok(None) => {}
                 Err(error) => {
                     if let Error::Corrupt { next_offset, .. } = error {
-                        self.next.offset = next_offset.min(self.wanted.end);
+                        self.next.offset = next_offset.min(self.range.end);
                     }
                     self.chunk = None;
                     return Some(Err(error));

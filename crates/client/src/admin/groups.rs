@@ -88,15 +88,15 @@ impl Admin {
         Box::pin(async move {
             self.call_all_brokers(list_groups::ListGroupsRequest::default(), |id, response| {
                 Error::check(response.error_code, format_args!("broker {id}"), None)?;
-                let listing = |it: &list_groups::ListedGroup| GroupListing {
-                    group_id: it.group_id.to_string(),
-                    group_type: if it.group_type.is_empty() {
+                let listing = |group: &list_groups::ListedGroup| GroupListing {
+                    group_id: group.group_id.to_string(),
+                    group_type: if group.group_type.is_empty() {
                         "classic".to_owned()
                     } else {
-                        it.group_type.to_lowercase()
+                        group.group_type.to_lowercase()
                     },
-                    protocol_type: it.protocol_type.to_string(),
-                    state: it.group_state.to_string(),
+                    protocol_type: group.protocol_type.to_string(),
+                    state: group.group_state.to_string(),
                 };
                 Ok(response.groups.iter().map(listing).collect())
             })
@@ -117,12 +117,18 @@ impl Admin {
                 ..Default::default()
             };
             self.call_one(Route::Any, request, |response| {
-                let it = response.coordinators.first().ok_or_else(|| Error::missing_from_response(key))?;
+                let coordinator =
+                    response.coordinators.first().ok_or_else(|| Error::missing_from_response(key))?;
                 item(
                     key,
-                    it.error_code,
-                    it.error_message.as_deref(),
-                    Broker { id: it.node_id, host: it.host.to_string(), port: it.port, rack: None },
+                    coordinator.error_code,
+                    coordinator.error_message.as_deref(),
+                    Broker {
+                        id: coordinator.node_id,
+                        host: coordinator.host.to_string(),
+                        port: coordinator.port,
+                        rack: None,
+                    },
                 )
                 .1
             })
@@ -144,7 +150,7 @@ impl Admin {
                 groups: ids.iter().map(to_wire_str).collect(),
                 ..Default::default()
             };
-            let mut all = self
+            let mut results = self
                 .call_each(
                     ids,
                     |id| Route::group(id),
@@ -156,7 +162,7 @@ impl Admin {
                 group_ids,
                 ..Default::default()
             };
-            self.describe_missing_groups(&mut all, build, |response| {
+            self.describe_missing_groups(&mut results, build, |response| {
                 Ok(response.groups.into_iter().map(consumer_group_description).collect())
             })
             .await?;
@@ -164,7 +170,7 @@ impl Admin {
                 group_ids,
                 ..Default::default()
             };
-            self.describe_missing_groups(&mut all, build, |response| {
+            self.describe_missing_groups(&mut results, build, |response| {
                 Ok(response.groups.into_iter().map(share_group_description).collect())
             })
             .await?;
@@ -172,11 +178,11 @@ impl Admin {
                 group_ids,
                 ..Default::default()
             };
-            self.describe_missing_groups(&mut all, build, |response| {
+            self.describe_missing_groups(&mut results, build, |response| {
                 Ok(response.groups.into_iter().map(streams_group_description).collect())
             })
             .await?;
-            Ok(all)
+            Ok(results)
         })
     }
 
@@ -185,7 +191,7 @@ impl Admin {
     /// Each group type has its own describe API, which reports groups of other types as not found.
     async fn describe_missing_groups<R: ClientRequest>(
         &self,
-        all: &mut AdminResults<String, GroupDescription>,
+        results: &mut AdminResults<String, GroupDescription>,
         build: impl Fn(Vec<WireStr>) -> R + Sync,
         read: impl Fn(R::Response) -> ItemResults<String, GroupDescription> + Sync,
     ) -> Result<(), Error> {
@@ -195,11 +201,11 @@ impl Admin {
                     || matches!(error, Error::Unsupported { .. })
             })
         };
-        let ids = all.iter().filter(|(_, result)| is_missing(result)).map(|(id, _)| id.clone()).collect();
+        let ids = results.iter().filter(|(_, result)| is_missing(result)).map(|(id, _)| id.clone()).collect();
         let build = |ids: &[String]| build(ids.iter().map(to_wire_str).collect());
         match self.call_each(ids, |id| Route::group(id), build, |_, response| read(response)).await {
             Err(Error::Unsupported { .. }) => {}
-            newer => all.0.extend(newer?.into_iter().filter(|(_, result)| !is_missing(result))),
+            newer => results.0.extend(newer?.into_iter().filter(|(_, result)| !is_missing(result))),
         }
         Ok(())
     }
@@ -256,10 +262,12 @@ impl Admin {
                 |ids, response| {
                     let groups = response.groups.iter().map(|group| {
                         let id = if ids.len() == 1 { ids[0].clone() } else { group.group_id.to_string() };
-                        let offsets = commits::decode_fetched_offsets(&id, group).map(|found| {
-                            found
+                        let offsets = commits::decode_fetched_offsets(&id, group).map(|offsets| {
+                            offsets
                                 .into_iter()
-                                .filter_map(|(topic_partition, it)| Some((topic_partition, it.ok()??)))
+                                .filter_map(|(topic_partition, result)| {
+                                    Some((topic_partition, result.ok()??))
+                                })
                                 .collect_ordered()
                         });
                         (id, offsets)
@@ -286,10 +294,10 @@ impl Admin {
         offsets: Offsets,
     ) -> Call<'a, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
-            let build = |all: &[TopicPartition]| {
+            let build = |requested: &[TopicPartition]| {
                 commits::commit_request(
                     to_wire_str(group_id),
-                    all.iter().map(|topic_partition| (topic_partition, &offsets[topic_partition])),
+                    requested.iter().map(|topic_partition| (topic_partition, &offsets[topic_partition])),
                 )
             };
             self.call_each(
@@ -333,8 +341,8 @@ impl Admin {
     ) -> Call<'a, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
             use offset_delete::*;
-            let build = |all: &[TopicPartition]| {
-                let partitions = all.iter().map(|topic_partition| {
+            let build = |requested: &[TopicPartition]| {
+                let partitions = requested.iter().map(|topic_partition| {
                     (
                         topic_partition,
                         OffsetDeleteRequestPartition { partition_index: topic_partition.partition },
@@ -419,19 +427,19 @@ impl Admin {
 fn classic_group_description(
     group: describe_groups::DescribedGroup,
 ) -> (String, Result<GroupDescription, Error>) {
-    let members = group.members.into_iter().map(|it| GroupMember {
-        member_id: it.member_id.to_string(),
-        instance_id: it.group_instance_id.as_ref().map(String::from),
-        client_id: it.client_id.to_string(),
-        host: it.client_host.to_string(),
-        assignment: embedded::decode_assignment(it.member_assignment)
+    let members = group.members.into_iter().map(|member| GroupMember {
+        member_id: member.member_id.to_string(),
+        instance_id: member.group_instance_id.as_ref().map(String::from),
+        client_id: member.client_id.to_string(),
+        host: member.client_host.to_string(),
+        assignment: embedded::decode_assignment(member.member_assignment)
             .filter(|_| group.protocol_type == "consumer")
             .unwrap_or_default(),
         target: None,
         epoch: None,
         is_classic: true,
     });
-    let described = GroupDescription {
+    let description = GroupDescription {
         group_type: "classic".to_owned(),
         state: group.group_state.to_string(),
         assignor: group.protocol_data.to_string(),
@@ -439,70 +447,71 @@ fn classic_group_description(
         members: members.collect(),
     };
     // Brokers older than Kafka 4.0 report a group that does not exist as `Dead`.
-    let code = if group.error_code == 0 && described.state == "Dead" {
+    let code = if group.error_code == 0 && description.state == "Dead" {
         Code::GroupIdNotFound.code()
     } else {
         group.error_code
     };
-    item(group.group_id.to_string(), code, group.error_message.as_deref(), described)
+    item(group.group_id.to_string(), code, group.error_message.as_deref(), description)
 }
 
 fn consumer_group_description(
     group: consumer_group_describe::DescribedGroup,
 ) -> (String, Result<GroupDescription, Error>) {
-    let partitions_of = |it: consumer_group_describe::Assignment| {
-        it.topic_partitions
+    let assigned_partitions = |assignment: consumer_group_describe::Assignment| {
+        assignment
+            .topic_partitions
             .into_iter()
             .flat_map(|it| topic_partitions(&it.topic_name, it.partitions))
             .collect_ordered()
     };
-    let members = group.members.into_iter().map(|it| GroupMember {
-        member_id: it.member_id.to_string(),
-        instance_id: it.instance_id.as_ref().map(String::from),
-        client_id: it.client_id.to_string(),
-        host: it.client_host.to_string(),
-        assignment: partitions_of(it.assignment),
-        target: Some(partitions_of(it.target_assignment)),
-        epoch: Some(it.member_epoch),
-        is_classic: it.member_type == 0,
+    let members = group.members.into_iter().map(|member| GroupMember {
+        member_id: member.member_id.to_string(),
+        instance_id: member.instance_id.as_ref().map(String::from),
+        client_id: member.client_id.to_string(),
+        host: member.client_host.to_string(),
+        assignment: assigned_partitions(member.assignment),
+        target: Some(assigned_partitions(member.target_assignment)),
+        epoch: Some(member.member_epoch),
+        is_classic: member.member_type == 0,
     });
     let epochs = Some((group.group_epoch, group.assignment_epoch));
-    let described = GroupDescription {
+    let description = GroupDescription {
         group_type: "consumer".to_owned(),
         state: group.group_state.to_string(),
         assignor: group.assignor_name.to_string(),
         epochs,
         members: members.collect(),
     };
-    item(group.group_id.to_string(), group.error_code, group.error_message.as_deref(), described)
+    item(group.group_id.to_string(), group.error_code, group.error_message.as_deref(), description)
 }
 
 fn share_group_description(
     group: share_group_describe::DescribedGroup,
 ) -> (String, Result<GroupDescription, Error>) {
-    let members = group.members.into_iter().map(|it| GroupMember {
-        member_id: it.member_id.to_string(),
+    let members = group.members.into_iter().map(|member| GroupMember {
+        member_id: member.member_id.to_string(),
         instance_id: None,
-        client_id: it.client_id.to_string(),
-        host: it.client_host.to_string(),
-        assignment: it
+        client_id: member.client_id.to_string(),
+        host: member.client_host.to_string(),
+        assignment: member
             .assignment
             .topic_partitions
             .into_iter()
             .flat_map(|it| topic_partitions(&it.topic_name, it.partitions))
             .collect_ordered(),
         target: None,
-        epoch: Some(it.member_epoch),
+        epoch: Some(member.member_epoch),
         is_classic: false,
     });
-    let described = GroupDescription {
+    let description = GroupDescription {
         group_type: "share".to_owned(),
         state: group.group_state.to_string(),
         assignor: group.assignor_name.to_string(),
         epochs: Some((group.group_epoch, group.assignment_epoch)),
         members: members.collect(),
     };
-    item(group.group_id.to_string(), group.error_code, group.error_message.as_deref(), described)
+    item(group.group_id.to_string(), group.error_code, group.error_message.as_deref(), description)
 }
 
 fn streams_group_description(
@@ -511,31 +520,33 @@ fn streams_group_description(
     let subtopologies = group.topology.iter().flat_map(|it| &it.subtopologies).flatten();
     let subtopologies: BTreeMap<_, _> = subtopologies.map(|it| (&*it.subtopology_id, it)).collect_ordered();
     let source_partitions = |assignment: streams_group_describe::Assignment| {
-        let mut all = Partitions::new();
+        let mut partitions = Partitions::new();
         for tasks in assignment.active_tasks {
-            let Some(it) = subtopologies.get(&*tasks.subtopology_id) else { continue };
-            let topics =
-                it.source_topics.iter().chain(it.repartition_source_topics.iter().map(|it| &it.name));
-            all.extend(topics.flat_map(|topic| topic_partitions(topic, tasks.partitions.clone())));
+            let Some(subtopology) = subtopologies.get(&*tasks.subtopology_id) else { continue };
+            let topics = subtopology
+                .source_topics
+                .iter()
+                .chain(subtopology.repartition_source_topics.iter().map(|it| &it.name));
+            partitions.extend(topics.flat_map(|topic| topic_partitions(topic, tasks.partitions.clone())));
         }
-        all
+        partitions
     };
-    let members = group.members.into_iter().map(|it| GroupMember {
-        member_id: it.member_id.to_string(),
-        instance_id: it.instance_id.as_ref().map(String::from),
-        client_id: it.client_id.to_string(),
-        host: it.client_host.to_string(),
-        assignment: source_partitions(it.assignment),
-        target: Some(source_partitions(it.target_assignment)),
-        epoch: Some(it.member_epoch),
-        is_classic: it.is_classic,
+    let members = group.members.into_iter().map(|member| GroupMember {
+        member_id: member.member_id.to_string(),
+        instance_id: member.instance_id.as_ref().map(String::from),
+        client_id: member.client_id.to_string(),
+        host: member.client_host.to_string(),
+        assignment: source_partitions(member.assignment),
+        target: Some(source_partitions(member.target_assignment)),
+        epoch: Some(member.member_epoch),
+        is_classic: member.is_classic,
     });
-    let described = GroupDescription {
+    let description = GroupDescription {
         group_type: "streams".to_owned(),
         state: group.group_state.to_string(),
         assignor: group.assignor_name.as_deref().unwrap_or_default().to_owned(),
         epochs: Some((group.group_epoch, group.assignment_epoch)),
         members: members.collect(),
     };
-    item(group.group_id.to_string(), group.error_code, group.error_message.as_deref(), described)
+    item(group.group_id.to_string(), group.error_code, group.error_message.as_deref(), description)
 }

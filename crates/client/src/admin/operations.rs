@@ -29,12 +29,12 @@ impl Admin {
                 |_| Route::Any,
                 build,
                 |_, response| {
-                    let all = response.topics.into_iter();
-                    Ok(all
-                        .map(|it| {
+                    let topics = response.topics.into_iter();
+                    Ok(topics
+                        .map(|topic| {
                             (
-                                it.name.unwrap_or_default().to_string(),
-                                Ok(operations_from_bits(it.topic_authorized_operations)),
+                                topic.name.unwrap_or_default().to_string(),
+                                Ok(operations_from_bits(topic.topic_authorized_operations)),
                             )
                         })
                         .collect())

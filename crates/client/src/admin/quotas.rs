@@ -65,12 +65,12 @@ impl Admin {
                 })
                 .collect();
             self.call_one(Route::Any, DescribeClientQuotasRequest { components, strict: false }, |response| {
-                let entry = |it: &EntryData| {
+                let entry = |entry: &EntryData| {
                     (
                         QuotaEntity::from_parts(
-                            it.entity.iter().map(|it| (&it.entity_type, &it.entity_name)),
+                            entry.entity.iter().map(|it| (&it.entity_type, &it.entity_name)),
                         ),
-                        it.values.iter().map(|it| (it.key.to_string(), it.value)).collect_ordered(),
+                        entry.values.iter().map(|it| (it.key.to_string(), it.value)).collect_ordered(),
                     )
                 };
                 item(
@@ -97,8 +97,8 @@ impl Admin {
     ) -> Call<'_, AdminResults<QuotaEntity, ()>> {
         Box::pin(async move {
             use alter_client_quotas::*;
-            let entry = |it: &QuotaEntity| RequestEntryData {
-                entity: it
+            let entry = |entity: &QuotaEntity| RequestEntryData {
+                entity: entity
                     .0
                     .iter()
                     .map(|(kind, name)| RequestEntityData {
@@ -106,7 +106,7 @@ impl Admin {
                         entity_name: name.as_ref().map(to_wire_str),
                     })
                     .collect(),
-                ops: changes[it]
+                ops: changes[entity]
                     .iter()
                     .map(|(key, value)| OpData {
                         key: to_wire_str(key),
@@ -115,8 +115,8 @@ impl Admin {
                     })
                     .collect(),
             };
-            let build = |all: &[_]| AlterClientQuotasRequest {
-                entries: all.iter().map(entry).collect(),
+            let build = |entities: &[_]| AlterClientQuotasRequest {
+                entries: entities.iter().map(entry).collect(),
                 validate_only,
             };
             self.call_each(
@@ -127,13 +127,13 @@ impl Admin {
                     Ok(response
                         .entries
                         .iter()
-                        .map(|it| {
+                        .map(|result| {
                             item(
                                 QuotaEntity::from_parts(
-                                    it.entity.iter().map(|it| (&it.entity_type, &it.entity_name)),
+                                    result.entity.iter().map(|it| (&it.entity_type, &it.entity_name)),
                                 ),
-                                it.error_code,
-                                it.error_message.as_deref(),
+                                result.error_code,
+                                result.error_message.as_deref(),
                                 (),
                             )
                         })

@@ -62,17 +62,17 @@ impl Admin {
     fn describe_log_dirs_boxed(&self) -> Call<'_, AdminResults<i32, Vec<LogDir>>> {
         Box::pin(async move {
             use describe_log_dirs::*;
-            let size = |it: &DescribeLogDirsPartition| ReplicaSize {
-                size_bytes: it.partition_size,
-                offset_lag: it.offset_lag,
-                is_future: it.is_future_key,
+            let size = |partition: &DescribeLogDirsPartition| ReplicaSize {
+                size_bytes: partition.partition_size,
+                offset_lag: partition.offset_lag,
+                is_future: partition.is_future_key,
             };
-            let dir = |it: &DescribeLogDirsResult| LogDir {
-                path: it.log_dir.to_string(),
-                error: Error::check(it.error_code, &it.log_dir, None).err(),
-                total_bytes: non_negative(it.total_bytes),
-                usable_bytes: non_negative(it.usable_bytes),
-                replicas: it
+            let dir = |result: &DescribeLogDirsResult| LogDir {
+                path: result.log_dir.to_string(),
+                error: Error::check(result.error_code, &result.log_dir, None).err(),
+                total_bytes: non_negative(result.total_bytes),
+                usable_bytes: non_negative(result.usable_bytes),
+                replicas: result
                     .topics
                     .iter()
                     .flat_map(|topic| {
@@ -114,9 +114,11 @@ impl Admin {
     ) -> Call<'a, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
             use alter_replica_log_dirs::*;
-            let build = |all: &[TopicPartition]| {
-                let topics =
-                    indexes_by_topic(all, |name, partitions| AlterReplicaLogDirTopic { name, partitions });
+            let build = |requested: &[TopicPartition]| {
+                let topics = indexes_by_topic(requested, |name, partitions| AlterReplicaLogDirTopic {
+                    name,
+                    partitions,
+                });
                 AlterReplicaLogDirsRequest {
                     dirs: vec![AlterReplicaLogDir { path: to_wire_str(path), topics }],
                 }
@@ -152,9 +154,10 @@ impl Admin {
     ) -> Call<'_, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
             use elect_leaders::*;
-            let build = |all: &[TopicPartition]| {
-                let topic_partitions =
-                    Some(indexes_by_topic(all, |topic, partitions| TopicPartitions { topic, partitions }));
+            let build = |requested: &[TopicPartition]| {
+                let topic_partitions = Some(indexes_by_topic(requested, |topic, partitions| {
+                    TopicPartitions { topic, partitions }
+                }));
                 ElectLeadersRequest {
                     election_type: is_unclean.into(),
                     topic_partitions,
@@ -198,8 +201,8 @@ impl Admin {
     ) -> Call<'_, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
             use alter_partition_reassignments::*;
-            let build = |all: &[TopicPartition]| {
-                let partitions = all.iter().map(|topic_partition| {
+            let build = |requested: &[TopicPartition]| {
+                let partitions = requested.iter().map(|topic_partition| {
                     (
                         topic_partition,
                         ReassignablePartition {
@@ -245,14 +248,14 @@ impl Admin {
                 Route::Any,
                 list_partition_reassignments::ListPartitionReassignmentsRequest::default(),
                 |response| {
-                    let all = response.topics.into_iter().flat_map(|topic| {
-                        topic.partitions.into_iter().map(move |it| {
+                    let reassignments = response.topics.into_iter().flat_map(|topic| {
+                        topic.partitions.into_iter().map(move |partition| {
                             (
-                                TopicPartition::new(&topic.name, it.partition_index),
+                                TopicPartition::new(&topic.name, partition.partition_index),
                                 Reassignment {
-                                    replicas: it.replicas,
-                                    adding: it.adding_replicas,
-                                    removing: it.removing_replicas,
+                                    replicas: partition.replicas,
+                                    adding: partition.adding_replicas,
+                                    removing: partition.removing_replicas,
                                 },
                             )
                         })
@@ -261,7 +264,7 @@ impl Admin {
                         "reassignments",
                         response.error_code,
                         response.error_message.as_deref(),
-                        all.collect_ordered(),
+                        reassignments.collect_ordered(),
                     )
                     .1
                 },

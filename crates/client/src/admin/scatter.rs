@@ -289,15 +289,17 @@ impl Admin {
             ..Default::default()
         };
         let response = self.cluster.send(Target::Any, ConnectionKind::Other, request).await;
-        let all: BTreeMap<_, _> = response
+        let coordinators: BTreeMap<_, _> = response
             .iter()
             .flat_map(|response| &response.coordinators)
             .map(|it| (&*it.key, it))
             .collect_ordered();
         let address = |key: &String| {
             response.as_ref().map_err(Clone::clone)?;
-            let coordinator =
-                all.get(&**key).or(all.get("")).ok_or_else(|| Error::missing_from_response(key))?;
+            let coordinator = coordinators
+                .get(&**key)
+                .or(coordinators.get(""))
+                .ok_or_else(|| Error::missing_from_response(key))?;
             Error::check(coordinator.error_code, key, coordinator.error_message.as_deref())
                 .map(|()| Address::new(&coordinator.host, coordinator.port))
         };

@@ -52,20 +52,26 @@ impl Admin {
             };
             let offsets = |group: &DescribeShareGroupOffsetsResponseGroup| {
                 Error::check(group.error_code, &group.group_id, group.error_message.as_deref())?;
-                let all =
+                let partitions =
                     group.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
-                all.map(|(topic, it)| {
-                    let topic_partition = TopicPartition::new(&topic.topic_name, it.partition_index);
-                    Error::check(it.error_code, &topic_partition, it.error_message.as_deref())?;
-                    Ok((
-                        topic_partition,
-                        ShareOffset {
-                            start_offset: non_negative(it.start_offset),
-                            lag: non_negative(it.lag),
-                        },
-                    ))
-                })
-                .try_collect_ordered()
+                partitions
+                    .map(|(topic, partition)| {
+                        let topic_partition =
+                            TopicPartition::new(&topic.topic_name, partition.partition_index);
+                        Error::check(
+                            partition.error_code,
+                            &topic_partition,
+                            partition.error_message.as_deref(),
+                        )?;
+                        Ok((
+                            topic_partition,
+                            ShareOffset {
+                                start_offset: non_negative(partition.start_offset),
+                                lag: non_negative(partition.lag),
+                            },
+                        ))
+                    })
+                    .try_collect_ordered()
             };
             let read = |_: &[String], response: DescribeShareGroupOffsetsResponse| {
                 Ok(response.groups.iter().map(|group| (group.group_id.to_string(), offsets(group))).collect())
@@ -92,8 +98,8 @@ impl Admin {
     ) -> Call<'a, AdminResults<TopicPartition, ()>> {
         Box::pin(async move {
             use alter_share_group_offsets::*;
-            let build = |all: &[TopicPartition]| {
-                let partitions = all.iter().map(|topic_partition| {
+            let build = |requested: &[TopicPartition]| {
+                let partitions = requested.iter().map(|topic_partition| {
                     (
                         topic_partition,
                         AlterShareGroupOffsetsRequestPartition {
@@ -138,9 +144,9 @@ impl Admin {
     ) -> Call<'a, AdminResults<String, ()>> {
         Box::pin(async move {
             use delete_share_group_offsets::*;
-            let build = |all: &[String]| DeleteShareGroupOffsetsRequest {
+            let build = |requested: &[String]| DeleteShareGroupOffsetsRequest {
                 group_id: to_wire_str(group_id),
-                topics: all
+                topics: requested
                     .iter()
                     .map(|name| DeleteShareGroupOffsetsRequestTopic { topic_name: to_wire_str(name) })
                     .collect(),

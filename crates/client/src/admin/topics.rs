@@ -166,11 +166,11 @@ impl Admin {
     ) -> Call<'_, AdminResults<String, String>> {
         Box::pin(async move {
             use create_topics::*;
-            let topic = |it: NewTopic| CreatableTopic {
-                name: it.name.into(),
-                num_partitions: it.partitions.unwrap_or(-1),
-                replication_factor: it.replication_factor.unwrap_or(-1),
-                assignments: it
+            let topic = |new_topic: NewTopic| CreatableTopic {
+                name: new_topic.name.into(),
+                num_partitions: new_topic.partitions.unwrap_or(-1),
+                replication_factor: new_topic.replication_factor.unwrap_or(-1),
+                assignments: new_topic
                     .replicas
                     .into_iter()
                     .zip(0..)
@@ -179,7 +179,7 @@ impl Admin {
                         broker_ids,
                     })
                     .collect(),
-                configs: it
+                configs: new_topic
                     .configs
                     .into_iter()
                     .map(|(name, value)| CreatableTopicConfig {
@@ -188,27 +188,27 @@ impl Admin {
                     })
                     .collect(),
             };
-            let all: BTreeMap<_, _> =
+            let by_name: BTreeMap<_, _> =
                 topics.into_iter().map(|it| (it.name.clone(), topic(it))).collect_ordered();
             let build = |names: &[String]| CreateTopicsRequest {
-                topics: names.iter().map(|name| all[name].clone()).collect(),
+                topics: names.iter().map(|name| by_name[name].clone()).collect(),
                 timeout_ms: self.timeout_ms(),
                 validate_only,
             };
             self.call_each(
-                all.keys().cloned().collect(),
+                by_name.keys().cloned().collect(),
                 |_| Route::Any,
                 build,
                 |_, response| {
                     Ok(response
                         .topics
                         .iter()
-                        .map(|it| {
+                        .map(|result| {
                             item(
-                                it.name.to_string(),
-                                it.error_code,
-                                it.error_message.as_deref(),
-                                it.topic_id.to_string(),
+                                result.name.to_string(),
+                                result.error_code,
+                                result.error_message.as_deref(),
+                                result.topic_id.to_string(),
                             )
                         })
                         .collect())
@@ -241,11 +241,11 @@ impl Admin {
                     Ok(response
                         .responses
                         .into_iter()
-                        .map(|it| {
+                        .map(|result| {
                             item(
-                                it.name.unwrap_or_default().to_string(),
-                                it.error_code,
-                                it.error_message.as_deref(),
+                                result.name.unwrap_or_default().to_string(),
+                                result.error_code,
+                                result.error_message.as_deref(),
                                 (),
                             )
                         })
@@ -274,25 +274,26 @@ impl Admin {
     ) -> Call<'_, AdminResults<String, ()>> {
         Box::pin(async move {
             use create_partitions::*;
-            let topic = |it: NewPartitions| CreatePartitionsTopic {
-                name: it.topic.into(),
-                count: it.count,
-                assignments: (!it.replicas.is_empty()).then(|| {
-                    it.replicas
+            let topic = |new_partitions: NewPartitions| CreatePartitionsTopic {
+                name: new_partitions.topic.into(),
+                count: new_partitions.count,
+                assignments: (!new_partitions.replicas.is_empty()).then(|| {
+                    new_partitions
+                        .replicas
                         .into_iter()
                         .map(|broker_ids| CreatePartitionsAssignment { broker_ids })
                         .collect()
                 }),
             };
-            let all: BTreeMap<_, _> =
+            let by_name: BTreeMap<_, _> =
                 topics.into_iter().map(|it| (it.topic.clone(), topic(it))).collect_ordered();
             let build = |names: &[String]| CreatePartitionsRequest {
-                topics: names.iter().map(|name| all[name].clone()).collect(),
+                topics: names.iter().map(|name| by_name[name].clone()).collect(),
                 timeout_ms: self.timeout_ms(),
                 validate_only,
             };
             self.call_each(
-                all.keys().cloned().collect(),
+                by_name.keys().cloned().collect(),
                 |_| Route::Any,
                 build,
                 |_, response| {
@@ -360,22 +361,23 @@ impl Admin {
             use describe_topic_partitions::*;
             let topics = names.into_iter().map(|name| TopicRequest { name: to_wire_str(name) }).collect();
             let mut request = DescribeTopicPartitionsRequest { topics, ..Default::default() };
-            let mut all = BTreeMap::new();
+            let mut leaders = BTreeMap::new();
             loop {
                 let response = self.call_one(Route::Any, request.clone(), Ok).await?;
-                let count_before = all.len();
+                let count_before = leaders.len();
                 for topic in response.topics {
                     let topic_partition =
                         |index| TopicPartition::new(topic.name.as_deref().unwrap_or_default(), index);
-                    all.extend(topic.partitions.into_iter().map(|it| {
+                    leaders.extend(topic.partitions.into_iter().map(|partition| {
                         (
-                            topic_partition(it.partition_index),
-                            [it.eligible_leader_replicas, it.last_known_elr].map(Option::unwrap_or_default),
+                            topic_partition(partition.partition_index),
+                            [partition.eligible_leader_replicas, partition.last_known_elr]
+                                .map(Option::unwrap_or_default),
                         )
                     }));
                 }
-                let Some(next) = response.next_cursor.filter(|_| all.len() > count_before) else {
-                    return Ok(all);
+                let Some(next) = response.next_cursor.filter(|_| leaders.len() > count_before) else {
+                    return Ok(leaders);
                 };
                 request.cursor = Some(RequestCursor {
                     topic_name: next.topic_name,
@@ -415,19 +417,19 @@ impl Admin {
                 Position::End => -1,
                 Position::Time(ms) => ms.max(0),
             };
-            let mut found = self
+            let mut results = self
                 .offsets_for_times(
                     partitions.into_iter().map(|topic_partition| (topic_partition, time)).collect_ordered(),
                 )
                 .await?
                 .0;
-            let without_match = found
+            let without_match = results
                 .iter()
                 .filter(|(_, it)| **it == Ok(None))
                 .map(|(topic_partition, _)| (topic_partition.clone(), -1))
                 .collect_ordered();
-            found.extend(self.offsets_for_times(without_match).await?);
-            Ok(offsets_only(AdminResults(found)))
+            results.extend(self.offsets_for_times(without_match).await?);
+            Ok(offsets_only(AdminResults(results)))
         })
     }
 
@@ -479,8 +481,8 @@ impl Admin {
     ) -> Call<'_, AdminResults<TopicPartition, Option<ListedOffset>>> {
         Box::pin(async move {
             use list_offsets::*;
-            let build = |all: &[TopicPartition]| {
-                let partitions = all.iter().map(|topic_partition| {
+            let build = |requested: &[TopicPartition]| {
+                let partitions = requested.iter().map(|topic_partition| {
                     (
                         topic_partition,
                         ListOffsetsPartition {
@@ -502,7 +504,7 @@ impl Admin {
                 |topic_partition| Route::Leader(topic_partition.clone()),
                 build,
                 |_, response| {
-                    let found = |offset, time, epoch| {
+                    let listed_offset = |offset, time, epoch| {
                         Some(ListedOffset {
                             offset: non_negative(offset)?,
                             timestamp_ms: non_negative(time),
@@ -515,7 +517,7 @@ impl Admin {
                         partitions,
                         |it| it.partition_index,
                         None,
-                        found(it.offset, it.timestamp, it.leader_epoch)
+                        listed_offset(it.offset, it.timestamp, it.leader_epoch)
                     )
                 },
             )
@@ -539,8 +541,8 @@ impl Admin {
     ) -> Call<'_, AdminResults<TopicPartition, i64>> {
         Box::pin(async move {
             use delete_records::*;
-            let build = |all: &[TopicPartition]| {
-                let partitions = all.iter().map(|topic_partition| {
+            let build = |requested: &[TopicPartition]| {
+                let partitions = requested.iter().map(|topic_partition| {
                     (
                         topic_partition,
                         DeleteRecordsPartition {
@@ -597,11 +599,11 @@ fn topic_descriptions(
 ) -> impl Iterator<Item = (String, Result<TopicDescription, Error>)> {
     response.topics.into_iter().map(|mut topic| {
         topic.partitions.sort_by_key(|it| it.partition_index);
-        let partitions = topic.partitions.into_iter().map(|it| PartitionDescription {
-            partition: it.partition_index,
-            leader: non_negative(it.leader_id),
-            replicas: it.replica_nodes,
-            isr: it.isr_nodes,
+        let partitions = topic.partitions.into_iter().map(|partition| PartitionDescription {
+            partition: partition.partition_index,
+            leader: non_negative(partition.leader_id),
+            replicas: partition.replica_nodes,
+            isr: partition.isr_nodes,
         });
         let name = topic.name.unwrap_or_default().to_string();
         item(
@@ -619,16 +621,16 @@ fn topic_descriptions(
 }
 
 fn offsets_only(
-    found: AdminResults<TopicPartition, Option<ListedOffset>>,
+    results: AdminResults<TopicPartition, Option<ListedOffset>>,
 ) -> AdminResults<TopicPartition, i64> {
     AdminResults(
-        found
+        results
             .into_iter()
-            .map(|(topic_partition, it)| {
+            .map(|(topic_partition, result)| {
                 (
                     topic_partition.clone(),
-                    it.and_then(|it| {
-                        Ok(it.ok_or_else(|| Error::missing_from_response(topic_partition))?.offset)
+                    result.and_then(|listed| {
+                        Ok(listed.ok_or_else(|| Error::missing_from_response(topic_partition))?.offset)
                     }),
                 )
             })

@@ -90,10 +90,10 @@ impl Admin {
                 Ok(response
                     .transaction_states
                     .iter()
-                    .map(|it| TransactionListing {
-                        transactional_id: it.transactional_id.to_string(),
-                        producer_id: it.producer_id,
-                        state: it.transaction_state.to_string(),
+                    .map(|listing| TransactionListing {
+                        transactional_id: listing.transactional_id.to_string(),
+                        producer_id: listing.producer_id,
+                        state: listing.transaction_state.to_string(),
                     })
                     .collect())
             })
@@ -127,22 +127,22 @@ impl Admin {
                 |id| coordinator_route(id),
                 build,
                 |_, response| {
-                    let all = response.transaction_states.into_iter().map(|it| {
-                        let described = TransactionDescription {
-                            state: it.transaction_state.to_string(),
-                            producer_id: it.producer_id,
-                            producer_epoch: it.producer_epoch,
-                            timeout_ms: it.transaction_timeout_ms,
-                            start_time_ms: non_negative(it.transaction_start_time_ms),
-                            partitions: it
+                    let results = response.transaction_states.into_iter().map(|state| {
+                        let description = TransactionDescription {
+                            state: state.transaction_state.to_string(),
+                            producer_id: state.producer_id,
+                            producer_epoch: state.producer_epoch,
+                            timeout_ms: state.transaction_timeout_ms,
+                            start_time_ms: non_negative(state.transaction_start_time_ms),
+                            partitions: state
                                 .topics
                                 .into_iter()
-                                .flat_map(|it| topic_partitions(&it.topic, it.partitions))
+                                .flat_map(|topic| topic_partitions(&topic.topic, topic.partitions))
                                 .collect_ordered(),
                         };
-                        item(it.transactional_id.to_string(), it.error_code, None, described)
+                        item(state.transactional_id.to_string(), state.error_code, None, description)
                     });
-                    Ok(all.collect())
+                    Ok(results.collect())
                 },
             )
             .await
@@ -175,19 +175,19 @@ impl Admin {
     ) -> Call<'_, AdminResults<TopicPartition, Vec<ProducerState>>> {
         Box::pin(async move {
             use describe_producers::{DescribeProducersRequest, TopicRequest};
-            let build = |all: &[TopicPartition]| DescribeProducersRequest {
-                topics: indexes_by_topic(all, |name, partition_indexes| TopicRequest {
+            let build = |requested: &[TopicPartition]| DescribeProducersRequest {
+                topics: indexes_by_topic(requested, |name, partition_indexes| TopicRequest {
                     name,
                     partition_indexes,
                 }),
             };
-            let state = |it: &describe_producers::ProducerState| ProducerState {
-                producer_id: it.producer_id,
-                producer_epoch: it.producer_epoch,
-                last_sequence: it.last_sequence,
-                last_timestamp_ms: it.last_timestamp,
-                coordinator_epoch: it.coordinator_epoch,
-                transaction_start_offset: non_negative(it.current_txn_start_offset),
+            let state = |producer: &describe_producers::ProducerState| ProducerState {
+                producer_id: producer.producer_id,
+                producer_epoch: producer.producer_epoch,
+                last_sequence: producer.last_sequence,
+                last_timestamp_ms: producer.last_timestamp,
+                coordinator_epoch: producer.coordinator_epoch,
+                transaction_start_offset: non_negative(producer.current_txn_start_offset),
             };
             self.call_each(
                 partitions.into_iter().collect(),
@@ -253,9 +253,9 @@ impl Admin {
                 open.iter().filter_map(|it| ids.get(&it.producer.producer_id).cloned()).collect();
             for (_, described) in self.describe_transactions(suspects).await? {
                 match described {
-                    Ok(transaction) => open.retain(|it| {
-                        it.producer.producer_id != transaction.producer_id
-                            || !transaction.partitions.contains(&it.partition)
+                    Ok(transaction) => open.retain(|candidate| {
+                        candidate.producer.producer_id != transaction.producer_id
+                            || !transaction.partitions.contains(&candidate.partition)
                     }),
                     Err(error) if error.code() == Some(ErrorCode::TRANSACTIONAL_ID_NOT_FOUND) => {}
                     Err(error) => return Err(error),

@@ -55,10 +55,10 @@ impl Admin {
                 Route::Any,
                 DescribeUserScramCredentialsRequest { users: Some(Vec::new()) },
                 |response| {
-                    let users = response.results.iter().map(|it| {
+                    let users = response.results.iter().map(|user| {
                         (
-                            it.user.to_string(),
-                            it.credential_infos
+                            user.user.to_string(),
+                            user.credential_infos
                                 .iter()
                                 .map(|it| (ScramMechanism::of(it.mechanism), it.iterations))
                                 .collect_ordered(),

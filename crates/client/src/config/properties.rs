@@ -67,10 +67,10 @@ impl Properties {
             key: name.to_owned(),
             problem: error.to_string(),
         })?;
-        let entries = properties.into_iter().map(|it| Entry {
-            key: it.key,
-            value: it.value,
-            origin: Some(format!("{name}:{}", it.line)),
+        let entries = properties.into_iter().map(|property| Entry {
+            key: property.key,
+            value: property.value,
+            origin: Some(format!("{name}:{}", property.line)),
             is_verbatim: false,
         });
         Ok(Self { entries: entries.collect() })

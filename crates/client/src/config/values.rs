@@ -27,12 +27,12 @@ pub(crate) struct ConfigValues {
 }
 
 fn definitions() -> impl Iterator<Item = (Role, &'static Definition)> {
-    TABLE.into_iter().flat_map(|(role, all)| all.iter().map(move |definition| (role, definition)))
+    TABLE.into_iter().flat_map(|(role, group)| group.iter().map(move |definition| (role, definition)))
 }
 
 impl ConfigValues {
     pub(crate) fn check(properties: &Properties, role: Role, provider: Provider<'_>) -> Result<Self, Error> {
-        let mut this = Self::default();
+        let mut values = Self::default();
         let mut latest_entries = BTreeMap::new();
         for entry in &properties.entries {
             latest_entries.insert(
@@ -54,7 +54,7 @@ impl ConfigValues {
                         resolve_references(value, provider)
                     };
                     let value = value.and_then(|value| normalize(*kind, value));
-                    this.explicit.insert(
+                    values.explicit.insert(
                         key,
                         Entry {
                             value: value.map_err(|problem| entry.error(problem))?,
@@ -84,10 +84,10 @@ impl ConfigValues {
                 if entry.origin.is_none() {
                     return Err(error);
                 }
-                this.unknown.insert(key.to_owned(), error);
+                values.unknown.insert(key.to_owned(), error);
             }
         }
-        Ok(this)
+        Ok(values)
     }
 
     /// Returns the properties that another client inherits, under their Java names. They say how to reach the
@@ -173,18 +173,21 @@ fn normalize(kind: Kind, value: String) -> Result<String, String> {
             Ok(number) if (min..=max).contains(&number) => Ok(number.to_string()),
             _ => Err(invalid(format!("integers from {min} to {max}"))),
         },
-        Kind::OneOf(all) => {
-            let found = all.iter().find(|choice| choice.eq_ignore_ascii_case(&value));
-            found.map(|choice| (*choice).to_owned()).ok_or_else(|| invalid(all.join(", ")))
+        Kind::OneOf(choices) => {
+            let matching = choices.iter().find(|choice| choice.eq_ignore_ascii_case(&value));
+            matching.map(|choice| (*choice).to_owned()).ok_or_else(|| invalid(choices.join(", ")))
         }
-        Kind::Classes(all) => {
+        Kind::Classes(choices) => {
             let name = |item: &str| {
                 let class = item.strip_prefix("org.apache.kafka.").and_then(|path| path.rsplit('.').next());
-                all.iter().find(|choice| choice.0 == item || class == Some(choice.1)).map(|choice| choice.0)
+                choices
+                    .iter()
+                    .find(|choice| choice.0 == item || class == Some(choice.1))
+                    .map(|choice| choice.0)
             };
             let names: Option<Vec<_>> = items(&value).map(name).collect();
             let allowed = || {
-                all.iter().map(|choice| choice.0).collect::<Vec<_>>().join(", ")
+                choices.iter().map(|choice| choice.0).collect::<Vec<_>>().join(", ")
                     + ", or the corresponding Kafka class"
             };
             names.map(|names| names.join(",")).ok_or_else(|| invalid(allowed()))
@@ -196,11 +199,11 @@ fn resolve_references(mut rest: &str, provider: Provider<'_>) -> Result<String, 
     let mut out = String::new();
     while let Some((before, after)) = rest.split_once("${") {
         out.push_str(before);
-        let found = after.split_once('}').and_then(|(reference, after)| {
+        let resolved = after.split_once('}').and_then(|(reference, after)| {
             let (name, argument) = reference.split_once(':')?;
             Some((provider(name, argument)?, after))
         });
-        let (value, after) = found.unwrap_or((Ok("${".to_owned()), after));
+        let (value, after) = resolved.unwrap_or((Ok("${".to_owned()), after));
         out.push_str(&value?);
         rest = after;
     }

@@ -4,7 +4,7 @@ use super::task::Shared;
 use super::{Consumer, ConsumerHandle};
 use crate::bootstrap::Bootstrap;
 use crate::config::Role;
-use crate::core::consumer::Settings;
+use crate::core::consumer::ConsumerSettings;
 use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 
@@ -68,7 +68,7 @@ impl ConsumerBuilder {
     fn connect_boxed(self) -> BoxFuture<'static, Result<Consumer, Error>> {
         Box::pin(async move {
             let values = self.bootstrap.values(Role::Consumer)?;
-            let settings = Settings::from_values(&values)?;
+            let settings = ConsumerSettings::from_values(&values)?;
             let handle = ConsumerHandle(Shared::start(self.bootstrap.connect(values).await?, settings));
             let mut consumer = Consumer { handle, scratch: Default::default() };
             if let Some(topics) = self.topics {

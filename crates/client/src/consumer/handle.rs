@@ -94,8 +94,8 @@ impl ConsumerHandle {
             core.positions()
                 .cursors
                 .iter()
-                .filter_map(|(topic_partition, it)| {
-                    Some((topic_partition.clone(), (it.log_end? - it.next?.offset).max(0)))
+                .filter_map(|(topic_partition, cursor)| {
+                    Some((topic_partition.clone(), (cursor.log_end? - cursor.next?.offset).max(0)))
                 })
                 .collect_ordered()
         })
@@ -119,13 +119,13 @@ impl ConsumerHandle {
         let lag_max = self.lag().into_values().max().unwrap_or(0) as u64;
         self.0.with_core(|core| {
             let fetcher = &core.fetcher;
-            let more = [
+            let extra_metrics = [
                 ("records-lag-max", lag_max),
                 ("assigned-partitions", fetcher.positions.cursors.len() as u64),
                 ("fetch-total", fetcher.fetch_count),
                 ("bytes-consumed-total", fetcher.fetched_bytes),
             ];
-            core.counts.clone().into_iter().chain(more).collect_ordered()
+            core.counts.clone().into_iter().chain(extra_metrics).collect_ordered()
         })
     }
 

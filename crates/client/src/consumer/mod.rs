@@ -231,8 +231,8 @@ impl Consumer {
                         None => Ok(next),
                     }
                 });
-                if let Some(mark) = position? {
-                    return Ok(mark.offset);
+                if let Some(next) = position? {
+                    return Ok(next.offset);
                 }
                 let timeout_error = || {
                     Error::timed_out(
@@ -291,16 +291,26 @@ fn read_buffered(shared: &task::Shared, scratch: &mut Scratch) -> Option<RunList
     next.as_ref()?;
     // A stream of single records buffers none, so that a pause or a rebalance takes effect at once.
     let records_max = if tracking == Tracking::Records { 1 } else { settings.poll_records_max };
-    while let Some(mut lent) = next {
+    while let Some(mut checkout) = next {
         let count_before = records.len();
         let mut failure = None;
         let mut has_capacity = true;
         let first_run = records.runs().len();
-        while has_capacity && failure.is_none() && !lent.chunk.is_done() && lent.next.offset < lent.end {
-            match lent.chunk.read(&mut lent.next, lent.end, records_max - records.len(), settings, scratch) {
+        while has_capacity
+            && failure.is_none()
+            && !checkout.chunk.is_done()
+            && checkout.next.offset < checkout.end
+        {
+            match checkout.chunk.read(
+                &mut checkout.next,
+                checkout.end,
+                records_max - records.len(),
+                settings,
+                scratch,
+            ) {
                 Ok(Some(run)) => {
                     size_bytes += run.bytes.len();
-                    lent.records_end = lent.next.offset;
+                    checkout.records_end = checkout.next.offset;
                     records.push(run);
                 }
                 Ok(None) => {}
@@ -309,8 +319,8 @@ fn read_buffered(shared: &task::Shared, scratch: &mut Scratch) -> Option<RunList
             has_capacity = records.len() < records_max && size_bytes < POLL_BYTES_MAX;
         }
         next = shared.with_core(|core| {
-            let source = lent.chunk.source;
-            if !core.positions().check_in(lent, failure) {
+            let source = checkout.chunk.source;
+            if !core.positions().check_in(checkout, failure) {
                 records.truncate(count_before);
             }
             core.positions().await_acknowledgements(&records.runs()[first_run..]);

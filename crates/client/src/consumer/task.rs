@@ -8,7 +8,7 @@ use klamm_protocol::time::MonoMs;
 use crate::core::api::ClientRequest;
 use crate::core::consumer::member::{MemberResponse, Request as Member};
 use crate::core::consumer::state::{Action, Core};
-use crate::core::consumer::{Settings, fetcher};
+use crate::core::consumer::{ConsumerSettings, fetcher};
 use crate::core::promise::{Promise, lock};
 use crate::core::timing::{NEVER, Timer};
 use crate::driver::calls::{Calls, Signal};
@@ -20,7 +20,7 @@ const CLOSE_SESSIONS_MS_MAX: u64 = 200;
 
 pub(crate) struct Shared {
     pub(crate) cluster: Arc<Cluster>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<ConsumerSettings>,
     core: Mutex<Core>,
     /// Wakes a waiting poll.
     pub(super) poll_signal: Signal,
@@ -28,7 +28,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn start(cluster: Arc<Cluster>, settings: Settings) -> Arc<Self> {
+    pub(super) fn start(cluster: Arc<Cluster>, settings: ConsumerSettings) -> Arc<Self> {
         let core = Core::new(settings, cluster.backoff("retry.backoff"), cluster.runtime.random());
         let this = Arc::new(Self {
             cluster,
@@ -149,22 +149,22 @@ impl Task {
         let coordinator =
             Target::Coordinator(KeyType::Group, self.shared.settings.group_id.clone().unwrap_or_default());
         let group = (coordinator.clone(), ConnectionKind::Group, i16::MAX);
-        let other_lane = |target| (target, ConnectionKind::Other, i16::MAX);
+        let other_connection = |target| (target, ConnectionKind::Other, i16::MAX);
         match action {
             Action::Broker(node, request_id, request) => match request {
                 fetcher::Request::Fetch(request, version_max) => self.send(
                     (Target::Broker(node), ConnectionKind::Records, version_max),
                     request,
-                    move |core, now, it| core.fetcher.handle_fetched(now, node, request_id, it),
+                    move |core, now, response| core.fetcher.handle_fetched(now, node, request_id, response),
                 ),
                 fetcher::Request::Offsets(request) => {
-                    self.send(other_lane(Target::Broker(node)), request, move |core, now, it| {
-                        core.fetcher.handle_offsets(now, request_id, it)
+                    self.send(other_connection(Target::Broker(node)), request, move |core, now, response| {
+                        core.fetcher.handle_offsets(now, request_id, response)
                     })
                 }
                 fetcher::Request::Epochs(request) => {
-                    self.send(other_lane(Target::Broker(node)), request, move |core, now, it| {
-                        core.fetcher.handle_epochs(now, request_id, it)
+                    self.send(other_connection(Target::Broker(node)), request, move |core, now, response| {
+                        core.fetcher.handle_epochs(now, request_id, response)
                     })
                 }
             },
@@ -175,13 +175,13 @@ impl Task {
                 Member::Sync(request) => {
                     self.send_as_member(group, request_id, request, MemberResponse::Sync)
                 }
-                Member::Heartbeat(request) => {
-                    self.send_as_member(group, request_id, request, |it| MemberResponse::Code(it.error_code))
-                }
+                Member::Heartbeat(request) => self.send_as_member(group, request_id, request, |response| {
+                    MemberResponse::Code(response.error_code)
+                }),
                 // Use another connection, so that the request does not queue after a pending `JoinGroup`.
                 Member::Leave(request) => {
-                    self.send_as_member(other_lane(coordinator), request_id, request, |it| {
-                        MemberResponse::Code(it.error_code)
+                    self.send_as_member(other_connection(coordinator), request_id, request, |response| {
+                        MemberResponse::Code(response.error_code)
                     })
                 }
                 Member::Consumer(request) => {
@@ -190,11 +190,13 @@ impl Task {
             },
             Action::Commit(request) => {
                 let generation = request.generation_id_or_member_epoch;
-                self.send(group, request, move |core, now, it| core.handle_committed(now, generation, it));
+                self.send(group, request, move |core, now, response| {
+                    core.handle_committed(now, generation, response)
+                });
             }
             Action::Lookup(request_id, request) => {
-                self.send(other_lane(coordinator), request, move |core, now, it| {
-                    core.handle_lookup(now, request_id, it)
+                self.send(other_connection(coordinator), request, move |core, now, response| {
+                    core.handle_lookup(now, request_id, response)
                 })
             }
         }
@@ -214,12 +216,12 @@ impl Task {
 
     fn send<R: ClientRequest>(
         &mut self,
-        (target, lane, version_max): (Target, ConnectionKind, i16),
+        (target, kind, version_max): (Target, ConnectionKind, i16),
         request: R,
         handle: impl FnOnce(&mut Core, MonoMs, Result<R::Response, Error>) + Send + 'static,
     ) {
         self.calls.start(
-            self.shared.cluster.send_with_max_version(target, lane, request, version_max),
+            self.shared.cluster.send_with_max_version(target, kind, request, version_max),
             |core, now, response| {
                 core.record_request_outcome(now, response.as_ref().err());
                 handle(core, now, response);

@@ -230,9 +230,9 @@ fn downgrade_offset_fetch(request: &mut offset_fetch::OffsetFetchRequest, versio
     request.require_stable &= version >= 7;
     if version < 8 && request.groups.len() == 1 {
         let group = request.groups.remove(0);
-        let topic = |it: offset_fetch::OffsetFetchRequestTopics| offset_fetch::OffsetFetchRequestTopic {
-            name: it.name,
-            partition_indexes: it.partition_indexes,
+        let topic = |topic: offset_fetch::OffsetFetchRequestTopics| offset_fetch::OffsetFetchRequestTopic {
+            name: topic.name,
+            partition_indexes: topic.partition_indexes,
         };
         request.group_id = group.group_id;
         request.topics = group.topics.map(|topics| topics.into_iter().map(topic).collect());
@@ -244,16 +244,16 @@ fn upgrade_offset_fetch_response(response: &mut offset_fetch::OffsetFetchRespons
     if version >= 8 {
         return;
     }
-    let partition = |it: OffsetFetchResponsePartition| OffsetFetchResponsePartitions {
-        partition_index: it.partition_index,
-        committed_offset: it.committed_offset,
-        committed_leader_epoch: it.committed_leader_epoch,
-        metadata: it.metadata,
-        error_code: it.error_code,
+    let partition = |partition: OffsetFetchResponsePartition| OffsetFetchResponsePartitions {
+        partition_index: partition.partition_index,
+        committed_offset: partition.committed_offset,
+        committed_leader_epoch: partition.committed_leader_epoch,
+        metadata: partition.metadata,
+        error_code: partition.error_code,
     };
-    let topics = response.topics.drain(..).map(|it| OffsetFetchResponseTopics {
-        name: it.name,
-        partitions: it.partitions.into_iter().map(partition).collect(),
+    let topics = response.topics.drain(..).map(|topic| OffsetFetchResponseTopics {
+        name: topic.name,
+        partitions: topic.partitions.into_iter().map(partition).collect(),
         ..Default::default()
     });
     response.groups = vec![OffsetFetchResponseGroup {

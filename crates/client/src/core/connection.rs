@@ -29,14 +29,14 @@ const READ_BYTES: usize = 16 << 10;
 pub(crate) type ResponsePromise = Arc<Promise<Result<Bytes, Error>>>;
 
 #[derive(Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct ConnectionLimits {
     pub(crate) frame_bytes_max: usize,
     pub(crate) idle_ms_max: u64,
 }
 
 pub(crate) struct Connection {
     address: String,
-    limits: Limits,
+    limits: ConnectionLimits,
     next_correlation_id: i32,
     /// The frame parts that the socket's task has not taken yet.
     out: Vec<Bytes>,
@@ -61,7 +61,7 @@ struct InFlight {
 }
 
 impl Connection {
-    pub(crate) fn new(address: String, limits: Limits, now: MonoMs) -> Self {
+    pub(crate) fn new(address: String, limits: ConnectionLimits, now: MonoMs) -> Self {
         Self {
             address,
             limits,
@@ -223,7 +223,7 @@ mod tests {
     fn connection_with_requests(count: usize) -> (Connection, Vec<ResponsePromise>) {
         let mut connection = Connection::new(
             "b:1".to_owned(),
-            Limits { frame_bytes_max: 1 << 28, idle_ms_max: 900 },
+            ConnectionLimits { frame_bytes_max: 1 << 28, idle_ms_max: 900 },
             MonoMs(0),
         );
         let replies = (0..count)

@@ -112,7 +112,7 @@ impl View {
         self.brokers.contains_key(&leader.node).then_some(*leader)
     }
 
-    pub(crate) fn id_of(&self, topic: &str) -> Uuid {
+    pub(crate) fn topic_id(&self, topic: &str) -> Uuid {
         self.topics.get(topic).map_or(Uuid::ZERO, |topic| topic.id)
     }
 
@@ -412,11 +412,11 @@ impl Metadata {
     pub(crate) fn skip_source(&mut self, failed: &Address) {
         let bootstrap =
             self.bootstrap.iter().filter(|_| self.rebootstrap_ms.is_some() || self.view.brokers.is_empty());
-        let all: Vec<_> = self.view.brokers.values().chain(bootstrap).collect();
-        for _ in 0..all.len() {
+        let candidates: Vec<_> = self.view.brokers.values().chain(bootstrap).collect();
+        for _ in 0..candidates.len() {
             if self.source == *failed {
                 self.source_index += 1;
-                self.source = all[self.source_index % all.len()].clone();
+                self.source = candidates[self.source_index % candidates.len()].clone();
             }
         }
     }
@@ -457,12 +457,12 @@ mod tests {
 
     #[test]
     fn an_older_epoch_is_ignored_unless_the_topic_is_new() {
-        let mut it = metadata();
+        let mut metadata = metadata();
         assert_eq!(
             [
-                report_leader(&mut it, 7, 1, 5),
-                report_leader(&mut it, 7, 2, 4),
-                report_leader(&mut it, 8, 2, 0)
+                report_leader(&mut metadata, 7, 1, 5),
+                report_leader(&mut metadata, 7, 2, 4),
+                report_leader(&mut metadata, 8, 2, 0)
             ],
             [1, 1, 2]
         );
@@ -470,14 +470,17 @@ mod tests {
 
     #[test]
     fn a_leader_hint_avoids_a_metadata_request() {
-        let mut it = metadata();
+        let mut metadata = metadata();
         let mut hints = Hints::default();
         let topic_partition = TopicPartition::new("t", 0);
-        report_leader(&mut it, 7, 1, 5);
-        hints.record_leader_change(&it.view, &topic_partition, 2, 6);
-        it.handle_hints(hints);
-        assert_eq!(it.view.leader(&topic_partition), Some(Leader { node: 2, epoch: 6 }));
-        assert_eq!([299_999, 300_000].map(|ms| it.poll(&mut Timer::at(MonoMs(ms))).is_some()), [false, true]);
+        report_leader(&mut metadata, 7, 1, 5);
+        hints.record_leader_change(&metadata.view, &topic_partition, 2, 6);
+        metadata.handle_hints(hints);
+        assert_eq!(metadata.view.leader(&topic_partition), Some(Leader { node: 2, epoch: 6 }));
+        assert_eq!(
+            [299_999, 300_000].map(|ms| metadata.poll(&mut Timer::at(MonoMs(ms))).is_some()),
+            [false, true]
+        );
     }
 
     #[test]
@@ -487,12 +490,12 @@ mod tests {
             (300_000, Code::RequestTimedOut, true),
             (1, Code::RebootstrapRequired, true),
         ] {
-            let mut it = metadata();
-            report_leader(&mut it, 7, 1, 5);
-            it.handle_response(MonoMs(0), Err(Error::missing_from_response("all")));
-            it.handle_response(MonoMs(ms), Err(Error::refused(code, "", None)));
+            let mut metadata = metadata();
+            report_leader(&mut metadata, 7, 1, 5);
+            metadata.handle_response(MonoMs(0), Err(Error::missing_from_response("all")));
+            metadata.handle_response(MonoMs(ms), Err(Error::refused(code, "", None)));
             assert_eq!(
-                it.view.brokers.is_empty() && it.source.to_string() == "[::1]:9092",
+                metadata.view.brokers.is_empty() && metadata.source.to_string() == "[::1]:9092",
                 expects_rebootstrap
             );
         }

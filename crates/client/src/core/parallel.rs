@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use klamm_protocol::time::MonoMs;
 
-use self::progress::Progress;
+use self::progress::OffsetTracker;
 use super::timing::Timer;
 use crate::partition::{CommittedOffset, TopicPartition};
 
@@ -46,7 +46,7 @@ struct Chain<R> {
 }
 
 pub(crate) struct PartitionState {
-    pub(crate) progress: Progress,
+    pub(crate) progress: OffsetTracker,
     assignment: u64,
     pub(crate) is_closing: bool,
     pub(crate) running: usize,
@@ -85,8 +85,8 @@ impl<R> Scheduler<R> {
         let progress =
             match self.partitions.get_mut(topic_partition).map(|state| state.progress.advance_to(position)) {
                 Some(true) => None,
-                Some(false) => Some(Progress::new(position, None)),
-                None => Some(Progress::new(position, committed().as_ref())),
+                Some(false) => Some(OffsetTracker::new(position, None)),
+                None => Some(OffsetTracker::new(position, committed().as_ref())),
             };
         if let Some(progress) = progress {
             self.remove_partition(topic_partition);

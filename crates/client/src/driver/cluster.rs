@@ -9,7 +9,7 @@ use klamm_protocol::messages::metadata::MetadataRequest;
 use klamm_protocol::wire::WireStr;
 
 use super::calls::Signal;
-use super::dialer::{Dialer, Link};
+use super::dialer::{Dialer, ReadyConnection};
 use super::runtime::{BoxFuture, Runtime, TokenSource};
 use crate::config::ConfigValues;
 use crate::core::api::ClientRequest;
@@ -65,7 +65,7 @@ pub(crate) struct Cluster {
 type ConnectionSlot = tokio::sync::Mutex<SlotState>;
 
 struct SlotState {
-    link: Option<Link>,
+    ready: Option<ReadyConnection>,
     failure: Option<(Error, klamm_protocol::time::MonoMs)>,
     has_ever_connected: bool,
     reconnect: Backoff,
@@ -153,9 +153,9 @@ impl Cluster {
     async fn refresh(&self, request: MetadataRequest) {
         let address = lock(&self.metadata).source.clone();
         let response = async {
-            let link = self.link_to(&address, ConnectionKind::Other).await?;
-            let has_epochs = link.api_versions.choose(&request, i16::MAX)? >= 9;
-            Ok((link.send(request, i16::MAX).await?, has_epochs))
+            let ready = self.connect_to_address(&address, ConnectionKind::Other).await?;
+            let has_epochs = ready.api_versions.choose(&request, i16::MAX)? >= 9;
+            Ok((ready.send(request, i16::MAX).await?, has_epochs))
         };
         let response = response.await;
         lock(&self.metadata).handle_response(self.runtime.mono(), response);
@@ -181,8 +181,8 @@ impl Cluster {
     ) -> BoxFuture<'static, Result<R::Response, Error>> {
         let this = self.clone();
         Box::pin(async move {
-            let (address, link) = this.link(&target, kind).await?;
-            let response = link
+            let (address, ready) = this.connect_to_target(&target, kind).await?;
+            let response = ready
                 .send(request, version_max)
                 .await
                 .inspect_err(|error| this.invalidate(&address, error))?;
@@ -195,16 +195,18 @@ impl Cluster {
         })
     }
 
-    pub(crate) fn link<'a>(
+    pub(crate) fn connect_to_target<'a>(
         self: &'a Arc<Self>,
         target: &'a Target,
         kind: ConnectionKind,
-    ) -> BoxFuture<'a, Result<(Address, Link), Error>> {
+    ) -> BoxFuture<'a, Result<(Address, ReadyConnection), Error>> {
         Box::pin(async move {
-            let address = self.address_of(target).await?;
-            let link =
-                self.link_to(&address, kind).await.inspect_err(|error| self.invalidate(&address, error))?;
-            Ok((address, link))
+            let address = self.resolve_address(target).await?;
+            let ready = self
+                .connect_to_address(&address, kind)
+                .await
+                .inspect_err(|error| self.invalidate(&address, error))?;
+            Ok((address, ready))
         })
     }
 
@@ -217,7 +219,7 @@ impl Cluster {
         }
     }
 
-    async fn address_of(self: &Arc<Self>, target: &Target) -> Result<Address, Error> {
+    async fn resolve_address(self: &Arc<Self>, target: &Target) -> Result<Address, Error> {
         let (key_type, key) = match target {
             Target::Any => return Ok(lock(&self.metadata).source.clone()),
             Target::Address(address) => return Ok(address.clone()),
@@ -247,12 +249,16 @@ impl Cluster {
         Ok(address)
     }
 
-    async fn link_to(&self, address: &Address, kind: ConnectionKind) -> Result<Link, Error> {
+    async fn connect_to_address(
+        &self,
+        address: &Address,
+        kind: ConnectionKind,
+    ) -> Result<ReadyConnection, Error> {
         let new_slot = || {
             let reconnect = self.backoff("reconnect.backoff");
             let setup = self.backoff("socket.connection.setup.timeout");
             Arc::new(ConnectionSlot::new(SlotState {
-                link: None,
+                ready: None,
                 failure: None,
                 has_ever_connected: false,
                 reconnect,
@@ -262,14 +268,14 @@ impl Cluster {
         let slot = lock(&self.slots).entry((address.clone(), kind)).or_insert_with(new_slot).clone();
         let requested_at = self.runtime.mono();
         let mut slot = slot.lock().await;
-        match (&slot.link, &slot.failure) {
-            (Some(link), _) if link.is_ready(requested_at) => Ok(link.clone()),
+        match (&slot.ready, &slot.failure) {
+            (Some(ready), _) if ready.is_ready(requested_at) => Ok(ready.clone()),
             (_, Some((error, failed_at))) if *failed_at > requested_at => Err(error.clone()),
             _ => Box::pin(self.dial(address, &mut slot)).await,
         }
     }
 
-    async fn dial(&self, address: &Address, slot: &mut SlotState) -> Result<Link, Error> {
+    async fn dial(&self, address: &Address, slot: &mut SlotState) -> Result<ReadyConnection, Error> {
         if slot.reconnect.until > self.runtime.mono() {
             self.runtime.sleep_until(slot.reconnect.until).await;
         }
@@ -280,16 +286,16 @@ impl Cluster {
         };
         let mut dialed = self
             .runtime
-            .timeout_at(deadline, self.dialer.dial(address, slot.link.take()))
+            .timeout_at(deadline, self.dialer.dial(address, slot.ready.take()))
             .await
             .unwrap_or_else(|| Err(timed_out()));
         let now = self.runtime.mono();
         match &mut dialed {
-            Ok(link) => {
+            Ok(ready) => {
                 tracing::info!(%address, "connected");
                 slot.reconnect.reset();
                 slot.setup.reset();
-                slot.link = Some(link.clone());
+                slot.ready = Some(ready.clone());
                 slot.failure = None;
                 slot.has_ever_connected = true;
             }

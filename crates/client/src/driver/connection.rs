@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 use super::calls::{Alarm, Signal};
 use super::runtime::{Runtime, Stream};
 use super::tls;
-use crate::core::connection::{Connection as Core, Limits, ResponsePromise};
+use crate::core::connection::{Connection as Core, ConnectionLimits, ResponsePromise};
 use crate::core::promise::lock;
 use crate::core::timing::Timer;
 use crate::error::Error;
@@ -31,10 +31,10 @@ const SLICES_MAX: usize = 128;
 type EncodeParts<'a> = dyn Fn(i32, &WireStr) -> Result<Vec<Part>, EncodeError> + 'a;
 
 #[derive(Clone)]
-pub(crate) struct Settings {
+pub(crate) struct ConnectionSettings {
     pub(crate) client_id: WireStr,
     pub(crate) timeout_ms: u64,
-    pub(crate) limits: Limits,
+    pub(crate) limits: ConnectionLimits,
     /// Hints to add to the error if the peer closes the connection early, indexed by the number of responses
     /// received so far.
     pub(crate) advice: [&'static str; 2],
@@ -52,7 +52,7 @@ struct Shared {
     signal: Signal,
     runtime: Arc<dyn Runtime>,
     address: String,
-    settings: Settings,
+    settings: ConnectionSettings,
 }
 
 impl Drop for Handle {
@@ -80,7 +80,7 @@ impl Connection {
         stream: Box<dyn Stream>,
         runtime: &Arc<dyn Runtime>,
         address: String,
-        settings: Settings,
+        settings: ConnectionSettings,
     ) -> Self {
         let core = Mutex::new(Core::new(address.clone(), settings.limits, runtime.mono()));
         let shared =

@@ -11,14 +11,14 @@ use klamm_protocol::time::MonoMs;
 
 #[cfg(feature = "tls")]
 use super::authenticator::Authenticator;
-use super::connection::{Connection, Settings};
+use super::connection::{Connection, ConnectionSettings};
 use super::runtime::{BoxFuture, Runtime, SocketBuffers, TokenSource};
 #[cfg(not(feature = "tls"))]
 use super::tls::Authenticator;
 use super::tls::Tls;
 use crate::config::ConfigValues;
 use crate::core::api::{BrokerVersions, ClientRequest, api_versions_request};
-use crate::core::connection::Limits;
+use crate::core::connection::ConnectionLimits;
 use crate::core::metadata::Address;
 use crate::core::promise::lock;
 use crate::core::timing::NEVER;
@@ -34,7 +34,7 @@ const REAUTHENTICATE_AT_PERCENT: u64 = 85;
 const REAUTHENTICATE_INTERVAL_MS_MIN: u64 = 1_000;
 pub(crate) struct Dialer {
     runtime: Arc<dyn Runtime>,
-    settings: Settings,
+    settings: ConnectionSettings,
     buffers: SocketBuffers,
     tls: Option<Tls>,
     authenticator: Option<Authenticator>,
@@ -44,7 +44,7 @@ pub(crate) struct Dialer {
 
 /// A connection that has negotiated API versions and authenticated.
 #[derive(Clone)]
-pub(crate) struct Link {
+pub(crate) struct ReadyConnection {
     pub(crate) connection: Connection,
     pub(crate) api_versions: Arc<BrokerVersions>,
     /// The time from which the connection must re-authenticate before it sends another request.
@@ -77,19 +77,19 @@ impl Dialer {
                 Some(_) => "",
             },
         ];
-        let positive = |key| u64::try_from(values.number::<i64>(key)).ok().filter(|number| *number > 0);
-        let limits = Limits {
+        let get_positive = |key| u64::try_from(values.number::<i64>(key)).ok().filter(|number| *number > 0);
+        let limits = ConnectionLimits {
             frame_bytes_max: values.number("receive.message.max.bytes"),
-            idle_ms_max: positive("connections.max.idle.ms").unwrap_or(u64::MAX),
+            idle_ms_max: get_positive("connections.max.idle.ms").unwrap_or(u64::MAX),
         };
-        let settings = Settings {
+        let settings = ConnectionSettings {
             client_id: to_wire_str(values.text("client.id")),
             timeout_ms: values.number("request.timeout.ms"),
             limits,
             advice,
         };
-        let send_bytes = positive("send.buffer.bytes").map(|bytes| bytes as u32);
-        let receive_bytes = positive("receive.buffer.bytes").map(|bytes| bytes as u32);
+        let send_bytes = get_positive("send.buffer.bytes").map(|bytes| bytes as u32);
+        let receive_bytes = get_positive("receive.buffer.bytes").map(|bytes| bytes as u32);
         Ok(Self {
             runtime,
             settings,
@@ -104,22 +104,22 @@ impl Dialer {
     pub(crate) fn dial<'a>(
         &'a self,
         address: &'a Address,
-        old: Option<Link>,
-    ) -> BoxFuture<'a, Result<Link, Error>> {
+        old: Option<ReadyConnection>,
+    ) -> BoxFuture<'a, Result<ReadyConnection, Error>> {
         Box::pin(async move {
             if let Some((error, until)) = lock(&self.auth_failures).get(address)
                 && self.runtime.mono() < *until
             {
                 return Err(error.clone());
             }
-            let mut link = match old.filter(|old| old.connection.is_open()) {
+            let mut ready = match old.filter(|old| old.connection.is_open()) {
                 Some(old) => old,
                 None => self.open(address).await?,
             };
             if let Some(authenticator) = &self.authenticator {
                 let started_at = self.runtime.mono();
                 let lifetime_ms = authenticator
-                    .authenticate(&link.connection, &link.api_versions, &*self.runtime)
+                    .authenticate(&ready.connection, &ready.api_versions, &*self.runtime)
                     .await
                     .inspect_err(|error| {
                         if !error.is_retriable() && authenticator.uses_password() {
@@ -127,17 +127,17 @@ impl Dialer {
                             lock(&self.auth_failures).insert(address.clone(), (error.clone(), until));
                         }
                     })?;
-                link.reauthenticate_at = lifetime_ms.map_or(NEVER, |ms| {
+                ready.reauthenticate_at = lifetime_ms.map_or(NEVER, |ms| {
                     let due_at = started_at.plus_ms(ms / 100 * REAUTHENTICATE_AT_PERCENT);
                     let earliest = self.runtime.mono().plus_ms(REAUTHENTICATE_INTERVAL_MS_MIN);
                     due_at.max(earliest)
                 });
             }
-            Ok(link)
+            Ok(ready)
         })
     }
 
-    async fn open(&self, address: &Address) -> Result<Link, Error> {
+    async fn open(&self, address: &Address) -> Result<ReadyConnection, Error> {
         let stream = self.runtime.connect(&address.host, address.port, self.buffers).await;
         let mut stream = stream.map_err(|error| Error::Network {
             address: address.to_string(),
@@ -164,7 +164,7 @@ impl Dialer {
             if version == 0 || !is_unsupported {
                 let response = connection.decode::<ApiVersionsRequest>(frame, version)?;
                 Error::check(response.error_code, address, None)?;
-                return Ok(Link {
+                return Ok(ReadyConnection {
                     connection,
                     api_versions: Arc::new(BrokerVersions::from_response(&response)),
                     reauthenticate_at: NEVER,
@@ -179,7 +179,7 @@ impl Dialer {
     }
 }
 
-impl Link {
+impl ReadyConnection {
     pub(crate) fn is_ready(&self, now: MonoMs) -> bool {
         now < self.reauthenticate_at && self.connection.is_open()
     }

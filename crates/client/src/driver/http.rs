@@ -10,7 +10,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::client::conn::http1::SendRequest;
-use hyper::{Method, Request, Uri};
+use hyper::{Request, Uri};
 use klamm_protocol::time::WallMs;
 
 use super::runtime::{BoxFuture, Runtime, SocketBuffers};
@@ -233,7 +233,7 @@ mod tests {
         })
     }
 
-    async fn connection_of(client: &HttpClient, runtime: &TokioRuntime, method: &str) -> Option<Bytes> {
+    async fn connection_number(client: &HttpClient, runtime: &TokioRuntime, method: &str) -> Option<Bytes> {
         client.send(runtime, (method, "/"), &[], None, 1).await.ok().map(|(_, body)| body)
     }
 
@@ -253,10 +253,10 @@ mod tests {
             for connection in lock(&client.idle).iter_mut() {
                 connection.since = runtime.wall();
             }
-            assert_eq!(connection_of(&client, &runtime, method).await, expected.map(Bytes::from));
+            assert_eq!(connection_number(&client, &runtime, method).await, expected.map(Bytes::from));
         }
         lock(&client.idle)[0].since.0 -= IDLE_MS_MAX + 1;
-        assert_eq!(connection_of(&client, &runtime, "GET").await.unwrap(), "4");
+        assert_eq!(connection_number(&client, &runtime, "GET").await.unwrap(), "4");
     }
 
     #[test]
@@ -264,7 +264,7 @@ mod tests {
         let client = HttpClient::new("http://localhost", &Properties::new()).unwrap();
         let runtimes = [(); 2].map(|()| tokio::runtime::Builder::new_current_thread().build().unwrap());
         for runtime in &runtimes {
-            runtime.block_on(async { connection_of(&client, &server(), "GET").await.unwrap() });
+            runtime.block_on(async { connection_number(&client, &server(), "GET").await.unwrap() });
         }
         assert_eq!(lock(&client.idle).len(), 2);
     }

@@ -65,7 +65,7 @@ impl TokenProvider {
         let ssl = options
             .iter()
             .filter(|(key, _)| key.starts_with("ssl."))
-            .fold(Properties::new(), |all, (key, value)| all.set(key, value));
+            .fold(Properties::new(), |properties, (key, value)| properties.set(key, value));
         Ok(Self::Endpoint(Box::new(Endpoint {
             http: HttpClient::new(url, &ssl).map_err(|error| values.error(ENDPOINT_URL_KEY, error))?,
             authorization: basic_auth_header(format!("{id}:{secret}")),

@@ -72,16 +72,16 @@ fn read_store_bytes<'a>(
     values: &ConfigValues,
     keys: &[&'a str],
 ) -> Result<Option<(&'a str, Vec<u8>)>, Error> {
-    let mut found: Option<(&str, Vec<u8>)> = None;
+    let mut store: Option<(&str, Vec<u8>)> = None;
     for (key, value) in keys.iter().filter_map(|key| Some((*key, values.optional(key)?))) {
         let bytes = if key.ends_with(".location") {
             files::read(value).map_err(|problem| values.error(key, problem))?
         } else {
             value.into()
         };
-        found.get_or_insert((key, Vec::new())).1.extend(bytes);
+        store.get_or_insert((key, Vec::new())).1.extend(bytes);
     }
-    Ok(found)
+    Ok(store)
 }
 
 fn trust_store(values: &ConfigValues) -> Result<Store, Error> {
@@ -90,9 +90,9 @@ fn trust_store(values: &ConfigValues) -> Result<Store, Error> {
         let mut paths = std::env::var("SSL_CERT_FILE").into_iter().chain(SYSTEM_STORES.map(str::to_owned));
         Some((location, paths.find_map(|path| files::read(path).ok())?))
     };
-    let found = read_store_bytes(values, &[location, "ssl.truststore.certificates"])?.or_else(system_store);
+    let store = read_store_bytes(values, &[location, "ssl.truststore.certificates"])?.or_else(system_store);
     let (key, bytes) =
-        found.ok_or_else(|| values.error(location, "is not set, and no system CA bundle was found"))?;
+        store.ok_or_else(|| values.error(location, "is not set, and no system CA bundle was found"))?;
     Store::read(&bytes, values.optional("ssl.truststore.password"), None)
         .map_err(|error| values.error(key, error))
 }

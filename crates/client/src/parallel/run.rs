@@ -109,10 +109,10 @@ impl GroupRunner {
             }
             // A record may be written to a retry topic before its partition is first read, so start from the
             // beginning.
-            Event::Assigned(new) => self.consumer.change(|core, _| {
-                self.owned.extend(new.iter().cloned());
+            Event::Assigned(assigned) => self.consumer.change(|core, _| {
+                self.owned.extend(assigned.iter().cloned());
                 for partition in
-                    new.iter().filter(|partition| self.work.retry_steps.contains_key(&*partition.topic))
+                    assigned.iter().filter(|partition| self.work.retry_steps.contains_key(&*partition.topic))
                 {
                     if let Ok(cursor) = core.positions().cursor(partition) {
                         cursor.resets_to_beginning = true;
@@ -129,11 +129,11 @@ impl GroupRunner {
     }
 
     fn schedule_record(&mut self, record: &ConsumedRecord<'_>) {
-        let at = record.topic_partition();
+        let partition = record.topic_partition();
         let offset = record.offset();
         let mut due = self.work.runtime.mono();
-        self.work.scheduler.advance_to(at, offset, || {
-            self.consumer.0.with_core(|core| core.positions().cursor(at).ok()?.committed.clone())
+        self.work.scheduler.advance_to(partition, offset, || {
+            self.consumer.0.with_core(|core| core.positions().cursor(partition).ok()?.committed.clone())
         });
         if self.work.retry_steps.contains_key(record.topic()) {
             // Groups that read the same topic share its retry topics, so skip the records of other groups.
@@ -152,16 +152,16 @@ impl GroupRunner {
     /// partition leaves space for the others.
     fn apply_backpressure(&mut self, timer: &mut Timer) {
         let share = self.work.config.buffer_records.div_ceil(self.work.scheduler.partitions.len().max(1));
-        for (at, lane) in &self.work.scheduler.partitions {
-            let should_pause = lane.progress.pending.len() >= share || !timer.is_due(lane.last_due_at);
-            match (should_pause, self.paused.contains_key(at)) {
+        for (partition, state) in &self.work.scheduler.partitions {
+            let should_pause = state.progress.pending.len() >= share || !timer.is_due(state.last_due_at);
+            match (should_pause, self.paused.contains_key(partition)) {
                 (true, false) => {
-                    _ = self.consumer.pause(at);
-                    self.paused.insert(at.clone(), (-1, 0));
+                    _ = self.consumer.pause(partition);
+                    self.paused.insert(partition.clone(), (-1, 0));
                 }
                 (false, true) => {
-                    _ = self.consumer.resume(at);
-                    self.paused.remove(at);
+                    _ = self.consumer.resume(partition);
+                    self.paused.remove(partition);
                 }
                 _ => {}
             }
@@ -196,7 +196,9 @@ impl GroupRunner {
     /// Stops starting handlers for these partitions, waits for the running ones, commits, and drops the
     /// partitions.
     async fn drain(&mut self, revoked: &Partitions) -> Result<(), Error> {
-        self.work.drain(|at| revoked.contains(at), self.consumer.0.settings.poll_interval_ms_max).await;
+        self.work
+            .drain(|partition| revoked.contains(partition), self.consumer.0.settings.poll_interval_ms_max)
+            .await;
         let mut committed = self.commit().await;
         while committed.as_ref().is_err_and(|error| self.try_shrink_metadata(error)) {
             committed = self.commit().await;
@@ -210,7 +212,7 @@ impl GroupRunner {
             self.work.scheduler.remove_partition(partition);
         }
         self.owned = &self.owned - partitions;
-        self.paused.retain(|at, _| !partitions.contains(at));
+        self.paused.retain(|partition, _| !partitions.contains(partition));
     }
 
     /// Halves the metadata limit and returns `true` if the broker rejected the commit's metadata as too
@@ -230,18 +232,18 @@ impl GroupRunner {
             let mut unrecorded = 0;
             // Use the consumer's position, because it also advances past transaction markers and is known
             // before the first record arrives.
-            for (at, cursor) in
-                core.fetcher.positions.cursors.iter().filter(|(at, _)| self.owned.contains(at))
+            for (partition, cursor) in
+                core.fetcher.positions.cursors.iter().filter(|(partition, _)| self.owned.contains(partition))
             {
                 let Some(next) = cursor.next else { continue };
                 let (offset, omitted) = self
                     .work
                     .scheduler
-                    .advance_to(at, next.offset, || cursor.committed.clone())
+                    .advance_to(partition, next.offset, || cursor.committed.clone())
                     .progress
                     .commit(self.metadata_bytes_max);
                 unrecorded += omitted;
-                offsets.insert(at.clone(), offset);
+                offsets.insert(partition.clone(), offset);
             }
             core.counts.insert("parallel-unrecorded-records", unrecorded);
             offsets

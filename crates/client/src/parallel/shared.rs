@@ -43,7 +43,7 @@ pub(super) fn run(
             let mut timer = Timer::at(work.runtime.mono());
             work.start_handlers(&mut timer);
             let incomplete: usize =
-                work.scheduler.partitions.values().map(|lane| lane.progress.pending.len()).sum();
+                work.scheduler.partitions.values().map(|state| state.progress.pending.len()).sum();
             let held = incomplete.saturating_sub(work.set_aside_count.min(buffer_records - held_max));
             // While all handlers are busy and a full round of records is waiting, a fetch after each
             // completed record would be wasteful.

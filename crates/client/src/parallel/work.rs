@@ -94,14 +94,14 @@ impl HandlerPool {
     /// Schedules a record. The scheduler must already track the record's partition and have been advanced to
     /// the record.
     pub(super) fn push(&mut self, record: &ConsumedRecord<'_>, due: MonoMs) {
-        let at = record.topic_partition();
+        let partition = record.topic_partition();
         let offset = record.offset();
-        let strand = match (self.config.order, record.key()) {
+        let ordering_key = match (self.config.order, record.key()) {
             (Order::Key, Some(key)) => OrderingKey::Hash(murmur2(key)),
             (Order::Partition, _) => OrderingKey::Hash(0),
             _ => OrderingKey::Offset(offset),
         };
-        self.scheduler.push(at, offset, strand, due, record.detach());
+        self.scheduler.push(partition, offset, ordering_key, due, record.detach());
     }
 
     pub(super) fn start_handlers(&mut self, timer: &mut Timer) {
@@ -139,7 +139,7 @@ impl HandlerPool {
             state.is_closing = is_revoked(partition);
         }
         let deadline = self.runtime.mono().plus_ms(DRAIN_MS_MAX.min(poll_interval_ms_max / 2));
-        while self.scheduler.partitions.values().any(|lane| lane.is_closing && lane.running > 0) {
+        while self.scheduler.partitions.values().any(|state| state.is_closing && state.running > 0) {
             let Some(Some(finished)) = self.runtime.timeout_at(deadline, self.in_flight.next()).await else {
                 break;
             };

@@ -6,7 +6,7 @@ use super::task::{Hooks, Shared};
 use super::{Owner, Producer};
 use crate::bootstrap::Bootstrap;
 use crate::config::Role;
-use crate::core::producer::Settings;
+use crate::core::producer::ProducerSettings;
 use crate::core::producer::partitioner::{CustomPartitioner, Partitioner};
 use crate::core::producer::receipt::BatchReport;
 use crate::driver::runtime::BoxFuture;
@@ -85,7 +85,7 @@ impl ProducerBuilder {
     pub(crate) fn start(self, is_transactional: bool) -> BoxFuture<'static, Result<Producer, Error>> {
         Box::pin(async move {
             let values = self.bootstrap.values(Role::Producer)?;
-            let mut settings = Settings::from_values(&values)?;
+            let mut settings = ProducerSettings::from_values(&values)?;
             if settings.transactional_id.is_some() != is_transactional {
                 return Err(values.error(
                     "transactional.id",

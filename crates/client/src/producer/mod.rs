@@ -180,16 +180,16 @@ impl Producer {
             let mut view_count = 0;
             loop {
                 let new_view = new_view.notified();
-                let at = match self.update(|sender| sender.partition_count(topic, runtime.mono())) {
+                let partition = match self.update(|sender| sender.partition_count(topic, runtime.mono())) {
                     Ok(count) => return Ok(count),
-                    Err(AppendError::NoMetadata(at)) => at,
-                    Err(refusal) => return Err(self.update(|sender| sender.to_error(refusal))),
+                    Err(AppendError::NoMetadata(partition)) => partition,
+                    Err(reason) => return Err(self.update(|sender| sender.to_error(reason))),
                 };
                 if cluster.view().should_stop_waiting(topic, view_count, runtime.mono()) {
-                    return Err(cluster.view().missing_leader_error(&at));
+                    return Err(cluster.view().missing_leader_error(&partition));
                 }
                 if runtime.timeout_at(deadline, new_view).await.is_none() {
-                    let last = cluster.view().missing_leader_error(&at);
+                    let last = cluster.view().missing_leader_error(&partition);
                     return Err(Error::timed_out("max.block.ms", *block_ms_max, Some(last)));
                 }
                 view_count += 1;
@@ -306,11 +306,11 @@ impl Producer {
         let now = || self.shared().cluster.runtime.mono();
         let (mut accepted, has_woken) = self.shared().update(|sender| match sender.append(record, now) {
             Ok(delivery) => Ok(Accepted::Batched { delivery, has_woken_task: false }),
-            Err(refusal @ (AppendError::NoMetadata(_) | AppendError::NoMemory)) if may_wait => {
-                let (id, admission) = sender.wait(record, refusal, now());
+            Err(reason @ (AppendError::NoMetadata(_) | AppendError::NoMemory)) if may_wait => {
+                let (id, admission) = sender.wait(record, reason, now());
                 Ok(Accepted::Waiting(PendingRecord { shared: self.owner.0.clone(), id, admission }))
             }
-            Err(refusal) => Err(sender.to_error(refusal)),
+            Err(reason) => Err(sender.to_error(reason)),
         });
         if let Ok(Accepted::Batched { has_woken_task, .. }) = &mut accepted {
             *has_woken_task = has_woken;

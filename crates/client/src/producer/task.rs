@@ -8,7 +8,7 @@ use klamm_protocol::messages::produce::ProduceResponse;
 use klamm_protocol::records::Scratch;
 use tokio::sync::Notify;
 
-use crate::core::producer::Settings;
+use crate::core::producer::ProducerSettings;
 use crate::core::producer::receipt::BatchReport;
 use crate::core::producer::sender::{Action, Sender};
 use crate::core::producer::transaction::TransactionRequest;
@@ -16,7 +16,7 @@ use crate::core::promise::lock;
 use crate::core::timing::{NEVER, Timer};
 use crate::driver::calls::Calls;
 use crate::driver::cluster::{Cluster, ConnectionKind, KeyType, Target};
-use crate::driver::dialer::Link;
+use crate::driver::dialer::ReadyConnection;
 use crate::record::EncodedRecord;
 
 type Interceptor = Box<dyn Fn(&EncodedRecord<'_>, &mut Vec<(String, Vec<u8>)>) + Send + Sync>;
@@ -39,7 +39,7 @@ pub(crate) struct Shared {
 
 pub(super) struct State {
     pub(super) sender: Sender,
-    links: BTreeMap<i32, Link>,
+    connections: BTreeMap<i32, ReadyConnection>,
     is_abandoned: bool,
 }
 
@@ -49,12 +49,12 @@ thread_local! {
 }
 
 impl Shared {
-    pub(super) fn start(cluster: Arc<Cluster>, settings: Settings, hooks: Hooks) -> Arc<Self> {
+    pub(super) fn start(cluster: Arc<Cluster>, settings: ProducerSettings, hooks: Hooks) -> Arc<Self> {
         let seed = cluster.runtime.random() as u64;
         let sender =
             Sender::new(settings, cluster.backoff("retry.backoff"), seed, cluster.signal.clone().into());
         let this = Arc::new(Self {
-            state: Mutex::new(State { sender, links: BTreeMap::new(), is_abandoned: false }),
+            state: Mutex::new(State { sender, connections: BTreeMap::new(), is_abandoned: false }),
             block_ms_max: cluster.values.number("max.block.ms"),
             cluster,
             hooks,
@@ -71,11 +71,11 @@ impl Shared {
     pub(super) fn update<T>(&self, update: impl FnOnce(&mut Sender) -> T) -> (T, bool) {
         let mut state = lock(&self.state);
         let result = update(&mut state.sender);
-        while let Some(mut packing) = state.sender.to_compress.pop() {
+        while let Some(mut job) = state.sender.to_compress.pop() {
             drop(state);
-            COMPRESSOR.with_borrow_mut(|(out, scratch)| packing.run(out, scratch));
+            COMPRESSOR.with_borrow_mut(|(out, scratch)| job.run(out, scratch));
             state = lock(&self.state);
-            state.sender.handle_compressed(packing);
+            state.sender.handle_compressed(job);
         }
         let needs_poll = std::mem::take(&mut state.sender.needs_poll);
         drop(state);
@@ -118,7 +118,7 @@ impl Drop for Task {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
         state.sender.shut_down();
-        state.links.clear();
+        state.connections.clear();
     }
 }
 
@@ -136,17 +136,17 @@ impl Task {
             for handle in responses {
                 handle(&mut state, timer.now);
             }
-            let State { sender, links, is_abandoned } = &mut *state;
+            let State { sender, connections, is_abandoned } = &mut *state;
             let now = timer.now;
             if !Arc::ptr_eq(&view, &sender.view) {
-                links.retain(|node, _| view.brokers.get(node) == sender.view.brokers.get(node));
+                connections.retain(|node, _| view.brokers.get(node) == sender.view.brokers.get(node));
                 sender.handle_view(now, view);
                 new_view.notify_waiters();
             }
-            for action in
-                sender.poll(&mut timer, |node| links.get(&node).is_some_and(|link| link.is_ready(now)))
+            for action in sender
+                .poll(&mut timer, |node| connections.get(&node).is_some_and(|ready| ready.is_ready(now)))
             {
-                start_action(cluster, &mut calls, links, action, sender.transactions.is_v2);
+                start_action(cluster, &mut calls, connections, action, sender.transactions.is_v2);
             }
             cluster.hint(std::mem::take(&mut sender.hints));
             let is_done =
@@ -167,7 +167,7 @@ impl Task {
 fn start_action(
     cluster: &Arc<Cluster>,
     calls: &mut Calls<State>,
-    links: &BTreeMap<i32, Link>,
+    connections: &BTreeMap<i32, ReadyConnection>,
     action: Action,
     is_v2: bool,
 ) {
@@ -175,25 +175,25 @@ fn start_action(
         Action::Connect(node) => {
             let cluster = cluster.clone();
             calls.start(
-                async move { cluster.link(&Target::Broker(node), ConnectionKind::Records).await },
+                async move { cluster.connect_to_target(&Target::Broker(node), ConnectionKind::Records).await },
                 move |state, _, dialed| {
-                    let failure = dialed.map(|(_, link)| state.links.insert(node, link)).err();
+                    let failure = dialed.map(|(_, ready)| state.connections.insert(node, ready)).err();
                     state.sender.handle_connected(node, failure);
                 },
             );
         }
-        Action::Produce(ticket, request, version_max) => {
-            let link = &links[&ticket.node];
+        Action::Produce(in_flight, request, version_max) => {
+            let ready = &connections[&in_flight.node];
             let handle =
-                |state: &mut State, now, response| state.sender.handle_response(now, ticket, response);
+                |state: &mut State, now, response| state.sender.handle_response(now, in_flight, response);
             if request.acks == 0 {
-                let sent = link
+                let sent = ready
                     .api_versions
                     .choose(&request, version_max)
-                    .map(|version| link.connection.send_without_response(&request, version));
+                    .map(|version| ready.connection.send_without_response(&request, version));
                 calls.start(async { sent?.await.map(|()| ProduceResponse::default()) }, handle);
             } else {
-                calls.start(link.send(request, version_max), handle);
+                calls.start(ready.send(request, version_max), handle);
             }
         }
         Action::Transaction(request) => start_transactional(cluster.clone(), calls, request, is_v2),
@@ -214,30 +214,34 @@ fn start_transactional(
     match request {
         TransactionRequest::Init(request) => {
             let call = async move {
-                let is_v2 = cluster.link(&target, kind).await?.1.api_versions.has_transactions_v2();
+                let is_v2 =
+                    cluster.connect_to_target(&target, kind).await?.1.api_versions.has_transactions_v2();
                 Ok((cluster.send(target, kind, request).await?, is_v2))
             };
-            calls.start(call, |it, now, response| it.sender.transactions.handle_init(now, response));
+            calls.start(call, |state, now, response| state.sender.transactions.handle_init(now, response));
         }
         TransactionRequest::AddPartitions(request) => calls
-            .start(cluster.send(target, kind, request), |it, now, response| {
-                it.sender.transactions.handle_add_partitions(now, response)
+            .start(cluster.send(target, kind, request), |state, now, response| {
+                state.sender.transactions.handle_add_partitions(now, response)
             }),
         TransactionRequest::AddOffsets(request) => {
-            calls.start(cluster.send(target, kind, request), |it, now, response| {
-                it.sender.transactions.handle_add_offsets(now, response.map(|response| response.error_code))
+            calls.start(cluster.send(target, kind, request), |state, now, response| {
+                state
+                    .sender
+                    .transactions
+                    .handle_add_offsets(now, response.map(|response| response.error_code))
             })
         }
         TransactionRequest::Offsets(request) => {
             let group = Target::Coordinator(KeyType::Group, request.group_id.clone());
             calls.start(
                 cluster.send_with_max_version(group, kind, request, version_max),
-                |it, now, response| it.sender.transactions.handle_offsets(now, response),
+                |state, now, response| state.sender.transactions.handle_offsets(now, response),
             );
         }
-        TransactionRequest::End(request) => calls
-            .start(cluster.send_with_max_version(target, kind, request, version_max), |it, now, response| {
-                it.sender.transactions.handle_end(now, response)
-            }),
+        TransactionRequest::End(request) => calls.start(
+            cluster.send_with_max_version(target, kind, request, version_max),
+            |state, now, response| state.sender.transactions.handle_end(now, response),
+        ),
     }
 }

@@ -303,7 +303,7 @@ impl SchemaRegistry {
     ) -> BoxFuture<'a, Result<(SchemaId, Arc<Schema>), RegistryError>> {
         Box::pin(async move {
             let target = match id {
-                Some(id) => path_of_id(id, subject),
+                Some(id) => schema_id_path(id, subject),
                 None => format!("/subjects/{}/versions/latest", escape(subject)),
             };
             let response = self.call("GET", &target, None).await?;
@@ -355,7 +355,7 @@ impl SchemaRegistry {
                 return Err(RegistryError::Unusable(reason));
             }
             let target = match id {
-                SchemaId::Id(id) => path_of_id(id, subject),
+                SchemaId::Id(id) => schema_id_path(id, subject),
                 SchemaId::Guid(_) => format!("/schemas/guids/{id}"),
             };
             let fetching =
@@ -401,7 +401,7 @@ impl SchemaRegistry {
         let name = response["schemaType"].as_str().unwrap_or("AVRO");
         let unknown = |_| RegistryError::Unusable(format!("the schema type {name} is not supported"));
         let schema_type = name.parse::<SchemaType>().map_err(unknown)?;
-        let text = text_of(response)?;
+        let text = schema_text(response)?;
         let dependencies =
             self.dependencies(response["subject"].as_str().unwrap_or(subject), response).await?;
         let size_bytes = text.len() + dependencies.iter().map(|it| it.text.len()).sum::<usize>();
@@ -419,7 +419,7 @@ impl SchemaRegistry {
 
     /// Fetches all referenced schemas. Each name appears once, after the schemas that it depends on.
     async fn dependencies(&self, subject: &str, response: &Value) -> Result<Vec<Dependency>, RegistryError> {
-        let mut steps = references_of(subject, response)?;
+        let mut steps = reference_steps(subject, response)?;
         let mut seen = BTreeSet::new();
         let mut dependencies = Vec::new();
         let mut size_bytes = 0;
@@ -430,7 +430,7 @@ impl SchemaRegistry {
                 Step::Fetch { name, subject, version } => {
                     let target = format!("/subjects/{}/versions/{version}?deleted=true", escape(&subject));
                     let response = self.call("GET", &target, None).await?;
-                    let text = text_of(&response)?;
+                    let text = schema_text(&response)?;
                     size_bytes += text.len();
                     seen.insert(name.clone());
                     if seen.len() > REFERENCES_MAX || size_bytes > REFERENCES_BYTES_MAX {
@@ -439,7 +439,7 @@ impl SchemaRegistry {
                         ));
                     }
                     steps.push(Step::Keep(Dependency { name, text }));
-                    steps.extend(references_of(&subject, &response)?);
+                    steps.extend(reference_steps(&subject, &response)?);
                 }
             }
         }
@@ -459,7 +459,7 @@ enum Step {
 }
 
 /// Returns a fetch step for each reference, in reverse order.
-fn references_of(parent: &str, response: &Value) -> Result<Vec<Step>, RegistryError> {
+fn reference_steps(parent: &str, response: &Value) -> Result<Vec<Step>, RegistryError> {
     let step = |reference: &Value| {
         Some(Step::Fetch {
             name: reference["name"].as_str()?.to_owned(),
@@ -467,15 +467,16 @@ fn references_of(parent: &str, response: &Value) -> Result<Vec<Step>, RegistryEr
             version: reference["version"].as_i64()?,
         })
     };
-    let all =
+    let references =
         response["references"].as_array().map_or(&[][..], Vec::as_slice).iter().take(REFERENCES_MAX + 1);
-    all.rev()
+    references
+        .rev()
         .map(step)
         .collect::<Option<_>>()
         .ok_or_else(|| missing_field("name, subject or version of a reference"))
 }
 
-fn text_of(response: &Value) -> Result<Arc<str>, RegistryError> {
+fn schema_text(response: &Value) -> Result<Arc<str>, RegistryError> {
     response["schema"].as_str().map(Arc::from).ok_or_else(|| missing_field("schema"))
 }
 
@@ -495,7 +496,7 @@ pub(super) fn unsupported_rule_error(subject: &str, rule: &Value) -> RegistryErr
 }
 
 /// Returns the request path for a schema id. The subject selects the context in which the id is looked up.
-pub(super) fn path_of_id(id: i32, subject: &str) -> String {
+pub(super) fn schema_id_path(id: i32, subject: &str) -> String {
     format!("/schemas/ids/{id}?subject={}", escape(subject))
 }
 

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::client::{
-    RegistryError, SchemaRegistry, escape, missing_field, path_of_id, rules_for_writing,
+    RegistryError, SchemaRegistry, escape, missing_field, rules_for_writing, schema_id_path,
     unsupported_rule_error,
 };
 use crate::driver::runtime::BoxFuture;
@@ -160,7 +160,7 @@ impl SerializerBuilder {
             let id = self.find_id(&subject).await?;
             // A Protobuf record identifies its message by its position in the registered text, which may
             // differ from the text that the caller supplied.
-            let target = path_of_id(id, &subject);
+            let target = schema_id_path(id, &subject);
             let registered = self.registry.call("GET", &target, None).await?;
             if let Some(rule) = rules_for_writing(&registered["ruleSet"]).next() {
                 return Err(unsupported_rule_error(&subject, rule));

@@ -66,7 +66,7 @@ impl Servers {
             let selected =
                 properties.iter().filter_map(|(key, value)| Some((key.strip_prefix(prefix)?, value)));
             let ssl = selected.filter(|(key, _)| key.starts_with("ssl."));
-            ssl.fold(Properties::new(), |all, (key, value)| all.set(key, value))
+            ssl.fold(Properties::new(), |collected, (key, value)| collected.set(key, value))
         };
         // Prefixed and unprefixed properties are never mixed, because the type and password of the brokers'
         // store do not apply to the registry's store.

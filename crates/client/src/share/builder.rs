@@ -4,7 +4,7 @@ use super::task::Shared;
 use super::{ShareConsumer, ShareHandle};
 use crate::bootstrap::Bootstrap;
 use crate::config::Role;
-use crate::core::share::Settings;
+use crate::core::share::ShareSettings;
 use crate::driver::runtime::BoxFuture;
 use crate::error::Error;
 
@@ -56,7 +56,7 @@ impl ShareConsumerBuilder {
     fn connect_boxed(self) -> BoxFuture<'static, Result<ShareConsumer, Error>> {
         Box::pin(async move {
             let values = self.bootstrap.values(Role::Consumer)?;
-            let settings = Settings::from_values(&values)?;
+            let settings = ShareSettings::from_values(&values)?;
             let handle = ShareHandle(Shared::start(self.bootstrap.connect(values).await?, settings));
             let mut consumer = ShareConsumer { handle, scratch: Default::default() };
             if let Some(topics) = self.topics {

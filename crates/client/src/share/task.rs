@@ -7,7 +7,7 @@ use klamm_protocol::time::MonoMs;
 
 use crate::core::api::ClientRequest;
 use crate::core::promise::{Promise, lock};
-use crate::core::share::Settings;
+use crate::core::share::ShareSettings;
 use crate::core::share::session::SessionRequest;
 use crate::core::share::state::{Action, Core};
 use crate::core::timing::{NEVER, Timer};
@@ -17,7 +17,7 @@ use crate::error::Error;
 
 pub(crate) struct Shared {
     pub(crate) cluster: Arc<Cluster>,
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<ShareSettings>,
     core: Mutex<Core>,
     /// Wakes the poll that is waiting for records.
     pub(super) poll_signal: Signal,
@@ -26,7 +26,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(super) fn start(cluster: Arc<Cluster>, settings: Settings) -> Arc<Self> {
+    pub(super) fn start(cluster: Arc<Cluster>, settings: ShareSettings) -> Arc<Self> {
         let settings = Arc::new(settings);
         let core = Mutex::new(Core::new(
             settings.clone(),
@@ -163,7 +163,7 @@ impl Task {
         handle: impl FnOnce(&mut Core, MonoMs, Result<R::Response, Error>) + Send + 'static,
     ) {
         self.calls.start(self.shared.cluster.send(target, kind, request), |core, now, response| {
-            core.handle_contact(now, response.as_ref().err());
+            core.record_request_outcome(now, response.as_ref().err());
             handle(core, now, response);
         });
     }

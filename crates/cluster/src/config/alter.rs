@@ -97,7 +97,8 @@ fn current_items<'a>(
     before: Option<&'a String>,
     op: &'static str,
 ) -> Result<Vec<&'a str>, ConfigError> {
-    let definition = scope.definition(&change.name).filter(|known| known.config_type == ConfigType::List);
+    let definition =
+        scope.definition(&change.name).filter(|candidate| candidate.config_type == ConfigType::List);
     let Some(definition) = definition else {
         return Err(ConfigError::NotAList { op, name: change.name.clone() });
     };

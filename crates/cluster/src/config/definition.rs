@@ -222,7 +222,7 @@ impl Definition {
                 None => Some(format!("at least {min}")),
             },
             Check::Range { min: None, max: Some(max) } => Some(format!("at most {max}")),
-            Check::OneOf(words) | Check::OneOfAnyCase(words) => Some(words.join(", ")),
+            Check::OneOf(allowed) | Check::OneOfAnyCase(allowed) => Some(allowed.join(", ")),
             Check::Items { allowed, .. } if !allowed.is_empty() => {
                 Some(format!("a list of {}", allowed.join(", ")))
             }
@@ -367,14 +367,14 @@ pub fn broker_definition(name: &str) -> Option<&'static Definition> {
 }
 
 fn parse_line(line: &'static str) -> Option<Definition> {
-    let mut words = line.split_ascii_whitespace();
-    let name = words.next()?;
-    let config_type = ConfigType::parse(words.next()?)?;
-    let default = parse_default(words.next()?);
-    let check = parse_check(words.next()?)?;
+    let mut columns = line.split_ascii_whitespace();
+    let name = columns.next()?;
+    let config_type = ConfigType::parse(columns.next()?)?;
+    let default = parse_default(columns.next()?);
+    let check = parse_check(columns.next()?)?;
     let mut synonyms = Vec::new();
     let mut update_mode = UpdateMode::ClusterWide;
-    match words.next()? {
+    match columns.next()? {
         "-" => {}
         "read-only" => update_mode = UpdateMode::ReadOnly,
         "per-broker" => update_mode = UpdateMode::PerBroker,
@@ -386,7 +386,7 @@ fn parse_line(line: &'static str) -> Option<Definition> {
             }
         }
     }
-    let visibility = match words.next()? {
+    let visibility = match columns.next()? {
         "public" => Visibility::Public,
         "internal" => Visibility::Internal,
         "dynamic-only" => Visibility::DynamicOnly,
@@ -394,14 +394,14 @@ fn parse_line(line: &'static str) -> Option<Definition> {
         "klamm" => Visibility::Klamm,
         _ => return None,
     };
-    let support = match words.next()? {
+    let support = match columns.next()? {
         "yes" => Support::Honoured,
         "later" => Support::NotImplemented,
         "never" => Support::NotApplicable,
         "stop" => Support::DefaultOnly,
         _ => return None,
     };
-    let kafka_default = match words.next() {
+    let kafka_default = match columns.next() {
         None => None,
         Some(word) => match word.strip_prefix("kafka=")? {
             "required" => Some(None),
@@ -435,7 +435,7 @@ fn parse_check(word: &'static str) -> Option<Check> {
         Some((kind, rest)) => (kind, rest.strip_suffix(')')?),
         None => (word, ""),
     };
-    let words = || inside.split(',').filter(|word| !word.is_empty()).collect::<Vec<_>>();
+    let arguments = || inside.split(',').filter(|word| !word.is_empty()).collect::<Vec<_>>();
     Some(match kind {
         "-" => Check::None,
         "range" => {
@@ -445,10 +445,10 @@ fn parse_check(word: &'static str) -> Option<Check> {
             };
             Check::Range { min: bound(min)?, max: bound(max)? }
         }
-        "one-of" => Check::OneOf(words()),
-        "one-of-any-case" => Check::OneOfAnyCase(words()),
-        "items" => Check::Items { allowed: words(), may_be_empty: true },
-        "items-required" => Check::Items { allowed: words(), may_be_empty: false },
+        "one-of" => Check::OneOf(arguments()),
+        "one-of-any-case" => Check::OneOfAnyCase(arguments()),
+        "items" => Check::Items { allowed: arguments(), may_be_empty: true },
+        "items-required" => Check::Items { allowed: arguments(), may_be_empty: false },
         "non-empty" => Check::NonEmpty,
         "gzip-level" => Check::GzipLevel,
         "throttled-replicas" => Check::ThrottledReplicas,

@@ -154,14 +154,14 @@ pub fn describe_group(overrides: &Values, layers: &ConfigLayers) -> Vec<ConfigEn
     let is_shown =
         |key: &&Definition| key.visibility != Visibility::Internal || overrides.contains_key(key.name);
     let names = group_definitions().iter().filter(is_shown).map(|definition| definition.name).collect();
-    let definition_of = |name| group_definitions().get(name);
+    let find_definition = |name| group_definitions().get(name);
     let describe = |definition: &Definition| {
         let name = definition.name;
         let overridden = overrides.get(name).and_then(|text| parse_value(definition, text).ok());
         let mut synonyms = Vec::new();
-        if let Some(own) = &overridden {
+        if let Some(value) = &overridden {
             let source = ConfigSource::Group;
-            synonyms.push(ConfigSynonym { name: name.to_owned(), value: Some(own.to_string()), source });
+            synonyms.push(ConfigSynonym { name: name.to_owned(), value: Some(value.to_string()), source });
         }
         match definition.synonyms.first() {
             Some(broker) => synonyms.extend(resolve_synonyms(broker.name, layers, false)),
@@ -174,13 +174,13 @@ pub fn describe_group(overrides: &Values, layers: &ConfigLayers) -> Vec<ConfigEn
         let value = overridden.or_else(|| layers.inherited_value(definition)).map(|value| value.to_string());
         entry(definition, name, value, false, synonyms)
     };
-    sorted(names).into_iter().filter_map(definition_of).map(describe).collect()
+    sorted(names).into_iter().filter_map(find_definition).map(describe).collect()
 }
 
 /// Describes the configs of a client metrics subscription, sorted by name.
 pub fn describe_client_metrics(overrides: &Values) -> Vec<ConfigEntry> {
     let names = client_metrics_definitions().iter().map(|definition| definition.name).collect();
-    let definition_of = |name| client_metrics_definitions().get(name);
+    let find_definition = |name| client_metrics_definitions().get(name);
     let describe = |definition: &Definition| {
         let name = definition.name;
         let overridden = overrides.get(name).and_then(|text| parse_value(definition, text).ok());
@@ -192,7 +192,7 @@ pub fn describe_client_metrics(overrides: &Values) -> Vec<ConfigEntry> {
             .collect();
         entry(definition, name, overridden.or_else(|| definition.default.map(str::to_owned)), false, synonyms)
     };
-    sorted(names).into_iter().filter_map(definition_of).map(describe).collect()
+    sorted(names).into_iter().filter_map(find_definition).map(describe).collect()
 }
 
 fn sorted(mut names: Vec<&str>) -> Vec<&str> {
@@ -221,8 +221,8 @@ fn entry(
 }
 
 fn broker_entry(name: &str, layers: &ConfigLayers) -> ConfigEntry {
-    let known = broker_definition(name).filter(|definition| definition.visibility != Visibility::Extra);
-    let Some(definition) = known else {
+    let definition = broker_definition(name).filter(|definition| definition.visibility != Visibility::Extra);
+    let Some(definition) = definition else {
         let sources = layers_by_precedence(layers).into_iter().filter(|(layer, _)| layer.contains_key(name));
         return unknown_entry(name, sources.map(|(_, source)| source).collect(), true);
     };
@@ -275,11 +275,13 @@ fn resolve_synonyms(name: &str, layers: &ConfigLayers, sensitive: bool) -> Vec<C
         }
     }
     for &key in &family {
-        let definition = broker_definitions().get(key).filter(|d| d.visibility != Visibility::DynamicOnly);
-        let Some(default) = definition.and_then(|d| d.default) else { continue };
+        let definition = broker_definitions()
+            .get(key)
+            .filter(|definition| definition.visibility != Visibility::DynamicOnly);
+        let Some(default) = definition.and_then(|definition| definition.default) else { continue };
         // In Kafka, this value would have to be set in the static config.
-        let is_klamm_default =
-            definition.is_some_and(|d| d.kafka_default.is_some()) && !layers.static_config.contains_key(key);
+        let is_klamm_default = definition.is_some_and(|definition| definition.kafka_default.is_some())
+            && !layers.static_config.contains_key(key);
         push(key, default, if is_klamm_default { ConfigSource::Static } else { ConfigSource::Default });
     }
     let start = synonyms.iter().position(|synonym| synonym.name == name).unwrap_or(synonyms.len());

@@ -141,18 +141,18 @@ fn check(definition: &Definition, value: &ConfigValue) -> Result<(), ConfigError
             }
             Ok(())
         }
-        (Check::OneOf(words), ConfigValue::String(text)) => {
-            if words.contains(&text.as_str()) {
+        (Check::OneOf(allowed), ConfigValue::String(text)) => {
+            if allowed.contains(&text.as_str()) {
                 Ok(())
             } else {
-                fail(format!("String must be one of: {}", words.join(", ")))
+                fail(format!("String must be one of: {}", allowed.join(", ")))
             }
         }
-        (Check::OneOfAnyCase(words), ConfigValue::String(text)) => {
-            if words.iter().any(|word| word.eq_ignore_ascii_case(text)) {
+        (Check::OneOfAnyCase(allowed), ConfigValue::String(text)) => {
+            if allowed.iter().any(|word| word.eq_ignore_ascii_case(text)) {
                 Ok(())
             } else {
-                fail(format!("String must be one of (case insensitive): {}", words.join(", ")))
+                fail(format!("String must be one of (case insensitive): {}", allowed.join(", ")))
             }
         }
         (Check::Items { allowed, may_be_empty }, ConfigValue::List(items)) => {

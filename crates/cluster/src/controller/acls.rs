@@ -55,8 +55,9 @@ impl Controller {
     pub(super) fn create_acls(&self, cx: &mut DecisionContext<'_>, acls: &[AclEntry]) -> Decision {
         let mut existing: BTreeSet<&AclEntry> = self.image().acls().values().map(|acl| &**acl).collect();
         let results: Vec<_> = acls.iter().map(|acl| self.check_acl(acl)).collect();
-        let new = acls.iter().zip(&results).filter(|(acl, result)| result.is_ok() && existing.insert(acl));
-        let records = new.map(|(acl, _)| {
+        let new_acls =
+            acls.iter().zip(&results).filter(|(acl, result)| result.is_ok() && existing.insert(acl));
+        let records = new_acls.map(|(acl, _)| {
             let id = Uuid::from_random(u128::from((cx.random)()) << 64 | u128::from((cx.random)()));
             MetadataRecord::from(acl.to_record(id))
         });

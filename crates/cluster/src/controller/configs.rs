@@ -52,7 +52,7 @@ impl Controller {
     fn alter_each<C>(
         &self,
         command: AlterConfigs<C>,
-        changes_of: impl Fn(&Values, C) -> Vec<ConfigChange>,
+        to_changes: impl Fn(&Values, C) -> Vec<ConfigChange>,
     ) -> Decision {
         let mut seen = BTreeSet::new();
         let mut records = Vec::new();
@@ -60,12 +60,12 @@ impl Controller {
         for (resource, requested) in command.resources {
             let result = if seen.insert(resource.clone()) {
                 let stored = self.stored_configs(&resource);
-                let changes = changes_of(&stored, requested);
+                let changes = to_changes(&stored, requested);
                 self.alter_one(&resource, stored, &changes)
             } else {
                 Err(ApiError::new(ErrorCode::InvalidRequest, "Each resource must appear at most once."))
             };
-            results.push((resource, result.map(|new| records.extend(new))));
+            results.push((resource, result.map(|new_records| records.extend(new_records))));
         }
         let reply = ControllerReply::AlterConfigs(results);
         if command.validate_only { Decision::read(reply) } else { self.write(records, reply) }

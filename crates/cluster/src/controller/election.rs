@@ -53,14 +53,14 @@ pub(super) fn partition_changes_by(
     controller: &Controller,
     node: NodeId,
     silent: &[NodeId],
-    event_of: impl Fn(&TopicImage, &PartitionImage) -> Option<NodeEvent>,
+    choose_event: impl Fn(&TopicImage, &PartitionImage) -> Option<NodeEvent>,
 ) -> Vec<MetadataRecord> {
     let mut records = Vec::new();
     for topic in controller.image().topics().values() {
         let mut elector = None;
         for (index, partition) in &topic.partitions {
             if partition.replicas.contains(&node)
-                && let Some(event) = event_of(topic, partition)
+                && let Some(event) = choose_event(topic, partition)
             {
                 let elector =
                     elector.get_or_insert_with(|| Elector { silent, ..Elector::new(controller, topic) });
@@ -145,7 +145,7 @@ pub(super) fn isr_change(
         recovery_state,
         bumps_leader_epoch: is_shrunk
             && controller.image().metadata_version().bumps_leader_epoch_on_isr_shrink(),
-        ..Target::of(partition)
+        ..Target::from_partition(partition)
     };
     Elector::new(controller, topic).record(topic.id, index, partition, &target)
 }
@@ -159,7 +159,7 @@ pub(super) fn replica_set_change(
     partition: &PartitionImage,
     assignment: Assignment,
 ) -> Option<PartitionChangeRecord> {
-    let mut target = Target::of(partition);
+    let mut target = Target::from_partition(partition);
     target.isr.retain(|node| assignment.replicas.contains(node));
     target.assignment = assignment;
     Elector::new(controller, topic).record(topic.id, index, partition, &target)
@@ -184,7 +184,7 @@ pub(super) fn preferred_election(
     let may_lead = partition.isr.contains(&preferred)
         && controller.image().is_active(preferred)
         && elector.is_online(partition, preferred);
-    let target = Target { leader: preferred, ..Target::of(partition) };
+    let target = Target { leader: preferred, ..Target::from_partition(partition) };
     let record = may_lead.then(|| elector.record(topic.id, index, partition, &target)).flatten();
     record.ok_or(ErrorCode::PreferredLeaderNotAvailable)
 }
@@ -207,7 +207,7 @@ pub(super) fn unclean_election(
     }
     let mut elector = Elector::new(controller, topic);
     elector.is_unclean_allowed |= is_unclean_allowed;
-    let mut target = Target::of(partition);
+    let mut target = Target::from_partition(partition);
     let may_lead = |node| controller.image().is_active(node) && elector.is_online(partition, node);
     elector.elect(partition, &may_lead, &mut target);
     let record = elector.record(topic.id, index, partition, &target).filter(|_| target.leader.0 >= 0);
@@ -247,7 +247,7 @@ pub(super) struct Assignment {
 }
 
 impl Assignment {
-    pub(super) fn of(partition: &PartitionImage) -> Self {
+    pub(super) fn from_partition(partition: &PartitionImage) -> Self {
         Self {
             replicas: partition.replicas.clone(),
             adding: partition.adding_replicas.clone(),
@@ -273,7 +273,7 @@ impl Assignment {
 
 impl Target {
     /// Returns a target that leaves the partition unchanged.
-    fn of(partition: &PartitionImage) -> Self {
+    fn from_partition(partition: &PartitionImage) -> Self {
         Self {
             leader: partition.leader,
             isr: partition.isr.clone(),
@@ -281,7 +281,7 @@ impl Target {
             bumps_leader_epoch: false,
             unclean: None,
             log_lost: None,
-            assignment: Assignment::of(partition),
+            assignment: Assignment::from_partition(partition),
         }
     }
 }
@@ -302,7 +302,7 @@ impl<'a> Elector<'a> {
     }
 
     fn target(&self, partition: &PartitionImage, node: NodeId, event: NodeEvent) -> Target {
-        let mut target = Target::of(partition);
+        let mut target = Target::from_partition(partition);
         let is_online = |node| self.is_online(partition, node);
         // A replica in an offline directory is unavailable, even if its broker is active.
         let event = match event {
@@ -364,16 +364,16 @@ impl<'a> Elector<'a> {
     /// Elects a leader in the order defined by KIP-966: the ISR, the ELR, the last known leader if both are
     /// empty, and finally any live replica if unclean election is allowed.
     fn elect(&self, partition: &PartitionImage, may_lead: &dyn Fn(NodeId) -> bool, target: &mut Target) {
-        let first = |among: &[NodeId]| {
+        let best_candidate = |among: &[NodeId]| {
             let candidates =
                 partition.replicas.iter().copied().filter(|node| among.contains(node) && may_lead(*node));
             candidates.min_by_key(|node| self.silent.contains(node))
         };
-        if let Some(leader) = first(&target.isr) {
+        if let Some(leader) = best_candidate(&target.isr) {
             target.leader = leader;
             return;
         }
-        if let Some(leader) = first(&partition.elr) {
+        if let Some(leader) = best_candidate(&partition.elr) {
             target.leader = leader;
             target.isr = vec![leader];
             target.recovery_state = RecoveryState::Recovered;
@@ -388,7 +388,8 @@ impl<'a> Elector<'a> {
             _ => None,
         };
         let last_known = last_known.filter(|node| may_lead(*node));
-        let any_live_replica = || self.is_unclean_allowed.then(|| first(&partition.replicas)).flatten();
+        let any_live_replica =
+            || self.is_unclean_allowed.then(|| best_candidate(&partition.replicas)).flatten();
         if let Some(leader) = last_known.or_else(any_live_replica) {
             target.leader = leader;
             target.isr = vec![leader];

@@ -181,7 +181,7 @@ mod tests {
 
     use super::*;
     use crate::record::MetadataRecord;
-    use crate::snapshot::image_of;
+    use crate::snapshot::image_from_records;
 
     const SESSION_MS: u64 = 9_000;
 
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn broker_is_unfenced_once_it_has_applied_its_registration() {
-        let image = image_of(Offset(20), &[registered(1, true)]);
+        let image = image_from_records(Offset(20), &[registered(1, true)]);
         let mut liveness = Liveness::new(SESSION_MS, MonoMs(0));
         let early = send_heartbeat(&mut liveness, &image, heartbeat(1, 9));
         assert_eq!((early.command, early.is_fenced, early.is_caught_up), (None, true, false));
@@ -237,7 +237,10 @@ mod tests {
 
     #[test]
     fn silent_broker_expires_a_full_session_after_the_controller_became_active() {
-        let image = image_of(Offset(20), &[registered(1, false), registered(2, false), registered(3, true)]);
+        let image = image_from_records(
+            Offset(20),
+            &[registered(1, false), registered(2, false), registered(3, true)],
+        );
         let mut liveness = Liveness::new(SESSION_MS, MonoMs(5_000));
         assert_eq!(liveness.next_expired(MonoMs(5_000 + SESSION_MS), &image), None);
         let registration = image.broker(NodeId(1)).expect("the broker is registered");
@@ -254,7 +257,8 @@ mod tests {
         let mut records = vec![registered(1, false), registered(2, false)];
         records.extend(topic_led_by(1));
         let mut liveness = Liveness::new(SESSION_MS, MonoMs(0));
-        let first = send_heartbeat(&mut liveness, &image_of(Offset(20), &records), shutdown_heartbeat(1));
+        let first =
+            send_heartbeat(&mut liveness, &image_from_records(Offset(20), &records), shutdown_heartbeat(1));
         let broker = shutdown_heartbeat(1).broker;
         assert_eq!(first.command, Some(ControllerCommand::BeginControlledShutdown(broker)));
         assert!(!first.may_shut_down);
@@ -269,7 +273,7 @@ mod tests {
             ..Default::default()
         };
         records.push(leaving.into());
-        let image = image_of(Offset(30), &records);
+        let image = image_from_records(Offset(30), &records);
         assert!(
             !send_heartbeat(&mut liveness, &image, shutdown_heartbeat(1)).may_shut_down,
             "the other broker has not caught up yet"

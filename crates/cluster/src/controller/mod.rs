@@ -153,7 +153,7 @@ impl Controller {
                 self.withdraw_replicas(broker, &partitions, &silent)
             }
             ControllerCommand::AssignHistoryId => {
-                let is_missing = HistoryId::of_image(self.image()).is_none();
+                let is_missing = HistoryId::from_image(self.image()).is_none();
                 let record = is_missing.then(|| HistoryId::from_random((cx.random)()).record());
                 Decision::write(record.into_iter().collect(), ControllerReply::Done(Ok(())))
             }

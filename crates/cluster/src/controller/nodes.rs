@@ -17,7 +17,7 @@ use super::{
 use crate::features::{BOOTSTRAP_FEATURE_LEVELS, METADATA_VERSION};
 use crate::image::{BrokerRegistration, ConfigResource};
 use crate::record::MetadataRecord;
-use crate::snapshot::image_of;
+use crate::snapshot::image_from_records;
 
 /// Returns the initial records of a new cluster: the records written by formatting (or their defaults),
 /// followed by the credentials of `users`.
@@ -42,7 +42,7 @@ impl Controller {
             return Decision::read(ControllerReply::Done(Ok(())));
         }
         let mut records = bootstrap_records_with_users(formatted, &[]);
-        let image = image_of(Offset(0), &records);
+        let image = image_from_records(Offset(0), &records);
         let cluster_resource = ConfigResource::broker_default();
         // With eligible leader replicas, `min.insync.replicas` is a cluster-wide setting (KIP-966), so it
         // must be in the log.

@@ -34,7 +34,7 @@ impl Controller {
             } else {
                 self.grow_topic(topic, RECORDS_PER_BATCH_MAX.saturating_sub(records.len()))
             };
-            results.push((topic.name.clone(), result.map(|new| records.extend(new))));
+            results.push((topic.name.clone(), result.map(|new_records| records.extend(new_records))));
         }
         let reply = ControllerReply::CreatePartitions(results);
         if command.validate_only { Decision::read(reply) } else { self.write(records, reply) }

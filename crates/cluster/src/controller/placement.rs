@@ -48,7 +48,7 @@ pub(super) fn place_replicas(
         .collect();
     ranked.sort_unstable();
     let start = (start % ranked.len() as u64) as usize;
-    let replicas_of = |partition: usize| {
+    let place_partition = |partition: usize| {
         let mut others: Vec<NodeId> = ranked.iter().map(|(.., node)| *node).collect();
         let first = (start + partition) % ranked.len();
         let mut replicas = vec![others.remove(first)];
@@ -61,7 +61,7 @@ pub(super) fn place_replicas(
         }
         replicas
     };
-    Ok((0..partition_count).map(replicas_of).collect())
+    Ok((0..partition_count).map(place_partition).collect())
 }
 
 /// Validates a manual replica assignment.

@@ -86,11 +86,11 @@ impl Controller {
     pub(super) fn elect_leaders(&self, command: ElectLeaders) -> Decision {
         let is_for_all = command.partitions.is_none();
         let partitions = command.partitions.unwrap_or_else(|| {
-            let partitions_of = |topic: &TopicImage| {
+            let named_partitions = |topic: &TopicImage| {
                 let name = topic.name.to_string();
                 topic.partitions.keys().map(move |index| (name.clone(), *index)).collect::<Vec<_>>()
             };
-            self.image().topics().values().flat_map(|topic| partitions_of(topic)).collect()
+            self.image().topics().values().flat_map(|topic| named_partitions(topic)).collect()
         });
         let mut records = Vec::new();
         let mut results = Vec::new();

@@ -33,8 +33,7 @@ impl Controller {
         let version = self.image().metadata_version();
         let broker = BrokerRegistration {
             id: node.node,
-            epoch: same_incarnation
-                .map_or(BrokerEpoch(cx.next_offset.0), |same_incarnation| same_incarnation.epoch),
+            epoch: same_incarnation.map_or(BrokerEpoch(cx.next_offset.0), |previous| previous.epoch),
             incarnation_id: node.incarnation_id,
             endpoints: node.endpoints.clone(),
             features: node
@@ -43,9 +42,8 @@ impl Controller {
                 .map(|(name, range)| (Arc::from(name.as_str()), *range))
                 .collect_ordered(),
             rack: command.rack.as_deref().map(Arc::from),
-            is_fenced: same_incarnation.is_none_or(|same_incarnation| same_incarnation.is_fenced),
-            in_controlled_shutdown: same_incarnation
-                .is_some_and(|same_incarnation| same_incarnation.in_controlled_shutdown),
+            is_fenced: same_incarnation.is_none_or(|previous| previous.is_fenced),
+            in_controlled_shutdown: same_incarnation.is_some_and(|previous| previous.in_controlled_shutdown),
             is_migrating_zk_broker: false,
             // Older metadata versions have no field for directories.
             directories: if version.has_directories() { command.directories.clone() } else { Vec::new() },

@@ -185,30 +185,32 @@ impl Controller {
         let mut seen = BTreeSet::new();
         for topic in topics.iter().filter(|topic| seen.insert(*topic)) {
             let is_requested = |topic_ref: TopicRef| requested.contains(&topic_ref);
-            let found = match topic {
+            let lookup = match topic {
                 TopicRef::Name(name) => {
                     self.image().topic_by_name(name).ok_or(ErrorCode::UnknownTopicOrPartition)
                 }
                 TopicRef::Id(id) => self.image().topic(*id).ok_or(ErrorCode::UnknownTopicId),
             };
-            let rejection = match (topic, &found) {
+            let rejection = match (topic, &lookup) {
                 (TopicRef::Name(_), _) if repeated.contains(topic) => Some("Duplicate topic name."),
                 (TopicRef::Id(_), _) if repeated.contains(topic) => Some("Duplicate topic id."),
-                (TopicRef::Name(_), Ok(found)) if is_requested(TopicRef::Id(found.id)) => {
+                (TopicRef::Name(_), Ok(existing)) if is_requested(TopicRef::Id(existing.id)) => {
                     Some("The provided topic name maps to an ID that was already supplied.")
                 }
                 // The entry for the topic's name reports the error.
-                (TopicRef::Id(_), Ok(found)) if is_requested(TopicRef::Name(found.name.to_string())) => {
+                (TopicRef::Id(_), Ok(existing))
+                    if is_requested(TopicRef::Name(existing.name.to_string())) =>
+                {
                     continue;
                 }
                 _ => None,
             };
-            let result = match (rejection, found) {
+            let result = match (rejection, lookup) {
                 (Some(message), _) => Err(ApiError::new(ErrorCode::InvalidRequest, message)),
                 (None, Err(error)) => Err(ApiError::from(error)),
-                (None, Ok(found)) => {
-                    records.push(RemoveTopicRecord { topic_id: found.id.0 }.into());
-                    Ok((found.id, found.name.to_string()))
+                (None, Ok(existing)) => {
+                    records.push(RemoveTopicRecord { topic_id: existing.id.0 }.into());
+                    Ok((existing.id, existing.name.to_string()))
                 }
             };
             results.push(DeletedTopic { topic: topic.clone(), result });

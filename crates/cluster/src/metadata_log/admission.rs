@@ -20,32 +20,32 @@ pub enum AdmissionError {
     #[error(
         "the quorum has the voters {}, but this node is configured as a single node: list all \
          controllers in controller.quorum.bootstrap.servers; if they are Kafka controllers, first \
-         remove all except node {own}",
+         remove all except node {local_node}",
         format_nodes(.voters)
     )]
     Voters {
         /// All voters.
         voters: Vec<NodeId>,
         /// This node.
-        own: NodeId,
+        local_node: NodeId,
     },
     /// This node is the voter, but with a different directory.
     #[error(
-        "the quorum's voter {own} stores its metadata in directory {voter}, but this is directory \
-         {found}: set metadata.log.dir to the voter's directory, or list that directory first in \
+        "the quorum's voter {local_node} stores its metadata in directory {voter}, but this is directory \
+         {actual}: set metadata.log.dir to the voter's directory, or list that directory first in \
          log.dirs"
     )]
     OtherDirectory {
         /// This node.
-        own: NodeId,
+        local_node: NodeId,
         /// The directory id in the quorum's voter set.
         voter: DirectoryId,
         /// The directory id in `meta.properties`.
-        found: DirectoryId,
+        actual: DirectoryId,
     },
     /// Another broker belongs to the cluster.
     #[error(
-        "broker {other} is registered in addition to node {own}, but this node is configured as a \
+        "broker {other} is registered in addition to node {local_node}, but this node is configured as a \
          single node: list all controllers in controller.quorum.bootstrap.servers; or, in a Kafka \
          cluster, reassign that broker's partitions and unregister it (kafka-cluster.sh unregister \
          --id {other})"
@@ -54,7 +54,7 @@ pub enum AdmissionError {
         /// The other broker.
         other: NodeId,
         /// This node.
-        own: NodeId,
+        local_node: NodeId,
     },
     /// A topic has records in remote storage.
     #[error(
@@ -89,7 +89,7 @@ pub enum AdmissionError {
 pub fn admit(
     quorum: &Quorum,
     image: &MetadataImage,
-    own: NodeId,
+    local_node: NodeId,
     directory: DirectoryId,
 ) -> Result<(), AdmissionError> {
     check_level(KRAFT_VERSION, quorum.kraft_version.unwrap_or(0))?;
@@ -101,17 +101,17 @@ pub fn admit(
         None => quorum.last_election_voters.clone(),
     };
     // If a static quorum has never elected a leader, its voters are known only from the configuration.
-    let is_alone = voters == [own] || (voters.is_empty() && !quorum.is_dynamic());
+    let is_alone = voters == [local_node] || (voters.is_empty() && !quorum.is_dynamic());
     if !is_alone {
-        return Err(AdmissionError::Voters { voters, own });
+        return Err(AdmissionError::Voters { voters, local_node });
     }
     if let Some([voter]) = quorum.voters.as_deref()
         && voter.directory != directory
     {
-        return Err(AdmissionError::OtherDirectory { own, voter: voter.directory, found: directory });
+        return Err(AdmissionError::OtherDirectory { local_node, voter: voter.directory, actual: directory });
     }
-    if let Some(other) = image.brokers().keys().copied().find(|broker| *broker != own) {
-        return Err(AdmissionError::OtherBroker { other, own });
+    if let Some(other) = image.brokers().keys().copied().find(|broker| *broker != local_node) {
+        return Err(AdmissionError::OtherBroker { other, local_node });
     }
     for (resource, values) in image.configs() {
         let is_remote = values.get(REMOTE_STORAGE).is_some_and(|value| value.eq_ignore_ascii_case("true"));
@@ -140,9 +140,9 @@ mod tests {
     use super::*;
     use crate::metadata_log::control::Voter;
     use crate::record::MetadataRecord;
-    use crate::snapshot::image_of;
+    use crate::snapshot::image_from_records;
 
-    const OWN: NodeId = NodeId(1);
+    const LOCAL_NODE: NodeId = NodeId(1);
     const DIRECTORY: DirectoryId = DirectoryId(Uuid(100));
 
     fn voter(node: i32, directory: u128) -> Voter {
@@ -150,17 +150,17 @@ mod tests {
     }
 
     fn admit_records(records: &[MetadataRecord]) -> Result<(), AdmissionError> {
-        admit(&Quorum::dynamic(voter(1, 100)), &image_of(Offset(9), records), OWN, DIRECTORY)
+        admit(&Quorum::dynamic(voter(1, 100)), &image_from_records(Offset(9), records), LOCAL_NODE, DIRECTORY)
     }
 
     fn admit_quorum(
         kraft_version: i16,
         voters: Option<Vec<Voter>>,
-        electorate: &[i32],
+        last_election_voters: &[i32],
     ) -> Result<(), AdmissionError> {
-        let electorate = electorate.iter().copied().map(NodeId).collect();
-        let quorum = Quorum { kraft_version: Some(kraft_version), voters, last_election_voters: electorate };
-        admit(&quorum, &MetadataImage::default(), OWN, DIRECTORY)
+        let last_election_voters = last_election_voters.iter().copied().map(NodeId).collect();
+        let quorum = Quorum { kraft_version: Some(kraft_version), voters, last_election_voters };
+        admit(&quorum, &MetadataImage::default(), LOCAL_NODE, DIRECTORY)
     }
 
     #[test]
@@ -174,10 +174,10 @@ mod tests {
     #[test]
     fn other_voters_another_directory_or_an_unknown_kraft_version_are_rejected() {
         let both = vec![NodeId(1), NodeId(2)];
-        let rejected = Err(AdmissionError::Voters { voters: both, own: OWN });
+        let rejected = Err(AdmissionError::Voters { voters: both, local_node: LOCAL_NODE });
         assert_eq!(admit_quorum(1, Some(vec![voter(1, 100), voter(2, 7)]), &[1]), rejected);
         assert_eq!(admit_quorum(0, None, &[1, 2]), rejected);
-        let rejected = Err(AdmissionError::Voters { voters: vec![NodeId(2)], own: OWN });
+        let rejected = Err(AdmissionError::Voters { voters: vec![NodeId(2)], local_node: LOCAL_NODE });
         assert_eq!(admit_quorum(0, None, &[2]), rejected);
         assert!(matches!(admit_quorum(1, None, &[]), Err(AdmissionError::Voters { .. })));
         let other = admit_quorum(1, Some(vec![voter(1, 7)]), &[1]);
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn metadata_that_this_node_would_not_honour_is_rejected() {
         let broker = |broker_id| RegisterBrokerRecord { broker_id, ..Default::default() }.into();
-        let rejected = Err(AdmissionError::OtherBroker { other: NodeId(2), own: OWN });
+        let rejected = Err(AdmissionError::OtherBroker { other: NodeId(2), local_node: LOCAL_NODE });
         assert_eq!(admit_records(&[broker(1)]), Ok(()));
         assert_eq!(admit_records(&[broker(1), broker(2)]), rejected);
         let unregistered = UnregisterBrokerRecord { broker_id: 2, ..Default::default() }.into();

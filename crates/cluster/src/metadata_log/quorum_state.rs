@@ -45,10 +45,10 @@ pub enum QuorumStateFormat {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuorumStateError {
     /// The file is not the flat JSON object that Kafka writes.
-    #[error("quorum-state is malformed at byte {at}")]
+    #[error("quorum-state is malformed at byte {position}")]
     Malformed {
         /// The byte position of the error.
-        at: usize,
+        position: usize,
     },
     /// A field is missing or has the wrong type.
     #[error("quorum-state has no valid {0}")]
@@ -266,7 +266,7 @@ impl Parser<'_> {
     }
 
     fn malformed(&self) -> QuorumStateError {
-        QuorumStateError::Malformed { at: self.position }
+        QuorumStateError::Malformed { position: self.position }
     }
 }
 

@@ -83,17 +83,17 @@ fn value_json(record_type: i16, bytes: Bytes, is_readable: bool) -> Result<Value
     let time = |ms: i64| iso_time(ms).filter(|_| is_readable).map_or(Value::from(ms), Value::from);
     Ok(match record_type {
         0 | 1 => {
-            let it: records::OffsetCommitValue = versioned(bytes)?;
+            let value: records::OffsetCommitValue = versioned(bytes)?;
             json!({
-                "offset": it.offset,
-                "leader_epoch": it.leader_epoch,
-                "metadata": it.metadata.as_str(),
-                "commit_timestamp": time(it.commit_timestamp),
+                "offset": value.offset,
+                "leader_epoch": value.leader_epoch,
+                "metadata": value.metadata.as_str(),
+                "commit_timestamp": time(value.commit_timestamp),
             })
         }
         2 => {
-            let it: records::GroupMetadataValue = versioned(bytes)?;
-            let members = it.members.iter().map(|member| {
+            let value: records::GroupMetadataValue = versioned(bytes)?;
+            let members = value.members.iter().map(|member| {
                 json!({
                     "member": member.member_id.as_str(),
                     "instance": member.group_instance_id.as_deref(),
@@ -102,32 +102,32 @@ fn value_json(record_type: i16, bytes: Bytes, is_readable: bool) -> Result<Value
                 })
             });
             json!({
-                "protocol_type": it.protocol_type.as_str(),
-                "protocol": it.protocol.as_deref(),
-                "generation": it.generation,
-                "leader": it.leader.as_deref(),
-                "state_timestamp": time(it.current_state_timestamp),
+                "protocol_type": value.protocol_type.as_str(),
+                "protocol": value.protocol.as_deref(),
+                "generation": value.generation,
+                "leader": value.leader.as_deref(),
+                "state_timestamp": time(value.current_state_timestamp),
                 "members": Value::from_iter(members),
             })
         }
         3 => json!({ "epoch": versioned::<records::ConsumerGroupMetadataValue>(bytes)?.epoch }),
         5 => {
-            let it: records::ConsumerGroupMemberMetadataValue = versioned(bytes)?;
+            let value: records::ConsumerGroupMemberMetadataValue = versioned(bytes)?;
             json!({
-                "instance": it.instance_id.as_deref(),
-                "client": it.client_id.as_str(),
-                "host": it.client_host.as_str(),
-                "topics": Value::from_iter(it.subscribed_topic_names.iter().map(|name| name.as_str())),
-                "regex": it.subscribed_topic_regex.as_deref(),
+                "instance": value.instance_id.as_deref(),
+                "client": value.client_id.as_str(),
+                "host": value.client_host.as_str(),
+                "topics": Value::from_iter(value.subscribed_topic_names.iter().map(|name| name.as_str())),
+                "regex": value.subscribed_topic_regex.as_deref(),
             })
         }
         8 => {
-            let it: records::ConsumerGroupCurrentMemberAssignmentValue = versioned(bytes)?;
-            let topics = it.assigned_partitions.iter();
+            let value: records::ConsumerGroupCurrentMemberAssignmentValue = versioned(bytes)?;
+            let topics = value.assigned_partitions.iter();
             let assignment = topics.map(
                 |topic| json!({ "topic_id": topic.topic_id.to_string(), "partitions": topic.partitions }),
             );
-            json!({ "member_epoch": it.member_epoch, "assignment": Value::from_iter(assignment) })
+            json!({ "member_epoch": value.member_epoch, "assignment": Value::from_iter(assignment) })
         }
         _ => json!({ "value_bytes": bytes.len() }),
     })

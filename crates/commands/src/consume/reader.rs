@@ -92,9 +92,9 @@ pub(super) async fn run(mut args: Consume, defaults: Properties, session: &mut S
     }
     let handle = reader.consumer.handle();
     reader.printer.on_interrupt_or_closed_pipe(move || handle.stop());
-    let read = reader.read(session).await;
+    let result = reader.read(session).await;
     reader.consumer.close().await?;
-    read
+    result
 }
 
 impl Reader {
@@ -126,8 +126,8 @@ impl Reader {
             match event {
                 Ok(None) => break,
                 Ok(Some(Event::Records(records))) => self.print(&records, session).await?,
-                Ok(Some(Event::Assigned(new))) => {
-                    self.init_positions(new).await?;
+                Ok(Some(Event::Assigned(assigned))) => {
+                    self.init_positions(assigned).await?;
                     let is_waiting = self.args.group.is_some() && self.consumer.assignment().is_empty();
                     exit_delay = (self.args.exit && self.unfinished.is_empty()).then_some(if is_waiting {
                         EMPTY_ASSIGNMENT_WAIT
@@ -176,7 +176,7 @@ impl Reader {
     /// Sets the start position of each partition the first time it is assigned, and sets its end offset.
     async fn init_positions(&mut self, assigned: Partitions) -> Result<()> {
         let admin = self.consumer.admin();
-        let new = assigned
+        let first_assigned = assigned
             .iter()
             .filter(|topic_partition| !self.ends.contains_key(topic_partition))
             .cloned()
@@ -189,16 +189,16 @@ impl Reader {
             .or(self.args.offset.map(|range| range.from));
         let mut starts = None;
         if let Some(from) = from {
-            for (topic_partition, offset) in starts.insert(from.resolve(&admin, &new).await?) {
+            for (topic_partition, offset) in starts.insert(from.resolve(&admin, &first_assigned).await?) {
                 self.consumer.seek(topic_partition, Position::Offset(*offset))?;
             }
         } else if self.args.exit && self.args.from_beginning && self.args.group.is_none() {
-            starts = Some(OffsetSpec::At(Position::Beginning).resolve(&admin, &new).await?);
+            starts = Some(OffsetSpec::At(Position::Beginning).resolve(&admin, &first_assigned).await?);
         }
-        self.ends.extend(new.iter().map(|topic_partition| (topic_partition.clone(), i64::MAX)));
+        self.ends.extend(first_assigned.iter().map(|topic_partition| (topic_partition.clone(), i64::MAX)));
         if self.args.exit {
             let to = self.args.offset.and_then(|range| range.to).unwrap_or(OffsetSpec::At(Position::End));
-            self.ends.extend(to.resolve(&admin, &new).await?);
+            self.ends.extend(to.resolve(&admin, &first_assigned).await?);
             assigned.iter().try_for_each(|topic_partition| {
                 self.consumer.end_at(topic_partition, self.ends[topic_partition])
             })?;

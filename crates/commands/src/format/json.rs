@@ -112,8 +112,8 @@ pub(super) fn read_headers(json: Value, record: &mut RecordFields<'_>) -> Result
     }
     let pairs = match json {
         Value::Null => Vec::new(),
-        Value::Object(all) => all.into_iter().map(|(name, value)| (name.into(), value)).collect(),
-        Value::Array(all) => all.iter().map(|it| (it["key"].clone(), it["value"].clone())).collect(),
+        Value::Object(headers) => headers.into_iter().map(|(name, value)| (name.into(), value)).collect(),
+        Value::Array(headers) => headers.iter().map(|it| (it["key"].clone(), it["value"].clone())).collect(),
         _ => vec![(Value::Null, Value::Null)],
     };
     for (name, value) in pairs {

@@ -54,7 +54,7 @@ struct Resource<'a> {
 }
 
 impl<'a> Resource<'a> {
-    fn of(acl: &'a Acl) -> Self {
+    fn from_acl(acl: &'a Acl) -> Self {
         Self { resource_type: acl.resource_type, name: &acl.name, pattern_type: Some(acl.pattern_type) }
     }
 
@@ -94,9 +94,9 @@ async fn run_action(options: &Options) -> Result<()> {
         !resources.is_empty(),
         usage_error("You must provide at least one resource, such as --topic or --cluster")
     );
-    let all: Vec<_> = resources.iter().map(|it| acls(options, it)).collect::<Result<_>>()?;
+    let acls_by_resource: Vec<_> = resources.iter().map(|it| acls(options, it)).collect::<Result<_>>()?;
     let admin = options.admin().await?;
-    for (resource, acls) in resources.iter().zip(all) {
+    for (resource, acls) in resources.iter().zip(acls_by_resource) {
         if action == "add" {
             add(&admin, resource, acls).await?;
         } else if options.has("force") || is_confirmed(resource, &acls)? {
@@ -139,7 +139,7 @@ fn resources(options: &Options) -> Result<BTreeSet<Resource<'_>>> {
             "A '--resource-pattern-type' value of '{pattern}' is not valid when adding acls."
         ))
     );
-    let all = options.given.iter().filter_map(|(option, name)| {
+    let resources = options.given.iter().filter_map(|(option, name)| {
         let (resource_type, name, pattern_type) = match *option {
             "cluster" | "idempotent" => (ResourceType::Cluster, "kafka-cluster", Some(PatternType::Literal)),
             "user-principal" => (ResourceType::User, name.trim(), pattern_type),
@@ -148,7 +148,7 @@ fn resources(options: &Options) -> Result<BTreeSet<Resource<'_>>> {
         };
         Some(Resource { resource_type, name, pattern_type })
     });
-    Ok(all.collect_ordered())
+    Ok(resources.collect_ordered())
 }
 
 fn operations(options: &Options, resource_type: ResourceType) -> Result<Vec<Operation>> {
@@ -194,7 +194,7 @@ fn operations(options: &Options, resource_type: ResourceType) -> Result<Vec<Oper
 
 fn acls(options: &Options, resource: &Resource<'_>) -> Result<BTreeSet<Acl>> {
     let operations = operations(options, resource.resource_type)?;
-    let mut all = BTreeSet::new();
+    let mut acls = BTreeSet::new();
     for (side, permission) in [("allow", Permission::Allow), ("deny", Permission::Deny)] {
         let hosts =
             Some(options.all(&format!("{side}-host"))).filter(|it| !it.is_empty()).unwrap_or(vec!["*"]);
@@ -204,7 +204,7 @@ fn acls(options: &Options, resource: &Resource<'_>) -> Result<BTreeSet<Acl>> {
                 "expected a string in format principalType:principalName but got {principal}"
             );
             for host in &hosts {
-                all.extend(operations.iter().map(|&operation| Acl {
+                acls.extend(operations.iter().map(|&operation| Acl {
                     resource_type: resource.resource_type,
                     name: resource.name.to_owned(),
                     pattern_type: resource.pattern_type.unwrap_or(PatternType::Unknown),
@@ -216,7 +216,7 @@ fn acls(options: &Options, resource: &Resource<'_>) -> Result<BTreeSet<Acl>> {
             }
         }
     }
-    Ok(all)
+    Ok(acls)
 }
 
 fn entry(acl: &Acl) -> String {
@@ -229,26 +229,26 @@ fn entries<'a>(acls: impl IntoIterator<Item = &'a Acl>) -> String {
 }
 
 async fn list(options: &Options, admin: &Admin, resources: &BTreeSet<Resource<'_>>) -> Result<()> {
-    let mut all = BTreeSet::new();
+    let mut matching = BTreeSet::new();
     for filter in resources.iter().map(Resource::filter).chain(resources.is_empty().then(AclFilter::default))
     {
-        all.extend(admin.describe_acls(&filter).await?);
+        matching.extend(admin.describe_acls(&filter).await?);
     }
     let print = |acls: Vec<&Acl>| {
-        for resource_acls in acls.chunk_by(|a, b| Resource::of(a) == Resource::of(b)) {
+        for resource_acls in acls.chunk_by(|a, b| Resource::from_acl(a) == Resource::from_acl(b)) {
             out!(
                 "Current ACLs for resource `{}`:\n{}\n",
-                Resource::of(resource_acls[0]),
+                Resource::from_acl(resource_acls[0]),
                 entries(resource_acls.iter().copied())
             );
         }
     };
     if !options.has("principal") {
-        print(all.iter().collect());
+        print(matching.iter().collect());
     }
     for principal in options.all("principal").into_iter().map(str::trim) {
         out!("ACLs for principal `{principal}`");
-        print(all.iter().filter(|it| it.principal == principal).collect());
+        print(matching.iter().filter(|it| it.principal == principal).collect());
     }
     Ok(())
 }

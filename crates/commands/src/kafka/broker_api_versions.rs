@@ -25,7 +25,7 @@ pub(super) async fn print(admin: &Admin) -> Result<()> {
     let (cluster, versions) = tokio::try_join!(admin.describe_cluster(), admin.api_versions())?;
     for Broker { id, host, port, rack, .. } in cluster.brokers {
         let versions_text = match versions.get(&id) {
-            Some(Ok(all)) => format!("(\n\t{}\n)", joined(all.iter().map(line), ",\n\t")),
+            Some(Ok(apis)) => format!("(\n\t{}\n)", joined(apis.iter().map(line), ",\n\t")),
             Some(Err(error)) => format!("ERROR: {}", Exception::from_client_error(error)),
             None => continue,
         };

@@ -78,18 +78,18 @@ impl Entity<'_> {
         if self.entity_type == "clients" { "client-id" } else { self.singular() }
     }
 
-    fn check(&self, is_altered: bool) -> Result<()> {
+    fn check(&self, is_alter: bool) -> Result<()> {
         match (self.entity_type, self.name) {
             (other, _) if self.config_kind().is_none() && !["users", "clients", "ips"].contains(&other) => {
                 bail!("Invalid entity type {other}; --help lists them")
             }
-            (any, None) if is_altered || any == "broker-loggers" => {
-                bail!("An entity name must be specified for {any}")
+            (entity_type, None) if is_alter || entity_type == "broker-loggers" => {
+                bail!("An entity name must be specified for {entity_type}")
             }
             ("users" | "clients" | "ips", _) | ("brokers", Some("")) => Ok(()),
-            (any, Some("")) => bail!("--entity-default must not be specified for {any}"),
-            (any @ ("brokers" | "broker-loggers"), Some(id)) if id.parse::<i32>().is_err() => {
-                bail!("The entity name for {any} must be a valid integer broker id, but it is: {id}")
+            (entity_type, Some("")) => bail!("--entity-default must not be specified for {entity_type}"),
+            (entity_type @ ("brokers" | "broker-loggers"), Some(id)) if id.parse::<i32>().is_err() => {
+                bail!("The entity name for {entity_type} must be a valid integer broker id, but it is: {id}")
             }
             _ => Ok(()),
         }
@@ -135,7 +135,7 @@ fn entities(options: &Options) -> Result<Vec<Entity<'_>>> {
         .iter()
         .filter(|(option, _)| ["entity-name", "entity-default"].contains(option))
         .map(|(_, name)| &**name);
-    let mut all: Vec<_> = options
+    let mut entities: Vec<_> = options
         .all("entity-type")
         .into_iter()
         .map(|entity_type| Entity { entity_type, name: names.next() })
@@ -149,34 +149,34 @@ fn entities(options: &Options) -> Result<Vec<Entity<'_>>> {
                 if entity_type == "client-metrics" { entity_type } else { entity_type.trim_end_matches('s') };
             let option = format!("{stem}{suffix}");
             options.excludes("entity-type", &[&option])?;
-            all.extend(options.get(&option).map(|name| Entity { entity_type, name: Some(name) }));
+            entities.extend(options.get(&option).map(|name| Entity { entity_type, name: Some(name) }));
         }
     }
-    let types: Vec<_> = all.iter().map(|it| it.entity_type).collect();
+    let types: Vec<_> = entities.iter().map(|it| it.entity_type).collect();
     ensure!(
         matches!(types[..], [] | [_] | ["users", "clients"] | ["clients", "users"]),
         "Only 'users' and 'clients' entity types may be specified together"
     );
-    for entity in &all {
+    for entity in &entities {
         entity.check(options.has("alter"))?;
     }
-    Ok(all)
+    Ok(entities)
 }
 
 fn changes(options: &Options) -> Result<Changes> {
     options.excludes("add-config", &["add-config-file"])?;
-    let mut all = parse_config_pairs(options.get("add-config").unwrap_or_default())?;
+    let mut changes = parse_config_pairs(options.get("add-config").unwrap_or_default())?;
     let file_properties =
         options.get("add-config-file").map(Properties::from_file).transpose()?.unwrap_or_default();
-    all.extend(file_properties.iter().map(|(key, value)| (key.to_owned(), Some(value.to_owned()))));
+    changes.extend(file_properties.iter().map(|(key, value)| (key.to_owned(), Some(value.to_owned()))));
     for key in options.list::<String>("delete-config")? {
-        ensure!(all.insert(key.clone(), None).flatten().is_none(), "{key} is both added and deleted");
+        ensure!(changes.insert(key.clone(), None).flatten().is_none(), "{key} is both added and deleted");
     }
     ensure!(
-        !(all.is_empty() && options.has("alter")),
+        !(changes.is_empty() && options.has("alter")),
         "At least one of --add-config, --add-config-file, or --delete-config must be specified with --alter"
     );
-    Ok(all)
+    Ok(changes)
 }
 
 /// Parses a list such as `a=1,b=[2,3]`. The error does not repeat the text, which may contain a password.
@@ -197,18 +197,18 @@ fn parse_config_pairs(text: &str) -> Result<Changes> {
 }
 
 async fn names(admin: &Admin, kind: ConfigKind) -> Result<Vec<String>> {
-    let mut all: BTreeSet<_> = match admin.list_config_resources(kind).await {
+    let mut names: BTreeSet<_> = match admin.list_config_resources(kind).await {
         Err(
             Error::Unsupported { .. } | Error::Refused { code: ErrorCode::CLUSTER_AUTHORIZATION_FAILED, .. },
         ) if kind == ConfigKind::Group => BTreeSet::new(),
         listed => listed?.into_iter().map(|it| it.name).collect_ordered(),
     };
     if kind == ConfigKind::Group {
-        all.extend(groups::list(admin).await?.into_iter().map(|it| it.group_id));
+        names.extend(groups::list(admin).await?.into_iter().map(|it| it.group_id));
     }
-    let mut all = java::hash_order(all, |it| java::hash(it));
-    all.extend((kind == ConfigKind::Broker).then(String::new));
-    Ok(all)
+    let mut names = java::hash_order(names, |it| java::hash(it));
+    names.extend((kind == ConfigKind::Broker).then(String::new));
+    Ok(names)
 }
 
 async fn describe(admin: &Admin, entity: Entity<'_>, kind: ConfigKind, shows_all: bool) -> Result<()> {
@@ -258,8 +258,8 @@ fn quota_entity(entities: &[Entity<'_>]) -> QuotaEntity {
 
 async fn describe_quotas(admin: &Admin, entities: &[Entity<'_>]) -> Result<()> {
     let types: BTreeSet<_> = entities.iter().map(Entity::quota_type).collect_ordered();
-    let all = admin.describe_quotas(&quota_entity(entities)).await?;
-    for (entity, quotas) in all.into_iter().filter(|(entity, _)| entity.0.keys().eq(&types)) {
+    let quotas_by_entity = admin.describe_quotas(&quota_entity(entities)).await?;
+    for (entity, quotas) in quotas_by_entity.into_iter().filter(|(entity, _)| entity.0.keys().eq(&types)) {
         let parts = entity.0.iter().rev().map(|(kind, name)| {
             let kind = kind.replace("user", "user-principal");
             name.as_ref().map_or_else(|| format!("the default {kind}"), |name| format!("{kind} '{name}'"))
@@ -287,18 +287,18 @@ async fn describe_quotas(admin: &Admin, entities: &[Entity<'_>]) -> Result<()> {
 
 async fn alter_quotas(admin: &Admin, entity: QuotaEntity, changes: Changes) -> Result<()> {
     let current = admin.describe_quotas(&entity).await?.remove(&entity).unwrap_or_default();
-    let mut new = BTreeMap::new();
+    let mut updates = BTreeMap::new();
     for (key, value) in changes {
         ensure!(
             value.is_some() || current.contains_key(&key),
             Exception::new("common.errors.InvalidConfiguration", format!("Invalid config(s): {key}"))
         );
-        let number = value.map(|it| {
-            it.parse().with_context(|| format!("Cannot parse quota configuration value for {key}"))
+        let number = value.map(|text| {
+            text.parse().with_context(|| format!("Cannot parse quota configuration value for {key}"))
         });
-        new.insert(key, number.transpose()?);
+        updates.insert(key, number.transpose()?);
     }
-    Ok(admin.alter_quotas(singleton((entity, new))).await?.one()?)
+    Ok(admin.alter_quotas(singleton((entity, updates))).await?.one()?)
 }
 
 async fn alter_user(admin: &Admin, entities: &[Entity<'_>], changes: Changes) -> Result<()> {

@@ -24,14 +24,22 @@ impl Options {
     /// Returns the client properties. In increasing order of precedence, they come from `defaults`,
     /// `--command-config`, `--command-property` and `--bootstrap-server`.
     pub(super) fn client_properties(&self, defaults: &[(&str, &str)]) -> Result<Properties> {
-        let defaults = defaults.iter().fold(Properties::new(), |all, (key, value)| all.set(key, value));
-        let all = defaults.and(&self.properties("command-config", "command-property")?);
-        Ok(self.with_overrides(all, &[("bootstrap-server", "bootstrap.servers")]))
+        let defaults =
+            defaults.iter().fold(Properties::new(), |properties, (key, value)| properties.set(key, value));
+        let properties = defaults.and(&self.properties("command-config", "command-property")?);
+        Ok(self.with_overrides(properties, &[("bootstrap-server", "bootstrap.servers")]))
     }
 
     /// For each option in `keys_by_option` that was given, sets the corresponding property.
-    pub(super) fn with_overrides(&self, all: Properties, keys_by_option: &[(&str, &str)]) -> Properties {
-        crate::session::with_flags(all, keys_by_option.iter().map(|(option, key)| (*key, self.get(option))))
+    pub(super) fn with_overrides(
+        &self,
+        properties: Properties,
+        keys_by_option: &[(&str, &str)],
+    ) -> Properties {
+        crate::session::with_flags(
+            properties,
+            keys_by_option.iter().map(|(option, key)| (*key, self.get(option))),
+        )
     }
 
     /// Reads the properties file named by `file_option`, and overrides it with the `KEY=VALUE` pairs of

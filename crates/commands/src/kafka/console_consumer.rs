@@ -101,17 +101,20 @@ async fn run(options: &Options) -> Result<()> {
 }
 
 fn properties(options: &Options) -> Result<Properties> {
-    let mut all = options.client_properties(&[("client.id", "console-consumer")])?;
+    let mut properties = options.client_properties(&[("client.id", "console-consumer")])?;
     let reset = options.has("from-beginning").then_some("earliest");
-    for (option, key, wanted) in
+    for (option, key, required) in
         [("group", "group.id", options.get("group")), ("from-beginning", "auto.offset.reset", reset)]
     {
-        let Some(wanted) = wanted else { continue };
-        let given = all.get(key).unwrap_or(wanted);
-        ensure!(given == wanted, usage_error(format!("--{option} and {key}={given} do not match")));
-        all = all.set(key, wanted);
+        let Some(required) = required else { continue };
+        let configured = properties.get(key).unwrap_or(required);
+        ensure!(
+            configured == required,
+            usage_error(format!("--{option} and {key}={configured} do not match"))
+        );
+        properties = properties.set(key, required);
     }
-    Ok(options.with_overrides(all, &[("isolation-level", "isolation.level")]))
+    Ok(options.with_overrides(properties, &[("isolation-level", "isolation.level")]))
 }
 
 fn start_position(options: &Options) -> Result<Position> {

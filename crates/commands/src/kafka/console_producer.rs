@@ -85,9 +85,9 @@ async fn run(options: &Options) -> Result<()> {
     if let Some(codec) = options.get("compression-codec") {
         properties = properties.set("compression.type", if codec.is_empty() { "gzip" } else { codec });
     }
-    let report = |it: &BatchReport| {
-        if let Err(error) = it.result() {
-            print_send_error(&it.partition().topic, it.record_count(), &error.cause);
+    let report = |batch: &BatchReport| {
+        if let Err(error) = batch.result() {
+            print_send_error(&batch.partition().topic, batch.record_count(), &error.cause);
         }
     };
     let producer =

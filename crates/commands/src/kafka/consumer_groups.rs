@@ -129,15 +129,15 @@ async fn run_action(options: &Options, action: &str) -> Result<()> {
 
 /// Describes consumer groups. Like Kafka's tool, it reports share groups and streams groups as not found.
 async fn describe_consumers(admin: &Admin, ids: &[&str]) -> Result<AdminResults<String, GroupDescription>> {
-    let mut all = admin.describe_groups(ids).await?;
-    for (id, described) in &mut all.0 {
+    let mut groups = admin.describe_groups(ids).await?;
+    for (id, described) in &mut groups.0 {
         if described.as_ref().is_ok_and(|it| ["share", "streams"].contains(&&*it.group_type)) {
             let message = Some(format!("Group {id} is not a consumer group."));
             *described =
                 Err(Error::Refused { code: ErrorCode::GROUP_ID_NOT_FOUND, about: id.clone(), message });
         }
     }
-    Ok(all)
+    Ok(groups)
 }
 
 fn list(options: &Options, groups: &[GroupListing]) -> Result<()> {
@@ -208,9 +208,11 @@ async fn with_leader(admin: &Admin, partitions: Partitions) -> Result<Partitions
         .await?
         .successes()
         .into_values();
-    let all = topics.flat_map(|topic| topic.topic_partitions().zip(topic.partitions));
-    Ok(all
-        .filter(|(topic_partition, it)| it.leader.is_some() && partitions.contains(topic_partition))
+    let described = topics.flat_map(|topic| topic.topic_partitions().zip(topic.partitions));
+    Ok(described
+        .filter(|(topic_partition, partition)| {
+            partition.leader.is_some() && partitions.contains(topic_partition)
+        })
         .map(|(topic_partition, _)| topic_partition)
         .collect_ordered())
 }

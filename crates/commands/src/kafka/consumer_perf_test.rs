@@ -42,14 +42,14 @@ const GRAMMAR: &str = "
 
 /// A snapshot of the counters.
 #[derive(Clone, Copy)]
-struct Progress {
+struct Counters {
     time_ms: i64,
     record_count: usize,
     size_bytes: usize,
     rebalance_ms: i64,
 }
 
-impl Progress {
+impl Counters {
     fn date(&self) -> Result<String> {
         let time = jiff::tz::TimeZone::system().to_datetime(jiff::Timestamp::from_millisecond(self.time_ms)?);
         Ok(time.strftime("%Y-%m-%d %H:%M:%S:%3f").to_string())
@@ -109,45 +109,49 @@ async fn read(options: &Options, consumer: &mut Consumer, count: usize) -> Resul
     let idle_ms = options.parsed::<u32>("timeout")?.unwrap_or(10_000);
     let interval_ms = options.parsed("reporting-interval")?.unwrap_or(5_000);
     let idle_end = || tokio::time::Instant::now() + Duration::from_millis(idle_ms.into());
-    let start = Progress { time_ms: now_ms(), record_count: 0, size_bytes: 0, rebalance_ms: 0 };
-    let mut now = start;
+    let start = Counters { time_ms: now_ms(), record_count: 0, size_bytes: 0, rebalance_ms: 0 };
+    let mut current = start;
     let mut reported = start;
     let mut joining_since_ms = Some(start.time_ms);
     let mut deadline = idle_end();
-    while now.record_count < count {
+    while current.record_count < count {
         let event = tokio::time::timeout_at(deadline, consumer.next()).await.unwrap_or(Ok(None));
-        now.time_ms = now_ms();
+        current.time_ms = now_ms();
         match event {
             Ok(Some(Event::Records(records))) => {
-                now.size_bytes += records
+                current.size_bytes += records
                     .iter()
                     .flat_map(|it| [it.key(), it.value()])
                     .flatten()
                     .map(<[u8]>::len)
                     .sum::<usize>();
-                now.record_count += records.len();
+                current.record_count += records.len();
                 deadline = idle_end();
             }
             Ok(Some(Event::Assigned(_))) => {
-                now.rebalance_ms += joining_since_ms.take().map_or(0, |ms| now.time_ms - ms)
+                current.rebalance_ms += joining_since_ms.take().map_or(0, |ms| current.time_ms - ms)
             }
-            Ok(Some(_)) => joining_since_ms = Some(now.time_ms),
+            Ok(Some(_)) => joining_since_ms = Some(current.time_ms),
             Ok(None) => break,
             Err(error) if error.class() == Class::Retriable => print_stderr(format_args!("WARN {error}")),
             Err(error) => return Err(error.into()),
         }
-        if options.has("show-detailed-stats") && now.time_ms - reported.time_ms >= interval_ms {
-            out!("{}, 0, {}", now.date()?, now.format_stats(&std::mem::replace(&mut reported, now)));
+        if options.has("show-detailed-stats") && current.time_ms - reported.time_ms >= interval_ms {
+            out!(
+                "{}, 0, {}",
+                current.date()?,
+                current.format_stats(&std::mem::replace(&mut reported, current))
+            );
         }
     }
-    if now.record_count < count {
+    if current.record_count < count {
         out!(
             "WARNING: Exiting before consuming the expected number of records: timeout ({idle_ms} ms) exceeded. \
              You can use the --timeout option to increase the timeout."
         );
     }
     if !options.has("show-detailed-stats") {
-        out!("{}, {}, {}", start.date()?, now.date()?, now.format_stats(&start));
+        out!("{}, {}, {}", start.date()?, current.date()?, current.format_stats(&start));
     }
     Ok(())
 }

@@ -80,17 +80,17 @@ const FEATURE_LEVELS_SINCE: [(&str, &[i16]); 6] = [
 async fn run(options: &Options) -> Result<()> {
     match options.subcommand {
         "describe" => {
-            let all = options.admin().await?.describe_features().await?;
-            for (name, it) in all.features {
+            let described = options.admin().await?.describe_features().await?;
+            for (name, feature) in described.features {
                 let format_level =
                     |level: i16| if name == METADATA { metadata_name(level) } else { level.to_string() };
-                let min = format_level(*it.supported.start());
-                let max = format_level(*it.supported.end());
-                let level = format_level(it.level);
+                let min = format_level(*feature.supported.start());
+                let max = format_level(*feature.supported.end());
+                let level = format_level(feature.level);
                 out!(
                     "Feature: {name:<40}  SupportedMinVersion: {min:<15}  SupportedMaxVersion: {max:<15}  \
                      FinalizedVersionLevel: {level:<15}  Epoch: {}",
-                    display_or(all.epoch, "-")
+                    display_or(described.epoch, "-")
                 );
             }
         }
@@ -115,11 +115,11 @@ fn metadata_name(level: i16) -> String {
 /// Returns the `metadata.version` level for a name such as `4.0-IV1`. `4.0` and `4.0.2` both mean the last
 /// level of that release.
 fn metadata_level(name: &str) -> Result<i16> {
-    let found = RELEASES.iter().find_map(|&(release, first, last)| {
+    let level = RELEASES.iter().find_map(|&(release, first, last)| {
         let is_release = format!("{name}.").starts_with(&format!("{release}."));
         (first..=last).rfind(|level| is_release || metadata_name(*level) == name)
     });
-    found.with_context(|| format!("Unknown metadata.version {name}"))
+    level.with_context(|| format!("Unknown metadata.version {name}"))
 }
 
 fn levels_at(metadata_level: i16) -> [(String, i16); FEATURE_LEVELS_SINCE.len()] {
@@ -129,15 +129,15 @@ fn levels_at(metadata_level: i16) -> [(String, i16); FEATURE_LEVELS_SINCE.len()]
 
 fn requested_levels(options: &Options, verb: &str) -> Result<BTreeMap<String, i16>> {
     options.excludes("release-version", &["feature", "metadata"])?;
-    let mut all = BTreeMap::new();
+    let mut levels = BTreeMap::new();
     if let Some(level) =
         options.get("release-version").or(options.get("metadata")).map(metadata_level).transpose()?
     {
-        all.insert(METADATA.to_owned(), level);
+        levels.insert(METADATA.to_owned(), level);
         if options.has("metadata") {
             out!(" `metadata` flag is deprecated and may be removed in a future release.");
         } else {
-            all.extend(levels_at(level).into_iter().filter(|(_, level)| verb != "upgrade" || *level > 0));
+            levels.extend(levels_at(level).into_iter().filter(|(_, level)| verb != "upgrade" || *level > 0));
         }
     }
     for feature in options.all("feature") {
@@ -146,11 +146,11 @@ fn requested_levels(options: &Options, verb: &str) -> Result<BTreeMap<String, i1
         } else {
             key_value(feature).map_err(usage_error)?
         };
-        ensure!(!all.contains_key(&name), "Feature {name} was specified more than once.");
-        all.insert(name, parse("feature", level.trim())?);
+        ensure!(!levels.contains_key(&name), "Feature {name} was specified more than once.");
+        levels.insert(name, parse("feature", level.trim())?);
     }
-    ensure!(!all.is_empty(), "You must specify at least one feature to {verb}");
-    Ok(all)
+    ensure!(!levels.is_empty(), "You must specify at least one feature to {verb}");
+    Ok(levels)
 }
 
 async fn update(options: &Options, verb: &str) -> Result<()> {

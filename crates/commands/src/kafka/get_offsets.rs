@@ -39,7 +39,7 @@ async fn run(options: &Options) -> Result<()> {
         .position(|it| *it == time)
         .map_or_else(|| parse("time", time), |index| Ok(-1 - index as i64))?;
     let rules = match options.get("topic-partitions") {
-        Some(all) => all
+        Some(list) => list
             .split_terminator(',')
             .map(|it| parse_rule(it).with_context(|| format!("Invalid rule specification: {it}")))
             .collect::<Result<_>>()?,
@@ -62,10 +62,10 @@ async fn run(options: &Options) -> Result<()> {
         !times.is_empty(),
         usage_error("Error occurred: Could not match any topic-partitions with the specified filters")
     );
-    let mut found = Vec::from_iter(admin.offsets_for_times(times).await?);
+    let mut results = Vec::from_iter(admin.offsets_for_times(times).await?);
     // Sorted as text, so partition 10 comes before partition 2.
-    found.sort_by_cached_key(|(topic_partition, _)| topic_partition.to_string());
-    for (topic_partition, result) in found {
+    results.sort_by_cached_key(|(topic_partition, _)| topic_partition.to_string());
+    for (topic_partition, result) in results {
         match result {
             Ok(Some(record)) => {
                 out!("{}:{}:{}", topic_partition.topic, topic_partition.partition, record.offset)

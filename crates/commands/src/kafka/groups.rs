@@ -45,10 +45,10 @@ async fn run(options: &Options) -> Result<()> {
         matches!(group_type.as_deref(), None | Some("classic" | "consumer" | "share" | "streams")),
         usage_error("--group-type must be a valid group type.")
     );
-    let groups = list(&options.admin().await?).await?.into_iter().filter(|it| {
-        group_type.as_ref().is_none_or(|wanted| *wanted == it.group_type)
-            && options.get("protocol").is_none_or(|wanted| wanted == it.protocol_type)
-            && (kind != Some("consumer") || is_consumer_group(it))
+    let groups = list(&options.admin().await?).await?.into_iter().filter(|group| {
+        group_type.as_ref().is_none_or(|required| *required == group.group_type)
+            && options.get("protocol").is_none_or(|required| required == group.protocol_type)
+            && (kind != Some("consumer") || is_consumer_group(group))
     });
     let rows: Vec<_> =
         groups.map(|it| cells![it.group_id, capitalized(&it.group_type), it.protocol_type]).collect();

@@ -24,13 +24,17 @@ pub(super) fn read(options: &Options, name: &str) -> Result<Value> {
 
 /// Returns the entries of `{"partitions": [{"topic": "t", "partition": 0}]}`, keyed by partition.
 pub(super) fn partitions(json: &Value) -> Result<BTreeMap<TopicPartition, &Value>> {
-    let mut all = BTreeMap::new();
-    for it in json["partitions"].as_array().context("Missing partitions field")? {
+    let mut entries = BTreeMap::new();
+    for entry in json["partitions"].as_array().context("Missing partitions field")? {
+        let topic_partition = || {
+            Some(TopicPartition::new(entry["topic"].as_str()?, entry["partition"].as_i64()?.try_into().ok()?))
+        };
         let topic_partition =
-            || Some(TopicPartition::new(it["topic"].as_str()?, it["partition"].as_i64()?.try_into().ok()?));
-        let topic_partition =
-            topic_partition().with_context(|| format!("{it} needs a topic and a partition"))?;
-        ensure!(all.insert(topic_partition.clone(), it).is_none(), "the file lists {topic_partition} twice");
+            topic_partition().with_context(|| format!("{entry} needs a topic and a partition"))?;
+        ensure!(
+            entries.insert(topic_partition.clone(), entry).is_none(),
+            "the file lists {topic_partition} twice"
+        );
     }
-    Ok(all)
+    Ok(entries)
 }

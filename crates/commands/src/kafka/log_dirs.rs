@@ -26,20 +26,20 @@ async fn run(options: &Options) -> Result<()> {
     options.exactly_one(&["describe"])?;
     let topics = options.list("topic-list")?;
     let ids = options.list::<i32>("broker-list")?;
-    let AdminResults(mut all) = options.admin().await?.describe_log_dirs().await?;
-    let missing = joined(ids.iter().filter(|id| !all.contains_key(id)), ",");
-    let alive = joined(all.keys(), ",");
+    let AdminResults(mut dirs_by_broker) = options.admin().await?.describe_log_dirs().await?;
+    let missing = joined(ids.iter().filter(|id| !dirs_by_broker.contains_key(id)), ",");
+    let alive = joined(dirs_by_broker.keys(), ",");
     ensure!(
         missing.is_empty(),
         usage_error(format!(
             "ERROR: The given brokers do not exist from --broker-list: {missing}. Current existent brokers: {alive}"
         ))
     );
-    all.retain(|id, _| ids.is_empty() || ids.contains(id));
+    dirs_by_broker.retain(|id, _| ids.is_empty() || ids.contains(id));
     out!("Querying brokers for log directories information");
-    let all = AdminResults(all).all()?;
-    out!("Received log directory information from brokers {}", joined(all.keys(), ","));
-    let brokers = all.iter().map(|(id, dirs)| {
+    let dirs_by_broker = AdminResults(dirs_by_broker).all()?;
+    out!("Received log directory information from brokers {}", joined(dirs_by_broker.keys(), ","));
+    let brokers = dirs_by_broker.iter().map(|(id, dirs)| {
         format!(
             r#"{{"broker":{id},"logDirs":[{}]}}"#,
             joined(dirs.iter().map(|it| directory(it, &topics)), ",")
@@ -55,10 +55,10 @@ fn directory(dir: &LogDir, topics: &[String]) -> String {
     });
     let replicas = java::hash_order(replicas, |(partition, _)| java::partition_hash(partition))
         .into_iter()
-        .map(|(topic_partition, it)| {
+        .map(|(topic_partition, replica)| {
             format!(
                 r#"{{"partition":"{topic_partition}","size":{},"offsetLag":{},"isFuture":{}}}"#,
-                it.size_bytes, it.offset_lag, it.is_future
+                replica.size_bytes, replica.offset_lag, replica.is_future
             )
         });
     let error = json!(dir.error.as_ref().map(|it| Exception::from_client_error(it).class));

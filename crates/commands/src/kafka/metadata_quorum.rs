@@ -47,11 +47,11 @@ async fn run(options: &Options) -> Result<()> {
     let time = |ms: i64| {
         if options.has("human-readable") { format!("{} ms ago", now_ms() - ms) } else { ms.to_string() }
     };
-    let row = |it: &QuorumReplica, status: &str| {
-        let fetched = display_or(it.last_fetch_ms.map(time), "-1");
-        let caught_up = display_or(it.last_caught_up_ms.map(time), "-1");
-        let lag = leader.log_end_offset.saturating_sub(it.log_end_offset);
-        cells![it.id, it.directory_id, it.log_end_offset, lag, fetched, caught_up, status]
+    let row = |replica: &QuorumReplica, status: &str| {
+        let fetched = display_or(replica.last_fetch_ms.map(time), "-1");
+        let caught_up = display_or(replica.last_caught_up_ms.map(time), "-1");
+        let lag = leader.log_end_offset.saturating_sub(replica.log_end_offset);
+        cells![replica.id, replica.directory_id, replica.log_end_offset, lag, fetched, caught_up, status]
     };
     let mut rows = vec![row(leader, "Leader")];
     rows.extend(quorum.voters.iter().filter(|it| it.id != leader.id).map(|it| row(it, "Follower")));
@@ -79,9 +79,10 @@ fn print_status(cluster_id: &str, quorum: &Quorum, leader: &QuorumReplica) {
     out!("CurrentObservers:       [{}]", joined(quorum.observers.iter().map(node), ", "));
 }
 
-fn node(it: &QuorumReplica) -> String {
+fn node(replica: &QuorumReplica) -> String {
     let directory =
-        (it.directory_id != ZERO_ID).then(|| format!(r#", "directoryId": "{}""#, it.directory_id));
-    let endpoints = (!it.endpoints.is_empty()).then(|| format!(r#", "endpoints": {:?}"#, it.endpoints));
-    format!(r#"{{"id": {}{}{}}}"#, it.id, display_or(directory, ""), display_or(endpoints, ""))
+        (replica.directory_id != ZERO_ID).then(|| format!(r#", "directoryId": "{}""#, replica.directory_id));
+    let endpoints =
+        (!replica.endpoints.is_empty()).then(|| format!(r#", "endpoints": {:?}"#, replica.endpoints));
+    format!(r#"{{"id": {}{}{}}}"#, replica.id, display_or(directory, ""), display_or(endpoints, ""))
 }

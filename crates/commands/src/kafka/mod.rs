@@ -122,8 +122,9 @@ struct Tool {
 
 impl Tool {
     fn start(&'static self, arguments: &[OsString]) -> Result<()> {
-        let words: Option<Vec<_>> = arguments.iter().map(|it| it.to_str()).collect();
-        let options = self.syntax.parse(&words.ok_or_else(|| usage_error("an argument is not UTF-8"))?)?;
+        let utf8_arguments: Option<Vec<_>> = arguments.iter().map(|it| it.to_str()).collect();
+        let options =
+            self.syntax.parse(&utf8_arguments.ok_or_else(|| usage_error("an argument is not UTF-8"))?)?;
         if options.has("help") && self.syntax.is_argparse {
             out!("{}", self.syntax.help(self.name));
         } else if options.has("help") || arguments.is_empty() {
@@ -136,8 +137,8 @@ impl Tool {
             }
             if !options.operands.is_empty() && !self.syntax.takes_operands {
                 // Only the keys are shown, because a value may be a password.
-                let words = print::joined(options.operands.iter().filter_map(|it| it.split('=').next()), " ");
-                print_stderr(format_args!("WARN ignoring arguments that belong to no option: {words}"));
+                let keys = print::joined(options.operands.iter().filter_map(|it| it.split('=').next()), " ");
+                print_stderr(format_args!("WARN ignoring arguments that belong to no option: {keys}"));
             }
             crate::session::log_to_stderr(0);
             exit::block_on((self.run)(&options))?;

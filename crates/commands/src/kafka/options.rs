@@ -235,15 +235,15 @@ impl Options {
         if !self.syntax.is_argparse {
             self.operands.push(word.to_owned());
         } else if self.subcommand.is_empty() {
-            let found = expand_prefix(
+            let expanded = expand_prefix(
                 word,
                 self.syntax.subcommands().chain(self.syntax.unsupported.iter().map(|(name, _)| *name)),
             )?;
             self.subcommand = self
                 .syntax
                 .subcommands()
-                .find(|it| *it == found)
-                .ok_or_else(|| self.unsupported_option_error(found))?;
+                .find(|it| *it == expanded)
+                .ok_or_else(|| self.unsupported_option_error(expanded))?;
         } else {
             return Err(usage_error(format!("unrecognized arguments: '{word}'")));
         }
@@ -251,9 +251,10 @@ impl Options {
     }
 
     fn check_subcommand(&self) -> Result<()> {
-        let all: Vec<_> = self.syntax.subcommands().collect();
-        if self.subcommand.is_empty() && !all.is_empty() && !self.has("help") && !self.has("version") {
-            return Err(usage_error(format!("a subcommand is required: {}", all.join(", "))));
+        let subcommands: Vec<_> = self.syntax.subcommands().collect();
+        if self.subcommand.is_empty() && !subcommands.is_empty() && !self.has("help") && !self.has("version")
+        {
+            return Err(usage_error(format!("a subcommand is required: {}", subcommands.join(", "))));
         }
         Ok(())
     }
@@ -265,13 +266,13 @@ pub(super) fn parse<T: FromStr>(name: &str, value: &str) -> Result<T> {
 }
 
 fn expand_prefix(prefix: &str, names: impl Iterator<Item = &'static str>) -> Result<&'static str> {
-    let found: Vec<_> = names.filter(|name| !prefix.is_empty() && name.starts_with(prefix)).collect();
-    match (found.iter().find(|name| **name == prefix), &found[..]) {
+    let candidates: Vec<_> = names.filter(|name| !prefix.is_empty() && name.starts_with(prefix)).collect();
+    match (candidates.iter().find(|name| **name == prefix), &candidates[..]) {
         (Some(name), _) | (None, [name]) => Ok(name),
         (None, []) => Err(usage_error(format!("{prefix} is not a recognized option; see --help"))),
         (None, _) => Err(usage_error(format!(
             "{prefix} is not a recognized option; it could mean {}",
-            found.join(", ")
+            candidates.join(", ")
         ))),
     }
 }
@@ -296,9 +297,9 @@ mod tests {
     fn read(syntax: &'static Syntax, line: &str) -> String {
         syntax.parse(&Vec::from_iter(line.split(' '))).map_or_else(
             |error| error.to_string(),
-            |it| {
-                let given = it.given.iter().map(|(name, value)| format!("{name}:{value}"));
-                Vec::from_iter(given.chain(it.deprecations).chain(it.operands)).join(" ")
+            |options| {
+                let given = options.given.iter().map(|(name, value)| format!("{name}:{value}"));
+                Vec::from_iter(given.chain(options.deprecations).chain(options.operands)).join(" ")
             },
         )
     }

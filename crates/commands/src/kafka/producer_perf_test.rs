@@ -126,7 +126,7 @@ struct Load {
     /// The number of distinct keys, and whether they are chosen at random.
     keys: Option<(u64, bool)>,
     seed: u64,
-    pace: Pacer,
+    pacer: Pacer,
     meter: Meter,
     /// Notified when a batch completes. Awaiting a `Delivery` instead would send its batch before `linger.ms`
     /// has passed.
@@ -155,8 +155,10 @@ impl Load {
                 }
             };
         let rate = options.required::<String>("throughput")?;
-        let rate =
-            (!rate.starts_with('-')).then(|| crate::load::rate(&rate)).transpose().map_err(usage_error)?;
+        let rate = (!rate.starts_with('-'))
+            .then(|| crate::load::parse_rate(&rate))
+            .transpose()
+            .map_err(usage_error)?;
         let payload = Payload::new(options)?;
         let interval = Duration::from_millis(options.parsed("reporting-interval")?.unwrap_or(5_000));
         if warmup_count > 0 {
@@ -171,7 +173,7 @@ impl Load {
             payload,
             keys,
             seed: options.parsed::<i64>("random-seed")?.unwrap_or(0).cast_unsigned(),
-            pace: Pacer::new(rate),
+            pacer: Pacer::new(rate),
             meter: Meter { warmup_count, interval, ..Meter::default() },
             batch_done: Arc::default(),
         })
@@ -197,7 +199,7 @@ impl Load {
                 Payload::Monotonic => &number.to_string().into_bytes(),
             };
             let sending = async {
-                self.pace.next().await;
+                self.pacer.next().await;
                 let sent = Instant::now();
                 let delivery = enqueue(Record::to(&self.topic).key(key.as_deref()).value(value)).await;
                 (sent, delivery)

@@ -20,7 +20,7 @@ use crate::session::{Selection, partitions_of};
 pub(super) const TOOL: Tool = Tool {
     name: "kafka-reassign-partitions",
     syntax: Syntax { unsupported: &[NO_CONTROLLERS], ..Syntax::new("klamm cluster reassign", GRAMMAR) },
-    failure_text: Some(failure),
+    failure_text: Some(failure_text),
     run: |options| Box::pin(run(options)),
 };
 
@@ -63,8 +63,12 @@ fn terse(message: impl ToString) -> Exception {
     Exception::new("tools.Terse", message)
 }
 
-fn failure(it: &Exception) -> String {
-    if it.class == terse("").class { it.message.clone() } else { format!("Error: {}\n{it}\n", it.message) }
+fn failure_text(exception: &Exception) -> String {
+    if exception.class == terse("").class {
+        exception.message.clone()
+    } else {
+        format!("Error: {}\n{exception}\n", exception.message)
+    }
 }
 
 async fn run_action(options: &Options, action: &str) -> Result<()> {
@@ -90,13 +94,21 @@ fn plural(count: usize) -> &'static str {
 }
 
 async fn list(admin: &Admin) -> Result<()> {
-    let all = admin.list_reassignments().await?;
+    let reassignments = admin.list_reassignments().await?;
     out!(
         "{}",
-        if all.is_empty() { "No partition reassignments found." } else { "Current partition reassignments:" }
+        if reassignments.is_empty() {
+            "No partition reassignments found."
+        } else {
+            "Current partition reassignments:"
+        }
     );
-    for (topic_partition, it) in all {
-        let parts = [("replicas", it.replicas), ("adding", it.adding), ("removing", it.removing)];
+    for (topic_partition, reassignment) in reassignments {
+        let parts = [
+            ("replicas", reassignment.replicas),
+            ("adding", reassignment.adding),
+            ("removing", reassignment.removing),
+        ];
         let parts = parts
             .iter()
             .filter(|(_, ids)| !ids.is_empty())
@@ -144,13 +156,13 @@ async fn generate(options: &Options, admin: &Admin) -> Result<()> {
     options.only_with("broker-list", &["generate"])?;
     let file = json::read(options, "topics-to-move-json-file")?;
     let ids = options.list::<i32>("broker-list")?;
-    let selection = |it: &serde_json::Value| {
-        Some(Selection { topic: it["topic"].as_str()?.to_owned(), partitions: Vec::new() })
+    let selection = |entry: &serde_json::Value| {
+        Some(Selection { topic: entry["topic"].as_str()?.to_owned(), partitions: Vec::new() })
     };
     let topics: Option<Vec<_>> =
-        file["topics"].as_array().and_then(|all| all.iter().map(selection).collect());
+        file["topics"].as_array().and_then(|entries| entries.iter().map(selection).collect());
     let topics = topics
-        .filter(|all| !all.is_empty())
+        .filter(|entries| !entries.is_empty())
         .context(r#"the file must have the form {"topics":[{"topic":"t"}]}"#)?;
     let current = moves::current(admin, &partitions_of(admin, &topics).await?).await?;
     let brokers = admin.describe_cluster().await?.brokers.into_iter().filter(|it| ids.contains(&it.id));
@@ -238,8 +250,8 @@ async fn check(options: &Options, admin: &Admin, plan: &Plan) -> Result<Plan> {
 
 fn failures(results: AdminResults<TopicPartition, ()>) -> String {
     joined(
-        results.into_iter().filter_map(|(topic_partition, it)| {
-            Some(format!("{topic_partition}: {}", Exception::from_client_error(&it.err()?).message))
+        results.into_iter().filter_map(|(topic_partition, result)| {
+            Some(format!("{topic_partition}: {}", Exception::from_client_error(&result.err()?).message))
         }),
         "\n",
     )
@@ -290,13 +302,12 @@ async fn verify_dirs(admin: &Admin, dir_targets: &DirTargets) -> Result<bool> {
     let dirs = LogDirs::fetch(admin).await?;
     let mut lines = BTreeMap::new();
     let mut is_finished = true;
-    for ((id, target), topic_partition) in dir_targets
-        .iter()
-        .flat_map(|(target, all)| all.iter().map(move |topic_partition| (target, topic_partition)))
-    {
-        let found = dirs.find(*id, topic_partition);
-        is_finished &= matches!(found, [Some(_), None]);
-        let line = match found {
+    for ((id, target), topic_partition) in dir_targets.iter().flat_map(|(target, partitions)| {
+        partitions.iter().map(move |topic_partition| (target, topic_partition))
+    }) {
+        let location = dirs.find(*id, topic_partition);
+        is_finished &= matches!(location, [Some(_), None]);
+        let line = match location {
             [None, _] => format!(
                 "Partition {topic_partition} cannot be found in any live log directory on broker {id}."
             ),
@@ -354,7 +365,7 @@ async fn cancel(options: &Options, admin: &Admin, plan: &Plan, dir_targets: &Dir
     let mut reverts = DirTargets::new();
     for (id, topic_partition) in dir_targets
         .iter()
-        .flat_map(|(target, all)| all.iter().map(|topic_partition| (target.0, topic_partition)))
+        .flat_map(|(target, partitions)| partitions.iter().map(|topic_partition| (target.0, topic_partition)))
     {
         if let [Some(current_dir), Some(_)] = dirs.find(id, topic_partition) {
             reverts.entry((id, current_dir.to_owned())).or_default().insert(topic_partition.clone());

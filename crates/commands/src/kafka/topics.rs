@@ -75,9 +75,9 @@ async fn run(options: &Options) -> Result<()> {
     let id = options.get("topic-id").filter(|id| *id != ZERO_ID);
     let pattern = pattern(name.unwrap_or(".*"))?;
     let mut topics = admin.list_topics().await?;
-    topics.retain(|name, it| {
-        id.map_or_else(|| pattern.is_match(name), |id| it.id == id)
-            && !(it.is_internal && options.has("exclude-internal"))
+    topics.retain(|name, topic| {
+        id.map_or_else(|| pattern.is_match(name), |id| topic.id == id)
+            && !(topic.is_internal && options.has("exclude-internal"))
     });
     if let Some(requested) = id.or(name)
         && action != "list"
@@ -97,10 +97,10 @@ async fn run(options: &Options) -> Result<()> {
         "alter" => {
             let count = options.required("partitions")?;
             let assignments = assignment(options)?;
-            let new_partitions = topics.into_iter().map(|(topic, it)| NewPartitions {
+            let new_partitions = topics.into_iter().map(|(topic, description)| NewPartitions {
                 topic,
                 count,
-                replicas: assignments.iter().skip(it.partitions.len()).cloned().collect(),
+                replicas: assignments.iter().skip(description.partitions.len()).cloned().collect(),
             });
             admin.create_partitions(new_partitions).await?.all()?;
         }
@@ -135,7 +135,7 @@ fn check(options: &Options) -> Result<&'static str> {
 }
 
 fn assignment(options: &Options) -> Result<Vec<Vec<i32>>> {
-    let brokers = |all: &String| all.split(':').map(|id| parse("replica-assignment", id.trim())).collect();
+    let brokers = |ids: &String| ids.split(':').map(|id| parse("replica-assignment", id.trim())).collect();
     options.list("replica-assignment")?.iter().map(brokers).collect()
 }
 
@@ -197,16 +197,21 @@ async fn describe(
         }
         let min_isr =
             config.get("min.insync.replicas").and_then(|it| it.value.as_ref()?.parse().ok()).unwrap_or(1);
-        for (topic_partition, it) in topic.topic_partitions().zip(&topic.partitions) {
-            let isr_count = it.isr.len();
-            let is_offline = it.leader.is_none();
-            let is_under_replicated = isr_count < replication_factor(it, moves.get(&topic_partition));
+        for (topic_partition, partition) in topic.topic_partitions().zip(&topic.partitions) {
+            let isr_count = partition.isr.len();
+            let is_offline = partition.leader.is_none();
+            let is_under_replicated = isr_count < replication_factor(partition, moves.get(&topic_partition));
             let matches =
                 [is_under_replicated, is_offline, is_offline || isr_count < min_isr, isr_count == min_isr];
             let is_selected =
                 FILTERS.iter().zip(matches).any(|(filter, matches)| matches && options.has(filter));
             if is_selected || !(is_filtered || options.has("topics-with-overrides")) {
-                print_partition(&name, it, moves.get(&topic_partition), eligible.get(&topic_partition));
+                print_partition(
+                    &name,
+                    partition,
+                    moves.get(&topic_partition),
+                    eligible.get(&topic_partition),
+                );
             }
         }
     }
@@ -252,22 +257,26 @@ fn print_topic(
 
 fn print_partition(
     topic: &str,
-    it: &PartitionDescription,
+    partition: &PartitionDescription,
     moving: Option<&Reassignment>,
     eligible: Option<&[Vec<i32>; 2]>,
 ) {
     let ids = |ids: &[i32]| joined(ids, ",");
-    let moving = moving.map(|it| {
-        format!("\tAdding Replicas: {}\tRemoving Replicas: {}", ids(&it.adding), ids(&it.removing))
+    let moving = moving.map(|reassignment| {
+        format!(
+            "\tAdding Replicas: {}\tRemoving Replicas: {}",
+            ids(&reassignment.adding),
+            ids(&reassignment.removing)
+        )
     });
     let elr = display_or(eligible.map(|it| ids(&it[0])), "N/A");
     let last_elr = display_or(eligible.map(|it| ids(&it[1])), "N/A");
     out!(
         "\tTopic: {topic}\tPartition: {}\tLeader: {}\tReplicas: {}\tIsr: {}{}\tElr: {elr}\tLastKnownElr: {last_elr}",
-        it.partition,
-        display_or(it.leader, "none"),
-        ids(&it.replicas),
-        ids(&it.isr),
+        partition.partition,
+        display_or(partition.leader, "none"),
+        ids(&partition.replicas),
+        ids(&partition.isr),
         display_or(moving, "")
     );
 }

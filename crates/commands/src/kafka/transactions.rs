@@ -71,8 +71,10 @@ async fn list(options: &Options, admin: &Admin) -> Result<()> {
     let pattern =
         options.get("transactional-id-pattern").filter(|it| !it.is_empty()).map(anchored).transpose()?;
     let mut rows = Vec::new();
-    for (coordinator, all) in admin.list_transactions().await?.all()? {
-        rows.extend(all.iter().map(|it| cells![it.transactional_id, coordinator, it.producer_id, it.state]));
+    for (coordinator, transactions) in admin.list_transactions().await?.all()? {
+        rows.extend(
+            transactions.iter().map(|it| cells![it.transactional_id, coordinator, it.producer_id, it.state]),
+        );
     }
     rows.retain(|row| pattern.as_ref().is_none_or(|it| it.is_match(&row[0])));
     if let Some(age_ms @ 0..) = options.parsed::<i64>("duration-filter")? {
@@ -106,18 +108,18 @@ async fn describe(admin: &Admin, id: String) -> Result<()> {
 }
 
 async fn describe_producers(options: &Options, admin: &Admin) -> Result<()> {
-    let all = admin
+    let producers = admin
         .describe_producers_on(options.parsed("broker-id")?, singleton(partition(options)?))
         .await?
         .one()?;
-    let rows = all.iter().map(|it| {
-        let start = display_or(it.transaction_start_offset, "None");
+    let rows = producers.iter().map(|producer| {
+        let start = display_or(producer.transaction_start_offset, "None");
         cells![
-            it.producer_id,
-            it.producer_epoch,
-            it.coordinator_epoch,
-            it.last_sequence,
-            it.last_timestamp_ms,
+            producer.producer_id,
+            producer.producer_epoch,
+            producer.coordinator_epoch,
+            producer.last_sequence,
+            producer.last_timestamp_ms,
             start
         ]
     });
@@ -139,24 +141,27 @@ async fn find_hanging(options: &Options, admin: &Admin) -> Result<()> {
     let mut replicas = moves::current(admin, &partitions_of(admin, selection.as_slice()).await?).await?;
     replicas.retain(|_, ids| broker.is_none_or(|id| ids.contains(&id)));
     let age_ms = MINUTE_MS.saturating_mul(options.parsed("max-transaction-timeout")?.unwrap_or(15));
-    let rows = admin
-        .hanging_transactions(replicas.into_keys().collect_ordered(), age_ms)
-        .await?
-        .into_iter()
-        .map(|it| {
-            let topic_partition = it.partition;
-            let it = it.producer;
-            let mut row = cells![
-                topic_partition.topic,
-                topic_partition.partition,
-                it.producer_id,
-                it.producer_epoch,
-                it.coordinator_epoch
-            ];
-            let minutes = now_ms().saturating_sub(it.last_timestamp_ms) / MINUTE_MS;
-            row.extend(cells![display_or(it.transaction_start_offset, "-1"), it.last_timestamp_ms, minutes]);
-            row
-        });
+    let rows =
+        admin.hanging_transactions(replicas.into_keys().collect_ordered(), age_ms).await?.into_iter().map(
+            |hanging| {
+                let topic_partition = hanging.partition;
+                let producer = hanging.producer;
+                let mut row = cells![
+                    topic_partition.topic,
+                    topic_partition.partition,
+                    producer.producer_id,
+                    producer.producer_epoch,
+                    producer.coordinator_epoch
+                ];
+                let minutes = now_ms().saturating_sub(producer.last_timestamp_ms) / MINUTE_MS;
+                row.extend(cells![
+                    display_or(producer.transaction_start_offset, "-1"),
+                    producer.last_timestamp_ms,
+                    minutes
+                ]);
+                row
+            },
+        );
     let headings =
         "Topic Partition ProducerId ProducerEpoch CoordinatorEpoch StartOffset LastTimestamp Duration(min)";
     out!("{}", tabbed(headings, &Vec::from_iter(rows)));
@@ -168,8 +173,8 @@ async fn abort(options: &Options, admin: &Admin) -> Result<()> {
     let topic_partition = partition(options)?;
     let producer = match options.parsed("start-offset")? {
         Some(offset) => {
-            let all = admin.describe_producers(singleton(topic_partition.clone())).await?.one()?;
-            let open = all.into_iter().find(|it| it.transaction_start_offset == Some(offset));
+            let producers = admin.describe_producers(singleton(topic_partition.clone())).await?.one()?;
+            let open = producers.into_iter().find(|it| it.transaction_start_offset == Some(offset));
             open.with_context(|| {
                 format!("Could not find any open transactions starting at offset {offset} on partition {topic_partition}")
             })?

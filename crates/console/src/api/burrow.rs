@@ -59,12 +59,11 @@ pub(super) fn respond(lags: &LagByCluster, path: &str, host: &str) -> Response {
 }
 
 fn route_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Option<RouteResult> {
-    let known = lag.ok_or("cluster not found");
+    let lag_or_error = lag.ok_or("cluster not found");
     let group = |name| lag?.group(name);
     Some(match *path {
-        ["topic"] => {
-            known.map(|lag| ("topic list returned", json!({"topics": Vec::from_iter(lag.topics.keys())})))
-        }
+        ["topic"] => lag_or_error
+            .map(|lag| ("topic list returned", json!({"topics": Vec::from_iter(lag.topics.keys())}))),
         ["topic", topic] => {
             lag.and_then(|lag| lag.topics.get(topic)).ok_or("cluster or topic not found").map(|topic| {
                 (
@@ -73,7 +72,7 @@ fn route_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Opti
                 )
             })
         }
-        ["topic", topic, "consumers"] => known.map(|lag| {
+        ["topic", topic, "consumers"] => lag_or_error.map(|lag| {
             let consumers =
                 lag.active_groups().filter(|(_, group)| group.pairs.keys().any(|(name, _)| **name == *topic));
             (
@@ -81,7 +80,7 @@ fn route_cluster(cluster: &str, lag: Option<&ClusterLag>, path: &[&str]) -> Opti
                 json!({"consumers": Vec::from_iter(consumers.map(|(name, _)| name))}),
             )
         }),
-        ["consumer"] => known.map(|lag| {
+        ["consumer"] => lag_or_error.map(|lag| {
             let statuses: BTreeMap<_, _> = lag
                 .active_groups()
                 .map(|(name, it)| (name, json!({"status": it.status(), "reason": it.describe()})))
@@ -113,15 +112,18 @@ fn commit_windows(group: &Group) -> BTreeMap<&str, Vec<Value>> {
             *index as usize,
             json!({"offsets": vec![(); WINDOW_LEN], "owner": "", "client_id": "", "current-lag": 0}),
         );
-        let offsets: Value =
-            (pair.slots.len()..WINDOW_LEN).map(|_| Value::Null).chain(pair.slots.iter().map(slot)).collect();
+        let offsets: Value = (pair.slots.len()..WINDOW_LEN)
+            .map(|_| Value::Null)
+            .chain(pair.slots.iter().map(commit_json))
+            .collect();
         partitions.push(json!({"offsets": offsets, "owner": owner.host, "client_id": owner.client_id, "current-lag": pair.verdict.lag}));
     }
     topics
 }
 
 pub(crate) fn status(cluster: &str, name: &str, group: Option<&Group>, shows_all: bool) -> Value {
-    let pairs = || group.into_iter().flat_map(|group| &group.pairs).map(|(at, pair)| (at, &**pair));
+    let pairs =
+        || group.into_iter().flat_map(|group| &group.pairs).map(|(partition, pair)| (partition, &**pair));
     json!({
         "cluster": cluster,
         "group": name,
@@ -145,8 +147,8 @@ fn partition(((topic, index), pair): (&(Arc<str>, i32), &GroupPartition)) -> Val
         "owner": owner.host,
         "client_id": owner.client_id,
         "status": pair.status(),
-        "start": pair.slots.front().map(slot),
-        "end": slot(&pair.last()),
+        "start": pair.slots.front().map(commit_json),
+        "end": commit_json(&pair.last()),
         "current_lag": verdict.lag,
         "complete": pair.slots.len() as f64 / WINDOW_LEN as f64,
         "lag_seconds": seconds(verdict.age_ms),
@@ -158,8 +160,8 @@ fn partition(((topic, index), pair): (&(Arc<str>, i32), &GroupPartition)) -> Val
     })
 }
 
-fn slot(it: &CommitSample) -> Value {
-    json!({"offset": it.offset, "timestamp": it.time, "observedAt": it.time, "lag": it.lag})
+fn commit_json(sample: &CommitSample) -> Value {
+    json!({"offset": sample.offset, "timestamp": sample.time, "observedAt": sample.time, "lag": sample.lag})
 }
 
 fn seconds(ms: Option<i64>) -> Option<f64> {

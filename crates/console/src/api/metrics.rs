@@ -181,7 +181,7 @@ impl Writer {
             Partitions(value) => {
                 for (name, topic) in &lag.topics {
                     for (index, (placement, ends)) in topic.partitions.iter().enumerate() {
-                        let ends = if lag.grain.is_recent(ends.seen_at, lag.time) { ends } else { &unseen };
+                        let ends = if lag.timing.is_recent(ends.seen_at, lag.time) { ends } else { &unseen };
                         self.sample(&[("topic", name), ("partition", &index)], value(*placement, ends));
                         self.send_if_full().await?;
                     }
@@ -189,7 +189,7 @@ impl Writer {
             }
             _ => {
                 for (name, group) in Vec::from_iter(
-                    lag.active_groups().filter(|(_, group)| lag.grain.is_recent(group.seen_at, lag.time)),
+                    lag.active_groups().filter(|(_, group)| lag.timing.is_recent(group.seen_at, lag.time)),
                 ) {
                     self.write_group(scope, lag, &display::label(name), group);
                     self.send_if_full().await?;
@@ -200,7 +200,7 @@ impl Writer {
     }
 
     fn write_group(&mut self, scope: Scope, lag: &ClusterLag, name: &str, group: &Group) {
-        let pairs = group.pairs.iter().filter(|(_, pair)| lag.grain.is_recent(pair.verdict.time, lag.time));
+        let pairs = group.pairs.iter().filter(|(_, pair)| lag.timing.is_recent(pair.verdict.time, lag.time));
         match scope {
             Groups(label, value) if self.name.contains("max_lag") => {
                 self.sample(&[(label, &name), ("is_simple_consumer", &group.is_simple)], value(group))

@@ -35,7 +35,7 @@ pub(crate) struct ClusterLag {
     pub(crate) time: i64,
     /// The monitor's polling interval and grace period.
     #[serde(skip)]
-    pub(crate) grain: Timing,
+    pub(crate) timing: Timing,
     #[serde(skip)]
     pub(crate) brokers: BTreeMap<i32, String>,
     /// For each kind of data that could not be fetched: since when it has been unavailable, and why.
@@ -101,14 +101,14 @@ impl Group {
     pub(crate) fn worst(&self) -> Option<(&(Arc<str>, i32), &GroupPartition)> {
         self.pairs
             .iter()
-            .map(|(at, pair)| (at, &**pair))
+            .map(|(key, pair)| (key, &**pair))
             .max_by_key(|(_, pair)| (pair.status(), pair.verdict.age_ms, pair.verdict.lag))
     }
 
     /// Records whether a share group's delivery state was found in this round.
-    pub(crate) fn handle_share_state(&mut self, now: i64, is_missing: bool, grain: Timing) {
+    pub(crate) fn handle_share_state(&mut self, now: i64, is_missing: bool, timing: Timing) {
         self.stateless_since = is_missing.then(|| self.stateless_since.unwrap_or(now));
-        self.is_stranded = self.stateless_since.is_some_and(|since| now - since >= grain.grace_ms);
+        self.is_stranded = self.stateless_since.is_some_and(|since| now - since >= timing.grace_ms);
     }
 
     /// Returns why the group is not OK, without numbers.
@@ -158,15 +158,18 @@ impl Group {
     /// that any member subscribes to.
     pub(crate) fn handle_members(&mut self, owners: Vec<(Owner, klamm_client::Partitions)>, is_stable: bool) {
         self.member_count = owners.len();
-        let topics: BTreeSet<&str> =
-            owners.iter().flat_map(|(_, assignment)| assignment).map(|at| &*at.topic).collect_ordered();
+        let topics: BTreeSet<&str> = owners
+            .iter()
+            .flat_map(|(_, assignment)| assignment)
+            .map(|topic_partition| &*topic_partition.topic)
+            .collect_ordered();
         let members: Arc<BTreeSet<String>> =
             Arc::new(owners.iter().map(|(owner, _)| owner.member_id.clone()).collect_ordered());
         for ((topic, _), pair) in &mut self.pairs {
             // If the owner has left while other members have stayed, the topic has lost its consumer. If all
             // members have changed, the application was probably redeployed.
-            let lost_its_consumer = pair.last_owner.as_ref().is_some_and(|(owner, others)| {
-                !members.contains(&owner.member_id) && !members.is_disjoint(others)
+            let lost_its_consumer = pair.last_owner.as_ref().is_some_and(|(owner, previous_members)| {
+                !members.contains(&owner.member_id) && !members.is_disjoint(previous_members)
             });
             // Assignments are incomplete during a rebalance, so keep the last stable state.
             let lacks_topic = if is_stable {
@@ -180,8 +183,8 @@ impl Group {
         }
         for (owner, partitions) in owners.into_iter().map(|(owner, partitions)| (Arc::new(owner), partitions))
         {
-            for at in partitions {
-                if let Some(pair) = self.pairs.get_mut(&(at.topic, at.partition)) {
+            for topic_partition in partitions {
+                if let Some(pair) = self.pairs.get_mut(&(topic_partition.topic, topic_partition.partition)) {
                     pair.owner = Some(owner.clone());
                     pair.last_owner = Some((owner.clone(), members.clone()));
                 }
@@ -190,7 +193,7 @@ impl Group {
     }
 }
 
-fn end_offsets_of<'a>(
+fn find_end_offsets<'a>(
     topics: &'a BTreeMap<Arc<str>, Topic>,
     (topic, partition): &(Arc<str>, i32),
 ) -> Option<&'a EndOffsets> {
@@ -199,10 +202,10 @@ fn end_offsets_of<'a>(
 
 impl ClusterLag {
     pub(crate) fn group(&self, name: &str) -> Option<&Group> {
-        self.groups.get(name).filter(|it| {
-            it.member_count > 0
-                || it.is_stranded
-                || it.pairs.values().any(|pair| self.time - pair.last().time < INACTIVE_GROUP_MS)
+        self.groups.get(name).filter(|group| {
+            group.member_count > 0
+                || group.is_stranded
+                || group.pairs.values().any(|pair| self.time - pair.last().time < INACTIVE_GROUP_MS)
         })
     }
 
@@ -236,12 +239,19 @@ impl ClusterLag {
         }
     }
 
-    pub(crate) fn end_offsets(&self, at: &TopicPartition) -> Option<&EndOffsets> {
-        end_offsets_of(&self.topics, &(at.topic.clone(), at.partition))
+    pub(crate) fn end_offsets(&self, topic_partition: &TopicPartition) -> Option<&EndOffsets> {
+        find_end_offsets(&self.topics, &(topic_partition.topic.clone(), topic_partition.partition))
     }
 
-    pub(crate) fn end_offsets_mut(&mut self, at: &TopicPartition) -> Option<&mut EndOffsets> {
-        Some(&mut self.topics.get_mut(&at.topic)?.partitions.get_mut(at.partition as usize)?.1)
+    pub(crate) fn end_offsets_mut(&mut self, topic_partition: &TopicPartition) -> Option<&mut EndOffsets> {
+        Some(
+            &mut self
+                .topics
+                .get_mut(&topic_partition.topic)?
+                .partitions
+                .get_mut(topic_partition.partition as usize)?
+                .1,
+        )
     }
 
     /// Records a group's committed offset. `is_commit` means that a new commit is known to have happened,
@@ -250,12 +260,12 @@ impl ClusterLag {
         &mut self,
         now: i64,
         group: &str,
-        at: &TopicPartition,
+        topic_partition: &TopicPartition,
         offset: i64,
         is_commit: bool,
     ) -> Option<&mut GroupPartition> {
-        let key = (self.topics.get_key_value(&at.topic)?.0.clone(), at.partition);
-        let end = end_offsets_of(&self.topics, &key)?.end();
+        let key = (self.topics.get_key_value(&topic_partition.topic)?.0.clone(), topic_partition.partition);
+        let end = find_end_offsets(&self.topics, &key)?.end();
         let pair = self.groups.get_mut(group)?.pairs.entry(key).or_default();
         if pair.slots.back().is_none_or(|last| last.time < now && (is_commit || last.offset != offset)) {
             pair.commit(now, offset, end);
@@ -273,17 +283,17 @@ impl ClusterLag {
             .values_mut()
             .filter(move |group| group.seen_at == now)
             .flat_map(|group| &mut group.pairs);
-        pairs.filter_map(move |(at, pair)| {
-            Some((at, &mut **pair, end_offsets_of(topics, at).filter(|ends| ends.seen_at == now)?))
+        pairs.filter_map(move |(key, pair)| {
+            Some((key, &mut **pair, find_end_offsets(topics, key).filter(|ends| ends.seen_at == now)?))
         })
     }
 
     /// Returns the records whose timestamps should be fetched in this round. The timestamps of the others are
     /// estimated until their turn comes.
     pub(crate) fn select_probes(&mut self, now: i64) -> Vec<(TopicPartition, i64)> {
-        let grain = self.grain;
-        let candidates = self.observed_pairs(now).filter_map(|(at, pair, ends)| {
-            Some((pair.probe_priority(now, ends, grain)?, at, pair.first_unread(ends)))
+        let timing = self.timing;
+        let candidates = self.observed_pairs(now).filter_map(|(key, pair, ends)| {
+            Some((pair.probe_priority(now, ends, timing)?, key, pair.first_unread(ends)))
         });
         let mut candidates: Vec<_> = candidates.collect();
         candidates.sort_unstable();
@@ -302,13 +312,13 @@ impl ClusterLag {
         probes: &BTreeMap<(TopicPartition, i64), Probe>,
         sees_all_commits: bool,
     ) {
-        let grain = self.grain;
+        let timing = self.timing;
         for ((topic, partition), pair, ends) in self.observed_pairs(now) {
             let topic_partition = TopicPartition { topic: topic.clone(), partition: *partition };
             if let Some(probe) = probes.get(&(topic_partition, pair.first_unread(ends))) {
                 pair.handle_probe(*probe, ends);
             }
-            pair.evaluate(now, ends, grain, sees_all_commits);
+            pair.evaluate(now, ends, timing, sees_all_commits);
         }
         for group in self.groups.values_mut().filter(|it| it.seen_at == now && !it.pairs.is_empty()) {
             let lag = group.lag();

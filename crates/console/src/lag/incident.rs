@@ -39,35 +39,35 @@ impl NotificationPolicy {
         for name in lag.groups.keys().filter(|name| unhealthy(name).is_some()) {
             incidents.entry(name.clone()).or_insert_with(|| Incident { since: now, ..Incident::default() });
         }
-        incidents.retain(|name, it| {
-            let mut notify = |it: &Incident, is_open| {
+        incidents.retain(|name, incident| {
+            let mut notify = |incident: &Incident, is_open| {
                 notifications.extend(is_notifier.then(|| Notification {
-                    id: it.id.clone(),
+                    id: incident.id.clone(),
                     group: name.clone(),
-                    since: it.since,
+                    since: incident.since,
                     is_open,
                 }))
             };
             let Some(group) = unhealthy(name) else {
-                let is_over = std::mem::replace(&mut it.is_calm, true);
+                let is_over = std::mem::replace(&mut incident.is_calm, true);
                 if is_over {
-                    notify(it, false);
+                    notify(incident, false);
                 }
-                return !is_over && !it.id.is_empty();
+                return !is_over && !incident.id.is_empty();
             };
-            if it.id.is_empty() && group.seen_at > it.since {
-                it.id = incident_id(&lag.cluster_id, name, group);
+            if incident.id.is_empty() && group.seen_at > incident.since {
+                incident.id = incident_id(&lag.cluster_id, name, group);
             }
-            let is_due = it.told.is_none_or(|(status, at)| {
-                status < group.status() || (1..=now - at).contains(&self.repeat_ms)
+            let is_due = incident.told.is_none_or(|(status, notified_at)| {
+                status < group.status() || (1..=now - notified_at).contains(&self.repeat_ms)
             });
-            if is_due && !it.id.is_empty() {
-                it.told = Some((group.status(), now));
-                notify(it, true);
+            if is_due && !incident.id.is_empty() {
+                incident.told = Some((group.status(), now));
+                notify(incident, true);
             }
-            it.is_calm = false;
+            incident.is_calm = false;
             if !is_notifier {
-                it.told = None;
+                incident.told = None;
             }
             true
         });
@@ -83,6 +83,6 @@ fn incident_id(cluster_id: &str, name: &str, group: &Group) -> String {
         .pairs
         .iter()
         .find(|(_, pair)| pair.status() > Status::Ok)
-        .map(|(at, pair)| (at, pair.last().offset));
+        .map(|(key, pair)| (key, pair.last().offset));
     format!("{:016x}", xxhash_rust::xxh3::xxh3_64(format!("{cluster_id} {name} {first:?}").as_bytes()))
 }

@@ -258,11 +258,12 @@ impl GroupPartition {
         let (since, is_estimated) = match (append_time, self.probe) {
             (None, _) => (Some(now), false),
             (_, Probe::Time(time)) => (Some(time), false),
-            (Some(it), _) => (it.estimate, !is_precise(it.after, it.by, now, timing)),
+            (Some(range), _) => (range.estimate, !is_precise(range.after, range.by, now, timing)),
         };
-        let certain =
-            append_time.map(|it| since.filter(|_| !is_estimated).unwrap_or(it.by).max(self.moved_at));
-        self.waiting_since = certain.map(|certain| self.waiting_since.unwrap_or(certain).min(certain));
+        let certain_since =
+            append_time.map(|range| since.filter(|_| !is_estimated).unwrap_or(range.by).max(self.moved_at));
+        self.waiting_since =
+            certain_since.map(|certain_since| self.waiting_since.unwrap_or(certain_since).min(certain_since));
         let lag = if append_time.is_some() { end - offset } else { 0 };
         self.verdict = Evaluation {
             lag,
@@ -331,11 +332,11 @@ impl GroupPartition {
             if lag == 1 { "record is waiting" } else { "records are waiting" }
         );
         let assignment =
-            self.owner.as_ref().map_or("the partition is not assigned to any member".to_owned(), |it| {
+            self.owner.as_ref().map_or("the partition is not assigned to any member".to_owned(), |owner| {
                 format!(
                     "the partition is assigned to {} at {}",
-                    it.client_id,
-                    it.host.trim_start_matches('/')
+                    owner.client_id,
+                    owner.host.trim_start_matches('/')
                 )
             });
         let description = match reason {

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::cluster::{ClusterLag, Placement};
 use super::end_offsets::EndOffsets;
 use super::pair::{CommitSample, Owner, Probe, Status};
-use crate::settings::Settings;
+use crate::settings::ConsoleSettings;
 
 const START_TIME: i64 = 1 << 40;
 
@@ -32,7 +32,7 @@ struct Simulation {
 impl Simulation {
     fn new() -> Self {
         let lag = ClusterLag {
-            grain: Settings::from_properties(&Default::default()).unwrap().timing,
+            timing: ConsoleSettings::from_properties(&Default::default()).unwrap().timing,
             ..Default::default()
         };
         let mut this = Self {
@@ -280,7 +280,7 @@ fn end_offsets_from_older_epochs_are_ignored_and_only_a_newer_epoch_lowers_the_e
 #[test]
 fn an_incident_keeps_its_id_across_repeats_restarts_and_notifier_changes() {
     let mut sim = Simulation::new();
-    let policy = Settings::from_properties(&Default::default()).unwrap().policy;
+    let policy = ConsoleSettings::from_properties(&Default::default()).unwrap().policy;
     let mut sent = Vec::new();
     for round in 1..=500 {
         sim.round(10, ALL.filter(|_| round >= 450));
@@ -293,7 +293,7 @@ fn an_incident_keeps_its_id_across_repeats_restarts_and_notifier_changes() {
         if round == 100 {
             let saved = crate::state::encode(&[("c".to_owned(), sim.lag.clone().into())].into());
             sim.lag = ClusterLag {
-                grain: sim.lag.grain,
+                timing: sim.lag.timing,
                 ..crate::state::decode(&saved).unwrap().remove("c").unwrap()
             };
             sim.now += 100_000;

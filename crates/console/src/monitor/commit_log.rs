@@ -30,7 +30,7 @@ pub(super) struct Commits {
     /// Whether the commits are older than the last round, in which case only their pauses are used.
     pub(super) is_backfill: bool,
     /// The group name, the partition and the last commit of each pair.
-    pub(super) all: Vec<(String, TopicPartition, Commit)>,
+    pub(super) commits: Vec<(String, TopicPartition, Commit)>,
 }
 
 /// The last commit of a pair.
@@ -108,14 +108,16 @@ impl CommitLog {
                 *offset = (*offset).max(ends[partition] - per_partition);
             }
             self.consumer.assign(topic.topic_partitions())?;
-            from.iter().try_for_each(|(at, offset)| self.consumer.seek(at, Position::Offset(*offset)))?;
+            from.iter().try_for_each(|(partition, offset)| {
+                self.consumer.seek(partition, Position::Offset(*offset))
+            })?;
         }
-        if ends.iter().map(|(at, end)| end - from[at]).sum::<i64>() > RECORDS_MAX {
+        if ends.iter().map(|(partition, end)| end - from[partition]).sum::<i64>() > RECORDS_MAX {
             return Err(Error::Invalid(format!(
                 "more than {RECORDS_MAX} commits arrived since the last poll"
             )));
         }
-        ends.iter().try_for_each(|(at, end)| self.consumer.end_at(at, *end))?;
+        ends.iter().try_for_each(|(partition, end)| self.consumer.end_at(partition, *end))?;
         // Decode only the last record of each key.
         let mut last = BTreeMap::<Vec<u8>, RawCommit>::new();
         while !from.is_empty() {
@@ -143,7 +145,7 @@ impl CommitLog {
         self.ends = ends;
         Ok(Commits {
             is_backfill,
-            all: last.into_iter().filter_map(|(key, raw)| decode_commit(key.into(), raw)).collect(),
+            commits: last.into_iter().filter_map(|(key, raw)| decode_commit(key.into(), raw)).collect(),
         })
     }
 }

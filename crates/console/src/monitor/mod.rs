@@ -141,7 +141,9 @@ impl Monitor {
     async fn connect(&mut self) -> Result<(Admin, CommitLog), Error> {
         match (self.clients.take(), &self.auth_failure) {
             (Some(clients), _) => return Ok(clients),
-            (_, Some((error, at))) if self.now() - at < AUTH_RETRY_BACKOFF_MS => return Err(error.clone()),
+            (_, Some((error, failed_at))) if self.now() - failed_at < AUTH_RETRY_BACKOFF_MS => {
+                return Err(error.clone());
+            }
             _ => self.round_count = 0,
         }
         let admin = Admin::connect(&self.bootstrap).await;
@@ -171,7 +173,7 @@ impl Monitor {
     fn ok_or_record_each<K: Ord, T>(
         &mut self,
         what: &'static str,
-        each: Result<AdminResults<K, T>, Error>,
+        results: Result<AdminResults<K, T>, Error>,
     ) -> BTreeMap<K, T> {
         let is_deleted = |error: &Error| {
             matches!(
@@ -179,12 +181,12 @@ impl Monitor {
                 Some(ErrorCode::GROUP_ID_NOT_FOUND | ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)
             )
         };
-        let all = self
-            .ok_or_record(what, each)
+        let remaining = self
+            .ok_or_record(what, results)
             .into_iter()
             .flatten()
             .filter(|(_, result)| !result.as_ref().is_err_and(is_deleted));
-        all.filter_map(|(key, result)| Some((key, self.ok_or_record(what, result)?))).collect_ordered()
+        remaining.filter_map(|(key, result)| Some((key, self.ok_or_record(what, result)?))).collect_ordered()
     }
 
     async fn poll_cluster(&mut self, admin: &Admin, log: &mut CommitLog) -> Result<(), Error> {
@@ -197,8 +199,11 @@ impl Monitor {
             .values()
             .flat_map(|topic| topic.topic_partitions().zip(&topic.partitions))
             .partition(|(_, it)| it.leader.is_some());
-        self.missing.extend(leaderless.first().map(|(at, _)| {
-            ("ends", format!("{} without a leader, such as {at}", pluralize(leaderless.len(), "partition")))
+        self.missing.extend(leaderless.first().map(|(partition, _)| {
+            (
+                "ends",
+                format!("{} without a leader, such as {partition}", pluralize(leaderless.len(), "partition")),
+            )
         }));
         let starts = self.ok_or_record_each(
             "starts",
@@ -232,10 +237,10 @@ impl Monitor {
             lag.handle_topics(topics.into_values().map(topic_placements));
             groups.check_share_state(lag, now);
             groups.derive_share_offsets(lag, &ends);
-            for (at, found) in ends {
-                let (Some(ends), Some(found)) = (lag.end_offsets_mut(&at), found) else { continue };
-                ends.observe(now, found.offset, found.leader_epoch);
-                ends.start = starts.get(&at).copied().or(ends.start);
+            for (partition, listed) in ends {
+                let (Some(ends), Some(listed)) = (lag.end_offsets_mut(&partition), listed) else { continue };
+                ends.observe(now, listed.offset, listed.leader_epoch);
+                ends.start = starts.get(&partition).copied().or(ends.start);
             }
             groups.apply(lag, now, ahead_ms);
             lag.select_probes(now)
@@ -272,9 +277,9 @@ impl Monitor {
         for chunk in names.chunks(GROUPS_PER_REQUEST) {
             offsets.extend(self.ok_or_record_each("offsets", admin.group_offsets(chunk).await));
         }
-        let mut starts = BTreeMap::new();
+        let mut share_offsets = BTreeMap::new();
         for chunk in share_groups.chunks(GROUPS_PER_REQUEST) {
-            starts.extend(self.ok_or_record_each("offsets", admin.share_group_offsets(chunk).await));
+            share_offsets.extend(self.ok_or_record_each("offsets", admin.share_group_offsets(chunk).await));
         }
         let commits = match topic {
             _ if !self.follows_log || listed.is_empty() => None,
@@ -288,7 +293,7 @@ impl Monitor {
             is_list_complete: has_all_leaders && !self.missing.contains_key("groups"),
             listed,
             offsets,
-            share_offsets: starts,
+            share_offsets,
             commits,
         }
     }
@@ -310,10 +315,10 @@ impl Monitor {
             for (name, GroupDescription { members, state, .. }) in
                 self.ok_or_record_each("members", admin.describe_groups(chunk).await)
             {
-                let owners = members.into_iter().map(|it| {
-                    let member_id = label(&it.member_id).into_owned();
-                    let client_id = label(&it.client_id).into_owned();
-                    (Owner { member_id, client_id, host: it.host }, it.assignment)
+                let owners = members.into_iter().map(|member| {
+                    let member_id = label(&member.member_id).into_owned();
+                    let client_id = label(&member.client_id).into_owned();
+                    (Owner { member_id, client_id, host: member.host }, member.assignment)
                 });
                 self.lag.update(|lag| {
                     if let Some(group) = lag.groups.get_mut(&name) {
@@ -371,18 +376,20 @@ impl FetchedGroups {
     /// A share partition has no start offset until a member first fetches from it. If it has none although
     /// the group has members, or although it had one before, its state is lost and no records are delivered.
     fn check_share_state(&self, lag: &mut ClusterLag, now: i64) {
-        let grain = lag.grain;
+        let timing = lag.timing;
         for (name, listing) in self.listed.iter().filter(|(_, listing)| listing.group_type == "share") {
             let group = lag.groups.entry(name.clone()).or_default();
-            let is_expected = |at: &TopicPartition| {
+            let is_expected = |partition: &TopicPartition| {
                 listing.state != "Empty"
                     || group.stateless_since.is_some()
-                    || group.pairs.contains_key(&(at.topic.clone(), at.partition))
+                    || group.pairs.contains_key(&(partition.topic.clone(), partition.partition))
             };
             let is_missing = self.share_offsets.get(name).is_none_or(|starts| {
-                starts.iter().any(|(at, offset)| offset.start_offset.is_none() && is_expected(at))
+                starts
+                    .iter()
+                    .any(|(partition, offset)| offset.start_offset.is_none() && is_expected(partition))
             });
-            group.handle_share_state(now, is_missing, grain);
+            group.handle_share_state(now, is_missing, timing);
         }
     }
 
@@ -393,27 +400,30 @@ impl FetchedGroups {
         lag: &mut ClusterLag,
         ends: &BTreeMap<TopicPartition, Option<ListedOffset>>,
     ) {
-        for (name, all) in std::mem::take(&mut self.share_offsets) {
-            let offsets =
-                all.into_iter().filter_map(|(at, ShareOffset { start_offset, lag: share_lag, .. })| {
-                    let pair =
-                        lag.groups.get(&name).and_then(|it| it.pairs.get(&(at.topic.clone(), at.partition)));
+        for (name, share_offsets) in std::mem::take(&mut self.share_offsets) {
+            let offsets = share_offsets.into_iter().filter_map(
+                |(partition, ShareOffset { start_offset, lag: share_lag, .. })| {
+                    let pair = lag
+                        .groups
+                        .get(&name)
+                        .and_then(|it| it.pairs.get(&(partition.topic.clone(), partition.partition)));
                     let before = pair.map(|pair| pair.last().offset);
-                    let end = ends.get(&at).and_then(|found| Some(found.as_ref()?.offset));
-                    let ends = [lag.end_offsets_mut(&at).and_then(|ends| ends.end()), end];
-                    Some((at, share_position(start_offset?, share_lag, ends, before).into()))
-                });
+                    let end = ends.get(&partition).and_then(|listed| Some(listed.as_ref()?.offset));
+                    let ends = [lag.end_offsets_mut(&partition).and_then(|ends| ends.end()), end];
+                    Some((partition, share_position(start_offset?, share_lag, ends, before).into()))
+                },
+            );
             self.offsets.insert(name.clone(), offsets.collect_ordered());
         }
     }
 
     fn apply(self, lag: &mut ClusterLag, now: i64, ahead_ms: i64) {
         // A coordinator that has just moved may briefly omit a group.
-        let grain = lag.grain;
+        let timing = lag.timing;
         lag.groups.retain(|name, group| {
             self.listed.contains_key(name)
                 || !self.is_list_complete
-                || now - group.seen_at <= 2 * grain.interval_ms
+                || now - group.seen_at <= 2 * timing.interval_ms
         });
         for (name, listing) in self.listed {
             let offsets = self.offsets.get(&name);
@@ -430,7 +440,7 @@ impl FetchedGroups {
         }
         // A pair accepts one offset per round. The log was read last, so apply its commits first to give them
         // precedence.
-        let Commits { is_backfill, all: commits } = self.commits.unwrap_or_default();
+        let Commits { is_backfill, commits } = self.commits.unwrap_or_default();
         if !is_backfill {
             for (name, partition, commit) in &commits {
                 if let Some(offset) = commit.offset {
@@ -471,11 +481,11 @@ fn share_position(start: i64, share_lag: Option<i64>, ends: [Option<i64>; 2], be
 }
 
 fn topic_placements(topic: TopicDescription) -> (String, String, Vec<Placement>) {
-    let placements = topic.partitions.iter().map(|it| Placement {
-        leader: it.leader,
-        is_preferred: it.leader.as_ref() == it.replicas.first(),
-        replica_count: it.replicas.len() as u16,
-        in_sync_count: it.isr.len() as u16,
+    let placements = topic.partitions.iter().map(|partition| Placement {
+        leader: partition.leader,
+        is_preferred: partition.leader.as_ref() == partition.replicas.first(),
+        replica_count: partition.replicas.len() as u16,
+        in_sync_count: partition.isr.len() as u16,
     });
     (topic.name, topic.id, placements.collect())
 }

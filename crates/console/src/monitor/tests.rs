@@ -6,7 +6,7 @@ use klamm_client::{NewTopic, Producer, Record, TransactionalProducer};
 use klamm_testing::Cluster;
 
 use super::*;
-use crate::settings::Settings;
+use crate::settings::ConsoleSettings;
 
 struct Fixture {
     cluster: Cluster,
@@ -19,7 +19,7 @@ fn with_monitor(test: impl AsyncFn(&mut Fixture)) {
         Cluster::builder().simulate(1, async |cluster| {
             cluster.admin().create_topics([NewTopic::new("t")]).await.unwrap().all().unwrap();
             let lag = SharedLag::new(ClusterLag {
-                grain: Settings::from_properties(&Default::default()).unwrap().timing,
+                timing: ConsoleSettings::from_properties(&Default::default()).unwrap().timing,
                 ..Default::default()
             });
             let monitor =

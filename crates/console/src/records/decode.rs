@@ -34,7 +34,7 @@ pub(crate) struct Decoded<'a> {
 }
 
 impl RecordPart {
-    pub(crate) fn bytes_of<'a>(self, record: &ConsumedRecord<'a>) -> Option<&'a [u8]> {
+    pub(crate) fn bytes<'a>(self, record: &ConsumedRecord<'a>) -> Option<&'a [u8]> {
         if self == Self::Key { record.key() } else { record.value() }
     }
 
@@ -44,7 +44,7 @@ impl RecordPart {
         record: &ConsumedRecord<'a>,
         registry: Option<&RegistryClient>,
     ) -> Option<Decoded<'a>> {
-        let plain = Decoded::plain(self.bytes_of(record)?);
+        let plain = Decoded::plain(self.bytes(record)?);
         let is_key = self == Self::Key;
         let header = record.header(if is_key { KEY_SCHEMA_ID_HEADER } else { VALUE_SCHEMA_ID_HEADER });
         let decoded = match (decode_internal(record, self), registry) {
@@ -64,7 +64,7 @@ impl RecordPart {
             (_, None) => None,
         };
         Some(match decoded {
-            Some(Ok((text, by))) => Decoded { text: Some(text.into()), format: Some(by), ..plain },
+            Some(Ok((text, format))) => Decoded { text: Some(text.into()), format: Some(format), ..plain },
             Some(Err(error)) => Decoded { problem: Some(error), ..plain },
             None => plain,
         })
@@ -139,7 +139,7 @@ fn decode_internal(record: &ConsumedRecord<'_>, part: RecordPart) -> Option<Stri
         },
         _ => return None,
     };
-    text(part, Bytes::copy_from_slice(part.bytes_of(record).filter(|it| it.len() <= PARSED_BYTES_MAX)?))
+    text(part, Bytes::copy_from_slice(part.bytes(record).filter(|it| it.len() <= PARSED_BYTES_MAX)?))
 }
 
 /// Pretty-prints a JSON object or array with one line per member.

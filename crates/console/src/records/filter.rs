@@ -50,14 +50,14 @@ impl Filter {
     ) -> Result<bool, String> {
         let key = RecordPart::Key.decode(record, registry).await;
         // Accept the key either as a page displays it or as raw bytes.
-        let is_key = |wanted: &String| {
+        let is_key = |expected: &String| {
             key.as_ref().is_some_and(|key| {
-                key.bytes == wanted.as_bytes()
+                key.bytes == expected.as_bytes()
                     || match &key.text {
                         Some(text) => {
-                            key.format.is_some() && (text == wanted || text.trim_matches('"') == wanted)
+                            key.format.is_some() && (text == expected || text.trim_matches('"') == expected)
                         }
-                        None => key.preview(wanted.len() + 2).eq_ignore_ascii_case(wanted),
+                        None => key.preview(expected.len() + 2).eq_ignore_ascii_case(expected),
                     }
             })
         };
@@ -71,29 +71,29 @@ impl Filter {
                 .chain(record.headers().flat_map(|(name, value)| [name, value.unwrap_or_default()]))
                 .any(|it| text.is_match(it))
         };
-        let has_field = |(pointer, wanted): &(String, Option<String>)| {
+        let has_field = |(pointer, expected): &(String, Option<String>)| {
             let tree = value.as_ref().and_then(|decoded| {
                 decoded.text.as_ref().filter(|text| text.len() <= PARSED_BYTES_MAX)?.parse::<Value>().ok()
             });
             tree.as_ref()
                 .and_then(|tree| tree.pointer(pointer))
-                .is_some_and(|found| wanted.as_ref().is_none_or(|wanted| equals(found, wanted)))
+                .is_some_and(|actual| expected.as_ref().is_none_or(|expected| equals(actual, expected)))
         };
         if self.text.as_ref().is_none_or(has_text) && self.field.as_ref().is_none_or(has_field) {
             return Ok(true);
         }
-        let too_large = |it: &Decoded<'_>| {
-            (self.field.is_some() && it.text.as_ref()?.len() > PARSED_BYTES_MAX)
+        let too_large = |decoded: &Decoded<'_>| {
+            (self.field.is_some() && decoded.text.as_ref()?.len() > PARSED_BYTES_MAX)
                 .then(|| "the value is too large to search by JSON path".to_owned())
         };
         value.and_then(|it| too_large(&it).or(it.problem)).map_or(Ok(false), Err)
     }
 }
 
-fn equals(found: &Value, wanted: &str) -> bool {
-    found == wanted
-        || wanted.parse().is_ok_and(|wanted: Value| {
-            *found == wanted || found.is_f64() && found.as_f64() == wanted.as_f64()
+fn equals(actual: &Value, expected: &str) -> bool {
+    actual == expected
+        || expected.parse().is_ok_and(|expected: Value| {
+            *actual == expected || actual.is_f64() && actual.as_f64() == expected.as_f64()
         })
 }
 

@@ -116,8 +116,9 @@ impl Search<'_> {
         let mut result = SearchResult::default();
         let order = |time: i64| if self.is_backward { !time } else { time };
         while result.hits.len() < self.hits_max {
-            let first = cursors.iter().position(|it| {
-                Some(it.partition) == self.first_partition && (it.has_more() || !it.hits.is_empty())
+            let first = cursors.iter().position(|cursor| {
+                Some(cursor.partition) == self.first_partition
+                    && (cursor.has_more() || !cursor.hits.is_empty())
             });
             let cursors =
                 if let Some(index) = first { &mut cursors[index..=index] } else { &mut cursors[..] };
@@ -126,14 +127,14 @@ impl Search<'_> {
                 .zip(0..)
                 .filter_map(|(cursor, index)| Some((order(cursor.hits.front()?.time), index)))
                 .min();
-            let may_have_better = |it: &&mut Cursor| {
-                it.has_more()
-                    && it.hits.is_empty()
-                    && best.is_none_or(|best| it.time.map(order) < Some(best.0))
+            let may_have_better = |cursor: &&mut Cursor| {
+                cursor.has_more()
+                    && cursor.hits.is_empty()
+                    && best.is_none_or(|best| cursor.time.map(order) < Some(best.0))
             };
             let mut lagging: Vec<_> = cursors.iter_mut().filter(may_have_better).collect();
             if !lagging.is_empty() && !self.is_budget_spent(&result) {
-                lagging.sort_by_key(|it| it.time.map(order));
+                lagging.sort_by_key(|cursor| cursor.time.map(order));
                 self.step(lagging, &mut result).await?;
             } else if let Some((_, index)) = best {
                 result.hits.extend(cursors[index].hits.pop_front());
@@ -141,19 +142,20 @@ impl Search<'_> {
                 break;
             }
         }
-        let unfinished = || cursors.iter().filter(|it| !it.remaining.is_empty() || !it.hits.is_empty());
+        let unfinished =
+            || cursors.iter().filter(|cursor| !cursor.remaining.is_empty() || !cursor.hits.is_empty());
         result.reached = unfinished()
-            .map(|it| it.hits.front().map(|hit| hit.time).or(it.time).map(order))
+            .map(|cursor| cursor.hits.front().map(|hit| hit.time).or(cursor.time).map(order))
             .min()
             .flatten()
             .map(order);
-        result.remaining.extend(unfinished().map(|it| {
+        result.remaining.extend(unfinished().map(|cursor| {
             (
-                it.partition,
-                match it.hits.front() {
-                    Some(hit) if self.is_backward => it.remaining.start..hit.offset + 1,
-                    Some(hit) => hit.offset..it.remaining.end,
-                    None => it.remaining.clone(),
+                cursor.partition,
+                match cursor.hits.front() {
+                    Some(hit) if self.is_backward => cursor.remaining.start..hit.offset + 1,
+                    Some(hit) => hit.offset..cursor.remaining.end,
+                    None => cursor.remaining.clone(),
                 },
             )
         }));

@@ -54,13 +54,15 @@ impl<T: Send + Sync + 'static> UserCache<T> {
             let (newest, stale) = entries.remove(user).unzip();
             let entry = match (newest.as_ref().and_then(Shared::peek).cloned(), newest) {
                 (None, Some(load)) => (load, stale.flatten()),
-                (Some((Ok(_), at, took)), Some(loaded))
-                    if at.elapsed() < FRESH_MIN.max(took * FRESH_FACTOR).min(AGE_MAX / 2) =>
+                (Some((Ok(_), loaded_at, load_time)), Some(loaded))
+                    if loaded_at.elapsed() < FRESH_MIN.max(load_time * FRESH_FACTOR).min(AGE_MAX / 2) =>
                 {
                     (loaded, None)
                 }
-                (Some((Ok(stale), at, took)), _) if self.serves_stale && took > FAST_LOAD_MAX => {
-                    (self.start_load(loader.boxed()), Some((stale, at)))
+                (Some((Ok(stale), loaded_at, load_time)), _)
+                    if self.serves_stale && load_time > FAST_LOAD_MAX =>
+                {
+                    (self.start_load(loader.boxed()), Some((stale, loaded_at)))
                 }
                 _ => (self.start_load(loader.boxed()), None),
             };
@@ -71,7 +73,7 @@ impl<T: Send + Sync + 'static> UserCache<T> {
             entry
         };
         match stale {
-            Some((stale, at)) if at.elapsed() < AGE_MAX => Ok(stale),
+            Some((stale, loaded_at)) if loaded_at.elapsed() < AGE_MAX => Ok(stale),
             _ => load.await.0,
         }
     }
@@ -85,7 +87,9 @@ impl<T: Send + Sync + 'static> UserCache<T> {
             .shared();
         tokio::spawn(load.clone().map(drop).then(async move |()| {
             tokio::time::sleep(AGE_MAX).await;
-            lock(&entries).retain(|_, entry| entry.0.peek().is_none_or(|(_, at, _)| at.elapsed() < AGE_MAX));
+            lock(&entries).retain(|_, entry| {
+                entry.0.peek().is_none_or(|(_, loaded_at, _)| loaded_at.elapsed() < AGE_MAX)
+            });
         }));
         load
     }

@@ -130,8 +130,8 @@ impl ClusterSnapshot {
                 .map(|it| (it.id, BrokerRow { broker: Some(it), ..BrokerRow::default() }))
                 .collect_ordered(),
         };
-        for (at, replica) in directories.values().flatten().flat_map(|it| &it.replicas) {
-            let size = builder.sizes_bytes.entry(at.clone()).or_default();
+        for (topic_partition, replica) in directories.values().flatten().flat_map(|it| &it.replicas) {
+            let size = builder.sizes_bytes.entry(topic_partition.clone()).or_default();
             *size = replica.size_bytes.max(*size);
         }
         for chunk in Vec::from_iter(topics.values()).chunks(TOPICS_PER_REQUEST) {
@@ -156,12 +156,12 @@ impl ClusterSnapshot {
             builder.topics.into_values().partition(|it| it.is_internal);
         topics.extend(internal);
         let mut risks = Risks::new();
-        let all = topics
+        let row_risks = topics
             .iter()
             .map(|it| &it.risks)
             .chain(groups.iter().map(|it| &it.risks))
             .chain(builder.brokers.values().map(|it| &it.risks));
-        for (risk, count) in all.flatten() {
+        for (risk, count) in row_risks.flatten() {
             *risks.entry(*risk).or_default() += count;
         }
         Ok(Self {
@@ -186,11 +186,11 @@ impl ClusterSnapshot {
 
 impl SnapshotBuilder {
     /// Returns the average bytes per record, and the bytes per day at today's rate.
-    fn byte_rates(&self, at: &TopicPartition) -> Option<(f64, f64)> {
-        let ends = self.lag.end_offsets(at)?;
+    fn byte_rates(&self, topic_partition: &TopicPartition) -> Option<(f64, f64)> {
+        let ends = self.lag.end_offsets(topic_partition)?;
         // The size is more recent than the monitor's last round, so use the most recent offset.
-        let count = ends.end().max(self.stable_offsets.get(at).copied())? - ends.start?;
-        let bytes_per_record = *self.sizes_bytes.get(at)? as f64 / count.max(1) as f64;
+        let count = ends.end().max(self.stable_offsets.get(topic_partition).copied())? - ends.start?;
+        let bytes_per_record = *self.sizes_bytes.get(topic_partition)? as f64 / count.max(1) as f64;
         Some((
             bytes_per_record,
             bytes_per_record * ends.rate(OBSERVED_MS_MIN..DAY_MS).unwrap_or(0.0) * 86_400.0,
@@ -198,8 +198,8 @@ impl SnapshotBuilder {
     }
 
     fn add_topic(&mut self, topic: &TopicDescription, configs: Option<&BTreeMap<String, ConfigEntry>>) {
-        let [policy, ms, bytes, segment_bytes, min_isr, unclean] =
-            KEYS.map(|key| configs.and_then(|all| all.get(key)?.value.as_deref()).unwrap_or_default());
+        let [policy, ms, bytes, segment_bytes, min_isr, unclean] = KEYS
+            .map(|key| configs.and_then(|entries| entries.get(key)?.value.as_deref()).unwrap_or_default());
         let limit = |text: &str| text.parse().ok().filter(|it| *it >= 0 && policy.contains("delete"));
         let mut row = TopicRow {
             name: topic.name.clone(),
@@ -207,7 +207,7 @@ impl SnapshotBuilder {
             replication_factor: topic.partitions.iter().map(|it| it.replicas.len()).min().unwrap_or(0),
             rate: topic
                 .topic_partitions()
-                .filter_map(|at| self.lag.end_offsets(&at)?.rate(1..60_000))
+                .filter_map(|topic_partition| self.lag.end_offsets(&topic_partition)?.rate(1..60_000))
                 .reduce(|a, b| a + b),
             retention: configs.map(|_| Retention {
                 is_compacted: policy.contains("compact"),
@@ -218,10 +218,12 @@ impl SnapshotBuilder {
             min_isr: min_isr.parse().unwrap_or(1),
             ..TopicRow::default()
         };
-        for (at, partition) in topic.topic_partitions().zip(&topic.partitions) {
-            row.sizes_bytes.push(self.sizes_bytes.get(&at).copied());
-            let open =
-                self.lag.end_offsets(&at).and_then(|ends| ends.append_time(*self.stable_offsets.get(&at)?));
+        for (topic_partition, partition) in topic.topic_partitions().zip(&topic.partitions) {
+            row.sizes_bytes.push(self.sizes_bytes.get(&topic_partition).copied());
+            let open = self
+                .lag
+                .end_offsets(&topic_partition)
+                .and_then(|ends| ends.append_time(*self.stable_offsets.get(&topic_partition)?));
             let hung = open.filter(|it| self.lag.time - it.by > DAY_MS / 24).map(|_| Risk::HungTransaction);
             for risk in Risk::for_partition(partition, row.min_isr).into_iter().chain(hung) {
                 *row.risks.entry(risk).or_default() += 1;
@@ -246,12 +248,12 @@ impl SnapshotBuilder {
         let replicas = std::mem::take(&mut directory.replicas);
         let growth_bytes: f64 = replicas
             .iter()
-            .filter_map(|(at, it)| {
+            .filter_map(|(topic_partition, replica)| {
                 Some(
                     self.topics
-                        .get(&*at.topic)?
+                        .get(&*topic_partition.topic)?
                         .retention?
-                        .growth_bytes(it.size_bytes, self.byte_rates(at)?.1),
+                        .growth_bytes(replica.size_bytes, self.byte_rates(topic_partition)?.1),
                 )
             })
             .sum();
@@ -278,21 +280,21 @@ impl SnapshotBuilder {
                 .byte_rates(&TopicPartition { topic: topic.clone(), partition: *partition })
                 .unwrap_or_default();
             let Some(row) = self.topics.get_mut(&**topic) else { continue };
-            let verdict = pair.verdict;
+            let evaluation = pair.verdict;
             let sum = row.lags.entry(listing.group_id.clone()).or_default();
-            *sum = (sum.0.max(pair.status()), sum.1.saturating_add(verdict.lag));
-            let deletes_unread_soon = |it: Retention| {
-                it.deletes_unread_soon(
-                    verdict.age_ms.unwrap_or(0),
-                    bytes_per_record * verdict.lag as f64,
+            *sum = (sum.0.max(pair.status()), sum.1.saturating_add(evaluation.lag));
+            let deletes_unread_soon = |retention: Retention| {
+                retention.deletes_unread_soon(
+                    evaluation.age_ms.unwrap_or(0),
+                    bytes_per_record * evaluation.lag as f64,
                     bytes_per_day,
                     pair.status() == Status::Ok,
                 )
             };
-            if verdict.lag > 0 && row.retention.is_some_and(deletes_unread_soon) {
+            if evaluation.lag > 0 && row.retention.is_some_and(deletes_unread_soon) {
                 risks.insert(Risk::Expiring, 1);
             }
-            if verdict.expired > 0 {
+            if evaluation.expired > 0 {
                 risks.insert(Risk::DeletedUnread, 1);
             }
         }

@@ -30,10 +30,10 @@ impl MissingData {
     pub(crate) fn ok_or_record_each<K: Ord, T>(
         &mut self,
         what: &'static str,
-        each: Result<AdminResults<K, T>, Error>,
+        results: Result<AdminResults<K, T>, Error>,
     ) -> BTreeMap<K, T> {
-        let all = self.ok_or_record(what, each).into_iter().flatten();
-        all.filter_map(|(key, result)| Some((key, self.ok_or_record(what, result)?))).collect_ordered()
+        let entries = self.ok_or_record(what, results).into_iter().flatten();
+        entries.filter_map(|(key, result)| Some((key, self.ok_or_record(what, result)?))).collect_ordered()
     }
 }
 

@@ -61,7 +61,7 @@ pub(crate) async fn handle(
     let path: Vec<_> = segments.iter().map(String::as_str).collect();
     let name = path.get(1).copied().unwrap_or_default();
     let cookie = Cookie::from_request(&site.port, None, headers);
-    let mut this = RequestHandler {
+    let mut handler = RequestHandler {
         site,
         sessions,
         request,
@@ -76,7 +76,7 @@ pub(crate) async fn handle(
         page: Page::default(),
     };
     let status;
-    (status, this.page.problem) = match this.run(&path, body).await {
+    (status, handler.page.problem) = match handler.run(&path, body).await {
         Ok(Some(response)) => return response,
         Ok(None) => (StatusCode::OK, None),
         Err(EarlyExit::Invalid(ValidationError(parameter, message))) => {
@@ -88,7 +88,7 @@ pub(crate) async fn handle(
             return Redirect::to(
                 target
                     .with("done", &message)
-                    .with("proof", site.signer.sign(&[&this.browser_id, &message]))
+                    .with("proof", site.signer.sign(&[&handler.browser_id, &message]))
                     .as_str(),
             )
             .into_response();
@@ -98,7 +98,7 @@ pub(crate) async fn handle(
             return (headers, axum::Extension(klamm_http::HoldsSlot), bytes).into_response();
         }
     };
-    (status, cookie.value.is_none().then(|| cookie.set(&this.browser_id)), this.render(status, &path))
+    (status, cookie.value.is_none().then(|| cookie.set(&handler.browser_id)), handler.render(status, &path))
         .into_response()
 }
 
@@ -158,13 +158,13 @@ impl RequestHandler<'_> {
         {
             self.page.note(Tone::Good, done);
         }
-        let registry = cluster.registry.as_ref().map(|it| match it.auth {
+        let registry = cluster.registry.as_ref().map(|registry| match registry.auth {
             RegistryAuth::Caller => {
                 let mut extensions = Extensions::new();
                 extensions.insert(Peer(self.ip));
-                it.remote.as_caller(credential.as_ref().map(Credential::authorization), extensions)
+                registry.client.as_caller(credential.as_ref().map(Credential::authorization), extensions)
             }
-            RegistryAuth::Configured | RegistryAuth::Anonymous => it.remote.clone(),
+            RegistryAuth::Configured | RegistryAuth::Anonymous => registry.client.clone(),
         });
         let context = RequestContext {
             cluster_name: self.cluster_name,

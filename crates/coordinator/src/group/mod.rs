@@ -277,7 +277,7 @@ pub enum GroupEffect {
         /// The group whose state is initialized.
         group_id: Arc<str>,
         /// Identifies this effect when its result is reported.
-        ticket: EffectId,
+        effect_id: EffectId,
         /// The state epoch, which is higher than that of the group's previous initialization.
         state_epoch: i32,
         /// The start offset of each partition. With -1, `share.auto.offset.reset` determines it.
@@ -288,7 +288,7 @@ pub enum GroupEffect {
         /// The group whose state is deleted.
         group_id: Arc<str>,
         /// Identifies this effect when its result is reported.
-        ticket: EffectId,
+        effect_id: EffectId,
         /// The partitions to delete. Some of them may have no state.
         partitions: BTreeSet<(TopicId, i32)>,
     },
@@ -469,18 +469,18 @@ impl Coordinator for GroupCoordinator {
                 _ => by_group.entry(record.category_and_group()).or_default().push(record),
             }
         }
-        for ((subject, id), records) in by_group {
+        for ((category, id), records) in by_group {
             if let (RecordCategory::Consumer | RecordCategory::Streams, Some(Group::Classic(group))) =
-                (subject, self.groups.get_mut(id))
+                (category, self.groups.get_mut(id))
             {
                 group.defer_tombstones(&records);
             }
-            match subject {
+            match category {
                 // Offsets have no soft state to repair, and anything that was to be deleted just remains.
                 RecordCategory::Offset | RecordCategory::Classic => {}
                 RecordCategory::Consumer => {
                     let members: BTreeSet<_> =
-                        records.into_iter().filter_map(consumer::member_of).collect_ordered();
+                        records.into_iter().filter_map(consumer::affected_member_id).collect_ordered();
                     self.on_consumer_append_rejected(cx, id, members, out);
                 }
                 RecordCategory::Share => self.on_share_append_rejected(cx, id, &records, out),
@@ -489,9 +489,11 @@ impl Coordinator for GroupCoordinator {
         }
     }
 
-    fn apply(&mut self, at: RecordPosition, record: &GroupRecord) {
+    fn apply(&mut self, position: RecordPosition, record: &GroupRecord) {
         match (record, record.category_and_group()) {
-            (GroupRecord::OffsetCommit(key, value), _) => self.apply_offset_commit(at, key, value.as_ref()),
+            (GroupRecord::OffsetCommit(key, value), _) => {
+                self.apply_offset_commit(position, key, value.as_ref())
+            }
             (GroupRecord::GroupMetadata(key, value), _) => self.apply_classic(&key.group, value.as_ref()),
             (_, (RecordCategory::Share, id)) => self.apply_share(id, record),
             (_, (RecordCategory::Streams, id)) => self.apply_streams(id, record),
@@ -596,12 +598,13 @@ mod tests {
     #[test]
     fn late_tombstone_of_another_group_type_does_not_delete_the_group() {
         let mut coordinator = GroupCoordinator::default();
-        let at = RecordPosition { offset: Offset(0), transaction: None };
+        let position = RecordPosition { offset: Offset(0), transaction: None };
         let share = ShareGroupMetadataKey { group_id: "g".into() };
-        coordinator.apply(at, &GroupRecord::ShareGroupMetadata(share.clone(), Some(Default::default())));
-        coordinator.apply(at, &(StreamsGroupMetadataKey { group_id: "g".into() }, None).into());
+        coordinator
+            .apply(position, &GroupRecord::ShareGroupMetadata(share.clone(), Some(Default::default())));
+        coordinator.apply(position, &(StreamsGroupMetadataKey { group_id: "g".into() }, None).into());
         assert!(coordinator.groups.contains_key("g"));
-        coordinator.apply(at, &(share, None).into());
+        coordinator.apply(position, &(share, None).into());
         assert!(coordinator.groups.is_empty());
     }
 }

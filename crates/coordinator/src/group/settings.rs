@@ -120,8 +120,8 @@ impl Timing {
 
 /// Returns the group's override for `key`, limited to the broker's bounds.
 pub(super) fn group_override<N: TryFrom<i64>>(cx: &GroupCtx<'_>, id: &Arc<str>, key: &str) -> Option<N> {
-    let own = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone()))?;
-    clamped_group_override(own, key, &cx.settings.layers)?.try_into().ok()
+    let overrides = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone()))?;
+    clamped_group_override(overrides, key, &cx.settings.layers)?.try_into().ok()
 }
 
 /// The directions in which a non-empty group may migrate between protocols.
@@ -161,7 +161,7 @@ impl From<&ConfigLayers> for GroupSettings {
             _ => Vec::<String>::new(),
         };
         let protocols = list("group.coordinator.rebalance.protocols");
-        let serves = |wanted| protocols.iter().any(|protocol| protocol.eq_ignore_ascii_case(wanted));
+        let serves = |name| protocols.iter().any(|protocol| protocol.eq_ignore_ascii_case(name));
         let policy = layers.text("group.consumer.migration.policy").unwrap_or("bidirectional");
         Self {
             min_session_timeout_ms: int("group.min.session.timeout.ms"),

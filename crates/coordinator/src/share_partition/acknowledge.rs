@@ -144,8 +144,9 @@ impl SharePartition {
         acknowledgements: &Acknowledgements,
     ) -> Result<(), AcknowledgeError> {
         let window = self.window();
-        let is_held =
-            |it: Delivery| it.is_settled_in(State::Acquired) && self.locks.holder(it.lock) == Some(member);
+        let is_held = |delivery: Delivery| {
+            delivery.is_settled_in(State::Acquired) && self.locks.holder(delivery.lock) == Some(member)
+        };
         let mut previous = None;
         for batch in acknowledgements.0.iter().filter(|batch| batch.last >= window.start) {
             if batch.last >= window.end {
@@ -158,7 +159,7 @@ impl SharePartition {
             }
             let overlaps_previous = previous.replace(batch.last) == Some(batch.first);
             if overlaps_previous
-                || !self.window.within(batch.first..batch.last.plus(1)).all(|(_, it)| is_held(it))
+                || !self.window.within(batch.first..batch.last.plus(1)).all(|(_, delivery)| is_held(delivery))
             {
                 return Err(AcknowledgeError::NotAcquired);
             }

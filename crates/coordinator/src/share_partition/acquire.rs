@@ -52,7 +52,7 @@ impl SharePartition {
         let inside = self
             .window
             .iter()
-            .filter(|(_, it)| it.is_settled_in(State::Available))
+            .filter(|(_, delivery)| delivery.is_settled_in(State::Available))
             .map(|(offsets, _)| offsets);
         let after = Some(self.window.end()..self.window_limit()).filter(|offsets| !offsets.is_empty());
         let mut available = inside.chain(after).peekable();
@@ -113,7 +113,7 @@ impl SharePartition {
     /// Adds the records that the member gets from one batch to the selection.
     fn select_from_batch(&mut self, batch: Range<Offset>, selection: &mut Selection) {
         for (offsets, delivery) in
-            self.window.within(batch.clone()).filter(|(_, it)| it.is_settled_in(State::Available))
+            self.window.within(batch.clone()).filter(|(_, delivery)| delivery.is_settled_in(State::Available))
         {
             if self.is_suspect(delivery) {
                 match selection.acquired.last() {

@@ -33,7 +33,7 @@ use klamm_protocol::ids::Offset;
 use klamm_protocol::time::MonoMs;
 
 use crate::runs::{Runs, range_len};
-use crate::share_state::Progress;
+use crate::share_state::DeliveryProgress;
 pub use acknowledge::{AcknowledgeError, Acknowledgement, Acknowledgements};
 pub use acquire::{AcquireLimits, Acquired, LogBatch};
 use locks::{LockId, Locks};
@@ -148,7 +148,7 @@ impl SharePartition {
     /// Offsets between the persisted batches were in flight when the previous leader stopped, so they are
     /// available.
     #[must_use]
-    pub fn load(rules: DeliveryRules, progress: &Progress) -> Self {
+    pub fn load(rules: DeliveryRules, progress: &DeliveryProgress) -> Self {
         let mut window = Runs::new(progress.start_offset);
         for batch in &progress.batches {
             let durable_states = [State::Acknowledged, State::Archiving, State::Archived];
@@ -208,7 +208,9 @@ impl SharePartition {
     /// Returns `true` if nothing is in progress, so that a reload would produce the same state.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.window.iter().all(|(_, it)| it.state.is_terminal() || it.is_settled_in(State::Available))
+        self.window
+            .iter()
+            .all(|(_, delivery)| delivery.state.is_terminal() || delivery.is_settled_in(State::Available))
     }
 
     /// Returns the time at which [`SharePartition::expire`] must be called next.

@@ -5,7 +5,7 @@ use klamm_protocol::ids::Offset;
 
 use super::{ArchiveReason, Change, DeadLetters, Delivery, DeliveryRules, SharePartition, State};
 use crate::runs::range_len;
-use crate::share_state::{Progress, StateBatch};
+use crate::share_state::{DeliveryProgress, StateBatch};
 
 /// The number of offsets that one write removed from delivery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,14 +26,16 @@ impl SharePartition {
     /// Starts a write and returns the state to persist, or `None` if there are no changes or a write is in
     /// flight. The caller must then call [`SharePartition::write_succeeded`] or
     /// [`SharePartition::write_failed`].
-    pub fn begin_write(&mut self) -> Option<Progress> {
+    pub fn begin_write(&mut self) -> Option<DeliveryProgress> {
         if self.is_writing || !self.has_changes {
             return None;
         }
         self.is_writing = true;
         self.has_changes = false;
-        self.window
-            .change(self.window.covered(), |_, it| Delivery { written_as: it.next_state(&self.rules), ..it });
+        self.window.change(self.window.covered(), |_, delivery| Delivery {
+            written_as: delivery.next_state(&self.rules),
+            ..delivery
+        });
 
         let start_offset = self.start_once_written();
         let mut complete_count = 0;
@@ -51,7 +53,7 @@ impl SharePartition {
             }
         }
         let delivery_complete_count = i32::try_from(complete_count).unwrap_or(i32::MAX);
-        Some(Progress { start_offset, delivery_complete_count, batches })
+        Some(DeliveryProgress { start_offset, delivery_complete_count, batches })
     }
 
     /// Applies the changes of the completed write and advances the start offset.
@@ -64,7 +66,7 @@ impl SharePartition {
             self.locks.detach(delivery.lock, count);
             if state == State::Acknowledged {
                 summary.acknowledged += count;
-            } else if let Some(reason) = delivery.reason() {
+            } else if let Some(reason) = delivery.archive_reason() {
                 summary.archived.push((reason, count));
                 if state == State::Archiving {
                     self.dead_letters.push(DeadLetters { offsets, delivery_count: delivery.count, reason });
@@ -112,7 +114,7 @@ impl Delivery {
     }
 
     /// Returns the reason why the in-flight write archives this offset, if it does.
-    fn reason(self) -> Option<ArchiveReason> {
+    fn archive_reason(self) -> Option<ArchiveReason> {
         match self.change? {
             Change::Release if self.written_as != Some(State::Available) => {
                 Some(ArchiveReason::DeliveryCountExceeded)

@@ -27,7 +27,7 @@ use klamm_protocol::messages::share_state_records::{ShareSnapshotValue, ShareUpd
 use crate::contract::{self, Coordinator, Ctx, Outcome, RecordPosition, ReplyKey};
 pub use record::ShareRecord;
 use state::MergedBatches;
-pub use state::{NO_START, Progress, ShareKey, ShareState, StateBatch, UNKNOWN_COUNT};
+pub use state::{DeliveryProgress, NO_START, ShareKey, ShareState, StateBatch, UNKNOWN_COUNT};
 
 type TypedRequest<A> = contract::CoordinatorRequest<ShareCoordinator, A>;
 type ShareCtx<'a> = Ctx<'a, ShareStateSettings>;
@@ -183,9 +183,9 @@ impl Coordinator for ShareCoordinator {
         out.set_timer(ColdSnapshots, cx.mono.plus_ms(cx.settings.cold_snapshot_interval_ms));
     }
 
-    fn apply(&mut self, at: RecordPosition, record: &ShareRecord) {
-        self.end = at.offset.plus(1);
-        let fresh = || StoredState { snapshot_offset: at.offset, ..StoredState::default() };
+    fn apply(&mut self, position: RecordPosition, record: &ShareRecord) {
+        self.end = position.offset.plus(1);
+        let fresh = || StoredState { snapshot_offset: position.offset, ..StoredState::default() };
         match record {
             ShareRecord::Snapshot(key, None) => {
                 self.states.remove(key);
@@ -221,13 +221,14 @@ impl ShareCoordinator {
         out: &mut ShareOutcome,
     ) -> OperationResult {
         let stored = self.states.get(&key);
-        check(cx, &key, &operation, stored)?;
+        validate_operation(cx, &key, &operation, stored)?;
         match (operation, stored) {
             (Operation::Initialize { state_epoch, start_offset }, _) => {
                 let snapshot = ShareSnapshotValue {
                     state_epoch,
                     start_offset: start_offset.0,
-                    delivery_complete_count: Progress::at(start_offset).delivery_complete_count,
+                    delivery_complete_count: DeliveryProgress::starting_at(start_offset)
+                        .delivery_complete_count,
                     create_timestamp: cx.wall.0,
                     write_timestamp: cx.wall.0,
                     ..stored.map(|stored| stored.next_head(cx)).unwrap_or_default()
@@ -263,7 +264,7 @@ impl ShareCoordinator {
 }
 
 /// Validates the partition and the epochs of an operation, in the same order as Kafka.
-fn check(
+fn validate_operation(
     cx: &ShareCtx<'_>,
     key: &ShareKey,
     operation: &Operation,
@@ -301,7 +302,10 @@ impl StoredState {
     fn summary(&self) -> ShareState {
         let ShareSnapshotValue { state_epoch, leader_epoch, start_offset, delivery_complete_count, .. } =
             self.head;
-        let progress = Progress { delivery_complete_count, ..Progress::at(Offset(start_offset)) };
+        let progress = DeliveryProgress {
+            delivery_complete_count,
+            ..DeliveryProgress::starting_at(Offset(start_offset))
+        };
         ShareState { state_epoch, leader_epoch: LeaderEpoch(leader_epoch), progress }
     }
 
@@ -326,7 +330,13 @@ impl StoredState {
     }
 
     /// Builds an update record, or a snapshot instead if enough updates have accumulated.
-    fn record(&self, cx: &ShareCtx<'_>, key: ShareKey, leader_epoch: i32, written: Progress) -> ShareRecord {
+    fn record(
+        &self,
+        cx: &ShareCtx<'_>,
+        key: ShareKey,
+        leader_epoch: i32,
+        written: DeliveryProgress,
+    ) -> ShareRecord {
         let (start_offset, delivery_complete_count) =
             self.furthest(written.start_offset.0, written.delivery_complete_count);
         let is_update = self.update_count < cx.settings.updates_per_snapshot;

@@ -90,7 +90,7 @@ state_batches!(
 
 /// A group's delivery progress on a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Progress {
+pub struct DeliveryProgress {
     /// The offset below which all deliveries are complete, or [`NO_START`].
     pub start_offset: Offset,
     /// The number of completed deliveries at or above the start offset (KIP-1226), or [`UNKNOWN_COUNT`].
@@ -99,10 +99,10 @@ pub struct Progress {
     pub batches: Vec<StateBatch>,
 }
 
-impl Progress {
+impl DeliveryProgress {
     /// Returns the progress of a group that has not received anything from `start_offset` onwards.
     #[must_use]
-    pub fn at(start_offset: Offset) -> Self {
+    pub fn starting_at(start_offset: Offset) -> Self {
         let delivery_complete_count = if start_offset == NO_START { UNKNOWN_COUNT } else { 0 };
         Self { start_offset, delivery_complete_count, batches: Vec::new() }
     }
@@ -123,12 +123,16 @@ pub struct ShareState {
     /// The leader epoch of the partition.
     pub leader_epoch: LeaderEpoch,
     /// The group's delivery progress.
-    pub progress: Progress,
+    pub progress: DeliveryProgress,
 }
 
 impl Default for ShareState {
     fn default() -> Self {
-        Self { state_epoch: 0, leader_epoch: LeaderEpoch(0), progress: Progress::at(NO_START) }
+        Self {
+            state_epoch: 0,
+            leader_epoch: LeaderEpoch(0),
+            progress: DeliveryProgress::starting_at(NO_START),
+        }
     }
 }
 

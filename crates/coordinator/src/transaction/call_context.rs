@@ -143,11 +143,11 @@ impl<'a> CallContext<'a> {
     fn end(&mut self, request: &EndTxn) -> Result<Producer, NoTransition> {
         let now_ms = self.cx.wall.0;
         let current = self.require_current()?;
-        let bumps = request.client_version >= EPOCH_BUMP_LEVEL;
+        let bumps_epoch = request.client_version >= EPOCH_BUMP_LEVEL;
         let successor = match transition::end(current, request, now_ms)? {
             EndTransition::AlreadyEnded => current.producer,
             EndTransition::Prepared(next) => {
-                if bumps {
+                if bumps_epoch {
                     self.set_last_epoch(Some(request.producer.epoch));
                 }
                 self.write(next);
@@ -158,7 +158,7 @@ impl<'a> CallContext<'a> {
             }
         };
         // Before transaction version 2, the client keeps its epoch and the reply carries no producer.
-        Ok(if bumps { successor } else { Producer::default() })
+        Ok(if bumps_epoch { successor } else { Producer::default() })
     }
 
     /// Aborts the transaction if it has timed out. If the epoch is exhausted and `new_producer_id` is `None`,

@@ -341,11 +341,11 @@ impl Coordinator for TransactionCoordinator {
         self.abort_timed_out(cx, out);
     }
 
-    fn apply(&mut self, at: RecordPosition, record: &TransactionRecord) {
+    fn apply(&mut self, position: RecordPosition, record: &TransactionRecord) {
         let id = record.transactional_id.clone();
         match &record.transaction {
             Some(transaction) => {
-                let entry = TransactionEntry { transaction: transaction.clone(), offset: at.offset };
+                let entry = TransactionEntry { transaction: transaction.clone(), offset: position.offset };
                 self.transactions.insert(id, entry)
             }
             None => self.transactions.remove(&id),

@@ -45,8 +45,8 @@ impl Partitions {
     /// Returns `true` if the set contains all of `others`.
     #[must_use]
     pub fn contains_all(&self, others: &Self) -> bool {
-        others.0.iter().all(|(topic, wanted)| {
-            self.0.get(topic).is_some_and(|topic_partitions| wanted.is_subset(topic_partitions))
+        others.0.iter().all(|(topic, other_partitions)| {
+            self.0.get(topic).is_some_and(|topic_partitions| other_partitions.is_subset(topic_partitions))
         })
     }
 

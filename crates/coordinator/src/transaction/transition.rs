@@ -245,13 +245,13 @@ fn prepare(
     new_producer_id: Option<ProducerId>,
     now_ms: i64,
 ) -> Result<Transaction, NoTransition> {
-    let bumps = client_version >= EPOCH_BUMP_LEVEL;
-    let next_producer_id = match bumps && current.is_epoch_exhausted() {
+    let bumps_epoch = client_version >= EPOCH_BUMP_LEVEL;
+    let next_producer_id = match bumps_epoch && current.is_epoch_exhausted() {
         true => new_producer_id.ok_or(NoTransition::NeedsProducerId)?,
         false => NO_ID,
     };
     Ok(Transaction {
-        producer: if bumps { bumped(current.producer) } else { current.producer },
+        producer: if bumps_epoch { bumped(current.producer) } else { current.producer },
         next_producer_id,
         state: ending.prepare(),
         last_update_ms: now_ms,

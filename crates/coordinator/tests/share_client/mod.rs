@@ -79,9 +79,9 @@ pub fn describe(world: &mut World) -> DescribedGroup {
 
 /// Reports that `effect` has completed. The partitions in `failed` get `COORDINATOR_NOT_AVAILABLE`.
 pub fn report(world: &mut World, effect: &GroupEffect, failed: &[(TopicId, i32)]) {
-    let (GroupEffect::InitializeShareState { group_id, ticket, .. }
-    | GroupEffect::DeleteShareState { group_id, ticket, .. }) = effect.clone();
+    let (GroupEffect::InitializeShareState { group_id, effect_id, .. }
+    | GroupEffect::DeleteShareState { group_id, effect_id, .. }) = effect.clone();
     let failed = failed.iter().map(|partition| (*partition, ErrorCode::CoordinatorNotAvailable)).collect();
-    world.request(requests::share_state_changed(ShareStateOutcome { group_id, ticket, failed }));
+    world.request(requests::share_state_changed(ShareStateOutcome { group_id, effect_id, failed }));
     world.advance(0);
 }

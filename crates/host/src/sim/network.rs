@@ -42,7 +42,7 @@ struct State {
     /// The listening ports. The key includes the machine, because each has its own loopback address.
     ports: BTreeMap<(IpAddr, SocketAddr), Port>,
     ephemeral_port_counter: u16,
-    backs_off: bool,
+    retransmissions_back_off: bool,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -91,7 +91,7 @@ impl Network {
     }
 
     pub(super) fn back_off(&self) {
-        self.state().backs_off = true;
+        self.state().retransmissions_back_off = true;
     }
 
     /// Waits until data sent at `sent_at` arrives, which requires the link to be up and the destination to be
@@ -104,7 +104,7 @@ impl Network {
                 return;
             }
             self.wait_until_open(from, to).await;
-            if self.state().backs_off {
+            if self.state().retransmissions_back_off {
                 tokio::time::sleep_until(next_retransmission(sent_at, Instant::now())).await;
             }
             sent_at = Instant::now();
@@ -139,7 +139,8 @@ impl Network {
     fn port(&self, machine: IpAddr, address: SocketAddr) -> io::Result<(Port, Arc<Interface>)> {
         let everywhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
         let state = self.state();
-        let mut ports = [address, everywhere].into_iter().filter_map(|at| state.ports.get(&(machine, at)));
+        let mut ports =
+            [address, everywhere].into_iter().filter_map(|bound| state.ports.get(&(machine, bound)));
         let port = ports.find(|port| !port.incoming.is_closed()).cloned();
         let port = port.ok_or(io::ErrorKind::ConnectionRefused)?;
         let interface = port.interface.upgrade().ok_or(io::ErrorKind::ConnectionRefused)?;

@@ -261,8 +261,9 @@ impl Cleaning {
         let limit = segment.size_bytes();
         let first_dirty = self.range.first_dirty;
         if *position == 0 && first_dirty > segment.base_offset() {
-            let found = segment.locate(first_dirty, limit).map_err(|error| error.into_log_error(path))?;
-            *position = found.map_or(limit, |entry| entry.position);
+            let first_entry =
+                segment.locate(first_dirty, limit).map_err(|error| error.into_log_error(path))?;
+            *position = first_entry.map_or(limit, |entry| entry.position);
         }
         let mut is_full = false;
         let start_position = *position;

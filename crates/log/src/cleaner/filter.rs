@@ -93,18 +93,18 @@ impl Filter<'_> {
     ) -> Result<FilterResult, StoredBatchError> {
         let is_control = header.attributes.is_control();
         let horizon = header.attributes.has_delete_horizon().then_some(header.base_timestamp);
-        let marked = if is_control {
+        let marker_status = if is_control {
             let marker = end_marker(header, &Bytes::copy_from_slice(batch));
             transactions.on_control(header, marker.as_ref())
         } else {
             MarkerStatus { is_discardable: transactions.on_batch(header), aborted: None }
         };
         // A marker is retained until its delete horizon. Aborted records are removed immediately.
-        let can_discard_records =
-            marked.is_discardable && (!is_control || horizon.is_some_and(|horizon| horizon <= self.now_ms));
+        let can_discard_records = marker_status.is_discardable
+            && (!is_control || horizon.is_some_and(|horizon| horizon <= self.now_ms));
         let must_retain = self.must_retain_batch(header);
         let filtered =
-            |outcome, kept_count| Ok(FilterResult { outcome, kept_count, aborted: marked.aborted });
+            |outcome, kept_count| Ok(FilterResult { outcome, kept_count, aborted: marker_status.aborted });
         if header.record_count == 0 {
             return filtered(if must_retain { BatchOutcome::Unchanged } else { BatchOutcome::Removed }, 0);
         }
@@ -129,7 +129,7 @@ impl Filter<'_> {
             return filtered(if must_retain { BatchOutcome::Rewritten } else { BatchOutcome::Removed }, 0);
         }
         let needs_horizon =
-            horizon.is_none() && (selection.has_tombstone || is_control && marked.is_discardable);
+            horizon.is_none() && (selection.has_tombstone || is_control && marker_status.is_discardable);
         if selection.removed_count == 0 && !needs_horizon {
             return filtered(BatchOutcome::Unchanged, selection.kept_count);
         }

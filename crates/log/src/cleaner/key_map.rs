@@ -49,9 +49,9 @@ impl KeyMap {
         let load_factor = if load_factor > 0.0 && load_factor < 1.0 { load_factor } else { 0.9 };
         // There cannot be more keys than offsets.
         let offsets = usize::try_from(dirty.end.0.saturating_sub(dirty.start.0)).unwrap_or(0);
-        let wanted = (offsets as f64 / load_factor) as usize + SLOTS_MIN;
+        let slots_needed = (offsets as f64 / load_factor) as usize + SLOTS_MIN;
         let affordable = usize::try_from(bytes_max).unwrap_or(usize::MAX) / (SLOT_BYTES + OFFSETS_BYTES);
-        let slots = wanted.min(affordable).max(SLOTS_MIN);
+        let slots = slots_needed.min(affordable).max(SLOTS_MIN);
         Self {
             slots: vec![[0; SLOT_BYTES / 4]; slots],
             count: 0,
@@ -171,7 +171,7 @@ impl KeyMap {
     /// Returns the last offset of `key`, if the key is in the map.
     pub(super) fn get(&self, key: &[u8]) -> Option<Offset> {
         let hash = self.hash.hash_bytes(key);
-        let wanted = to_slot(hash, 0);
+        let target = to_slot(hash, 0);
         let mut at = self.home(hash[0]);
         let mut distance = 0;
         loop {
@@ -179,7 +179,7 @@ impl KeyMap {
             if occupant[4] == 0 || self.distance(occupant, at) < distance {
                 return None;
             }
-            if occupant[..4] == wanted[..4] {
+            if occupant[..4] == target[..4] {
                 return Some(Offset(self.first.0 + i64::from(occupant[4]) - 1));
             }
             at = self.next_slot(at);

@@ -88,8 +88,8 @@ impl CleanableRange {
             summaries.push(summary);
         }
         let active = segments.active().base_offset();
-        let decided = compute_range(&summaries, active, limits.last_stable.offset, first_dirty, lags);
-        Ok(Self { is_checkpoint_invalid, ..decided })
+        let cleanable = compute_range(&summaries, active, limits.last_stable.offset, first_dirty, lags);
+        Ok(Self { is_checkpoint_invalid, ..cleanable })
     }
 
     /// Returns the dirty share of the bytes, from 0 to 1.

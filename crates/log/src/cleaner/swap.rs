@@ -27,7 +27,7 @@ use klamm_protocol::ids::Offset;
 use crate::disk::Disk;
 use crate::error::LogError;
 use crate::files::{self, CLEANED, DELETED, INDEX, LOG, SWAP, TIME_INDEX, TXN_INDEX, remove_if_exists};
-use crate::limits::{Limits, LogPosition};
+use crate::limits::{LogLimits, LogPosition};
 use crate::log::Log;
 use crate::producer::snapshot_path;
 use crate::read::Segments;
@@ -101,8 +101,9 @@ impl Log {
         for output in &group.outputs {
             rename_all(&*disk, &dir, output.base_offset(), SWAP, "")?;
         }
-        let is_replaced = |base: Offset| group.outputs.iter().all(|output| output.base_offset() != base);
-        for base in group.sources.iter().map(|source| source.base_offset()).filter(|base| is_replaced(*base))
+        let has_no_output = |base: Offset| group.outputs.iter().all(|output| output.base_offset() != base);
+        for base in
+            group.sources.iter().map(|source| source.base_offset()).filter(|base| has_no_output(*base))
         {
             for suffix in [INDEX, TIME_INDEX, TXN_INDEX] {
                 remove_if_exists(&*disk, &files::segment_file(&dir, base, suffix))?;
@@ -136,16 +137,16 @@ impl Log {
     /// Moves each limit at the end of a replaced segment to the start of the segment `next`, which is the
     /// same offset.
     fn move_limits(&self, group: &CleanedGroup, next: Offset) {
-        let at = LogPosition { offset: next, segment_base: next, position: 0 };
+        let next_start = LogPosition { offset: next, segment_base: next, position: 0 };
         let moved = |limit: LogPosition| {
             let is_in_source = group.sources.iter().any(|source| source.base_offset() == limit.segment_base);
             // The whole output is durable and readable.
-            if is_in_source && limit.offset <= next { at } else { limit }
+            if is_in_source && limit.offset <= next { next_start } else { limit }
         };
         self.view.advance(|current| {
             let flushed = moved(current.flushed);
             let durable = moved(current.durable);
-            Some(Limits { flushed, durable, high_watermark: moved(current.high_watermark), ..*current })
+            Some(LogLimits { flushed, durable, high_watermark: moved(current.high_watermark), ..*current })
         });
     }
 }

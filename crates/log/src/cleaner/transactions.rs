@@ -72,9 +72,10 @@ impl TransactionTracker {
                 MarkerStatus { is_discardable: !self.committed.remove(&header.producer_id), aborted: None }
             }
             Some(EndMarker { is_commit: false, .. }) => {
-                let ends_here = |known: &OngoingAborted| known.transaction.last_offset >= header.base_offset;
+                let ends_here =
+                    |ongoing: &OngoingAborted| ongoing.transaction.last_offset >= header.base_offset;
                 let ended = self.aborted.remove(&header.producer_id);
-                let ended = ended.filter(|known| known.has_batches && ends_here(known));
+                let ended = ended.filter(|ongoing| ongoing.has_batches && ends_here(ongoing));
                 // Even if no index lists the batches as aborted, their marker must be retained.
                 let has_batches = self.committed.remove(&header.producer_id);
                 MarkerStatus {
@@ -91,7 +92,7 @@ impl TransactionTracker {
             let begun = OngoingAborted { transaction: next, has_batches: false };
             // A transaction has ended once the scan is past its marker's offset, even if the marker was
             // removed.
-            let is_open = |known: &OngoingAborted| known.transaction.last_offset >= base;
+            let is_open = |ongoing: &OngoingAborted| ongoing.transaction.last_offset >= base;
             if next.last_offset >= base && !self.aborted.get(&next.producer_id).is_some_and(is_open) {
                 self.aborted.insert(next.producer_id, begun);
             }
@@ -135,11 +136,11 @@ mod tests {
         assert!(!transactions.on_batch(&header(1, 1, false)), "before the transaction");
         assert!(!transactions.on_batch(&header(2, 2, false)), "a batch of another producer");
         assert!(transactions.on_batch(&header(2, 1, false)));
-        let marked = transactions.on_control(&header(5, 1, true), Some(&end(false)));
-        assert_eq!(marked, MarkerStatus { is_discardable: false, aborted: Some(listed[1]) });
+        let status = transactions.on_control(&header(5, 1, true), Some(&end(false)));
+        assert_eq!(status, MarkerStatus { is_discardable: false, aborted: Some(listed[1]) });
         // The batches of the second transaction have already been removed.
-        let marked = transactions.on_control(&header(14, 1, true), Some(&end(false)));
-        assert_eq!(marked, MarkerStatus { is_discardable: true, aborted: None });
+        let status = transactions.on_control(&header(14, 1, true), Some(&end(false)));
+        assert_eq!(status, MarkerStatus { is_discardable: true, aborted: None });
         assert!(!transactions.on_batch(&header(15, 1, false)));
     }
 

@@ -25,13 +25,13 @@ pub type OffsetCheckpoint = BTreeMap<(String, PartitionIndex), Offset>;
 pub fn read_offsets(disk: &dyn Disk, path: &Path) -> Result<OffsetCheckpoint, LogError> {
     let mut offsets = OffsetCheckpoint::new();
     for (number, line) in read_lines(disk, path)?.unwrap_or_default() {
-        let mut words = line.split_ascii_whitespace();
+        let mut fields = line.split_ascii_whitespace();
         let parsed = (|| {
-            let topic = words.next()?.to_owned();
-            let partition = PartitionIndex(words.next()?.parse().ok()?);
-            let offset = Offset(words.next()?.parse().ok()?);
+            let topic = fields.next()?.to_owned();
+            let partition = PartitionIndex(fields.next()?.parse().ok()?);
+            let offset = Offset(fields.next()?.parse().ok()?);
             (0..=OFFSET_MAX.0).contains(&offset.0).then_some(())?;
-            words.next().is_none().then_some(((topic, partition), offset))
+            fields.next().is_none().then_some(((topic, partition), offset))
         })();
         let (key, offset) = parsed.ok_or_else(|| LogError::Malformed {
             path: path.to_owned(),

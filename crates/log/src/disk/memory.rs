@@ -137,14 +137,14 @@ impl MemoryDisk {
     }
 
     /// Like [`MemoryDisk::inject_after`], but only for calls on paths that contain `path_filter`.
-    pub fn inject_at(&self, part: &str, calls: u32, fault: Fault) {
-        self.state().faults.arm(part, calls, fault);
+    pub fn inject_at(&self, path_filter: &str, calls: u32, fault: Fault) {
+        self.state().faults.arm(path_filter, calls, fault);
     }
 
     /// Makes every sync and every cold read of a path that contains `path_filter` take `ms` milliseconds. A
     /// value of 0 removes the delay.
-    pub fn set_slow(&self, part: &str, ms: u64) {
-        self.state().faults.set_slow(part, ms);
+    pub fn set_slow(&self, path_filter: &str, ms: u64) {
+        self.state().faults.set_slow(path_filter, ms);
     }
 
     /// Simulates running out of file descriptors. While `is_denied` is set, no file or directory can be
@@ -160,11 +160,11 @@ impl MemoryDisk {
 
     /// Limits the total size of all files. Writes beyond the limit fail with `StorageFull`.
     pub fn set_capacity_bytes(&self, bytes: Option<u64>) {
-        self.set_capacity_bytes_of(Path::new("/"), bytes);
+        self.set_dir_capacity_bytes(Path::new("/"), bytes);
     }
 
     /// Limits the total size of the files below `dir`.
-    pub fn set_capacity_bytes_of(&self, dir: &Path, bytes: Option<u64>) {
+    pub fn set_dir_capacity_bytes(&self, dir: &Path, bytes: Option<u64>) {
         let capacities = &mut self.state().capacities;
         match bytes {
             Some(bytes) => {
@@ -179,12 +179,12 @@ impl MemoryDisk {
     /// Returns the total size of all files.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
-        self.used_bytes_of(Path::new("/"))
+        self.dir_used_bytes(Path::new("/"))
     }
 
     /// Returns the total size of the files below `dir`.
     #[must_use]
-    pub fn used_bytes_of(&self, dir: &Path) -> u64 {
+    pub fn dir_used_bytes(&self, dir: &Path) -> u64 {
         self.state().names.used_bytes(dir)
     }
 
@@ -299,7 +299,7 @@ impl MemoryDisk {
 }
 
 /// Returns the pages that a byte range touches.
-fn pages_of(position: u64, len_bytes: u64) -> std::ops::Range<u64> {
+fn touched_pages(position: u64, len_bytes: u64) -> std::ops::Range<u64> {
     const PAGE_BYTES: u64 = 4096;
     position / PAGE_BYTES..(position + len_bytes).div_ceil(PAGE_BYTES)
 }
@@ -307,7 +307,8 @@ fn pages_of(position: u64, len_bytes: u64) -> std::ops::Range<u64> {
 impl State {
     fn is_cold(&self, path: &Path, position: u64, len_bytes: u64) -> bool {
         let hot = self.evicted.get(path);
-        len_bytes > 0 && hot.is_some_and(|hot| !pages_of(position, len_bytes).all(|page| hot.contains(&page)))
+        len_bytes > 0
+            && hot.is_some_and(|hot| !touched_pages(position, len_bytes).all(|page| hot.contains(&page)))
     }
 
     /// Applies an injected fault, if there is one, to a call that either fails or succeeds as a whole.
@@ -456,7 +457,7 @@ impl Disk for MemoryDisk {
         state.check_power()?;
         match state.names.find(path) {
             Some(Node::File(file)) => {
-                Ok(Metadata { len_bytes: names::len_of(&file), is_dir: false, modified_ms: 0 })
+                Ok(Metadata { len_bytes: names::file_len(&file), is_dir: false, modified_ms: 0 })
             }
             Some(Node::Dir(_)) => Ok(Metadata { len_bytes: 0, is_dir: true, modified_ms: 0 }),
             None => Err(io::ErrorKind::NotFound.into()),
@@ -470,9 +471,9 @@ impl Disk for MemoryDisk {
         if state.begin_step()? {
             return state.finish_step(DiskOperation::SyncDir(path.to_owned()));
         }
-        let failure =
+        let result =
             state.apply_fault(Call::SyncDir, path).and_then(|()| state.apply_fault(Call::Sync, path));
-        if let Err(error) = failure {
+        if let Err(error) = result {
             state.names.fail_sync(path)?;
             state.has_failed_dir_sync = true;
             return Err(error);

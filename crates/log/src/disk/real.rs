@@ -282,7 +282,7 @@ impl DiskFile for RealFile {
         }
         match cached_pages(&self.0, position, len_bytes) {
             None => Residency::Unknown,
-            Some(cached) if cached >= pages_of(position, len_bytes) => Residency::Hot,
+            Some(cached) if cached >= page_count(position, len_bytes) => Residency::Hot,
             Some(_) => Residency::Cold,
         }
     }
@@ -403,7 +403,7 @@ fn cached_pages(_file: &File, _position: u64, _len_bytes: u64) -> Option<u64> {
     None
 }
 
-fn pages_of(position: u64, len_bytes: u64) -> u64 {
+fn page_count(position: u64, len_bytes: u64) -> u64 {
     let page_bytes = rustix::param::page_size() as u64;
     (position + len_bytes).div_ceil(page_bytes) - position / page_bytes
 }

@@ -109,7 +109,7 @@ impl CommitJournal {
         if end > u64::from(self.half_bytes) {
             return Ok(false);
         }
-        let position = self.start_of(writer.half) + u64::from(writer.position);
+        let position = self.half_start(writer.half) + u64::from(writer.position);
         if write_all_at(&*self.file, &bytes, position).is_err() {
             return Ok(false);
         }
@@ -146,12 +146,12 @@ impl CommitJournal {
         if !full.has_rounds {
             return Ok(());
         }
-        write_all_at(&*self.file_for_clearing, &[0; round::HEADER_BYTES], self.start_of(full.half))
+        write_all_at(&*self.file_for_clearing, &[0; round::HEADER_BYTES], self.half_start(full.half))
             .and_then(|()| self.file_for_clearing.sync_data())
             .map_err(LogError::io("clear", &self.path))
     }
 
-    fn start_of(&self, half: u8) -> u64 {
+    fn half_start(&self, half: u8) -> u64 {
         u64::from(half) * u64::from(self.half_bytes)
     }
 

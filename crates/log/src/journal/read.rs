@@ -27,11 +27,11 @@ pub type JournaledTails = BTreeMap<(TopicId, PartitionIndex), JournaledBatches>;
 /// Returns [`LogError::Io`] if the journal exists but cannot be read.
 pub fn read_journal(disk: &dyn Disk, dir: &Path) -> Result<JournaledTails, LogError> {
     let path = dir.join(JOURNAL);
-    let failed = LogError::io("read", &path);
+    let read_error = LogError::io("read", &path);
     let file = match disk.open(&path, OpenMode::Read) {
         Ok(file) => file,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(JournaledTails::new()),
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(read_error(error)),
     };
     let len = file.len().map_err(LogError::io("stat", &path))?;
     let half_bytes = if len > JOURNAL_BYTES_MAX { 0 } else { len / 2 };

@@ -52,7 +52,7 @@ impl JournaledBatches {
         for (base, batch) in self.0.range(offset..next.unwrap_or(Offset(i64::MAX)).max(offset)) {
             let Ok(header) = BatchHeader::parse(batch) else { break };
             let is_superseded =
-                epochs.epoch_for_offset(*base).is_some_and(|known| known > header.leader_epoch);
+                epochs.epoch_for_offset(*base).is_some_and(|epoch| epoch > header.leader_epoch);
             if *base != expected || is_superseded {
                 break;
             }

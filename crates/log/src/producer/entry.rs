@@ -117,10 +117,10 @@ impl ProducerEntry {
         if header.producer_epoch != self.producer_epoch {
             return None;
         }
-        let same = |batch: &&BatchMetadata| {
+        let has_same_sequences = |batch: &&BatchMetadata| {
             batch.first_sequence() == header.base_sequence && batch.last_sequence == header.last_sequence()
         };
-        self.batches().iter().find(same).copied()
+        self.batches().iter().find(has_same_sequences).copied()
     }
 
     pub(crate) fn adopt_epoch(&mut self, epoch: ProducerEpoch) {

@@ -35,7 +35,7 @@ pub(crate) fn snapshot_path(dir: &Path, offset: Offset) -> PathBuf {
 pub(crate) fn list_snapshots(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<Offset>> {
     let entries = disk.list_dir(dir)?;
     let mut offsets: Vec<Offset> =
-        entries.iter().filter_map(|entry| files::base_of(&entry.name, SNAPSHOT)).collect();
+        entries.iter().filter_map(|entry| files::parse_base_offset(&entry.name, SNAPSHOT)).collect();
     offsets.sort_unstable();
     Ok(offsets)
 }

@@ -22,7 +22,7 @@ use super::direct_io::BufferedBytes;
 use super::view::{PartitionView, Segments};
 use crate::disk::BlockingMode;
 use crate::error::{LogError, ReadError};
-use crate::limits::{Limits, LogPosition};
+use crate::limits::{LogLimits, LogPosition};
 use crate::producer::{
     ProducerState, list_snapshots, read_marker, read_snapshot, replay_batches, snapshot_path,
 };
@@ -150,10 +150,10 @@ impl PartitionView {
         }
         let end = u32::try_from(region.position + u64::from(region.len_bytes)).unwrap_or(u32::MAX);
         // Skip past unreadable bytes. Returning an extra transaction is harmless, but omitting one is not.
-        let found = segment
+        let next_entry = segment
             .first_at_or_after(end, segment.limit_for(up_to), blocking_mode)
             .map_err(|error| error.into_read_error(segment.file().path()))?;
-        Ok(match (found, segments.get(index + 1)) {
+        Ok(match (next_entry, segments.get(index + 1)) {
             (Some(entry), _) => entry.base_offset,
             (None, Some(next)) => next.base_offset().min(up_to.offset),
             (None, None) => up_to.offset,
@@ -169,7 +169,7 @@ fn byte_range(region: &FileRegion) -> Range<u32> {
 /// Returns the segments whose index is missing an aborted transaction that has batches within `bytes` of the
 /// segment `first`.
 fn find_unlisted(
-    limits: &Limits,
+    limits: &LogLimits,
     segments: &Segments,
     first: usize,
     bytes: &Range<u32>,
@@ -178,7 +178,7 @@ fn find_unlisted(
     let mut unlisted = BTreeSet::new();
     let mut open: BTreeSet<ProducerId> = BTreeSet::new();
     for (index, segment) in segments.iter().enumerate().skip(first) {
-        let failed = |error| (index, error);
+        let with_index = |error| (index, error);
         let io = |source| (index, WalkError::Io { position: 0, source });
         let start = if index == first { bytes.start } else { 0 };
         let file = segment.reader(BlockingMode::Blocking).map_err(io)?;
@@ -191,7 +191,7 @@ fn find_unlisted(
             if open.is_empty() && (index != first || walk.position() >= u64::from(bytes.end)) {
                 return Ok(unlisted);
             }
-            let Some(entry) = walk.next().map_err(failed)? else { break };
+            let Some(entry) = walk.next().map_err(with_index)? else { break };
             let is_inside = index == first && entry.position < bytes.end;
             let Some(header) = entry.header.filter(|header| header.attributes.is_transactional()) else {
                 continue;
@@ -202,11 +202,11 @@ fn find_unlisted(
                 }
                 continue;
             }
-            let Some(marker) = read_marker(&walk, &entry, &header).map_err(failed)? else { continue };
+            let Some(marker) = read_marker(&walk, &entry, &header).map_err(with_index)? else { continue };
             if open.remove(&header.producer_id) && !marker.is_commit {
                 let listed = segment.transactions.entries().map_err(io)?;
-                let is_listed = |known: &AbortedTransaction| {
-                    known.producer_id == header.producer_id && known.last_offset == header.base_offset
+                let is_listed = |aborted: &AbortedTransaction| {
+                    aborted.producer_id == header.producer_id && aborted.last_offset == header.base_offset
                 };
                 if !listed.iter().any(is_listed) {
                     unlisted.insert(index);
@@ -217,7 +217,7 @@ fn find_unlisted(
     Ok(unlisted)
 }
 
-fn rebuild_transaction_index(limits: &Limits, segments: &Segments, index: usize) -> Result<(), ReadError> {
+fn rebuild_transaction_index(limits: &LogLimits, segments: &Segments, index: usize) -> Result<(), ReadError> {
     let segment = &segments[index];
     let limit = segment.limit_for(limits.end);
     let listed = aborted_in(segments, index, limit, limits.log_start).map_err(|error| match error {

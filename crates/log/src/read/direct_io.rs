@@ -143,8 +143,8 @@ pub(crate) fn read_region(
     let from = u64::from(start) / align * align;
     // The header after the last batch is checked too.
     let read_end = u64::from(end) + align;
-    let wanted = (read_end.min(u64::from(segment.size_bytes())) - from).next_multiple_of(align);
-    let target = buffer.aligned_mut().get_mut(..usize::try_from(wanted).ok()?)?;
+    let read_bytes = (read_end.min(u64::from(segment.size_bytes())) - from).next_multiple_of(align);
+    let target = buffer.aligned_mut().get_mut(..usize::try_from(read_bytes).ok()?)?;
     let len = read_full_direct(&*region.handle, target, from).ok()?;
     let skipped = usize::try_from(region.position - from).ok()?;
     let buffer_range = skipped..skipped + len_bytes as usize;

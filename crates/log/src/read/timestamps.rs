@@ -61,7 +61,7 @@ impl PartitionView {
             let mut largest: Option<(i64, &Arc<Segment>)> = None;
             for segment in &segments[segments.floor(limits.log_start)..] {
                 let timestamp = segment.max_timestamp().map_err(|e| segment.read_error(e))?;
-                if timestamp >= 0 && largest.is_none_or(|(before, _)| timestamp > before) {
+                if timestamp >= 0 && largest.is_none_or(|(largest_so_far, _)| timestamp > largest_so_far) {
                     largest = Some((timestamp, segment));
                 }
             }

@@ -34,7 +34,8 @@ use crate::leader_epochs::LeaderEpochs;
 use crate::limits::LogPosition;
 use crate::quarantine::QuarantinedRange;
 use crate::segment::{
-    Entry, FileRegion, LOOKUP_BUFFER_BYTES, Segment, SegmentFile, UNIT_BYTES, Walk, WalkError, units_of,
+    Entry, FileRegion, LOOKUP_BUFFER_BYTES, Segment, SegmentFile, UNIT_BYTES, Walk, WalkError,
+    overlapping_units,
 };
 use crate::tail;
 
@@ -93,7 +94,7 @@ impl PartitionView {
     pub fn check_in_memory(&self, region: &FileRegion) -> bool {
         let (start, end) = region.examined_range();
         // A sequential reader has already verified the first units.
-        let mut units = units_of(start, end);
+        let mut units = overlapping_units(start, end);
         units.start = units.clone().find(|unit| !region.file.checked.has(*unit)).unwrap_or(units.end);
         let is_verified = self.with_segment(region.segment_base, |segment, bounds| {
             let is_intact = Arc::ptr_eq(segment.file(), &region.file)
@@ -232,7 +233,7 @@ impl PartitionView {
         buffered: Option<BufferedBytes<'_>>,
         corruptions: &mut Vec<Corruption>,
     ) -> Result<bool, ReadError> {
-        let units = units_of(range.start, range.end);
+        let units = overlapping_units(range.start, range.end);
         let (range, mode) = match buffered {
             Some(buffered) => (range.clone(), VerifyMode::Buffered(buffered)),
             None => (byte_range(&units), VerifyMode::All),
@@ -242,15 +243,15 @@ impl PartitionView {
                 return Ok(false);
             }
             loop {
-                let failed = |source| segment.read_error(source);
+                let read_error = |source| segment.read_error(source);
                 match verify(segment, &range, bounds, mode) {
                     Ok(()) => break,
-                    Err(VerifyError::Io(source)) => return Err(failed(source)),
+                    Err(VerifyError::Io(source)) => return Err(read_error(source)),
                     // The bytes may have been corrupted in transit, so a read through the page cache makes
                     // the final decision.
                     Err(VerifyError::Corrupt(_)) if buffered.is_some() => return Ok(false),
-                    Err(VerifyError::Corrupt(fault)) => {
-                        let range = find_corrupt_range(segment, fault, bounds).map_err(failed)?;
+                    Err(VerifyError::Corrupt(batch)) => {
+                        let range = find_corrupt_range(segment, batch, bounds).map_err(read_error)?;
                         if !self.is_current(segment) {
                             return Ok(false);
                         }
@@ -455,15 +456,15 @@ fn verify_span(
             }
             // For a batch that contains the log start offset, the epoch cache only covers the end of the
             // batch.
-            let known = epochs
+            let expected_epoch = epochs
                 .epoch_for_offset(entry.base_offset)
                 .or_else(|| epochs.epoch_for_offset(entry.last_offset));
-            if let (Some(header), Some(known)) = (&entry.header, known)
+            if let (Some(header), Some(expected_epoch)) = (&entry.header, expected_epoch)
                 && header.leader_epoch.0 != -1
-                && header.leader_epoch != known
+                && header.leader_epoch != expected_epoch
             {
                 let cause = format!(
-                    "the batch has leader epoch {}, but its offset belongs to epoch {known}",
+                    "the batch has leader epoch {}, but its offset belongs to epoch {expected_epoch}",
                     header.leader_epoch
                 );
                 return Err(corrupt_batch(&entry, expected, cause));
@@ -495,10 +496,10 @@ fn unreadable(error: WalkError, expected: Offset) -> VerifyError {
 /// Returns the range to quarantine for a corrupt batch, which extends to the next valid batch.
 fn find_corrupt_range(
     segment: &Segment,
-    fault: CorruptBatch,
+    batch: CorruptBatch,
     bounds: &Bounds<'_>,
 ) -> io::Result<QuarantinedRange> {
-    let CorruptBatch { position, end, expected, cause } = fault;
+    let CorruptBatch { position, end, expected, cause } = batch;
     let file = segment.reader(BlockingMode::Blocking)?;
     // Stop at the next quarantined range, so that known corrupt bytes are never treated as valid.
     let ranges = segment.file().quarantine.ranges().unwrap_or_default();

@@ -23,7 +23,7 @@ use crate::disk::BlockingMode;
 use crate::error::ReadError;
 use crate::flush_state::FlushState;
 use crate::leader_epochs::{EpochEnd, LeaderEpochs};
-use crate::limits::{Limits, LimitsCell, LogPosition};
+use crate::limits::{LimitsCell, LogLimits, LogPosition};
 use crate::producer::UnstableTransaction;
 use crate::quarantine::QuarantinedRange;
 use crate::retention::{HeadTruncation, OffsetBounds, RetentionLimits, SegmentMetadata, decide};
@@ -74,7 +74,12 @@ impl Deref for Segments {
 }
 
 impl PartitionView {
-    pub(crate) fn new(flush: FlushState, limits: Limits, segments: Segments, epochs: LeaderEpochs) -> Self {
+    pub(crate) fn new(
+        flush: FlushState,
+        limits: LogLimits,
+        segments: Segments,
+        epochs: LeaderEpochs,
+    ) -> Self {
         Self {
             flush,
             limits: LimitsCell::new(limits),
@@ -86,13 +91,13 @@ impl PartitionView {
 
     /// Returns the current limits.
     #[must_use]
-    pub fn limits(&self) -> Limits {
+    pub fn limits(&self) -> LogLimits {
         self.limits.load()
     }
 
     /// Returns limits and segments that are consistent with each other.
     #[must_use]
-    pub fn load(&self) -> (Limits, Arc<Segments>) {
+    pub fn load(&self) -> (LogLimits, Arc<Segments>) {
         let (limits, segments) = self.load_consistent();
         (limits, Guard::into_inner(segments))
     }
@@ -102,7 +107,7 @@ impl PartitionView {
     ///
     /// The `last_stable` that it returns is recomputed, and `durable` is raised to at least `flushed`.
     /// Returns the published limits, or `None` if nothing changed.
-    pub fn advance(&self, compute: impl FnOnce(&Limits) -> Option<Limits>) -> Option<Limits> {
+    pub fn advance(&self, compute: impl FnOnce(&LogLimits) -> Option<LogLimits>) -> Option<LogLimits> {
         self.limits.update(|current| {
             let mut next = compute(current)?;
             if next.durable.offset <= next.flushed.offset {
@@ -117,25 +122,26 @@ impl PartitionView {
     }
 
     /// Raises the high watermark to `to`, but not past the log end offset. This never lowers it.
-    pub fn raise_high_watermark(&self, to: LogPosition) -> Option<Limits> {
+    pub fn raise_high_watermark(&self, to: LogPosition) -> Option<LogLimits> {
         self.advance(|current| {
             let to = if to.offset > current.end.offset { current.end } else { to };
-            (to.offset > current.high_watermark.offset).then_some(Limits { high_watermark: to, ..*current })
+            (to.offset > current.high_watermark.offset)
+                .then_some(LogLimits { high_watermark: to, ..*current })
         })
     }
 
     /// Raises the high watermark to the log end offset. This is for a single replica that treats data in the
     /// page cache as committed.
-    pub fn raise_high_watermark_to_end(&self) -> Option<Limits> {
-        self.advance(|current| Some(Limits { high_watermark: current.end, ..*current }))
+    pub fn raise_high_watermark_to_end(&self) -> Option<LogLimits> {
+        self.advance(|current| Some(LogLimits { high_watermark: current.end, ..*current }))
     }
 
     /// Raises the high watermark to the durable position. This is for a single replica that only treats
     /// durable data as committed.
-    pub fn raise_high_watermark_to_durable(&self) -> Option<Limits> {
+    pub fn raise_high_watermark_to_durable(&self) -> Option<LogLimits> {
         self.advance(|current| {
             (current.durable.offset > current.high_watermark.offset)
-                .then_some(Limits { high_watermark: current.durable, ..*current })
+                .then_some(LogLimits { high_watermark: current.durable, ..*current })
         })
     }
 
@@ -281,7 +287,7 @@ impl PartitionView {
     /// meantime, it is retried, because their files may have been renamed.
     pub(crate) fn with_consistent_state<T>(
         &self,
-        mut action: impl FnMut(&Limits, &Segments) -> Result<T, ReadError>,
+        mut action: impl FnMut(&LogLimits, &Segments) -> Result<T, ReadError>,
     ) -> Result<T, ReadError> {
         let mut attempts = 0;
         loop {
@@ -328,7 +334,7 @@ impl PartitionView {
         self.segments.load_full()
     }
 
-    pub(crate) fn load_consistent(&self) -> (Limits, Guard<Arc<Segments>>) {
+    pub(crate) fn load_consistent(&self) -> (LogLimits, Guard<Arc<Segments>>) {
         let mut attempts = 0;
         loop {
             let limits = self.limits.load();
@@ -341,7 +347,7 @@ impl PartitionView {
         }
     }
 
-    fn last_stable(&self, limits: &Limits) -> LogPosition {
+    fn last_stable(&self, limits: &LogLimits) -> LogPosition {
         let watermark = limits.high_watermark;
         // The transactions are ordered by first offset. The first one that is open, or whose marker is not
         // yet below the high watermark, holds back the last stable offset.
@@ -379,12 +385,12 @@ impl PartitionView {
             if from >= up_to.offset {
                 return Ok(None);
             }
-            let found = find_in(&segments, from, up_to, blocking_mode);
-            match found.and_then(|found| check_within_log(found, limits.end.offset)) {
-                Ok(Some(found)) if !self.is_current(&found.segment) && attempts < ATTEMPTS_MAX => {
+            let located = find_in(&segments, from, up_to, blocking_mode);
+            match located.and_then(|located| check_within_log(located, limits.end.offset)) {
+                Ok(Some(located)) if !self.is_current(&located.segment) && attempts < ATTEMPTS_MAX => {
                     attempts += 1
                 }
-                Ok(found) => return Ok(found),
+                Ok(located) => return Ok(located),
                 Err((segment, LocateError::Quarantined(range))) => {
                     return Err(ReadError::Quarantined { path: segment.file().path().to_owned(), range });
                 }
@@ -428,19 +434,19 @@ enum LocateError {
 /// Rejects a batch whose offsets are past the log end offset. This check is needed because the CRC does not
 /// cover the base offset.
 fn check_within_log(
-    found: Option<LocatedBatch>,
+    located: Option<LocatedBatch>,
     end: Offset,
 ) -> Result<Option<LocatedBatch>, (Arc<Segment>, LocateError)> {
-    let Some(found) = found else { return Ok(None) };
-    if found.entry.next_offset() <= end {
-        return Ok(Some(found));
+    let Some(located) = located else { return Ok(None) };
+    if located.entry.next_offset() <= end {
+        return Ok(Some(located));
     }
-    let position = u64::from(found.entry.position);
+    let position = u64::from(located.entry.position);
     let reason = format!(
         "the batch ends at offset {}, which is past the log end offset {end}",
-        found.entry.next_offset()
+        located.entry.next_offset()
     );
-    Err((found.segment, LocateError::Walk(WalkError::Invalid { position, reason })))
+    Err((located.segment, LocateError::Walk(WalkError::Invalid { position, reason })))
 }
 
 fn find_in(

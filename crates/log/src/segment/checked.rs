@@ -30,40 +30,40 @@ type Chunk = OnceLock<Box<[AtomicU64; CHUNK_WORDS]>>;
 /// The set of checked units in one file.
 pub(crate) struct CheckedUnits {
     /// The first unit that contains only data appended by this process.
-    own_from: AtomicU32,
+    appended_from: AtomicU32,
     chunks: OnceLock<Box<[Chunk; CHUNKS]>>,
 }
 
 /// Returns the units that overlap the byte range `start..end`.
-pub(crate) fn units_of(start: u32, end: u32) -> std::ops::Range<u32> {
+pub(crate) fn overlapping_units(start: u32, end: u32) -> std::ops::Range<u32> {
     start / UNIT_BYTES..end.div_ceil(UNIT_BYTES)
 }
 
 impl CheckedUnits {
     /// Creates the set for a file whose first `size_bytes` were written before this process started.
     pub(crate) fn with_existing_bytes(size_bytes: u32) -> Self {
-        Self { own_from: AtomicU32::new(size_bytes.div_ceil(UNIT_BYTES)), chunks: OnceLock::new() }
+        Self { appended_from: AtomicU32::new(size_bytes.div_ceil(UNIT_BYTES)), chunks: OnceLock::new() }
     }
 
     /// Creates the set for a file that this process did not write.
     pub(crate) fn all_unchecked() -> Self {
-        Self { own_from: AtomicU32::new(u32::MAX), chunks: OnceLock::new() }
+        Self { appended_from: AtomicU32::new(u32::MAX), chunks: OnceLock::new() }
     }
 
     /// Returns whether the bytes in `start..end` can be served without verification.
     pub(crate) fn covers(&self, start: u32, end: u32) -> bool {
-        start >= end || units_of(start, end).all(|unit| self.has(unit))
+        start >= end || overlapping_units(start, end).all(|unit| self.has(unit))
     }
 
     pub(crate) fn has(&self, unit: u32) -> bool {
-        unit >= self.own_from.load(Ordering::Acquire)
+        unit >= self.appended_from.load(Ordering::Acquire)
             || self.word(unit).is_some_and(|word| word.load(Ordering::Acquire) & bit(unit) != 0)
     }
 
     /// Marks `units` as checked. The caller must have verified every batch that overlaps them.
     pub(crate) fn set(&self, units: std::ops::Range<u32>) {
-        let own_from = self.own_from.load(Ordering::Acquire);
-        for unit in units.start..units.end.min(own_from) {
+        let appended_from = self.appended_from.load(Ordering::Acquire);
+        for unit in units.start..units.end.min(appended_from) {
             let chunks = self.chunks.get_or_init(Box::default);
             let chunk = chunks[(unit / CHUNK_UNITS) as usize]
                 .get_or_init(|| Box::new(std::array::from_fn(|_| AtomicU64::new(0))));
@@ -73,12 +73,12 @@ impl CheckedUnits {
 
     /// Marks `units` as unchecked because they were found cold and will be read from disk again.
     pub(crate) fn clear(&self, units: std::ops::Range<u32>) {
-        let own_from = self.own_from.load(Ordering::Acquire);
-        if units.end > own_from {
+        let appended_from = self.appended_from.load(Ordering::Acquire);
+        if units.end > appended_from {
             // Appended data below the range stays checked, but needs explicit bits once `appended_from` moves
             // past it.
-            self.set_below(own_from..units.start);
-            self.own_from.fetch_max(units.end, Ordering::AcqRel);
+            self.set_below(appended_from..units.start);
+            self.appended_from.fetch_max(units.end, Ordering::AcqRel);
         }
         let mut unit = units.start;
         while unit < units.end {
@@ -96,7 +96,7 @@ impl CheckedUnits {
             return;
         }
         // `set` ignores units at or above `appended_from`, so raise it first.
-        self.own_from.fetch_max(units.end, Ordering::AcqRel);
+        self.appended_from.fetch_max(units.end, Ordering::AcqRel);
         self.set(units);
     }
 
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn clear_affects_only_the_cold_range() {
         let units = CheckedUnits::with_existing_bytes(0);
-        units.clear(units_of(3 * U + 1, 5 * U));
+        units.clear(overlapping_units(3 * U + 1, 5 * U));
         assert!(units.covers(0, 3 * U) && units.covers(5 * U, u32::MAX));
         assert!(!units.has(3) && !units.has(4));
         units.set(3..5);

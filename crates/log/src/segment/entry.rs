@@ -268,12 +268,12 @@ impl<'a> Walk<'a> {
             return Ok(None);
         }
         let available = self.limit - self.position;
-        let wanted = available.min(BATCH_HEADER_BYTES as u64) as usize;
+        let header_bytes = available.min(BATCH_HEADER_BYTES as u64) as usize;
         let mut start = self.position - self.window_position;
-        if start.saturating_add(wanted as u64) > self.window().len() as u64 {
+        if start.saturating_add(header_bytes as u64) > self.window().len() as u64 {
             let len = available.min(self.buffer.len() as u64) as usize;
             self.window_position = self.position;
-            let bytes = self.file.buffered_from(self.position).filter(|bytes| bytes.len() >= wanted);
+            let bytes = self.file.buffered_from(self.position).filter(|bytes| bytes.len() >= header_bytes);
             self.borrowed = bytes.map(|bytes| &bytes[..available.min(bytes.len() as u64) as usize]);
             if self.borrowed.is_none() {
                 self.buffered = read_full_at(self.file, &mut self.buffer[..len], self.position)
@@ -322,13 +322,13 @@ pub(crate) fn is_intact(file: &dyn ReadAt, entry: &Entry) -> io::Result<bool> {
     let mut crc = entry.digest();
     let mut buffer = vec![0; ((end - position) as usize).min(CRC_BUFFER_BYTES)];
     while position < end {
-        let wanted = ((end - position) as usize).min(buffer.len());
-        let read = read_full_at(file, &mut buffer[..wanted], position)?;
-        if read < wanted {
+        let chunk_bytes = ((end - position) as usize).min(buffer.len());
+        let read = read_full_at(file, &mut buffer[..chunk_bytes], position)?;
+        if read < chunk_bytes {
             return Ok(false);
         }
-        crc.update(&buffer[..wanted]);
-        position += wanted as u64;
+        crc.update(&buffer[..chunk_bytes]);
+        position += chunk_bytes as u64;
     }
     Ok(crc.finalize() as u32 == entry.crc)
 }

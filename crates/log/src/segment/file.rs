@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use klamm_protocol::ids::Offset;
 
-use super::checked::{CheckedUnits, units_of};
+use super::checked::{CheckedUnits, overlapping_units};
 use super::lazy_file::LazyFile;
 use crate::disk::{BlockingMode, Disk, DiskFile, OpenMode, ReadAt, Residency, read_full_at};
 use crate::quarantine::{Quarantine, QuarantinedRange};
@@ -57,7 +57,7 @@ impl ReadAt for SegmentReader<'_> {
         match self.handle.read_at_nonblocking(buf, position) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let from = u32::try_from(position).unwrap_or(u32::MAX);
-                self.file.checked.clear(units_of(from, self.size_bytes));
+                self.file.checked.clear(overlapping_units(from, self.size_bytes));
                 match self.blocking_mode {
                     BlockingMode::Blocking => self.handle.read_at(buf, position),
                     BlockingMode::NonBlocking => Err(error),
@@ -163,7 +163,7 @@ impl FileRegion {
     /// Marks the region as unchecked because it is cold. Its contents must be verified after they are read.
     pub fn mark_unchecked(&self) {
         let (start, end) = self.examined_range();
-        self.file.checked.clear(units_of(start, end));
+        self.file.checked.clear(overlapping_units(start, end));
     }
 
     /// Returns the byte range that the read result depends on: the region and the headers scanned to find it.

@@ -207,7 +207,7 @@ impl TimeIndex {
     pub(crate) fn floor(&self, timestamp: i64) -> io::Result<Option<TimeEntry>> {
         match self {
             Self::Memory { timestamps, offsets } => {
-                let after = timestamps.partition_point(offsets.len(), |at| at as i64 <= timestamp);
+                let after = timestamps.partition_point(offsets.len(), |stored| stored as i64 <= timestamp);
                 Ok(after.checked_sub(1).map(|index| self.in_memory_at(index)))
             }
             Self::File(file) => {

@@ -31,7 +31,7 @@ use crate::limits::LogPosition;
 use file::SegmentReader;
 use index::IndexFile;
 
-pub(crate) use checked::{UNIT_BYTES, units_of};
+pub(crate) use checked::{UNIT_BYTES, overlapping_units};
 pub(crate) use entry::{Entry, LOOKUP_BUFFER_BYTES, Walk, WalkError, is_intact, scan_buffer};
 pub use file::{FileRegion, SegmentFile};
 pub(crate) use index::{

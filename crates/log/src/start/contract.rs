@@ -15,7 +15,7 @@ use crate::segment::WalkError;
 
 /// The parameters for opening a log.
 #[derive(Clone)]
-pub struct OpenLog {
+pub struct OpenLogOptions {
     /// The disk that stores the log's files.
     pub disk: Arc<dyn Disk>,
     /// The partition's directory, `<topic>-<partition>`.
@@ -33,7 +33,7 @@ pub struct OpenLog {
     /// Whether the log directory was shut down cleanly.
     pub was_clean: bool,
     /// This log's batches in the directory's commit journal.
-    pub journaled: JournaledBatches,
+    pub journaled_batches: JournaledBatches,
     /// The current time, used for new segments and for producer expiration.
     pub now: WallMs,
 }
@@ -54,9 +54,9 @@ pub struct RecoveryReport {
     /// Producer snapshots that were corrupt.
     pub bad_snapshots: Vec<PathBuf>,
     /// Metadata files that were ignored because their contents are invalid.
-    pub ignored: Vec<PathBuf>,
+    pub ignored_files: Vec<PathBuf>,
     /// Corruption found in durable data. The bytes are left in place, and reading them returns an error.
-    pub corrupt: Vec<CorruptLocation>,
+    pub corruptions: Vec<CorruptLocation>,
 }
 
 /// The location of corrupt bytes found below the recovery point while opening a log.
@@ -71,8 +71,8 @@ pub struct CorruptLocation {
 }
 
 impl CorruptLocation {
-    pub(crate) fn from_walk_error(path: &Path, fault: &WalkError) -> Self {
-        let (position, reason) = match fault {
+    pub(crate) fn from_walk_error(path: &Path, error: &WalkError) -> Self {
+        let (position, reason) = match error {
             WalkError::Invalid { position, reason } => (*position, reason.clone()),
             WalkError::Torn { position } | WalkError::Io { position, .. } => {
                 (*position, "incomplete batch".to_owned())

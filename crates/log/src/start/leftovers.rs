@@ -52,14 +52,16 @@ pub(crate) fn clean_up(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogE
     }
     let mut replaced: Option<Range<Offset>> = None;
     for name in &swaps {
-        let Some(base) = name.strip_suffix(SWAP).and_then(|name| files::base_of(name, LOG)) else { continue };
+        let Some(base) = name.strip_suffix(SWAP).and_then(|name| files::parse_base_offset(name, LOG)) else {
+            continue;
+        };
         let next = next_offset(disk, &dir.join(name))?.unwrap_or(base);
         // Only one swap runs at a time, so all `.swap` files belong to the same one.
         let range = replaced.get_or_insert(base..next);
         *range = range.start.min(base)..range.end.max(next);
     }
     for entry in &entries {
-        let Some(base) = files::base_of(&entry.name, LOG) else { continue };
+        let Some(base) = files::parse_base_offset(&entry.name, LOG) else { continue };
         if replaced.as_ref().is_some_and(|range| range.contains(&base)) {
             remove_replaced(disk, dir, base, &swaps)?;
         }
@@ -85,8 +87,9 @@ pub(crate) fn clean_up(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, LogE
 /// Removes a replaced segment. Its producer snapshot remains valid for a replacement with the same base
 /// offset.
 fn remove_replaced(disk: &dyn Disk, dir: &Path, base: Offset, swaps: &[&str]) -> Result<(), LogError> {
-    let has_replacement =
-        swaps.iter().any(|name| name.strip_suffix(SWAP).and_then(|n| files::base_of(n, LOG)) == Some(base));
+    let has_replacement = swaps
+        .iter()
+        .any(|name| name.strip_suffix(SWAP).and_then(|n| files::parse_base_offset(n, LOG)) == Some(base));
     if !has_replacement {
         return remove_segment(disk, dir, base);
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use klamm_protocol::ids::Offset;
 
-use super::contract::{OpenLog, RecoveryReport};
+use super::contract::{OpenLogOptions, RecoveryReport};
 use super::leftovers;
 use super::producers::{readable_position, rebuild_producers};
 use super::recovery::{Recovered, Recovery, set_segment_aside};
@@ -22,7 +22,7 @@ use crate::error::LogError;
 use crate::files::{self, INDEX, LOG, TIME_INDEX, TXN_INDEX, remove_if_exists};
 use crate::flush_state::FlushState;
 use crate::leader_epochs::LeaderEpochs;
-use crate::limits::{Limits, LogPosition};
+use crate::limits::{LogLimits, LogPosition};
 use crate::log::Log;
 use crate::producer::{Verifications, list_snapshots, snapshot_path};
 use crate::read::{PartitionView, Segments};
@@ -30,28 +30,28 @@ use crate::removal::PendingRemovals;
 
 impl Log {
     /// Creates the partition directory and an empty log that starts at `log_start`.
-    pub fn create(open: OpenLog) -> Result<Self, LogError> {
-        let disk = Arc::clone(&open.disk);
-        let dir = open.dir.clone();
+    pub fn create(options: OpenLogOptions) -> Result<Self, LogError> {
+        let disk = Arc::clone(&options.disk);
+        let dir = options.dir.clone();
         disk.create_dir_all(&dir).map_err(LogError::io("create", &dir))?;
         // The file must be durable before the first append, because Kafka treats a log without it as a stray.
-        partition_metadata::create(&*disk, &dir, open.topic_id)?;
-        let (log, _) = Self::open(OpenLog { was_clean: true, ..open })?;
+        partition_metadata::create(&*disk, &dir, options.topic_id)?;
+        let (log, _) = Self::open(OpenLogOptions { was_clean: true, ..options })?;
         disk.sync_dir(&dir).map_err(LogError::io("sync", &dir))?;
         log.view.mark_dir_durable();
         Ok(log)
     }
 
     /// Opens the log in an existing directory, and recovers it if necessary.
-    pub fn open(options: OpenLog) -> Result<(Self, RecoveryReport), LogError> {
-        let OpenLog { disk, dir, .. } = &options;
+    pub fn open(options: OpenLogOptions) -> Result<(Self, RecoveryReport), LogError> {
+        let OpenLogOptions { disk, dir, .. } = &options;
         let mut report = RecoveryReport::default();
-        report.ignored.extend(partition_metadata::check(&**disk, dir, options.topic_id)?);
+        report.ignored_files.extend(partition_metadata::check(&**disk, dir, options.topic_id)?);
         report.leftovers = leftovers::clean_up(&**disk, dir)?;
         let existing_segments = segment_bases(&**disk, dir)?;
         let mut epochs = match LeaderEpochs::load(&**disk, dir) {
             Err(LogError::Malformed { path, .. }) => {
-                report.ignored.push(path);
+                report.ignored_files.push(path);
                 LeaderEpochs::default()
             }
             loaded => loaded?,
@@ -89,7 +89,7 @@ impl Log {
         if epochs != stored {
             epochs.store(&**disk, dir)?;
         }
-        let limits = Limits {
+        let limits = LogLimits {
             log_start,
             end,
             flushed: end,
@@ -146,7 +146,7 @@ impl Log {
             Some(offset) => readable_position(&self.view, &self.dir, offset.max(limits.log_start), report)?,
         };
         let floor = LogPosition { offset: position.offset.max(limits.log_start), ..position };
-        self.view.advance(|current| Some(Limits { high_watermark: floor, ..*current }));
+        self.view.advance(|current| Some(LogLimits { high_watermark: floor, ..*current }));
         self.producers.remove_stable(floor.offset);
         self.publish_unstable();
         Ok(())
@@ -189,7 +189,7 @@ fn segment_bases(disk: &dyn Disk, dir: &Path) -> Result<Vec<(Offset, u32)>, LogE
     let entries = disk.list_dir(dir).map_err(LogError::io("list", dir))?;
     let mut bases = Vec::new();
     for entry in entries.iter().filter(|entry| !entry.is_dir) {
-        if let Some(base) = files::base_of(&entry.name, LOG) {
+        if let Some(base) = files::parse_base_offset(&entry.name, LOG) {
             let path = dir.join(&entry.name);
             let len = disk.metadata(&path).map_err(LogError::io("stat", &path))?.len_bytes;
             let size = u32::try_from(len).map_err(|_| LogError::Corrupt {
@@ -203,7 +203,7 @@ fn segment_bases(disk: &dyn Disk, dir: &Path) -> Result<Vec<(Offset, u32)>, LogE
     bases.sort_unstable();
     for entry in &entries {
         for suffix in [INDEX, TIME_INDEX, TXN_INDEX] {
-            if let Some(base) = files::base_of(&entry.name, suffix)
+            if let Some(base) = files::parse_base_offset(&entry.name, suffix)
                 && bases.binary_search_by_key(&base, |(base, _)| *base).is_err()
             {
                 remove_if_exists(disk, &dir.join(&entry.name))?;

@@ -16,7 +16,7 @@ use klamm_protocol::ids::{Offset, ProducerId};
 use klamm_protocol::records::BatchHeader;
 use klamm_protocol::time::WallMs;
 
-use super::contract::{CorruptLocation, OpenLog, RecoveryReport};
+use super::contract::{CorruptLocation, OpenLogOptions, RecoveryReport};
 use crate::disk::BlockingMode;
 use crate::error::{LogError, ReadError};
 use crate::files::{self, LOG, remove_if_exists};
@@ -47,13 +47,13 @@ const SINGLE_RANGE_RETRIES_MAX: usize = 16;
 
 /// Rebuilds the producer state as of the end of `view`. Corrupt batches are quarantined and skipped.
 pub(crate) fn rebuild_producers(
-    open: &OpenLog,
+    options: &OpenLogOptions,
     view: &PartitionView,
     report: &mut RecoveryReport,
 ) -> Result<RebuiltProducers, LogError> {
     let mut retries = 0;
     loop {
-        let error = match rebuild_once(open, view, report) {
+        let error = match rebuild_once(options, view, report) {
             Err(error @ LogError::Corrupt { .. }) => error,
             rebuilt => return rebuilt,
         };
@@ -85,7 +85,7 @@ fn quarantine(
     if corruptions.is_empty() {
         return Err(error);
     }
-    report.corrupt.extend(corruptions.into_iter().map(|Corruption { path, range }| CorruptLocation {
+    report.corruptions.extend(corruptions.into_iter().map(|Corruption { path, range }| CorruptLocation {
         path,
         position: u64::from(range.position),
         reason: range.cause,
@@ -127,7 +127,7 @@ pub(crate) fn readable_position(
 }
 
 fn rebuild_once(
-    open: &OpenLog,
+    options: &OpenLogOptions,
     view: &PartitionView,
     report: &mut RecoveryReport,
 ) -> Result<RebuiltProducers, LogError> {
@@ -135,26 +135,27 @@ fn rebuild_once(
     let mut state = ProducerState::default();
     // A snapshot above the recovery point may have survived a crash that lost the transaction index entries
     // that it depends on.
-    let durable = if open.was_clean { limits.end.offset } else { open.recovery_point.min(limits.end.offset) };
+    let durable =
+        if options.was_clean { limits.end.offset } else { options.recovery_point.min(limits.end.offset) };
     // Use all data in the files, even below the log start offset, because markers there end transactions.
     let first_base = segments[0].base_offset();
     // Ignore a snapshot older than the first segment, because the records in between are gone. A producer
     // that wrote some of them would be rejected as out of order forever, whereas an unknown producer may
     // continue at any sequence number.
-    let snapshot = newest_snapshot(open, durable, report)?.filter(|(offset, _)| *offset >= first_base);
+    let snapshot = newest_snapshot(options, durable, report)?.filter(|(offset, _)| *offset >= first_base);
     let mut from = first_base;
     let mut last_snapshot = Offset(-1);
     if let Some((offset, entries)) = snapshot {
         last_snapshot = offset;
         from = offset;
         for (id, mut entry) in entries {
-            if is_expired(&entry, open.now.into(), open.config.producer_id_expiration_ms) {
+            if is_expired(&entry, options.now.into(), options.config.producer_id_expiration_ms) {
                 continue;
             }
             // If the clock was ahead, the entry would not expire until the real time catches up.
-            entry.last_append = entry.last_append.min(open.now);
+            entry.last_append = entry.last_append.min(options.now);
             let first = match entry.current_txn_first_offset {
-                Some(first) => Some(transaction_start(view, &open.dir, first, report)?),
+                Some(first) => Some(transaction_start(view, &options.dir, first, report)?),
                 None => None,
             };
             state.restore(id, entry, first);
@@ -164,10 +165,10 @@ fn rebuild_once(
         }
     }
     // After an unclean shutdown, the transaction index may list markers that the log has lost.
-    if from < limits.end.offset || !open.was_clean {
-        replay(&mut state, &segments, from, open.now)?;
+    if from < limits.end.offset || !options.was_clean {
+        replay(&mut state, &segments, from, options.now)?;
     }
-    state.expire(open.now.into(), open.config.producer_id_expiration_ms);
+    state.expire(options.now.into(), options.config.producer_id_expiration_ms);
     Ok(RebuiltProducers { state, last_snapshot, trusted: durable })
 }
 
@@ -179,24 +180,24 @@ fn transaction_start(
     first: Offset,
     report: &mut RecoveryReport,
 ) -> Result<LogPosition, LogError> {
-    let at = readable_position(view, dir, first.max(view.limits().log_start), report)?;
-    Ok(LogPosition { offset: first, ..at })
+    let position = readable_position(view, dir, first.max(view.limits().log_start), report)?;
+    Ok(LogPosition { offset: first, ..position })
 }
 
 type SnapshotEntries = Vec<(ProducerId, ProducerEntry)>;
 
 fn newest_snapshot(
-    open: &OpenLog,
+    options: &OpenLogOptions,
     end: Offset,
     report: &mut RecoveryReport,
 ) -> Result<Option<(Offset, SnapshotEntries)>, LogError> {
-    let offsets = list_snapshots(&*open.disk, &open.dir).map_err(LogError::io("list", &open.dir))?;
+    let offsets = list_snapshots(&*options.disk, &options.dir).map_err(LogError::io("list", &options.dir))?;
     for offset in offsets.into_iter().rev().filter(|offset| *offset <= end) {
-        let path = snapshot_path(&open.dir, offset);
-        match read_snapshot(&*open.disk, &path).map_err(LogError::io("read", &path))? {
+        let path = snapshot_path(&options.dir, offset);
+        match read_snapshot(&*options.disk, &path).map_err(LogError::io("read", &path))? {
             Some(entries) => return Ok(Some((offset, entries))),
             None => {
-                remove_if_exists(&*open.disk, &path)?;
+                remove_if_exists(&*options.disk, &path)?;
                 report.bad_snapshots.push(path);
             }
         }

@@ -22,7 +22,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::contract::{CorruptLocation, OpenLog, RecoveryReport, Tail, Truncation};
+use super::contract::{CorruptLocation, OpenLogOptions, RecoveryReport, Tail, Truncation};
 use super::renew::rewrite_unflushed;
 use crate::active::ActiveSegment;
 use crate::disk::{Disk, DiskFile, OpenMode, ReadAt};
@@ -44,7 +44,7 @@ use klamm_protocol::ids::Offset;
 const INDEX_BYTES_MAX: u64 = 1 << 30;
 
 pub(crate) struct Recovery<'a> {
-    open: &'a OpenLog,
+    options: &'a OpenLogOptions,
     epochs: &'a mut LeaderEpochs,
     /// Whether a leader epoch checkpoint existed. Epochs are compared only if it did.
     has_epochs: bool,
@@ -66,7 +66,7 @@ pub(crate) struct Recovered {
 struct SegmentScan {
     active: ActiveSegment,
     next_offset: Offset,
-    fault: Option<WalkError>,
+    error: Option<WalkError>,
     /// The size of the file, including any invalid bytes.
     len: u64,
     /// Whether the index files match the in-memory indexes.
@@ -86,22 +86,22 @@ struct BatchContext {
 
 impl<'a> Recovery<'a> {
     pub(crate) fn new(
-        open: &'a OpenLog,
+        options: &'a OpenLogOptions,
         epochs: &'a mut LeaderEpochs,
         report: &'a mut RecoveryReport,
     ) -> Self {
         let has_epochs = epochs.latest().is_some();
-        Self { open, epochs, has_epochs, epoch_agreement: 0, report }
+        Self { options, epochs, has_epochs, epoch_agreement: 0, report }
     }
 
     pub(crate) fn run(mut self, mut bases: Vec<(Offset, u32)>) -> Result<Recovered, LogError> {
-        let OpenLog { disk, dir, log_start, .. } = self.open;
+        let OpenLogOptions { disk, dir, log_start, .. } = self.options;
         // Segments that end at or below the log start offset are from an interrupted deletion, provided that
         // the log start offset is correct.
         let count = bases.iter().skip(1).take_while(|(next, _)| next <= log_start).count();
         let mut below_log_start: Vec<Offset> = bases.drain(..count).map(|(base, _)| base).collect();
         let Some((last, _)) = bases.last().copied() else {
-            let active = ActiveSegment::create(disk, dir, *log_start, self.open.now)?;
+            let active = ActiveSegment::create(disk, dir, *log_start, self.options.now)?;
             let end = LogPosition { offset: *log_start, segment_base: *log_start, position: 0 };
             return Ok(Recovered { segments: Vec::new(), active, end, below_log_start });
         };
@@ -113,10 +113,10 @@ impl<'a> Recovery<'a> {
         // Verify the segment that contains the last byte before the recovery point, and all later ones. A
         // segment that ends exactly at that point may have been rolled since without its indexes being
         // flushed.
-        let first_checked = if self.open.was_clean {
+        let first_checked = if self.options.was_clean {
             last
         } else {
-            let point = self.open.recovery_point;
+            let point = self.options.recovery_point;
             bases.iter().rev().map(|(base, _)| *base).find(|base| *base < point).unwrap_or(bases[0].0)
         };
         let mut segments = Vec::new();
@@ -131,18 +131,18 @@ impl<'a> Recovery<'a> {
                 continue;
             }
             let is_last = base == last;
-            let mut scan = self.scan_segment(base, !self.open.was_clean, next, expected)?;
-            let point = self.open.recovery_point;
+            let mut scan = self.scan_segment(base, !self.options.was_clean, next, expected)?;
+            let point = self.options.recovery_point;
             let ends_at_recovery_point = point.0 == 0 || scan.next_offset == point;
-            if self.open.was_clean && is_last && (scan.fault.is_some() || !ends_at_recovery_point) {
+            if self.options.was_clean && is_last && (scan.error.is_some() || !ends_at_recovery_point) {
                 // The clean shutdown marker was wrong, so verify the entire segment.
                 scan = self.scan_segment(base, true, next, expected)?;
             }
             expected = scan.next_offset;
-            let mut is_torn = scan.fault.is_some();
-            if let Some(fault) = scan.fault.take() {
-                let has_more = bases[index + 1..].iter().any(|(_, size)| *size > 0);
-                let was_prefill = self.truncate_invalid_tail(&scan, &fault, has_more)?;
+            let mut is_torn = scan.error.is_some();
+            if let Some(error) = scan.error.take() {
+                let has_later_data = bases[index + 1..].iter().any(|(_, size)| *size > 0);
+                let was_prefill = self.truncate_invalid_tail(&scan, &error, has_later_data)?;
                 // A roll trims the prefilled space, but the next segment can become durable before the trim
                 // does.
                 let is_continued = bases.get(index + 1).is_some_and(|(next, _)| *next == scan.next_offset);
@@ -151,10 +151,10 @@ impl<'a> Recovery<'a> {
             // Segments are written back in any order. One may have lost its tail, or the next one may have
             // lost its directory entry, while later ones survived. A failed roll may also have left its file
             // while the previous segment kept growing.
-            let point = self.open.recovery_point;
+            let point = self.options.recovery_point;
             let is_gap = bases.get(index + 1).is_some_and(|(next, _)| {
                 *next < scan.next_offset && *next >= point
-                    || !self.open.config.is_compacted && *next != scan.next_offset && *next > point
+                    || !self.options.config.is_compacted && *next != scan.next_offset && *next > point
             });
             if !is_last && !is_torn && !is_gap {
                 self.finish(&mut scan.active)?;
@@ -164,7 +164,7 @@ impl<'a> Recovery<'a> {
             if is_torn || is_gap {
                 for (later, _) in &bases[index + 1..] {
                     let reason = "segment is not contiguous with the previous segment".to_owned();
-                    set_segment_aside(self.open, *later, reason, self.report)?;
+                    set_segment_aside(self.options, *later, reason, self.report)?;
                 }
             }
             last_scan = Some(scan);
@@ -172,19 +172,19 @@ impl<'a> Recovery<'a> {
         }
         let mut last_scan = last_scan.expect("the last segment should always be scanned");
         let path = last_scan.active.segment.file().path().to_owned();
-        let point = self.open.recovery_point;
+        let point = self.options.recovery_point;
         if last_scan.next_offset < point && last_scan.next_offset > *log_start {
             let position = u64::from(last_scan.active.size);
             let reason = format!(
                 "the log ends at {}, but it had been flushed up to offset {point}",
                 last_scan.next_offset
             );
-            self.report.corrupt.push(CorruptLocation { path: path.clone(), position, reason });
+            self.report.corruptions.push(CorruptLocation { path: path.clone(), position, reason });
         }
         // A corrupt batch is an isolated mismatch, whereas a corrupt checkpoint disagrees with most batches.
         if self.epoch_agreement < 0 {
             *self.epochs = LeaderEpochs::default();
-            self.report.ignored.push(dir.join(LEADER_EPOCH_CHECKPOINT));
+            self.report.ignored_files.push(dir.join(LEADER_EPOCH_CHECKPOINT));
         }
         if last_scan.next_offset >= *log_start {
             for base in below_log_start.drain(..) {
@@ -192,7 +192,7 @@ impl<'a> Recovery<'a> {
                 self.report.leftovers.push(files::segment_file(dir, base, LOG));
             }
         }
-        if !last_scan.has_indexes && !self.open.was_clean {
+        if !last_scan.has_indexes && !self.options.was_clean {
             last_scan
                 .active
                 .write_indexes(&**disk, dir)
@@ -201,7 +201,7 @@ impl<'a> Recovery<'a> {
             files::sync_indexes(&**disk, dir, last_scan.active.shape.base_offset)?;
         }
         // If nothing is after the recovery point, everything is already durable.
-        let needs_flush = last_scan.next_offset != point && !self.open.was_clean
+        let needs_flush = last_scan.next_offset != point && !self.options.was_clean
             || segments.last().is_some_and(|s| s.base_offset() >= first_checked)
             || !self.report.truncations.is_empty();
         if needs_flush {
@@ -228,11 +228,11 @@ impl<'a> Recovery<'a> {
         next: Option<Offset>,
         expected: Offset,
     ) -> Result<SegmentScan, LogError> {
-        let OpenLog { disk, dir, config, .. } = self.open;
+        let OpenLogOptions { disk, dir, config, .. } = self.options;
         let path = files::segment_file(dir, base, LOG);
         let file = disk.open(&path, OpenMode::Write).map_err(LogError::io("open", &path))?;
         let mut len = file.len().map_err(LogError::io("stat", &path))?;
-        let trusted_end = if must_check { self.open.recovery_point } else { Offset(i64::MAX) };
+        let trusted_end = if must_check { self.options.recovery_point } else { Offset(i64::MAX) };
         let (offsets, times, index_files_match) = self.trusted_indexes(base, &*file, len, trusted_end)?;
         let start = offsets.last().map_or(0, |entry| entry.position);
         if must_check {
@@ -245,7 +245,7 @@ impl<'a> Recovery<'a> {
         let indexes = (OffsetIndex::in_memory(&offsets), TimeIndex::in_memory(&times));
         let max_timestamp = times.last().map_or(-1, |entry| entry.timestamp);
         let segment = Segment::active(disk, dir, Arc::new(segment_file), base, start, indexes, max_timestamp);
-        let mut active = ActiveSegment::new(Arc::new(segment), self.open.now, index_files_match);
+        let mut active = ActiveSegment::new(Arc::new(segment), self.options.now, index_files_match);
         if start > 0
             && let Some(first) = entry_at(&*file, 0, len)
         {
@@ -256,7 +256,7 @@ impl<'a> Recovery<'a> {
         let mut batches = Walk::new(&*file, u64::from(start), len, &mut buffer);
         let mut is_first = start > 0;
         let mut restored_at = None;
-        let fault = loop {
+        let scan_error = loop {
             let checked = match batches.next() {
                 Ok(Some(entry)) => {
                     let expected = if is_first { entry.base_offset.max(base) } else { next_offset };
@@ -274,9 +274,9 @@ impl<'a> Recovery<'a> {
                 Err(WalkError::Io { source, .. }) => return Err(LogError::io("read", &path)(source)),
                 Err(error) => Err(error),
             };
-            let is_past_recovery_point = must_check && next_offset >= self.open.recovery_point;
+            let is_past_recovery_point = must_check && next_offset >= self.options.recovery_point;
             if is_past_recovery_point && restored_at < Some(next_offset) && !matches!(checked, Ok(Some(_))) {
-                let journaled = &self.open.journaled;
+                let journaled = &self.options.journaled_batches;
                 let restored = journaled.restore(&*file, active.size, next_offset, next, self.epochs);
                 let (count, end) = restored.map_err(LogError::io("write to", &path))?;
                 if count > 0 {
@@ -291,8 +291,8 @@ impl<'a> Recovery<'a> {
                 Ok(Some(entry)) => entry,
                 Ok(None) => break None,
                 // Durable bytes are never truncated, so continue with the next valid batch.
-                Err(fault) if next_offset < self.open.recovery_point => {
-                    let location = CorruptLocation::from_walk_error(&path, &fault);
+                Err(error) if next_offset < self.options.recovery_point => {
+                    let location = CorruptLocation::from_walk_error(&path, &error);
                     let at = location.position;
                     let to_log_error = LogError::io("read", &path);
                     match tail::next_valid(&*file, at, len, next_offset).map_err(to_log_error)? {
@@ -310,23 +310,23 @@ impl<'a> Recovery<'a> {
                             active.keep_up_to(next_valid.position);
                         }
                         None if tail::is_prefill(&*file, at, len).map_err(LogError::io("read", &path))? => {
-                            break Some(fault);
+                            break Some(error);
                         }
                         None => {
                             if next.is_none() {
-                                next_offset = self.open.recovery_point;
+                                next_offset = self.options.recovery_point;
                             }
                             active.keep_up_to(to_segment_size(len));
-                            self.report.corrupt.push(location);
+                            self.report.corruptions.push(location);
                             break None;
                         }
                     }
-                    self.report.corrupt.push(location);
+                    self.report.corruptions.push(location);
                     continue;
                 }
-                Err(fault) => break Some(fault),
+                Err(error) => break Some(error),
             };
-            let is_past_recovery_point = entry.base_offset >= self.open.recovery_point;
+            let is_past_recovery_point = entry.base_offset >= self.options.recovery_point;
             if self.has_epochs
                 && !is_past_recovery_point
                 && let Some(header) = entry.header
@@ -348,7 +348,7 @@ impl<'a> Recovery<'a> {
             next_offset = entry.next_offset();
         };
         active.segment.grow_to(active.size, active.max_timestamp());
-        Ok(SegmentScan { active, next_offset, fault, len, has_indexes: index_files_match })
+        Ok(SegmentScan { active, next_offset, error: scan_error, len, has_indexes: index_files_match })
     }
 
     /// Returns the position of the first batch that may not be durable. `start` is the position of a durable
@@ -359,7 +359,7 @@ impl<'a> Recovery<'a> {
         let mut position = start;
         loop {
             match walk.next() {
-                Ok(Some(entry)) if entry.last_offset < self.open.recovery_point => position = entry.end(),
+                Ok(Some(entry)) if entry.last_offset < self.options.recovery_point => position = entry.end(),
                 Err(WalkError::Io { source, .. }) => return Err(source),
                 _ => return Ok(position),
             }
@@ -392,8 +392,8 @@ impl<'a> Recovery<'a> {
             return Ok(());
         }
         // The recovery point is on a batch boundary, unless compaction has since moved past it.
-        let point = self.open.recovery_point;
-        let is_compacted = self.open.config.is_compacted;
+        let point = self.options.recovery_point;
+        let is_compacted = self.options.config.is_compacted;
         if !is_compacted && entry.position > 0 && expected < point && point <= entry.base_offset {
             return Err(format!("expected base offset {expected}, but found offset {}", entry.base_offset));
         }
@@ -405,7 +405,7 @@ impl<'a> Recovery<'a> {
                 entry.last_offset
             ));
         }
-        let is_past_recovery_point = entry.base_offset >= self.open.recovery_point;
+        let is_past_recovery_point = entry.base_offset >= self.options.recovery_point;
         if is_past_recovery_point && !may_skip && entry.header.is_some() && entry.base_offset != expected {
             return Err(format!("expected base offset {expected}, but found offset {}", entry.base_offset));
         }
@@ -444,7 +444,8 @@ impl<'a> Recovery<'a> {
             return Ok(is_good.then_some(successor.base_offset));
         }
         let Some(next) = next.filter(|next| *next < entry.next_offset()) else { return Ok(None) };
-        let file = self.open.disk.open(&files::segment_file(&self.open.dir, next, LOG), OpenMode::Read)?;
+        let file =
+            self.options.disk.open(&files::segment_file(&self.options.dir, next, LOG), OpenMode::Read)?;
         let successor = entry_at(&*file, 0, file.len()?).filter(overlaps);
         Ok(match successor {
             Some(successor) if is_intact(&*file, &successor)? => Some(successor.base_offset),
@@ -494,14 +495,14 @@ impl<'a> Recovery<'a> {
     fn truncate_invalid_tail(
         &mut self,
         scan: &SegmentScan,
-        fault: &WalkError,
-        has_more: bool,
+        error: &WalkError,
+        has_later_data: bool,
     ) -> Result<bool, LogError> {
-        let OpenLog { disk, dir, .. } = self.open;
+        let OpenLogOptions { disk, dir, .. } = self.options;
         let file = scan.active.segment.file();
         let handle = file.get().map_err(LogError::io("open", file.path()))?;
         let position = u64::from(scan.active.size);
-        let reason = match fault {
+        let reason = match error {
             WalkError::Invalid { reason, .. } => reason.clone(),
             WalkError::Torn { .. } | WalkError::Io { .. } => "incomplete batch".to_owned(),
         };
@@ -510,7 +511,7 @@ impl<'a> Recovery<'a> {
         let base = scan.active.shape.base_offset;
         let tail = match tail {
             tail::Kind::Zeros => Tail::Zeros,
-            tail::Kind::NothingValid if !self.open.was_clean && !has_more => Tail::Torn(reason),
+            tail::Kind::NothingValid if !self.options.was_clean && !has_later_data => Tail::Torn(reason),
             // A clean shutdown leaves no torn writes.
             tail::Kind::NothingValid | tail::Kind::ValidBatchFollows => {
                 let saved_path = files::saved_tail_path(&**disk, dir, base, position)?;
@@ -536,7 +537,7 @@ impl<'a> Recovery<'a> {
 
     /// Durably writes the indexes of a closed segment, because they will not be rebuilt later.
     fn finish(&self, active: &mut ActiveSegment) -> Result<(), LogError> {
-        let OpenLog { disk, dir, .. } = self.open;
+        let OpenLogOptions { disk, dir, .. } = self.options;
         active.finish(&**disk, dir).map_err(LogError::io("write the indexes in", dir))?;
         files::sync_indexes(&**disk, dir, active.shape.base_offset)
     }
@@ -547,7 +548,7 @@ impl<'a> Recovery<'a> {
         size: u32,
         next: Option<Offset>,
     ) -> Result<(), LogError> {
-        let OpenLog { disk, dir, .. } = self.open;
+        let OpenLogOptions { disk, dir, .. } = self.options;
         let path = files::segment_file(dir, base, INDEX);
         let exists = |suffix| {
             let path = files::segment_file(dir, base, suffix);
@@ -559,11 +560,11 @@ impl<'a> Recovery<'a> {
         remove_if_exists(&**disk, &path)?;
         remove_if_exists(&**disk, &files::segment_file(dir, base, TIME_INDEX))?;
         let mut scan = self.scan_segment(base, false, next, base)?;
-        if let Some(fault) = scan.fault {
+        if let Some(error) = scan.error {
             // Without an index, every lookup starts at the beginning of the segment, which is slow but
             // correct.
-            let location = CorruptLocation::from_walk_error(scan.active.segment.file().path(), &fault);
-            self.report.corrupt.push(location);
+            let location = CorruptLocation::from_walk_error(scan.active.segment.file().path(), &error);
+            self.report.corruptions.push(location);
             return Ok(());
         }
         self.finish(&mut scan.active)?;
@@ -580,7 +581,7 @@ impl<'a> Recovery<'a> {
         len: u64,
         trusted_end: Offset,
     ) -> Result<(Vec<OffsetEntry>, Vec<TimeEntry>, bool), LogError> {
-        let dir = &self.open.dir;
+        let dir = &self.options.dir;
         let index_path = files::segment_file(dir, base, INDEX);
         let bytes = self.read_if_exists(&index_path)?;
         let time_bytes = self.read_if_exists(&files::segment_file(dir, base, TIME_INDEX))?;
@@ -615,7 +616,7 @@ impl<'a> Recovery<'a> {
     }
 
     fn read_if_exists(&self, path: &Path) -> Result<Vec<u8>, LogError> {
-        match self.open.disk.read_file(path, INDEX_BYTES_MAX) {
+        match self.options.disk.read_file(path, INDEX_BYTES_MAX) {
             Ok(bytes) => Ok(bytes),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(LogError::io("read", path)(error)),
@@ -625,12 +626,12 @@ impl<'a> Recovery<'a> {
 
 /// Removes a segment from the log, but saves its batches under a different file name.
 pub(crate) fn set_segment_aside(
-    open: &OpenLog,
+    options: &OpenLogOptions,
     base: Offset,
     reason: String,
     report: &mut RecoveryReport,
 ) -> Result<(), LogError> {
-    let OpenLog { disk, dir, .. } = open;
+    let OpenLogOptions { disk, dir, .. } = options;
     let path = files::segment_file(dir, base, LOG);
     let saved_path = files::saved_tail_path(&**disk, dir, base, 0)?;
     let removed_bytes = disk.metadata(&path).map_err(LogError::io("stat", &path))?.len_bytes;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use klamm_log::disk::MemoryDisk;
 use klamm_log::{
-    AppendContext, AppendError, AppendOrigin, BatchAppendInfo, JournaledBatches, Log, LogConfig, OpenLog,
-    RecoveryReport, trusted_batch,
+    AppendContext, AppendError, AppendOrigin, BatchAppendInfo, JournaledBatches, Log, LogConfig,
+    OpenLogOptions, RecoveryReport, trusted_batch,
 };
 use klamm_protocol::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, TopicId, Uuid};
 use klamm_protocol::records::{BatchBuilder, BatchHeader, ValidatedBatch};
@@ -30,8 +30,8 @@ pub fn small_config() -> LogConfig {
     LogConfig { segment_bytes: 1500, index_interval_bytes: 250, ..config }
 }
 
-pub fn open_params(disk: &MemoryDisk, config: LogConfig) -> OpenLog {
-    OpenLog {
+pub fn open_params(disk: &MemoryDisk, config: LogConfig) -> OpenLogOptions {
+    OpenLogOptions {
         disk: Arc::new(disk.clone()),
         dir: dir(),
         topic_id: TopicId(Uuid(5000)),
@@ -40,7 +40,7 @@ pub fn open_params(disk: &MemoryDisk, config: LogConfig) -> OpenLog {
         log_start: Offset(0),
         high_watermark: None,
         was_clean: true,
-        journaled: JournaledBatches::default(),
+        journaled_batches: JournaledBatches::default(),
         now: NOW,
     }
 }
@@ -52,7 +52,7 @@ pub fn create(disk: &MemoryDisk, config: LogConfig) -> Log {
 }
 
 pub fn reopen_unclean(disk: &MemoryDisk, config: LogConfig, recovery_point: Offset) -> (Log, RecoveryReport) {
-    let open = OpenLog { was_clean: false, recovery_point, ..open_params(disk, config) };
+    let open = OpenLogOptions { was_clean: false, recovery_point, ..open_params(disk, config) };
     let (mut log, report) = Log::open(open).unwrap();
     log.assign_leader_epoch(EPOCH).unwrap();
     (log, report)

@@ -245,9 +245,9 @@ impl Decoder {
             return Err(self.truncated(size));
         }
         let outer_end = std::mem::replace(&mut self.end, self.position + size);
-        let known = field(self, tag)?;
+        let is_known = field(self, tag)?;
         let left_bytes = self.left_bytes();
-        if known && left_bytes > 0 {
+        if is_known && left_bytes > 0 {
             return Err(DecodeError::TagSizeMismatch { tag, left_bytes });
         }
         self.position = self.end;

@@ -66,7 +66,7 @@ impl Encoder {
         let buffer = Vec::with_capacity(header_bytes + size.inline_bytes);
         Self {
             buffer,
-            separate_parts: Vec::with_capacity(size.beside_count),
+            separate_parts: Vec::with_capacity(size.separate_part_count),
             allows_separate_parts: true,
             outcome: Outcome::default(),
         }

@@ -36,8 +36,8 @@ impl RequestHeader {
         let api_key = d.i16()?;
         let api_version = d.i16()?;
         let correlation_id = d.i32()?;
-        let known = ApiKey::from_code(api_key).filter(|key| key.versions().contains(&api_version));
-        let Some(key) = known else {
+        let supported_api = ApiKey::from_code(api_key).filter(|key| key.versions().contains(&api_version));
+        let Some(key) = supported_api else {
             // Every header version so far has the client id here, and never with a compact length.
             let client_id = d.nullable_string(false).unwrap_or(None);
             return Ok(Self { api_key, api_version, correlation_id, client_id });

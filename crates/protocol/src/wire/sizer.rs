@@ -71,9 +71,9 @@ pub struct MessageSize {
     /// The number of bytes written to the response's buffer.
     pub inline_bytes: usize,
     /// The number of record bytes sent as separate parts.
-    pub beside_bytes: usize,
+    pub separate_bytes: usize,
     /// The number of separate parts.
-    pub beside_count: usize,
+    pub separate_part_count: usize,
     /// True if some of the records are not in memory.
     pub has_external: bool,
 }
@@ -82,7 +82,7 @@ impl MessageSize {
     /// Returns the total number of bytes on the wire.
     #[must_use]
     pub fn total_bytes(&self) -> usize {
-        self.inline_bytes + self.beside_bytes
+        self.inline_bytes + self.separate_bytes
     }
 }
 
@@ -143,8 +143,8 @@ impl Sink for Sizer {
     fn records_content(&mut self, records: &Records) {
         self.size.has_external |= records.as_inline().is_none();
         if needs_separate_part(records) {
-            self.size.beside_bytes += records.len_bytes();
-            self.size.beside_count += 1;
+            self.size.separate_bytes += records.len_bytes();
+            self.size.separate_part_count += 1;
         } else {
             self.size.inline_bytes += records.len_bytes();
         }

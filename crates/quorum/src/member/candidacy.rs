@@ -75,12 +75,12 @@ impl Member {
     pub(super) fn poll_candidate(&mut self, cx: EventContext<'_>) -> Next {
         let Role::Candidate(candidate) = &self.role else { return Next::Again };
         let is_pre_vote = candidate.is_pre_vote;
-        let others = candidate.ballots.len();
-        let voters = cx.log.voters.all.len();
-        let majority = voters / 2 + 1 - usize::from(others < voters);
+        let other_count = candidate.ballots.len();
+        let voter_count = cx.log.voters.all.len();
+        let majority = voter_count / 2 + 1 - usize::from(other_count < voter_count);
         // A majority with empty disks may be the remains of a cluster whose last copy of the log is on a
         // voter that is down.
-        let needed = if is_pre_vote && cx.log.end == Offset(0) { others } else { majority };
+        let needed = if is_pre_vote && cx.log.end == Offset(0) { other_count } else { majority };
         if candidate.count(VoteState::Granted) >= needed {
             if is_pre_vote {
                 self.become_candidate(cx, false);
@@ -89,7 +89,7 @@ impl Member {
             }
             return Next::Again;
         }
-        let is_lost = others - candidate.count(VoteState::Rejected) < needed;
+        let is_lost = other_count - candidate.count(VoteState::Rejected) < needed;
         if self.is_stopping || cx.now >= self.election_at || is_pre_vote && is_lost {
             if is_pre_vote || self.is_stopping {
                 self.become_follower(cx);
@@ -134,7 +134,7 @@ impl Member {
     /// moved since the log recorded their addresses, so the bootstrap servers are tried in turn. That is safe
     /// because a node rejects a request that is addressed to another voter.
     fn address_to_try(&self, voter: NodeId, log: &LogSummary) -> Option<Address> {
-        let recorded = self.address_of(voter, log);
+        let recorded = self.node_address(voter, log);
         if !log.voters.is_dynamic {
             return recorded;
         }

@@ -61,8 +61,8 @@ struct DelayedFetch {
 impl Member {
     /// The replicas that fetch from this leader, and their progress.
     pub fn replicas(&self) -> impl Iterator<Item = (ReplicaKey, Replica)> + '_ {
-        let Role::Leader(leading) = &self.role else { return None.into_iter().flatten() };
-        Some(leading.replicas.iter().map(|(key, replica)| (*key, *replica))).into_iter().flatten()
+        let Role::Leader(leader_state) = &self.role else { return None.into_iter().flatten() };
+        Some(leader_state.replicas.iter().map(|(key, replica)| (*key, *replica))).into_iter().flatten()
     }
 
     /// The high watermark of this leader's epoch. It is `None` until the leader has committed a record of its
@@ -70,16 +70,16 @@ impl Member {
     #[must_use]
     pub fn watermark(&self) -> Option<Offset> {
         match &self.role {
-            Role::Leader(leading) => leading.knows_watermark.then(|| self.committed()),
+            Role::Leader(leader_state) => leader_state.knows_watermark.then(|| self.committed()),
             _ => None,
         }
     }
 
     /// Becomes the leader after winning an election.
     pub(super) fn become_leader(&mut self, cx: EventContext<'_>) {
-        let own = self.key();
+        let own_key = self.key();
         assert!(cx.log.last_epoch() < self.epoch(), "epoch {} would be led twice", self.epoch());
-        let mut granting_voters = vec![own.node];
+        let mut granting_voters = vec![own_key.node];
         if let Role::Candidate(candidate) = &self.role {
             granting_voters.extend(candidate.granting_voters());
         }
@@ -87,14 +87,14 @@ impl Member {
         let granted = voters.all.iter().filter(|voter| granting_voters.contains(&voter.node)).count();
         assert!(2 * granted > voters.all.len(), "{granting_voters:?} are not a majority of {:?}", voters.all);
         let leader_change = LeaderChange {
-            leader: own.node,
+            leader: own_key.node,
             voters: voters.all.iter().map(|voter| voter.node).collect(),
             granting_voters,
         };
         let mut records = vec![ControlRecord::LeaderChange(leader_change)];
         if voters.is_dynamic {
             let mut all = voters.all.clone();
-            let own_entry = all.iter_mut().find(|voter| own.matches(voter));
+            let own_entry = all.iter_mut().find(|voter| own_key.matches(voter));
             let has_moved = own_entry.is_some_and(|entry| {
                 let has_moved = entry.endpoints != self.settings.endpoints;
                 entry.endpoints.clone_from(&self.settings.endpoints);
@@ -126,33 +126,33 @@ impl Member {
         if !matches!(self.role, Role::Leader(_)) {
             return;
         }
-        let Role::Leader(leading) = std::mem::replace(&mut self.role, Role::Resigned) else { return };
+        let Role::Leader(leader_state) = std::mem::replace(&mut self.role, Role::Resigned) else { return };
         self.election_at = self.election_timeout(cx.now);
         let mut others: Vec<&Voter> =
             cx.log.voters.all.iter().filter(|voter| !self.key().matches(voter)).collect();
-        others.sort_by_key(|voter| std::cmp::Reverse(leading.end_of(voter)));
+        others.sort_by_key(|voter| std::cmp::Reverse(leader_state.voter_end_offset(voter)));
         let key = |voter: &&Voter| ReplicaKey { node: voter.node, directory: voter.directory };
         let successors: Vec<ReplicaKey> = others.iter().map(key).collect();
         for voter in others {
-            if let Some(address) = self.address_of(voter.node, cx.log) {
+            if let Some(address) = self.node_address(voter.node, cx.log) {
                 let leader = self.key().node;
                 let epoch = self.role_epoch;
                 let end = EndEpoch { leader, epoch, successors: successors.clone() };
                 self.send_request(address, Request::EndEpoch(end));
             }
         }
-        self.fail_pending_requests(cx, leading);
+        self.fail_pending_requests(cx, leader_state);
     }
 
     /// Fails all waiting fetches and any pending voter change, because this node is no longer the leader.
-    pub(super) fn fail_pending_requests(&mut self, cx: EventContext<'_>, leading: LeaderState) {
-        let fetched =
+    pub(super) fn fail_pending_requests(&mut self, cx: EventContext<'_>, leader_state: LeaderState) {
+        let outcome =
             FetchOutcome { error: ErrorCode::NotLeaderOrFollower, watermark: None, continuation: None };
-        if let Some(caller) = leading.voter_change_caller {
-            self.actions.push(Action::RespondToVoterChange(caller, Err(fetched.error.into())));
+        if let Some(caller) = leader_state.voter_change_caller {
+            self.actions.push(Action::RespondToVoterChange(caller, Err(outcome.error.into())));
         }
-        for DelayedFetch { caller, .. } in leading.delayed_fetches {
-            let response = messages::fetch_response(fetched, &self.leader_hint(cx.log));
+        for DelayedFetch { caller, .. } in leader_state.delayed_fetches {
+            let response = messages::fetch_response(outcome, &self.leader_hint(cx.log));
             self.actions.push(Action::Respond(caller, Response::Follow(FollowerResponse::Fetch(response))));
         }
     }
@@ -160,28 +160,28 @@ impl Member {
     /// Commits what a majority has stored, completes the delayed fetches that are due, and checks that the
     /// voters still follow.
     pub(super) fn poll_leader(&mut self, cx: EventContext<'_>) -> Next {
-        let own = self.key();
-        let Role::Leader(leading) = &mut self.role else { return Next::Again };
-        let majority_end = leading.majority_end_offset(own, cx);
-        if !self.is_log_changing && majority_end > leading.epoch_start_offset {
+        let own_key = self.key();
+        let Role::Leader(leader_state) = &mut self.role else { return Next::Again };
+        let majority_end = leader_state.majority_end_offset(own_key, cx);
+        if !self.is_log_changing && majority_end > leader_state.epoch_start_offset {
             assert!(
                 majority_end <= cx.log.end,
                 "offset {majority_end} would be committed, but the log ends at {}",
                 cx.log.end
             );
-            leading.knows_watermark = true;
+            leader_state.knows_watermark = true;
             self.observer.commit(majority_end);
         }
         let is_settled = !self.is_log_changing && self.watermark().is_some() && self.are_voters_committed(cx);
         if is_settled
-            && let Role::Leader(leading) = &mut self.role
-            && let Some(caller) = leading.voter_change_caller.take()
+            && let Role::Leader(leader_state) = &mut self.role
+            && let Some(caller) = leader_state.voter_change_caller.take()
         {
             self.actions.push(Action::RespondToVoterChange(caller, Ok(())));
         }
         let next = self.complete_delayed_fetches(cx);
         // A leader that has removed itself from the voter set keeps leading until that change is committed.
-        if is_settled && !cx.log.voters.all.iter().any(|voter| own.matches(voter)) {
+        if is_settled && !cx.log.voters.all.iter().any(|voter| own_key.matches(voter)) {
             self.resign(cx);
             return Next::Again;
         }
@@ -191,8 +191,8 @@ impl Member {
 
     /// The time at which this leader resigns unless a majority fetches again.
     pub(super) fn check_quorum_deadline(&self, log: &LogSummary) -> Option<MonoMs> {
-        let Role::Leader(leading) = &self.role else { return None };
-        let last_contact = leading.last_majority_contact(self.key(), &log.voters.all)?;
+        let Role::Leader(leader_state) = &self.role else { return None };
+        let last_contact = leader_state.last_majority_contact(self.key(), &log.voters.all)?;
         Some(last_contact.plus_ms(self.settings.observer.fetch_timeout_ms * 3 / 2))
     }
 
@@ -201,26 +201,26 @@ impl Member {
     fn send_begin_epoch(&mut self, cx: EventContext<'_>) -> MonoMs {
         let interval_ms = self.settings.observer.fetch_timeout_ms / 2;
         let mut next = MonoMs(u64::MAX);
-        let own = self.key();
-        for voter in cx.log.voters.all.iter().filter(|voter| !own.matches(voter)) {
-            let Role::Leader(leading) = &self.role else { break };
-            let last_fetch_at = leading.replica_of(voter).map(|replica| replica.last_fetch_at);
-            let last = leading.begin_epoch_sent_at.get(&voter.node).copied().max(last_fetch_at);
+        let own_key = self.key();
+        for voter in cx.log.voters.all.iter().filter(|voter| !own_key.matches(voter)) {
+            let Role::Leader(leader_state) = &self.role else { break };
+            let last_fetch_at = leader_state.voter_replica(voter).map(|replica| replica.last_fetch_at);
+            let last = leader_state.begin_epoch_sent_at.get(&voter.node).copied().max(last_fetch_at);
             let due = last.map_or(cx.now, |last| last.plus_ms(interval_ms));
             if due > cx.now {
                 next = next.min(due);
                 continue;
             }
-            let Some(address) = self.address_of(voter.node, cx.log) else { continue };
+            let Some(address) = self.node_address(voter.node, cx.log) else { continue };
             let begin = BeginEpoch {
                 voter: Some(ReplicaKey { node: voter.node, directory: voter.directory }),
-                leader: own.node,
+                leader: own_key.node,
                 epoch: self.role_epoch,
                 endpoints: self.settings.endpoints.clone(),
             };
             self.send_request(address, Request::BeginEpoch(begin));
-            if let Role::Leader(leading) = &mut self.role {
-                leading.begin_epoch_sent_at.insert(voter.node, cx.now);
+            if let Role::Leader(leader_state) = &mut self.role {
+                leader_state.begin_epoch_sent_at.insert(voter.node, cx.now);
             }
             next = next.min(cx.now.plus_ms(interval_ms));
         }
@@ -274,8 +274,8 @@ impl Member {
             return;
         }
         let wait_ms = u64::try_from(request.max_wait_ms).unwrap_or(0);
-        let Role::Leader(leading) = &mut self.role else { return };
-        leading.delayed_fetches.push(DelayedFetch {
+        let Role::Leader(leader_state) = &mut self.role else { return };
+        leader_state.delayed_fetches.push(DelayedFetch {
             caller,
             from,
             bytes_max: request.max_bytes,
@@ -291,8 +291,8 @@ impl Member {
         error: ErrorCode,
         continuation: Option<Continuation>,
     ) {
-        let fetched = FetchOutcome { error, watermark: self.watermark(), continuation };
-        let response = messages::fetch_response(fetched, &self.leader_hint(cx.log));
+        let outcome = FetchOutcome { error, watermark: self.watermark(), continuation };
+        let response = messages::fetch_response(outcome, &self.leader_hint(cx.log));
         self.actions.push(Action::Respond(caller, Response::Follow(FollowerResponse::Fetch(response))));
     }
 
@@ -304,11 +304,11 @@ impl Member {
         end: Option<Offset>,
     ) {
         let key = ReplicaKey { node, directory: DirectoryId(partition.replica_directory_id) };
-        let Role::Leader(leading) = &mut self.role else { return };
+        let Role::Leader(leader_state) = &mut self.role else { return };
         if node.0 < 0 || node == self.settings.observer.node {
             return;
         }
-        let before = leading.replicas.get(&key);
+        let before = leader_state.replicas.get(&key);
         let was_caught_up =
             before.is_some_and(|before| end.is_some_and(|end| end >= before.leader_end_at_last_fetch));
         let caught_up_at = match end {
@@ -316,17 +316,17 @@ impl Member {
             _ if was_caught_up => before.map(|before| before.last_fetch_at),
             _ => before.and_then(|before| before.caught_up_at),
         };
-        leading.replicas.insert(
+        leader_state.replicas.insert(
             key,
             Replica { end, last_fetch_at: cx.now, caught_up_at, leader_end_at_last_fetch: cx.log.end },
         );
         // A voter of a static quorum has only one disk, so the progress of its earlier disks no longer
         // counts.
         if let Some(voter) = cx.log.voters.all.iter().find(|voter| key.matches(voter)) {
-            leading.replicas.retain(|other, _| *other == key || !other.matches(voter));
+            leader_state.replicas.retain(|other, _| *other == key || !other.matches(voter));
         }
         let is_voter = |key: &ReplicaKey| cx.log.voters.all.iter().any(|voter| key.matches(voter));
-        leading.replicas.retain(|key, replica| {
+        leader_state.replicas.retain(|key, replica| {
             cx.now.since_ms(replica.last_fetch_at) < OBSERVER_TIMEOUT_MS || is_voter(key)
         });
     }
@@ -335,19 +335,19 @@ impl Member {
     /// timeout.
     fn complete_delayed_fetches(&mut self, cx: EventContext<'_>) -> MonoMs {
         let watermark = self.watermark();
-        let Role::Leader(leading) = &mut self.role else { return MonoMs(u64::MAX) };
+        let Role::Leader(leader_state) = &mut self.role else { return MonoMs(u64::MAX) };
         let is_due = |waiting: &DelayedFetch| {
             cx.log.end > waiting.from
                 || watermark.is_some_and(|watermark| watermark > waiting.watermark)
                 || cx.now >= waiting.until
         };
         let (due, waiting): (Vec<DelayedFetch>, Vec<DelayedFetch>) =
-            leading.delayed_fetches.drain(..).partition(is_due);
+            leader_state.delayed_fetches.drain(..).partition(is_due);
         let next = waiting.iter().map(|waiting| waiting.until).min();
-        leading.delayed_fetches = waiting;
-        let fetched = FetchOutcome { error: ErrorCode::None, watermark, continuation: None };
+        leader_state.delayed_fetches = waiting;
+        let outcome = FetchOutcome { error: ErrorCode::None, watermark, continuation: None };
         for DelayedFetch { caller, from, bytes_max, .. } in due {
-            let response = messages::fetch_response(fetched, &self.leader_hint(cx.log));
+            let response = messages::fetch_response(outcome, &self.leader_hint(cx.log));
             self.actions.push(Action::RespondWithRecords(caller, response, from, bytes_max));
         }
         next.unwrap_or(MonoMs(u64::MAX))
@@ -367,11 +367,11 @@ impl Member {
             Ok(partition) => {
                 let error = self.leader_request_error(LeaderEpoch(partition.current_leader_epoch));
                 if error == ErrorCode::None
-                    && let Role::Leader(leading) = &mut self.role
+                    && let Role::Leader(leader_state) = &mut self.role
                 {
                     let directory = DirectoryId(partition.replica_directory_id);
                     let key = ReplicaKey { node: NodeId(request.replica_id), directory };
-                    if let Some(replica) = leading.replicas.get_mut(&key) {
+                    if let Some(replica) = leader_state.replicas.get_mut(&key) {
                         replica.last_fetch_at = cx.now;
                     }
                 }
@@ -387,18 +387,20 @@ impl Member {
 }
 
 impl LeaderState {
-    fn replica_of(&self, voter: &Voter) -> Option<&Replica> {
+    fn voter_replica(&self, voter: &Voter) -> Option<&Replica> {
         self.replicas.iter().find(|(key, _)| key.matches(voter)).map(|(_, replica)| replica)
     }
 
-    fn end_of(&self, voter: &Voter) -> Offset {
-        self.replica_of(voter).and_then(|replica| replica.end).unwrap_or(Offset(0))
+    fn voter_end_offset(&self, voter: &Voter) -> Offset {
+        self.voter_replica(voter).and_then(|replica| replica.end).unwrap_or(Offset(0))
     }
 
     /// The highest end offset that a majority of the voters has stored durably.
-    fn majority_end_offset(&self, own: ReplicaKey, cx: EventContext<'_>) -> Offset {
-        let end_of = |voter: &Voter| if own.matches(voter) { cx.log.durable_end } else { self.end_of(voter) };
-        let mut ends: Vec<Offset> = cx.log.voters.all.iter().map(end_of).collect();
+    fn majority_end_offset(&self, own_key: ReplicaKey, cx: EventContext<'_>) -> Offset {
+        let durable_end = |voter: &Voter| {
+            if own_key.matches(voter) { cx.log.durable_end } else { self.voter_end_offset(voter) }
+        };
+        let mut ends: Vec<Offset> = cx.log.voters.all.iter().map(durable_end).collect();
         ends.sort_unstable();
         // The lower median is the highest offset that more than half have reached: the second of three or
         // four, the third of five.
@@ -407,11 +409,12 @@ impl LeaderState {
 
     /// The latest time by which a majority had fetched, counting this leader if it is a voter. `None` if the
     /// leader alone is a majority.
-    fn last_majority_contact(&self, own: ReplicaKey, voters: &[Voter]) -> Option<MonoMs> {
-        let last_fetch_at =
-            |voter: &Voter| self.replica_of(voter).map_or(self.elected_at, |replica| replica.last_fetch_at);
+    fn last_majority_contact(&self, own_key: ReplicaKey, voters: &[Voter]) -> Option<MonoMs> {
+        let last_fetch_at = |voter: &Voter| {
+            self.voter_replica(voter).map_or(self.elected_at, |replica| replica.last_fetch_at)
+        };
         let mut fetch_times: Vec<MonoMs> =
-            voters.iter().filter(|voter| !own.matches(voter)).map(last_fetch_at).collect();
+            voters.iter().filter(|voter| !own_key.matches(voter)).map(last_fetch_at).collect();
         fetch_times.sort_unstable_by_key(|time| std::cmp::Reverse(*time));
         let needed = voters.len() / 2 + 1 - usize::from(fetch_times.len() < voters.len());
         needed.checked_sub(1).and_then(|last| fetch_times.get(last)).copied()

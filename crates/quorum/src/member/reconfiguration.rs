@@ -27,7 +27,9 @@ impl Member {
         self.is_log_changing = true;
         self.actions.push(Action::Write(self.role_epoch, records.collect()));
         match &mut self.role {
-            Role::Leader(leading) if ack_when_committed => leading.voter_change_caller = Some(caller),
+            Role::Leader(leader_state) if ack_when_committed => {
+                leader_state.voter_change_caller = Some(caller)
+            }
             _ => self.actions.push(Action::RespondToVoterChange(caller, Ok(()))),
         }
     }
@@ -74,8 +76,8 @@ impl Member {
     fn with_voter(&self, cx: EventContext<'_>, voter: Voter) -> Result<Vec<Voter>, ApiError> {
         let Voter { node, directory, .. } = voter;
         self.validate_voter(&voter)?;
-        if let Some(known) = cx.log.voters.all.iter().find(|known| known.node == node) {
-            let message = format!("Node {node} is already a voter, with directory id {}", known.directory);
+        if let Some(existing) = cx.log.voters.all.iter().find(|existing| existing.node == node) {
+            let message = format!("Node {node} is already a voter, with directory id {}", existing.directory);
             return Err(ApiError::new(ErrorCode::DuplicateVoter, message));
         }
         // A new voter counts immediately, so adding one that is down could leave the quorum without a
@@ -99,14 +101,15 @@ impl Member {
         self.validate_voter(&voter)?;
         let key = ReplicaKey { node: voter.node, directory: voter.directory };
         let mut voters = cx.log.voters.all.clone();
-        let known = voters.iter_mut().find(|known| key.matches(known)).ok_or(ErrorCode::VoterNotFound)?;
-        if let Role::Leader(leading) = &mut self.role
+        let existing =
+            voters.iter_mut().find(|existing| key.matches(existing)).ok_or(ErrorCode::VoterNotFound)?;
+        if let Role::Leader(leader_state) = &mut self.role
             && !cx.log.voters.is_dynamic
         {
-            leading.announced.insert(voter.node, voter);
+            leader_state.announced.insert(voter.node, voter);
             return Ok(None);
         }
-        *known = voter;
+        *existing = voter;
         Ok((voters != cx.log.voters.all).then_some(voters))
     }
 
@@ -116,7 +119,7 @@ impl Member {
             _ if self.key().matches(voter) => {
                 Some(Voter { directory: self.key().directory, ..voter.clone() })
             }
-            Role::Leader(leading) => leading.announced.get(&voter.node).cloned(),
+            Role::Leader(leader_state) => leader_state.announced.get(&voter.node).cloned(),
             _ => None,
         };
         let missing = |voter: &Voter| {

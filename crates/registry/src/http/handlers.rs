@@ -132,25 +132,25 @@ impl ApiRequest {
     /// Returns the versions of the subjects that match the prefix, and of the targets of `aliases`.
     fn listed<'a>(&self, state: &'a State, aliases: &Aliases<'_>) -> impl Iterator<Item = &'a Version> {
         let prefix = self.subject_prefix();
-        state.all().filter(move |it| {
-            prefix.as_ref().is_none_or(|prefix| has_prefix(&it.subject, prefix))
-                || aliases.contains_key(&*it.subject)
+        state.all().filter(move |version| {
+            prefix.as_ref().is_none_or(|prefix| has_prefix(&version.subject, prefix))
+                || aliases.contains_key(&*version.subject)
         })
     }
 
     /// Returns the aliases that match the prefix, if the request has the `aliases` flag.
     fn listed_aliases<'a>(&self, state: &'a State) -> Aliases<'a> {
-        let mut all = Aliases::new();
+        let mut aliases = Aliases::new();
         if matches!(self.route, Route::Schemas) && self.flag("aliases") {
             let prefix = self.subject_prefix();
             for (alias, target) in state
                 .aliases()
                 .filter(|(alias, _)| prefix.as_ref().is_none_or(|prefix| has_prefix(alias, prefix)))
             {
-                all.entry(target).or_default().push(alias);
+                aliases.entry(target).or_default().push(alias);
             }
         }
-        all
+        aliases
     }
 }
 
@@ -174,44 +174,47 @@ impl<'a> RequestHandler<'a> {
                 let declared = state
                     .contexts()
                     .filter(|it| *it == DEFAULT_CONTEXT || matches!(self.permissions, Permissions::All));
-                let all: BTreeSet<&str> = listed().map(Version::context).chain(declared).collect_ordered();
+                let contexts: BTreeSet<&str> =
+                    listed().map(Version::context).chain(declared).collect_ordered();
                 let prefix = request.text("contextPrefix").unwrap_or_default();
-                request.paginate(all.into_iter().filter(|context| context.starts_with(prefix)))?.collect()
+                request
+                    .paginate(contexts.into_iter().filter(|context| context.starts_with(prefix)))?
+                    .collect()
             }
             Route::Subjects => {
-                let mut all = listed()
+                let mut subjects = listed()
                     .filter(|it| filter.includes(it))
                     .map(|it| &*it.subject)
                     .collect_ordered::<BTreeSet<_>>();
-                all.retain(|it| {
+                subjects.retain(|subject| {
                     filter != DeletedFilter::Deleted
-                        || state.versions(it, DeletedFilter::Live).next().is_none()
+                        || state.versions(subject, DeletedFilter::Live).next().is_none()
                 });
-                request.paginate(all)?.collect()
+                request.paginate(subjects)?.collect()
             }
             Route::Schemas => {
-                let mut all = Vec::from_iter(listed().filter(|it| filter.includes(it)));
+                let mut versions = Vec::from_iter(listed().filter(|it| filter.includes(it)));
                 if request.flag("latestOnly") {
-                    all = all
+                    versions = versions
                         .chunk_by(|a, b| a.subject == b.subject)
                         .filter_map(<[_]>::last)
                         .copied()
                         .collect();
                 }
-                if let Some(wanted) = request.text("ruleType") {
-                    all.retain(|it| rules(&it.content().rule_set).any(|rule| rule["type"] == wanted));
+                if let Some(rule_type) = request.text("ruleType") {
+                    versions.retain(|it| rules(&it.content().rule_set).any(|rule| rule["type"] == rule_type));
                 }
-                self.versions(request.paginate(all)?.take(SCHEMAS_MAX), &aliases)?
+                self.versions(request.paginate(versions)?.take(SCHEMAS_MAX), &aliases)?
             }
             Route::Id(id, what) => self.handle_id(*id, *what)?,
             Route::Guid(guid) => self.schema(self.with_guid(*guid)?[0])?,
             Route::IdsOfGuid(guid) => {
-                let all = self
+                let ids = self
                     .with_guid(*guid)?
                     .iter()
                     .map(|it| (it.context(), it.id))
                     .collect_ordered::<BTreeSet<_>>();
-                request.paginate(all)?.map(|(context, id)| json!({ "context": context, "id": id })).collect()
+                request.paginate(ids)?.map(|(context, id)| json!({ "context": context, "id": id })).collect()
             }
             Route::Associations { namespace, name } => self.associations(namespace, name)?,
         }))
@@ -257,10 +260,10 @@ impl<'a> RequestHandler<'a> {
                     request.flag("force"),
                 )?);
             }
-            Action::Tag(wanted) => {
+            Action::Tag(selector) => {
                 let submitted = Submission::retagging(
                     state,
-                    state.version(subject, wanted, DeletedFilter::Live)?,
+                    state.version(subject, selector, DeletedFilter::Live)?,
                     &request.body,
                 )?;
                 return self.registered(resolver.register(subject, &submitted, false, false)?);
@@ -277,17 +280,20 @@ impl<'a> RequestHandler<'a> {
                     if filter == DeletedFilter::Live { filter } else { DeletedFilter::All },
                 )?;
                 let negates = request.flag("deletedAsNegative");
-                let all = request
+                let versions = request
                     .paginate(state.versions(subject, if negates { DeletedFilter::All } else { filter }))?;
-                all.map(|it| if negates && it.is_deleted { -it.number } else { it.number }).collect()
+                versions.map(|it| if negates && it.is_deleted { -it.number } else { it.number }).collect()
             }
-            Action::Version(wanted) => self.version(state.version(subject, wanted, filter)?)?,
-            Action::Text(wanted) => self.schema(state.version(subject, wanted, filter)?)?["schema"].take(),
-            Action::ReferencedBy(wanted) => {
-                let all = state.referrers(state.version(subject, wanted, DeletedFilter::All)?);
+            Action::Version(selector) => self.version(state.version(subject, selector, filter)?)?,
+            Action::Text(selector) => {
+                self.schema(state.version(subject, selector, filter)?)?["schema"].take()
+            }
+            Action::ReferencedBy(selector) => {
+                let referrers = state.referrers(state.version(subject, selector, DeletedFilter::All)?);
                 request
                     .paginate(
-                        all.filter(|it| filter.includes(it) && permissions.can_describe(&it.subject))
+                        referrers
+                            .filter(|it| filter.includes(it) && permissions.can_describe(&it.subject))
                             .map(|it| it.id)
                             .collect_ordered::<BTreeSet<_>>(),
                     )?
@@ -295,8 +301,8 @@ impl<'a> RequestHandler<'a> {
             }
             Action::WithMetadata => self.with_metadata(subject)?,
             Action::Delete(None) => return state.delete_subject(subject, request.flag("permanent")),
-            Action::Delete(Some(wanted)) => {
-                return state.delete_version(subject, wanted, request.flag("permanent"));
+            Action::Delete(Some(selector)) => {
+                return state.delete_version(subject, selector, request.flag("permanent"));
             }
             Action::Config(Verb::Get) if inherits => state.config(subject),
             Action::Config(Verb::Get) => state.own_config(subject)?,
@@ -323,8 +329,9 @@ impl<'a> RequestHandler<'a> {
         if !self.request.flag("verbose") {
             return Ok(json!({ "is_compatible": problems?.is_empty() }));
         }
-        let messages = problems
-            .or_else(|it| if it.code == Code::InvalidSchema { Ok(vec![it.message]) } else { Err(it) })?;
+        let messages = problems.or_else(|error| {
+            if error.code == Code::InvalidSchema { Ok(vec![error.message]) } else { Err(error) }
+        })?;
         Ok(json!({ "is_compatible": messages.is_empty(), "messages": messages }))
     }
 
@@ -332,9 +339,12 @@ impl<'a> RequestHandler<'a> {
         if self.request.values("key").count() != self.request.values("value").count() {
             refuse!(BadRequest, "each `key` parameter needs a matching `value` parameter");
         }
-        let wanted = || self.request.values("key").zip(self.request.values("value"));
-        let all = self.resolver.state.subject(subject, self.request.deleted_filter())?;
-        match all.iter().rfind(|it| wanted().all(|(key, value)| it.content().property(key) == Some(value))) {
+        let required_properties = || self.request.values("key").zip(self.request.values("value"));
+        let versions = self.resolver.state.subject(subject, self.request.deleted_filter())?;
+        match versions
+            .iter()
+            .rfind(|it| required_properties().all(|(key, value)| it.content().property(key) == Some(value)))
+        {
             Some(version) => self.version(version),
             None => refuse!(UnknownSchema, "no version of '{subject}' has this metadata"),
         }
@@ -346,11 +356,11 @@ impl<'a> RequestHandler<'a> {
         let subject = request.subject_parameter(state);
         let mut versions = Vec::from_iter(state.with_id(id));
         let (wanted_context, name) = split(subject.as_deref().unwrap_or_default());
-        let has_name = |it: &Version| split(&it.subject).1 == name;
+        let has_name = |version: &Version| split(&version.subject).1 == name;
         // Choose the context without regard to permissions. A schema with the same id from another context
         // would decode the record incorrectly.
         let allows_other_context =
-            |it: &Version| subject.is_none() || wanted_context == DEFAULT_CONTEXT && has_name(it);
+            |version: &Version| subject.is_none() || wanted_context == DEFAULT_CONTEXT && has_name(version);
         let candidates =
             versions.iter().filter(|it| it.context() == wanted_context || allows_other_context(it));
         let context = candidates
@@ -360,7 +370,7 @@ impl<'a> RequestHandler<'a> {
         let Some(best) = versions.iter().min_by_key(|it| (!has_name(it), it.is_deleted)) else {
             refuse!(UnknownSchema, "there is no schema with the id {id}");
         };
-        let filter = versions.iter().filter(|it| request.deleted_filter().includes(it));
+        let matching = versions.iter().filter(|it| request.deleted_filter().includes(it));
         Ok(match what {
             IdResource::Schema => {
                 let mut response = self.schema(best)?;
@@ -371,10 +381,10 @@ impl<'a> RequestHandler<'a> {
             }
             IdResource::Text => self.schema(best)?["schema"].take(),
             IdResource::Subjects => {
-                request.paginate(filter.map(|it| &*it.subject).collect_ordered::<BTreeSet<_>>())?.collect()
+                request.paginate(matching.map(|it| &*it.subject).collect_ordered::<BTreeSet<_>>())?.collect()
             }
             IdResource::Versions => request
-                .paginate(filter)?
+                .paginate(matching)?
                 .map(|it| json!({ "subject": &*it.subject, "version": it.number }))
                 .collect(),
         })
@@ -383,36 +393,39 @@ impl<'a> RequestHandler<'a> {
     /// Returns the visible versions with this GUID, those in the path's context first. Fails if there are
     /// none.
     fn with_guid(self, guid: [u8; 16]) -> Result<Vec<&'a Version>> {
-        let mut all = Vec::from_iter(
+        let mut versions = Vec::from_iter(
             self.resolver.state.with_guid(guid).filter(|it| self.permissions.can_describe(&it.subject)),
         );
-        all.sort_by_key(|it| {
-            (it.context() != self.request.context.as_deref().unwrap_or(DEFAULT_CONTEXT), it.id)
+        versions.sort_by_key(|version| {
+            (version.context() != self.request.context.as_deref().unwrap_or(DEFAULT_CONTEXT), version.id)
         });
-        if all.is_empty() {
+        if versions.is_empty() {
             refuse!(UnknownSchema, "there is no schema with the GUID {}", format_guid(guid));
         }
-        Ok(all)
+        Ok(versions)
     }
 
     /// Lists associations. This is never denied, because it is the first request that serializers send, and
     /// they stop at any error except 404.
     fn associations(self, namespace: &str, name: &str) -> Result<Value> {
-        let matches = |it: &Value, key| {
-            self.request.text(key).is_none() || self.request.values(key).any(|value| it[key] == value)
+        let matches = |association: &Value, key| {
+            self.request.text(key).is_none()
+                || self.request.values(key).any(|value| association[key] == value)
         };
-        let all = self.resolver.state.associations().filter(|it| {
-            it["resourceName"] == name
-                && (namespace == "-" || it["resourceNamespace"] == namespace)
-                && ["resourceType", "associationType", "lifecycle"].into_iter().all(|key| matches(it, key))
+        let associations = self.resolver.state.associations().filter(|association| {
+            association["resourceName"] == name
+                && (namespace == "-" || association["resourceNamespace"] == namespace)
+                && ["resourceType", "associationType", "lifecycle"]
+                    .into_iter()
+                    .all(|key| matches(association, key))
                 && self.permissions.can_describe(name)
         });
-        let to_response = |it: &Value| {
+        let to_response = |association: &Value| {
             Value::from_iter(
-                ASSOCIATION_FIELDS.into_iter().filter_map(|key| Some((key, it.get(key)?.clone()))),
+                ASSOCIATION_FIELDS.into_iter().filter_map(|key| Some((key, association.get(key)?.clone()))),
             )
         };
-        Ok(self.request.paginate(all)?.map(to_response).collect())
+        Ok(self.request.paginate(associations)?.map(to_response).collect())
     }
 
     fn schema(self, version: &Version) -> Result<Value> {
@@ -439,7 +452,7 @@ impl<'a> RequestHandler<'a> {
                     qualified(version.context(), &reference.subject).into();
             }
         }
-        let tags = self.found_tags(version)?;
+        let tags = self.tagged_entities(version)?;
         if !tags.is_empty() {
             response["schemaTags"] = tags.into();
         }
@@ -457,18 +470,18 @@ impl<'a> RequestHandler<'a> {
 
     /// Returns the entities that have one of the tags in `findTags`. The Java client joins several tags with
     /// commas.
-    fn found_tags(self, version: &Version) -> Result<Vec<Value>> {
+    fn tagged_entities(self, version: &Version) -> Result<Vec<Value>> {
         if self.request.text("findTags").is_none() {
             return Ok(Vec::new());
         }
-        let wanted: BTreeSet<&str> =
+        let requested_tags: BTreeSet<&str> =
             self.request.values("findTags").flat_map(|it| it.split(',').chain([it])).collect_ordered();
-        let all =
+        let entities =
             self.resolver.schema(version)?.tags().map_err(|error| Code::InvalidSchema.because(error))?;
-        let found = all
-            .iter()
-            .filter(|(_, tags)| wanted.contains("*") || tags.iter().any(|tag| wanted.contains(&**tag)));
-        Ok(found.map(|(entity, tags)| tags_to_json(entity, tags)).collect())
+        let matching = entities.iter().filter(|(_, tags)| {
+            requested_tags.contains("*") || tags.iter().any(|tag| requested_tags.contains(&**tag))
+        });
+        Ok(matching.map(|(entity, tags)| tags_to_json(entity, tags)).collect())
     }
 
     fn versions(self, versions: impl Iterator<Item = &'a Version>, aliases: &Aliases<'_>) -> Result<Value> {
@@ -506,6 +519,6 @@ impl<'a> RequestHandler<'a> {
 /// them, because errors and formats can reveal their content.
 fn referenced_subjects(state: &State, subject: &str, submitted: &Submission) -> Vec<String> {
     let direct = submitted.content.references.iter().map(|it| qualified(context_of(subject), &it.subject));
-    let all = state.dependencies(context_of(subject), &submitted.content).unwrap_or_default();
-    direct.chain(all.iter().map(|(_, version)| version.subject.to_string())).collect()
+    let dependencies = state.dependencies(context_of(subject), &submitted.content).unwrap_or_default();
+    direct.chain(dependencies.iter().map(|(_, version)| version.subject.to_string())).collect()
 }

@@ -57,13 +57,13 @@ impl InMemoryRegistry {
     #[must_use]
     pub fn compacted(&self) -> Self {
         let mut seen = BTreeSet::new();
-        let mut new = Self::default();
+        let mut compacted = Self::default();
         let kept = Vec::from_iter(
             self.records.iter().rev().filter(|it| seen.insert(it.key.to_vec()) && it.value.is_some()),
         );
         for record in kept.iter().rev() {
-            new.append(&record.key, record.value.as_deref());
+            compacted.append(&record.key, record.value.as_deref());
         }
-        new
+        compacted
     }
 }

@@ -254,23 +254,27 @@ fn action<'a>(method: &str, segments: &[&'a str]) -> Result<Option<(&'a str, Act
     Ok(Some(match (method, segments) {
         ("POST", ["subjects", subject]) => (subject, Action::LookUp),
         ("POST", ["subjects", subject, "versions"]) => (subject, Action::Register),
-        ("POST", ["subjects", subject, "versions", it, "tags"]) => (subject, Action::Tag(parse_version(it)?)),
+        ("POST", ["subjects", subject, "versions", version, "tags"]) => {
+            (subject, Action::Tag(parse_version(version)?))
+        }
         ("POST", ["compatibility", "subjects", subject, "versions"]) => (subject, Action::Test(None)),
-        ("POST", ["compatibility", "subjects", subject, "versions", it]) => {
-            (subject, Action::Test(Some(parse_version(it)?)))
+        ("POST", ["compatibility", "subjects", subject, "versions", version]) => {
+            (subject, Action::Test(Some(parse_version(version)?)))
         }
         ("GET", ["subjects", subject, "metadata"]) => (subject, Action::WithMetadata),
         ("GET", ["subjects", subject, "versions"]) => (subject, Action::Versions),
-        ("GET", ["subjects", subject, "versions", it]) => (subject, Action::Version(parse_version(it)?)),
-        ("GET", ["subjects", subject, "versions", it, "schema"]) => {
-            (subject, Action::Text(parse_version(it)?))
+        ("GET", ["subjects", subject, "versions", version]) => {
+            (subject, Action::Version(parse_version(version)?))
         }
-        ("GET", ["subjects", subject, "versions", it, "referencedby"]) => {
-            (subject, Action::ReferencedBy(parse_version(it)?))
+        ("GET", ["subjects", subject, "versions", version, "schema"]) => {
+            (subject, Action::Text(parse_version(version)?))
+        }
+        ("GET", ["subjects", subject, "versions", version, "referencedby"]) => {
+            (subject, Action::ReferencedBy(parse_version(version)?))
         }
         ("DELETE", ["subjects", subject]) => (subject, Action::Delete(None)),
-        ("DELETE", ["subjects", subject, "versions", it]) => {
-            (subject, Action::Delete(Some(parse_version(it)?)))
+        ("DELETE", ["subjects", subject, "versions", version]) => {
+            (subject, Action::Delete(Some(parse_version(version)?)))
         }
         (_, [what @ ("config" | "mode"), scope @ ..]) if scope.len() <= 1 => {
             let verb = match method {

@@ -246,7 +246,7 @@ impl Server {
         }
         let _slot = self.pool_slots[0].take(&caller.name).await;
         let parsing = self.body_pool.run(move |_| match serde_json::from_slice(&bytes) {
-            Ok(all) => Ok(Value::Object(all)),
+            Ok(object) => Ok(Value::Object(object)),
             Err(error) => refuse!(BadRequest, "the request body is not a JSON object: {error}"),
         });
         Ok((parsing.await?, slot))

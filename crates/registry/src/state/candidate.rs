@@ -87,14 +87,14 @@ impl<'a> SchemaResolver<'a> {
             }
         }
         // Another registry may have written the config in a non-canonical form.
-        let metadata_of =
+        let configured_metadata =
             |name| contract::metadata(self.state.contract_setting(subject, name)).unwrap_or_default();
-        let rule_set_of =
+        let configured_rule_set =
             |name| contract::rule_set(self.state.contract_setting(subject, name)).unwrap_or_default();
-        *metadata = contract::merge_metadata(&metadata_of("defaultMetadata"), metadata);
-        *metadata = contract::merge_metadata(metadata, &metadata_of("overrideMetadata"));
-        *rule_set = contract::merge_rule_sets(&rule_set_of("defaultRuleSet"), rule_set);
-        *rule_set = contract::merge_rule_sets(rule_set, &rule_set_of("overrideRuleSet"));
+        *metadata = contract::merge_metadata(&configured_metadata("defaultMetadata"), metadata);
+        *metadata = contract::merge_metadata(metadata, &configured_metadata("overrideMetadata"));
+        *rule_set = contract::merge_rule_sets(&configured_rule_set("defaultRuleSet"), rule_set);
+        *rule_set = contract::merge_rule_sets(rule_set, &configured_rule_set("overrideRuleSet"));
         candidate
     }
 
@@ -171,13 +171,13 @@ impl<'a> SchemaResolver<'a> {
         let field_names = candidate.schema.field_names();
         let quoted: Vec<String> =
             field_names.iter().rev().take(FIELD_NAMES_MAX).map(|name| format!("\"{name}\"")).collect();
-        let by_structure = self.state.all().take_while(|_| content.schema_type == AVRO).filter(|it| {
-            may_have_root_of(&it.content().text, candidate)
-                && quoted.iter().all(|name| it.content().text.contains(name))
-                && it.content().references == content.references
-                && it.content().metadata == content.metadata
-                && it.context() == context
-                && self.is_equal(candidate, it)
+        let by_structure = self.state.all().take_while(|_| content.schema_type == AVRO).filter(|version| {
+            may_have_same_root(&version.content().text, candidate)
+                && quoted.iter().all(|name| version.content().text.contains(name))
+                && version.content().references == content.references
+                && version.content().metadata == content.metadata
+                && version.context() == context
+                && self.is_equal(candidate, version)
         });
         by_text.chain(by_structure).find(|it| it.context() == context)
     }
@@ -199,17 +199,17 @@ fn has_same_envelope(submitted: &Content, version: &Version) -> bool {
 
 /// Rules out most Avro texts by the name of their outermost type, without parsing them. A false negative only
 /// costs a new id.
-fn may_have_root_of(text: &str, candidate: &Candidate) -> bool {
+fn may_have_same_root(text: &str, candidate: &Candidate) -> bool {
     let Some(full_name) = candidate.schema.record_name(None) else {
         return !text.starts_with(RECORD_PREFIX)
             && text.contains("\"fields\"") == candidate.content.text.contains("\"fields\"");
     };
     let (namespace, name) = full_name.rsplit_once('.').unwrap_or(("", full_name));
     match text.strip_prefix(RECORD_PREFIX).and_then(|rest| rest.split_once('"')) {
-        Some((own_name, _)) if own_name != name => own_name == full_name,
+        Some((stored_name, _)) if stored_name != name => stored_name == full_name,
         Some((_, rest)) => match rest.strip_prefix(r#","namespace":""#).and_then(|rest| rest.split_once('"'))
         {
-            Some((own_namespace, _)) => own_namespace == namespace,
+            Some((stored_namespace, _)) => stored_namespace == namespace,
             None => text.contains(namespace),
         },
         None => text.contains(name) && text.contains(namespace),

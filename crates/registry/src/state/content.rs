@@ -49,12 +49,13 @@ impl Content {
             Value::String(text) => Ok(text.as_str()),
             _ => refuse!(InvalidSchema, "\"{name}\" must be a string"),
         };
-        let reference = |it: &Value| {
-            let name = it["name"].as_str()?.to_owned();
-            let subject = it["subject"].as_str()?.to_owned();
-            Some(Reference { name, subject, version: number(&it["version"])? })
+        let reference = |entry: &Value| {
+            let name = entry["name"].as_str()?.to_owned();
+            let subject = entry["subject"].as_str()?.to_owned();
+            Some(Reference { name, subject, version: number(&entry["version"])? })
         };
-        let Some(references) = list(&value["references"]).and_then(|all| all.iter().map(reference).collect())
+        let Some(references) =
+            list(&value["references"]).and_then(|entries| entries.iter().map(reference).collect())
         else {
             refuse!(InvalidSchema, "\"references\" must be a list of objects with name, subject and version");
         };

@@ -163,14 +163,14 @@ pub fn remove_rules(rule_set: &mut Value, names: &BTreeSet<&str>) {
 
 /// Removes the version property. Returns null if no other metadata remains.
 pub fn without_version(metadata: &Value) -> Value {
-    let Some(mut all) = metadata.as_object().cloned() else { return metadata.clone() };
-    if let Some(Value::Object(properties)) = all.get_mut("properties")
+    let Some(mut object) = metadata.as_object().cloned() else { return metadata.clone() };
+    if let Some(Value::Object(properties)) = object.get_mut("properties")
         && properties.remove(VERSION_PROPERTY).is_some()
         && properties.is_empty()
     {
-        all.remove("properties");
+        object.remove("properties");
     }
-    if all.is_empty() { Value::Null } else { all.into() }
+    if object.is_empty() { Value::Null } else { object.into() }
 }
 
 pub fn with_version(metadata: &Value, number: i32) -> Value {
@@ -184,7 +184,7 @@ pub fn is_same_metadata(given: &Value, stored: &Value, number: i32) -> bool {
     let is_same_otherwise = || without_version(given) == without_version(stored);
     match [given, stored].map(|it| it["properties"][VERSION_PROPERTY].as_str()) {
         [None, Some(_)] => is_same_otherwise(),
-        [Some(wanted), None] => wanted.parse() == Ok(number) && is_same_otherwise(),
+        [Some(requested), None] => requested.parse() == Ok(number) && is_same_otherwise(),
         _ => given == stored || given.is_null() && is_empty(stored),
     }
 }
@@ -238,8 +238,8 @@ pub fn rule_set(given: &Value) -> Result<Value> {
     if given.is_null() {
         return Ok(Value::Null);
     }
-    let invalid = |why| Code::InvalidRuleSet.because(why);
-    let mut all = canonicalize("ruleSet", given, &[]).map_err(invalid)?;
+    let invalid = |reason| Code::InvalidRuleSet.because(reason);
+    let mut object = canonicalize("ruleSet", given, &[]).map_err(invalid)?;
     for name in RULE_LISTS {
         let Some(rules) = list(&given[name]) else {
             refuse!(InvalidRuleSet, "ruleSet.{name} must be a list")
@@ -250,45 +250,47 @@ pub fn rule_set(given: &Value) -> Result<Value> {
             .collect::<Result<Vec<_>>>()
             .map_err(invalid)?;
         if !rules.is_empty() {
-            all[name] = rules.into();
+            object[name] = rules.into();
         }
     }
-    Ok(all)
+    Ok(object)
 }
 
 /// Converts the known properties of an object to their canonical form, and removes empty ones. Unknown
 /// properties are kept, for the sake of newer clients.
 fn canonicalize(what: &str, given: &Value, shapes: &[(&str, Shape)]) -> Result<Value> {
-    let Some(mut all) = given.as_object().cloned() else {
+    let Some(mut object) = given.as_object().cloned() else {
         refuse!(InvalidSchema, "{what} must be an object")
     };
     for (name, shape) in shapes {
         let Some(value) = shape.coerce(&given[name]) else {
             refuse!(InvalidSchema, "{what}.{name} must be {shape}")
         };
-        all.insert((*name).to_owned(), value);
+        object.insert((*name).to_owned(), value);
     }
-    all.retain(|_, value| {
+    object.retain(|_, value| {
         !list(value).is_some_and(<[_]>::is_empty) && !value.as_object().is_some_and(Map::is_empty)
     });
-    Ok(all.into())
+    Ok(object.into())
 }
 
 impl Shape {
     fn coerce(&self, value: &Value) -> Option<Value> {
         match (self, value) {
-            (Self::OneOf(all), Value::Null) => Some(all[0].into()),
+            (Self::OneOf(choices), Value::Null) => Some(choices[0].into()),
             (Self::Flag, Value::Null) => Some(false.into()),
             (_, Value::Null) | (Self::Text, Value::String(_)) | (Self::Flag, Value::Bool(_)) => {
                 Some(value.clone())
             }
             (Self::Text, Value::Number(_) | Value::Bool(_)) => Some(value.to_string().into()),
-            (Self::OneOf(all), Value::String(text)) => all.contains(&text.as_str()).then(|| value.clone()),
-            (Self::Set, Value::Array(all)) => {
-                all.iter().map(Value::as_str).collect::<Option<BTreeSet<_>>>().map(Value::from_iter)
+            (Self::OneOf(choices), Value::String(text)) => {
+                choices.contains(&text.as_str()).then(|| value.clone())
             }
-            (Self::Map(inner), Value::Object(all)) => {
-                let given = all.iter().filter(|(_, value)| !value.is_null());
+            (Self::Set, Value::Array(items)) => {
+                items.iter().map(Value::as_str).collect::<Option<BTreeSet<_>>>().map(Value::from_iter)
+            }
+            (Self::Map(inner), Value::Object(object)) => {
+                let given = object.iter().filter(|(_, value)| !value.is_null());
                 given.map(|(name, value)| Some((name, inner.coerce(value)?))).collect()
             }
             _ => None,
@@ -301,7 +303,7 @@ impl std::fmt::Display for Shape {
         match self {
             Self::Text => f.write_str("a string"),
             Self::Flag => f.write_str("true or false"),
-            Self::OneOf(all) => write!(f, "one of {}", all.join(", ")),
+            Self::OneOf(choices) => write!(f, "one of {}", choices.join(", ")),
             Self::Set => f.write_str("a list of strings"),
             Self::Map(inner) => write!(f, "an object in which each value is {inner}"),
         }

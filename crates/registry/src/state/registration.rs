@@ -30,7 +30,7 @@ impl<'a> SchemaResolver<'a> {
         normalize: bool,
         filter: DeletedFilter,
     ) -> Result<&'a Version> {
-        let all = self.state.subject(subject, filter)?;
+        let versions = self.state.subject(subject, filter)?;
         let latest = self.state.versions(subject, DeletedFilter::Live).next_back();
         let content = self.apply_tags(subject, submitted, latest)?;
         let normalize = self.normalize(subject, normalize);
@@ -38,13 +38,15 @@ impl<'a> SchemaResolver<'a> {
             let as_submitted = self.candidate(subject, &content, is_normalized)?;
             let completed = self.with_inherited_contract(subject, as_submitted.clone(), latest);
             let find = |candidate: &Candidate| {
-                let by_normal_form = || self.find_by_normal_form(candidate, &all);
-                self.find(candidate, &all).or_else(|| (is_normalized && normalize).then(by_normal_form)?)
+                let by_normal_form = || self.find_by_normal_form(candidate, &versions);
+                self.find(candidate, &versions)
+                    .or_else(|| (is_normalized && normalize).then(by_normal_form)?)
             };
             let has_version_property = completed.content.property(VERSION_PROPERTY).is_some();
             let without_property = || has_version_property.then(|| find(&completed.without_version()))?;
-            if let Some(found) = find(&as_submitted).or_else(|| find(&completed)).or_else(without_property) {
-                return Ok(found);
+            if let Some(version) = find(&as_submitted).or_else(|| find(&completed)).or_else(without_property)
+            {
+                return Ok(version);
             }
         }
         refuse!(UnknownSchema, "subject '{subject}' does not have this schema")
@@ -72,7 +74,7 @@ impl<'a> SchemaResolver<'a> {
             }
         };
         let content = self.apply_tags(subject, submitted, earlier.last().copied())?;
-        if self.validates(subject) {
+        if self.validates_new_schemas(subject) {
             self.parse(context_of(subject), &content, Validation::Strict)?;
         }
         let candidate = self.candidate(subject, &content, self.normalize(subject, normalize))?;
@@ -112,13 +114,15 @@ impl<'a> SchemaResolver<'a> {
         };
 
         let mut eligible = live.clone();
-        eligible.retain(|it| {
+        eligible.retain(|version| {
             let has_number = match submitted.version {
-                NewVersion::Number(number) => it.number == number,
-                NewVersion::Latest if !is_import => live.last().is_some_and(|last| last.number == it.number),
+                NewVersion::Number(number) => version.number == number,
+                NewVersion::Latest if !is_import => {
+                    live.last().is_some_and(|last| last.number == version.number)
+                }
                 NewVersion::Latest | NewVersion::Any => true,
             };
-            has_number && submitted.id.is_none_or(|id| id == it.id)
+            has_number && submitted.id.is_none_or(|id| id == version.id)
         });
         // A producer must not be given a version that lacks the config's defaults and overrides.
         let needs_completion = amended.is_some()
@@ -127,24 +131,24 @@ impl<'a> SchemaResolver<'a> {
                 && self.state.check_writable(subject).is_ok();
         // Look for the completed form first, so that a producer learns about rules that were added to its
         // schema.
-        let mut found = self.find(&candidate, &eligible);
-        if found.is_none() && !needs_completion {
-            found = self.find(&as_submitted, &eligible);
+        let mut existing = self.find(&candidate, &eligible);
+        if existing.is_none() && !needs_completion {
+            existing = self.find(&as_submitted, &eligible);
         }
         // Karapace may have stored this producer's schema with its keys sorted.
-        if found.is_none() && !needs_completion && as_submitted.schema.schema_type() == SchemaType::Json {
-            found = self.find(&self.candidate(subject, &content, true)?, &eligible);
+        if existing.is_none() && !needs_completion && as_submitted.schema.schema_type() == SchemaType::Json {
+            existing = self.find(&self.candidate(subject, &content, true)?, &eligible);
         }
         // The version property forces a new version only if it names the next version number.
         let version_property =
-            candidate.content.property(VERSION_PROPERTY).filter(|_| found.is_none() && !is_import);
+            candidate.content.property(VERSION_PROPERTY).filter(|_| existing.is_none() && !is_import);
         if version_property.is_some_and(|version_property| {
             version_property.parse().ok() != self.next_number(subject, NewVersion::Any).ok()
         }) {
-            found = self.find(&candidate.without_version(), &eligible);
+            existing = self.find(&candidate.without_version(), &eligible);
         }
-        if let Some(found) = found {
-            return Ok((Vec::new(), found.clone()));
+        if let Some(existing) = existing {
+            return Ok((Vec::new(), existing.clone()));
         }
 
         self.state.check_writable(subject)?;
@@ -166,9 +170,9 @@ impl<'a> SchemaResolver<'a> {
             }
             (false, Some(_)) => refuse!(NotPermitted, "a schema id can be specified only in IMPORT mode"),
             (false, None) => {
-                let is_known_text = live.iter().any(|it| {
-                    it.content().text == submitted.content.text
-                        && it.content().references == content.references
+                let is_known_text = live.iter().any(|version| {
+                    version.content().text == submitted.content.text
+                        && version.content().references == content.references
                 });
                 if !is_known_text {
                     self.check_new(subject, &content)?;
@@ -198,7 +202,7 @@ impl<'a> SchemaResolver<'a> {
         Ok((self.registration_records(&version), version))
     }
 
-    fn validates(self, subject: &str) -> bool {
+    fn validates_new_schemas(self, subject: &str) -> bool {
         self.state.setting(subject, "validateNewSchemas") != false
     }
 
@@ -225,7 +229,7 @@ impl<'a> SchemaResolver<'a> {
                 version.subject
             );
         }
-        if self.validates(subject) {
+        if self.validates_new_schemas(subject) {
             self.parse(context_of(subject), content, Validation::Strict)?;
         }
         Ok(())

@@ -50,14 +50,14 @@ const UNSUPPORTED: [&str; 2] = ["validateRules", "aliasForDeks"];
 impl State {
     /// Returns the effective config of a scope. Each field is inherited separately.
     pub fn config(&self, scope: &str) -> Value {
-        let mut all = json!({ LEVEL: LEVELS[0] });
+        let mut config = json!({ LEVEL: LEVELS[0] });
         for name in FIELDS {
             let value = self.setting(scope, name);
             if !value.is_null() {
-                all[name] = value.clone();
+                config[name] = value.clone();
             }
         }
-        all
+        config
     }
 
     /// Returns one field of the effective config, or null. An alias is never inherited.
@@ -297,8 +297,8 @@ fn is_top_level(scope: &str) -> bool {
 
 fn one_of(name: &str, given: &Value, allowed: &[&str], code: Code) -> Result<Value> {
     let text = given.as_str().map_or_else(|| given.to_string(), str::to_owned);
-    let found = allowed.iter().find(|it| it.eq_ignore_ascii_case(&text));
-    found.map(|it| (*it).into()).ok_or_else(|| {
+    let matching = allowed.iter().find(|it| it.eq_ignore_ascii_case(&text));
+    matching.map(|it| (*it).into()).ok_or_else(|| {
         code.because(format!("\"{name}\" must be one of {}, not {text:.100}", allowed.join(", ")))
     })
 }

@@ -110,15 +110,15 @@ impl State {
         filter: DeletedFilter,
     ) -> impl DoubleEndedIterator<Item = &Version> + use<'_> {
         let subject: Arc<str> = subject.into();
-        let all = self.versions.range((subject.clone(), 0)..=(subject, i32::MAX));
-        all.map(|(_, version)| &**version).filter(move |version| filter.includes(version))
+        let versions = self.versions.range((subject.clone(), 0)..=(subject, i32::MAX));
+        versions.map(|(_, version)| &**version).filter(move |version| filter.includes(version))
     }
 
     /// Like [`Self::versions`], but fails if there are none.
     pub fn subject(&self, subject: &str, filter: DeletedFilter) -> Result<Vec<&Version>> {
         match Vec::from_iter(self.versions(subject, filter)) {
-            all if all.is_empty() => refuse!(UnknownSubject, "there is no subject '{subject}'"),
-            all => Ok(all),
+            versions if versions.is_empty() => refuse!(UnknownSubject, "there is no subject '{subject}'"),
+            versions => Ok(versions),
         }
     }
 
@@ -171,8 +171,11 @@ impl State {
 
     /// Returns a record that sets `key`, serialized in the form that the topic already has for it.
     pub(super) fn put(&self, key: &Key, value: &Value) -> Record {
-        let key =
-            self.key_encodings.get(key).and_then(|all| all.last().cloned()).unwrap_or_else(|| key.to_bytes());
+        let key = self
+            .key_encodings
+            .get(key)
+            .and_then(|encodings| encodings.last().cloned())
+            .unwrap_or_else(|| key.to_bytes());
         Record { key, value: Some(value.to_string().into()) }
     }
 
@@ -211,10 +214,14 @@ impl State {
             }
             ParsedKey::Association => set(&mut self.associations, Bytes::copy_from_slice(key_bytes), value?),
             ParsedKey::Writable(key) => {
-                let mut all = self.key_encodings.remove(&key).unwrap_or_else(|| Vec::with_capacity(1));
-                all.retain(|known| known != key_bytes);
-                all.extend((value != Ok(None)).then(|| Bytes::copy_from_slice(key_bytes)));
-                set(&mut self.key_encodings, key.clone(), Some(all).filter(|all| !all.is_empty()));
+                let mut encodings = self.key_encodings.remove(&key).unwrap_or_else(|| Vec::with_capacity(1));
+                encodings.retain(|known| known != key_bytes);
+                encodings.extend((value != Ok(None)).then(|| Bytes::copy_from_slice(key_bytes)));
+                set(
+                    &mut self.key_encodings,
+                    key.clone(),
+                    Some(encodings).filter(|encodings| !encodings.is_empty()),
+                );
                 self.apply_change(time_ms, key, value?)?;
             }
         }
@@ -284,7 +291,7 @@ impl State {
         self.remove(&version_key);
         self.by_id.insert((id, version_key.clone()));
         self.by_guid.insert((version.stored.guid, version_key.clone()));
-        self.referrers.extend(version.references().map(|references| (references, version_key.clone())));
+        self.referrers.extend(version.references().map(|referenced| (referenced, version_key.clone())));
         self.versions.insert(version_key, Arc::new(version));
         Ok(())
     }
@@ -294,8 +301,8 @@ impl State {
         let Some(version) = self.versions.remove(version_key) else { return };
         self.by_id.remove(&(version.id, version_key.clone()));
         self.by_guid.remove(&(version.stored.guid, version_key.clone()));
-        for references in version.references() {
-            self.referrers.remove(&(references, version_key.clone()));
+        for referenced in version.references() {
+            self.referrers.remove(&(referenced, version_key.clone()));
         }
     }
 

@@ -147,12 +147,12 @@ impl ReaderTask {
 
     async fn catch_up(&mut self, cached: Arc<View>) -> Result<Arc<View>, StoreError> {
         let admin = self.topic.admin(&mut self.admin).await?;
-        let at = self.topic.partition();
+        let partition = self.topic.partition();
         let topic_id @ Some(_) = self.topic.id(&admin).await? else { return Ok(Arc::default()) };
         // Use ListOffsets, because a new leader does not return an end offset until it covers all committed
         // records (KIP-207). A fetch has no such guarantee.
         let end = admin
-            .offsets_for_times(singleton((at.clone(), -1)))
+            .offsets_for_times(singleton((partition.clone(), -1)))
             .await?
             .one()?
             .ok_or(StoreError::LeaderChanged)?;
@@ -182,7 +182,7 @@ impl ReaderTask {
             Some(view) => view,
             None => {
                 self.topic.check_policy(&admin).await?;
-                let start = admin.offsets([at], Position::Beginning).await?.one()?;
+                let start = admin.offsets([partition], Position::Beginning).await?.one()?;
                 self.read(&admin, View { state: State::default(), topic_id, end: start, leader_epoch }, end)
                     .await?
             }

@@ -132,13 +132,13 @@ impl Writer {
         offset: i64,
         records: &[Record],
     ) -> Result<bool, StoreError> {
-        let (found, next) = admin.read_batches(&self.reader.topic.partition(), offset).await?;
+        let (written, next) = admin.read_batches(&self.reader.topic.partition(), offset).await?;
         if next <= offset {
             return Err(StoreError::LeaderChanged);
         }
         let expected =
             records.iter().zip(offset..).map(|(it, offset)| (offset, Some(&*it.key), it.value.as_deref()));
-        Ok(found.iter().take(records.len()).map(|it| (it.offset(), it.key(), it.value())).eq(expected))
+        Ok(written.iter().take(records.len()).map(|it| (it.offset(), it.key(), it.value())).eq(expected))
     }
 }
 

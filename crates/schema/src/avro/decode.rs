@@ -5,14 +5,14 @@
 
 use super::logical::{ESCAPED_POINT, LogicalType, looks_like_number};
 use super::types::{Avro, Kind, Record, Type, TypeIndex};
-use crate::error::{Fault, PathContext};
+use crate::error::{InputError, PathContext};
 use crate::json::{Quoted, java_float, push};
 use crate::limits::{NESTING_MAX, check_record_size, next_depth, record_bytes_max};
 use crate::logical::JsonForm;
 use crate::wire::Reader;
 
 impl Avro {
-    pub(crate) fn decode(&self, payload: &[u8], form: JsonForm) -> Result<String, Fault> {
+    pub(crate) fn decode(&self, payload: &[u8], form: JsonForm) -> Result<String, InputError> {
         let bytes_max = record_bytes_max(payload.len());
         let mut decoder = Decoder { avro: self, form, input: Reader(payload), out: String::new(), bytes_max };
         if self.is_bare_bytes() {
@@ -35,7 +35,7 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    fn value(&mut self, index: TypeIndex, depth: usize) -> Result<(), Fault> {
+    fn value(&mut self, index: TypeIndex, depth: usize) -> Result<(), InputError> {
         check_record_size(self.out.len(), self.bytes_max)?;
         let expected = &self.avro.types[index];
         match &expected.kind {
@@ -60,7 +60,7 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    fn record(&mut self, record: &Record, depth: usize) -> Result<(), Fault> {
+    fn record(&mut self, record: &Record, depth: usize) -> Result<(), InputError> {
         self.out.push('{');
         for (position, field) in record.fields.iter().enumerate() {
             push(
@@ -73,7 +73,7 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    fn union(&mut self, branches: &[TypeIndex], depth: usize) -> Result<(), Fault> {
+    fn union(&mut self, branches: &[TypeIndex], depth: usize) -> Result<(), InputError> {
         let index = *self.input.choice("branch", branches)?;
         let branch = &self.avro.types[index];
         let is_bare = self.form == JsonForm::Readable && self.avro.optional_branch(branches).is_some();
@@ -86,7 +86,7 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    fn array_or_map(&mut self, inner: TypeIndex, is_map: bool, depth: usize) -> Result<(), Fault> {
+    fn array_or_map(&mut self, inner: TypeIndex, is_map: bool, depth: usize) -> Result<(), InputError> {
         self.out.push(if is_map { '{' } else { '[' });
         let mut position = 0_usize;
         while let count @ 1.. = self.input.block_count()? {
@@ -106,13 +106,13 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    fn string(&mut self) -> Result<(), Fault> {
+    fn string(&mut self) -> Result<(), InputError> {
         push(&mut self.out, Quoted(&String::from_utf8_lossy(self.input.length_prefixed()?)));
         Ok(())
     }
 
     /// Writes an `int` or a `long`. A date or time outside the calendar's range is written as a number.
-    fn integer(&mut self, expected: &Type) -> Result<(), Fault> {
+    fn integer(&mut self, expected: &Type) -> Result<(), InputError> {
         let number = self.input.integer(expected)?;
         let logical = (self.form == JsonForm::Readable).then(|| expected.logical_type()).flatten();
         match logical.and_then(|logical| logical.print_number(number)) {
@@ -122,7 +122,7 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    fn bytes(&mut self, expected: &Type, bytes: &[u8]) -> Result<(), Fault> {
+    fn bytes(&mut self, expected: &Type, bytes: &[u8]) -> Result<(), InputError> {
         let text = match (self.form == JsonForm::Readable).then(|| expected.logical_type()).flatten() {
             Some(logical) => logical.print_bytes(bytes)?,
             None => bytes.iter().copied().map(char::from).collect(),

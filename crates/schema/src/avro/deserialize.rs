@@ -4,7 +4,7 @@
 
 use super::logical::LogicalType;
 use super::types::{Avro, Field, Kind, Type, TypeIndex, split_name};
-use crate::error::{Fault, PathContext, fail};
+use crate::error::{InputError, PathContext, fail};
 use crate::limits::{Budget, NESTING_MAX, next_depth};
 use crate::wire::Reader;
 use serde::de::value::SeqDeserializer;
@@ -13,7 +13,7 @@ use serde::de::{
 };
 
 impl Avro {
-    pub(crate) fn deserialize<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, Fault> {
+    pub(crate) fn deserialize<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, InputError> {
         let mut source =
             DecodeState { avro: self, input: Reader(payload), budget: Budget::for_input(payload.len()) };
         let value = T::deserialize(source.value(self.root, 0)?)?;
@@ -44,7 +44,7 @@ impl<'a> DecodeState<'a> {
         &'s mut self,
         mut index: TypeIndex,
         depth: usize,
-    ) -> Result<ValueDeserializer<'a, 's>, Fault> {
+    ) -> Result<ValueDeserializer<'a, 's>, InputError> {
         self.budget.spend(1)?;
         let mut branches: &[TypeIndex] = &[];
         if let Kind::Union(union_branches) = &self.avro.types[index].kind {
@@ -62,7 +62,7 @@ impl<'a> DecodeState<'a> {
 }
 
 impl<'a> ValueDeserializer<'a, '_> {
-    fn content(&mut self) -> Result<&'a [u8], Fault> {
+    fn content(&mut self) -> Result<&'a [u8], InputError> {
         if self.depth == 1 && self.source.avro.is_bare_bytes() {
             return Ok(std::mem::take(&mut self.source.input.0));
         }
@@ -73,7 +73,7 @@ impl<'a> ValueDeserializer<'a, '_> {
         matches!(self.value_type.kind, Kind::Bytes | Kind::Fixed(_))
     }
 
-    fn number<'de, V: Visitor<'de>>(mut self, visitor: V, is_float: bool) -> Result<V::Value, Fault> {
+    fn number<'de, V: Visitor<'de>>(mut self, visitor: V, is_float: bool) -> Result<V::Value, InputError> {
         match (&self.value_type.kind, self.value_type.logical_type()) {
             (Kind::Int | Kind::Long, _) => visitor.visit_i64(self.source.input.integer(self.value_type)?),
             (_, Some(decimal @ LogicalType::Decimal { .. })) => {
@@ -91,16 +91,16 @@ impl<'a> ValueDeserializer<'a, '_> {
 
 macro_rules! numbers {
     ($is_float:literal: $($method:ident)*) => {$(
-        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, InputError> {
             self.number(visitor, $is_float)
         }
     )*};
 }
 
 impl<'de> Deserializer<'de> for ValueDeserializer<'_, '_> {
-    type Error = Fault;
+    type Error = InputError;
 
-    fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_any<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, InputError> {
         let input = &mut self.source.input;
         match &self.value_type.kind {
             Kind::Null => visitor.visit_unit(),
@@ -154,7 +154,7 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'_, '_> {
     numbers!(false: deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128);
     numbers!(true: deserialize_f32 deserialize_f64);
 
-    fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, InputError> {
         if self.source.avro.optional_branch(self.branches).is_some() {
             self.branches = &[];
         }
@@ -165,26 +165,30 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'_, '_> {
         }
     }
 
-    fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_bytes<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, InputError> {
         if self.is_binary() { visitor.visit_bytes(self.content()?) } else { self.deserialize_any(visitor) }
     }
 
-    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, InputError> {
         self.deserialize_bytes(visitor)
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, InputError> {
         if !self.is_binary() {
             return self.deserialize_any(visitor);
         }
         SeqDeserializer::new(self.content()?.iter().copied()).deserialize_any(visitor)
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, InputError> {
         self.deserialize_seq(visitor)
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        visitor: V,
+    ) -> Result<V::Value, InputError> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -195,7 +199,7 @@ impl<'de> Deserializer<'de> for ValueDeserializer<'_, '_> {
         _: &str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Fault> {
+    ) -> Result<V::Value, InputError> {
         let label = self.value_type.label();
         let variant =
             variants.iter().find(|it| **it == label || it.eq_ignore_ascii_case(split_name(label).1));
@@ -224,7 +228,7 @@ struct ItemAccess<'a, 's> {
 
 impl ItemAccess<'_, '_> {
     /// Moves to the next item, if there is one.
-    fn advance(&mut self) -> Result<bool, Fault> {
+    fn advance(&mut self) -> Result<bool, InputError> {
         if self.remaining_count == 0 && !self.has_ended {
             self.remaining_count = self.value.source.input.block_count()?;
             self.has_ended = self.remaining_count == 0;
@@ -236,24 +240,27 @@ impl ItemAccess<'_, '_> {
         Ok(!self.has_ended)
     }
 
-    fn item<'de, S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Fault> {
+    fn item<'de, S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, InputError> {
         let item = self.value.source.value(self.inner, self.value.depth);
-        item.and_then(|item| seed.deserialize(item)).map_err(|fault| fault.within(self.position - 1))
+        item.and_then(|item| seed.deserialize(item)).map_err(|error| error.within(self.position - 1))
     }
 }
 
 impl<'de> de::SeqAccess<'de> for ItemAccess<'_, '_> {
-    type Error = Fault;
+    type Error = InputError;
 
-    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Fault> {
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, InputError> {
         self.advance()?.then(|| self.item(seed)).transpose()
     }
 }
 
 impl<'de> de::MapAccess<'de> for ItemAccess<'_, '_> {
-    type Error = Fault;
+    type Error = InputError;
 
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Fault> {
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, InputError> {
         if !self.advance()? {
             return Ok(None);
         }
@@ -261,7 +268,7 @@ impl<'de> de::MapAccess<'de> for ItemAccess<'_, '_> {
         seed.deserialize(&crate::json::Json::String(key)).map(Some)
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Fault> {
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, InputError> {
         self.item(seed)
     }
 }
@@ -273,16 +280,16 @@ struct FieldAccess<'a, 's> {
 }
 
 impl<'de> de::MapAccess<'de> for FieldAccess<'_, '_> {
-    type Error = Fault;
+    type Error = InputError;
 
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Fault> {
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, InputError> {
         self.remaining
             .first()
             .map(|field| seed.deserialize(field.name.as_str().into_deserializer()))
             .transpose()
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Fault> {
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, InputError> {
         let Some(field) = self.remaining.split_off_first() else {
             return fail!("the record has no more fields");
         };
@@ -298,18 +305,18 @@ struct BranchAccess<'a, 's> {
 }
 
 impl<'de, 'a, 's> de::EnumAccess<'de> for BranchAccess<'a, 's> {
-    type Error = Fault;
+    type Error = InputError;
     type Variant = ValueDeserializer<'a, 's>;
 
-    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), Fault> {
-        Ok((seed.deserialize(IntoDeserializer::<Fault>::into_deserializer(self.name))?, self.value))
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), InputError> {
+        Ok((seed.deserialize(IntoDeserializer::<InputError>::into_deserializer(self.name))?, self.value))
     }
 }
 
 impl<'de> de::VariantAccess<'de> for ValueDeserializer<'_, '_> {
-    type Error = Fault;
+    type Error = InputError;
 
-    fn unit_variant(self) -> Result<(), Fault> {
+    fn unit_variant(self) -> Result<(), InputError> {
         if matches!(self.value_type.kind, Kind::Enum(_) | Kind::String) {
             return fail!(
                 "the variant for the branch `{}` has no field for its value",
@@ -319,11 +326,11 @@ impl<'de> de::VariantAccess<'de> for ValueDeserializer<'_, '_> {
         self.deserialize_any(IgnoredAny).map(drop)
     }
 
-    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Fault> {
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, InputError> {
         seed.deserialize(self)
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Fault> {
+    fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, InputError> {
         self.deserialize_seq(visitor)
     }
 
@@ -331,7 +338,7 @@ impl<'de> de::VariantAccess<'de> for ValueDeserializer<'_, '_> {
         self,
         _: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Fault> {
+    ) -> Result<V::Value, InputError> {
         self.deserialize_any(visitor)
     }
 }

@@ -2,7 +2,7 @@
 
 use super::logical::{LogicalType, looks_like_number};
 use super::types::{Avro, Kind, Record, Type, TypeIndex, split_name};
-use crate::error::{Fault, PathContext, fail};
+use crate::error::{InputError, PathContext, fail};
 use crate::json::{Json, Object};
 use crate::limits::{
     BYTES_PER_STEP, Budget, RECORD_BYTES_MAX, WALK_DEPTH_MAX, check_record_size, next_depth, record_bytes_max,
@@ -19,7 +19,7 @@ impl Avro {
         input_bytes: usize,
         form: JsonForm,
         is_decoder_output: bool,
-    ) -> Result<Vec<u8>, Fault> {
+    ) -> Result<Vec<u8>, InputError> {
         let budget = &mut Budget::for_input(input_bytes);
         let mut encoder = Encoder {
             avro: self,
@@ -41,7 +41,7 @@ impl Avro {
         index: TypeIndex,
         default: &Json,
         budget: &mut Budget,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), InputError> {
         let mut encoder = Encoder {
             avro: self,
             form: JsonForm::Standard,
@@ -76,7 +76,13 @@ struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    fn value(&mut self, index: TypeIndex, value: &Json, origin: Origin, depth: usize) -> Result<(), Fault> {
+    fn value(
+        &mut self,
+        index: TypeIndex,
+        value: &Json,
+        origin: Origin,
+        depth: usize,
+    ) -> Result<(), InputError> {
         let depth = next_depth(depth, WALK_DEPTH_MAX)?;
         self.budget.spend(1 + value.text_bytes() / BYTES_PER_STEP)?;
         let expected = &self.avro.types[index];
@@ -95,7 +101,7 @@ impl Encoder<'_> {
         check_record_size(self.out.len(), self.bytes_max)
     }
 
-    fn scalar(&mut self, expected: &Type, value: &Json, origin: Origin) -> Result<(), Fault> {
+    fn scalar(&mut self, expected: &Type, value: &Json, origin: Origin) -> Result<(), InputError> {
         let type_mismatch = || type_mismatch(expected, value);
         match (&expected.kind, value) {
             (Kind::Null, Json::Null) => {}
@@ -137,7 +143,7 @@ impl Encoder<'_> {
     }
 
     /// Returns the content of a `bytes` or `fixed` value.
-    fn bytes(&mut self, expected: &Type, value: &Json, origin: Origin) -> Result<Vec<u8>, Fault> {
+    fn bytes(&mut self, expected: &Type, value: &Json, origin: Origin) -> Result<Vec<u8>, InputError> {
         let is_readable = self.form == JsonForm::Readable;
         match (expected.logical_type().filter(|_| origin == Origin::Record), value) {
             (Some(LogicalType::Decimal { precision, scale }), Json::Number(text)) => {
@@ -163,8 +169,14 @@ impl Encoder<'_> {
         }
     }
 
-    fn decimal(&mut self, expected: &Type, text: &str, precision: u32, scale: i32) -> Result<Vec<u8>, Fault> {
-        let mut bytes = logical::parse_decimal(text, precision, scale.into()).map_err(Fault::new)?;
+    fn decimal(
+        &mut self,
+        expected: &Type,
+        text: &str,
+        precision: u32,
+        scale: i32,
+    ) -> Result<Vec<u8>, InputError> {
+        let mut bytes = logical::parse_decimal(text, precision, scale.into()).map_err(InputError::new)?;
         self.budget.spend(bytes.len() * bytes.len() / BYTES_PER_STEP)?;
         if let Kind::Fixed(size) = expected.kind {
             check_record_size(size as usize, self.bytes_max)?;
@@ -180,7 +192,7 @@ impl Encoder<'_> {
         object: &Object,
         origin: Origin,
         depth: usize,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), InputError> {
         if origin == Origin::Record {
             self.budget.spend(object.len())?;
             if let Some((name, _)) = object.iter().find(|(name, _)| !record.indexes.contains_key(*name)) {
@@ -199,7 +211,13 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    fn array(&mut self, inner: TypeIndex, items: &[Json], origin: Origin, depth: usize) -> Result<(), Fault> {
+    fn array(
+        &mut self,
+        inner: TypeIndex,
+        items: &[Json],
+        origin: Origin,
+        depth: usize,
+    ) -> Result<(), InputError> {
         self.put_count(items.len());
         for (position, item) in items.iter().enumerate() {
             self.value(inner, item, origin, depth).within(position)?;
@@ -208,7 +226,13 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    fn map(&mut self, inner: TypeIndex, object: &Object, origin: Origin, depth: usize) -> Result<(), Fault> {
+    fn map(
+        &mut self,
+        inner: TypeIndex,
+        object: &Object,
+        origin: Origin,
+        depth: usize,
+    ) -> Result<(), InputError> {
         self.put_count(object.len());
         for (key, value) in object.iter() {
             self.budget.spend(key.len() / BYTES_PER_STEP)?;
@@ -225,7 +249,7 @@ impl Encoder<'_> {
         value: &Json,
         origin: Origin,
         depth: usize,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), InputError> {
         self.budget.spend(branches.len() / 8)?;
         let start = self.out.len();
         let named = if origin == Origin::Record { self.named_branch(branches, value) } else { None };
@@ -235,22 +259,23 @@ impl Encoder<'_> {
         // Branches that accept the value as it is are tried before branches that would convert it.
         let avro = self.avro;
         let bare = [false, true].into_iter().flat_map(|needs_conversion| {
-            let positions = (0..branches.len())
-                .filter(move |it| would_convert(&avro.types[branches[*it]], value) == needs_conversion);
+            let positions = (0..branches.len()).filter(move |position| {
+                would_convert(&avro.types[branches[*position]], value) == needs_conversion
+            });
             positions.map(|position| (position, value))
         });
-        let mut closest_error: Option<Fault> = None;
+        let mut closest_error: Option<InputError> = None;
         for (position, value) in
             named.filter(|_| !is_bare).into_iter().chain(bare).chain(named.filter(|_| is_bare))
         {
             self.put_count(position);
             match self.value(branches[position], value, origin, depth) {
-                Err(fault) if !fault.is_fatal() => {
+                Err(error) if !error.is_fatal() => {
                     if closest_error
                         .as_ref()
-                        .is_none_or(|closest_error| named.is_none() && fault.depth() > closest_error.depth())
+                        .is_none_or(|closest_error| named.is_none() && error.depth() > closest_error.depth())
                     {
-                        closest_error = Some(fault);
+                        closest_error = Some(error);
                     }
                 }
                 outcome => return outcome,
@@ -264,9 +289,12 @@ impl Encoder<'_> {
         {
             return self.value(branches[position], value, origin, depth);
         }
-        Err(closest_error.filter(|fault| named.is_some() || fault.depth() > 0).unwrap_or_else(|| {
+        Err(closest_error.filter(|error| named.is_some() || error.depth() > 0).unwrap_or_else(|| {
             let labels: Vec<&str> = branches.iter().map(|branch| self.avro.types[*branch].label()).collect();
-            Fault::new(format_args!("{} does not match any branch of the union {labels:?}", value.summary()))
+            InputError::new(format_args!(
+                "{} does not match any branch of the union {labels:?}",
+                value.summary()
+            ))
         }))
     }
 
@@ -310,8 +338,8 @@ fn would_convert(expected: &Type, value: &Json) -> bool {
     }
 }
 
-fn type_mismatch(expected: &Type, value: &Json) -> Fault {
-    Fault::new(format_args!("expected {}, found {}", expected.label(), value.summary()))
+fn type_mismatch(expected: &Type, value: &Json) -> InputError {
+    InputError::new(format_args!("expected {}, found {}", expected.label(), value.summary()))
 }
 
 /// Parses a `float` or a `double`. In a record, a number that is too large is an error instead of infinity.
@@ -319,7 +347,7 @@ fn float<Float: std::str::FromStr + Copy + Into<f64>>(
     expected: &Type,
     value: &Json,
     origin: Origin,
-) -> Result<Float, Fault> {
+) -> Result<Float, InputError> {
     let number = match value.as_str() {
         Some(special @ ("NaN" | "Infinity" | "-Infinity")) => special.parse().ok(),
         _ => match value.as_number::<Float>() {
@@ -338,7 +366,7 @@ fn float<Float: std::str::FromStr + Copy + Into<f64>>(
 /// a number if its bytes cannot be a value of the type. If they can, a string with a decimal point is
 /// rejected as ambiguous. A string of only digits is still treated as bytes, because ordinary values such as
 /// 0.49 are printed that way.
-fn is_decimal_literal(expected: &Type, text: &str, precision: u32) -> Result<bool, Fault> {
+fn is_decimal_literal(expected: &Type, text: &str, precision: u32) -> Result<bool, InputError> {
     let size_matches = !matches!(expected.kind, Kind::Fixed(size) if size as usize != text.len());
     let fits =
         logical::print_decimal(text.as_bytes(), 0).is_some_and(|digits| digits.len() <= precision as usize);
@@ -347,14 +375,14 @@ fn is_decimal_literal(expected: &Type, text: &str, precision: u32) -> Result<boo
     match (size_matches && fits, text.contains('.') && looks_like_number(text)) {
         (false, _) => Ok(looks_typed),
         (true, false) => Ok(false),
-        (true, true) => Err(Fault::fatal(format_args!(
+        (true, true) => Err(InputError::fatal(format_args!(
             "\"{text:.60}\" could be a number or the bytes of a decimal; to write the number, omit \
              the quotes"
         ))),
     }
 }
 
-fn latin1(text: &str) -> Result<Vec<u8>, Fault> {
+fn latin1(text: &str) -> Result<Vec<u8>, InputError> {
     let bytes: Result<_, _> = text.chars().map(u8::try_from).collect();
-    bytes.map_err(|_| Fault::new("bytes must be written as the characters U+0000 to U+00FF"))
+    bytes.map_err(|_| InputError::new("bytes must be written as the characters U+0000 to U+00FF"))
 }

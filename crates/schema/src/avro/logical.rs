@@ -4,7 +4,7 @@
 //! Connect writes such types and intends them as decimals, so this module treats them as decimals too.
 
 use super::types::{Kind, Type};
-use crate::error::{Fault, fail};
+use crate::error::{InputError, fail};
 use crate::json::Json;
 use crate::logical::{self, PRECISION_MAX, Unit};
 
@@ -81,7 +81,7 @@ impl LogicalType {
     }
 
     /// Formats a decimal or a UUID.
-    pub(super) fn print_bytes(self, bytes: &[u8]) -> Result<String, Fault> {
+    pub(super) fn print_bytes(self, bytes: &[u8]) -> Result<String, InputError> {
         let text = match self {
             Self::Decimal { scale, .. } => logical::print_decimal(bytes, scale.into()),
             _ => bytes.try_into().ok().map(logical::print_uuid),
@@ -90,7 +90,7 @@ impl LogicalType {
     }
 
     /// Parses a date or a time into the number that Avro stores.
-    pub(super) fn parse_number(self, text: &str) -> Result<i64, Fault> {
+    pub(super) fn parse_number(self, text: &str) -> Result<i64, InputError> {
         let (number, example) = match self {
             Self::Date => (logical::parse_date(text), "a date such as 2026-01-31"),
             Self::Time(unit) => (logical::parse_time(text, unit), "a time such as 12:30:00"),

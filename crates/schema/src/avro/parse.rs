@@ -5,7 +5,7 @@
 use super::types::{
     Attributes, Avro, Enum, Field, Kind, NameInfo, Record, Type, TypeIndex, qualify, split_name,
 };
-use crate::error::{Fault, PathContext, fail};
+use crate::error::{InputError, PathContext, fail};
 use crate::json::{self, Json, Object, java_float};
 use crate::limits::{Budget, check_name_size};
 use crate::source::{Dependency, Validation};
@@ -21,10 +21,10 @@ impl Avro {
         text: &str,
         dependencies: &[Dependency],
         validation: Validation,
-    ) -> Result<Self, Fault> {
+    ) -> Result<Self, InputError> {
         let mut parser = Parser::default();
         for dependency in dependencies {
-            parser.document(&dependency.text).map_err(|fault| fault.in_reference(&dependency.name))?;
+            parser.document(&dependency.text).map_err(|error| error.in_reference(&dependency.name))?;
         }
         let referenced = parser.names.keys().filter(|name| parser.is_defined(name)).cloned().collect();
         parser.avro.referenced = referenced;
@@ -50,7 +50,7 @@ struct Parser {
 }
 
 impl Parser {
-    fn document(&mut self, text: &str) -> Result<TypeIndex, Fault> {
+    fn document(&mut self, text: &str) -> Result<TypeIndex, InputError> {
         let mut document = json::parse_with_comments(text)?;
         document.visit_mut(&|value| match value {
             Json::Number(text) if text == "-0" => *text = "0".to_owned(),
@@ -62,7 +62,7 @@ impl Parser {
         self.any_type(&document, "")
     }
 
-    fn any_type(&mut self, value: &Json, namespace: &str) -> Result<TypeIndex, Fault> {
+    fn any_type(&mut self, value: &Json, namespace: &str) -> Result<TypeIndex, InputError> {
         let object = match value {
             Json::String(name) => return self.by_name(name, namespace),
             Json::Array(branches) => return self.union(branches, namespace),
@@ -83,7 +83,12 @@ impl Parser {
         Ok(self.add(kind, attributes(object, TYPE_KEYWORDS)))
     }
 
-    fn inner_type(&mut self, object: &Object, keyword: &str, namespace: &str) -> Result<TypeIndex, Fault> {
+    fn inner_type(
+        &mut self,
+        object: &Object,
+        keyword: &str,
+        namespace: &str,
+    ) -> Result<TypeIndex, InputError> {
         self.any_type(required_member(object, keyword)?, namespace).within(keyword)
     }
 
@@ -96,16 +101,16 @@ impl Parser {
         self.names.get(full_name).is_some_and(|index| !self.undefined.contains_key(index))
     }
 
-    fn by_name(&mut self, name: &str, namespace: &str) -> Result<TypeIndex, Fault> {
+    fn by_name(&mut self, name: &str, namespace: &str) -> Result<TypeIndex, InputError> {
         if let Some(kind) = Kind::primitive(name) {
             return Ok(self.add(kind, Vec::new()));
         }
         let full_name = qualify(name, namespace);
         let has_no_namespace = !self.is_defined(&full_name) && self.is_defined(name);
-        self.index_of(if has_no_namespace { name } else { &full_name })
+        self.index_or_declare(if has_no_namespace { name } else { &full_name })
     }
 
-    fn index_of(&mut self, full_name: &str) -> Result<TypeIndex, Fault> {
+    fn index_or_declare(&mut self, full_name: &str) -> Result<TypeIndex, InputError> {
         check_name_size(full_name)?;
         if let Some(index) = self.names.get(full_name) {
             return Ok(*index);
@@ -118,7 +123,7 @@ impl Parser {
         Ok(index)
     }
 
-    fn union(&mut self, values: &[Json], namespace: &str) -> Result<TypeIndex, Fault> {
+    fn union(&mut self, values: &[Json], namespace: &str) -> Result<TypeIndex, InputError> {
         let mut branches = Vec::new();
         for (position, value) in values.iter().enumerate() {
             if value.as_array().is_some() {
@@ -130,9 +135,14 @@ impl Parser {
         Ok(self.add(Kind::Union(branches), Vec::new()))
     }
 
-    fn definition(&mut self, keyword: &str, object: &Object, namespace: &str) -> Result<TypeIndex, Fault> {
-        let naming = self.parse_name_info(object, namespace)?;
-        let index = self.index_of(&naming.full_name)?;
+    fn definition(
+        &mut self,
+        keyword: &str,
+        object: &Object,
+        namespace: &str,
+    ) -> Result<TypeIndex, InputError> {
+        let name_info = self.parse_name_info(object, namespace)?;
+        let index = self.index_or_declare(&name_info.full_name)?;
         let is_first = self.undefined.remove(&index).is_some();
         let mut attributes = attributes(object, TYPE_KEYWORDS);
         let kind = match keyword {
@@ -144,9 +154,9 @@ impl Parser {
                 Some(Ok(size)) => Kind::Fixed(size),
                 _ => return fail!("expected a non-negative integer").within("size"),
             },
-            _ => Kind::Record(self.record(index, object, split_name(&naming.full_name).0)?),
+            _ => Kind::Record(self.record(index, object, split_name(&name_info.full_name).0)?),
         };
-        let defined = Type { kind, name_info: Some(naming), attributes };
+        let defined = Type { kind, name_info: Some(name_info), attributes };
         if is_first {
             self.avro.types[index] = defined;
         } else if self.avro.outline(&defined) != self.avro.outline(&self.avro.types[index]) {
@@ -155,7 +165,7 @@ impl Parser {
         Ok(index)
     }
 
-    fn parse_name_info(&self, object: &Object, namespace: &str) -> Result<Box<NameInfo>, Fault> {
+    fn parse_name_info(&self, object: &Object, namespace: &str) -> Result<Box<NameInfo>, InputError> {
         let full_name =
             qualify(required_string(object, "name")?, object.get_str("namespace").unwrap_or(namespace));
         check_name_size(&full_name)?;
@@ -167,7 +177,7 @@ impl Parser {
         Ok(Box::new(NameInfo { full_name, doc: object.get_str("doc").map(str::to_owned), aliases }))
     }
 
-    fn record(&mut self, index: TypeIndex, object: &Object, namespace: &str) -> Result<Record, Fault> {
+    fn record(&mut self, index: TypeIndex, object: &Object, namespace: &str) -> Result<Record, InputError> {
         let Json::Array(values) = required_member(object, "fields")? else {
             return fail!("expected an array").within("fields");
         };
@@ -180,7 +190,7 @@ impl Parser {
         Ok(Record { is_error: object.get_str("type") == Some("error"), fields, indexes })
     }
 
-    fn field(&mut self, record: TypeIndex, value: &Json, namespace: &str) -> Result<Field, Fault> {
+    fn field(&mut self, record: TypeIndex, value: &Json, namespace: &str) -> Result<Field, InputError> {
         let Some(object) = value.as_object() else {
             return fail!("expected a field, found {}", value.summary());
         };
@@ -214,7 +224,7 @@ impl Parser {
         })
     }
 
-    fn enumeration(&self, object: &Object) -> Result<Enum, Fault> {
+    fn enumeration(&self, object: &Object) -> Result<Enum, InputError> {
         let symbols = strings(required_member(object, "symbols")?).within("symbols")?;
         symbols.iter().try_for_each(|symbol| self.check_name(symbol)).within("symbols")?;
         let indexes = index_by_name("symbol", symbols.iter().copied()).within("symbols")?;
@@ -231,7 +241,7 @@ impl Parser {
 
     /// Validates a name. The specification allows only ASCII, but Java accepts letters of every script, and
     /// real schemas use them.
-    fn check_name(&self, name: &str) -> Result<(), Fault> {
+    fn check_name(&self, name: &str) -> Result<(), InputError> {
         let is_valid = name.starts_with(|first: char| first.is_alphabetic() || first == '_')
             && name.chars().all(|character| character.is_alphanumeric() || character == '_');
         if self.is_strict && !is_valid {
@@ -243,7 +253,7 @@ impl Parser {
         check_name_size(name)
     }
 
-    fn check_all_are_defined(&self) -> Result<(), Fault> {
+    fn check_all_are_defined(&self) -> Result<(), InputError> {
         let Some((index, first_use)) = self.undefined.first_key_value() else { return Ok(()) };
         let failure = fail!(
             "the type `{}` is not defined in this schema or its references",
@@ -255,7 +265,7 @@ impl Parser {
         }
     }
 
-    fn check_defaults(&self, first_own_type: TypeIndex, mut budget: Budget) -> Result<(), Fault> {
+    fn check_defaults(&self, first_own_type: TypeIndex, mut budget: Budget) -> Result<(), InputError> {
         for own_type in &self.avro.types[first_own_type..] {
             let Kind::Record(record) = &own_type.kind else { continue };
             for field in &record.fields {
@@ -273,21 +283,21 @@ fn normalize_double(text: &str) -> Option<Json> {
     json::parse(&java_float(text.trim().parse::<f64>().ok()?)).ok()
 }
 
-fn required_member<'a>(object: &'a Object, name: &str) -> Result<&'a Json, Fault> {
+fn required_member<'a>(object: &'a Object, name: &str) -> Result<&'a Json, InputError> {
     object.get(name).map_or_else(|| fail!("`{name}` is missing"), Ok)
 }
 
-fn required_string<'a>(object: &'a Object, name: &str) -> Result<&'a str, Fault> {
+fn required_string<'a>(object: &'a Object, name: &str) -> Result<&'a str, InputError> {
     let value = required_member(object, name)?;
     value.as_str().map_or_else(|| fail!("expected a string, found {}", value.summary()).within(name), Ok)
 }
 
-fn strings(value: &Json) -> Result<Vec<&str>, Fault> {
+fn strings(value: &Json) -> Result<Vec<&str>, InputError> {
     let strings = value.as_array().and_then(|items| items.iter().map(Json::as_str).collect());
-    strings.ok_or_else(|| Fault::new("expected an array of strings"))
+    strings.ok_or_else(|| InputError::new("expected an array of strings"))
 }
 
-fn aliases(object: &Object, qualify_alias: impl Fn(&str) -> String) -> Result<Vec<String>, Fault> {
+fn aliases(object: &Object, qualify_alias: impl Fn(&str) -> String) -> Result<Vec<String>, InputError> {
     let Some(value) = object.get("aliases") else { return Ok(Vec::new()) };
     let mut seen = BTreeSet::new();
     Ok(strings(value)
@@ -306,7 +316,7 @@ fn attributes(object: &Object, keywords: &[&str]) -> Attributes {
 fn index_by_name<'a>(
     kind: &str,
     names: impl Iterator<Item = &'a str>,
-) -> Result<BTreeMap<String, usize>, Fault> {
+) -> Result<BTreeMap<String, usize>, InputError> {
     let mut indexes = BTreeMap::new();
     for (index, name) in names.enumerate() {
         if indexes.insert(name.to_owned(), index).is_some() {

@@ -82,10 +82,12 @@ impl<'a> Printer<'a> {
     fn any_type(&mut self, printed: &'a Type, namespace: &'a str) {
         let types = &self.avro.types;
         match (&printed.name_info, &printed.kind) {
-            (Some(naming), _) if self.form == Form::Outline => push(&mut self.out, Quoted(&naming.full_name)),
-            (Some(naming), _) if !self.defined.insert(&naming.full_name) => {
-                let is_shadowed = self.defined.contains(qualify(&naming.full_name, namespace).as_str());
-                push(&mut self.out, Quoted(&relative_name(&naming.full_name, namespace, is_shadowed)));
+            (Some(name_info), _) if self.form == Form::Outline => {
+                push(&mut self.out, Quoted(&name_info.full_name))
+            }
+            (Some(name_info), _) if !self.defined.insert(&name_info.full_name) => {
+                let is_shadowed = self.defined.contains(qualify(&name_info.full_name, namespace).as_str());
+                push(&mut self.out, Quoted(&relative_name(&name_info.full_name, namespace, is_shadowed)));
             }
             (Some(_), _) | (_, Kind::Array(_) | Kind::Map(_)) => self.object(printed, namespace),
             (_, Kind::Union(branches)) => {
@@ -101,7 +103,7 @@ impl<'a> Printer<'a> {
         let namespace = printed
             .name_info
             .as_ref()
-            .map_or(outer_namespace, |naming| self.name_info(naming, outer_namespace));
+            .map_or(outer_namespace, |name_info| self.name_info(name_info, outer_namespace));
         self.pending.push(Piece::TypeEnd(printed));
         match &printed.kind {
             Kind::Array(inner) | Kind::Map(inner) => {
@@ -132,9 +134,9 @@ impl<'a> Printer<'a> {
 
     fn type_end(&mut self, printed: &Type) {
         self.attributes(&printed.attributes);
-        if let Some(naming) = &printed.name_info {
-            self.aliases(&naming.aliases, |alias| {
-                relative_name(alias, split_name(&naming.full_name).0, true)
+        if let Some(name_info) = &printed.name_info {
+            self.aliases(&name_info.aliases, |alias| {
+                relative_name(alias, split_name(&name_info.full_name).0, true)
             });
         }
         self.out.push('}');

@@ -2,7 +2,7 @@
 //! its namespace.
 
 use super::types::{qualify, split_name};
-use crate::error::Fault;
+use crate::error::InputError;
 use crate::json::Json;
 use crate::tags::{Entity, EntityKind, EntityVisitor, visit_attribute};
 
@@ -11,7 +11,7 @@ pub(crate) fn visit_entities(
     value: &mut Json,
     namespace: &str,
     visitor: &mut EntityVisitor<'_>,
-) -> Result<(), Fault> {
+) -> Result<(), InputError> {
     let object = match value {
         Json::Array(branches) => {
             return branches.iter_mut().try_for_each(|it| visit_entities(it, namespace, visitor));
@@ -26,7 +26,7 @@ pub(crate) fn visit_entities(
     let full_name =
         qualify(object.get_str("name").unwrap_or_default(), object.get_str("namespace").unwrap_or(namespace));
     let (namespace, short_name) = split_name(&full_name);
-    let names = |kind: EntityKind, suffix: &str| -> Result<[Entity; 2], Fault> {
+    let names = |kind: EntityKind, suffix: &str| -> Result<[Entity; 2], InputError> {
         Ok([
             Entity::new(kind, format!("{full_name}{suffix}"))?,
             Entity::new(kind, format!("{short_name}{suffix}"))?,

@@ -83,7 +83,7 @@ impl Avro {
 
     /// Returns the full name of the root type, if it has one.
     pub(crate) fn name(&self) -> Option<&str> {
-        self.types[self.root].name_info.as_ref().map(|naming| &*naming.full_name)
+        self.types[self.root].name_info.as_ref().map(|name_info| &*name_info.full_name)
     }
 
     pub(crate) fn has_decimals(&self) -> bool {
@@ -107,7 +107,7 @@ impl Avro {
 impl Type {
     /// Returns the name that distinguishes this type from the other branches of a union.
     pub(super) fn label(&self) -> &str {
-        self.name_info.as_ref().map_or(self.kind.keyword(), |naming| &naming.full_name)
+        self.name_info.as_ref().map_or(self.kind.keyword(), |name_info| &name_info.full_name)
     }
 }
 

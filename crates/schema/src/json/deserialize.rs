@@ -4,12 +4,12 @@
 //! Protobuf's JSON mapping writes map keys, NaN, decimals and bytes as strings.
 
 use super::value::Json;
-use crate::error::{Fault, PathContext, fail};
+use crate::error::{InputError, PathContext, fail};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::value::{MapAccessDeserializer, SeqDeserializer};
 use serde::de::{self, DeserializeSeed, Deserializer, IntoDeserializer, Visitor};
 
-fn visit_number<'de, V: Visitor<'de>>(text: &str, visitor: V) -> Result<V::Value, Fault> {
+fn visit_number<'de, V: Visitor<'de>>(text: &str, visitor: V) -> Result<V::Value, InputError> {
     if let Ok(number) = text.parse() {
         visitor.visit_u64(number)
     } else if let Ok(number) = text.parse() {
@@ -21,7 +21,7 @@ fn visit_number<'de, V: Visitor<'de>>(text: &str, visitor: V) -> Result<V::Value
     }
 }
 
-fn decode_base64(text: &str) -> Result<Vec<u8>, Fault> {
+fn decode_base64(text: &str) -> Result<Vec<u8>, InputError> {
     BASE64_STANDARD
         .decode(text)
         .map_or_else(|_| fail!("expected bytes or a list, found the string `{text:.60}`"), Ok)
@@ -29,7 +29,7 @@ fn decode_base64(text: &str) -> Result<Vec<u8>, Fault> {
 
 macro_rules! numbers {
     ($($method:ident)*) => {$(
-        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, InputError> {
             match self {
                 Json::String(text) => visit_number(text, visitor),
                 _ => self.deserialize_any(visitor),
@@ -39,9 +39,9 @@ macro_rules! numbers {
 }
 
 impl<'de> Deserializer<'de> for &Json {
-    type Error = Fault;
+    type Error = InputError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, InputError> {
         match self {
             Json::Null => visitor.visit_unit(),
             Json::Bool(value) => visitor.visit_bool(*value),
@@ -60,29 +60,29 @@ impl<'de> Deserializer<'de> for &Json {
         deserialize_f32 deserialize_f64
     }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, InputError> {
         match self.as_str().and_then(|text| text.parse().ok()) {
             Some(value) => visitor.visit_bool(value),
             None => self.deserialize_any(visitor),
         }
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, InputError> {
         if *self == Json::Null { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
-    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, InputError> {
         match self {
             Json::String(text) => visitor.visit_byte_buf(decode_base64(text)?),
             _ => self.deserialize_any(visitor),
         }
     }
 
-    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, InputError> {
         self.deserialize_bytes(visitor)
     }
 
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, InputError> {
         match self {
             Json::String(text) => {
                 SeqDeserializer::new(decode_base64(text)?.into_iter()).deserialize_any(visitor)
@@ -91,15 +91,24 @@ impl<'de> Deserializer<'de> for &Json {
         }
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, InputError> {
         self.deserialize_seq(visitor)
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        visitor: V,
+    ) -> Result<V::Value, InputError> {
         visitor.visit_newtype_struct(self)
     }
 
-    fn deserialize_enum<V: Visitor<'de>>(self, _: &str, _: &[&str], visitor: V) -> Result<V::Value, Fault> {
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &str,
+        _: &[&str],
+        visitor: V,
+    ) -> Result<V::Value, InputError> {
         match self {
             // A Protobuf enum value that the schema does not define appears as a number. It can match a
             // `#[serde(other)]` variant.
@@ -119,7 +128,7 @@ impl<'de> Deserializer<'de> for &Json {
     }
 }
 
-impl IntoDeserializer<'_, Fault> for &Json {
+impl IntoDeserializer<'_, InputError> for &Json {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -133,14 +142,14 @@ struct MemberAccess<'a, I> {
 }
 
 impl<'de, 'a, I: Iterator<Item = (&'a str, &'a Json)>> de::MapAccess<'de> for MemberAccess<'a, I> {
-    type Error = Fault;
+    type Error = InputError;
 
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Fault> {
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, InputError> {
         self.current = self.remaining.next();
         self.current.map(|(name, _)| seed.deserialize(&Json::String(name.to_owned()))).transpose()
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Fault> {
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, InputError> {
         let Some((name, value)) = self.current.take() else { return fail!("the object has no more members") };
         seed.deserialize(value).within(name)
     }

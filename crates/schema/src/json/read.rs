@@ -1,15 +1,15 @@
 //! A JSON parser (RFC 8259) with a depth limit. Errors include the line and column.
 
 use super::value::Json;
-use crate::error::{Fault, fail};
+use crate::error::{InputError, fail};
 use crate::limits::{NESTING_MAX, next_depth};
 
-pub(crate) fn parse(text: &str) -> Result<Json, Fault> {
+pub(crate) fn parse(text: &str) -> Result<Json, InputError> {
     Parser { rest: text, allows_comments: false }.document()
 }
 
 /// Like `parse`, but also accepts `//` and `/* */` comments, as Avro's Java library does.
-pub(crate) fn parse_with_comments(text: &str) -> Result<Json, Fault> {
+pub(crate) fn parse_with_comments(text: &str) -> Result<Json, InputError> {
     Parser { rest: text, allows_comments: true }.document()
 }
 
@@ -19,16 +19,16 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    fn document(mut self) -> Result<Json, Fault> {
+    fn document(mut self) -> Result<Json, InputError> {
         let text = self.rest;
         let outcome = self.value(0).and_then(|value| {
             self.skip_space();
             if self.rest.is_empty() { Ok(value) } else { self.expected("the end of the input") }
         });
-        outcome.map_err(|fault| fault.at_offset(text, text.len() - self.rest.len()))
+        outcome.map_err(|error| error.at_offset(text, text.len() - self.rest.len()))
     }
 
-    fn value(&mut self, depth: usize) -> Result<Json, Fault> {
+    fn value(&mut self, depth: usize) -> Result<Json, InputError> {
         self.skip_space();
         match self.rest.bytes().next() {
             Some(b'"') => self.string().map(Json::String),
@@ -42,7 +42,7 @@ impl Parser<'_> {
         }
     }
 
-    fn array(&mut self, depth: usize) -> Result<Json, Fault> {
+    fn array(&mut self, depth: usize) -> Result<Json, InputError> {
         let mut items = Vec::new();
         while !self.eat_after_space("]") {
             if !items.is_empty() && !self.eat(",") {
@@ -53,7 +53,7 @@ impl Parser<'_> {
         Ok(Json::Array(items))
     }
 
-    fn object(&mut self, depth: usize) -> Result<Json, Fault> {
+    fn object(&mut self, depth: usize) -> Result<Json, InputError> {
         let mut members = Vec::new();
         while !self.eat_after_space("}") {
             if !members.is_empty() && !self.eat(",") {
@@ -68,7 +68,7 @@ impl Parser<'_> {
         Ok(Json::Object(members.into_iter().collect()))
     }
 
-    fn number(&mut self) -> Result<Json, Fault> {
+    fn number(&mut self) -> Result<Json, InputError> {
         let start = self.rest;
         self.eat("-");
         if !self.eat("0") {
@@ -84,13 +84,13 @@ impl Parser<'_> {
         Ok(Json::Number(start[..start.len() - self.rest.len()].to_owned()))
     }
 
-    fn digits(&mut self) -> Result<(), Fault> {
+    fn digits(&mut self) -> Result<(), InputError> {
         let count = self.rest.bytes().take_while(u8::is_ascii_digit).count();
         self.rest = &self.rest[count..];
         if count == 0 { self.expected("a digit") } else { Ok(()) }
     }
 
-    fn string(&mut self) -> Result<String, Fault> {
+    fn string(&mut self) -> Result<String, InputError> {
         if !self.eat_after_space("\"") {
             return self.expected("a name in double quotes");
         }
@@ -110,13 +110,13 @@ impl Parser<'_> {
         }
     }
 
-    fn escape(&mut self) -> Result<char, Fault> {
+    fn escape(&mut self) -> Result<char, InputError> {
         if self.eat("u") {
             let first = self.code_unit()?;
             let is_pair = (0xd800..0xdc00).contains(&first) && self.eat("\\u");
             let second = if is_pair { self.code_unit()? } else { 0 };
             let character = char::decode_utf16([first, second]).next().and_then(Result::ok);
-            return character.ok_or_else(|| Fault::new("unpaired surrogate in a Unicode escape"));
+            return character.ok_or_else(|| InputError::new("unpaired surrogate in a Unicode escape"));
         }
         let character = match self.rest.chars().next() {
             Some(same @ ('"' | '\\' | '/')) => same,
@@ -131,7 +131,7 @@ impl Parser<'_> {
         Ok(character)
     }
 
-    fn code_unit(&mut self) -> Result<u16, Fault> {
+    fn code_unit(&mut self) -> Result<u16, InputError> {
         let digits = self.rest.get(..4).filter(|digits| !digits.starts_with('+'));
         let Some(unit) = digits.and_then(|digits| u16::from_str_radix(digits, 16).ok()) else {
             return self.expected("four hexadecimal digits");
@@ -167,7 +167,7 @@ impl Parser<'_> {
         self.eat(token)
     }
 
-    fn expected<T>(&self, what: &str) -> Result<T, Fault> {
+    fn expected<T>(&self, what: &str) -> Result<T, InputError> {
         match self.rest.chars().next() {
             Some(found) => fail!("expected {what}, found {found:?}"),
             None => fail!("expected {what}, found the end of the input"),

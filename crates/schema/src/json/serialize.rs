@@ -2,12 +2,12 @@
 //! that Avro and Protobuf use for them.
 
 use super::value::Json;
-use crate::error::{Fault, PathContext, fail};
+use crate::error::{InputError, PathContext, fail};
 use crate::limits::{NESTING_MAX, next_depth};
 use serde::ser::{self, Serialize};
 
 impl Json {
-    pub(crate) fn from_serde<T: Serialize + ?Sized>(value: &T) -> Result<Self, Fault> {
+    pub(crate) fn from_serde<T: Serialize + ?Sized>(value: &T) -> Result<Self, InputError> {
         value.serialize(Serializer { depth: 0 })
     }
 }
@@ -27,7 +27,7 @@ struct Compound {
 }
 
 impl Serializer {
-    fn compound(self, variant: Option<&'static str>) -> Result<Compound, Fault> {
+    fn compound(self, variant: Option<&'static str>) -> Result<Compound, InputError> {
         let inner = Self { depth: next_depth(self.depth, NESTING_MAX / 2)? };
         Ok(Compound { inner, variant, items: Vec::new(), members: Vec::new(), next_key: String::new() })
     }
@@ -51,7 +51,7 @@ fn float(value: f64, text: String) -> Json {
 
 macro_rules! integers {
     ($($method:ident $type:ty,)*) => {$(
-        fn $method(self, value: $type) -> Result<Json, Fault> {
+        fn $method(self, value: $type) -> Result<Json, InputError> {
             Ok(Json::Number(value.to_string()))
         }
     )*};
@@ -59,7 +59,7 @@ macro_rules! integers {
 
 impl ser::Serializer for Serializer {
     type Ok = Json;
-    type Error = Fault;
+    type Error = InputError;
     type SerializeSeq = Compound;
     type SerializeTuple = Compound;
     type SerializeTupleStruct = Compound;
@@ -73,47 +73,52 @@ impl ser::Serializer for Serializer {
         serialize_u8 u8, serialize_u16 u16, serialize_u32 u32, serialize_u64 u64, serialize_u128 u128,
     }
 
-    fn serialize_bool(self, value: bool) -> Result<Json, Fault> {
+    fn serialize_bool(self, value: bool) -> Result<Json, InputError> {
         Ok(Json::Bool(value))
     }
 
-    fn serialize_f32(self, value: f32) -> Result<Json, Fault> {
+    fn serialize_f32(self, value: f32) -> Result<Json, InputError> {
         Ok(float(value.into(), format!("{value:?}")))
     }
 
-    fn serialize_f64(self, value: f64) -> Result<Json, Fault> {
+    fn serialize_f64(self, value: f64) -> Result<Json, InputError> {
         Ok(float(value, format!("{value:?}")))
     }
 
-    fn serialize_char(self, value: char) -> Result<Json, Fault> {
+    fn serialize_char(self, value: char) -> Result<Json, InputError> {
         Ok(Json::String(value.to_string()))
     }
 
-    fn serialize_str(self, value: &str) -> Result<Json, Fault> {
+    fn serialize_str(self, value: &str) -> Result<Json, InputError> {
         Ok(Json::String(value.to_owned()))
     }
 
-    fn serialize_bytes(self, value: &[u8]) -> Result<Json, Fault> {
+    fn serialize_bytes(self, value: &[u8]) -> Result<Json, InputError> {
         value.serialize(self)
     }
 
-    fn serialize_none(self) -> Result<Json, Fault> {
+    fn serialize_none(self) -> Result<Json, InputError> {
         Ok(Json::Null)
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Json, Fault> {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Json, InputError> {
         value.serialize(self)
     }
 
-    fn serialize_unit(self) -> Result<Json, Fault> {
+    fn serialize_unit(self) -> Result<Json, InputError> {
         Ok(Json::Null)
     }
 
-    fn serialize_unit_struct(self, _: &'static str) -> Result<Json, Fault> {
+    fn serialize_unit_struct(self, _: &'static str) -> Result<Json, InputError> {
         Ok(Json::Null)
     }
 
-    fn serialize_unit_variant(self, _: &'static str, _: u32, variant: &'static str) -> Result<Json, Fault> {
+    fn serialize_unit_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+    ) -> Result<Json, InputError> {
         // As a plain string, `Null` would select the `string` branch of a union.
         if variant == "Null" { Ok(tagged(Some(variant), Json::Null)) } else { self.serialize_str(variant) }
     }
@@ -122,7 +127,7 @@ impl ser::Serializer for Serializer {
         self,
         _: &'static str,
         value: &T,
-    ) -> Result<Json, Fault> {
+    ) -> Result<Json, InputError> {
         value.serialize(self)
     }
 
@@ -132,19 +137,19 @@ impl ser::Serializer for Serializer {
         _: u32,
         variant: &'static str,
         value: &T,
-    ) -> Result<Json, Fault> {
+    ) -> Result<Json, InputError> {
         Ok(tagged(Some(variant), value.serialize(self.compound(None)?.inner)?))
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Compound, Fault> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<Compound, InputError> {
         self.compound(None)
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Compound, Fault> {
+    fn serialize_tuple(self, _: usize) -> Result<Compound, InputError> {
         self.compound(None)
     }
 
-    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Compound, Fault> {
+    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Compound, InputError> {
         self.compound(None)
     }
 
@@ -154,15 +159,15 @@ impl ser::Serializer for Serializer {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Compound, Fault> {
+    ) -> Result<Compound, InputError> {
         self.compound(Some(variant))
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Compound, Fault> {
+    fn serialize_map(self, _: Option<usize>) -> Result<Compound, InputError> {
         self.compound(None)
     }
 
-    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Compound, Fault> {
+    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Compound, InputError> {
         self.compound(None)
     }
 
@@ -172,7 +177,7 @@ impl ser::Serializer for Serializer {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Compound, Fault> {
+    ) -> Result<Compound, InputError> {
         self.compound(Some(variant))
     }
 }
@@ -181,15 +186,15 @@ macro_rules! arrays {
     ($($trait:ident $method:ident,)*) => {$(
         impl ser::$trait for Compound {
             type Ok = Json;
-            type Error = Fault;
+            type Error = InputError;
 
-            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Fault> {
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), InputError> {
                 let item = value.serialize(self.inner).within(self.items.len())?;
                 self.items.push(item);
                 Ok(())
             }
 
-            fn end(self) -> Result<Json, Fault> {
+            fn end(self) -> Result<Json, InputError> {
                 Ok(tagged(self.variant, Json::Array(self.items)))
             }
         }
@@ -204,13 +209,13 @@ macro_rules! structs {
     ($($trait:ident)*) => {$(
         impl ser::$trait for Compound {
             type Ok = Json;
-            type Error = Fault;
+            type Error = InputError;
 
-            fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Fault> {
+            fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), InputError> {
                 ser::SerializeMap::serialize_entry(self, name, value)
             }
 
-            fn end(self) -> Result<Json, Fault> {
+            fn end(self) -> Result<Json, InputError> {
                 ser::SerializeMap::end(self)
             }
         }
@@ -220,9 +225,9 @@ structs!(SerializeStruct SerializeStructVariant);
 
 impl ser::SerializeMap for Compound {
     type Ok = Json;
-    type Error = Fault;
+    type Error = InputError;
 
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Fault> {
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), InputError> {
         self.next_key = match key.serialize(self.inner)? {
             Json::String(text) | Json::Number(text) => text,
             Json::Bool(value) => value.to_string(),
@@ -236,13 +241,13 @@ impl ser::SerializeMap for Compound {
         Ok(())
     }
 
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Fault> {
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), InputError> {
         let value = value.serialize(self.inner).within(&self.next_key)?;
         self.members.push((std::mem::take(&mut self.next_key), value));
         Ok(())
     }
 
-    fn end(self) -> Result<Json, Fault> {
+    fn end(self) -> Result<Json, InputError> {
         Ok(tagged(self.variant, Json::Object(self.members.into_iter().collect())))
     }
 }

@@ -80,30 +80,30 @@ impl<'a> Comparison<'a, Graph> {
             Constraint::OneOf => !node.one_of.is_empty(),
             _ => false,
         };
-        let first = 0;
-        let second = 1;
-        let middle = 2;
-        let last = 3;
+        let best_rank = 0;
+        let second_rank = 1;
+        let middle_rank = 2;
+        let worst_rank = 3;
         let mut ranked = Vec::new();
         ranked.extend(writer.any_of.first().map(|_| {
-            (if matches!(constraint, Constraint::AnyOf) { first } else { middle }, Strategy::AnyOf)
+            (if matches!(constraint, Constraint::AnyOf) { best_rank } else { middle_rank }, Strategy::AnyOf)
         }));
         ranked.extend(writer.one_of.first().map(|_| {
-            (if matches!(constraint, Constraint::OneOf) { first } else { middle }, Strategy::OneOf)
+            (if matches!(constraint, Constraint::OneOf) { best_rank } else { middle_rank }, Strategy::OneOf)
         }));
         for part in &writer.all_of {
             let target = self.resolve_aliases(self.writer, *part)?;
             ranked.push((
-                if mentions_constraint(&self.writer.nodes[target]) { second } else { last },
+                if mentions_constraint(&self.writer.nodes[target]) { second_rank } else { worst_rank },
                 Strategy::AllOfPart(target),
             ));
         }
         let own_rank = if is_branch_constraint {
-            middle
+            middle_rank
         } else if mentions_constraint(writer) {
-            first
+            best_rank
         } else {
-            last
+            worst_rank
         };
         ranked.push((own_rank, Strategy::OwnKeywords));
         ranked.sort_by_key(|(rank, _)| *rank);
@@ -223,7 +223,7 @@ impl<'a> Comparison<'a, Graph> {
         for part in parts {
             self.spend(1 + part.properties.len() / 8)?;
             signature.extend(
-                part.properties.iter().map(|(name, it)| (name.as_str(), constant(&graph.nodes[*it]))),
+                part.properties.iter().map(|(name, schema)| (name.as_str(), constant(&graph.nodes[*schema]))),
             );
         }
         if signature.iter().any(|(_, value)| value.is_some()) {

@@ -6,7 +6,7 @@
 use super::graph::{ANYTHING, Graph, NOTHING, Node, NodeIndex, TypeSet};
 use super::keywords::{Draft, KeywordParser};
 use super::uri::resolve;
-use crate::error::Fault;
+use crate::error::InputError;
 use crate::json::{Json, Object};
 use crate::limits::check_name_size;
 use crate::source::Validation;
@@ -17,7 +17,7 @@ impl Graph {
         document: &Json,
         references: &BTreeMap<String, Json>,
         validation: Validation,
-    ) -> Result<Self, Fault> {
+    ) -> Result<Self, InputError> {
         let mut compiler = Compiler::default();
         compiler.graph.nodes = vec![Node::default(), Node { types: TypeSet::NONE, ..Node::default() }];
         // Other registries assume draft 7 when a schema does not declare its draft.
@@ -28,12 +28,12 @@ impl Graph {
         for (name, document) in references {
             let draft = declared_draft(document).unwrap_or(draft);
             let root = compiler.add_document(name, document, draft, is_strict);
-            reference_roots.push(root.map_err(|fault| fault.in_reference(name))?);
+            reference_roots.push(root.map_err(|error| error.in_reference(name))?);
         }
         while let Some((index, keyword, target)) = compiler.unresolved.pop_front() {
             compiler
                 .resolve_reference(index, keyword, target)
-                .map_err(|fault| compiler.with_node_path(fault.within(keyword), index))?;
+                .map_err(|error| compiler.with_node_path(error.within(keyword), index))?;
             compiler.parse_pending()?;
         }
         // Discard errors in the parts that a referenced schema uses itself, because those were accepted when
@@ -68,7 +68,7 @@ struct Compiler<'a> {
     /// Nodes with an unresolved reference, each with the keyword and its target.
     unresolved: VecDeque<(NodeIndex, &'static str, &'a str)>,
     /// The first error of each node. An error is reported only if the schema uses the node.
-    errors: BTreeMap<NodeIndex, Fault>,
+    errors: BTreeMap<NodeIndex, InputError>,
 }
 
 struct Resource<'a> {
@@ -86,7 +86,7 @@ impl<'a> Compiler<'a> {
         value: &'a Json,
         draft: Draft,
         is_strict: bool,
-    ) -> Result<NodeIndex, Fault> {
+    ) -> Result<NodeIndex, InputError> {
         let uri = resolve("", split_fragment(name).0);
         let resource =
             self.add_resource(Resource { uri, value, draft, is_strict, anchors: BTreeMap::new() })?;
@@ -95,7 +95,7 @@ impl<'a> Compiler<'a> {
         Ok(root)
     }
 
-    fn add_resource(&mut self, resource: Resource<'a>) -> Result<usize, Fault> {
+    fn add_resource(&mut self, resource: Resource<'a>) -> Result<usize, InputError> {
         check_name_size(&resource.uri)?;
         self.resources_by_uri.entry(resource.uri.clone()).or_insert(self.resources.len());
         self.resources.push(resource);
@@ -124,14 +124,19 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    fn parse_pending(&mut self) -> Result<(), Fault> {
+    fn parse_pending(&mut self) -> Result<(), InputError> {
         while let Some((index, value, object)) = self.unparsed.pop_front() {
-            self.parse_node(index, value, object).map_err(|fault| self.with_node_path(fault, index))?;
+            self.parse_node(index, value, object).map_err(|error| self.with_node_path(error, index))?;
         }
         Ok(())
     }
 
-    fn parse_node(&mut self, index: NodeIndex, value: &'a Json, object: &'a Object) -> Result<(), Fault> {
+    fn parse_node(
+        &mut self,
+        index: NodeIndex,
+        value: &'a Json,
+        object: &'a Object,
+    ) -> Result<(), InputError> {
         let resource = self.register_identifiers(index, value, object)?;
         let Resource { draft, is_strict, .. } = self.resources[resource];
         let subschema = &mut |value, path| self.node_for(value, resource, Some((index, path)));
@@ -155,7 +160,7 @@ impl<'a> Compiler<'a> {
         index: NodeIndex,
         value: &'a Json,
         object: &'a Object,
-    ) -> Result<usize, Fault> {
+    ) -> Result<usize, InputError> {
         let mut resource = self.graph.nodes[index].resource;
         let outer = &self.resources[resource];
         let draft = declared_draft(value).unwrap_or(outer.draft);
@@ -190,7 +195,7 @@ impl<'a> Compiler<'a> {
         Ok(resource)
     }
 
-    fn resolve_reference(&mut self, index: NodeIndex, keyword: &str, target: &str) -> Result<(), Fault> {
+    fn resolve_reference(&mut self, index: NodeIndex, keyword: &str, target: &str) -> Result<(), InputError> {
         let from = self.graph.nodes[index].resource;
         let (uri, fragment) = split_fragment(target);
         let fragment = percent_encoding::percent_decode_str(fragment).decode_utf8_lossy();
@@ -207,7 +212,7 @@ impl<'a> Compiler<'a> {
                     "`{target:.300}` was not found in this schema or its references, and remote \
                      schemas are not fetched"
                 );
-                self.errors.entry(index).or_insert_with(|| Fault::new(reason).within(keyword));
+                self.errors.entry(index).or_insert_with(|| InputError::new(reason).within(keyword));
             }
             return Ok(());
         };
@@ -257,7 +262,7 @@ impl<'a> Compiler<'a> {
 
     /// Removes and returns the errors that are reachable from `roots`, nearest first. Unreachable errors are
     /// left out, because other registries accept an invalid definition that nothing uses.
-    fn take_errors(&mut self, roots: Vec<NodeIndex>) -> Vec<(NodeIndex, Fault)> {
+    fn take_errors(&mut self, roots: Vec<NodeIndex>) -> Vec<(NodeIndex, InputError)> {
         let mut pending = VecDeque::from(roots);
         let mut seen = BTreeSet::new();
         let mut reachable = Vec::new();
@@ -270,10 +275,10 @@ impl<'a> Compiler<'a> {
         reachable
     }
 
-    fn with_node_path(&self, fault: Fault, index: NodeIndex) -> Fault {
+    fn with_node_path(&self, error: InputError, index: NodeIndex) -> InputError {
         let ancestors =
             std::iter::successors(self.parents.get(&index), |(parent, _)| self.parents.get(parent));
-        ancestors.fold(fault, |fault, (_, path)| fault.within(path))
+        ancestors.fold(error, |error, (_, path)| error.within(path))
     }
 }
 

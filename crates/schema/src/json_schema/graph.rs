@@ -156,7 +156,7 @@ impl TypeSet {
         Self::NAMES.iter().find(|(_, type_name)| *type_name == name).map(|(types, _)| *types)
     }
 
-    pub(super) fn of(value: &Json) -> Self {
+    pub(super) fn from_value(value: &Json) -> Self {
         match value {
             Json::Null => Self::NULL,
             Json::Bool(_) => Self::BOOLEAN,
@@ -249,13 +249,13 @@ impl Bound {
 
 impl fmt::Display for Bound {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let words = match (self.side, self.is_exclusive) {
+        let relation = match (self.side, self.is_exclusive) {
             (Ordering::Greater, true) => "more than",
             (Ordering::Greater, false) => "at least",
             (_, true) => "less than",
             (_, false) => "at most",
         };
-        write!(formatter, "{words} {}", self.limit)
+        write!(formatter, "{relation} {}", self.limit)
     }
 }
 

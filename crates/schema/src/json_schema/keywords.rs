@@ -6,7 +6,7 @@
 
 use super::graph::{ANYTHING, Bound, CountRange, Node, NodeIndex, TypeSet, value_key};
 use super::patterns::syntax_error;
-use crate::error::Fault;
+use crate::error::InputError;
 use crate::json::{Decimal, Json, Object};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,7 +56,7 @@ pub(super) struct KeywordParser<'a, 'b> {
     /// Returns the node for the subschema at a path, or `None` if the value is not a schema.
     pub(super) subschema: &'b mut dyn FnMut(&'a Json, String) -> Option<NodeIndex>,
     /// The first error that was found.
-    pub(super) error: Option<Fault>,
+    pub(super) error: Option<InputError>,
 }
 
 impl<'a> KeywordParser<'a, '_> {
@@ -86,7 +86,7 @@ impl<'a> KeywordParser<'a, '_> {
         {
             if let Some(problem) = syntax_error(pattern) {
                 let reason = format_args!("`{pattern:.200}` is not a valid regular expression: {problem}");
-                self.error.get_or_insert_with(|| Fault::new(reason).within(keyword));
+                self.error.get_or_insert_with(|| InputError::new(reason).within(keyword));
             }
         }
     }
@@ -102,13 +102,15 @@ impl<'a> KeywordParser<'a, '_> {
         let lists =
             [self.read("enum", "an array", Json::as_array), self.get("const").map(std::slice::from_ref)];
         for values in lists.into_iter().flatten() {
-            let of_allowed_type = values.iter().filter(|value| node.types.intersects(TypeSet::of(value)));
+            let of_allowed_type =
+                values.iter().filter(|value| node.types.intersects(TypeSet::from_value(value)));
             let keys = of_allowed_type
                 .map(value_key)
                 .filter(|key| node.values.as_ref().is_none_or(|earlier| earlier.contains(key)));
             node.values = Some(keys.collect());
-            node.types =
-                node.types.intersection(values.iter().map(TypeSet::of).fold(TypeSet::NONE, TypeSet::union));
+            node.types = node
+                .types
+                .intersection(values.iter().map(TypeSet::from_value).fold(TypeSet::NONE, TypeSet::union));
         }
     }
 
@@ -248,7 +250,7 @@ impl<'a> KeywordParser<'a, '_> {
 
     fn record_error(&mut self, path: &str, expected: &str, found: &Json) {
         self.error.get_or_insert_with(|| {
-            Fault::new(format_args!("expected {expected}, found {}", found.summary())).within(path)
+            InputError::new(format_args!("expected {expected}, found {}", found.summary())).within(path)
         });
     }
 }

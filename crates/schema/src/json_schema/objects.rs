@@ -230,7 +230,7 @@ impl<'a> Comparison<'a, Graph> {
     /// Returns whether any of `nodes` declares the property by name or by a pattern, or `None` if that cannot
     /// be determined.
     fn declares(&mut self, graph: &Graph, nodes: &[&Node], name: &str) -> Result<Option<bool>, TooComplex> {
-        let mut verdict = Some(false);
+        let mut is_declared = Some(false);
         for node in nodes {
             self.spend_on(name)?;
             if node.properties.contains_key(name) {
@@ -240,11 +240,11 @@ impl<'a> Comparison<'a, Graph> {
                 match self.matches(graph, pattern, name)? {
                     Some(true) => return Ok(Some(true)),
                     Some(false) => {}
-                    None => verdict = None,
+                    None => is_declared = None,
                 }
             }
         }
-        Ok(verdict)
+        Ok(is_declared)
     }
 
     fn matches(&mut self, graph: &Graph, pattern: &str, name: &str) -> Result<Option<bool>, TooComplex> {

@@ -3,7 +3,7 @@
 //! A pattern with lookaround or backreferences needs backtracking. Backtracking is used only to validate
 //! records, and within limits. A compatibility check knows only that such a pattern equals itself.
 
-use crate::error::Fault;
+use crate::error::InputError;
 use crate::limits::{BYTES_PER_STEP, Budget};
 use regex::{Regex, RegexBuilder};
 use std::collections::{BTreeMap, VecDeque};
@@ -81,15 +81,15 @@ impl Patterns {
         source: &str,
         text: &str,
         budget: &mut Budget,
-    ) -> Result<Option<bool>, Fault> {
+    ) -> Result<Option<bool>, InputError> {
         if text.len() > BACKTRACKED_TEXT_BYTES_MAX {
             return Ok(None);
         }
         for limit in BACKTRACK_LIMITS {
             let Some(program) = lock(&self.0).get_backtracking(source, limit) else { break };
             budget.spend(limit / 2 + text.len() * text.len() / 384)?;
-            if let Ok(verdict) = program.is_match(text) {
-                return Ok(Some(verdict));
+            if let Ok(is_match) = program.is_match(text) {
+                return Ok(Some(is_match));
             }
         }
         Ok(None)
@@ -146,7 +146,7 @@ impl Programs {
         let parse_cost_bytes = parse_cost_bytes(&translated);
         let cached = lock(&PROGRAM_CACHE)
             .iter()
-            .find(|(known, _)| known == source)
+            .find(|(cached_source, _)| cached_source == source)
             .map(|(_, program)| program.clone());
         for size_bytes in PROGRAM_SIZES_BYTES {
             self.spent_bytes = Some(self.spent_bytes + parse_cost_bytes + size_bytes)
@@ -206,7 +206,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 fn cache_program(source: &str, program: &Program) {
     let mut cache = lock(&PROGRAM_CACHE);
-    cache.retain(|(known, _)| known != source);
+    cache.retain(|(cached_source, _)| cached_source != source);
     cache.push_front((source.to_owned(), program.clone()));
     let mut total_bytes = 0;
     cache.retain(|(_, (_, size_bytes))| {

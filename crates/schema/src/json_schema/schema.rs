@@ -2,7 +2,7 @@
 
 use super::graph::Graph;
 use crate::comparison::{Incompatibility, Policy};
-use crate::error::{Fault, TooComplex, fail};
+use crate::error::{InputError, TooComplex, fail};
 use crate::json::{self, Json, Quoted, push};
 use crate::limits::{Budget, RECORD_BYTES_MAX, check_record_size};
 use crate::source::{Dependency, Validation};
@@ -20,11 +20,11 @@ impl JsonSchema {
         text: &str,
         dependencies: &[Dependency],
         validation: Validation,
-    ) -> Result<Self, Fault> {
+    ) -> Result<Self, InputError> {
         let document = parse_document(text)?;
         let mut references = BTreeMap::new();
         for Dependency { name, text } in dependencies {
-            references.insert(name.clone(), parse_document(text).map_err(|fault| fault.in_reference(name))?);
+            references.insert(name.clone(), parse_document(text).map_err(|error| error.in_reference(name))?);
         }
         Ok(Self { graph: Graph::compile(&document, &references, validation)?, document, references })
     }
@@ -75,12 +75,12 @@ impl JsonSchema {
         self.graph.patterns.release();
     }
 
-    pub(crate) fn decode(payload: &[u8]) -> Result<String, Fault> {
+    pub(crate) fn decode(payload: &[u8]) -> Result<String, InputError> {
         check_record_size(payload.len(), RECORD_BYTES_MAX)?;
-        Ok(json::parse(str::from_utf8(payload).map_err(Fault::new)?)?.to_string())
+        Ok(json::parse(str::from_utf8(payload).map_err(InputError::new)?)?.to_string())
     }
 
-    pub(crate) fn encode(&self, value: &Json, input_bytes: usize) -> Result<Vec<u8>, Fault> {
+    pub(crate) fn encode(&self, value: &Json, input_bytes: usize) -> Result<Vec<u8>, InputError> {
         self.graph.validate(value, Budget::for_input(input_bytes))?;
         Ok(value.to_string().into_bytes())
     }
@@ -89,14 +89,14 @@ impl JsonSchema {
         self.document.as_object()?.get_str("title")
     }
 
-    pub(crate) fn visit_entities(&self, visitor: &mut EntityVisitor<'_>) -> Result<String, Fault> {
+    pub(crate) fn visit_entities(&self, visitor: &mut EntityVisitor<'_>) -> Result<String, InputError> {
         let mut document = self.document.clone();
         super::tags::visit_entities(&mut document, "", false, visitor)?;
         Ok(document.to_string())
     }
 }
 
-fn parse_document(text: &str) -> Result<Json, Fault> {
+fn parse_document(text: &str) -> Result<Json, InputError> {
     match json::parse(text)? {
         document @ (Json::Object(_) | Json::Bool(_)) => Ok(document),
         other => fail!("expected an object, true or false, found {}", other.summary()),

@@ -3,7 +3,7 @@
 //! A path has one segment for each level, as in `object.lines.array.object.sku`. A `$ref` is not followed;
 //! its target has the path `object.definitions.NAME`.
 
-use crate::error::Fault;
+use crate::error::InputError;
 use crate::json::{Json, Object};
 use crate::tags::{Entity, EntityKind, EntityVisitor, visit_attribute};
 
@@ -13,7 +13,7 @@ pub(super) fn visit_entities(
     path: &str,
     is_property: bool,
     visitor: &mut EntityVisitor<'_>,
-) -> Result<(), Fault> {
+) -> Result<(), InputError> {
     let Json::Object(object) = schema else { return Ok(()) };
     let mut names = Vec::new();
     if is_property {

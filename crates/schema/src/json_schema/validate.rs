@@ -1,13 +1,13 @@
 //! Validates a value against a schema within a budget of steps, and reports the first violation.
 
 use super::graph::{CountRange, Graph, Node, NodeIndex, TypeSet, value_key};
-use crate::error::{Fault, PathContext, fail};
+use crate::error::{InputError, PathContext, fail};
 use crate::json::{Decimal, Json, Object};
 use crate::limits::{BYTES_PER_STEP, Budget, WALK_DEPTH_MAX, next_depth};
 use std::collections::BTreeSet;
 
 impl Graph {
-    pub(super) fn validate(&self, value: &Json, budget: Budget) -> Result<(), Fault> {
+    pub(super) fn validate(&self, value: &Json, budget: Budget) -> Result<(), InputError> {
         Validator { graph: self, budget, resources: Vec::new() }.value(self.root, value)
     }
 }
@@ -23,12 +23,12 @@ struct Validator<'a> {
 type Evaluated = Vec<usize>;
 
 impl Validator<'_> {
-    fn value(&mut self, index: NodeIndex, value: &Json) -> Result<(), Fault> {
+    fn value(&mut self, index: NodeIndex, value: &Json) -> Result<(), InputError> {
         self.apply(index, value, &mut Evaluated::new())
     }
 
     /// Validates `value` against a node. Adds to `evaluated` only if the value is valid.
-    fn apply(&mut self, index: NodeIndex, value: &Json, evaluated: &mut Evaluated) -> Result<(), Fault> {
+    fn apply(&mut self, index: NodeIndex, value: &Json, evaluated: &mut Evaluated) -> Result<(), InputError> {
         next_depth(self.resources.len(), WALK_DEPTH_MAX)?;
         let node = &self.graph.nodes[index];
         let start = evaluated.len();
@@ -44,14 +44,14 @@ impl Validator<'_> {
         index: NodeIndex,
         value: &Json,
         evaluated: &mut Evaluated,
-    ) -> Result<Option<Fault>, Fault> {
+    ) -> Result<Option<InputError>, InputError> {
         match self.apply(index, value, evaluated) {
-            Err(fault) if fault.is_fatal() => Err(fault),
+            Err(error) if error.is_fatal() => Err(error),
             outcome => Ok(outcome.err()),
         }
     }
 
-    fn keywords(&mut self, node: &Node, value: &Json, evaluated: &mut Evaluated) -> Result<(), Fault> {
+    fn keywords(&mut self, node: &Node, value: &Json, evaluated: &mut Evaluated) -> Result<(), InputError> {
         let start = evaluated.len();
         self.assertions(node, value)?;
         self.combinations(node, value, evaluated)?;
@@ -69,9 +69,9 @@ impl Validator<'_> {
     }
 
     /// Checks the keywords that have no subschema.
-    fn assertions(&mut self, node: &Node, value: &Json) -> Result<(), Fault> {
+    fn assertions(&mut self, node: &Node, value: &Json) -> Result<(), InputError> {
         self.budget.spend(1 + value.text_bytes() / BYTES_PER_STEP)?;
-        if !node.types.intersects(TypeSet::of(value)) {
+        if !node.types.intersects(TypeSet::from_value(value)) {
             return fail!("expected {}, found {}", node.types, value.summary());
         }
         if let Some(values) = &node.values
@@ -117,7 +117,12 @@ impl Validator<'_> {
         }
     }
 
-    fn combinations(&mut self, node: &Node, value: &Json, evaluated: &mut Evaluated) -> Result<(), Fault> {
+    fn combinations(
+        &mut self,
+        node: &Node,
+        value: &Json,
+        evaluated: &mut Evaluated,
+    ) -> Result<(), InputError> {
         for (position, part) in node.all_of.iter().enumerate() {
             self.apply(self.dynamic_target(node, position).unwrap_or(*part), value, evaluated)?;
         }
@@ -147,14 +152,14 @@ impl Validator<'_> {
         branches: &[NodeIndex],
         value: &Json,
         evaluated: &mut Evaluated,
-    ) -> Result<usize, Fault> {
+    ) -> Result<usize, InputError> {
         let mut match_count = 0;
         let mut closest_error = None;
         for branch in branches {
             match self.try_apply(*branch, value, evaluated)? {
                 None => match_count += 1,
-                Some(fault) if fault.depth() > closest_error.as_ref().map_or(0, Fault::depth) => {
-                    closest_error = Some(fault)
+                Some(error) if error.depth() > closest_error.as_ref().map_or(0, InputError::depth) => {
+                    closest_error = Some(error)
                 }
                 Some(_) => {}
             }
@@ -168,7 +173,7 @@ impl Validator<'_> {
         )
     }
 
-    fn items(&mut self, node: &Node, items: &[Json], evaluated: &mut Evaluated) -> Result<(), Fault> {
+    fn items(&mut self, node: &Node, items: &[Json], evaluated: &mut Evaluated) -> Result<(), InputError> {
         let mut contained_count = 0;
         for (position, item) in items.iter().enumerate() {
             if let Some(schema) = node.item(position) {
@@ -192,9 +197,9 @@ impl Validator<'_> {
         object_value: &Json,
         object: &Object,
         evaluated: &mut Evaluated,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), InputError> {
         for (position, (name, value)) in object.iter().enumerate() {
-            for schema in self.schemas_of_member(node, name)? {
+            for schema in self.member_schemas(node, name)? {
                 self.value(schema, value).within(name)?;
                 evaluated.push(position);
             }
@@ -208,7 +213,7 @@ impl Validator<'_> {
         Ok(())
     }
 
-    fn schemas_of_member(&mut self, node: &Node, name: &str) -> Result<Vec<NodeIndex>, Fault> {
+    fn member_schemas(&mut self, node: &Node, name: &str) -> Result<Vec<NodeIndex>, InputError> {
         let mut schemas = Vec::from_iter(node.properties.get(name).copied());
         for (pattern, schema) in &node.pattern_properties {
             if self.matches(pattern, name)? {
@@ -229,7 +234,7 @@ impl Validator<'_> {
         parts: impl Iterator<Item = (impl std::fmt::Display, &'b Json)>,
         evaluated: &mut Evaluated,
         start: usize,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), InputError> {
         let Some(schema) = schema else { return Ok(()) };
         let seen: BTreeSet<usize> = evaluated.drain(start..).collect();
         for (position, (step, value)) in parts.enumerate() {
@@ -241,27 +246,27 @@ impl Validator<'_> {
         Ok(())
     }
 
-    fn matches(&mut self, pattern: &str, text: &str) -> Result<bool, Fault> {
+    fn matches(&mut self, pattern: &str, text: &str) -> Result<bool, InputError> {
         let patterns = &self.graph.patterns;
-        let verdict = match patterns.matches(pattern, text, |step_count| self.budget.spend(step_count))? {
+        let is_match = match patterns.matches(pattern, text, |step_count| self.budget.spend(step_count))? {
             None => patterns.matches_by_backtracking(pattern, text, &mut self.budget)?,
-            verdict => verdict,
+            is_match => is_match,
         };
-        verdict.ok_or_else(|| {
-            Fault::fatal(format_args!("the pattern `{pattern:.200}` cannot be checked: it is invalid, or too expensive for this text"))
+        is_match.ok_or_else(|| {
+            InputError::fatal(format_args!("the pattern `{pattern:.200}` cannot be checked: it is invalid, or too expensive for this text"))
         })
     }
 
-    fn key(&mut self, value: &Json) -> Result<String, Fault> {
+    fn key(&mut self, value: &Json) -> Result<String, InputError> {
         let key = value_key(value);
         self.budget.spend(key.len() / 4)?;
         Ok(key)
     }
 }
 
-fn check_number(node: &Node, text: &str) -> Result<(), Fault> {
+fn check_number(node: &Node, text: &str) -> Result<(), InputError> {
     let Some(number) = Decimal::parse(text) else {
-        return Err(Fault::fatal("the exponent is too large"));
+        return Err(InputError::fatal("the exponent is too large"));
     };
     match (node.bounds.iter().find(|bound| !bound.allows(&number)), &node.multiple_of) {
         (Some(bound), _) => fail!("expected {bound}, found {text}"),
@@ -272,7 +277,7 @@ fn check_number(node: &Node, text: &str) -> Result<(), Fault> {
     }
 }
 
-fn check_count(allowed: CountRange, actual: usize, unit: &str) -> Result<(), Fault> {
+fn check_count(allowed: CountRange, actual: usize, unit: &str) -> Result<(), InputError> {
     if (allowed.min..=allowed.max).contains(&actual) {
         Ok(())
     } else {

@@ -2,11 +2,11 @@
 //! They apply only to new schemas.
 
 use super::syntax::{Enum, Field, Label, Message, Range, Reserved, Syntax, find_option, find_word_option};
-use crate::error::{Fault, PathContext, fail};
+use crate::error::{InputError, PathContext, fail};
 use std::collections::BTreeSet;
 
 /// Checks `message` and everything nested in it. Its maps must already be expanded.
-pub(super) fn check(message: &Message, syntax: Syntax) -> Result<(), Fault> {
+pub(super) fn check(message: &Message, syntax: Syntax) -> Result<(), InputError> {
     if syntax == Syntax::Proto3 && !message.extension_ranges.is_empty() {
         return fail!("extension ranges are not allowed in proto3");
     }
@@ -49,7 +49,7 @@ pub(super) fn check(message: &Message, syntax: Syntax) -> Result<(), Fault> {
     message.messages.iter().try_for_each(|inner| check(inner, syntax).within(&inner.name))
 }
 
-fn check_field(field: &Field, is_in_oneof: bool, syntax: Syntax) -> Result<(), Fault> {
+fn check_field(field: &Field, is_in_oneof: bool, syntax: Syntax) -> Result<(), InputError> {
     let has_default = find_option(&field.options, "default").is_some();
     match (syntax, field.label) {
         _ if (19_000..20_000).contains(&field.number) => {
@@ -71,7 +71,7 @@ fn check_field(field: &Field, is_in_oneof: bool, syntax: Syntax) -> Result<(), F
     }
 }
 
-fn check_enum(enumeration: &Enum, syntax: Syntax) -> Result<(), Fault> {
+fn check_enum(enumeration: &Enum, syntax: Syntax) -> Result<(), InputError> {
     let Some(first) = enumeration.values.first() else {
         return fail!("an enum must have at least one value");
     };
@@ -92,7 +92,7 @@ fn check_numbers<'a>(
     reserved: &[Reserved],
     mut ranges: Vec<Range>,
     allows_aliases: bool,
-) -> Result<(), Fault> {
+) -> Result<(), InputError> {
     let names: BTreeSet<&str> = reserved.iter().flat_map(Reserved::names).map(String::as_str).collect();
     ranges.extend(reserved.iter().flat_map(Reserved::ranges));
     ranges.sort_unstable();

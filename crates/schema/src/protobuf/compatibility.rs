@@ -164,8 +164,8 @@ impl<'a> Comparison<'a, Pool> {
         writer: &FieldType,
         pending: &mut PendingPairs,
     ) -> WalkResult {
-        let read_name = self.reader.name_of(reader.kind);
-        let written_name = self.writer.name_of(writer.kind);
+        let read_name = self.reader.kind_name(reader.kind);
+        let written_name = self.writer.kind_name(writer.kind);
         self.spend_on(read_name)?;
         if let (Some((read_key, read_value)), Some((written_key, written_value))) =
             (self.reader.as_map(reader), self.writer.as_map(writer))

@@ -9,7 +9,7 @@ use super::pool::{FieldType, Kind, MESSAGE_DEPTH_MAX, MessageIndex, MessageType,
 use super::scalar::{Scalar, Value};
 use super::syntax::{Label, camel_case};
 use super::time::{print_duration, print_timestamp};
-use crate::error::{Fault, PathContext, fail};
+use crate::error::{InputError, PathContext, fail};
 use crate::json::{Quoted, java_float, push};
 use crate::limits::{check_record_size, next_depth, record_bytes_max};
 use crate::wire::Reader;
@@ -27,7 +27,7 @@ pub(super) enum Style {
 }
 
 impl Pool {
-    pub(super) fn decode(&self, payload: &[u8], style: Style) -> Result<String, Fault> {
+    pub(super) fn decode(&self, payload: &[u8], style: Style) -> Result<String, InputError> {
         let mut input = Reader(payload);
         let candidates = self.messages_at_path(&mut input)?;
         let fields = Fields::read([input.0])?;
@@ -46,7 +46,7 @@ impl Pool {
     /// counts the entry type of each map that is declared before a nested message, and the stored text does
     /// not preserve that order. The other candidates are the messages that Python's serializer may have
     /// meant.
-    fn messages_at_path(&self, input: &mut Reader<'_>) -> Result<Vec<MessageIndex>, Fault> {
+    fn messages_at_path(&self, input: &mut Reader<'_>) -> Result<Vec<MessageIndex>, InputError> {
         let count = input.zigzag()?;
         if count < 0 {
             return fail!("the number of message indexes is negative");
@@ -85,7 +85,7 @@ impl Pool {
         &self,
         candidates: &[MessageIndex],
         fields: &Fields<'_>,
-    ) -> Result<&MessageType, Fault> {
+    ) -> Result<&MessageType, InputError> {
         let first = &self.messages[candidates[0]];
         let matches_fields = |message: &&MessageType| {
             fields.by_number().all(|occurrences| {
@@ -119,10 +119,15 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    fn message(&mut self, message: &MessageType, fields: &Fields<'_>, depth: usize) -> Result<(), Fault> {
+    fn message(
+        &mut self,
+        message: &MessageType,
+        fields: &Fields<'_>,
+        depth: usize,
+    ) -> Result<(), InputError> {
         let depth = next_depth(depth, MESSAGE_DEPTH_MAX)?;
         if self.style != Style::Standard
-            && let Some(text) = LogicalType::of(message).and_then(|logical| logical.print(fields))
+            && let Some(text) = LogicalType::from_message(message).and_then(|logical| logical.print(fields))
         {
             push(&mut self.out, Quoted(&text));
             return Ok(());
@@ -145,7 +150,12 @@ impl Decoder<'_> {
         }
     }
 
-    fn members(&mut self, message: &MessageType, fields: &Fields<'_>, depth: usize) -> Result<(), Fault> {
+    fn members(
+        &mut self,
+        message: &MessageType,
+        fields: &Fields<'_>,
+        depth: usize,
+    ) -> Result<(), InputError> {
         let mut output_fields = present_fields(message, fields);
         for number in &message.expected {
             output_fields.entry(*number).or_default();
@@ -161,7 +171,12 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    fn field(&mut self, field: &FieldType, occurrences: &[RawField<'_>], depth: usize) -> Result<(), Fault> {
+    fn field(
+        &mut self,
+        field: &FieldType,
+        occurrences: &[RawField<'_>],
+        depth: usize,
+    ) -> Result<(), InputError> {
         if let Some((key, value)) = self.pool.as_map(field) {
             self.delimited(['{', '}'], |this| this.entries(key.kind, value.kind, occurrences, depth))
         } else if field.label == Label::Repeated {
@@ -171,7 +186,7 @@ impl Decoder<'_> {
         }
     }
 
-    fn single(&mut self, kind: Kind, occurrences: &[RawField<'_>], depth: usize) -> Result<(), Fault> {
+    fn single(&mut self, kind: Kind, occurrences: &[RawField<'_>], depth: usize) -> Result<(), InputError> {
         match kind {
             Kind::Message(index) => {
                 self.message(&self.pool.messages[index], &Fields::nested(occurrences)?, depth)
@@ -184,7 +199,7 @@ impl Decoder<'_> {
         }
     }
 
-    fn items(&mut self, kind: Kind, occurrences: &[RawField<'_>], depth: usize) -> Result<(), Fault> {
+    fn items(&mut self, kind: Kind, occurrences: &[RawField<'_>], depth: usize) -> Result<(), InputError> {
         if kind.is_number() {
             return kind.wire_scalar().read_repeated(occurrences, |value| {
                 self.separator()?;
@@ -206,7 +221,7 @@ impl Decoder<'_> {
         value: Kind,
         occurrences: &[RawField<'_>],
         depth: usize,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), InputError> {
         let mut positions = BTreeMap::new();
         for (position, entry) in occurrences.chunks(1).enumerate() {
             let name = match key.wire_scalar().read_singular(Fields::nested(entry)?.get(1))? {
@@ -255,7 +270,7 @@ impl Decoder<'_> {
 
     /// Writes an `Any`. A message that the schema does not define is written as bytes, so that the rest of
     /// the record is still readable.
-    fn any(&mut self, fields: &Fields<'_>, depth: usize) -> Result<(), Fault> {
+    fn any(&mut self, fields: &Fields<'_>, depth: usize) -> Result<(), InputError> {
         let url = fields.text(1);
         let bytes = fields.bytes(2).unwrap_or_default();
         if url.is_empty() && bytes.is_empty() {
@@ -279,7 +294,7 @@ impl Decoder<'_> {
         }
     }
 
-    fn time(&mut self, fields: &Fields<'_>, print: fn(i64, i64) -> Option<String>) -> Result<(), Fault> {
+    fn time(&mut self, fields: &Fields<'_>, print: fn(i64, i64) -> Option<String>) -> Result<(), InputError> {
         let seconds = fields.integer(1).unwrap_or(0);
         let nanoseconds = fields.integer(2).unwrap_or(0);
         let Some(text) = print(seconds, nanoseconds) else {
@@ -292,21 +307,21 @@ impl Decoder<'_> {
     fn delimited(
         &mut self,
         [start, end]: [char; 2],
-        write: impl FnOnce(&mut Self) -> Result<(), Fault>,
-    ) -> Result<(), Fault> {
+        write: impl FnOnce(&mut Self) -> Result<(), InputError>,
+    ) -> Result<(), InputError> {
         self.out.push(start);
         write(self)?;
         self.out.push(end);
         Ok(())
     }
 
-    fn name(&mut self, name: &str) -> Result<(), Fault> {
+    fn name(&mut self, name: &str) -> Result<(), InputError> {
         self.separator()?;
         push(&mut self.out, format_args!("{}:", Quoted(name)));
         Ok(())
     }
 
-    fn separator(&mut self) -> Result<(), Fault> {
+    fn separator(&mut self) -> Result<(), InputError> {
         if !self.out.ends_with(['{', '[']) {
             self.out.push(',');
         }

@@ -7,7 +7,7 @@ use super::pool::{FieldType, Kind, MESSAGE_DEPTH_MAX, MessageIndex, MessageType,
 use super::scalar::Scalar;
 use super::syntax::Label;
 use super::time::{parse_duration, parse_timestamp};
-use crate::error::{Fault, PathContext, fail};
+use crate::error::{InputError, PathContext, fail};
 use crate::json::{Decimal, Json, Object};
 use crate::limits::{Budget, RECORD_BYTES_MAX, check_record_size, next_depth};
 use crate::wire::put_zigzag;
@@ -25,7 +25,7 @@ impl Pool {
         value: &Json,
         input_bytes: usize,
         message_name: Option<&str>,
-    ) -> Result<Vec<u8>, Fault> {
+    ) -> Result<Vec<u8>, InputError> {
         let index = self.message_or_first(message_name);
         let Some((index, path)) =
             index.and_then(|index| Some((index, self.path_to(index, &self.top_level_messages)?)))
@@ -65,14 +65,14 @@ struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    fn message(&mut self, message: &MessageType, value: &Json, depth: usize) -> Result<Vec<u8>, Fault> {
+    fn message(&mut self, message: &MessageType, value: &Json, depth: usize) -> Result<Vec<u8>, InputError> {
         let depth = next_depth(depth, MESSAGE_DEPTH_MAX)?;
         let type_mismatch = || type_mismatch(&message.full_name, value);
         let mut out = Writer::default();
         match (message.well_known(), value) {
             (None, Json::Object(object)) => return self.members(message, object, None, depth),
             (None, Json::String(text) | Json::Number(text)) => {
-                return LogicalType::of(message)
+                return LogicalType::from_message(message)
                     .and_then(|logical| logical.parse(text))
                     .ok_or_else(type_mismatch);
             }
@@ -103,7 +103,7 @@ impl Encoder<'_> {
         object: &Object,
         skipped: Option<&str>,
         depth: usize,
-    ) -> Result<Vec<u8>, Fault> {
+    ) -> Result<Vec<u8>, InputError> {
         let mut out = Writer::default();
         for (number, (name, value)) in self.members_by_number(message, object, skipped)? {
             self.field(&mut out, &message.fields[&number], value, depth).within(name)?;
@@ -117,7 +117,7 @@ impl Encoder<'_> {
         message: &MessageType,
         object: &'b Object,
         skipped: Option<&str>,
-    ) -> Result<BTreeMap<i32, (&'b str, &'b Json)>, Fault> {
+    ) -> Result<BTreeMap<i32, (&'b str, &'b Json)>, InputError> {
         let mut members = BTreeMap::new();
         let mut oneofs = BTreeMap::new();
         for (name, value) in object.iter().filter(|(name, _)| Some(*name) != skipped) {
@@ -125,7 +125,7 @@ impl Encoder<'_> {
                 return fail!("`{}` has no such field", message.full_name).within(name);
             };
             let holds_null =
-                self.pool.is_null(field.kind) || self.pool.name_of(field.kind) == "google.protobuf.Value";
+                self.pool.is_null(field.kind) || self.pool.kind_name(field.kind) == "google.protobuf.Value";
             if *value == Json::Null && (!holds_null || field.label == Label::Repeated) {
                 continue;
             }
@@ -154,7 +154,7 @@ impl Encoder<'_> {
         field: &FieldType,
         value: &Json,
         depth: usize,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), InputError> {
         if let Some((key, entry_value)) = self.pool.as_map(field) {
             for (name, value) in value.as_object().ok_or_else(|| type_mismatch("an object", value))?.iter() {
                 out.bytes(field.number, self.entry(key, entry_value, name, value, depth).within(name)?);
@@ -190,7 +190,7 @@ impl Encoder<'_> {
         name: &str,
         value: &Json,
         depth: usize,
-    ) -> Result<Vec<u8>, Fault> {
+    ) -> Result<Vec<u8>, InputError> {
         let key = match (key_field.kind, name.parse()) {
             (Kind::Scalar(Scalar::Bool), Ok(key)) => Json::Bool(key),
             _ => Json::String(name.to_owned()),
@@ -202,7 +202,7 @@ impl Encoder<'_> {
         Ok(out.0)
     }
 
-    fn single(&mut self, kind: Kind, value: &Json, depth: usize) -> Result<Vec<u8>, Fault> {
+    fn single(&mut self, kind: Kind, value: &Json, depth: usize) -> Result<Vec<u8>, InputError> {
         let bytes = match (kind, value) {
             (Kind::Message(index), _) => return self.message(&self.pool.messages[index], value, depth),
             (_, Json::Null) if self.pool.is_null(kind) => Some(vec![0]),
@@ -212,10 +212,10 @@ impl Encoder<'_> {
                 .and_then(|number| Scalar::Int32.write_integer((*number).into())),
             _ => scalar(kind.wire_scalar(), value),
         };
-        bytes.ok_or_else(|| type_mismatch(self.pool.name_of(kind), value))
+        bytes.ok_or_else(|| type_mismatch(self.pool.kind_name(kind), value))
     }
 
-    fn any(&mut self, out: &mut Writer, object: &Object, depth: usize) -> Result<(), Fault> {
+    fn any(&mut self, out: &mut Writer, object: &Object, depth: usize) -> Result<(), InputError> {
         if object.len() == 0 {
             return Ok(());
         }
@@ -291,6 +291,6 @@ fn snake_case(name: &str) -> String {
     letters.flatten().flatten().collect()
 }
 
-fn type_mismatch(expected: &str, value: &Json) -> Fault {
-    Fault::new(format_args!("expected {expected}, found {}", value.summary()))
+fn type_mismatch(expected: &str, value: &Json) -> InputError {
+    InputError::new(format_args!("expected {expected}, found {}", value.summary()))
 }

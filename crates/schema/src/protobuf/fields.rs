@@ -1,6 +1,6 @@
 //! Protobuf's wire format without a schema. Reads one level of a message into slices, or writes one.
 
-use crate::error::{Fault, fail};
+use crate::error::{InputError, fail};
 use crate::wire::{Reader, put_varint};
 
 pub(super) const VARINT: u8 = 0;
@@ -26,7 +26,7 @@ pub(super) struct Fields<'a>(Vec<RawField<'a>>);
 
 impl<'a> Fields<'a> {
     /// Reads a message. If it occurs several times, its `parts` are merged.
-    pub(super) fn read(parts: impl IntoIterator<Item = &'a [u8]>) -> Result<Self, Fault> {
+    pub(super) fn read(parts: impl IntoIterator<Item = &'a [u8]>) -> Result<Self, InputError> {
         let mut fields = Vec::new();
         for mut input in parts.into_iter().map(Reader) {
             while !input.0.is_empty() {
@@ -44,7 +44,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Reads the nested message from the occurrences of a field.
-    pub(super) fn nested(occurrences: &[RawField<'a>]) -> Result<Self, Fault> {
+    pub(super) fn nested(occurrences: &[RawField<'a>]) -> Result<Self, InputError> {
         if occurrences.iter().any(|raw| !matches!(raw.wire_type, LENGTH_DELIMITED | GROUP_START)) {
             return fail!("expected a message, found a number");
         }
@@ -79,14 +79,14 @@ impl<'a> Fields<'a> {
     pub(super) fn map_messages<T>(
         &self,
         number: i32,
-        mut read: impl FnMut(&Self) -> Result<T, Fault>,
-    ) -> Result<Vec<T>, Fault> {
+        mut read: impl FnMut(&Self) -> Result<T, InputError>,
+    ) -> Result<Vec<T>, InputError> {
         self.get(number).iter().map(|raw| read(&Self::nested(std::slice::from_ref(raw))?)).collect()
     }
 }
 
 /// Reads the bytes of a value of any wire type except a group.
-pub(super) fn read_value<'a>(input: &mut Reader<'a>, wire_type: u8) -> Result<&'a [u8], Fault> {
+pub(super) fn read_value<'a>(input: &mut Reader<'a>, wire_type: u8) -> Result<&'a [u8], InputError> {
     let start = input.0;
     match wire_type {
         VARINT => input.varint().map(|_| &start[..start.len() - input.0.len()]),
@@ -97,14 +97,14 @@ pub(super) fn read_value<'a>(input: &mut Reader<'a>, wire_type: u8) -> Result<&'
     }
 }
 
-fn read_tag(input: &mut Reader<'_>) -> Result<(i32, u8), Fault> {
+fn read_tag(input: &mut Reader<'_>) -> Result<(i32, u8), InputError> {
     match u32::try_from(input.varint()?) {
         Ok(tag @ 8..) => Ok(((tag >> 3).cast_signed(), tag as u8 & 7)),
         _ => fail!("a field number is out of range"),
     }
 }
 
-fn read_group<'a>(input: &mut Reader<'a>, number: i32) -> Result<&'a [u8], Fault> {
+fn read_group<'a>(input: &mut Reader<'a>, number: i32) -> Result<&'a [u8], InputError> {
     let start = input.0;
     let mut nesting_depth = 0_usize;
     loop {

@@ -15,12 +15,12 @@ use super::syntax::{
     Constant, EDITIONS, Enum, EnumValue, Extend, Field, File, Import, Label, Message, Method, Oneof, Options,
     Parameter, Range, Reserved, SYNTAX_DEPTH_MAX, Service, Syntax, VISIBILITIES, camel_case, is_identifier,
 };
-use crate::error::{Fault, PathContext, fail};
+use crate::error::{InputError, PathContext, fail};
 use crate::limits::{TEXT_BYTES_MAX, check_name_size, next_depth};
 use std::collections::BTreeSet;
 
 /// Converts a descriptor. `pool` provides the names of options.
-pub(super) fn from_descriptor(bytes: &[u8], pool: &Pool) -> Result<File, Fault> {
+pub(super) fn from_descriptor(bytes: &[u8], pool: &Pool) -> Result<File, InputError> {
     let fields = Fields::read([bytes])?;
     let edition = EDITIONS.iter().find(|edition| Some(edition.1.into()) == fields.integer(14));
     let syntax = match (fields.text(12).as_str(), edition) {
@@ -51,7 +51,7 @@ impl Converter<'_> {
         [messages, enums, extensions]: [i32; 3],
         body: &mut Message,
         depth: usize,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), InputError> {
         body.messages =
             fields.map_messages(messages, |message| self.message(message, depth).within(message.text(1)))?;
         body.enums = fields.map_messages(enums, |inner| self.enumeration(inner).within(inner.text(1)))?;
@@ -75,7 +75,7 @@ impl Converter<'_> {
         Ok(())
     }
 
-    fn message(&mut self, fields: &Fields<'_>, depth: usize) -> Result<Message, Fault> {
+    fn message(&mut self, fields: &Fields<'_>, depth: usize) -> Result<Message, InputError> {
         let mut message = Message {
             name: name(fields)?,
             visibility: visibility(fields, 11),
@@ -111,7 +111,7 @@ impl Converter<'_> {
         Ok(message)
     }
 
-    fn field(&mut self, fields: &Fields<'_>) -> Result<Field, Fault> {
+    fn field(&mut self, fields: &Fields<'_>) -> Result<Field, InputError> {
         let name = name(fields)?;
         let scalar = fields.integer(5).and_then(Scalar::by_number);
         let is_group = fields.integer(5) == Some(TYPE_GROUP) && self.syntax == Syntax::Proto2;
@@ -144,7 +144,7 @@ impl Converter<'_> {
         Ok(Field { label, map_key: None, type_name, is_group, name, number: number(fields, 3), options })
     }
 
-    fn enumeration(&mut self, fields: &Fields<'_>) -> Result<Enum, Fault> {
+    fn enumeration(&mut self, fields: &Fields<'_>) -> Result<Enum, InputError> {
         Ok(Enum {
             name: name(fields)?,
             visibility: visibility(fields, 6),
@@ -160,7 +160,7 @@ impl Converter<'_> {
         })
     }
 
-    fn service(&mut self, fields: &Fields<'_>) -> Result<Service, Fault> {
+    fn service(&mut self, fields: &Fields<'_>) -> Result<Service, InputError> {
         let methods = fields.map_messages(2, |method| {
             let parameter = |type_name, streaming| {
                 dotted_name(method, type_name)
@@ -172,7 +172,7 @@ impl Converter<'_> {
         Ok(Service { name: name(fields)?, options: self.options(fields, 3, "Service")?, methods })
     }
 
-    fn options(&mut self, fields: &Fields<'_>, number: i32, element: &str) -> Result<Options, Fault> {
+    fn options(&mut self, fields: &Fields<'_>, number: i32, element: &str) -> Result<Options, InputError> {
         match fields.get(number) {
             [] => Ok(Options::new()),
             parts => self
@@ -183,7 +183,7 @@ impl Converter<'_> {
     }
 }
 
-fn imports(fields: &Fields<'_>) -> Result<Vec<(Import, String)>, Fault> {
+fn imports(fields: &Fields<'_>) -> Result<Vec<(Import, String)>, InputError> {
     let mut imports: Vec<_> = texts(fields, 3).map(|path| (Import::Plain, path)).collect();
     for (number, kind) in [(10, Import::Public), (11, Import::Weak)] {
         Scalar::Uint32.read_repeated(fields.get(number), |index| match index {
@@ -198,7 +198,11 @@ fn imports(fields: &Fields<'_>) -> Result<Vec<(Import, String)>, Fault> {
     Ok(imports)
 }
 
-fn reserved(fields: &Fields<'_>, [ranges, names]: [i32; 2], end_offset: i32) -> Result<Vec<Reserved>, Fault> {
+fn reserved(
+    fields: &Fields<'_>,
+    [ranges, names]: [i32; 2],
+    end_offset: i32,
+) -> Result<Vec<Reserved>, InputError> {
     let mut reserved =
         fields.map_messages(ranges, |numbers| Ok(Reserved::Numbers(vec![range(numbers, end_offset)])))?;
     reserved.extend(texts(fields, names).map(|name| Reserved::Names(vec![name])));
@@ -228,12 +232,12 @@ fn texts(fields: &Fields<'_>, number: i32) -> impl Iterator<Item = String> {
     fields.get(number).iter().map(|raw| String::from_utf8_lossy(raw.bytes).into_owned())
 }
 
-fn name(fields: &Fields<'_>) -> Result<String, Fault> {
+fn name(fields: &Fields<'_>) -> Result<String, InputError> {
     let name = dotted_name(fields, 1)?;
     if name.contains('.') { fail!("`{name}` is not a valid name") } else { Ok(name) }
 }
 
-fn dotted_name(fields: &Fields<'_>, number: i32) -> Result<String, Fault> {
+fn dotted_name(fields: &Fields<'_>, number: i32) -> Result<String, InputError> {
     let name = fields.text(number);
     let parts = name.strip_prefix('.').unwrap_or(&name);
     check_name_size(parts)?;

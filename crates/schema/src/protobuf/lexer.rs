@@ -1,6 +1,6 @@
 //! Splits a `.proto` file into tokens on demand, and parses and formats its number and string literals.
 
-use crate::error::{Fault, fail};
+use crate::error::{InputError, fail};
 use crate::json::push;
 use crate::limits::check_name_size;
 
@@ -45,11 +45,11 @@ impl<'a> Lexer<'a> {
         is_match
     }
 
-    pub(super) fn expect(&mut self, token: &str) -> Result<(), Fault> {
+    pub(super) fn expect(&mut self, token: &str) -> Result<(), InputError> {
         if self.eat(token) { Ok(()) } else { self.expected(&format!("`{token}`")) }
     }
 
-    pub(super) fn expected<T>(&self, what: &str) -> Result<T, Fault> {
+    pub(super) fn expected<T>(&self, what: &str) -> Result<T, InputError> {
         match self.token {
             "" => fail!("expected {what}, found the end of the input"),
             found => fail!("expected {what}, found `{found:.60}`"),
@@ -64,13 +64,13 @@ impl<'a> Lexer<'a> {
         matches!(self.token, "\"" | "'")
     }
 
-    pub(super) fn name(&mut self) -> Result<String, Fault> {
+    pub(super) fn name(&mut self) -> Result<String, InputError> {
         check_name_size(self.token)?;
         if self.is_at_name() { Ok(self.advance().to_owned()) } else { self.expected("a name") }
     }
 
     /// Reads a string literal. Adjacent literals are concatenated.
-    pub(super) fn string(&mut self) -> Result<Vec<u8>, Fault> {
+    pub(super) fn string(&mut self) -> Result<Vec<u8>, InputError> {
         if !self.is_at_string() {
             return self.expected("a string");
         }
@@ -122,7 +122,7 @@ pub(super) fn float(word: &str) -> Option<f64> {
 
 /// Decodes the escapes in a string literal. An unknown escape stands for its own character, as it does in
 /// other registries.
-pub(super) fn unescape(mut text: &str) -> Result<Vec<u8>, Fault> {
+pub(super) fn unescape(mut text: &str) -> Result<Vec<u8>, InputError> {
     let mut bytes = Vec::new();
     while let Some((plain, rest)) = text.split_once('\\') {
         bytes.extend(plain.bytes());
@@ -133,7 +133,7 @@ pub(super) fn unescape(mut text: &str) -> Result<Vec<u8>, Fault> {
             (digits, text) =
                 text.split_at(text.chars().take(count_max).take_while(|digit| digit.is_digit(radix)).count());
             u32::from_str_radix(digits, radix)
-                .map_err(|_| Fault::new(format_args!("`\\{letter}` must be followed by digits")))
+                .map_err(|_| InputError::new(format_args!("`\\{letter}` must be followed by digits")))
         };
         match letter {
             '0'..='7' => bytes.push(digits(8, 3)? as u8),

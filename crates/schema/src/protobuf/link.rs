@@ -10,7 +10,7 @@ use super::pool::{
 use super::syntax::{
     Constant, Field, File, Label, Message, Options, SYNTAX_DEPTH_MAX, Syntax, find_option, find_word_option,
 };
-use crate::error::{Fault, PathContext, fail};
+use crate::error::{InputError, PathContext, fail};
 use crate::limits::{check_name_size, next_depth};
 use crate::source::Validation;
 
@@ -27,7 +27,7 @@ impl Pool {
         origin: Origin,
         validation: Validation,
         missing_import: Option<&str>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), InputError> {
         let is_strict = validation == Validation::Strict;
         let mut body = file.body.clone();
         maps::expand(&mut body, file.syntax);
@@ -105,7 +105,7 @@ impl<'a> Features<'a> {
 }
 
 impl Linker<'_> {
-    fn declare(&mut self, parent: ScopeIndex, name: &str, symbol: Symbol) -> Result<ScopeIndex, Fault> {
+    fn declare(&mut self, parent: ScopeIndex, name: &str, symbol: Symbol) -> Result<ScopeIndex, InputError> {
         let scopes = &mut self.pool.scopes;
         let full_name = if parent == ROOT_SCOPE {
             name.to_owned()
@@ -123,7 +123,7 @@ impl Linker<'_> {
         Ok(index)
     }
 
-    fn declare_types(&mut self, scope: ScopeIndex, body: &Message) -> Result<Vec<MessageIndex>, Fault> {
+    fn declare_types(&mut self, scope: ScopeIndex, body: &Message) -> Result<Vec<MessageIndex>, InputError> {
         for enumeration in &body.enums {
             let own_scope =
                 self.declare(scope, &enumeration.name, Symbol::Type(Kind::Enum(self.pool.enums.len())))?;
@@ -152,7 +152,7 @@ impl Linker<'_> {
         Ok(declared)
     }
 
-    fn add_fields(&mut self, scope: ScopeIndex, body: &Message) -> Result<(), Fault> {
+    fn add_fields(&mut self, scope: ScopeIndex, body: &Message) -> Result<(), InputError> {
         if let Symbol::Type(Kind::Message(owner)) = self.pool.scopes[scope].symbol {
             for (field, oneof) in body.all_fields() {
                 let field_type = self.field(scope, owner, field, oneof).within(&field.name)?;
@@ -164,7 +164,7 @@ impl Linker<'_> {
         })
     }
 
-    fn add_extensions(&mut self, scope: ScopeIndex, body: &Message) -> Result<(), Fault> {
+    fn add_extensions(&mut self, scope: ScopeIndex, body: &Message) -> Result<(), InputError> {
         for extend in &body.extends {
             let owner = self.message(scope, &extend.extendee)?;
             for field in &extend.fields {
@@ -186,7 +186,7 @@ impl Linker<'_> {
         owner: MessageIndex,
         field: &Field,
         oneof: Option<usize>,
-    ) -> Result<FieldType, Fault> {
+    ) -> Result<FieldType, InputError> {
         let kind = self.kind(scope, &field.type_name)?;
         if self.is_strict
             && find_option(&field.options, "default")
@@ -217,7 +217,7 @@ impl Linker<'_> {
         })
     }
 
-    fn insert(&mut self, owner: MessageIndex, mut field: FieldType) -> Result<(), Fault> {
+    fn insert(&mut self, owner: MessageIndex, mut field: FieldType) -> Result<(), InputError> {
         let message = &mut self.pool.messages[owner];
         if message.fields.contains_key(&field.number) {
             return if self.is_strict { fail!("the number {} is used twice", field.number) } else { Ok(()) };
@@ -238,7 +238,7 @@ impl Linker<'_> {
 
     /// Resolves a type name. In a stored schema, an unknown type is treated as a message without known
     /// fields.
-    fn kind(&mut self, scope: ScopeIndex, type_name: &str) -> Result<Kind, Fault> {
+    fn kind(&mut self, scope: ScopeIndex, type_name: &str) -> Result<Kind, InputError> {
         match self.pool.kind(scope, type_name) {
             Some(kind) => Ok(kind),
             None if self.is_strict => match self.missing_import {
@@ -255,7 +255,7 @@ impl Linker<'_> {
         }
     }
 
-    fn message(&mut self, scope: ScopeIndex, type_name: &str) -> Result<MessageIndex, Fault> {
+    fn message(&mut self, scope: ScopeIndex, type_name: &str) -> Result<MessageIndex, InputError> {
         match self.kind(scope, type_name)? {
             Kind::Message(index) => Ok(index),
             _ => fail!("`{type_name}` is not a message type"),

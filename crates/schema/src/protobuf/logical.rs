@@ -16,7 +16,7 @@ pub(super) enum LogicalType {
 }
 
 impl LogicalType {
-    pub(super) fn of(message: &MessageType) -> Option<Self> {
+    pub(super) fn from_message(message: &MessageType) -> Option<Self> {
         match &*message.full_name {
             "confluent.type.Decimal" => Some(Self::BinaryDecimal),
             "google.type.Decimal" => Some(Self::TextDecimal),

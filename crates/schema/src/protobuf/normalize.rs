@@ -134,10 +134,10 @@ impl Normalizer<'_> {
         if options.is_empty() {
             return;
         }
-        let definition = self.pool.options_codec(element, scope);
-        let (bytes, unknown) = definition.encode(options);
-        if let Ok(known) = Fields::read([&bytes[..]])
-            .and_then(|fields| definition.decode(&fields, &mut self.remaining_bytes))
+        let codec = self.pool.options_codec(element, scope);
+        let (bytes, unknown) = codec.encode(options);
+        if let Ok(known) =
+            Fields::read([&bytes[..]]).and_then(|fields| codec.decode(&fields, &mut self.remaining_bytes))
         {
             *options = [known, unknown].concat();
         }

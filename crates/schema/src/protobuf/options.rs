@@ -8,7 +8,7 @@ use super::builtin::STANDARD_OPTIONS;
 use super::fields::{Fields, RawField, Writer};
 use super::pool::{FieldType, Kind, MessageType, Pool, ROOT_SCOPE, ScopeIndex, Symbol};
 use super::syntax::{Constant, Label, Options, SYNTAX_DEPTH_MAX};
-use crate::error::Fault;
+use crate::error::InputError;
 use crate::limits::next_depth;
 
 /// Encodes and decodes the options of one kind of element.
@@ -49,7 +49,11 @@ impl OptionsCodec<'_> {
     ///
     /// `remaining_bytes` limits the total size of the names, because one byte of a descriptor can expand to a
     /// long name.
-    pub(super) fn decode(&self, fields: &Fields<'_>, remaining_bytes: &mut usize) -> Result<Options, Fault> {
+    pub(super) fn decode(
+        &self,
+        fields: &Fields<'_>,
+        remaining_bytes: &mut usize,
+    ) -> Result<Options, InputError> {
         let mut options = Options::new();
         for (name, value) in self.decode_members(self.message, fields, 0, remaining_bytes)? {
             let name = name.replace('[', "(").replace(']', ")");
@@ -104,7 +108,7 @@ impl OptionsCodec<'_> {
         fields: &Fields<'_>,
         depth: usize,
         remaining_bytes: &mut usize,
-    ) -> Result<Options, Fault> {
+    ) -> Result<Options, InputError> {
         let depth = next_depth(depth, SYNTAX_DEPTH_MAX)?;
         let mut members = Options::new();
         for occurrences in fields.by_number() {
@@ -128,12 +132,13 @@ impl OptionsCodec<'_> {
         occurrences: &[RawField<'_>],
         depth: usize,
         remaining_bytes: &mut usize,
-    ) -> Result<Vec<Constant>, Fault> {
+    ) -> Result<Vec<Constant>, InputError> {
         let mut items = Vec::new();
         let mut push_item = |item: Constant, remaining_bytes: &mut usize| {
             let bytes = field.name.len() + if let Constant::Word(word) = &item { word.len() } else { 0 };
-            *remaining_bytes =
-                remaining_bytes.checked_sub(bytes).ok_or_else(|| Fault::new("the options are too large"))?;
+            *remaining_bytes = remaining_bytes
+                .checked_sub(bytes)
+                .ok_or_else(|| InputError::new("the options are too large"))?;
             items.push(item);
             Ok(())
         };

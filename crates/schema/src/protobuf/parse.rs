@@ -6,16 +6,16 @@ use super::syntax::{
     Method, Oneof, Options, Parameter, Range, Reserved, SYNTAX_DEPTH_MAX, Service, Syntax, VISIBILITIES,
     is_map_key,
 };
-use crate::error::{Fault, fail};
+use crate::error::{InputError, fail};
 use crate::limits::{check_name_size, next_depth};
 
-pub(super) fn parse(text: &str) -> Result<File, Fault> {
+pub(super) fn parse(text: &str) -> Result<File, InputError> {
     let mut lexer = Lexer::new(text);
-    lexer.file().map_err(|fault| fault.at_offset(text, text.len() - lexer.rest.len()))
+    lexer.file().map_err(|error| error.at_offset(text, text.len() - lexer.rest.len()))
 }
 
 impl Lexer<'_> {
-    fn file(&mut self) -> Result<File, Fault> {
+    fn file(&mut self) -> Result<File, InputError> {
         let mut file = File { syntax: self.syntax()?, ..File::default() };
         while !self.token.is_empty() {
             if file.package.is_empty() && self.eat("package") {
@@ -43,7 +43,7 @@ impl Lexer<'_> {
         Ok(file)
     }
 
-    fn syntax(&mut self) -> Result<Syntax, Fault> {
+    fn syntax(&mut self) -> Result<Syntax, InputError> {
         if !matches!(self.token, "syntax" | "edition") {
             return Ok(Syntax::Unspecified);
         }
@@ -62,7 +62,7 @@ impl Lexer<'_> {
 
     /// Parses a statement that is allowed both in a file and in a message. Returns `false` if the next
     /// statement is not one.
-    fn definition(&mut self, parent: &mut Message, depth: usize) -> Result<bool, Fault> {
+    fn definition(&mut self, parent: &mut Message, depth: usize) -> Result<bool, InputError> {
         let visibility = VISIBILITIES.iter().copied().find(|keyword| {
             self.token == *keyword
                 && matches!(self.lookahead().token, "message" | "enum")
@@ -89,7 +89,7 @@ impl Lexer<'_> {
         Ok(true)
     }
 
-    fn message_body(&mut self, depth: usize) -> Result<Message, Fault> {
+    fn message_body(&mut self, depth: usize) -> Result<Message, InputError> {
         let depth = next_depth(depth, SYNTAX_DEPTH_MAX)?;
         let mut message = Message::default();
         self.block(|this| {
@@ -117,7 +117,7 @@ impl Lexer<'_> {
         Ok(message)
     }
 
-    fn oneof(&mut self, parent: &mut Message, depth: usize) -> Result<Oneof, Fault> {
+    fn oneof(&mut self, parent: &mut Message, depth: usize) -> Result<Oneof, InputError> {
         let mut oneof = Oneof { name: self.name()?, ..Oneof::default() };
         self.block(|this| {
             if Label::ALL.iter().any(|label| label.keyword() == this.token) {
@@ -131,7 +131,7 @@ impl Lexer<'_> {
         Ok(oneof)
     }
 
-    fn non_map_field(&mut self, parent: &mut Message, depth: usize) -> Result<Field, Fault> {
+    fn non_map_field(&mut self, parent: &mut Message, depth: usize) -> Result<Field, InputError> {
         if self.is_at_map() { fail!("a map field is not allowed here") } else { self.field(parent, depth) }
     }
 
@@ -139,7 +139,7 @@ impl Lexer<'_> {
         self.token == "map" && self.lookahead().token == "<"
     }
 
-    fn field(&mut self, parent: &mut Message, depth: usize) -> Result<Field, Fault> {
+    fn field(&mut self, parent: &mut Message, depth: usize) -> Result<Field, InputError> {
         let mut field = Field::default();
         if self.is_at_map() {
             // The map's entry is a nested message, so it needs one more level.
@@ -178,7 +178,7 @@ impl Lexer<'_> {
         Ok(field)
     }
 
-    fn enumeration(&mut self) -> Result<Enum, Fault> {
+    fn enumeration(&mut self) -> Result<Enum, InputError> {
         let mut enumeration = Enum { name: self.name()?, ..Enum::default() };
         self.block(|this| {
             if this.eat("reserved") {
@@ -195,7 +195,7 @@ impl Lexer<'_> {
         Ok(enumeration)
     }
 
-    fn service(&mut self) -> Result<Service, Fault> {
+    fn service(&mut self) -> Result<Service, InputError> {
         let mut service = Service { name: self.name()?, ..Service::default() };
         self.block(|this| {
             if !this.option_statement(&mut service.options)? {
@@ -206,7 +206,7 @@ impl Lexer<'_> {
         Ok(service)
     }
 
-    fn method(&mut self) -> Result<Method, Fault> {
+    fn method(&mut self) -> Result<Method, InputError> {
         self.expect("rpc")?;
         let name = self.name()?;
         let input = self.parameter()?;
@@ -221,7 +221,7 @@ impl Lexer<'_> {
         Ok(Method { name, input, output, options })
     }
 
-    fn parameter(&mut self) -> Result<Parameter, Fault> {
+    fn parameter(&mut self) -> Result<Parameter, InputError> {
         self.expect("(")?;
         // A package may be called `stream`.
         let is_stream = !self.rest.starts_with("stream.") && self.eat("stream");
@@ -230,7 +230,7 @@ impl Lexer<'_> {
         Ok(Parameter { is_stream, type_name })
     }
 
-    fn reserved(&mut self, min: i32, max: i32) -> Result<Reserved, Fault> {
+    fn reserved(&mut self, min: i32, max: i32) -> Result<Reserved, InputError> {
         let reserved = if self.is_at_string() || self.is_at_name() {
             Reserved::Names(
                 self.separated(",", |this| if this.is_at_name() { this.name() } else { this.text() })?,
@@ -242,7 +242,7 @@ impl Lexer<'_> {
         Ok(reserved)
     }
 
-    fn range(&mut self, min: i32, max: i32) -> Result<Range, Fault> {
+    fn range(&mut self, min: i32, max: i32) -> Result<Range, InputError> {
         let first = self.number(min, max)?;
         if !self.eat("to") {
             return Ok((first, first));
@@ -251,7 +251,7 @@ impl Lexer<'_> {
         Ok((first, if self.eat("max") { max } else { self.number(first, i32::MAX)?.min(max) }))
     }
 
-    fn number(&mut self, min: i32, max: i32) -> Result<i32, Fault> {
+    fn number(&mut self, min: i32, max: i32) -> Result<i32, InputError> {
         let sign = if self.eat("-") { -1 } else { 1 };
         let number = integer(self.token).and_then(|magnitude| i32::try_from(sign * magnitude).ok());
         let Some(number) = number.filter(|number| (min..=max).contains(number)) else {
@@ -261,7 +261,7 @@ impl Lexer<'_> {
         Ok(number)
     }
 
-    fn option_statement(&mut self, options: &mut Options) -> Result<bool, Fault> {
+    fn option_statement(&mut self, options: &mut Options) -> Result<bool, InputError> {
         let is_option = self.eat("option");
         if is_option {
             options.push(self.option()?);
@@ -270,7 +270,7 @@ impl Lexer<'_> {
         Ok(is_option)
     }
 
-    fn options_in_brackets(&mut self) -> Result<Options, Fault> {
+    fn options_in_brackets(&mut self) -> Result<Options, InputError> {
         if !self.eat("[") {
             return Ok(Options::new());
         }
@@ -279,7 +279,7 @@ impl Lexer<'_> {
         Ok(options)
     }
 
-    fn option(&mut self) -> Result<(String, Constant), Fault> {
+    fn option(&mut self) -> Result<(String, Constant), InputError> {
         let parts = self.separated(".", |this| {
             if !this.eat("(") {
                 return this.name();
@@ -293,7 +293,7 @@ impl Lexer<'_> {
         Ok((parts.join("."), self.constant_or_list(depth)?))
     }
 
-    fn constant_or_list(&mut self, depth: usize) -> Result<Constant, Fault> {
+    fn constant_or_list(&mut self, depth: usize) -> Result<Constant, InputError> {
         if !self.eat("[") {
             return self.constant(depth);
         }
@@ -303,7 +303,7 @@ impl Lexer<'_> {
         Ok(Constant::List(items))
     }
 
-    fn constant(&mut self, depth: usize) -> Result<Constant, Fault> {
+    fn constant(&mut self, depth: usize) -> Result<Constant, InputError> {
         if self.is_at_string() {
             return self.string().map(Constant::Text);
         }
@@ -317,7 +317,7 @@ impl Lexer<'_> {
         Ok(Constant::Word(format!("{sign}{}", self.advance())))
     }
 
-    fn message_constant(&mut self, end: &str, depth: usize) -> Result<Constant, Fault> {
+    fn message_constant(&mut self, end: &str, depth: usize) -> Result<Constant, InputError> {
         let mut members = Options::new();
         while !self.eat(end) {
             let name = if self.eat("[") {
@@ -336,18 +336,21 @@ impl Lexer<'_> {
         Ok(Constant::Message(members))
     }
 
-    fn type_name(&mut self) -> Result<String, Fault> {
+    fn type_name(&mut self) -> Result<String, InputError> {
         let dot = if self.eat(".") { "." } else { "" };
         let name = self.separated(".", Self::name)?.join(".");
         check_name_size(&name)?;
         Ok(format!("{dot}{name}"))
     }
 
-    fn text(&mut self) -> Result<String, Fault> {
-        String::from_utf8(self.string()?).map_err(|_| Fault::new("the string is not valid UTF-8"))
+    fn text(&mut self) -> Result<String, InputError> {
+        String::from_utf8(self.string()?).map_err(|_| InputError::new("the string is not valid UTF-8"))
     }
 
-    fn block(&mut self, mut statement: impl FnMut(&mut Self) -> Result<(), Fault>) -> Result<(), Fault> {
+    fn block(
+        &mut self,
+        mut statement: impl FnMut(&mut Self) -> Result<(), InputError>,
+    ) -> Result<(), InputError> {
         self.expect("{")?;
         while !self.eat("}") {
             if self.token.is_empty() {
@@ -363,8 +366,8 @@ impl Lexer<'_> {
     fn separated<T>(
         &mut self,
         separator: &str,
-        item: impl Fn(&mut Self) -> Result<T, Fault>,
-    ) -> Result<Vec<T>, Fault> {
+        item: impl Fn(&mut Self) -> Result<T, InputError>,
+    ) -> Result<Vec<T>, InputError> {
         let mut items = vec![item(self)?];
         while self.eat(separator) {
             items.push(item(self)?);

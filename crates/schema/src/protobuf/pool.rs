@@ -122,14 +122,14 @@ impl Pool {
             .filter_map(|start| {
                 name.split('.').try_fold(start, |scope, part| self.scopes[scope].children.get(part).copied())
             })
-            .map(|found| &self.scopes[found])
-            .find(|found| accepts(found.symbol))
+            .map(|index| &self.scopes[index])
+            .find(|candidate| accepts(candidate.symbol))
     }
 
     pub(super) fn kind(&self, scope: ScopeIndex, type_name: &str) -> Option<Kind> {
         Scalar::by_keyword(type_name).map(Kind::Scalar).or_else(|| {
-            let found = self.resolve(scope, type_name, |symbol| matches!(symbol, Symbol::Type(_)))?;
-            if let Symbol::Type(kind) = found.symbol { Some(kind) } else { None }
+            let resolved = self.resolve(scope, type_name, |symbol| matches!(symbol, Symbol::Type(_)))?;
+            if let Symbol::Type(kind) = resolved.symbol { Some(kind) } else { None }
         })
     }
 
@@ -147,7 +147,7 @@ impl Pool {
         self.scopes[scope].children[name]
     }
 
-    pub(super) fn name_of(&self, kind: Kind) -> &str {
+    pub(super) fn kind_name(&self, kind: Kind) -> &str {
         match kind {
             Kind::Scalar(scalar) => scalar.keyword(),
             Kind::Enum(index) => &self.enums[index].full_name,
@@ -160,7 +160,7 @@ impl Pool {
     pub(super) fn qualified_name(&self, scope: ScopeIndex, type_name: &str) -> String {
         match self.kind(scope, type_name) {
             None | Some(Kind::Scalar(_)) => type_name.to_owned(),
-            Some(kind) => format!(".{}", self.name_of(kind)),
+            Some(kind) => format!(".{}", self.kind_name(kind)),
         }
     }
 
@@ -174,7 +174,7 @@ impl Pool {
 
     /// Returns whether `kind` is the enum that is written as `null` in JSON.
     pub(super) fn is_null(&self, kind: Kind) -> bool {
-        matches!(kind, Kind::Enum(_)) && self.name_of(kind) == "google.protobuf.NullValue"
+        matches!(kind, Kind::Enum(_)) && self.kind_name(kind) == "google.protobuf.NullValue"
     }
 }
 

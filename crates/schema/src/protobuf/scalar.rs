@@ -1,7 +1,7 @@
 //! Protobuf's fifteen scalar types and their wire encodings.
 
 use super::fields::{self, FIXED_32, FIXED_64, LENGTH_DELIMITED, RawField, VARINT};
-use crate::error::{Fault, fail};
+use crate::error::{InputError, fail};
 use crate::wire::{Reader, from_zigzag, put_varint, put_zigzag};
 
 /// A scalar type. The discriminants are the type numbers used in descriptors.
@@ -85,7 +85,7 @@ impl Scalar {
     }
 
     /// Reads a singular field: its last occurrence, or the zero value if there is none.
-    pub(super) fn read_singular<'a>(self, occurrences: &[RawField<'a>]) -> Result<Value<'a>, Fault> {
+    pub(super) fn read_singular<'a>(self, occurrences: &[RawField<'a>]) -> Result<Value<'a>, InputError> {
         match occurrences.last() {
             None => self.read(if self.wire_type() == LENGTH_DELIMITED { &[] } else { &[0; 8] }),
             Some(raw) if raw.wire_type == self.wire_type() => self.read(raw.bytes),
@@ -97,8 +97,8 @@ impl Scalar {
     pub(super) fn read_repeated<'a>(
         self,
         occurrences: &[RawField<'a>],
-        mut visit: impl FnMut(Value<'a>) -> Result<(), Fault>,
-    ) -> Result<(), Fault> {
+        mut visit: impl FnMut(Value<'a>) -> Result<(), InputError>,
+    ) -> Result<(), InputError> {
         for raw in occurrences {
             if raw.wire_type == LENGTH_DELIMITED && self.wire_type() != LENGTH_DELIMITED {
                 let mut packed = Reader(raw.bytes);
@@ -113,7 +113,7 @@ impl Scalar {
     }
 
     /// Reads one value. An integer that is too wide for the type is truncated, as in every implementation.
-    pub(super) fn read(self, bytes: &[u8]) -> Result<Value<'_>, Fault> {
+    pub(super) fn read(self, bytes: &[u8]) -> Result<Value<'_>, InputError> {
         let bits = match self.wire_type() {
             VARINT => Reader(bytes).varint()?,
             FIXED_64 => u64::from_le_bytes(Reader(bytes).array()?),

@@ -11,7 +11,7 @@ use super::print::print;
 use super::syntax::{File, Import};
 use super::to_descriptor::to_descriptor;
 use crate::comparison::Incompatibility;
-use crate::error::{Fault, TooComplex, fail};
+use crate::error::{InputError, TooComplex, fail};
 use crate::json::{self, Json, Quoted, push};
 use crate::limits::{NESTING_MAX, next_depth};
 use crate::logical::JsonForm;
@@ -37,7 +37,7 @@ impl Protobuf {
         text: &str,
         dependencies: &[Dependency],
         validation: Validation,
-    ) -> Result<Self, Fault> {
+    ) -> Result<Self, InputError> {
         let schema = Self::link(parse_text_or_descriptor(text)?, dependencies, validation)?;
         match as_descriptor(text) {
             // Convert the descriptor again, because the options that the file and its imports define are
@@ -113,15 +113,15 @@ impl Protobuf {
             .collect()
     }
 
-    pub(crate) fn reads(&self, writer: &Self) -> Result<Vec<Incompatibility>, TooComplex> {
+    pub(crate) fn check_can_read(&self, writer: &Self) -> Result<Vec<Incompatibility>, TooComplex> {
         self.pool.check_can_read(&writer.pool)
     }
 
-    pub(crate) fn decode(&self, payload: &[u8], form: JsonForm) -> Result<String, Fault> {
+    pub(crate) fn decode(&self, payload: &[u8], form: JsonForm) -> Result<String, InputError> {
         self.pool.decode(payload, if form == JsonForm::Readable { Style::Readable } else { Style::Standard })
     }
 
-    pub(crate) fn decode_for_serde(&self, payload: &[u8]) -> Result<Json, Fault> {
+    pub(crate) fn decode_for_serde(&self, payload: &[u8]) -> Result<Json, InputError> {
         json::parse(&self.pool.decode(payload, Style::Serde)?)
     }
 
@@ -130,7 +130,7 @@ impl Protobuf {
         value: &Json,
         input_bytes: usize,
         message: Option<&str>,
-    ) -> Result<Vec<u8>, Fault> {
+    ) -> Result<Vec<u8>, InputError> {
         self.pool.encode(value, input_bytes, message)
     }
 
@@ -138,13 +138,13 @@ impl Protobuf {
         Some(&self.pool.messages[self.pool.message_or_first(message)?].full_name)
     }
 
-    pub(crate) fn visit_entities(&self, visitor: &mut EntityVisitor<'_>) -> Result<String, Fault> {
+    pub(crate) fn visit_entities(&self, visitor: &mut EntityVisitor<'_>) -> Result<String, InputError> {
         let mut file = self.file.clone();
         super::tags::visit_entities(&mut file.body, "", visitor)?;
         Ok(print(&file))
     }
 
-    fn link(file: File, dependencies: &[Dependency], validation: Validation) -> Result<Self, Fault> {
+    fn link(file: File, dependencies: &[Dependency], validation: Validation) -> Result<Self, InputError> {
         let mut loader = Loader {
             texts: dependencies
                 .iter()
@@ -186,7 +186,7 @@ impl Loader<'_> {
         origin: Origin,
         validation: Validation,
         depth: usize,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), InputError> {
         let depth = next_depth(depth, NESTING_MAX)?;
         let mut missing = None;
         for (_, path) in &file.imports {
@@ -194,7 +194,7 @@ impl Loader<'_> {
                 Some(true) => {}
                 Some(false) => return fail!("`{path}` imports itself"),
                 None if self.texts.contains_key(path.as_str()) || is_builtin(path) => {
-                    self.import(path, depth).map_err(|fault| fault.in_reference(path))?;
+                    self.import(path, depth).map_err(|error| error.in_reference(path))?;
                 }
                 // An import that is used only for options does not have to be registered. If a type from it
                 // is used, the linker reports that.
@@ -204,7 +204,7 @@ impl Loader<'_> {
         self.pool.add(file, origin, validation, missing.map(String::as_str))
     }
 
-    fn import(&mut self, path: &str, depth: usize) -> Result<(), Fault> {
+    fn import(&mut self, path: &str, depth: usize) -> Result<(), InputError> {
         let (file, origin) = self.find(path)?;
         self.is_finished.insert(path.to_owned(), false);
         self.add(&file, origin, Validation::Lenient, depth)?;
@@ -216,7 +216,7 @@ impl Loader<'_> {
     }
 
     /// Loads an imported file. It is boxed because it stays on the stack while its own imports are loaded.
-    fn find(&self, path: &str) -> Result<(Box<File>, Origin), Fault> {
+    fn find(&self, path: &str) -> Result<(Box<File>, Origin), InputError> {
         Ok(match self.texts.get(path).filter(|_| !is_well_known(path)) {
             Some(text) => (Box::new(parse_text_or_descriptor(text)?), Origin::Reference),
             None => (Box::new(builtin(path).unwrap_or_default()), Origin::Builtin),
@@ -224,7 +224,7 @@ impl Loader<'_> {
     }
 }
 
-fn parse_text_or_descriptor(text: &str) -> Result<File, Fault> {
+fn parse_text_or_descriptor(text: &str) -> Result<File, InputError> {
     as_descriptor(text).map_or_else(|| parse(text), |bytes| from_descriptor(&bytes, &STANDARD_OPTIONS))
 }
 

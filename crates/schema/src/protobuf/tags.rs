@@ -4,7 +4,7 @@
 //! Tags are stored under the key `tags` of the option `confluent.message_meta` or `confluent.field_meta`.
 
 use super::syntax::{Constant, Message, Options};
-use crate::error::Fault;
+use crate::error::InputError;
 use crate::tags::{Entity, EntityKind, EntityVisitor};
 
 /// Visits the messages nested in `outer`, whose own path is `path`.
@@ -12,12 +12,13 @@ pub(super) fn visit_entities(
     outer: &mut Message,
     path: &str,
     visitor: &mut EntityVisitor<'_>,
-) -> Result<(), Fault> {
+) -> Result<(), InputError> {
     for message in &mut outer.messages {
         let path = format!("{path}{}", message.name);
         let mut visit = |options: &mut Options, kind: EntityKind, paths: &[String]| {
             let variants = paths.iter().flat_map(|path| [path.clone(), format!(".{path}")]);
-            let names = variants.map(|path| Entity::new(kind, path)).collect::<Result<Vec<_>, Fault>>()?;
+            let names =
+                variants.map(|path| Entity::new(kind, path)).collect::<Result<Vec<_>, InputError>>()?;
             visit_option(options, &names, visitor);
             Ok(())
         };

@@ -211,7 +211,7 @@ fn reserved(out: &mut Writer, [ranges, names]: [i32; 2], reserved: &[Reserved], 
 }
 
 fn visibility(out: &mut Writer, number: i32, visibility: Option<&str>) {
-    if let Some(index) = VISIBILITIES.iter().position(|known| Some(*known) == visibility) {
+    if let Some(index) = VISIBILITIES.iter().position(|keyword| Some(*keyword) == visibility) {
         out.integer(number, index as i64 + 1);
     }
 }

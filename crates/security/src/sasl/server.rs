@@ -177,7 +177,7 @@ mod tests {
                 }
                 .into(),
             );
-            let image = &klamm_cluster::snapshot::image_of(Offset(0), &records);
+            let image = &klamm_cluster::snapshot::image_from_records(Offset(0), &records);
             SaslServer::new(Mechanism::Scram(Hash::Sha256)).step(
                 b"n,,n=nobody,r=1",
                 KnownUsers { plain: &BTreeMap::new(), image, extra: None },

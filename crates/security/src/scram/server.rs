@@ -81,12 +81,13 @@ impl Decoys {
     /// restarts, and is not revealed to unauthenticated clients.
     pub(crate) fn from_image(hash: Hash, image: &MetadataImage) -> Self {
         let first = image.brokers().values().next();
-        let id =
-            first.map(|it| it.directories.iter().min().map_or(it.incarnation_id, |directory| directory.0));
-        let model = image.scram().range((hash as i8, "".into())..).next();
+        let id = first.map(|broker| {
+            broker.directories.iter().min().map_or(broker.incarnation_id, |directory| directory.0)
+        });
+        let existing = image.scram().range((hash as i8, "".into())..).next();
         Self {
             key: id.map_or(0, |id| id.0),
-            iterations: model.map_or(*SCRAM_ITERATIONS.start(), |(_, model)| model.iterations),
+            iterations: existing.map_or(*SCRAM_ITERATIONS.start(), |(_, existing)| existing.iterations),
         }
     }
 }
@@ -211,14 +212,14 @@ mod tests {
     const HASH: Hash = Hash::Sha256;
 
     fn challenge(first: &str, random: u128) -> Option<(Challenge, String)> {
-        let known = parse_user("SCRAM-SHA-256=[name=a, password=\"pencil\",iterations=5000]", u128::MAX)
+        let credential = parse_user("SCRAM-SHA-256=[name=a, password=\"pencil\",iterations=5000]", u128::MAX)
             .unwrap()
             .credential;
         Challenge::new(
             HASH,
             first.as_bytes(),
             random,
-            |user, _| known.clone().filter(|_| user == "a,="),
+            |user, _| credential.clone().filter(|_| user == "a,="),
             Decoys { key: 7, iterations: 5_000 },
         )
     }

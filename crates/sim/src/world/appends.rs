@@ -5,7 +5,7 @@ use klamm_log::{AppendContext, AppendOrigin, TransactionClaim, trusted_batch};
 use klamm_protocol::ids::{LeaderEpoch, ProducerEpoch, ProducerId};
 use klamm_protocol::records::{BatchBuilder, ValidatedBatch};
 
-use super::{Outcome, TIMESTAMP_MAX, World, error_text};
+use super::{Simulation, StepResult, TIMESTAMP_MAX, error_text};
 use crate::model::{Batch, Contents};
 
 /// The lowest id of the transactional producers.
@@ -13,8 +13,8 @@ const FIRST_TRANSACTIONAL_ID: i64 = 11;
 /// The number of distinct keys. It is small, so that most values are soon superseded.
 const KEYS: u64 = 6;
 
-impl World {
-    pub(super) fn append(&mut self, count: u8, seed: u64) -> Outcome {
+impl Simulation {
+    pub(super) fn append(&mut self, count: u8, seed: u64) -> StepResult {
         let mut rng = SeededRng::new(seed);
         if self.has_producers && rng.below(8) == 0 {
             return self.append_duplicate(&mut rng);
@@ -60,7 +60,7 @@ impl World {
     }
 
     /// Resends one of a producer's last batches, which the log must recognise as a duplicate.
-    fn append_duplicate(&mut self, rng: &mut SeededRng) -> Outcome {
+    fn append_duplicate(&mut self, rng: &mut SeededRng) -> StepResult {
         let producers = self.model.live.producers();
         // After a restart, a compacted log knows only those older batches that compaction kept.
         let count = if self.config.is_compacted { 1 } else { 5 };
@@ -83,10 +83,11 @@ impl World {
         }
     }
 
-    pub(super) fn end_transaction(&mut self, producer: u8, is_commit: bool) -> Outcome {
+    pub(super) fn end_transaction(&mut self, producer: u8, is_commit: bool) -> StepResult {
         let id = FIRST_TRANSACTIONAL_ID + i64::from(producer);
-        let mut own = self.model.live.batches.iter().rev().filter(|batch| batch.header.producer_id.0 == id);
-        if own.next().is_none_or(|last| last.header.attributes.is_control()) {
+        let mut producer_batches =
+            self.model.live.batches.iter().rev().filter(|batch| batch.header.producer_id.0 == id);
+        if producer_batches.next().is_none_or(|last| last.header.attributes.is_control()) {
             return Ok(());
         }
         let marker =
@@ -95,7 +96,7 @@ impl World {
         self.append_group(&[marker], AppendOrigin::Marker { transaction_version: 1 })
     }
 
-    fn append_group(&mut self, group: &[ValidatedBatch], origin: AppendOrigin) -> Outcome {
+    fn append_group(&mut self, group: &[ValidatedBatch], origin: AppendOrigin) -> StepResult {
         let context = self.context(origin);
         for batch in group {
             let header = &batch.header;
@@ -120,10 +121,10 @@ impl World {
         let results = self.log().write(plan);
         let mut failure = None;
         let mut failed = Vec::new();
-        let mut at = self.model.live.end;
+        let mut next_offset = self.model.live.end;
         for (batch, result) in group.iter().zip(results) {
-            let expected = Batch::appended_at(&batch.bytes, at, self.epoch);
-            at = expected.next_offset();
+            let expected = Batch::appended_at(&batch.bytes, next_offset, self.epoch);
+            next_offset = expected.next_offset();
             match result {
                 Ok(_) if failure.is_some() => {
                     return Err("a batch was appended after a failed one".to_owned());
@@ -159,7 +160,7 @@ impl World {
         AppendContext { now: self.now, leader_epoch: LeaderEpoch(self.epoch), origin }
     }
 
-    pub(super) fn flushed(&mut self) -> Outcome {
+    pub(super) fn flushed(&mut self) -> StepResult {
         let view = self.log().view();
         if self.is_flushed_mode {
             view.raise_high_watermark_to_durable();

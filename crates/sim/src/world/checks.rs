@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use klamm_log::{Log, ReadError};
 use klamm_protocol::ids::Offset;
 
-use super::{Outcome, TIMESTAMP_MAX, World, error_text};
+use super::{Simulation, StepResult, TIMESTAMP_MAX, error_text};
 use crate::compacted::{self, AllowedGaps};
 use crate::model::{Batch, Contents, Producer};
 
-impl World {
+impl Simulation {
     /// Checks the log's offsets against the model, and records its flushed offset as guaranteed to survive.
-    pub(super) fn record_durable_end(&mut self) -> Outcome {
+    pub(super) fn record_durable_end(&mut self) -> StepResult {
         let Some(log) = &self.log else { return Ok(()) };
-        let limits = log.view().limits();
-        let end = limits.end.offset.0;
-        let start = limits.log_start.0;
+        let offsets = log.view().limits();
+        let end = offsets.end.offset.0;
+        let start = offsets.log_start.0;
         let live = &self.model.live;
         if (end, start) != (live.end, live.log_start) {
             return Err(format!(
@@ -23,12 +23,12 @@ impl World {
                 live.log_start, live.end
             ));
         }
-        self.model.durable_end = limits.flushed.offset.0;
+        self.model.durable_end = offsets.flushed.offset.0;
         Ok(())
     }
 
     /// Checks that every query of the log agrees with the model.
-    pub(super) fn check(&self) -> Outcome {
+    pub(super) fn check(&self) -> StepResult {
         let log = self.log.as_ref().expect("there is a log to check");
         let live = &self.model.live;
         let found = self.read(log)?;
@@ -47,13 +47,13 @@ impl World {
             }
         }
         self.check_set_aside()?;
-        if !self.damage.is_none() {
+        if !self.damage.has_no_quarantined_batches() {
             // Corrupt bytes may hide a timestamp.
             return Ok(());
         }
         for target in [0, 1, 77, 120, TIMESTAMP_MAX as i64 - 1, TIMESTAMP_MAX as i64] {
             let actual = view.offset_for_timestamp(target, end).map_err(error_text)?;
-            let actual = actual.map(|at| (at.offset.0, at.timestamp));
+            let actual = actual.map(|record| (record.offset.0, record.timestamp));
             let expected = found.record_for_timestamp(target);
             if actual != expected {
                 return Err(format!(
@@ -69,16 +69,16 @@ impl World {
     /// log may have no batches at its end.
     pub(super) fn read(&self, log: &Log) -> Result<Contents, String> {
         let view = log.view();
-        let limits = view.limits();
-        let log_start = limits.log_start.0;
-        let end = limits.end.offset.0;
+        let offsets = view.limits();
+        let log_start = offsets.log_start.0;
+        let end = offsets.end.offset.0;
         let mut contents = Contents { batches: Vec::new(), log_start, end };
         let mut from = log_start;
         while from < end {
             // A verified read is slower and reads from the device, so use it only if the log is damaged.
-            let region = match self.damage.is_none() {
-                true => view.read(Offset(from), limits.end, 1, true),
-                false => view.read_checked(Offset(from), limits.end, 1, true, &mut Vec::new()),
+            let region = match self.damage.has_no_quarantined_batches() {
+                true => view.read(Offset(from), offsets.end, 1, true),
+                false => view.read_checked(Offset(from), offsets.end, 1, true, &mut Vec::new()),
             };
             let batch = match region {
                 Ok(Some(region)) => Batch::read(&region.read().map_err(error_text)?)?,
@@ -96,7 +96,7 @@ impl World {
         Ok(contents)
     }
 
-    fn check_producers(&self, log: &Log) -> Outcome {
+    fn check_producers(&self, log: &Log) -> StepResult {
         // Compaction keeps a producer's last batch. After a restart, earlier ones are known only if they were
         // kept.
         let count = if self.config.is_compacted { 1 } else { usize::MAX };
@@ -118,16 +118,16 @@ impl World {
     }
 
     /// Checks what a `read_committed` consumer sees.
-    fn check_transactions(&self, log: &Log, found: &Contents) -> Outcome {
+    fn check_transactions(&self, log: &Log, found: &Contents) -> StepResult {
         let live = &self.model.live;
         let view = log.view();
-        let limits = view.limits();
+        let offsets = view.limits();
         let Some(last) = found.batches.last() else { return Ok(()) };
         let region =
-            view.read(Offset(last.base().max(live.log_start)), limits.end, 1, true).map_err(error_text)?;
+            view.read(Offset(last.base().max(live.log_start)), offsets.end, 1, true).map_err(error_text)?;
         let region = region.ok_or("nothing to read in the last batch")?;
         let listed =
-            view.aborted_transactions(Offset(live.log_start), &region, limits.end).map_err(error_text)?;
+            view.aborted_transactions(Offset(live.log_start), &region, offsets.end).map_err(error_text)?;
         let mut listed: Vec<_> = listed
             .iter()
             .map(|transaction| {
@@ -140,10 +140,10 @@ impl World {
             return Err(format!("the aborted transactions are {listed:?} instead of {:?}", live.aborted()));
         }
         let stable = live.first_unstable().unwrap_or(live.end);
-        if limits.high_watermark == limits.end && limits.last_stable.offset.0 != stable {
+        if offsets.high_watermark == offsets.end && offsets.last_stable.offset.0 != stable {
             return Err(format!(
                 "the last stable offset is {} instead of {stable}",
-                limits.last_stable.offset
+                offsets.last_stable.offset
             ));
         }
         let is_below = |batch: &&Batch| batch.base() < stable;

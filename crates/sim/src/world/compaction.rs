@@ -6,13 +6,13 @@ use klamm_log::disk::SeededRng;
 use klamm_protocol::ids::{Offset, PartitionIndex};
 use klamm_protocol::time::WallMs;
 
-use super::{Outcome, World, error_text};
+use super::{Simulation, StepResult, error_text};
 
 /// The `delete.retention.ms` setting, chosen so that tombstones and markers survive a few cleanings.
 const DELETE_RETENTION_MS: i64 = 300;
 
-impl World {
-    pub(super) fn compact(&mut self, ms: u8, seed: u64) -> Outcome {
+impl Simulation {
+    pub(super) fn compact(&mut self, ms: u8, seed: u64) -> StepResult {
         let mut rng = SeededRng::new(seed);
         self.now = WallMs(self.now.0 + i64::from(ms));
         // Occasionally ignore the checkpoint, so that the clean part is cleaned again.
@@ -79,7 +79,7 @@ impl World {
     }
 
     /// Runs a random concurrent operation between two steps of a long-running one.
-    pub(super) fn run_concurrent_operation(&mut self, rng: &mut SeededRng) -> Outcome {
+    pub(super) fn run_concurrent_operation(&mut self, rng: &mut SeededRng) -> StepResult {
         match rng.below(24) {
             0 => self.append(1 + rng.below(3) as u8, rng.next_u64()),
             1 => {

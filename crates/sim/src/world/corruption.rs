@@ -11,7 +11,7 @@ use klamm_log::QuarantinedRange;
 use klamm_log::disk::{Disk, SeededRng};
 use klamm_protocol::ids::{Offset, PartitionIndex};
 
-use super::{Outcome, World, error_text};
+use super::{Simulation, StepResult, error_text};
 use crate::model::Batch;
 
 /// The position in a batch at which the bytes covered by its CRC begin.
@@ -32,15 +32,15 @@ pub(super) struct Damage {
 }
 
 impl Damage {
-    pub(super) fn is_none(&self) -> bool {
+    pub(super) fn has_no_quarantined_batches(&self) -> bool {
         self.quarantined.is_empty()
     }
 }
 
-impl World {
+impl Simulation {
     /// Corrupts either a batch below the recovery point, or one after it that is followed by other batches.
-    pub(super) fn corrupt(&mut self, seed: u64, is_below_point: bool) -> Outcome {
-        if is_below_point {
+    pub(super) fn corrupt(&mut self, seed: u64, is_below_recovery_point: bool) -> StepResult {
+        if is_below_recovery_point {
             self.checkpoint()?;
         }
         let points = self.directory().recovery_points().map_err(error_text)?;
@@ -49,7 +49,7 @@ impl World {
         let durable: Vec<&Batch> =
             live.readable().filter(|batch| batch.next_offset() <= self.model.durable_end).collect();
         let last = durable.last().map_or(0, |batch| batch.base());
-        let is_candidate = |batch: &&&Batch| match is_below_point {
+        let is_candidate = |batch: &&&Batch| match is_below_recovery_point {
             true => batch.next_offset() <= point && !self.damage.quarantined.contains_key(&batch.base()),
             false => batch.base() >= point && batch.base() < last,
         };
@@ -60,18 +60,18 @@ impl World {
         }
         let batch = candidates[rng.below(candidates.len() as u64) as usize].clone();
         let mut damaged = batch.bytes.clone();
-        let at = CRC_START + rng.below(damaged.len() as u64 - CRC_START);
+        let byte_index = CRC_START + rng.below(damaged.len() as u64 - CRC_START);
         let bit = 1 << rng.below(8);
-        damaged[at as usize] ^= bit;
+        damaged[byte_index as usize] ^= bit;
         let durable_after = durable.iter().filter(|other| other.base() > batch.base());
         let durable_after: Vec<Vec<u8>> = durable_after.map(|other| other.bytes.clone()).collect();
         let view = self.log().view();
         let region = view.read(Offset(batch.base()), view.limits().end, 1, true).map_err(error_text)?;
         let region = region.ok_or("the batch to corrupt cannot be read")?;
         self.disk
-            .tamper(region.file.path(), |bytes| bytes[(region.position + at) as usize] ^= bit)
+            .tamper(region.file.path(), |bytes| bytes[(region.position + byte_index) as usize] ^= bit)
             .map_err(error_text)?;
-        if is_below_point {
+        if is_below_recovery_point {
             self.damage.quarantined.insert(batch.base(), (batch, damaged));
         } else {
             self.damage.truncates_at = Some(batch.base());
@@ -96,7 +96,7 @@ impl World {
     }
 
     /// Checks that the batches that recovery set aside still exist.
-    pub(super) fn check_set_aside(&self) -> Outcome {
+    pub(super) fn check_set_aside(&self) -> StepResult {
         if self.damage.set_aside.is_empty() || self.damage.truncates_at.is_some() {
             return Ok(());
         }

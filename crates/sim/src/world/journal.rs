@@ -4,15 +4,15 @@ use klamm_log::{CommitJournal, JournalRound};
 use klamm_protocol::ids::PartitionIndex;
 
 use super::restarts::TOPIC_ID;
-use super::{Outcome, World, error_text};
+use super::{Simulation, StepResult, error_text};
 use crate::sabotage::sabotaged;
 
 /// The size of each half of the journal. It is small, so that a half occasionally fills up.
 const HALF_BYTES: u32 = 3_000;
 
-impl World {
+impl Simulation {
     /// Makes the appended records durable, through the journal if possible.
-    pub(super) fn commit(&mut self) -> Outcome {
+    pub(super) fn commit(&mut self) -> StepResult {
         if self.journal.is_none() {
             let disk = sabotaged(&self.disk, self.sabotage);
             // If the journal cannot be created, a commit falls back to a flush.
@@ -39,7 +39,7 @@ impl World {
     }
 
     /// Flushes the log while more records are appended and committed, and then clears the journal.
-    pub(super) fn write_back(&mut self, seed: u64) -> Outcome {
+    pub(super) fn write_back(&mut self, seed: u64) -> StepResult {
         let full = self.journal.as_ref().map(CommitJournal::switch_half);
         let job = self.log().begin_flush().map_err(error_text)?;
         self.append(1, seed)?;
@@ -50,7 +50,7 @@ impl World {
     }
 
     /// Clears the journal before a truncation, because journaled batches would restore the truncated records.
-    pub(super) fn clear_journal(&mut self) -> Outcome {
+    pub(super) fn clear_journal(&mut self) -> StepResult {
         if self.journal.is_some() {
             let full = self.journal.as_ref().map(CommitJournal::switch_half);
             self.log().flush().map_err(error_text)?;
@@ -60,7 +60,7 @@ impl World {
         Ok(())
     }
 
-    fn clear_half(&mut self, full: Option<klamm_log::FullHalf>) -> Outcome {
+    fn clear_half(&mut self, full: Option<klamm_log::FullHalf>) -> StepResult {
         let cleared = match (&self.journal, full) {
             (Some(journal), Some(full)) => journal.clear(full),
             _ => Ok(()),

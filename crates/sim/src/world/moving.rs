@@ -12,10 +12,10 @@ use klamm_log::disk::SeededRng;
 use klamm_protocol::ids::{PartitionIndex, Uuid};
 
 use super::restarts::{ShutdownKind, TOPIC_ID};
-use super::{Outcome, World, error_text};
+use super::{Simulation, StepResult, error_text};
 
-impl World {
-    pub(super) fn move_log(&mut self, seed: u64) -> Outcome {
+impl Simulation {
+    pub(super) fn move_log(&mut self, seed: u64) -> StepResult {
         let mut rng = SeededRng::new(seed);
         self.moves += 1;
         let kind = DirectoryKind::Future;
@@ -46,7 +46,7 @@ impl World {
     }
 
     /// Removes unfinished copies and the source directories of earlier moves.
-    pub(super) fn remove_other_directories(&self) -> Outcome {
+    pub(super) fn remove_other_directories(&self) -> StepResult {
         let directory = self.directory();
         let current = self.log_path();
         for entry in directory.partitions().map_err(error_text)? {

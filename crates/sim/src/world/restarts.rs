@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use klamm_log::directory::{CleanShutdown, LogDirectory, OffsetCheckpoint};
-use klamm_log::{Log, OpenLog, read_journal, remove_journal};
+use klamm_log::{Log, OpenLogOptions, read_journal, remove_journal};
 use klamm_protocol::ids::{BrokerEpoch, LeaderEpoch, Offset, PartitionIndex, TopicId, Uuid};
 
-use super::{Outcome, World, error_text};
+use super::{Simulation, StepResult, error_text};
 use crate::sabotage::sabotaged;
 use crate::step::PowerCut;
 
@@ -22,31 +22,31 @@ pub(super) enum ShutdownKind {
     Clean,
 }
 
-impl World {
+impl Simulation {
     pub(super) fn directory(&self) -> &LogDirectory {
         self.directory.as_ref().expect("the log directory is open")
     }
 
-    pub(super) fn write_recovery_point(&self, point: i64) -> Outcome {
-        let points = OffsetCheckpoint::from([(("t".to_owned(), PartitionIndex(0)), Offset(point))]);
+    pub(super) fn write_recovery_point(&self, recovery_point: i64) -> StepResult {
+        let points = OffsetCheckpoint::from([(("t".to_owned(), PartitionIndex(0)), Offset(recovery_point))]);
         self.directory().write_recovery_points(&points).map_err(error_text)
     }
 
-    pub(super) fn checkpoint(&mut self) -> Outcome {
-        let point = self.log().recovery_point().0;
-        self.write_checkpoints(point)
+    pub(super) fn checkpoint(&mut self) -> StepResult {
+        let recovery_point = self.log().recovery_point().0;
+        self.write_checkpoints(recovery_point)
     }
 
-    pub(super) fn write_checkpoints(&mut self, point: i64) -> Outcome {
+    pub(super) fn write_checkpoints(&mut self, recovery_point: i64) -> StepResult {
         let start = self.model.live.log_start;
-        self.write_recovery_point(point)?;
+        self.write_recovery_point(recovery_point)?;
         let starts = OffsetCheckpoint::from([(("t".to_owned(), PartitionIndex(0)), Offset(start))]);
         self.directory().write_log_starts(&starts).map_err(error_text)?;
         self.model.log_start_durable = start;
         Ok(())
     }
 
-    pub(super) fn stop_cleanly(&mut self) -> Outcome {
+    pub(super) fn stop_cleanly(&mut self) -> StepResult {
         let log = self.log.take().expect("the log is open at the start of a step");
         let end = self.model.live.end;
         log.close().map_err(error_text)?;
@@ -58,7 +58,7 @@ impl World {
             .map_err(error_text)
     }
 
-    pub(super) fn restart_after_power_cut(&mut self, cut: PowerCut) -> Outcome {
+    pub(super) fn restart_after_power_cut(&mut self, cut: PowerCut) -> StepResult {
         self.stats.power_cuts += 1;
         self.disk = self.disk.after_power_cut(cut.seed);
         self.disk.set_capacity_bytes(None);
@@ -66,7 +66,7 @@ impl World {
             self.disk.cut_power_after(after);
             match self.restart(ShutdownKind::PowerCut) {
                 Err(_) if self.disk.is_off() => {
-                    self.stats.cut_starts += 1;
+                    self.stats.interrupted_startups += 1;
                     let again = PowerCut { again_after: None, seed: cut.seed ^ 1, ..cut };
                     return self.restart_after_power_cut(again);
                 }
@@ -82,7 +82,7 @@ impl World {
         self.restart(ShutdownKind::PowerCut)
     }
 
-    pub(super) fn restart(&mut self, shutdown: ShutdownKind) -> Outcome {
+    pub(super) fn restart(&mut self, shutdown: ShutdownKind) -> StepResult {
         self.log = None;
         self.journal = None;
         self.directory = None;
@@ -111,7 +111,7 @@ impl World {
         let mut journaled = read_journal(&*disk, Path::new(DIRECTORY)).map_err(error_text)?;
         let path = self.log_path();
         let exists = disk.exists(&path).map_err(error_text)?;
-        let open = OpenLog {
+        let open = OpenLogOptions {
             disk: Arc::clone(&disk),
             dir: path,
             topic_id: TOPIC_ID,
@@ -120,7 +120,7 @@ impl World {
             log_start,
             high_watermark: None,
             was_clean,
-            journaled: journaled.remove(&(TOPIC_ID, PartitionIndex(0))).unwrap_or_default(),
+            journaled_batches: journaled.remove(&(TOPIC_ID, PartitionIndex(0))).unwrap_or_default(),
             now: self.now,
         };
         let mut log = if exists {
@@ -171,7 +171,7 @@ impl World {
         self.model.restart(accepted, flushed);
         self.damage.truncates_at = None;
         self.expects_errors = false;
-        self.stats.starts += 1;
+        self.stats.startups += 1;
         self.check()
     }
 }

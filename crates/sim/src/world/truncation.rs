@@ -3,32 +3,32 @@
 use klamm_log::{Removal, RetentionLimits};
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 
-use super::{Outcome, TIMESTAMP_MAX, World, error_text};
+use super::{Simulation, StepResult, TIMESTAMP_MAX, error_text};
 use crate::model::Contents;
 
-impl World {
-    pub(super) fn advance_start(&mut self, share: u8) -> Outcome {
-        let limits = self.log().view().limits();
-        let span = limits.high_watermark.offset.0 - limits.log_start.0;
-        let to = limits.log_start.0 + span * i64::from(share) / 255;
+impl Simulation {
+    pub(super) fn advance_start(&mut self, fraction: u8) -> StepResult {
+        let offsets = self.log().view().limits();
+        let span = offsets.high_watermark.offset.0 - offsets.log_start.0;
+        let to = offsets.log_start.0 + span * i64::from(fraction) / 255;
         self.model.live.log_start = to;
         self.max_requested_log_start = to.max(self.max_requested_log_start);
         let removal = self.log().advance_log_start(Offset(to)).map_err(error_text)?;
         // Either checkpoint first, as retention does, or proceed without waiting for the checkpoint.
-        let is_start_durable = share.is_multiple_of(2);
+        let is_start_durable = fraction.is_multiple_of(2);
         if is_start_durable {
             self.checkpoint()?;
         }
-        if share % 8 == 7 { Ok(()) } else { self.remove(removal, is_start_durable) }
+        if fraction % 8 == 7 { Ok(()) } else { self.remove(removal, is_start_durable) }
     }
 
     /// Applies retention by size if `fraction` is even, and by age if it is odd.
-    pub(super) fn retain(&mut self, share: u8) -> Outcome {
-        let fraction_of = |total: u64| total * u64::from(share) / 255;
-        let limits = if share.is_multiple_of(2) {
-            RetentionLimits { bytes_max: Some(fraction_of(self.log().size_bytes())), age_ms_max: None }
+    pub(super) fn retain(&mut self, fraction: u8) -> StepResult {
+        let scale = |total: u64| total * u64::from(fraction) / 255;
+        let limits = if fraction.is_multiple_of(2) {
+            RetentionLimits { bytes_max: Some(scale(self.log().size_bytes())), age_ms_max: None }
         } else {
-            let age_ms = self.now.0 - fraction_of(TIMESTAMP_MAX) as i64;
+            let age_ms = self.now.0 - scale(TIMESTAMP_MAX) as i64;
             RetentionLimits { bytes_max: None, age_ms_max: Some(age_ms) }
         };
         let view = self.log().view();
@@ -42,7 +42,7 @@ impl World {
         self.remove(removal, true)
     }
 
-    fn remove(&mut self, removal: Removal, is_start_durable: bool) -> Outcome {
+    fn remove(&mut self, removal: Removal, is_start_durable: bool) -> StepResult {
         let removed = removal.mark_deleted(is_start_durable).and_then(|()| removal.unlink());
         // A disk failure here takes the directory offline.
         if removed.is_err() {
@@ -51,9 +51,9 @@ impl World {
         removed.map_err(error_text)
     }
 
-    pub(super) fn truncate(&mut self, share: u8) -> Outcome {
+    pub(super) fn truncate(&mut self, fraction: u8) -> StepResult {
         let live = &self.model.live;
-        let to = live.log_start + (live.end - live.log_start) * i64::from(share) / 255;
+        let to = live.log_start + (live.end - live.log_start) * i64::from(fraction) / 255;
         // Truncating into the batch that contains the log start offset would remove readable records that the
         // follower's leader still has.
         let is_inside =
@@ -61,14 +61,14 @@ impl World {
         // Compacted data is below the high watermark, and the log is never truncated below that.
         let is_below = to <= live.log_start
             || to <= self.model.cleaned_to
-            || after_truncation(live, to) < self.model.cleaned_watermark;
+            || end_after_truncation(live, to) < self.model.cleaned_watermark;
         if is_below || to == live.end || is_inside {
             return Ok(());
         }
         self.clear_journal()?;
         // Lower the recovery point, because new, unflushed data will be written after the truncation point.
         let before = self.model.live.clone();
-        let point = self.log().recovery_point().0.min(after_truncation(&before, to));
+        let point = self.log().recovery_point().0.min(end_after_truncation(&before, to));
         self.write_recovery_point(point)?;
         self.model.truncate(to);
         let now = self.now;
@@ -84,7 +84,7 @@ impl World {
         self.next_epoch()
     }
 
-    pub(super) fn reset(&mut self) -> Outcome {
+    pub(super) fn reset(&mut self) -> StepResult {
         self.clear_journal()?;
         let offset = self.model.live.end + 3;
         self.write_recovery_point(0)?;
@@ -96,7 +96,7 @@ impl World {
         self.next_epoch()
     }
 
-    fn next_epoch(&mut self) -> Outcome {
+    fn next_epoch(&mut self) -> StepResult {
         self.epoch += 1;
         let epoch = LeaderEpoch(self.epoch);
         self.log().assign_leader_epoch(epoch).map_err(error_text)
@@ -104,7 +104,7 @@ impl World {
 }
 
 /// Returns the log end offset after a truncation to `to`.
-fn after_truncation(live: &Contents, to: i64) -> i64 {
+fn end_after_truncation(live: &Contents, to: i64) -> i64 {
     let mut after = live.clone();
     after.truncate(to);
     after.end

@@ -21,7 +21,7 @@ use klamm_protocol::time::MonoMs;
 use tokio::sync::{mpsc, watch};
 
 use self::choice::{Candidate, filthiest, max_dirty_percent};
-use self::settings::Settings;
+use self::settings::CleanerConfig;
 use crate::partition::Partition;
 use crate::partition::registry::Topic;
 use crate::storage::Storage;
@@ -64,14 +64,14 @@ struct SchedulerState {
 
 /// Runs the cleaner until the broker stops.
 pub async fn run<H: Host>(storage: Arc<Storage<H>>, mut stop: watch::Receiver<bool>) {
-    if !Settings::is_enabled(&storage.layers.load()) {
+    if !CleanerConfig::is_enabled(&storage.layers.load()) {
         return;
     }
     let (sender, mut completions) = mpsc::unbounded_channel::<(PartitionKey, Outcome)>();
     let throttle = Arc::new(Mutex::new(Throttle::default()));
     let mut state = SchedulerState::default();
     loop {
-        let settings = Settings::from_layers(&storage.layers.load());
+        let settings = CleanerConfig::from_layers(&storage.layers.load());
         while state.in_progress.len() < settings.threads && !*stop.borrow() {
             let Some(selected) = choose(&storage, &mut state).await else { break };
             let key = (selected.partition.topic_id, selected.partition.index);
@@ -141,12 +141,12 @@ async fn choose<H: Host>(storage: &Arc<Storage<H>>, state: &mut SchedulerState) 
         results
     });
     let mut candidates = Vec::new();
-    let mut owners = Vec::new();
+    let mut candidate_logs = Vec::new();
     for (topic, partition, candidate) in ranges.await {
         match candidate {
             Ok(candidate) => {
                 candidates.push(candidate);
-                owners.push((topic, partition));
+                candidate_logs.push((topic, partition));
             }
             // The log was truncated during the read. The next iteration tries again.
             Err(klamm_log::ReadError::Truncated { .. }) => {}
@@ -163,7 +163,7 @@ async fn choose<H: Host>(storage: &Arc<Storage<H>>, state: &mut SchedulerState) 
     let overdue_ms = candidates.iter().map(|candidate| candidate.range.overdue_ms).max().unwrap_or(0);
     storage.metrics.cleaner.max_compaction_delay_ms.set(overdue_ms);
     let index = filthiest(&candidates)?;
-    let (topic, partition) = owners.swap_remove(index);
+    let (topic, partition) = candidate_logs.swap_remove(index);
     if candidates[index].range.is_checkpoint_invalid {
         tracing::warn!(
             topic = %partition.topic, partition = %partition.index,
@@ -177,7 +177,7 @@ async fn choose<H: Host>(storage: &Arc<Storage<H>>, state: &mut SchedulerState) 
 async fn clean<H: Host>(
     storage: &Arc<Storage<H>>,
     selected: &SelectedLog,
-    settings: Settings,
+    settings: CleanerConfig,
     throttle: &Mutex<Throttle>,
     mut stop: watch::Receiver<bool>,
 ) -> Outcome {
@@ -203,7 +203,7 @@ async fn clean<H: Host>(
         if *stop.borrow() || partition.is_offline() || !is_compacted {
             break Outcome::Abandoned;
         }
-        let rate = Settings::from_layers(&storage.layers.load()).bytes_per_second;
+        let rate = CleanerConfig::from_layers(&storage.layers.load()).bytes_per_second;
         let (returned, io_bytes, step) = host
             .offload(Pool::Flush, move || {
                 let bytes = JOB_BYTES_MAX.min((rate / JOBS_PER_SECOND) as u64);

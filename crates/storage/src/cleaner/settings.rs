@@ -3,7 +3,7 @@
 use klamm_cluster::config::{ConfigLayers, ConfigValue};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Settings {
+pub(super) struct CleanerConfig {
     /// `log.cleaner.threads`: the number of logs cleaned concurrently.
     pub threads: usize,
     /// The memory for one cleaning's key map, which is its share of `log.cleaner.dedupe.buffer.size`.
@@ -18,7 +18,7 @@ pub(super) struct Settings {
     pub(crate) backoff_ms: u64,
 }
 
-impl Settings {
+impl CleanerConfig {
     pub(super) fn from_layers(layers: &ConfigLayers) -> Self {
         let integer = |name| layers.integer(name).and_then(|number| u64::try_from(number).ok()).unwrap_or(0);
         let double = |name: &str| match layers.value(name) {
@@ -51,13 +51,13 @@ mod tests {
 
     #[test]
     fn buffer_sizes_are_divided_among_threads() {
-        let defaults = Settings::from_layers(&ConfigLayers::default());
+        let defaults = CleanerConfig::from_layers(&ConfigLayers::default());
         assert_eq!((defaults.threads, defaults.map_bytes, defaults.buffer_bytes), (1, 128 << 20, 256 << 10));
         assert_eq!((defaults.backoff_ms, defaults.load_factor), (15_000, 0.9));
         let mut layers = ConfigLayers::default();
         let set = [("log.cleaner.threads", "2"), ("log.cleaner.io.max.bytes.per.second", "1000.5")];
         layers.cluster = Arc::new(set.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
-        let settings = Settings::from_layers(&layers);
+        let settings = CleanerConfig::from_layers(&layers);
         assert_eq!((settings.threads, settings.map_bytes, settings.buffer_bytes), (2, 64 << 20, 128 << 10));
         assert_eq!(settings.bytes_per_second, 1000.5);
     }

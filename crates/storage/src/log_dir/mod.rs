@@ -43,14 +43,14 @@ pub struct DirState {
     /// written.
     has_watermark_moved: AtomicBool,
     /// Notified when a directory fails. All directories of a broker share it.
-    watch: Arc<Notify>,
+    failure_notify: Arc<Notify>,
 }
 
 impl DirState {
     pub(crate) fn new(
         path: &Path,
         id: DirectoryId,
-        watch: Arc<Notify>,
+        failure_notify: Arc<Notify>,
         flusher: DirFlusher,
         reserve: Arc<Reserve>,
     ) -> Arc<Self> {
@@ -67,7 +67,7 @@ impl DirState {
             has_space_error: AtomicBool::new(false),
             is_full: AtomicBool::new(false),
             has_watermark_moved: AtomicBool::new(false),
-            watch,
+            failure_notify,
         })
     }
 
@@ -90,7 +90,7 @@ impl DirState {
                 "this log directory has failed and is offline; other directories are unaffected. \
                  Check the disk, then restart the broker"
             );
-            self.watch.notify_one();
+            self.failure_notify.notify_one();
         }
     }
 

@@ -16,7 +16,7 @@ impl LogDirs {
     /// Waits until a directory may have failed or there is something else to report to the controller. A
     /// change that happened since the last call returns immediately.
     pub async fn changed(&self) {
-        self.watch.notified().await;
+        self.change_notify.notified().await;
     }
 
     /// The directories that are online.
@@ -52,7 +52,7 @@ impl LogDirs {
     }
 
     /// Reports a failed write to the metadata log to the log directory that holds it.
-    pub fn note_metadata_error(&self, error: &LogError) {
+    pub fn record_metadata_error(&self, error: &LogError) {
         if let Some(dir) = self.dirs.iter().find(|dir| dir.state.path == self.metadata.path) {
             dir.state.record_error(error);
         }
@@ -82,7 +82,7 @@ impl LogDirs {
     /// Queues a replica's location to be reported to the controller.
     pub(super) fn record_later(&self, location: DirectoryAssignment) {
         self.unrecorded.lock().expect("the lock is not poisoned").push(location);
-        self.watch.notify_one();
+        self.change_notify.notify_one();
     }
 
     /// Applies `cordoned.log.dirs`, which lists paths as they appear in `log.dirs`, or `*` for all
@@ -96,7 +96,7 @@ impl LogDirs {
             let matches_dir = |path: &String| path == "*" || Path::new(path) == dir.state.path;
             dir.is_cordoned.store(cordoned.iter().any(matches_dir), Ordering::Relaxed);
         }
-        self.watch.notify_one();
+        self.change_notify.notify_one();
     }
 
     /// The directories that accept no new partitions.

@@ -16,7 +16,7 @@
 use std::sync::{Arc, MutexGuard};
 
 use klamm_log::directory::{LogDirectory, OffsetCheckpoint};
-use klamm_log::{Limits, Log, LogError};
+use klamm_log::{Log, LogError, LogLimits};
 use klamm_protocol::ids::{Offset, PartitionIndex};
 
 use super::{Dir, LogDirs};
@@ -185,10 +185,12 @@ impl LogDirs {
         let mut is_durable = vec![true; moved.len()];
         for (dir_index, dir) in self.dirs.iter().enumerate() {
             let mut checkpoints = dir.checkpoints();
-            let is_here: Vec<bool> =
-                moved.iter().map(|partition| self.dir_index_of(partition) == Some(dir_index)).collect();
+            let is_here: Vec<bool> = moved
+                .iter()
+                .map(|partition| self.partition_dir_index(partition) == Some(dir_index))
+                .collect();
             for (partition, _) in moved.iter().zip(&is_here).filter(|(_, is_here)| **is_here) {
-                checkpoints.advance_log_start(key_of(partition), partition.view.limits().log_start);
+                checkpoints.advance_log_start(checkpoint_key(partition), partition.view.limits().log_start);
             }
             let write = || checkpoints.log_starts.write(|starts| dir.directory.write_log_starts(starts));
             if let Err(error) = dir.state.reserve.with_space(LogError::is_full, write) {
@@ -229,8 +231,8 @@ impl LogDirs {
     /// recovery could scan those segments again and restore records from the commit journal that compaction
     /// has removed.
     pub(crate) fn checkpoint_before_cleaning(&self, partition: &Partition) -> Result<(), LogError> {
-        let Some((dir, mut checkpoints)) = self.checkpoints_of(partition) else { return Ok(()) };
-        checkpoints.recovery_points.set(key_of(partition), partition.view.limits().flushed.offset);
+        let Some((dir, mut checkpoints)) = self.lock_partition_checkpoints(partition) else { return Ok(()) };
+        checkpoints.recovery_points.set(checkpoint_key(partition), partition.view.limits().flushed.offset);
         checkpoints.recovery_points.write(|points| dir.directory.write_recovery_points(points))
     }
 
@@ -243,31 +245,36 @@ impl LogDirs {
         end: Offset,
         truncate: impl FnOnce(&mut Log) -> Result<(), LogError>,
     ) -> Result<(), LogError> {
-        let Some((dir, mut checkpoints)) = self.checkpoints_of(partition) else { return truncate(log) };
-        let key = key_of(partition);
+        let Some((dir, mut checkpoints)) = self.lock_partition_checkpoints(partition) else {
+            return truncate(log);
+        };
+        let key = checkpoint_key(partition);
         checkpoints.lower(dir, &key, end)?;
         truncate(log)
     }
 
     /// Returns the offset up to which a partition's log has been cleaned.
     pub(crate) fn cleaned_up_to(&self, partition: &Partition) -> Option<Offset> {
-        self.checkpoints_of(partition)?.1.cleaned.get(&key_of(partition))
+        self.lock_partition_checkpoints(partition)?.1.cleaned.get(&checkpoint_key(partition))
     }
 
     /// Checkpoints the offset up to which a partition's log has been cleaned.
     pub(crate) fn checkpoint_cleaned(&self, partition: &Partition, end: Offset) -> Result<(), LogError> {
-        let Some((dir, mut checkpoints)) = self.checkpoints_of(partition) else { return Ok(()) };
-        checkpoints.cleaned.set(key_of(partition), end);
+        let Some((dir, mut checkpoints)) = self.lock_partition_checkpoints(partition) else { return Ok(()) };
+        checkpoints.cleaned.set(checkpoint_key(partition), end);
         checkpoints.cleaned.write(|cleaned| dir.directory.write_cleaner_offsets(cleaned))
     }
 
     /// Returns a partition's directory and its locked checkpoints, or `None` if the partition was deleted.
-    fn checkpoints_of(&self, partition: &Partition) -> Option<(&Dir, MutexGuard<'_, Checkpoints>)> {
+    fn lock_partition_checkpoints(
+        &self,
+        partition: &Partition,
+    ) -> Option<(&Dir, MutexGuard<'_, Checkpoints>)> {
         loop {
-            let dir_index = self.dir_index_of(partition)?;
+            let dir_index = self.partition_dir_index(partition)?;
             let checkpoints = self.dirs[dir_index].checkpoints();
             // Check again, because the partition may have been deleted or moved before the lock was acquired.
-            if self.dir_index_of(partition) == Some(dir_index) {
+            if self.partition_dir_index(partition) == Some(dir_index) {
                 return Some((&self.dirs[dir_index], checkpoints));
             }
         }
@@ -288,10 +295,10 @@ impl LogDirs {
         for partition in open {
             // Since `open` was collected, the topic may have been deleted, or even recreated with the same
             // name.
-            if self.dir_index_of(partition) != Some(dir_index) {
+            if self.partition_dir_index(partition) != Some(dir_index) {
                 continue;
             }
-            let key = key_of(partition);
+            let key = checkpoint_key(partition);
             let limits = partition.view.limits();
             checkpoints.recovery_points.set(key.clone(), limits.flushed.offset);
             if !partition.is_sole_replica() {
@@ -344,8 +351,8 @@ impl Dir {
 
     /// Records the offsets of a closed log that was moved here from another directory.
     pub(super) fn checkpoint_moved_partition(&self, partition: &Partition) -> Result<(), LogError> {
-        let key = key_of(partition);
-        let Limits { log_start, high_watermark, end, .. } = partition.view.limits();
+        let key = checkpoint_key(partition);
+        let LogLimits { log_start, high_watermark, end, .. } = partition.view.limits();
         let mut checkpoints = self.checkpoints();
         checkpoints.remove(&key);
         checkpoints.recovery_points.set(key.clone(), end.offset);
@@ -372,6 +379,6 @@ impl Dir {
     }
 }
 
-fn key_of(partition: &Partition) -> Key {
+fn checkpoint_key(partition: &Partition) -> Key {
     (partition.topic.to_string(), partition.index)
 }

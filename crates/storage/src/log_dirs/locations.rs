@@ -27,7 +27,7 @@ pub(super) type Locations = BTreeMap<(Arc<str>, PartitionIndex), Location>;
 
 impl LogDirs {
     /// Returns the index of a partition's log directory, or `None` if the partition was deleted.
-    pub(super) fn dir_index_of(&self, partition: &Partition) -> Option<usize> {
+    pub(super) fn partition_dir_index(&self, partition: &Partition) -> Option<usize> {
         let locations = self.locations.lock().expect("the lock is not poisoned");
         let location = locations.get(&(partition.topic.clone(), partition.index))?;
         (location.topic_id == Some(partition.topic_id)).then_some(location.dir)

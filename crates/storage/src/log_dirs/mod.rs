@@ -95,7 +95,7 @@ pub struct LogDirs {
     cluster_id: String,
     previous_epoch: Option<BrokerEpoch>,
     /// Notified when a directory fails, or when there is something else to report to the controller.
-    watch: Arc<Notify>,
+    change_notify: Arc<Notify>,
     /// The location of each partition, including those left by an earlier process.
     locations: Mutex<Locations>,
     /// Deleted partitions whose removal was interrupted by a shutdown.

@@ -153,7 +153,7 @@ impl LogDirs {
     }
 
     /// Returns the target directory of a move.
-    pub fn target_of(&self, requested: &Move) -> &Arc<DirState> {
+    pub fn target_dir(&self, requested: &Move) -> &Arc<DirState> {
         &self.dirs[requested.to].state
     }
 
@@ -203,7 +203,7 @@ impl LogDirs {
         unique_id: Uuid,
     ) -> Result<Option<PendingDeletion>, LogError> {
         let _guard = self.renaming.lock().expect("the lock is not poisoned");
-        let Some(from) = self.dir_index_of(partition) else {
+        let Some(from) = self.partition_dir_index(partition) else {
             self.drop_copy(future);
             return Ok(None);
         };
@@ -324,7 +324,7 @@ impl LogDirs {
     pub fn is_caused_by_deletion(&self, partition: &Partition, error: &LogError) -> bool {
         let partition_path =
             partition.dir().path.join(PartitionDirectory::live_name(&partition.topic, partition.index));
-        self.dir_index_of(partition).is_none()
+        self.partition_dir_index(partition).is_none()
             && matches!(error, LogError::Io { path, .. } if path.starts_with(partition_path))
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use klamm_log::directory::partition_metadata;
-use klamm_log::{Log, LogConfig, LogError, OpenLog, RecoveryReport, Tail};
+use klamm_log::{Log, LogConfig, LogError, OpenLogOptions, RecoveryReport, Tail};
 use klamm_protocol::ids::{DirectoryId, PartitionIndex, TopicId};
 use klamm_protocol::time::WallMs;
 
@@ -142,7 +142,7 @@ impl LogDirs {
             dir.remove_offsets_durably(&spec.topic, spec.index)?;
         }
         let (recovery_point, log_start) = dir.checkpointed_offsets(&spec.topic, spec.index);
-        let open = OpenLog {
+        let options = OpenLogOptions {
             disk: self.disk.clone(),
             dir: path,
             topic_id: spec.topic_id,
@@ -156,13 +156,13 @@ impl LogDirs {
             high_watermark: (!spec.role.is_sole_replica())
                 .then(|| dir.checkpointed_high_watermark(&spec.topic, spec.index)),
             was_clean: dir.was_clean,
-            journaled: dir.journaled_batches(spec.topic_id, spec.index),
+            journaled_batches: dir.journaled_batches(spec.topic_id, spec.index),
             now,
         };
         if !exists {
-            return Log::create(open);
+            return Log::create(options);
         }
-        let (mut log, report) = Log::open(open)?;
+        let (mut log, report) = Log::open(options)?;
         log.set_config(spec.config.clone());
         log_report(&report);
         dir.lower_offsets(&spec.topic, spec.index, log.view().limits().end.offset)?;
@@ -194,10 +194,10 @@ pub fn log_report(report: &RecoveryReport) {
     for path in &report.rebuilt_indexes {
         tracing::warn!(path = %path.display(), "rebuilt a missing or corrupt index");
     }
-    for path in &report.ignored {
+    for path in &report.ignored_files {
         tracing::warn!(path = %path.display(), "ignored a file with invalid contents");
     }
-    for corruption in &report.corrupt {
+    for corruption in &report.corruptions {
         tracing::error!(
             path = %corruption.path.display(), position = corruption.position, reason = corruption.reason,
             "found corruption below the recovery point; the data is kept, and reading it returns \

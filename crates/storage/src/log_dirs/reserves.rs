@@ -32,7 +32,7 @@ impl LogDirs {
 
     fn reserves(&self) -> impl Iterator<Item = &Reserve> {
         let online = self.dirs.iter().filter(|dir| !dir.state.is_offline());
-        let own = self.metadata.separate.iter().map(|_| &*self.metadata.reserve);
-        online.map(|dir| &*dir.state.reserve).chain(own)
+        let metadata_reserve = self.metadata.separate.iter().map(|_| &*self.metadata.reserve);
+        online.map(|dir| &*dir.state.reserve).chain(metadata_reserve)
     }
 }

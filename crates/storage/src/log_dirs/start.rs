@@ -47,7 +47,7 @@ impl LogDirs {
         let mut unusable = Vec::new();
         let separate_metadata = is_metadata_separate.then_some(metadata_path);
         let cluster_id = lock_all(&disk, paths, separate_metadata, metadata_path, &mut opened, &mut unusable)
-            .and_then(|()| cluster_of(&*disk, &opened, metadata_path, node));
+            .and_then(|()| stored_cluster_id(&*disk, &opened, metadata_path, node));
         let cluster_id = match cluster_id {
             Ok(Some(cluster_id)) => {
                 if let Some(configured_id) =
@@ -71,7 +71,7 @@ impl LogDirs {
         // The previous shutdown counts as clean only if every directory has a clean-shutdown marker.
         let mut previous_epochs = Vec::new();
         let mut dirs = Vec::with_capacity(opened.len());
-        let watch = Arc::<Notify>::default();
+        let change_notify = Arc::<Notify>::default();
         let mut metadata = None;
         let mut unwritten = Vec::new();
         for (directory, properties) in opened {
@@ -106,7 +106,7 @@ impl LogDirs {
                 state: DirState::new(
                     directory.path(),
                     id,
-                    watch.clone(),
+                    change_notify.clone(),
                     DirFlusher::new(&*disk, directory.path()),
                     reserve,
                 ),
@@ -131,7 +131,7 @@ impl LogDirs {
             unusable,
             cluster_id,
             previous_epoch,
-            watch,
+            change_notify,
             locations: Mutex::default(),
             pending_deletions: Mutex::default(),
             renaming: DiskMutex::default(),
@@ -154,12 +154,12 @@ impl LogDirs {
 
     /// Starts using the directories: writes `meta.properties` in new ones, removes the clean-shutdown markers
     /// and finds the partitions. `topic_id_for` returns the topic id that the metadata has for a topic name.
-    pub fn begin(&self, owner_of: impl Fn(&str) -> Option<TopicId>) -> Result<(), LogDirsError> {
+    pub fn begin(&self, topic_id_for: impl Fn(&str) -> Option<TopicId>) -> Result<(), LogDirsError> {
         self.write_properties()?;
         let mut scan = DirScan::default();
         for (dir_index, dir) in self.dirs.iter().enumerate() {
             let journal_loaded = dir.load_journal(&*self.disk).map_err(LogDirsError::from);
-            match journal_loaded.and_then(|()| self.find_partitions(dir_index, &owner_of, &mut scan)) {
+            match journal_loaded.and_then(|()| self.find_partitions(dir_index, &topic_id_for, &mut scan)) {
                 Err(LogDirsError::Log(error @ LogError::Io { .. }))
                     if dir.state.path != self.metadata.path =>
                 {
@@ -178,7 +178,7 @@ impl LogDirs {
         let low_on_space = self.dirs_low_on_space();
         let (urgent, marked): (Vec<_>, Vec<_>) =
             scan.marked.into_iter().partition(|pending| low_on_space.contains(&pending.dir_index));
-        urgent.iter().try_for_each(|one| self.remove_marked(one))?;
+        urgent.iter().try_for_each(|pending| self.remove_marked(pending))?;
         *self.pending_deletions.lock().expect("the lock is not poisoned") = marked;
         Ok(())
     }
@@ -186,7 +186,7 @@ impl LogDirs {
     fn find_partitions(
         &self,
         dir_index: usize,
-        owner_of: &impl Fn(&str) -> Option<TopicId>,
+        topic_id_for: &impl Fn(&str) -> Option<TopicId>,
         scan: &mut DirScan,
     ) -> Result<(), LogDirsError> {
         let dir = &self.dirs[dir_index];
@@ -204,7 +204,7 @@ impl LogDirs {
                                 earlier.dir,
                                 dir_index,
                                 &entry,
-                                owner_of(&entry.topic),
+                                topic_id_for(&entry.topic),
                             )?;
                             if let Some(unfinished) = chosen.unfinished {
                                 scan.futures.insert(key.clone(), unfinished);
@@ -219,7 +219,7 @@ impl LogDirs {
                 DirectoryKind::Future => {
                     let topic_id = self.topic_in(dir, &entry.name)?;
                     dir.directory.remove_partition(&entry.name)?;
-                    if topic_id.is_some() && topic_id == owner_of(&entry.topic) {
+                    if topic_id.is_some() && topic_id == topic_id_for(&entry.topic) {
                         scan.futures.insert(key, dir_index);
                     }
                 }
@@ -360,7 +360,7 @@ fn lock_one(disk: &Arc<dyn Disk>, path: &Path) -> Result<OpenedDir, LogDirsError
 }
 
 /// Returns the id of the cluster that all directories belong to, or `None` if all of them are new.
-fn cluster_of(
+fn stored_cluster_id(
     disk: &dyn Disk,
     opened: &[OpenedDir],
     metadata_path: &Path,

@@ -132,8 +132,8 @@ impl ParkedAcks {
 
     /// Completes every acknowledgement with the given failure.
     pub fn fail(&self, result: &AppendResult) {
-        let all: Vec<ParkedAck> = self.lock_queue().drain(..).collect();
-        complete_all(all, |_| result.clone());
+        let parked: Vec<ParkedAck> = self.lock_queue().drain(..).collect();
+        complete_all(parked, |_| result.clone());
     }
 
     fn lock_queue(&self) -> MutexGuard<'_, VecDeque<ParkedAck>> {

@@ -213,7 +213,7 @@ impl Partition {
 
 impl Flushable for Partition {
     fn dirty_flags(&self) -> &DirtyFlags {
-        &self.is_dirty
+        &self.dirty_flags
     }
 
     fn key(&self) -> (TopicId, PartitionIndex) {
@@ -236,13 +236,17 @@ impl Flushable for Partition {
         self.unflushed_bytes.load(Ordering::Relaxed)
     }
 
-    fn begin_commit(&self) -> (u64, FlushJob) {
+    fn begin_flush_for_commit(&self) -> (u64, FlushJob) {
         let bytes = self.unflushed_bytes.swap(0, Ordering::SeqCst);
         (bytes, self.view.begin_flush())
     }
 
-    fn begin_write_back(&self) -> (u64, FlushJob) {
-        if self.watermark.follows_flushes() { (0, self.view.begin_flush()) } else { self.begin_commit() }
+    fn begin_flush_for_write_back(&self) -> (u64, FlushJob) {
+        if self.watermark.follows_flushes() {
+            (0, self.view.begin_flush())
+        } else {
+            self.begin_flush_for_commit()
+        }
     }
 
     fn write_out(&self, job: &FlushJob, chunk_bytes: u32) -> Result<(), LogError> {

@@ -53,8 +53,8 @@ impl Partition {
         {
             return Ok(None);
         }
-        let storage = |error: LogError| AppendFailure::from(AppendError::Storage(Arc::new(error)));
-        let batches = batches_of(&fetched.batches)?;
+        let storage_failure = |error: LogError| AppendFailure::from(AppendError::Storage(Arc::new(error)));
+        let batches = complete_batches(&fetched.batches)?;
         let written = self.write(host, log, &batches, AppendOrigin::Replication);
         for result in written {
             result?;
@@ -65,7 +65,7 @@ impl Partition {
         if log_start <= limits.log_start {
             return Ok(None);
         }
-        log.advance_log_start(log_start).map(Some).map_err(storage)
+        log.advance_log_start(log_start).map(Some).map_err(storage_failure)
     }
 
     /// Runs `truncate` on a thread that may block, unless the partition has stopped following the leader of
@@ -95,7 +95,7 @@ impl Partition {
     }
 }
 
-fn batches_of(region: &Bytes) -> Result<Vec<ValidatedBatch>, AppendError> {
+fn complete_batches(region: &Bytes) -> Result<Vec<ValidatedBatch>, AppendError> {
     let complete = scan_batches(region).filter_map(|scanned| match scanned {
         Ok(ScannedEntry::Batch(batch)) => Some(trusted_batch(region.slice(batch.range))),
         _ => None,

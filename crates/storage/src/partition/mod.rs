@@ -166,7 +166,7 @@ pub struct Partition {
     pub view: Arc<PartitionView>,
     /// The fetches that are waiting for more data.
     pub waiters: Waiters,
-    pub(crate) is_dirty: DirtyFlags,
+    pub(crate) dirty_flags: DirtyFlags,
     flush_policy: AtomicFlushPolicy,
     /// The bytes appended since the last flush began.
     unflushed_bytes: AtomicU64,
@@ -211,7 +211,7 @@ impl Partition {
             index,
             view,
             waiters: Waiters::default(),
-            is_dirty: DirtyFlags::default(),
+            dirty_flags: DirtyFlags::default(),
             flush_policy: AtomicFlushPolicy::new(flush_policy),
             unflushed_bytes: AtomicU64::new(0),
             replica_waiters: Waiters::default(),

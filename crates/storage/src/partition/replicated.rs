@@ -263,13 +263,13 @@ impl Partition {
 
     /// Updates whether a broker is eligible for the ISR. `is_eligible` decides from the metadata, given the
     /// broker epoch.
-    pub fn set_may_join(
+    pub fn set_isr_eligible(
         &self,
         node: NodeId,
-        may_join: impl FnOnce(Option<klamm_protocol::ids::BrokerEpoch>) -> bool,
+        is_eligible: impl FnOnce(Option<klamm_protocol::ids::BrokerEpoch>) -> bool,
     ) {
         if let ReplicationState::Leading(followers) = &mut *self.replication() {
-            followers.leader.set_isr_eligible(node, may_join);
+            followers.leader.set_isr_eligible(node, is_eligible);
         }
         self.raise_watermark_from_isr();
     }

@@ -39,14 +39,14 @@ async fn connection(host: RealHost, partition: Arc<Partition>, number: u64) -> V
     let owner: Arc<dyn AppendOwner> = waker.clone();
     let mut offsets = vec![None; (GROUPS * BATCHES) as usize];
     for group in 0..GROUPS {
-        let slot_of = |index: u64| group * BATCHES + index;
+        let slot_for = |index: u64| group * BATCHES + index;
         let group = AppendGroup {
             batches: (0..BATCHES)
-                .map(|index| trusted_batch(batch(&format!("{number} {}", slot_of(index)))).expect("a batch"))
+                .map(|index| trusted_batch(batch(&format!("{number} {}", slot_for(index)))).expect("a batch"))
                 .collect(),
             tickets: (0..BATCHES)
                 .map(|index| Ticket {
-                    slot: slot_of(index),
+                    slot: slot_for(index),
                     response_index: (0, 0),
                     waits_for_commit: true,
                     deadline: Ticket::NO_DEADLINE,

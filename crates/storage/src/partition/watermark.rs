@@ -27,8 +27,8 @@ pub(super) struct Watermark {
 impl Watermark {
     /// Creates the high watermark of an opened log. Everything found at startup is durable, so it is
     /// committed if this node is the leader and the only replica.
-    pub(super) fn new(view: Arc<PartitionView>, durability: Durability, is_leader: bool) -> Self {
-        if is_leader {
+    pub(super) fn new(view: Arc<PartitionView>, durability: Durability, is_sole_leader: bool) -> Self {
+        if is_sole_leader {
             view.raise_high_watermark_to_end();
         }
         let follows_flushes = AtomicBool::new(durability == Durability::Flushed);

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use klamm_log::disk::{BlockingMode, Residency};
-use klamm_log::{CheckedRead, Corruption, EpochEnd, FileRegion, Limits, LogPosition, ReadError};
+use klamm_log::{CheckedRead, Corruption, EpochEnd, FileRegion, LogLimits, LogPosition, ReadError};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 
@@ -90,7 +90,7 @@ pub struct PartitionRead {
     /// The error that prevented the read, if any.
     pub error: ErrorCode,
     /// The partition's limits when it was read.
-    pub limits: Option<Limits>,
+    pub limits: Option<LogLimits>,
     /// The file region that holds the records.
     pub region: Option<FileRegion>,
     /// The region's contents, if it was read with direct I/O.
@@ -156,7 +156,7 @@ impl ReadResult {
 
 impl Isolation {
     /// Returns the log position up to which this isolation level may read.
-    pub fn limit(self, limits: &Limits) -> LogPosition {
+    pub fn limit(self, limits: &LogLimits) -> LogPosition {
         match self {
             Self::ReadUncommitted => limits.high_watermark,
             Self::ReadCommitted => limits.last_stable,
@@ -412,7 +412,7 @@ pub fn check_leader_epoch(partition: &Partition, current_leader_epoch: i32) -> R
     }
 }
 
-fn failed(error: ErrorCode, limits: Option<Limits>) -> PartitionRead {
+fn failed(error: ErrorCode, limits: Option<LogLimits>) -> PartitionRead {
     PartitionRead { error, limits, region: None, bytes: None, aborted: None, diverging: None }
 }
 
@@ -420,7 +420,7 @@ fn failed(error: ErrorCode, limits: Option<Limits>) -> PartitionRead {
 fn is_ready(
     partition: &Partition,
     region: &FileRegion,
-    limits: Option<&Limits>,
+    limits: Option<&LogLimits>,
     checks_always: bool,
     check_bytes_left: &mut u64,
 ) -> bool {

@@ -141,8 +141,10 @@ pub fn bytes_from(partition: &Partition, from: Offset, isolation: Isolation) -> 
 impl Span {
     /// Returns the batches that overlap `offsets`, ready to be sent, and their size in bytes.
     pub fn slice_to(self, offsets: &Range<Offset>) -> (OutPart, u32) {
-        let mut kept =
-            self.batches.iter().filter(|it| it.offsets.start < offsets.end && offsets.start < it.offsets.end);
+        let mut kept = self
+            .batches
+            .iter()
+            .filter(|batch| batch.offsets.start < offsets.end && offsets.start < batch.offsets.end);
         let first = kept.next().map_or(0..0, |batch| batch.byte_range.clone());
         let byte_range = first.start..kept.next_back().map_or(first.end, |batch| batch.byte_range.end);
         let part = match &self.bytes {

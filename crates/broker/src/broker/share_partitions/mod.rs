@@ -66,7 +66,7 @@ impl SharePartitionManager {
     pub(crate) fn remove(&self, live: &Arc<LiveSharePartition>) {
         live.close(None);
         let mut partitions = self.partitions();
-        if partitions.get(&live.key).is_some_and(|known| Arc::ptr_eq(known, live)) {
+        if partitions.get(&live.key).is_some_and(|current| Arc::ptr_eq(current, live)) {
             partitions.remove(&live.key);
         }
     }

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use klamm_cluster::controller::ApiError;
 use klamm_coordinator::share_partition::{Acknowledgements, DeliveryRules, SharePartition};
-use klamm_coordinator::share_state::{Progress, ShareKey};
+use klamm_coordinator::share_state::{DeliveryProgress, ShareKey};
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{LeaderEpoch, Offset};
 use klamm_protocol::time::MonoMs;
@@ -101,8 +101,8 @@ impl LiveSharePartition {
         self.locked().failure
     }
 
-    pub(crate) fn set_loaded(&self, machine: SharePartition) {
-        self.update(|inner| inner.state = (!self.is_closed.load(Ordering::SeqCst)).then_some(machine));
+    pub(crate) fn set_loaded(&self, state: SharePartition) {
+        self.update(|inner| inner.state = (!self.is_closed.load(Ordering::SeqCst)).then_some(state));
     }
 
     /// Closes the share partition and releases all waiters.
@@ -136,16 +136,16 @@ impl LiveSharePartition {
     /// Returns the offsets to read for up to `records_max` records, or `None` if the log has none of them.
     pub(crate) fn range_to_read(&self, rules: DeliveryRules, records_max: i64) -> Option<Range<Offset>> {
         let mut inner = self.locked();
-        let machine = inner.state.as_mut()?;
-        machine.rules = rules;
-        machine.archive_below_log_start(self.log.view.limits().log_start);
-        let has_changes = machine.has_changes();
-        let wanted = self.readable(&inner, records_max);
+        let state = inner.state.as_mut()?;
+        state.rules = rules;
+        state.archive_below_log_start(self.log.view.limits().log_start);
+        let has_changes = state.has_changes();
+        let offsets = self.readable_range(&inner, records_max);
         drop(inner);
         if has_changes {
             self.state_due.notify_one();
         }
-        wanted
+        offsets
     }
 
     /// Records that the log has no batch in or after `offsets`, so no fetch needs to read it again until it
@@ -171,9 +171,9 @@ impl LiveSharePartition {
         acknowledgements: &Acknowledgements,
     ) -> Result<Option<WriteReceiver>, ApiError> {
         self.update_at(now, |inner| {
-            let machine = inner.state.as_mut().ok_or(ErrorCode::InvalidRecordState)?;
-            machine.rules = rules;
-            let result = machine.acknowledge(now, member, acknowledgements);
+            let state = inner.state.as_mut().ok_or(ErrorCode::InvalidRecordState)?;
+            state.rules = rules;
+            let result = state.acknowledge(now, member, acknowledgements);
             let needs_write = result.map_err(|error| ApiError::new(error.error_code(), error.to_string()))?;
             let (sender, receiver) = needs_write.then(oneshot::channel).unzip();
             inner.write_waiters.extend(sender);
@@ -182,11 +182,11 @@ impl LiveSharePartition {
     }
 
     /// Returns the state to write and the callers that wait for that write.
-    pub(crate) fn begin_write(&self, rules: DeliveryRules) -> Option<(Progress, Vec<WriteSender>)> {
+    pub(crate) fn begin_write(&self, rules: DeliveryRules) -> Option<(DeliveryProgress, Vec<WriteSender>)> {
         let mut inner = self.locked();
-        let machine = inner.state.as_mut()?;
-        machine.rules = rules;
-        Some((machine.begin_write()?, std::mem::take(&mut inner.write_waiters)))
+        let state = inner.state.as_mut()?;
+        state.rules = rules;
+        Some((state.begin_write()?, std::mem::take(&mut inner.write_waiters)))
     }
 
     /// Requests a read of the stored state, which may have been altered or deleted through another broker.
@@ -205,7 +205,7 @@ impl LiveSharePartition {
     /// check, which is no later than `latest`.
     pub(crate) fn expire(&self, now: MonoMs, latest: MonoMs) -> (i64, MonoMs) {
         self.update(|inner| {
-            let count = inner.state.as_mut().map_or(0, |machine| machine.expire(now));
+            let count = inner.state.as_mut().map_or(0, |state| state.expire(now));
             let next = inner.state.as_ref().and_then(SharePartition::next_deadline);
             (count, *inner.timer_at.insert(next.map_or(latest, |next| next.min(latest))))
         })
@@ -222,11 +222,11 @@ impl LiveSharePartition {
         FetchQueueGuard { partition: self.clone(), wait: wait.clone() }
     }
 
-    fn readable(&self, inner: &Inner, records_max: i64) -> Option<Range<Offset>> {
-        let machine = inner.state.as_ref().filter(|_| !inner.is_reserved)?;
-        let wanted = machine.offsets_to_read(records_max)?;
-        let rest = wanted.start..isolation(&machine.rules).limit(&self.log.view.limits()).offset;
-        (!rest.is_empty() && rest != inner.empty_range).then_some(wanted)
+    fn readable_range(&self, inner: &Inner, records_max: i64) -> Option<Range<Offset>> {
+        let state = inner.state.as_ref().filter(|_| !inner.is_reserved)?;
+        let offsets = state.offsets_to_read(records_max)?;
+        let rest = offsets.start..isolation(&state.rules).limit(&self.log.view.limits()).offset;
+        (!rest.is_empty() && rest != inner.empty_range).then_some(offsets)
     }
 
     fn update<T>(&self, job: impl FnOnce(&mut Inner) -> T) -> T {
@@ -237,17 +237,17 @@ impl LiveSharePartition {
     fn update_at<T>(&self, locked_at: MonoMs, job: impl FnOnce(&mut Inner) -> T) -> T {
         let mut inner = self.locked();
         let result = job(&mut inner);
-        let machine = inner.state.as_ref();
-        let deadline = machine.map(|machine| locked_at.plus_ms(machine.rules.lock_duration_ms));
+        let state = inner.state.as_ref();
+        let deadline = state.map(|state| locked_at.plus_ms(state.rules.lock_duration_ms));
         let due = [
             (
                 &self.state_due,
-                !inner.read_waiters.is_empty() || machine.is_some_and(SharePartition::has_changes),
+                !inner.read_waiters.is_empty() || state.is_some_and(SharePartition::has_changes),
             ),
-            (&self.dead_letters_due, machine.is_some_and(SharePartition::has_dead_letters)),
+            (&self.dead_letters_due, state.is_some_and(SharePartition::has_dead_letters)),
             (&self.timer_due, deadline.is_some() && deadline < inner.timer_at),
         ];
-        let should_wake = self.readable(&inner, 1).is_some() || !self.is_current();
+        let should_wake = self.readable_range(&inner, 1).is_some() || !self.is_current();
         let first = if should_wake { inner.fetch_queue.front().cloned() } else { None };
         drop(inner);
         for (task, is_due) in due {

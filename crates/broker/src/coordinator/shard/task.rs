@@ -150,11 +150,11 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         let index = self.partition.index;
         let name = format!("{topic}-{index}");
         let is_allowed = self.shared.skip_corrupt_partitions.load().contains(&name);
-        for MissingRecords { offset, reason, records } in missing {
+        for MissingRecords { offset, reason, tombstones } in missing {
             if !is_allowed {
                 if should_log {
                     tracing::error!(
-                        %topic, partition = %index, error = %reason, about = ?records,
+                        %topic, partition = %index, error = %reason, about = ?tombstones,
                         "cannot load a coordinator partition because it has unreadable records; \
                          everything that it stores is unavailable. Restore the file from a backup, or \
                          add {name} to {SKIP_CORRUPT} to load the remaining records"
@@ -162,9 +162,9 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
                 }
                 continue;
             }
-            let forgotten = machine.handle_replay_gap(*offset, records.as_deref());
+            let forgotten = machine.handle_replay_gap(*offset, tombstones.as_deref());
             tracing::error!(
-                %topic, partition = %index, error = %reason, about = ?records, ?forgotten,
+                %topic, partition = %index, error = %reason, about = ?tombstones, ?forgotten,
                 "skipped unreadable records in a coordinator partition because it is listed in \
                  {SKIP_CORRUPT}"
             );

@@ -55,11 +55,11 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
         if out.timers.is_empty() {
             return;
         }
-        let first_before = active.timers.next_deadline();
+        let previous_deadline = active.timers.next_deadline();
         for op in out.timers.drain(..) {
             active.timers.apply(op);
         }
-        if active.timers.next_deadline() != first_before {
+        if active.timers.next_deadline() != previous_deadline {
             self.publish_next_timer(active);
         }
     }
@@ -137,8 +137,9 @@ impl<H: Host, C: Coordinator + Default> Shard<H, C> {
             }
         }
         for (offset, record) in (active.end.0..).zip(records.drain(..accepted_count)) {
-            let at = RecordPosition { offset: Offset(offset), transaction: transaction.map(|(id, _)| id) };
-            active.machine.apply(at, &record);
+            let position =
+                RecordPosition { offset: Offset(offset), transaction: transaction.map(|(id, _)| id) };
+            active.machine.apply(position, &record);
             active.end = Offset(offset + 1);
         }
         if rejection.is_some() && !C::SURVIVES_REJECTED_APPEND {

@@ -36,8 +36,9 @@ impl<H: Host> Applier<H> {
         }
         let mut opened = self.open(specs).await;
         for topic in topics {
-            let replica_of = |index: &PartitionIndex| opened.remove(&(topic.id, *index)).unwrap_or_default();
-            let partitions = topic.partitions.keys().map(replica_of).collect();
+            let take_replica =
+                |index: &PartitionIndex| opened.remove(&(topic.id, *index)).unwrap_or_default();
+            let partitions = topic.partitions.keys().map(take_replica).collect();
             index.insert(Arc::new(Topic {
                 name: topic.name.clone(),
                 id: topic.id,
@@ -61,7 +62,7 @@ impl<H: Host> Applier<H> {
         let mut specs = Vec::new();
         let mut marked = Vec::new();
         for index in changed {
-            let (Some(state), Some(position)) = (image.partitions.get(index), position_of(*index)) else {
+            let (Some(state), Some(position)) = (image.partitions.get(index), to_position(*index)) else {
                 continue;
             };
             let is_assigned = state.replicas.contains(&self.node);
@@ -70,7 +71,7 @@ impl<H: Host> Applier<H> {
                     let role = self.role(state);
                     let replication_role = role.replication_role();
                     partition.update_role(&self.host, role).await;
-                    self.published.shared.set(partition, replication_role);
+                    self.published.replicated_partitions.set(partition, replication_role);
                 }
                 _ if is_assigned => specs.push(self.partition_spec(image, *index, state, &config)),
                 LocalReplica::NotHosted => {}
@@ -84,7 +85,7 @@ impl<H: Host> Applier<H> {
             }
         }
         for ((_, index), partition) in self.open(specs).await {
-            if let Some(position) = position_of(index) {
+            if let Some(position) = to_position(index) {
                 partitions[position] = partition;
             }
         }
@@ -107,7 +108,7 @@ impl<H: Host> Applier<H> {
         let config = TopicConfig::clone(&topic.config.load());
         let mut opened = self.open(vec![self.partition_spec(image, index, state, &config)]).await;
         let mut partitions = Vec::clone(&topic.partitions.load());
-        if let Some(replica) = position_of(index).and_then(|position| partitions.get_mut(position)) {
+        if let Some(replica) = to_position(index).and_then(|position| partitions.get_mut(position)) {
             let reopened = opened.remove(&(topic.id, index)).unwrap_or_default();
             if let (Some(closed), Some(reopened)) = (replica.open(), reopened.open()) {
                 reopened.continue_from(closed, self.host.mono());
@@ -169,7 +170,7 @@ impl<H: Host> Applier<H> {
         let mut local = BTreeMap::new();
         for (key, partition) in opened {
             if let Some(partition) = &partition {
-                self.published.shared.set(partition, roles[&key]);
+                self.published.replicated_partitions.set(partition, roles[&key]);
             }
             local.insert(key, partition.map_or(LocalReplica::Unopened, LocalReplica::Open));
         }
@@ -194,7 +195,7 @@ impl<H: Host> Applier<H> {
         let mut log = None;
         // A partition that could not be opened still has files to delete.
         if let Some(partition) = replica.open() {
-            self.published.shared.set(partition, ReplicationRole::None);
+            self.published.replicated_partitions.set(partition, ReplicationRole::None);
             log = partition.close(&self.host).await;
             partition.waiters.changed();
         }
@@ -213,6 +214,6 @@ impl<H: Host> Applier<H> {
     }
 }
 
-fn position_of(index: PartitionIndex) -> Option<usize> {
+fn to_position(index: PartitionIndex) -> Option<usize> {
     usize::try_from(index.0).ok()
 }

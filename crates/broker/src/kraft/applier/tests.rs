@@ -148,7 +148,7 @@ async fn applier(host: &SimHost, dir: &str) -> Applier<SimHost> {
         image: Arc::default(),
         topics: Arc::default(),
         layers: Arc::default(),
-        shared: Arc::default(),
+        replicated_partitions: Arc::default(),
     };
     let image = || published.image.clone();
     let groups = InternalTopic::for_groups(&layers);

@@ -18,15 +18,15 @@ impl<H: Host> MemberTask<H> {
             && self.member.leading_epoch().is_some()
         {
             let image = self.replay.image();
-            let id = HistoryId::of_image(image).or_else(|| self.replica.uncommitted_history());
-            history::stamp(response, id, &Ancestor::all_of(image));
+            let id = HistoryId::from_image(image).or_else(|| self.replica.uncommitted_history());
+            history::stamp(response, id, &Ancestor::all_from_image(image));
         }
     }
 
     /// Persists the history id once it is committed, and again when the snapshot of a rebuilt quorum replaces
     /// it.
     pub(super) async fn bind_history(self) -> Result<Self, MetadataError> {
-        let committed = HistoryId::of_image(self.replay.image());
+        let committed = HistoryId::from_image(self.replay.image());
         let Some(id) = committed.filter(|id| self.history != Some(*id)) else { return Ok(self) };
         self.offload(move |this| {
             this.history = Some(id);
@@ -52,7 +52,7 @@ impl<H: Host> MemberTask<H> {
         result: Result<Response, QuorumRequestError>,
     ) -> Result<Result<Response, QuorumRequestError>, MetadataError> {
         // The file is written after the snapshot, so the image is the more recent of the two.
-        let local_history = HistoryId::of_image(self.replay.image()).or(self.history);
+        let local_history = HistoryId::from_image(self.replay.image()).or(self.history);
         let (Ok(Response::Follow(FollowerResponse::Fetch(response))), Some(local_history)) =
             (&result, local_history)
         else {

@@ -22,7 +22,7 @@ pub(super) struct QuorumRequestError(pub(super) RequestFailure, pub(super) Strin
 pub(super) struct QuorumClient<H: Host> {
     pub(super) host: H,
     pub(super) peers: Arc<IdlePeers<H::Transport>>,
-    pub(super) caller: OutboundIdentity,
+    pub(super) identity: OutboundIdentity,
     pub(super) cluster_id: Arc<str>,
 }
 
@@ -47,20 +47,20 @@ impl<H: Host> QuorumClient<H> {
         let endpoint = (to.host.clone(), to.port);
         let peer = match self.peers.take(&endpoint) {
             Some(peer) => peer,
-            None => Peer::connect(&self.host, &to.host, to.port, &self.caller).await?,
+            None => Peer::connect(&self.host, &to.host, to.port, &self.identity).await?,
         };
-        let id = &*self.cluster_id;
+        let cluster_id = &*self.cluster_id;
         let (peer, response) = match request {
             Request::Vote(vote) => {
-                let (peer, response) = peer.send(&vote.to_request(id), 0).await?;
+                let (peer, response) = peer.send(&vote.to_request(cluster_id), 0).await?;
                 (peer, Response::Reply((&response).into()))
             }
             Request::BeginEpoch(begin) => {
-                let (peer, response) = peer.send(&begin.to_request(id), 0).await?;
+                let (peer, response) = peer.send(&begin.to_request(cluster_id), 0).await?;
                 (peer, Response::Reply((&response).into()))
             }
             Request::EndEpoch(end) => {
-                let (peer, response) = peer.send(&end.to_request(id), 0).await?;
+                let (peer, response) = peer.send(&end.to_request(cluster_id), 0).await?;
                 (peer, Response::Reply((&response).into()))
             }
             Request::Follow(FollowerRequest::Fetch(fetch)) => {

@@ -32,7 +32,7 @@ impl<H: Host> MemberTask<H> {
         let wall = self.host.wall();
         let local_key = self.member.key();
         let to_wall_time = |at: MonoMs| WallMs(wall.0 - i64::try_from(now.since_ms(at)).unwrap_or(0));
-        let facts = self.replica.summary();
+        let summary = self.replica.summary();
         let followers = self.member.replicas().map(|(key, replica)| QuorumReplicaStatus {
             key,
             end: replica.end,
@@ -40,16 +40,16 @@ impl<H: Host> MemberTask<H> {
             caught_up_at: replica.caught_up_at.map(to_wall_time),
         });
         let is_voter =
-            |status: &QuorumReplicaStatus| facts.voters.all.iter().any(|voter| status.key.matches(voter));
+            |status: &QuorumReplicaStatus| summary.voters.all.iter().any(|voter| status.key.matches(voter));
         let leader = QuorumReplicaStatus {
             key: local_key,
-            end: Some(facts.end),
+            end: Some(summary.end),
             last_fetch_at: Some(wall),
             caught_up_at: Some(wall),
         };
         let (mut voters, observers): (Vec<_>, Vec<_>) = followers.chain([leader]).partition(is_voter);
         // Include the voters that have not fetched yet.
-        for voter in &facts.voters.all {
+        for voter in &summary.voters.all {
             if !voters.iter().any(|status| status.key.matches(voter)) {
                 let key = ReplicaKey { node: voter.node, directory: voter.directory };
                 voters.push(QuorumReplicaStatus { key, end: None, last_fetch_at: None, caught_up_at: None });

@@ -49,7 +49,7 @@ impl<H: Host> Connection<H> {
     /// Releases the reservations of completed requests, and charges the unsent responses that are held in
     /// memory.
     pub(super) fn update_reservation(&mut self) {
-        if self.response_reservation.amount() == 0 && self.out.bytes() <= UNCHARGED_BYTES_MAX {
+        if self.response_reservation.amount() == 0 && self.out.remaining_bytes() <= UNCHARGED_BYTES_MAX {
             return;
         }
         if !self.has_request_in_flight() {

@@ -20,7 +20,7 @@ impl<H: Host> Connection<H> {
         if ms == 0 || self.throttled_until >= Some(until) {
             return;
         }
-        if let Some(sasl_session) = &mut self.lease {
+        if let Some(sasl_session) = &mut self.sasl_session {
             sasl_session.record_throttle(ms);
         }
         if self.throttled_until.replace(until).is_none() {
@@ -73,7 +73,7 @@ impl<H: Host> Connection<H> {
             self.broker.unfinished_requests.begin(
                 self.response_reservation.owner(),
                 now,
-                self.dismissal.clone(),
+                self.request_eviction.clone(),
             )
         });
         if !self.input.report_progress(request, now, self.starved_since.is_some()) {
@@ -85,20 +85,20 @@ impl<H: Host> Connection<H> {
         }
     }
 
-    pub(super) fn on_dismissal(&mut self) -> Result<(), CloseReason> {
+    pub(super) fn on_request_eviction(&mut self) -> Result<(), CloseReason> {
         if self.unfinished.as_ref().is_some_and(UnfinishedRequest::is_evicted) {
             return Err(CloseReason::Slowest);
         }
         // The request completed just as it was evicted.
-        self.watch_dismissal();
+        self.watch_request_eviction();
         Ok(())
     }
 
-    pub(super) fn watch_dismissal(&self) {
-        let dismissal = self.dismissal.clone();
+    pub(super) fn watch_request_eviction(&self) {
+        let eviction = self.request_eviction.clone();
         self.rare_events.push(async move {
-            dismissal.evicted().await;
-            RareEvent::Dismissed
+            eviction.evicted().await;
+            RareEvent::RequestEvicted
         });
     }
 

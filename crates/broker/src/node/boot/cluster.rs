@@ -16,7 +16,7 @@ use klamm_protocol::time::MonoMs;
 use klamm_quorum::observer::{Address, ObserverSettings};
 
 use super::error::StartError;
-use super::progress::Progress;
+use super::progress::StartupProgress;
 use super::registration::random_uuid;
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort};
 use crate::kraft::member::MetadataLogSettings;
@@ -43,7 +43,7 @@ pub(super) async fn discover_cluster_id<H: Host>(
     quorum: &ControllerQuorum,
     caller: &OutboundIdentity,
     deadline: MonoMs,
-    progress: &Progress,
+    progress: &StartupProgress,
 ) -> Result<String, StartError> {
     loop {
         let result = discover_controller(host, quorum, caller, &quorum.servers).await;
@@ -110,7 +110,7 @@ pub(super) fn log_settings(
 ) -> MetadataLogSettings {
     MetadataLogSettings {
         dir: dirs.metadata_path(),
-        caller: caller.with_client_id(format!("raft-client-{}", config.node_id)),
+        identity: caller.with_client_id(format!("raft-client-{}", config.node_id)),
         reserve: dirs.metadata_reserve(),
         snapshot_after_bytes: config.metadata_snapshot_after_bytes,
         request_timeout_ms: quorum.request_timeout_ms,

@@ -8,8 +8,8 @@ use klamm_quorum::member::ReplicaKey;
 use tokio::sync::watch;
 
 use super::error::StartError;
-use super::progress::Progress;
-use super::serving::initial_layers;
+use super::progress::StartupProgress;
+use super::serving::config_layers_from_image;
 use super::voting::{StartedController, start_controller};
 use crate::config::BrokerConfig;
 use crate::kraft::member::MemberHandle;
@@ -22,7 +22,7 @@ use klamm_storage::log_dirs::LogDirs;
 pub struct RunningController<H: Host> {
     host: H,
     node: NodeId,
-    address: (String, SocketAddr),
+    listener: (String, SocketAddr),
     /// The directories, which stay locked for as long as this value exists.
     dirs: Arc<LogDirs>,
     member: MemberHandle,
@@ -38,28 +38,32 @@ impl<H: Host> RunningController<H> {
     ///
     /// # Panics
     /// Panics if `config` is for a node that is also a broker.
-    pub async fn start(host: H, config: &BrokerConfig, progress: &Progress) -> Result<Self, StartError> {
+    pub async fn start(
+        host: H,
+        config: &BrokerConfig,
+        progress: &StartupProgress,
+    ) -> Result<Self, StartError> {
         let quorum = config.controller_quorum.as_ref().expect("a controller's configuration has a quorum");
         let voter = quorum.voter.as_ref().expect("a controller's configuration has voter settings");
         let security = NodeSecurity::open(&host, config).await?;
         // Only brokers use the other log directories.
         let paths = [config.metadata_log_dir.clone()];
-        let voting = progress
+        let startup = progress
             .log_during(&host, start_controller(&host, config, (quorum, voter), &security, &paths, progress));
-        let StartedController { dirs, member, observed, address, .. } = voting.await?;
+        let StartedController { dirs, member, observed, address, .. } = startup.await?;
         let job_dirs = dirs.clone();
         host.offload(Pool::Flush, move || job_dirs.fill_reserves()).await;
         if security.can_reload() {
             let config = config.clone();
             let observed = observed.clone();
-            let layers = move || {
+            let config_layers = move || {
                 // `has_changed` fails once the quorum member has stopped.
                 let is_running = observed.has_changed().is_ok();
-                is_running.then(|| initial_layers(&config, &observed.borrow().image))
+                is_running.then(|| config_layers_from_image(&config, &observed.borrow().image))
             };
-            host.spawn("stores", security.reload_loop(host.clone(), layers));
+            host.spawn("stores", security.reload_loop(host.clone(), config_layers));
         }
-        Ok(Self { host, node: config.node_id, address, dirs, member, observed })
+        Ok(Self { host, node: config.node_id, listener: address, dirs, member, observed })
     }
 
     /// Returns the cluster id.
@@ -76,14 +80,14 @@ impl<H: Host> RunningController<H> {
 
     /// Returns this node's identity as a voter.
     #[must_use]
-    pub fn key(&self) -> ReplicaKey {
+    pub fn replica_key(&self) -> ReplicaKey {
         ReplicaKey { node: self.node, directory: self.dirs.metadata_directory_id() }
     }
 
     /// Returns the listener's name and the address that it is bound to.
     #[must_use]
-    pub fn address(&self) -> &(String, SocketAddr) {
-        &self.address
+    pub fn listener(&self) -> &(String, SocketAddr) {
+        &self.listener
     }
 
     /// Subscribes to this controller's view of the cluster.

@@ -21,16 +21,16 @@ use tokio::sync::watch;
 
 use super::cluster::{discover_cluster_id, format_servers, log_settings, observer_settings, open_log_dirs};
 use super::error::StartError;
-use super::progress::Progress;
+use super::progress::StartupProgress;
 use super::registration::{feature_marker, registration};
-use super::serving::{BootedNode, initial_layers, open_partitions};
+use super::serving::{BootedNode, config_layers_from_image, open_partitions};
 use super::voting::start_controller;
 use crate::broker::membership::Membership;
 use crate::config::{BrokerConfig, ControllerQuorum};
 use crate::kraft::client::ControllerClient;
 use crate::kraft::error::ControllerCallError;
 use crate::kraft::follower::spawn_follower;
-use crate::kraft::member::{MemberHandle, observing};
+use crate::kraft::member::{MemberHandle, observer_member_settings};
 use crate::kraft::observed::ObservedCluster;
 use crate::kraft::remote::RemoteController;
 use crate::peers::connection::with_timeout;
@@ -54,20 +54,21 @@ pub(super) async fn join<H: Host>(
     quorum: &ControllerQuorum,
     security: &Arc<NodeSecurity>,
     bound: &[(String, SocketAddr)],
-    progress: &Progress,
+    progress: &StartupProgress,
 ) -> Result<BootedNode<H>, StartError> {
     let deadline = host.mono().plus_ms(quorum.registration_timeout_ms);
     let caller = &security.outbound_identity(config.controller_listener_name.as_deref());
     let (dirs, member, mut observed, auto_join) = match &quorum.voter {
         Some(voter) => {
-            let voting =
+            let controller =
                 start_controller(host, config, (quorum, voter), security, &config.log_dirs, progress).await?;
-            (voting.dirs, voting.member, voting.observed, voting.auto_joins)
+            (controller.dirs, controller.member, controller.observed, controller.auto_joins)
         }
         None => {
             let cluster_id = discover_cluster_id(host, config, quorum, caller, deadline, progress).await?;
             let dirs = open_log_dirs(host, config, &config.log_dirs, cluster_id).await?;
-            let settings = observing(observer_settings(config, quorum, &quorum.servers, &dirs));
+            let settings =
+                observer_member_settings(observer_settings(config, quorum, &quorum.servers, &dirs));
             let (member, observed) =
                 MemberHandle::start(host, settings, log_settings(config, quorum, caller, &dirs), None)
                     .await?;
@@ -95,7 +96,7 @@ pub(super) async fn join<H: Host>(
         .await;
     }
     prepare_log_dirs(host, &dirs, &image).await?;
-    dirs.update_cordons(&initial_layers(config, &image));
+    dirs.update_cordons(&config_layers_from_image(config, &image));
     let cluster_id = dirs.cluster_id().to_owned();
     let controller = RemoteController::new(
         host.clone(),
@@ -108,9 +109,9 @@ pub(super) async fn join<H: Host>(
     let controller = Arc::new(controller);
     let mut node = registration(host, config, bound);
     // Register this feature only with Klamm controllers. Kafka's would only log a warning about it.
-    let are_klamm_controllers = quorum.voter.is_some()
+    let has_klamm_controllers = quorum.voter.is_some()
         || image.controllers().values().all(|it| it.features.contains_key(KLAMM_CONTROLLER));
-    if are_klamm_controllers
+    if has_klamm_controllers
         && TopicConfig::effective(&BTreeMap::new(), &config.layers).durability == Durability::Flushed
     {
         node.features.extend([feature_marker(KLAMM_FLUSHED)]);
@@ -138,12 +139,12 @@ pub(super) async fn join<H: Host>(
         // A replica's new directory is reported only if the image names a different one.
         let is_reported = |assignment: &DirectoryAssignment| {
             let partition = observed.image.partition(assignment.topic, assignment.partition);
-            partition.is_none_or(|it| {
-                !it.replicas.contains(&identity.node)
-                    || !dirs.online().contains(&it.directory_of(identity.node))
+            partition.is_none_or(|partition| {
+                !partition.replicas.contains(&identity.node)
+                    || !dirs.online().contains(&partition.directory_of(identity.node))
             })
         };
-        observed.image.broker(identity.node).is_some_and(|known| known.epoch == identity.epoch)
+        observed.image.broker(identity.node).is_some_and(|broker| broker.epoch == identity.epoch)
             && lost.iter().all(is_reported)
     };
     let image = wait_for_image(host, quorum, &mut observed, deadline, has_registration).await?;
@@ -228,7 +229,7 @@ async fn wait_until_voter<H: Host>(
     host: &H,
     observed: &mut watch::Receiver<ObservedCluster>,
     local_key: ReplicaKey,
-    progress: &Progress,
+    progress: &StartupProgress,
 ) {
     progress.set("waiting to become a voter");
     let is_voter = |observed: &ObservedCluster| !observed.voters.is_dynamic || observed.has_voter(local_key);
@@ -269,8 +270,9 @@ async fn wait_for_image<H: Host>(
 /// unsupported feature.
 fn unsupported_reason(image: &MetadataImage, config: &BrokerConfig) -> Option<String> {
     for (name, level) in image.features() {
-        let known = SUPPORTED_FEATURES.iter().find(|feature| *feature.name == **name);
-        let (level_min, level_max) = known.map_or((0, 0), |feature| (feature.level_min, feature.level_max));
+        let supported = SUPPORTED_FEATURES.iter().find(|feature| *feature.name == **name);
+        let (level_min, level_max) =
+            supported.map_or((0, 0), |feature| (feature.level_min, feature.level_max));
         if *level != 0 && !(level_min..=level_max).contains(level) {
             return Some(format!(
                 "has {name} at level {level}, but this build supports only levels {level_min} to \
@@ -320,7 +322,7 @@ async fn register_broker<H: Host>(
     image: &MetadataImage,
     dirs: &LogDirs,
     deadline: MonoMs,
-    progress: &Progress,
+    progress: &StartupProgress,
 ) -> Result<BrokerEpoch, StartError> {
     let previous = image.broker(register.node.node).filter(|previous| !previous.is_fenced);
     let shares_directories = |previous: &&Arc<_>| {

@@ -23,7 +23,7 @@ use klamm_host::Host;
 
 pub use dedicated::RunningController;
 pub use error::StartError;
-pub use progress::Progress;
+pub use progress::StartupProgress;
 pub use recovery::{QuorumRecovery, RecoveryError};
 pub use registration::new_cluster_id;
 pub(crate) use serving::BootedNode;
@@ -34,7 +34,7 @@ pub(crate) async fn boot<H: Host>(
     config: &BrokerConfig,
     security: &Arc<NodeSecurity>,
     bound: &[(String, SocketAddr)],
-    progress: &Progress,
+    progress: &StartupProgress,
 ) -> Result<BootedNode<H>, StartError> {
     match &config.controller_quorum {
         None => standalone::start(host, config, bound).await,

@@ -27,7 +27,7 @@ impl QuorumPosition {
         quorum: &ControllerQuorum,
         voter: &VoterConfig,
     ) -> Result<Self, StartError> {
-        let own = &config.controller_listeners[0];
+        let listener = &config.controller_listeners[0];
         let advertised = advertised_address(config);
         let by_id = voter.voters.iter().find(|(node, _)| *node == config.node_id).map(|(_, address)| address);
         let mut listed =
@@ -35,7 +35,7 @@ impl QuorumPosition {
         if listed.is_none() {
             let mut local = Vec::new();
             for server in &quorum.servers {
-                if resolve(host, server, Some(own)).await == Resolution::ThisNode {
+                if resolve(host, server, Some(listener)).await == Resolution::ThisNode {
                     local.push(server);
                 }
             }
@@ -45,9 +45,10 @@ impl QuorumPosition {
                 listed = Some(server);
             }
         }
-        let unknown = || StartError::NoAdvertisedAddress { name: own.name.clone(), port: own.bind.port };
+        let no_address_error =
+            || StartError::NoAdvertisedAddress { name: listener.name.clone(), port: listener.bind.port };
         Ok(Self {
-            address: listed.cloned().or(advertised).ok_or_else(unknown)?,
+            address: listed.cloned().or(advertised).ok_or_else(no_address_error)?,
             others: quorum.servers.iter().filter(|server| Some(*server) != listed).cloned().collect(),
             is_listed: listed.is_some(),
             is_bootstrapper: voter.voters.is_empty() && listed == quorum.servers.first(),
@@ -84,7 +85,7 @@ pub(super) async fn resolve<H: Host>(host: &H, server: &HostPort, listener: Opti
     if listener.is_some_and(|listener| listener.bind.port != server.port) {
         return Resolution::Elsewhere;
     }
-    let own: Vec<IpAddr> = match listener.filter(|listener| !listener.bind.is_wildcard()) {
+    let own_addresses: Vec<IpAddr> = match listener.filter(|listener| !listener.bind.is_wildcard()) {
         Some(listener) => host.resolve(&listener.bind.host).await.unwrap_or_default(),
         None => {
             let mut local = Vec::new();
@@ -97,7 +98,7 @@ pub(super) async fn resolve<H: Host>(host: &H, server: &HostPort, listener: Opti
             local
         }
     };
-    compare(&addresses, &own)
+    compare(&addresses, &own_addresses)
 }
 
 /// Classifies `addresses` against this node's `own` addresses.
@@ -119,12 +120,12 @@ fn compare(addresses: &[IpAddr], own: &[IpAddr]) -> Resolution {
 
 /// Returns the controller listener's address according to the configuration alone.
 fn advertised_address(config: &BrokerConfig) -> Option<HostPort> {
-    let own = config.controller_listeners.first()?;
-    if own.advertised.is_some() || !own.bind.is_wildcard() {
-        return Some(own.advertised.as_ref().unwrap_or(&own.bind).clone());
+    let controller_listener = config.controller_listeners.first()?;
+    if controller_listener.advertised.is_some() || !controller_listener.bind.is_wildcard() {
+        return Some(controller_listener.advertised.as_ref().unwrap_or(&controller_listener.bind).clone());
     }
     let client_address = config.listeners.iter().find_map(|listener| listener.advertised.as_ref())?;
-    Some(HostPort { host: client_address.host.clone(), port: own.bind.port })
+    Some(HostPort { host: client_address.host.clone(), port: controller_listener.bind.port })
 }
 
 fn is_same(server: &HostPort, address: Option<&HostPort>) -> bool {

@@ -11,15 +11,15 @@ const LOG_INTERVAL_MS: u64 = 5_000;
 
 /// The current step of a node's startup. Clones share the same state.
 #[derive(Clone, Debug)]
-pub struct Progress(Arc<ArcSwap<String>>);
+pub struct StartupProgress(Arc<ArcSwap<String>>);
 
-impl Default for Progress {
+impl Default for StartupProgress {
     fn default() -> Self {
         Self(Arc::new(ArcSwap::from_pointee("opening the log directories".to_owned())))
     }
 }
 
-impl Progress {
+impl StartupProgress {
     /// Describes what startup is doing or waiting for.
     #[must_use]
     pub fn text(&self) -> String {

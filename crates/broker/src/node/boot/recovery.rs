@@ -107,7 +107,7 @@ impl QuorumRecovery {
         from: Option<&Path>,
     ) -> Result<Self, RecoveryError> {
         let quorum = config.controller_quorum.as_ref().ok_or(RecoveryError::NotAController)?;
-        let seat = QuorumPosition::find(
+        let position = QuorumPosition::find(
             host,
             config,
             quorum,
@@ -120,12 +120,12 @@ impl QuorumRecovery {
             .map_err(StartError::from)?
             .outbound_identity(Some(listener));
         let describe = |server| discover_controller(host, quorum, &caller, std::slice::from_ref(server));
-        for description in join_all(seat.others.iter().map(describe)).await.into_iter().flatten() {
+        for description in join_all(position.others.iter().map(describe)).await.into_iter().flatten() {
             if let Some(leader) = description.leader {
                 return Err(RecoveryError::QuorumIsAlive { server: description.server, leader });
             }
         }
-        let endpoints = vec![(listener.clone(), seat.address.host, seat.address.port)];
+        let endpoints = vec![(listener.clone(), position.address.host, position.address.port)];
         let voter = Voter { node: config.node_id, directory: DirectoryId(random_uuid(host)), endpoints };
         let target = config.metadata_log_dir.clone();
         let source = match from {
@@ -188,9 +188,10 @@ impl QuorumRecovery {
             return Err(StartError::from(error).into());
         }
         voter.directory = *properties.directory_id.get_or_insert(voter.directory);
-        let own = SurvivingLog::read(&*disk, &target.join(METADATA_DIRECTORY)).ok().flatten();
-        let own_later_end =
-            own.map(|own| own.image.next_offset()).filter(|end| *end > survivor.image.next_offset());
+        let own_log = SurvivingLog::read(&*disk, &target.join(METADATA_DIRECTORY)).ok().flatten();
+        let own_later_end = own_log
+            .map(|own_log| own_log.image.next_offset())
+            .filter(|end| *end > survivor.image.next_offset());
         let backup = target.join(backup);
         Ok(Self {
             disk,

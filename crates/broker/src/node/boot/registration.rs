@@ -36,7 +36,7 @@ pub(super) fn controller_endpoints(config: &BrokerConfig) -> Vec<(String, String
 
 pub(super) fn controller_listeners(config: &BrokerConfig) -> Vec<Endpoint> {
     let endpoint = |(name, host, port): (String, String, u16)| Endpoint {
-        security_protocol: protocol_of(config, &name),
+        security_protocol: security_protocol_id(config, &name),
         name: name.into(),
         host: host.into(),
         port,
@@ -60,7 +60,7 @@ pub(super) fn registration<H: Host>(
                 name: Arc::from(listener.name.as_str()),
                 host: Arc::from(advertised.host.as_str()),
                 port: if advertised.port == 0 { address.port() } else { advertised.port },
-                security_protocol: protocol_of(config, &listener.name),
+                security_protocol: security_protocol_id(config, &listener.name),
             })
         })
         .collect();
@@ -84,7 +84,7 @@ pub(super) fn feature_marker(feature: &str) -> (String, FeatureRange) {
 }
 
 /// Returns Kafka's numeric id for the security protocol of `listener`.
-pub(super) fn protocol_of(config: &BrokerConfig, listener: &str) -> i16 {
+pub(super) fn security_protocol_id(config: &BrokerConfig, listener: &str) -> i16 {
     config.protocols.get(listener).map_or(0, |protocol| *protocol as i16)
 }
 

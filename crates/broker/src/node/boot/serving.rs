@@ -34,7 +34,7 @@ pub(crate) struct BootedNode<H: Host> {
 }
 
 /// Returns the configuration including this broker's dynamic settings, for use before any image is published.
-pub(super) fn initial_layers(config: &BrokerConfig, image: &MetadataImage) -> ConfigLayers {
+pub(super) fn config_layers_from_image(config: &BrokerConfig, image: &MetadataImage) -> ConfigLayers {
     let mut layers = config.layers.clone();
     layers.broker = Arc::new(dynamic_configs(image, &ConfigResource::broker(config.node_id)));
     layers
@@ -51,7 +51,7 @@ pub(super) async fn open_partitions<H: Host>(
         image: Arc::new(ArcSwap::from_pointee(MetadataImage::default())),
         topics: Arc::new(ArcSwap::from_pointee(TopicIndex::default())),
         layers: Arc::new(ArcSwap::from_pointee(config.layers.clone())),
-        shared: Arc::default(),
+        replicated_partitions: Arc::default(),
     };
     let layers = &published.layers.load_full();
     let shared_image = || published.image.clone();
@@ -79,12 +79,12 @@ pub(super) async fn open_partitions<H: Host>(
     let applier =
         Applier::new(host.clone(), config.node_id, dirs.clone(), published.clone(), coordinators.clone());
     applier.load(image).await;
-    let opened = dirs.clone();
+    let job_dirs = dirs.clone();
     let settle = move || {
-        opened.set_strays_aside();
-        opened.settle_journals();
+        job_dirs.set_strays_aside();
+        job_dirs.settle_journals();
         // Fill the reserve files before appends begin, because appends could use up the remaining disk space.
-        opened.fill_reserves();
+        job_dirs.fill_reserves();
     };
     host.offload(Pool::Flush, settle).await;
     (published, coordinators, applier)

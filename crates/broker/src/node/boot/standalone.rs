@@ -21,7 +21,7 @@ use super::own_address::is_this_node;
 use super::registration::{
     controller_endpoints, controller_listeners, controller_settings, random_uuid, registration,
 };
-use super::serving::{BootedNode, initial_layers, open_partitions};
+use super::serving::{BootedNode, config_layers_from_image, open_partitions};
 use crate::config::{BrokerConfig, HostPort};
 use crate::kraft::active::ActiveController;
 use crate::kraft::client::{ControllerClient, LocalController};
@@ -169,7 +169,7 @@ async fn start_quorum<H: Host>(
     };
     let log = MetadataLogSettings {
         dir: dirs.metadata_path(),
-        caller: OutboundIdentity::plain(format!("raft-client-{}", config.node_id)),
+        identity: OutboundIdentity::plain(format!("raft-client-{}", config.node_id)),
         reserve: dirs.metadata_reserve(),
         snapshot_after_bytes: config.metadata_snapshot_after_bytes,
         request_timeout_ms: QUORUM_TIMEOUT_MS,
@@ -215,7 +215,7 @@ impl<'a> StartingController<'a> {
         dirs: &LogDirs,
     ) -> Result<BrokerIdentity, StartError> {
         self.add_users(config).await?;
-        dirs.update_cordons(&initial_layers(config, &self.image()));
+        dirs.update_cordons(&config_layers_from_image(config, &self.image()));
         let registration = registration(host, config, bound);
         let controller_registration =
             NodeRegistration { endpoints: controller_listeners(config), ..registration.clone() };

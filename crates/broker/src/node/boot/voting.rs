@@ -29,8 +29,10 @@ use super::cluster::{
 };
 use super::error::StartError;
 use super::own_address::{QuorumPosition, Resolution, resolve};
-use super::progress::Progress;
-use super::registration::{controller_settings, feature_marker, new_cluster_id, protocol_of, random_uuid};
+use super::progress::StartupProgress;
+use super::registration::{
+    controller_settings, feature_marker, new_cluster_id, random_uuid, security_protocol_id,
+};
 use crate::config::{BrokerConfig, ControllerQuorum, HostPort, VoterConfig};
 use crate::controller_listener::{ControllerNode, QuorumIdentity};
 use crate::kraft::error::MetadataError;
@@ -72,22 +74,23 @@ pub(super) async fn start_controller<H: Host>(
     (quorum, voter): (&ControllerQuorum, &VoterConfig),
     security: &Arc<NodeSecurity>,
     paths: &[PathBuf],
-    progress: &Progress,
+    progress: &StartupProgress,
 ) -> Result<StartedController, StartError> {
-    let own = &config.controller_listeners[0];
-    let listen_error = |error| StartError::cannot_listen(own, error);
-    let mut listener = host.bind(&own.bind.host, own.bind.port).await.map_err(listen_error)?;
-    let past = read_stored_quorum(host, config).await?;
-    let caller = &security.outbound_identity(Some(&own.name));
+    let listener_config = &config.controller_listeners[0];
+    let listen_error = |error| StartError::cannot_listen(listener_config, error);
+    let mut listener =
+        host.bind(&listener_config.bind.host, listener_config.bind.port).await.map_err(listen_error)?;
+    let stored = read_stored_quorum(host, config).await?;
+    let caller = &security.outbound_identity(Some(&listener_config.name));
     let position = find_position(host, config, (quorum, voter), caller, progress).await?;
     if let [server] = &quorum.servers[..]
-        && past == StoredQuorum::Empty
+        && stored == StoredQuorum::Empty
         && voter.voters.is_empty()
-        && resolve(host, server, Some(own)).await == Resolution::Shared
+        && resolve(host, server, Some(listener_config)).await == Resolution::Shared
     {
         return Err(StartError::NotTheSoleController { server: server.to_string() });
     }
-    let startup = ControllerStartup { host, caller, config, quorum, voter, position, past };
+    let startup = ControllerStartup { host, caller, config, quorum, voter, position, stored };
     let description = startup.describe_others().await?;
     if description.as_ref().is_some_and(|description| description.leader.is_some()) {
         startup.check_same_history().await?;
@@ -102,16 +105,17 @@ pub(super) async fn start_controller<H: Host>(
         election_timeout_ms: voter.election_timeout_ms,
         election_backoff_ms_max: voter.election_backoff_ms_max,
     };
-    let part = ControllerOptions {
+    let options = ControllerOptions {
         voters,
         settings: controller_settings(config),
         initial_users: config.bootstrap_users.for_new_cluster.clone(),
         standalone: None,
     };
     let (member, observed) =
-        MemberHandle::start(host, settings, log_settings(config, quorum, caller, &dirs), Some(part)).await?;
+        MemberHandle::start(host, settings, log_settings(config, quorum, caller, &dirs), Some(options))
+            .await?;
     listener.listen().map_err(listen_error)?;
-    let address = (own.name.clone(), listener.local_address().map_err(listen_error)?);
+    let address = (listener_config.name.clone(), listener.local_address().map_err(listen_error)?);
     let auto_joins = voter.auto_join.unwrap_or(startup.position.is_listed);
     let identity = QuorumIdentity {
         cluster_id: dirs.cluster_id().to_owned(),
@@ -136,7 +140,7 @@ async fn find_position<H: Host>(
     config: &BrokerConfig,
     (quorum, voter): (&ControllerQuorum, &VoterConfig),
     caller: &OutboundIdentity,
-    progress: &Progress,
+    progress: &StartupProgress,
 ) -> Result<QuorumPosition, StartError> {
     let deadline = host.mono().plus_ms(NAME_WAIT_MS_MAX);
     loop {
@@ -179,7 +183,7 @@ struct ControllerStartup<'a, H> {
     voter: &'a VoterConfig,
     caller: &'a OutboundIdentity,
     position: QuorumPosition,
-    past: StoredQuorum,
+    stored: StoredQuorum,
 }
 
 impl<H: Host> ControllerStartup<'_, H> {
@@ -191,17 +195,17 @@ impl<H: Host> ControllerStartup<'_, H> {
     /// Returns the voters to use while the log contains no voter set. Only their node ids identify them.
     fn static_voters(&self, description: Option<&DiscoveredController>) -> Result<Vec<Voter>, StartError> {
         let only_this_node = [(self.config.node_id, self.position.address.clone())];
-        let voters = match &self.past {
+        let voters = match &self.stored {
             // The quorum is already dynamic, so the configured voters are out of date.
             StoredQuorum::Empty if description.is_some_and(|description| description.is_dynamic) => &[],
             // A standalone node is being turned into the first controller of a cluster.
-            StoredQuorum::Static(known)
-                if *known == [self.config.node_id] && self.voter.voters.is_empty() =>
+            StoredQuorum::Static(stored_voters)
+                if *stored_voters == [self.config.node_id] && self.voter.voters.is_empty() =>
             {
                 &only_this_node[..]
             }
-            StoredQuorum::Static(known) => {
-                self.check_voters(&self.config.metadata_log_dir.display(), known.iter().copied())?;
+            StoredQuorum::Static(stored_voters) => {
+                self.check_voters(&self.config.metadata_log_dir.display(), stored_voters.iter().copied())?;
                 &self.voter.voters
             }
             StoredQuorum::Empty | StoredQuorum::Dynamic => &self.voter.voters,
@@ -214,14 +218,14 @@ impl<H: Host> ControllerStartup<'_, H> {
     fn check_voters(
         &self,
         origin: &dyn std::fmt::Display,
-        known: impl Iterator<Item = NodeId>,
+        actual: impl Iterator<Item = NodeId>,
     ) -> Result<(), StartError> {
-        let known: BTreeSet<i32> = known.map(|node| node.0).collect_ordered();
+        let actual: BTreeSet<i32> = actual.map(|node| node.0).collect_ordered();
         let configured: BTreeSet<i32> = self.voter.voters.iter().map(|(node, _)| node.0).collect_ordered();
-        if known == configured {
+        if actual == configured {
             Ok(())
         } else {
-            Err(StartError::VoterMismatch { origin: origin.to_string(), actual: known, configured })
+            Err(StartError::VoterMismatch { origin: origin.to_string(), actual, configured })
         }
     }
 
@@ -260,21 +264,21 @@ impl<H: Host> ControllerStartup<'_, H> {
             return Err(StartError::KafkaQuorum { server: description.server.to_string() });
         }
         // This process is not listening yet, so any response from its address comes from another process.
-        if let Some((_, at)) = description.voters.iter().find(|(voter, _)| *voter == node)
+        if let Some((_, address)) = description.voters.iter().find(|(voter, _)| *voter == node)
             && let Ok(duplicate) =
-                discover_controller(self.host, self.quorum, self.caller, std::slice::from_ref(at)).await
+                discover_controller(self.host, self.quorum, self.caller, std::slice::from_ref(address)).await
             && duplicate.cluster_id == description.cluster_id
         {
             return Err(StartError::DuplicateControllerId {
                 node,
                 cluster_id: duplicate.cluster_id,
-                address: at.to_string(),
+                address: address.to_string(),
             });
         }
         // A node that already has quorum state is checked against that state instead.
-        let are_static =
+        let has_static_voters =
             !description.is_dynamic && !description.voters.is_empty() && !self.voter.voters.is_empty();
-        if are_static && self.past == StoredQuorum::Empty {
+        if has_static_voters && self.stored == StoredQuorum::Empty {
             self.check_voters(&description.server, description.voters.iter().map(|(node, _)| *node))?;
         }
         Ok(())
@@ -303,7 +307,8 @@ impl<H: Host> ControllerStartup<'_, H> {
         let disk = self.host.disk();
         let dir = self.config.metadata_log_dir.join(METADATA_DIRECTORY);
         let path = dir.clone();
-        let Some(own) = self.host.offload(Pool::Flush, move || history::read(&*disk, &dir)).await? else {
+        let Some(local_history) = self.host.offload(Pool::Flush, move || history::read(&*disk, &dir)).await?
+        else {
             return Ok(());
         };
         let probe = |server: &HostPort| {
@@ -315,12 +320,12 @@ impl<H: Host> ControllerStartup<'_, H> {
         };
         for (server, response) in join_all(self.position.others.iter().map(probe)).await.into_iter().flatten()
         {
-            if let Lineage::Foreign(theirs) = history::lineage(&response, own) {
+            if let Lineage::Foreign(leader_history) = history::lineage(&response, local_history) {
                 return Err(MetadataError::HistoryMismatch {
                     path,
-                    local_history: own,
+                    local_history,
                     leader: server.to_string(),
-                    leader_history: theirs,
+                    leader_history,
                 }
                 .into());
             }
@@ -334,14 +339,14 @@ impl<H: Host> ControllerStartup<'_, H> {
     async fn bootstrap_if_needed(
         &self,
         dirs: &LogDirs,
-        own: &Voter,
-        progress: &Progress,
+        own_voter: &Voter,
+        progress: &StartupProgress,
     ) -> Result<(), StartError> {
         let Self { host, position, .. } = self;
-        if !position.is_bootstrapper || self.past != StoredQuorum::Empty {
+        if !position.is_bootstrapper || self.stored != StoredQuorum::Empty {
             return Ok(());
         }
-        let candidate = ReplicaKey { node: own.node, directory: own.directory };
+        let candidate = ReplicaKey { node: own_voter.node, directory: own_voter.directory };
         let epoch = LeaderEpoch(0);
         let vote =
             Vote { candidate, voter: None, epoch, last_epoch: epoch, end: Offset(0), is_pre_vote: true };
@@ -378,10 +383,12 @@ impl<H: Host> ControllerStartup<'_, H> {
             } else if unreachable.is_empty() {
                 let disk = host.disk();
                 let dir = dirs.metadata_path();
-                let own = own.clone();
+                let own_voter = own_voter.clone();
                 let now = host.wall();
                 return Ok(host
-                    .offload(Pool::Flush, move || stored_quorum::bootstrap_quorum(&*disk, &dir, own, now))
+                    .offload(Pool::Flush, move || {
+                        stored_quorum::bootstrap_quorum(&*disk, &dir, own_voter, now)
+                    })
                     .await?);
             }
             progress.set(format!(
@@ -394,17 +401,17 @@ impl<H: Host> ControllerStartup<'_, H> {
     }
 }
 
-fn registration<H: Host>(host: &H, config: &BrokerConfig, own: &Voter) -> NodeRegistration {
-    let endpoints = own.endpoints.iter().map(|(name, host, port)| Endpoint {
+fn registration<H: Host>(host: &H, config: &BrokerConfig, voter: &Voter) -> NodeRegistration {
+    let endpoints = voter.endpoints.iter().map(|(name, host, port)| Endpoint {
         name: name.as_str().into(),
         host: host.as_str().into(),
         port: *port,
-        security_protocol: protocol_of(config, name),
+        security_protocol: security_protocol_id(config, name),
     });
     let mut features = FeatureRange::all_supported();
     features.extend([feature_marker(KLAMM_CONTROLLER)]);
     NodeRegistration {
-        node: own.node,
+        node: voter.node,
         incarnation_id: random_uuid(host),
         endpoints: endpoints.collect(),
         features,

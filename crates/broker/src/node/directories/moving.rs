@@ -55,7 +55,7 @@ async fn move_one<H: Host>(
 ) -> Result<(), LogError> {
     let topic = broker.topics.load().by_name(&key.0).cloned();
     let Some(partition) = topic.and_then(|topic| topic.replica(key.1).ok()) else { return Ok(()) };
-    if partition.dir().id == broker.dirs.target_of(request).id {
+    if partition.dir().id == broker.dirs.target_dir(request).id {
         return Ok(());
     }
     match move_partition(broker, &partition, request, stop).await {
@@ -128,7 +128,7 @@ async fn catch_up<H: Host>(
     loop {
         // Without the metadata follower, nothing would reopen the partition.
         let cannot_complete = partition.is_offline()
-            || broker.dirs.target_of(request).is_offline()
+            || broker.dirs.target_dir(request).is_offline()
             || broker.follower.has_ended();
         if cannot_complete || request.is_cancelled() || *stop.borrow() {
             return Ok(None);

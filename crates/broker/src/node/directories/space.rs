@@ -59,8 +59,8 @@ pub(crate) async fn run<H: Host>(
 }
 
 async fn check<H: Host>(broker: &Broker<H>, dir: &Arc<DirState>) {
-    let checked = dir.clone();
-    if !broker.host.offload(Pool::Flush, move || checked.check_space()).await || broker.membership.is_none() {
+    let job_dir = dir.clone();
+    if !broker.host.offload(Pool::Flush, move || job_dir.check_space()).await || broker.membership.is_none() {
         return;
     }
     let directory = dir.path.display();
@@ -85,7 +85,7 @@ fn unwritable<H: Host>(broker: &Broker<H>) -> Vec<(TopicId, PartitionIndex)> {
                 // A leader waits until its successor has all its records. The successor may be full, too.
                 Ok(replica) => !replica.is_writable() && (!replica.is_leader() || replica.is_committed()),
                 // The replica is offline, for example because there was no space to create it.
-                Err(missing) => missing == PartitionUnavailable::Offline,
+                Err(error) => error == PartitionUnavailable::Offline,
             };
             if is_unwritable {
                 partitions.push((topic.id, *index));

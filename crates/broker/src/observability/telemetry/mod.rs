@@ -20,7 +20,7 @@ pub(crate) fn subscriptions(image: &MetadataImage) -> impl Iterator<Item = &Conf
     image
         .configs()
         .range(ConfigResource::new(kind, "")..)
-        .map_while(move |(it, values)| (it.resource_type == kind).then_some(values))
+        .map_while(move |(resource, values)| (resource.resource_type == kind).then_some(values))
 }
 
 /// The client telemetry state of one broker.
@@ -37,15 +37,15 @@ impl Telemetry {
     /// takes.
     pub(crate) fn subscription_for(&self, image: &MetadataImage, client: [&str; 6]) -> ClientSubscription {
         let configs: Vec<_> = subscriptions(image).cloned().collect();
-        let (known, subscriptions) =
+        let (compiled_configs, subscriptions) =
             &mut *self.subscriptions.lock().expect("no code panics while holding this lock");
-        if *known != configs {
+        if *compiled_configs != configs {
             // A pattern that only Java's regex engine can parse matches no client.
             *subscriptions = configs
                 .iter()
                 .flat_map(|values| Subscription::parse(values.iter().map(|(key, text)| (&**key, &**text))))
                 .collect();
-            *known = configs;
+            *compiled_configs = configs;
         }
         ClientSubscription::combine(client[0], subscriptions.iter().filter(|it| it.matches(client)))
     }

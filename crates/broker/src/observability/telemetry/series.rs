@@ -66,14 +66,14 @@ impl TelemetrySeries {
         &mut self,
         id: Uuid,
         client: [&str; 2],
-        report: PushedMetrics,
+        pushed: PushedMetrics,
         connection: Weak<dyn Any + Send + Sync>,
         validity: Range<MonoMs>,
     ) {
         if validity.start.since_ms(self.last_sweep) >= SWEEP_INTERVAL_MS {
             self.sweep(validity.start);
         }
-        for ((is_counter, name), values) in report.0 {
+        for ((is_counter, name), values) in pushed.0 {
             let key = |[client_id, software]: [&str; 2]| {
                 (is_counter, [&*name, client_id, software].map(|it| label(it).to_owned()))
             };
@@ -162,14 +162,14 @@ mod tests {
 
     #[test]
     fn series_are_aggregated_capped_and_expire_with_their_clients() {
-        let mut all = TelemetrySeries::default();
+        let mut series = TelemetrySeries::default();
         let connection = Arc::new(());
         for client in 0..2_000 {
             let names = [(true, "sent"), (false, "lag.max"), (false, &format!("n{client}"))];
             let report = PushedMetrics(
                 names.map(|(is_delta, name)| ((is_delta, name.to_owned()), vec![1.0, 2.0])).into(),
             );
-            all.record(
+            series.record(
                 Uuid(client),
                 [&client.to_string(), "s"],
                 report,
@@ -177,9 +177,9 @@ mod tests {
                 MonoMs(0)..MonoMs(9),
             );
         }
-        let mut lines = |at, part: &str| {
+        let mut lines = |now_ms, part: &str| {
             let mut out = Exposition::default();
-            all.render(&mut out, MonoMs(at));
+            series.render(&mut out, MonoMs(now_ms));
             out.text.lines().filter(|line| line.contains(part)).count()
         };
         assert_eq!(lines(1, "{name"), SERIES_MAX);

@@ -33,12 +33,12 @@ impl<H: Host> Fetcher<H> {
         fetch_state: FetchState,
     ) -> Result<(), PeerError> {
         let requested = [(partition.clone(), fetch_state)];
-        let failed = |error: ErrorCode| PeerError::Io(std::io::Error::other(error.name()));
-        let start = self.leader_offsets(&requested, EARLIEST).await?[0].map_err(failed)?;
-        let end = self.leader_offsets(&requested, LATEST).await?[0].map_err(failed)?;
+        let to_peer_error = |error: ErrorCode| PeerError::Io(std::io::Error::other(error.name()));
+        let start = self.leader_offsets(&requested, EARLIEST).await?[0].map_err(to_peer_error)?;
+        let end = self.leader_offsets(&requested, LATEST).await?[0].map_err(to_peer_error)?;
         let truncation = match follower::out_of_range(fetch_state.position.offset, start, end) {
             OutOfRange::Truncate(to) => Truncation::To(to),
-            OutOfRange::Reset(at) => Truncation::Reset(at),
+            OutOfRange::Reset(offset) => Truncation::Reset(offset),
             OutOfRange::Continue => return Ok(()),
         };
         let broker = &self.broker;
@@ -51,7 +51,7 @@ impl<H: Host> Fetcher<H> {
 
     /// Deletes the records that the leader has deleted from the partitions in full directories. Failures are
     /// retried later.
-    pub(super) async fn follow_starts_while_full(&mut self, partitions: &Partitions) {
+    pub(super) async fn follow_log_starts_while_full(&mut self, partitions: &Partitions) {
         let now = self.broker.host.mono();
         if now < self.next_start_check {
             return;
@@ -59,7 +59,7 @@ impl<H: Host> Fetcher<H> {
         self.next_start_check = now.plus_ms(START_CHECK_INTERVAL_MS);
         let full = partitions.values().filter(|partition| partition.dir().is_full());
         let requested: Vec<(Arc<Partition>, FetchState)> =
-            full.map(|partition| (partition.clone(), FetchState::of(partition))).collect();
+            full.map(|partition| (partition.clone(), FetchState::from_partition(partition))).collect();
         if requested.is_empty() {
             return;
         }
@@ -125,12 +125,12 @@ impl<H: Host> Fetcher<H> {
                 offsets.insert((&topic.name, partition.partition_index), offset);
             }
         }
-        let offset_of = |(partition, _): &(Arc<Partition>, FetchState)| {
+        let leader_offset = |(partition, _): &(Arc<Partition>, FetchState)| {
             offsets
                 .get(&(&*partition.topic, partition.index.0))
                 .copied()
                 .unwrap_or(Err(ErrorCode::UnknownServerError))
         };
-        Ok(requested.iter().map(offset_of).collect())
+        Ok(requested.iter().map(leader_offset).collect())
     }
 }

@@ -24,14 +24,14 @@ impl OwnerPermits {
     }
 
     fn semaphore_for(&self, owner: Arc<str>) -> Arc<Semaphore> {
-        let mut queues = self.0.lock().expect("no code panics while holding this lock");
-        queues.retain(|_, queue| queue.strong_count() > 0);
-        let queue = queues
+        let mut semaphores = self.0.lock().expect("no code panics while holding this lock");
+        semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = semaphores
             .get(&owner)
             .and_then(Weak::upgrade)
             .unwrap_or_else(|| Semaphore::new(PER_OWNER_MAX).into());
-        queues.insert(owner, Arc::downgrade(&queue));
-        queue
+        semaphores.insert(owner, Arc::downgrade(&semaphore));
+        semaphore
     }
 }
 

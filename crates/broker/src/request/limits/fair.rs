@@ -126,10 +126,10 @@ impl Holding {
             return true;
         }
         let mut ledger = budget.lock();
-        let own = ledger.owners.get(&self.owner).map(|owner| owner.total);
-        let share = budget.amount_max / (ledger.owners.len() + usize::from(own.is_none()));
+        let owner_total = ledger.owners.get(&self.owner).map(|owner| owner.total);
+        let share = budget.amount_max / (ledger.owners.len() + usize::from(owner_total.is_none()));
         let fits = |ledger: &Ledger| ledger.total + more <= budget.amount_max;
-        let is_within_share = own.unwrap_or(0) + more <= share;
+        let is_within_share = owner_total.unwrap_or(0) + more <= share;
         if is_within_share {
             // Evict only as much as this request needs, because it is not responsible for an earlier
             // overdraft.

@@ -188,12 +188,12 @@ mod tests {
 
     fn begin(
         requests: &Arc<UnfinishedRequests>,
-        at: u64,
+        now_ms: u64,
         bytes: usize,
         is_starved: bool,
     ) -> UnfinishedRequest {
-        let request = requests.begin("ann".into(), MonoMs(at), Arc::default());
-        request.record_progress(MonoMs(at), bytes, bytes, is_starved);
+        let request = requests.begin("ann".into(), MonoMs(now_ms), Arc::default());
+        request.record_progress(MonoMs(now_ms), bytes, bytes, is_starved);
         request
     }
 

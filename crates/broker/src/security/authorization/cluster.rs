@@ -189,10 +189,10 @@ impl Guarded for elect_leaders::ElectLeadersRequest {
             error_code,
             error_message: message(error_code),
         };
-        let results = self.topic_partitions.take().into_iter().flatten().map(|it| {
+        let results = self.topic_partitions.take().into_iter().flatten().map(|topic| {
             elect_leaders::ReplicaElectionResult {
-                topic: it.topic,
-                partition_result: it.partitions.into_iter().map(partition).collect(),
+                topic: topic.topic,
+                partition_result: topic.partitions.into_iter().map(partition).collect(),
             }
         });
         // Version 0 has no top-level error code.
@@ -205,9 +205,9 @@ impl Guarded for alter_client_quotas::AlterClientQuotasRequest {
     fn guard(&mut self, access: Access) -> Verdict<Self> {
         let Err(error_code) = access.cluster(AlterConfigs).map_err(ErrorCode::code) else { return Ok(None) };
         let entries = self.entries.drain(..).map(|entry| {
-            let entity = entry.entity.into_iter().map(|it| alter_client_quotas::ResponseEntityData {
-                entity_type: it.entity_type,
-                entity_name: it.entity_name,
+            let entity = entry.entity.into_iter().map(|component| alter_client_quotas::ResponseEntityData {
+                entity_type: component.entity_type,
+                entity_name: component.entity_name,
             });
             alter_client_quotas::ResponseEntryData {
                 error_code,

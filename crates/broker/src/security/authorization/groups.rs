@@ -151,8 +151,8 @@ impl Guarded for offset_commit::OffsetCommitRequest {
             |topic| group_check.and_then(|()| access.topic_by_name_or_id(Read, &topic.name, topic.topic_id)),
             |topic, error_code| {
                 let partitions =
-                    topic.partitions.iter().map(|it| offset_commit::OffsetCommitResponsePartition {
-                        partition_index: it.partition_index,
+                    topic.partitions.iter().map(|partition| offset_commit::OffsetCommitResponsePartition {
+                        partition_index: partition.partition_index,
                         error_code,
                         ..Default::default()
                     });
@@ -180,8 +180,8 @@ impl Guarded for offset_delete::OffsetDeleteRequest {
             |topic| access.topic(Read, &topic.name),
             |topic, error_code| {
                 let partitions =
-                    topic.partitions.iter().map(|it| offset_delete::OffsetDeleteResponsePartition {
-                        partition_index: it.partition_index,
+                    topic.partitions.iter().map(|partition| offset_delete::OffsetDeleteResponsePartition {
+                        partition_index: partition.partition_index,
                         error_code,
                         ..Default::default()
                     });

@@ -66,8 +66,8 @@ impl Guarded for list_offsets::ListOffsetsRequest {
             |topic| access.topic(Describe, &topic.name),
             |topic, error_code| {
                 let partitions =
-                    topic.partitions.iter().map(|it| list_offsets::ListOffsetsPartitionResponse {
-                        partition_index: it.partition_index,
+                    topic.partitions.iter().map(|partition| list_offsets::ListOffsetsPartitionResponse {
+                        partition_index: partition.partition_index,
                         error_code,
                         ..Default::default()
                     });
@@ -87,11 +87,12 @@ impl Guarded for offset_for_leader_epoch::OffsetForLeaderEpochRequest {
             &mut self.topics,
             |topic| access.topic(Describe, &topic.topic),
             |topic, error_code| {
-                let partitions = topic.partitions.iter().map(|it| offset_for_leader_epoch::EpochEndOffset {
-                    partition: it.partition,
-                    error_code,
-                    ..Default::default()
-                });
+                let partitions =
+                    topic.partitions.iter().map(|partition| offset_for_leader_epoch::EpochEndOffset {
+                        partition: partition.partition,
+                        error_code,
+                        ..Default::default()
+                    });
                 offset_for_leader_epoch::OffsetForLeaderTopicResult {
                     topic: topic.topic,
                     partitions: partitions.collect(),
@@ -109,8 +110,8 @@ impl Guarded for delete_records::DeleteRecordsRequest {
             |topic| access.topic(Delete, &topic.name),
             |topic, error_code| {
                 let partitions =
-                    topic.partitions.iter().map(|it| delete_records::DeleteRecordsPartitionResult {
-                        partition_index: it.partition_index,
+                    topic.partitions.iter().map(|partition| delete_records::DeleteRecordsPartitionResult {
+                        partition_index: partition.partition_index,
                         low_watermark: -1,
                         error_code,
                         ..Default::default()
@@ -132,8 +133,8 @@ impl Guarded for describe_producers::DescribeProducersRequest {
             |topic| access.topic(Read, &topic.name),
             |topic, error_code| {
                 let partitions =
-                    topic.partition_indexes.iter().map(|it| describe_producers::PartitionResponse {
-                        partition_index: *it,
+                    topic.partition_indexes.iter().map(|index| describe_producers::PartitionResponse {
+                        partition_index: *index,
                         error_message: message(error_code),
                         error_code,
                         ..Default::default()

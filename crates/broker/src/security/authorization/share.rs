@@ -139,8 +139,8 @@ impl Guarded for alter::AlterShareGroupOffsetsRequest {
             |topic| access.topic(Read, &topic.topic_name),
             |topic, error_code| {
                 let partitions =
-                    topic.partitions.iter().map(|it| alter::AlterShareGroupOffsetsResponsePartition {
-                        partition_index: it.partition_index,
+                    topic.partitions.iter().map(|partition| alter::AlterShareGroupOffsetsResponsePartition {
+                        partition_index: partition.partition_index,
                         error_code,
                         error_message: message(error_code),
                     });

@@ -82,12 +82,13 @@ impl Guarded for txn_offset_commit::TxnOffsetCommitRequest {
             &mut self.topics,
             |topic| top_level.and_then(|()| access.topic_by_name_or_id(Read, &topic.name, topic.topic_id)),
             |topic, error_code| {
-                let partitions =
-                    topic.partitions.iter().map(|it| txn_offset_commit::TxnOffsetCommitResponsePartition {
-                        partition_index: it.partition_index,
+                let partitions = topic.partitions.iter().map(|partition| {
+                    txn_offset_commit::TxnOffsetCommitResponsePartition {
+                        partition_index: partition.partition_index,
                         error_code,
                         ..Default::default()
-                    });
+                    }
+                });
                 txn_offset_commit::TxnOffsetCommitResponseTopic {
                     name: topic.name,
                     topic_id: topic.topic_id,

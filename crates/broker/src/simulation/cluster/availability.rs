@@ -19,7 +19,7 @@ fn a_node_with_a_full_disk_leaves_the_isr_and_rejoins_when_it_has_space() {
         run(1, &[STATIC_QUORUM, "metadata.log.dir=/metadata"], async |cluster| {
             let topic = cluster.start_with_topic(&NODES).await;
             let disk = cluster.machine(full_node).disk.clone();
-            disk.set_capacity_bytes_of("/data".as_ref(), Some(0));
+            disk.set_dir_capacity_bytes("/data".as_ref(), Some(0));
             let elapsed_ms = cluster
                 .wait_until("a record is acknowledged", async |cluster| {
                     let leader = cluster.describe_partition(3).await.unwrap().1.leader_id;
@@ -30,7 +30,7 @@ fn a_node_with_a_full_disk_leaves_the_isr_and_rejoins_when_it_has_space() {
             cluster.sleep(60_000).await;
             assert!(!cluster.describe_partition(3).await.unwrap().1.isr_nodes.contains(&full_node));
             assert!(!cluster.is_synced(full_node));
-            disk.set_capacity_bytes_of("/data".as_ref(), None);
+            disk.set_dir_capacity_bytes("/data".as_ref(), None);
             cluster
                 .wait_until("the node rejoins the ISR", async |cluster| cluster.is_synced(full_node))
                 .await;

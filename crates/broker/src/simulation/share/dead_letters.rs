@@ -89,7 +89,7 @@ fn an_invalid_dead_letter_topic_fails_immediately_and_is_auto_created_only_if_en
 fn a_dead_letter_waits_for_its_topic_without_blocking_the_queue_and_survives_a_restart() {
     let disk = run(&[], async |queue| {
         let mut member = queue.with_dead_letters(&["x"]).await;
-        queue.disk.set_capacity_bytes_of("/data/dlq.t-0".as_ref(), Some(0));
+        queue.disk.set_dir_capacity_bytes("/data/dlq.t-0".as_ref(), Some(0));
         member.acknowledge(0, 0, REJECT).await.unwrap();
         queue.produce(0, &["x"]).await;
         assert_eq!(member.acquire(9).await, [(1, 1, 1)]);
@@ -101,7 +101,7 @@ fn a_dead_letter_waits_for_its_topic_without_blocking_the_queue_and_survives_a_r
             "the record must not be archived before its dead letter is written"
         );
     });
-    disk.set_capacity_bytes_of("/data/dlq.t-0".as_ref(), None);
+    disk.set_dir_capacity_bytes("/data/dlq.t-0".as_ref(), None);
     run_on(disk, &[], async |queue| {
         queue.member("a").await;
         let letters = ["- t 0 0 g 1 Offset rejected by client.", "- t 0 1 g 1 Offset rejected by client."];

@@ -56,8 +56,8 @@ impl Assignor {
         members: &mut [MemberSubscription],
         counts: &PartitionCounts,
     ) -> Vec<Partitions> {
-        members.sort_by_cached_key(|it| {
-            (it.instance_id.is_none(), it.instance_id.clone(), it.member_id.clone())
+        members.sort_by_cached_key(|member| {
+            (member.instance_id.is_none(), member.instance_id.clone(), member.member_id.clone())
         });
         let subscribers = |topic: &str| {
             (0..members.len()).filter(|index| members[*index].topics.contains(topic)).collect::<Vec<_>>()
@@ -114,10 +114,10 @@ fn sticky(
     }
     // Assign the topics with the fewest subscribers first.
     topics.sort_by_key(|(_, subscribers)| subscribers.len());
-    let all = topics.iter().flat_map(|(partitions, subscribers)| {
+    let all_partitions = topics.iter().flat_map(|(partitions, subscribers)| {
         partitions.iter().map(move |topic_partition| (topic_partition, subscribers))
     });
-    let mut placements: Vec<_> = all
+    let mut placements: Vec<_> = all_partitions
         .map(|(topic_partition, subscribers)| {
             (
                 topic_partition,

@@ -11,7 +11,7 @@ use klamm_protocol::records::{
     self, BATCH_HEADER_BYTES, BatchHeader, RecordIter, ScanError, ScannedEntry, Scratch,
 };
 
-use super::settings::Settings;
+use super::settings::ConsumerSettings;
 use crate::error::Error;
 use crate::partition::TopicPartition;
 use crate::records::Run;
@@ -85,7 +85,7 @@ impl Chunk {
         next: &mut OffsetAndEpoch,
         end: i64,
         count_max: usize,
-        settings: &Settings,
+        settings: &ConsumerSettings,
         scratch: &mut Scratch,
     ) -> Result<Option<Run>, Error> {
         if self.current_batch.is_none() {
@@ -135,7 +135,7 @@ impl Chunk {
         &mut self,
         next: &mut OffsetAndEpoch,
         end: i64,
-        settings: &Settings,
+        settings: &ConsumerSettings,
         scratch: &mut Scratch,
     ) -> Result<Option<(BatchHeader, Bytes)>, Error> {
         let unreadable = |last: i64, reason| Error::Corrupt {

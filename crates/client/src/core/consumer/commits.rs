@@ -138,14 +138,14 @@ pub(crate) fn commit_request<'a>(
     group_id: WireStr,
     offsets: impl IntoIterator<Item = (&'a TopicPartition, &'a CommittedOffset)>,
 ) -> OffsetCommitRequest {
-    let partitions = offsets.into_iter().map(|(topic_partition, it)| {
+    let partitions = offsets.into_iter().map(|(topic_partition, committed)| {
         (
             topic_partition,
             OffsetCommitRequestPartition {
                 partition_index: topic_partition.partition,
-                committed_offset: it.offset,
-                committed_leader_epoch: it.leader_epoch.unwrap_or(-1),
-                committed_metadata: Some(to_wire_str(&it.metadata)),
+                committed_offset: committed.offset,
+                committed_leader_epoch: committed.leader_epoch.unwrap_or(-1),
+                committed_metadata: Some(to_wire_str(&committed.metadata)),
             },
         )
     });
@@ -166,8 +166,8 @@ pub(crate) fn offset_fetch_group(
     group_id: WireStr,
     partitions: Option<&Partitions>,
 ) -> OffsetFetchRequestGroup {
-    let topics = partitions.map(|all| {
-        indexes_by_topic(all, |name, partition_indexes| OffsetFetchRequestTopics {
+    let topics = partitions.map(|partitions| {
+        indexes_by_topic(partitions, |name, partition_indexes| OffsetFetchRequestTopics {
             name,
             partition_indexes,
             ..Default::default()
@@ -186,12 +186,12 @@ pub(crate) fn decode_fetched_offsets(
     let partitions = response.topics.iter().flat_map(|topic| {
         topic.partitions.iter().map(|it| (TopicPartition::new(&topic.name, it.partition_index), it))
     });
-    let results = partitions.map(|(topic_partition, it)| {
-        let leader_epoch = Some(it.committed_leader_epoch).filter(|epoch| *epoch >= 0);
-        let metadata = it.metadata.as_deref().unwrap_or_default().to_owned();
-        let offset = Some(CommittedOffset { offset: it.committed_offset, leader_epoch, metadata })
+    let results = partitions.map(|(topic_partition, partition)| {
+        let leader_epoch = Some(partition.committed_leader_epoch).filter(|epoch| *epoch >= 0);
+        let metadata = partition.metadata.as_deref().unwrap_or_default().to_owned();
+        let offset = Some(CommittedOffset { offset: partition.committed_offset, leader_epoch, metadata })
             .filter(|it| it.offset >= 0);
-        (topic_partition.clone(), Error::check(it.error_code, topic_partition, None).map(|()| offset))
+        (topic_partition.clone(), Error::check(partition.error_code, topic_partition, None).map(|()| offset))
     });
     Ok(results.collect_ordered())
 }

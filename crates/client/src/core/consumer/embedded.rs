@@ -47,23 +47,23 @@ pub(crate) fn encode_subscription(
 
 /// Decodes a member's subscription. One that cannot be decoded is treated as empty.
 pub(crate) fn decode_subscription(assignor: Assignor, bytes: Bytes) -> MemberSubscription {
-    let it: Subscription = decode(bytes).unwrap_or_default();
-    let mut claims: Partitions = it
+    let subscription: Subscription = decode(bytes).unwrap_or_default();
+    let mut claims: Partitions = subscription
         .owned_partitions
         .into_iter()
-        .flat_map(|it| topic_partitions(&it.topic, it.partitions))
+        .flat_map(|owned| topic_partitions(&owned.topic, owned.partitions))
         .collect_ordered();
-    let data = it.user_data.unwrap_or_default();
+    let data = subscription.user_data.unwrap_or_default();
     if assignor == Assignor::Sticky {
         claims = flatten_partitions(decoder(data.clone()).array(false, 0).unwrap_or_default());
     }
     // Before version 2, both Java and librdkafka put the generation at the end of the user data.
     let generation_in_user_data =
-        data.last_chunk().filter(|_| it.generation_id < 0).map(|bytes| i32::from_be_bytes(*bytes));
+        data.last_chunk().filter(|_| subscription.generation_id < 0).map(|bytes| i32::from_be_bytes(*bytes));
     MemberSubscription {
-        topics: it.topics.iter().map(|topic| topic.as_str().into()).collect_ordered(),
+        topics: subscription.topics.iter().map(|topic| topic.as_str().into()).collect_ordered(),
         claimed_partitions: claims,
-        generation: generation_in_user_data.unwrap_or(it.generation_id),
+        generation: generation_in_user_data.unwrap_or(subscription.generation_id),
         ..MemberSubscription::default()
     }
 }

@@ -31,49 +31,49 @@ impl Session {
     /// and later identify topics by ID.
     pub(crate) fn request(
         &mut self,
-        wanted: BTreeMap<TopicPartition, FetchTarget>,
+        targets: BTreeMap<TopicPartition, FetchTarget>,
         partition_max_bytes: i32,
     ) -> (FetchRequest, i16) {
-        let uses_topic_ids = wanted.values().all(|it| it.topic_id != Uuid::ZERO);
-        let mut changed: Vec<_> = wanted
+        let uses_topic_ids = targets.values().all(|it| it.topic_id != Uuid::ZERO);
+        let mut changed: Vec<_> = targets
             .iter()
-            .filter(|(topic_partition, it)| self.partitions.get(topic_partition) != Some(it))
+            .filter(|(topic_partition, target)| self.partitions.get(topic_partition) != Some(target))
             .collect();
-        let is_new_topic = changed.iter().any(|(topic_partition, it)| {
-            self.partitions.get(topic_partition).is_some_and(|old| old.topic_id != it.topic_id)
+        let is_new_topic = changed.iter().any(|(topic_partition, target)| {
+            self.partitions.get(topic_partition).is_some_and(|old| old.topic_id != target.topic_id)
         });
         if self.epoch == 0 || is_new_topic || uses_topic_ids != self.uses_topic_ids {
             self.epoch = 0;
             self.rotation += 1;
-            changed = wanted.iter().collect();
+            changed = targets.iter().collect();
             self.partitions.clear();
             // A broker fills its response in request order, and without a session it does not rotate the
             // partitions itself.
-            changed.rotate_left(self.rotation % wanted.len());
+            changed.rotate_left(self.rotation % targets.len());
         }
-        let partition = |(topic_partition, it): (&TopicPartition, &FetchTarget)| FetchPartition {
+        let partition = |(topic_partition, target): (&TopicPartition, &FetchTarget)| FetchPartition {
             partition: topic_partition.partition,
-            current_leader_epoch: it.leader_epoch,
-            fetch_offset: it.offset,
+            current_leader_epoch: target.leader_epoch,
+            fetch_offset: target.offset,
             partition_max_bytes,
             ..Default::default()
         };
-        let topics = by_topic(changed.into_iter().map(|it| (it.0, it)), |topic, all| FetchTopic {
+        let topics = by_topic(changed.into_iter().map(|it| (it.0, it)), |topic, entries| FetchTopic {
             topic,
-            topic_id: all[0].1.topic_id,
-            partitions: all.into_iter().map(partition).collect(),
+            topic_id: entries[0].1.topic_id,
+            partitions: entries.into_iter().map(partition).collect(),
         });
         let removed = self
             .partitions
             .iter()
-            .filter(|(topic_partition, _)| !wanted.contains_key(topic_partition))
+            .filter(|(topic_partition, _)| !targets.contains_key(topic_partition))
             .map(|it| (it.0, it));
-        let forgotten_topics_data = by_topic(removed, |topic, all| ForgottenTopic {
+        let forgotten_topics_data = by_topic(removed, |topic, entries| ForgottenTopic {
             topic,
-            topic_id: all[0].1.topic_id,
-            partitions: all.iter().map(|it| it.0.partition).collect(),
+            topic_id: entries[0].1.topic_id,
+            partitions: entries.iter().map(|it| it.0.partition).collect(),
         });
-        self.partitions = wanted;
+        self.partitions = targets;
         self.uses_topic_ids = uses_topic_ids;
         let request = FetchRequest {
             session_id: self.id,

@@ -86,7 +86,7 @@ impl Fetcher {
 
     /// Detects that a topic was recreated, by comparing its id with the last known one.
     pub(crate) fn note_topic_id(&mut self, topic: &Arc<str>) {
-        let id = self.view.id_of(topic);
+        let id = self.view.topic_id(topic);
         if id != Uuid::ZERO && self.topic_ids.insert(topic.clone(), id).is_some_and(|before| before != id) {
             tracing::warn!("topic {topic} was deleted and created again; its old offsets no longer apply");
             self.recreated.insert(topic.clone(), BTreeSet::new());
@@ -105,7 +105,7 @@ impl Fetcher {
         let mut replaced = Vec::new();
         for (topic_partition, cursor) in &mut self.positions.cursors {
             let leader = self.view.leader(topic_partition);
-            let id = self.view.id_of(&topic_partition.topic);
+            let id = self.view.topic_id(&topic_partition.topic);
             if std::mem::replace(&mut cursor.leader, leader) != leader && cursor.stage != Stage::Committed {
                 cursor.in_flight = None;
                 cursor.replica = None;
@@ -219,11 +219,11 @@ impl Fetcher {
     }
 
     fn plan_requests(&mut self, timer: &mut Timer) -> BTreeMap<i32, BrokerRequests> {
-        let mut all = BTreeMap::<i32, BrokerRequests>::new();
+        let mut by_broker = BTreeMap::<i32, BrokerRequests>::new();
         for (topic_partition, cursor) in &mut self.positions.cursors {
             self.hints.is_stale |= cursor.leader.is_none();
             let Some(leader) = cursor.leader else { continue };
-            let leader_requests = all.entry(leader.node).or_default();
+            let leader_requests = by_broker.entry(leader.node).or_default();
             let current_leader_epoch = leader.epoch;
             let OffsetAndEpoch { offset, epoch } = cursor.fetch;
             match cursor.stage {
@@ -265,22 +265,23 @@ impl Fetcher {
                     cursor.replica.take_if(|(node, until)| {
                         *until <= timer.now || !self.view.brokers.contains_key(node)
                     });
-                    let wanted =
+                    let target =
                         FetchTarget { topic_id: cursor.topic_id, offset, leader_epoch: leader.epoch };
-                    all.entry(cursor.replica.map_or(leader.node, |(node, _)| node))
+                    by_broker
+                        .entry(cursor.replica.map_or(leader.node, |(node, _)| node))
                         .or_default()
                         .records
-                        .push((topic_partition.clone(), wanted));
+                        .push((topic_partition.clone(), target));
                 }
             }
         }
-        all
+        by_broker
     }
 
     fn fetch(
         &mut self,
         node: i32,
-        wanted: Vec<(TopicPartition, FetchTarget)>,
+        targets: Vec<(TopicPartition, FetchTarget)>,
         broker_count: usize,
     ) -> Option<(i32, u64, Request)> {
         if self.in_flight.contains_key(&node) {
@@ -302,21 +303,21 @@ impl Fetcher {
             return None;
         }
         // Keep the fetch's wait short if another partition on this broker is about to become fetchable.
-        let expects_more_partitions = cursors.values().any(|it| {
-            it.in_flight.is_some()
-                && it.backoff.failures() == 0
-                && it.stage != Stage::Committed
-                && it.replica.is_none()
-                && it.leader.is_some_and(|it| it.node == node)
+        let expects_more_partitions = cursors.values().any(|cursor| {
+            cursor.in_flight.is_some()
+                && cursor.backoff.failures() == 0
+                && cursor.stage != Stage::Committed
+                && cursor.replica.is_none()
+                && cursor.leader.is_some_and(|leader| leader.node == node)
         });
         let request_id =
-            self.positions.begin_request(wanted.iter().map(|(topic_partition, _)| topic_partition));
+            self.positions.begin_request(targets.iter().map(|(topic_partition, _)| topic_partition));
         let max_bytes = available_bytes.min(settings.fetch_bytes_max);
         let (request, version_max) = self
             .sessions
             .entry(node)
             .or_default()
-            .request(wanted.into_iter().collect_ordered(), settings.partition_bytes_max);
+            .request(targets.into_iter().collect_ordered(), settings.partition_bytes_max);
         self.in_flight.insert(node, max_bytes);
         self.fetch_count += 1;
         let request = FetchRequest {
@@ -351,14 +352,17 @@ impl Fetcher {
             .collect_ordered();
         for topic_partition in self.positions.finish_request(request_id) {
             match results.get(&(&*topic_partition.topic, topic_partition.partition)) {
-                Some(it) if it.error_code != 0 => {
-                    self.retry(now, &topic_partition, Error::refused(it.error_code, &topic_partition, None))
-                }
+                Some(result) if result.error_code != 0 => self.retry(
+                    now,
+                    &topic_partition,
+                    Error::refused(result.error_code, &topic_partition, None),
+                ),
                 // Ignore the response's leader epoch: it belongs to the record at the offset, not to the
                 // preceding record.
-                Some(it) if it.offset >= 0 => {
-                    tracing::debug!(partition = %topic_partition, offset = it.offset, "found the starting offset");
-                    self.positions.start(&topic_partition, OffsetAndEpoch { offset: it.offset, epoch: -1 })
+                Some(result) if result.offset >= 0 => {
+                    tracing::debug!(partition = %topic_partition, offset = result.offset, "found the starting offset");
+                    self.positions
+                        .start(&topic_partition, OffsetAndEpoch { offset: result.offset, epoch: -1 })
                 }
                 Some(_) if self.positions.cursors[&topic_partition].stage != Stage::Time(LATEST) => {
                     self.positions.restart(&topic_partition, Stage::Time(LATEST), None)
@@ -385,12 +389,14 @@ impl Fetcher {
                 .get_mut(&topic_partition)
                 .expect("a partition with an outstanding request has a cursor");
             match results.get(&(&*topic_partition.topic, topic_partition.partition)) {
-                Some(it) if it.error_code != 0 => {
-                    self.retry(now, &topic_partition, Error::refused(it.error_code, &topic_partition, None))
-                }
-                Some(it) if (0..cursor.fetch.offset).contains(&it.end_offset) => {
+                Some(result) if result.error_code != 0 => self.retry(
+                    now,
+                    &topic_partition,
+                    Error::refused(result.error_code, &topic_partition, None),
+                ),
+                Some(result) if (0..cursor.fetch.offset).contains(&result.end_offset) => {
                     let error =
-                        Error::Truncated { partition: topic_partition.clone(), offset: it.end_offset };
+                        Error::Truncated { partition: topic_partition.clone(), offset: result.end_offset };
                     match self.positions.settings.reset {
                         // The records that the application has received may all precede the truncation point,
                         // so discard the buffer and check again.
@@ -400,7 +406,7 @@ impl Fetcher {
                             tracing::warn!("{error}; resuming from that offset");
                             self.positions.start(
                                 &topic_partition,
-                                OffsetAndEpoch { offset: it.end_offset, epoch: it.leader_epoch },
+                                OffsetAndEpoch { offset: result.end_offset, epoch: result.leader_epoch },
                             );
                         }
                     }
@@ -437,9 +443,9 @@ impl Fetcher {
             }
         };
         let mut names = BTreeMap::new();
-        for (topic_partition, wanted) in session.partitions.iter().filter(|_| !response.responses.is_empty())
+        for (topic_partition, target) in session.partitions.iter().filter(|_| !response.responses.is_empty())
         {
-            names.entry(wanted.topic_id).or_insert_with(|| topic_partition.topic.clone());
+            names.entry(target.topic_id).or_insert_with(|| topic_partition.topic.clone());
         }
         self.hints
             .brokers

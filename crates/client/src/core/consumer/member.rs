@@ -20,7 +20,7 @@ use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
 
-use super::settings::Settings;
+use super::settings::ConsumerSettings;
 use crate::core::metadata::View;
 use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
@@ -57,7 +57,7 @@ pub(crate) struct Target {
 }
 
 pub(crate) struct Member {
-    settings: Arc<Settings>,
+    settings: Arc<ConsumerSettings>,
     pub(crate) subscription: Option<Subscription>,
     /// The topics that match the subscription in the latest view.
     topics: BTreeSet<Arc<str>>,
@@ -90,7 +90,7 @@ pub(crate) const LEAVE_ATTEMPTS_MAX: u32 = 3;
 
 impl Member {
     /// Creates a member. Under KIP-848, `generated_id` is its member ID for its whole lifetime (KIP-1082).
-    pub(crate) fn new(settings: Arc<Settings>, backoff: Backoff, generated_id: String) -> Self {
+    pub(crate) fn new(settings: Arc<ConsumerSettings>, backoff: Backoff, generated_id: String) -> Self {
         Self {
             member_id: if settings.is_classic { WireStr::default() } else { generated_id.into() },
             settings,
@@ -184,20 +184,21 @@ impl Member {
         self.topics = topics.iter().chain(matching).cloned().collect_ordered();
         match self.settings.group_id {
             None if self.knows_topics(view) => {
-                let all = self
+                let partitions = self
                     .topics
                     .iter()
                     .flat_map(|topic| topic_partitions(topic, 0..view.partition_count(topic)));
                 // Keep the owned partitions: a lagging broker may not know a topic yet, and that must not
                 // discard its positions.
                 self.set_assignment(
-                    all.chain(
-                        self.owned
-                            .iter()
-                            .filter(|topic_partition| self.topics.contains(&topic_partition.topic))
-                            .cloned(),
-                    )
-                    .collect_ordered(),
+                    partitions
+                        .chain(
+                            self.owned
+                                .iter()
+                                .filter(|topic_partition| self.topics.contains(&topic_partition.topic))
+                                .cloned(),
+                        )
+                        .collect_ordered(),
                 );
             }
             Some(_) if !self.settings.is_classic => self.resolve_assignment(view),

@@ -22,4 +22,4 @@ pub(crate) mod state;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::settings::Settings;
+pub(crate) use self::settings::ConsumerSettings;

@@ -17,7 +17,7 @@ use klamm_protocol::time::MonoMs;
 
 use super::chunk::{Chunk, OffsetAndEpoch};
 use super::handled::{ReturnedBatches, Tracking};
-use super::settings::Settings;
+use super::settings::ConsumerSettings;
 use crate::core::metadata::Leader;
 use crate::core::timing::Backoff;
 use crate::error::Error;
@@ -81,7 +81,7 @@ pub(crate) struct Cursor {
 }
 
 pub(crate) struct Positions {
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<ConsumerSettings>,
     pub(crate) cursors: BTreeMap<TopicPartition, Cursor>,
     /// The fetched chunks, in order of arrival.
     pub(crate) chunks: VecDeque<Chunk>,
@@ -109,7 +109,7 @@ pub(crate) struct CheckedOutChunk {
 }
 
 impl Positions {
-    pub(crate) fn new(settings: Arc<Settings>, backoff: Backoff) -> Self {
+    pub(crate) fn new(settings: Arc<ConsumerSettings>, backoff: Backoff) -> Self {
         Self {
             settings,
             backoff,

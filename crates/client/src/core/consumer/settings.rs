@@ -17,7 +17,7 @@ pub(crate) enum Reset {
     None,
 }
 
-pub(crate) struct Settings {
+pub(crate) struct ConsumerSettings {
     pub(crate) group_id: Option<WireStr>,
     pub(crate) instance_id: Option<WireStr>,
     pub(crate) is_classic: bool,
@@ -44,7 +44,7 @@ pub(crate) struct Settings {
     pub(crate) api_timeout_ms: u64,
 }
 
-impl Settings {
+impl ConsumerSettings {
     pub(crate) fn from_values(values: &ConfigValues) -> Result<Self, Error> {
         let protocol = values.text("group.protocol");
         let group_id = values.optional("group.id").map(to_wire_str);

@@ -27,7 +27,7 @@ use super::fetcher::{self, Fetcher};
 use super::member::{self, Member, Subscription};
 use super::positions::{Positions, Stage};
 use super::reachability::Reachability;
-use super::settings::Settings;
+use super::settings::ConsumerSettings;
 use crate::core::metadata::{View, check_topic_name};
 use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
@@ -71,7 +71,7 @@ pub(crate) enum Action {
 }
 
 pub(crate) struct Core {
-    pub(crate) settings: Arc<Settings>,
+    pub(crate) settings: Arc<ConsumerSettings>,
     pub(crate) fetcher: Fetcher,
     member: Member,
     commits: Commits,
@@ -104,7 +104,7 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    pub(crate) fn new(settings: Settings, backoff: Backoff, random: u128) -> Self {
+    pub(crate) fn new(settings: ConsumerSettings, backoff: Backoff, random: u128) -> Self {
         let settings = Arc::new(settings);
         Self {
             fetcher: Fetcher::new(Positions::new(settings.clone(), backoff.clone())),
@@ -252,18 +252,18 @@ impl Core {
             return Some(Event::Revoking(revoked));
         }
         let target = self.member.target.take().filter(|target| target.is_assignment)?;
-        let new = &target.partitions - &self.member.owned;
+        let added = &target.partitions - &self.member.owned;
         self.member.owned = target.partitions;
-        self.add(&new);
+        self.add(&added);
         self.count("rebalance-total", 1);
         tracing::info!(
             group = self.group_name(),
             generation = self.member.generation,
-            added = ?new,
+            added = ?added,
             total = self.member.owned.len(),
             "partitions assigned"
         );
-        Some(Event::Assigned(new))
+        Some(Event::Assigned(added))
     }
 
     fn expire(&mut self, timer: &mut Timer) {
@@ -312,9 +312,9 @@ impl Core {
     ) -> Result<Option<CommitPromise>, Error> {
         self.group_id()?;
         self.check_member()?;
-        for (topic_partition, it) in offsets.iter().flatten() {
+        for (topic_partition, committed) in offsets.iter().flatten() {
             if let Ok(cursor) = self.positions().cursor(topic_partition) {
-                cursor.manually_committed = Some(it.offset);
+                cursor.manually_committed = Some(committed.offset);
             }
         }
         let offsets = offsets.unwrap_or_else(|| {
@@ -367,8 +367,8 @@ impl Core {
         let committed_offset = |topic_partition: &TopicPartition| {
             positions.cursors[topic_partition].committed.as_ref().map(|it| it.offset)
         };
-        offsets.retain(|topic_partition, it| {
-            commits_all || committed_offset(topic_partition) != Some(it.offset)
+        offsets.retain(|topic_partition, handled| {
+            commits_all || committed_offset(topic_partition) != Some(handled.offset)
         });
         self.commits.push(now, offsets)
     }
@@ -474,8 +474,10 @@ impl Core {
     }
 
     fn poll_lookup(&mut self, timer: &mut Timer) -> Option<Action> {
-        let waiting = self.positions().cursors.iter().filter(|(_, it)| {
-            it.stage == Stage::Committed && it.in_flight.is_none() && timer.is_due(it.backoff.until)
+        let waiting = self.positions().cursors.iter().filter(|(_, cursor)| {
+            cursor.stage == Stage::Committed
+                && cursor.in_flight.is_none()
+                && timer.is_due(cursor.backoff.until)
         });
         let waiting: Partitions =
             waiting.map(|(topic_partition, _)| topic_partition.clone()).collect_ordered();
@@ -549,10 +551,14 @@ impl Core {
         response: Result<OffsetCommitResponse, Error>,
     ) {
         let result = response.and_then(|response| {
-            let mut all =
+            let mut partitions =
                 response.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
-            all.try_for_each(|(topic, it)| {
-                Error::check(it.error_code, format_args!("{}-{}", topic.name, it.partition_index), None)
+            partitions.try_for_each(|(topic, partition)| {
+                Error::check(
+                    partition.error_code,
+                    format_args!("{}-{}", topic.name, partition.partition_index),
+                    None,
+                )
             })
         });
         let Err(error) = result else {

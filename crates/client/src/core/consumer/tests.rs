@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::assignor::{Assignor, MemberSubscription, PartitionCounts};
 use super::chunk::{Chunk, OffsetAndEpoch};
-use super::{Settings, embedded};
+use super::{ConsumerSettings, embedded};
 use crate::config::ConfigValues;
 use crate::partition::{Partitions, TopicPartition, topic_partitions};
 
@@ -153,7 +153,7 @@ proptest! {
         let mut records = crate::records::RunList::default();
         let mut fetch = OffsetAndEpoch { offset: from, epoch: -1 };
         let mut position = fetch;
-        let settings = Settings::from_values(&ConfigValues::default()).unwrap();
+        let settings = ConsumerSettings::from_values(&ConfigValues::default()).unwrap();
         chunk.advance_to_end(&mut fetch);
         while !chunk.is_done() && position.offset < end {
             chunk.read(&mut position, end, count_max, &settings, &mut Scratch::new()).unwrap().into_iter().for_each(|run| records.push(run));

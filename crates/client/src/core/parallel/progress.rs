@@ -14,7 +14,7 @@ use crate::partition::CommittedOffset;
 
 const PREFIX: &str = "k1.";
 
-pub(crate) struct Progress {
+pub(crate) struct OffsetTracker {
     /// Every offset below this one is done, except those in `pending`.
     next: i64,
     pub(crate) pending: BTreeSet<i64>,
@@ -22,7 +22,7 @@ pub(crate) struct Progress {
     done: VecDeque<Range<i64>>,
 }
 
-impl Progress {
+impl OffsetTracker {
     pub(crate) fn new(position: i64, committed: Option<&CommittedOffset>) -> Self {
         let done = committed.filter(|it| it.offset <= position).and_then(decode).unwrap_or_default();
         let mut this = Self { next: position, pending: BTreeSet::new(), done };
@@ -63,11 +63,11 @@ impl Progress {
         let mut encoded_end = base;
         let mut omitted = 0;
         for run in runs {
-            let more = varint(run.start - encoded_end).chain(varint(run.end - run.start));
+            let encoded_run = varint(run.start - encoded_end).chain(varint(run.end - run.start));
             if omitted == 0
-                && PREFIX.len() + ((bytes.len() + more.clone().count()) * 4).div_ceil(3) <= bytes_max
+                && PREFIX.len() + ((bytes.len() + encoded_run.clone().count()) * 4).div_ceil(3) <= bytes_max
             {
-                bytes.extend(more);
+                bytes.extend(encoded_run);
                 encoded_end = run.end;
             } else {
                 omitted += run.end.abs_diff(run.start);

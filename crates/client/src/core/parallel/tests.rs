@@ -57,7 +57,7 @@ proptest! {
 /// The format must stay stable, because every later client has to read the commits of a released one.
 #[test]
 fn the_metadata_format_is_stable_and_tied_to_its_offset() {
-    let mut progress = Progress::new(300, None);
+    let mut progress = OffsetTracker::new(300, None);
     (300..306).for_each(|offset| _ = progress.register(offset));
     [301, 302, 305].into_iter().for_each(|offset| progress.finish(offset));
     let (committed, omitted) = progress.commit(4_096);

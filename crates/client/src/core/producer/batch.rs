@@ -210,24 +210,24 @@ impl Batch {
         let codec = self.header.attributes.compression().expect("this producer wrote a valid codec");
         let payload = records::decompress(codec, &compressed, i32::MAX as usize, &mut Scratch::new())
             .expect("this producer compressed the batch");
-        let all: Vec<_> = RecordIter::new(&self.header, &payload)
+        let batch_records: Vec<_> = RecordIter::new(&self.header, &payload)
             .flatten()
             .map(|it| (it, it.headers.collect::<Vec<_>>()))
             .collect();
-        let all: Vec<_> = all
+        let batch_records: Vec<_> = batch_records
             .iter()
-            .map(|(it, headers)| EncodedRecord {
-                timestamp_ms: it.timestamp,
-                key: it.key,
-                value: it.value,
+            .map(|(record, headers)| EncodedRecord {
+                timestamp_ms: record.timestamp,
+                key: record.key,
+                value: record.value,
                 headers,
                 ..Default::default()
             })
             .collect();
-        let middle = all.len() / 2;
-        let halves = [0..middle, middle..all.len()].map(|range| {
+        let middle = batch_records.len() / 2;
+        let halves = [0..middle, middle..batch_records.len()].map(|range| {
             let sequence = self.sequence.map(|first| sequence_after(first, range.start as i32));
-            let records = &all[range];
+            let records = &batch_records[range];
             let size_bytes =
                 BATCH_HEADER_BYTES + records.iter().map(EncodedRecord::size_bytes_max).sum::<usize>();
             let receipt = Receipt::new(self.receipt.partition.clone(), Waker::noop().clone());

@@ -17,4 +17,4 @@ mod settings;
 mod tests;
 pub(crate) mod transaction;
 
-pub(crate) use self::settings::Settings;
+pub(crate) use self::settings::ProducerSettings;

@@ -23,7 +23,7 @@ use super::memory::Memory;
 use super::partitioner::choose_by_queue_length;
 use super::queue::Queue;
 use super::receipt::{BatchReport, Delivery, Receipt, UnreportedFailures};
-use super::settings::Settings;
+use super::settings::ProducerSettings;
 use super::transaction::TransactionManager;
 use crate::core::metadata::{Hints, View};
 use crate::core::timing::{Backoff, NEVER, Rng};
@@ -32,7 +32,7 @@ use crate::partition::TopicPartition;
 use crate::record::EncodedRecord;
 
 pub(crate) struct Sender {
-    settings: Settings,
+    settings: ProducerSettings,
     memory: Arc<Memory>,
     pub(crate) view: Arc<View>,
     topic_indexes: BTreeMap<Arc<str>, usize>,
@@ -108,7 +108,7 @@ pub(crate) enum AppendError {
 }
 
 impl Sender {
-    pub(crate) fn new(settings: Settings, backoff: Backoff, seed: u64, waker: Waker) -> Self {
+    pub(crate) fn new(settings: ProducerSettings, backoff: Backoff, seed: u64, waker: Waker) -> Self {
         Self {
             memory: Memory::new(settings.memory_bytes, waker.clone()),
             transactions: TransactionManager::new(&settings, backoff.clone()),
@@ -348,7 +348,7 @@ impl Sender {
         let Some(last) = queue.batches.back_mut().filter(|last| last.is_open()) else { return };
         queue.last_batch_bytes = last.size_bytes();
         match last.close(self.settings.compression) {
-            Some(packing) => self.to_compress.push(packing),
+            Some(job) => self.to_compress.push(job),
             None => self.needs_poll |= self.is_last_batch_next(queue_index),
         }
     }
@@ -387,7 +387,8 @@ impl Sender {
     /// Sets a topic's compression estimate and derives its batch limit, because `batch.size` refers to
     /// compressed bytes.
     fn set_ratio(&mut self, index: usize, ratio: f64) {
-        let Settings { batch_bytes, request_bytes_max, memory_bytes, compression, .. } = self.settings;
+        let ProducerSettings { batch_bytes, request_bytes_max, memory_bytes, compression, .. } =
+            self.settings;
         let topic = &mut self.topics[index];
         let target_bytes = batch_bytes.min(request_bytes_max);
         topic.ratio = if compression.0 == Codec::None { 1.0 } else { ratio.clamp(0.02, 1.0) };
@@ -417,9 +418,11 @@ impl Sender {
                 .is_some();
             topic.partition_count =
                 if topic.last_used_at.is_some() { view.partition_count(&topic.name) } else { 0 };
-            let new = (topic.queues.len() as i32..topic.partition_count)
+            let new_partitions = (topic.queues.len() as i32..topic.partition_count)
                 .map(|partition| TopicPartition { topic: topic.name.clone(), partition });
-            topic.queues.extend(new.map(|topic_partition| Queue::new(topic_partition, self.backoff.clone())));
+            topic.queues.extend(
+                new_partitions.map(|topic_partition| Queue::new(topic_partition, self.backoff.clone())),
+            );
             for queue in &mut topic.queues {
                 queue.leader = view.leader(&queue.partition);
             }

@@ -12,7 +12,7 @@ use crate::partition::to_wire_str;
 const IDEMPOTENT_IN_FLIGHT_MAX: usize = 5;
 
 #[derive(Clone)]
-pub(crate) struct Settings {
+pub(crate) struct ProducerSettings {
     pub(crate) acks: i16,
     pub(crate) is_idempotent: bool,
     pub(crate) retries: u32,
@@ -34,7 +34,7 @@ pub(crate) struct Settings {
     pub(crate) transaction_timeout_ms: i32,
 }
 
-impl Settings {
+impl ProducerSettings {
     pub(crate) fn from_values(values: &ConfigValues) -> Result<Self, Error> {
         let in_flight = "max.in.flight.requests.per.connection";
         let acks = values.text("acks").parse().unwrap_or(-1);

@@ -17,7 +17,7 @@ use proptest::prelude::*;
 use super::partitioner::{Partitioner, choose_by_queue_length, murmur2};
 use super::receipt::Delivery;
 use super::sender::{Action, AppendError, InFlightProduce, Sender};
-use super::{Settings, batch};
+use super::{ProducerSettings, batch};
 use crate::config::{ConfigValues, Role};
 use crate::core::metadata::View;
 use crate::core::timing::{Backoff, Rng, Timer};
@@ -48,7 +48,7 @@ impl Harness {
     fn new(properties: &str) -> Self {
         let values = ConfigValues::from_text(Role::Producer, properties).unwrap();
         let mut sender = Sender::new(
-            Settings::from_values(&values).unwrap(),
+            ProducerSettings::from_values(&values).unwrap(),
             Backoff::from_values(&values, "retry.backoff", 1),
             1,
             Waker::noop().clone(),
@@ -218,7 +218,7 @@ fn keys_hash_as_in_java_and_librdkafka_treats_an_empty_key_as_absent() {
 #[test]
 fn conflicting_settings_disable_idempotence_only_if_it_is_not_set_explicitly() {
     let is_idempotent = |text| {
-        Settings::from_values(&ConfigValues::from_text(Role::Producer, text).unwrap())
+        ProducerSettings::from_values(&ConfigValues::from_text(Role::Producer, text).unwrap())
             .map(|it| it.is_idempotent)
             .ok()
     };

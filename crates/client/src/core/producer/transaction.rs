@@ -23,7 +23,7 @@ use klamm_protocol::time::MonoMs;
 use klamm_protocol::wire::WireStr;
 
 use super::batch::ProducerIdAndEpoch;
-use super::settings::Settings;
+use super::settings::ProducerSettings;
 use crate::core::promise::Promise;
 use crate::core::timing::{Backoff, Timer};
 use crate::error::Error;
@@ -83,7 +83,7 @@ struct OpenTransaction {
 }
 
 impl TransactionManager {
-    pub(crate) fn new(settings: &Settings, backoff: Backoff) -> Self {
+    pub(crate) fn new(settings: &ProducerSettings, backoff: Backoff) -> Self {
         Self {
             id: settings.transactional_id.clone(),
             timeout_ms: settings.transaction_timeout_ms,
@@ -279,7 +279,7 @@ impl TransactionManager {
             });
             let attempted = results.filter(|(_, code)| *code != Code::OperationNotAttempted.code());
             let added: Partitions = attempted
-                .map(|(at, code)| Error::check(code, &at, None).map(|()| at))
+                .map(|(partition, code)| Error::check(code, &partition, None).map(|()| partition))
                 .try_collect_ordered()?;
             if added.is_empty() {
                 Err(Error::missing_from_response("the transaction's partitions"))

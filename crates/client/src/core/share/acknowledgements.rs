@@ -41,19 +41,19 @@ impl Acknowledgements {
         Self { batches: BTreeMap::new(), since: now, commits: commit..=commit }
     }
 
-    pub(super) fn push(&mut self, commit: u64, at: &TopicPartition, batch: (i64, i64, i8)) {
+    pub(super) fn push(&mut self, commit: u64, partition: &TopicPartition, batch: (i64, i64, i8)) {
         self.commits = *self.commits.start()..=commit;
-        match self.batches.get_mut(at) {
+        match self.batches.get_mut(partition) {
             Some(batches) => push_merged(batches, batch),
             None => {
-                self.batches.insert(at.clone(), vec![batch]);
+                self.batches.insert(partition.clone(), vec![batch]);
             }
         }
     }
 
     /// Returns the number of acknowledged offsets in one partition.
-    pub(super) fn count(&self, at: &TopicPartition) -> u64 {
-        self.batches[at]
+    pub(super) fn count(&self, partition: &TopicPartition) -> u64 {
+        self.batches[partition]
             .iter()
             .fold(0, |sum, (first, last, _)| sum.saturating_add(last.abs_diff(*first)).saturating_add(1))
     }

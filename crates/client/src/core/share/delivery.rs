@@ -11,7 +11,7 @@ use klamm_protocol::messages::share_fetch::AcquiredRecords;
 use klamm_protocol::records::Scratch;
 
 use super::acknowledgements::{Acknowledge, GAP};
-use crate::core::consumer::Settings;
+use crate::core::consumer::ConsumerSettings;
 use crate::core::consumer::chunk::{Chunk, OffsetAndEpoch};
 use crate::error::Error;
 use crate::partition::TopicPartition;
@@ -45,16 +45,16 @@ impl Delivery {
             .fold(0, |sum, it| sum.saturating_add(it.last_offset.abs_diff(it.first_offset)).saturating_add(1))
     }
 
-    pub(crate) fn unpack(self, settings: &Settings, scratch: &mut Scratch) -> Unpacked {
+    pub(crate) fn unpack(self, settings: &ConsumerSettings, scratch: &mut Scratch) -> Unpacked {
         let mut unpacked = Unpacked {
             source: self.source,
             records: RunList::default(),
             unread: Vec::new(),
             errors: Vec::new(),
         };
-        for (at, bytes, mut acquired) in self.parts {
+        for (partition, bytes, mut acquired) in self.parts {
             acquired.sort_unstable_by_key(|it| it.first_offset);
-            let mut chunk = Some(Chunk::new(at.clone(), (self.source.node, 0), bytes, Vec::new()));
+            let mut chunk = Some(Chunk::new(partition.clone(), (self.source.node, 0), bytes, Vec::new()));
             let mut next = OffsetAndEpoch { offset: 0, epoch: -1 };
             for AcquiredRecords { first_offset, last_offset, delivery_count } in acquired {
                 let end = last_offset.saturating_add(1);
@@ -63,7 +63,7 @@ impl Delivery {
                 let mut unhandled = next.offset;
                 let mut skip_to = |unhandled: &mut i64, to: i64, kind| {
                     if *unhandled < to {
-                        unpacked.unread.push((at.clone(), (*unhandled, to - 1, kind)));
+                        unpacked.unread.push((partition.clone(), (*unhandled, to - 1, kind)));
                     }
                     *unhandled = to.max(*unhandled);
                 };
@@ -133,7 +133,8 @@ mod tests {
             source: SessionId { node: 1, session: 0 },
             parts: vec![(TopicPartition::new("t", 0), bytes.into(), acquired.collect())],
         };
-        let settings = Settings::from_values(&ConfigValues::from_text(Role::Consumer, "").unwrap()).unwrap();
+        let settings =
+            ConsumerSettings::from_values(&ConfigValues::from_text(Role::Consumer, "").unwrap()).unwrap();
         let Unpacked { records, unread, errors, .. } = delivery.unpack(&settings, &mut Scratch::new());
         let records = records.finish().unwrap_or_default();
         let records = records.iter().map(|it| format!("{}x{}", it.offset(), it.delivery_count().unwrap()));

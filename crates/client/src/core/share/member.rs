@@ -112,9 +112,13 @@ impl Member {
         response: Result<ShareGroupHeartbeatResponse, Error>,
     ) -> Option<Error> {
         let sent_epoch = self.in_flight_epoch.take().filter(|sent_epoch| self.epoch == Some(*sent_epoch))?;
-        let response = response.and_then(|it| {
-            Error::check(it.error_code, format_args!("group {}", self.group_id), it.error_message.as_deref())
-                .map(|()| it)
+        let response = response.and_then(|response| {
+            Error::check(
+                response.error_code,
+                format_args!("group {}", self.group_id),
+                response.error_message.as_deref(),
+            )
+            .map(|()| response)
         });
         match response {
             Err(error)
@@ -135,10 +139,11 @@ impl Member {
                 self.backoff.reset();
                 self.epoch = Some(response.member_epoch.max(1));
                 self.next_heartbeat_at = now.plus_ms(response.heartbeat_interval_ms.max(10) as u64);
-                if let Some(new) = response.assignment {
-                    let total: usize = new.topic_partitions.iter().map(|topic| topic.partitions.len()).sum();
+                if let Some(assignment) = response.assignment {
+                    let total: usize =
+                        assignment.topic_partitions.iter().map(|topic| topic.partitions.len()).sum();
                     tracing::info!(group = %self.group_id, epoch = response.member_epoch, total, "partitions assigned");
-                    self.assignment = new.topic_partitions;
+                    self.assignment = assignment.topic_partitions;
                 }
             }
             _ => self.epoch = None,

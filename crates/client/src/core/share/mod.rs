@@ -13,4 +13,4 @@ pub(crate) mod session;
 mod settings;
 pub(crate) mod state;
 
-pub(crate) use self::settings::Settings;
+pub(crate) use self::settings::ShareSettings;

@@ -105,7 +105,7 @@ impl Session {
     }
 
     pub(super) fn topic(&self, id: Uuid) -> Option<&Arc<str>> {
-        self.ids.iter().find(|(_, own)| **own == id).map(|(name, _)| name)
+        self.ids.iter().find(|(_, topic_id)| **topic_id == id).map(|(name, _)| name)
     }
 
     /// Returns the number of the first commit that waits for a response from this leader.
@@ -122,29 +122,29 @@ impl Session {
     pub(super) fn buffer(
         &mut self,
         now: MonoMs,
-        at: &TopicPartition,
+        topic_partition: &TopicPartition,
         ranges: Vec<(i64, i64)>,
         renews_until: MonoMs,
     ) {
         let lock = Lock { expires_at: now.plus_ms(self.lock_ms), renews_until, is_renewing: false };
-        self.buffered.insert(at.clone(), Buffered { ranges, lock });
+        self.buffered.insert(topic_partition.clone(), Buffered { ranges, lock });
         self.next_lock_check_at = MonoMs(0);
     }
 
     /// Returns whether the buffered records of a partition are still locked for this member.
-    pub(super) fn is_buffered(&self, now: MonoMs, at: &TopicPartition) -> bool {
-        self.buffered.get(at).is_some_and(|buffered| now < buffered.lock.expires_at)
+    pub(super) fn is_buffered(&self, now: MonoMs, topic_partition: &TopicPartition) -> bool {
+        self.buffered.get(topic_partition).is_some_and(|buffered| now < buffered.lock.expires_at)
     }
 
     /// Marks buffered records as held by the application. They keep their lock.
     pub(super) fn hold(
         &mut self,
-        at: &TopicPartition,
+        topic_partition: &TopicPartition,
         offsets: impl Iterator<Item = i64>,
         renews_until: MonoMs,
     ) {
-        let lock = Lock { renews_until, ..self.buffered[at].lock };
-        self.held.entry(at.clone()).or_default().extend(offsets.map(|offset| (offset, lock)));
+        let lock = Lock { renews_until, ..self.buffered[topic_partition].lock };
+        self.held.entry(topic_partition.clone()).or_default().extend(offsets.map(|offset| (offset, lock)));
         self.next_lock_check_at = MonoMs(0);
     }
 
@@ -158,27 +158,32 @@ impl Session {
         &mut self,
         now: MonoMs,
         commit: u64,
-        (at, offset): (&TopicPartition, i64),
+        (topic_partition, offset): (&TopicPartition, i64),
         kind: Acknowledge,
     ) -> bool {
-        let Some(held) = self.held.get_mut(at) else { return false };
+        let Some(held) = self.held.get_mut(topic_partition) else { return false };
         let Some(lock) = held.get_mut(&offset).filter(|lock| now < lock.expires_at) else { return false };
         if kind == Acknowledge::Renew {
             lock.is_renewing = true;
         } else {
             held.remove(&offset);
         }
-        self.queue_ack(now, commit, at, (offset, offset, kind as i8));
+        self.queue_ack(now, commit, topic_partition, (offset, offset, kind as i8));
         true
     }
 
     /// Accepts all held records. Returns `false` if a lock has expired or any record was lost since the
     /// previous call.
     pub(super) fn accept_all(&mut self, now: MonoMs, commit: u64) -> bool {
-        for (at, held) in std::mem::take(&mut self.held) {
+        for (topic_partition, held) in std::mem::take(&mut self.held) {
             for (offset, lock) in held {
                 if now < lock.expires_at {
-                    self.queue_ack(now, commit, &at, (offset, offset, Acknowledge::Accept as i8));
+                    self.queue_ack(
+                        now,
+                        commit,
+                        &topic_partition,
+                        (offset, offset, Acknowledge::Accept as i8),
+                    );
                 } else {
                     self.has_lost_records = true;
                 }
@@ -187,13 +192,19 @@ impl Session {
         !std::mem::take(&mut self.has_lost_records)
     }
 
-    pub(super) fn queue_ack(&mut self, now: MonoMs, commit: u64, at: &TopicPartition, batch: (i64, i64, i8)) {
+    pub(super) fn queue_ack(
+        &mut self,
+        now: MonoMs,
+        commit: u64,
+        topic_partition: &TopicPartition,
+        batch: (i64, i64, i8),
+    ) {
         let acks = if batch.2 == Acknowledge::Renew as i8 {
             &mut self.pending_renewals
         } else {
             &mut self.pending_acks
         };
-        acks.get_or_insert_with(|| Acknowledgements::new(now, commit)).push(commit, at, batch);
+        acks.get_or_insert_with(|| Acknowledgements::new(now, commit)).push(commit, topic_partition, batch);
     }
 
     /// Drops expired locks and returns their number. Also renews each lock that is eligible for automatic
@@ -207,25 +218,25 @@ impl Session {
         let mut due = Vec::new();
         let half_lock_ms = self.lock_ms / 2;
         let halfway_point = |lock: &Lock| MonoMs(lock.expires_at.0.saturating_sub(half_lock_ms));
-        for (at, Buffered { ranges, lock }) in &mut self.buffered {
+        for (topic_partition, Buffered { ranges, lock }) in &mut self.buffered {
             let is_renewable = !lock.is_renewing && timer.now < lock.renews_until.min(lock.expires_at);
             if is_renewable && next.is_due(halfway_point(lock)) {
                 lock.is_renewing = true;
                 let acks =
                     self.pending_renewals.get_or_insert_with(|| Acknowledgements::new(timer.now, commit));
                 for (first, last) in &*ranges {
-                    acks.push(commit, at, (*first, *last, Acknowledge::Renew as i8));
+                    acks.push(commit, topic_partition, (*first, *last, Acknowledge::Renew as i8));
                 }
             }
         }
-        for (at, held) in &mut self.held {
+        for (topic_partition, held) in &mut self.held {
             expired_count += held.extract_if(.., |_, lock| next.is_due(lock.expires_at)).count();
             let renewable =
                 held.iter().filter(|(_, lock)| !lock.is_renewing && timer.now < lock.renews_until);
             due.extend(
                 renewable
                     .filter(|(_, lock)| next.is_due(halfway_point(lock)))
-                    .map(|(offset, _)| (at.clone(), *offset)),
+                    .map(|(offset, _)| (topic_partition.clone(), *offset)),
             );
         }
         for (topic_partition, offset) in &due {
@@ -241,7 +252,9 @@ impl Session {
     /// for partitions in `wanted`, because listing a partition in a fetch adds it to the session.
     pub(super) fn can_fetch(&self, wanted: &Partitions) -> bool {
         let mut acks = self.pending_acks.iter().flat_map(|acks| acks.batches.keys());
-        self.in_flight.is_none() && self.pending_renewals.is_none() && acks.all(|at| wanted.contains(at))
+        self.in_flight.is_none()
+            && self.pending_renewals.is_none()
+            && acks.all(|topic_partition| wanted.contains(topic_partition))
     }
 
     /// Builds the next fetch. `request` supplies the fields that do not depend on the session.
@@ -249,21 +262,24 @@ impl Session {
         &mut self,
         now: MonoMs,
         wanted: &Partitions,
-        id_of: impl Fn(&str) -> Uuid,
+        lookup_topic_id: impl Fn(&str) -> Uuid,
         request: ShareFetchRequest,
     ) -> SessionRequest {
         use share_fetch::{AcknowledgementBatch, FetchPartition, FetchTopic, ForgottenTopic};
-        for at in wanted {
-            let id = id_of(&at.topic);
+        for topic_partition in wanted {
+            let id = lookup_topic_id(&topic_partition.topic);
             // Offsets of a deleted topic do not apply to a new topic with the same name.
-            if self.ids.insert(at.topic.clone(), id).is_some_and(|before| before != id) {
-                self.held.retain(|other, _| other.topic != at.topic);
+            if self.ids.insert(topic_partition.topic.clone(), id).is_some_and(|before| before != id) {
+                self.held.retain(|other, _| other.topic != topic_partition.topic);
                 if let Some(acks) = &mut self.pending_acks {
-                    acks.batches.retain(|other, _| other.topic != at.topic);
+                    acks.batches.retain(|other, _| other.topic != topic_partition.topic);
                 }
             }
         }
-        let named = wanted.iter().map(|at| (self.ids[&at.topic], at.partition)).collect_ordered();
+        let named = wanted
+            .iter()
+            .map(|topic_partition| (self.ids[&topic_partition.topic], topic_partition.partition))
+            .collect_ordered();
         let forgotten = Vec::from_iter(&std::mem::replace(&mut self.partitions, named) - &self.partitions);
         let forgotten = forgotten.chunk_by(|one, next| one.0 == next.0).map(|same| ForgottenTopic {
             topic_id: same[0].0,
@@ -271,11 +287,18 @@ impl Session {
         });
         let acks = self.pending_acks.take();
         let acks = self.begin_request(now, true, acks);
-        let partitions = wanted.iter().map(|at| {
-            let batches = acks.get(at).into_iter().flatten().map(|&(first_offset, last_offset, kind)| {
-                AcknowledgementBatch { first_offset, last_offset, acknowledge_types: vec![kind] }
-            });
-            (at, FetchPartition { partition_index: at.partition, acknowledgement_batches: batches.collect() })
+        let partitions = wanted.iter().map(|topic_partition| {
+            let batches =
+                acks.get(topic_partition).into_iter().flatten().map(|&(first_offset, last_offset, kind)| {
+                    AcknowledgementBatch { first_offset, last_offset, acknowledge_types: vec![kind] }
+                });
+            (
+                topic_partition,
+                FetchPartition {
+                    partition_index: topic_partition.partition,
+                    acknowledgement_batches: batches.collect(),
+                },
+            )
         });
         SessionRequest::Fetch(ShareFetchRequest {
             share_session_epoch: self.epoch,
@@ -314,16 +337,16 @@ impl Session {
             Some(self.pending_acks.take_if(is_due)?)
         };
         let acks = self.begin_request(timer.now, false, acks);
-        let partitions = acks.iter().map(|(at, batches)| {
+        let partitions = acks.iter().map(|(topic_partition, batches)| {
             let batches = batches.iter().map(|&(first_offset, last_offset, kind)| AcknowledgementBatch {
                 first_offset,
                 last_offset,
                 acknowledge_types: vec![kind],
             });
             (
-                at,
+                topic_partition,
                 AcknowledgePartition {
-                    partition_index: at.partition,
+                    partition_index: topic_partition.partition,
                     acknowledgement_batches: batches.collect(),
                 },
             )
@@ -366,25 +389,35 @@ impl Session {
             self.lock_ms = lock_ms.unsigned_abs().into();
         }
         let Some(acks) = acks else { return };
-        for (at, batches) in &acks.batches {
+        for (topic_partition, batches) in &acks.batches {
             let result = results
-                .get(&(self.ids[&at.topic], at.partition))
-                .ok_or_else(|| Error::missing_from_response(at));
-            if let Err(error) = result.and_then(|(code, message)| Error::check(*code, at, *message)) {
+                .get(&(self.ids[&topic_partition.topic], topic_partition.partition))
+                .ok_or_else(|| Error::missing_from_response(topic_partition));
+            if let Err(error) =
+                result.and_then(|(code, message)| Error::check(*code, topic_partition, *message))
+            {
                 // A group may forbid renewals. The client renews buffered records automatically, so that
                 // error is not reported to the application.
-                let is_automatic_renewal = self.buffered.get(at).is_some_and(|it| it.lock.is_renewing)
-                    && batches.iter().all(|batch| batch.2 == Acknowledge::Renew as i8);
+                let is_automatic_renewal =
+                    self.buffered.get(topic_partition).is_some_and(|it| it.lock.is_renewing)
+                        && batches.iter().all(|batch| batch.2 == Acknowledge::Renew as i8);
                 if !is_automatic_renewal {
-                    commits.fail(&acks, at, &error);
+                    commits.fail(&acks, topic_partition, &error);
                 }
                 continue;
             }
-            commits.confirmed_count += acks.count(at);
+            commits.confirmed_count += acks.count(topic_partition);
             for (first, last, _) in batches.iter().filter(|batch| batch.2 == Acknowledge::Renew as i8) {
-                let held = self.held.get_mut(at).into_iter().flat_map(|held| held.range_mut(first..=last));
-                let buffered =
-                    self.buffered.get_mut(at).map(|it| &mut it.lock).filter(|lock| lock.is_renewing);
+                let held = self
+                    .held
+                    .get_mut(topic_partition)
+                    .into_iter()
+                    .flat_map(|held| held.range_mut(first..=last));
+                let buffered = self
+                    .buffered
+                    .get_mut(topic_partition)
+                    .map(|it| &mut it.lock)
+                    .filter(|lock| lock.is_renewing);
                 for lock in held.map(|(_, lock)| lock).chain(buffered) {
                     lock.expires_at = sent_at.plus_ms(self.lock_ms);
                     lock.is_renewing = false;

@@ -20,22 +20,22 @@ const UNSUPPORTED_PROPERTIES: [(&str, &str); 9] = [
     ("partition.assignment.strategy", "remove it"),
 ];
 
-pub(crate) struct Settings {
+pub(crate) struct ShareSettings {
     pub(crate) group_id: WireStr,
     /// The settings that are shared with the regular consumer.
-    pub(crate) consumer: consumer::Settings,
+    pub(crate) consumer: consumer::ConsumerSettings,
     pub(crate) is_implicit: bool,
     /// Whether `share.acquire.mode` is `record_limit`.
     pub(crate) is_strict: bool,
     pub(crate) auto_renew: bool,
 }
 
-impl Settings {
+impl ShareSettings {
     pub(crate) fn from_values(values: &ConfigValues) -> Result<Self, Error> {
         if let Some((key, advice)) = UNSUPPORTED_PROPERTIES.iter().find(|(key, _)| values.is_set(key)) {
             return Err(values.error(key, format!("does not apply to a share group; {advice}")));
         }
-        let consumer = consumer::Settings::from_values(values)?;
+        let consumer = consumer::ConsumerSettings::from_values(values)?;
         let missing = || values.error("group.id", "is required for a share consumer");
         Ok(Self {
             group_id: consumer.group_id.clone().ok_or_else(missing)?,

@@ -25,7 +25,7 @@ use super::acknowledgements::{Acknowledge, Commits};
 use super::delivery::{Delivery, SessionId, Unpacked};
 use super::member::Member;
 use super::session::{Session, SessionRequest};
-use super::settings::Settings;
+use super::settings::ShareSettings;
 use crate::core::consumer::commits::CommitPromise;
 use crate::core::consumer::reachability::Reachability;
 use crate::core::metadata::{Address, Hints, View, check_topic_name};
@@ -45,7 +45,7 @@ pub(crate) enum Action {
 }
 
 pub(crate) struct Core {
-    settings: Arc<Settings>,
+    settings: Arc<ShareSettings>,
     pub(crate) is_implicit: bool,
     pub(crate) is_strict: bool,
     pub(crate) auto_renew: bool,
@@ -64,7 +64,7 @@ pub(crate) struct Core {
     commits: Commits,
     errors: VecDeque<Error>,
     reported_missing_topics: BTreeSet<Arc<str>>,
-    contact: Reachability,
+    reachability: Reachability,
     backoff: Backoff,
     /// The time at which the last poll ended, or `None` during a poll.
     polled_at: Option<MonoMs>,
@@ -78,7 +78,7 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    pub(crate) fn new(settings: Arc<Settings>, backoff: Backoff, random: u128) -> Self {
+    pub(crate) fn new(settings: Arc<ShareSettings>, backoff: Backoff, random: u128) -> Self {
         let id = Uuid::from_random(random).to_string().into();
         Self {
             is_implicit: settings.is_implicit,
@@ -96,7 +96,7 @@ impl Core {
             commits: Commits::default(),
             errors: VecDeque::new(),
             reported_missing_topics: BTreeSet::new(),
-            contact: Reachability::new(settings.consumer.api_timeout_ms),
+            reachability: Reachability::new(settings.consumer.api_timeout_ms),
             backoff,
             polled_at: Some(MonoMs(0)),
             is_terminated: false,
@@ -189,9 +189,9 @@ impl Core {
             fetched_count += records.len();
             let session = self.sessions.get_mut(&source.node).filter(|it| it.number == source.session);
             let Some(session) = session else { continue };
-            for (at, batch) in unread {
-                if session.is_buffered(now, &at) {
-                    session.queue_ack(now, self.commits.next, &at, batch);
+            for (partition, batch) in unread {
+                if session.is_buffered(now, &partition) {
+                    session.queue_ack(now, self.commits.next, &partition, batch);
                 }
             }
             for run in records.into_runs() {
@@ -314,7 +314,7 @@ impl Core {
     fn find_leaders(&mut self) {
         let Self { member, view, assignment_by_leader, .. } = self;
         let names: BTreeMap<_, _> =
-            member.topics.iter().map(|name| (view.id_of(name), name)).collect_ordered();
+            member.topics.iter().map(|name| (view.topic_id(name), name)).collect_ordered();
         self.lacks_metadata = member.topics.iter().any(|topic| !view.topics.contains_key(topic));
         assignment_by_leader.clear();
         for topic in &member.assignment {
@@ -399,14 +399,14 @@ impl Core {
             .any(|session| session.in_flight.as_ref().is_some_and(|request| request.is_fetch));
         let turn = self.last_fetched_leader;
         let turn_count = if self.is_strict { self.assignment_by_leader.len() as i32 } else { 1 };
-        for (node, wanted) in self
+        for (node, partitions) in self
             .assignment_by_leader
             .range(turn.saturating_add(1)..)
             .chain(self.assignment_by_leader.range(..=turn))
         {
             let session = self.sessions.get_mut(node).expect("every leader has a session");
             if self.is_strict && is_fetching
-                || !session.can_fetch(wanted)
+                || !session.can_fetch(partitions)
                 || !timer.is_due(session.backoff.until)
             {
                 continue;
@@ -424,7 +424,7 @@ impl Core {
                 share_acquire_mode: self.is_strict.into(),
                 ..Default::default()
             };
-            let request = session.fetch(timer.now, wanted, |topic| self.view.id_of(topic), request);
+            let request = session.fetch(timer.now, partitions, |topic| self.view.topic_id(topic), request);
             actions.push(Action::Leader(*node, request));
             is_fetching = true;
             self.last_fetched_leader = *node;
@@ -433,8 +433,8 @@ impl Core {
         actions
     }
 
-    pub(crate) fn handle_contact(&mut self, now: MonoMs, failure: Option<&Error>) {
-        if let Some(error) = self.contact.handle(now, failure) {
+    pub(crate) fn record_request_outcome(&mut self, now: MonoMs, failure: Option<&Error>) {
+        if let Some(error) = self.reachability.handle(now, failure) {
             self.report(error);
         }
     }
@@ -463,8 +463,11 @@ impl Core {
         };
         let results = response.responses.iter().flat_map(|topic| {
             let partitions = topic.partitions.iter();
-            partitions.map(|it| {
-                ((topic.topic_id, it.partition_index), (it.error_code, it.error_message.as_deref()))
+            partitions.map(|partition| {
+                (
+                    (topic.topic_id, partition.partition_index),
+                    (partition.error_code, partition.error_message.as_deref()),
+                )
             })
         });
         self.handle_ack_results(node, response.acquisition_lock_timeout_ms, results.collect_ordered());
@@ -482,9 +485,10 @@ impl Core {
             return;
         };
         let results = response.responses.iter().flat_map(|topic| {
-            topic.partitions.iter().map(|it| {
-                let result = (it.acknowledge_error_code, it.acknowledge_error_message.as_deref());
-                ((topic.topic_id, it.partition_index), result)
+            topic.partitions.iter().map(|partition| {
+                let result =
+                    (partition.acknowledge_error_code, partition.acknowledge_error_message.as_deref());
+                ((topic.topic_id, partition.partition_index), result)
             })
         });
         self.handle_ack_results(node, response.acquisition_lock_timeout_ms, results.collect_ordered());
@@ -500,22 +504,31 @@ impl Core {
         for topic in response.responses {
             let Some(name) = session.topic(topic.topic_id).cloned() else { continue };
             for data in topic.partitions {
-                let at = TopicPartition { topic: name.clone(), partition: data.partition_index };
+                let topic_partition = TopicPartition { topic: name.clone(), partition: data.partition_index };
                 if data.error_code != 0 {
                     let leader = data.current_leader;
-                    self.hints.record_leader_change(&self.view, &at, leader.leader_id, leader.leader_epoch);
-                    errors.push(Error::refused(data.error_code, &at, data.error_message.as_deref()));
+                    self.hints.record_leader_change(
+                        &self.view,
+                        &topic_partition,
+                        leader.leader_id,
+                        leader.leader_epoch,
+                    );
+                    errors.push(Error::refused(
+                        data.error_code,
+                        &topic_partition,
+                        data.error_message.as_deref(),
+                    ));
                 } else if let Some(wire::Records::Inline(bytes)) = data.records
                     && !data.acquired_records.is_empty()
                 {
                     let ranges = data.acquired_records.iter().map(|it| (it.first_offset, it.last_offset));
                     session.buffer(
                         now,
-                        &at,
+                        &topic_partition,
                         ranges.filter(|(first, last)| first <= last).collect(),
                         renews_until,
                     );
-                    parts.push((at, bytes, data.acquired_records));
+                    parts.push((topic_partition, bytes, data.acquired_records));
                 }
             }
         }

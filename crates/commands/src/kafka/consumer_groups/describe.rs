@@ -54,10 +54,10 @@ fn print_offsets(
     let assigned = members.iter().flat_map(|member| {
         member.assignment.iter().map(move |topic_partition| (topic_partition, Some(member)))
     });
-    let others = committed
+    let unassigned = committed
         .keys()
         .filter(|topic_partition| !members.iter().any(|it| it.assignment.contains(topic_partition)));
-    let rows = assigned.chain(others.map(|topic_partition| (topic_partition, None))).map(
+    let rows = assigned.chain(unassigned.map(|topic_partition| (topic_partition, None))).map(
         |(topic_partition, member)| {
             let offset = committed.get(topic_partition).map(|it| it.offset);
             let end = ends.get(topic_partition).copied();
@@ -111,19 +111,19 @@ fn print_members(id: &str, group: &GroupDescription, is_verbose: bool) {
         ("TARGET-ASSIGNMENT", Fit(20).when(is_verbose)),
         ("UPGRADED", Fixed(0).when(is_verbose && is_migrating)),
     ];
-    let rows = members.iter().map(|it| {
+    let rows = members.iter().map(|member| {
         cells![
             id,
-            it.member_id,
-            display_or(it.instance_id.as_ref(), ""),
-            it.host,
-            it.client_id,
-            it.assignment.len(),
-            display_or(it.epoch, "-"),
-            assignment(&it.assignment),
+            member.member_id,
+            display_or(member.instance_id.as_ref(), ""),
+            member.host,
+            member.client_id,
+            member.assignment.len(),
+            display_or(member.epoch, "-"),
+            assignment(&member.assignment),
             display_or(group.epochs.map(|(_, target_epoch)| target_epoch), "-"),
-            display_or(it.target.as_ref().map(assignment), "-"),
-            !it.is_classic
+            display_or(member.target.as_ref().map(assignment), "-"),
+            !member.is_classic
         ]
     });
     out!("\n{}", table(&columns, &Vec::from_iter(rows)));
@@ -131,14 +131,14 @@ fn print_members(id: &str, group: &GroupDescription, is_verbose: bool) {
 
 /// Formats an assignment like `a:0,1;b:0`.
 fn assignment(partitions: &Partitions) -> String {
-    let all = Vec::from_iter(partitions);
-    let topics = all.chunk_by(|a, b| a.topic == b.topic);
+    let sorted = Vec::from_iter(partitions);
+    let topics = sorted.chunk_by(|a, b| a.topic == b.topic);
     let text = joined(
-        topics.map(|it| {
+        topics.map(|chunk| {
             format!(
                 "{}:{}",
-                it[0].topic,
-                joined(it.iter().map(|topic_partition| topic_partition.partition), ",")
+                chunk[0].topic,
+                joined(chunk.iter().map(|topic_partition| topic_partition.partition), ",")
             )
         }),
         ";",

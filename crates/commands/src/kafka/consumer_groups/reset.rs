@@ -160,13 +160,13 @@ async fn at_time(admin: &Admin, partitions: Partitions, time_ms: i64) -> Result<
     // The end offsets are fetched first, so that a record that arrives between the two requests is not
     // skipped.
     let mut plan = admin.offsets(partitions.clone(), Position::End).await?.all()?;
-    let found = admin
+    let results = admin
         .offsets_for_times(
             partitions.into_iter().map(|topic_partition| (topic_partition, time_ms.max(0))).collect_ordered(),
         )
         .await?;
     for (topic_partition, first_record) in
-        java::hash_order(found.all()?, |(partition, _)| java::partition_hash(partition))
+        java::hash_order(results.all()?, |(partition, _)| java::partition_hash(partition))
     {
         match first_record {
             Some(record) => {

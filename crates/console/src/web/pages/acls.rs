@@ -23,19 +23,19 @@ const COLUMNS: [Label; 7] = labels![
     "Host",
 ];
 
-fn row(it: &Acl) -> Vec<Cell> {
+fn row(acl: &Acl) -> Vec<Cell> {
     let permission = Cell::Badge(
-        if it.permission == Permission::Allow { Tone::Good } else { Tone::Bad },
-        it.permission.to_string(),
+        if acl.permission == Permission::Allow { Tone::Good } else { Tone::Bad },
+        acl.permission.to_string(),
     );
     cells![
-        &it.principal,
+        &acl.principal,
         permission,
-        it.operation.to_string(),
-        it.resource_type.to_string(),
-        &it.name,
-        it.pattern_type.to_string(),
-        &it.host
+        acl.operation.to_string(),
+        acl.resource_type.to_string(),
+        &acl.name,
+        acl.pattern_type.to_string(),
+        &acl.host
     ]
 }
 
@@ -100,8 +100,9 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
     acls.sort_by(|a, b| (&a.principal, a).cmp(&(&b.principal, b)));
     let actions = context.may_change.then_some(Label::new("Actions").with_key("change"));
     let columns = Vec::from_iter(COLUMNS.into_iter().chain(actions));
-    page.table(context.paginate("acls", &columns, &acls, |it| {
-        [row(it), cells![context.link(&["acls", "delete"]).with("acl", digest(it)).named("Delete")]].concat()
+    page.table(context.paginate("acls", &columns, &acls, |acl| {
+        [row(acl), cells![context.link(&["acls", "delete"]).with("acl", digest(acl)).named("Delete")]]
+            .concat()
     })?);
     page.text(pluralize(acls.len(), "ACL"));
     Ok(())
@@ -175,7 +176,11 @@ pub(super) async fn check(context: &RequestContext<'_>, page: &mut Page) -> Page
 /// revoked their own access.
 async fn await_presence(context: &RequestContext<'_>, acl: &Acl, is_present: bool) {
     wait_until_visible(|| async {
-        !context.admin.describe_acls(&acl.clone().into()).await.is_ok_and(|all| all.is_empty() == is_present)
+        !context
+            .admin
+            .describe_acls(&acl.clone().into())
+            .await
+            .is_ok_and(|acls| acls.is_empty() == is_present)
     })
     .await;
 }

@@ -76,20 +76,24 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
             "quorum",
             &labels!["Node", "Role", "Last caught up" => "caught_up_at", "Lag" => "behind"],
             &replicas,
-            |&(it, role)| {
+            |&(replica, role)| {
                 cells![
-                    format!("Node {}", it.id),
-                    if it.id == quorum.leader_id { "leader" } else { role },
-                    it.last_caught_up_ms.map(Cell::Time),
-                    Cell::Count((quorum.high_watermark - it.log_end_offset).max(0)),
+                    format!("Node {}", replica.id),
+                    if replica.id == quorum.leader_id { "leader" } else { role },
+                    replica.last_caught_up_ms.map(Cell::Time),
+                    Cell::Count((quorum.high_watermark - replica.log_end_offset).max(0)),
                 ]
             },
         )?);
     }
     if let Some(levels) = features.map(|it| it.features).filter(|levels| !levels.is_empty()) {
         page.heading("Features");
-        let rows = levels.iter().map(|(name, it)| {
-            cells![name, i32::from(it.level), format!("{} to {}", it.supported.start(), it.supported.end())]
+        let rows = levels.iter().map(|(name, feature)| {
+            cells![
+                name,
+                i32::from(feature.level),
+                format!("{} to {}", feature.supported.start(), feature.supported.end())
+            ]
         });
         page.table(Table::new(
             "features",
@@ -113,13 +117,13 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, id: &s
     page.add(Block::Actions(vec![(Label::new("Configuration"), context.link(&["configs", "broker", id]))]));
     page.heading("Log directories");
     show_missing(page, &snapshot.missing);
-    let rows = row.directories.iter().map(|(it, bytes)| {
+    let rows = row.directories.iter().map(|(directory, bytes)| {
         cells![
-            Cell::Code(it.path.clone()),
+            Cell::Code(directory.path.clone()),
             Cell::Bytes(*bytes),
-            it.usable_bytes.map(Cell::Bytes),
-            it.total_bytes.map(Cell::Bytes),
-            it.error.as_ref().map_or("online".to_owned(), ToString::to_string),
+            directory.usable_bytes.map(Cell::Bytes),
+            directory.total_bytes.map(Cell::Bytes),
+            directory.error.as_ref().map_or("online".to_owned(), ToString::to_string),
         ]
     });
     let columns =

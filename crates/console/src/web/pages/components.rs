@@ -40,7 +40,7 @@ impl From<Status> for Cell {
 
 impl From<Risk> for Cell {
     fn from(risk: Risk) -> Self {
-        Self::Badge(tone_of(risk), risk.label().to_owned()).with_json_value(risk.name())
+        Self::Badge(risk_tone(risk), risk.label().to_owned()).with_json_value(risk.name())
     }
 }
 
@@ -50,7 +50,7 @@ impl From<&Risks> for Cell {
     }
 }
 
-pub(super) fn tone_of(risk: Risk) -> Tone {
+pub(super) fn risk_tone(risk: Risk) -> Tone {
     if risk.is_acute() { Tone::Bad } else { Tone::Warn }
 }
 
@@ -83,7 +83,7 @@ impl FetchedRecord {
         }
         impl AsRef<[u8]> for Owner {
             fn as_ref(&self) -> &[u8] {
-                self.part.bytes_of(&self.record.get()).unwrap_or_default()
+                self.part.bytes(&self.record.get()).unwrap_or_default()
             }
         }
         let busy = || {
@@ -106,8 +106,14 @@ impl RequestContext<'_> {
         self.link(&[list, name]).named(truncate(name, 250))
     }
 
-    pub(super) fn record_link(&self, at: &TopicPartition, offset: i64) -> Link {
-        self.link(&["topics", &at.topic, "messages", &at.partition.to_string(), &offset.to_string()])
+    pub(super) fn record_link(&self, topic_partition: &TopicPartition, offset: i64) -> Link {
+        self.link(&[
+            "topics",
+            &topic_partition.topic,
+            "messages",
+            &topic_partition.partition.to_string(),
+            &offset.to_string(),
+        ])
     }
 
     /// Sets the title and the breadcrumbs of a page that is under a list, or under one of the list's items.
@@ -137,7 +143,7 @@ impl RequestContext<'_> {
     /// Adds a note for each kind of data that the monitor cannot fetch, with the time since when.
     pub(super) fn show_monitor_gaps(&self, page: &mut Page) {
         let lag = self.cluster.lag.get();
-        if lag.grain.interval_ms == 0 {
+        if lag.timing.interval_ms == 0 {
             page.note(Tone::Plain, "Statuses, rates and history are disabled by klamm.lag.interval.ms=0.");
         }
         for (what, (since, reason)) in &lag.missing {
@@ -180,20 +186,20 @@ impl RequestContext<'_> {
         let names = Vec::from_iter(
             [natural_column].into_iter().chain(sort_columns.iter().map(|(column, _)| *column)),
         );
-        let by = self.input.one_of("sort", &names)?;
-        if let Some((_, key)) = sort_columns.iter().find(|(column, _)| *column == by) {
+        let sort_column = self.input.one_of("sort", &names)?;
+        if let Some((_, key)) = sort_columns.iter().find(|(column, _)| *column == sort_column) {
             items.sort_by_cached_key(|it| std::cmp::Reverse(key(it)));
             direction = "descending";
         }
-        let order = |column: &'static str| {
+        let sort_link = |column: &'static str| {
             (
                 column,
                 self.self_link_with_params(&["sort", name]).with("sort", column),
-                (column == by).then_some(direction),
+                (column == sort_column).then_some(direction),
             )
         };
         Ok(Table {
-            sort_links: names.into_iter().map(order).collect(),
+            sort_links: names.into_iter().map(sort_link).collect(),
             ..self.paginate(name, columns, &items, |it| row(it))?
         })
     }
@@ -219,7 +225,7 @@ impl RequestContext<'_> {
         };
         Ok(topic
             .topic_partitions()
-            .filter(|at| selected.is_none_or(|one| one == i64::from(at.partition)))
+            .filter(|topic_partition| selected.is_none_or(|one| one == i64::from(topic_partition.partition)))
             .collect())
     }
 
@@ -230,13 +236,18 @@ impl RequestContext<'_> {
         mut partitions: Vec<TopicPartition>,
         missing: &mut MissingData,
     ) -> Bounds {
-        let names =
-            partitions.iter().map(|at| at.topic.clone()).collect_ordered::<std::collections::BTreeSet<_>>();
+        let names = partitions
+            .iter()
+            .map(|topic_partition| topic_partition.topic.clone())
+            .collect_ordered::<std::collections::BTreeSet<_>>();
         let topics = missing.ok_or_record_each("offsets", self.admin.describe_topics(names).await);
-        for at in partitions.extract_if(.., |at| {
-            topics.get(&*at.topic).and_then(|it| it.partitions.get(at.partition as usize)?.leader).is_none()
+        for topic_partition in partitions.extract_if(.., |topic_partition| {
+            topics
+                .get(&*topic_partition.topic)
+                .and_then(|it| it.partitions.get(topic_partition.partition as usize)?.leader)
+                .is_none()
         }) {
-            missing.0.entry("offsets").or_insert_with(|| format!("{at} has no leader"));
+            missing.0.entry("offsets").or_insert_with(|| format!("{topic_partition} has no leader"));
         }
         let starts =
             missing.ok_or_record_each("offsets", self.admin.offsets(partitions, Position::Beginning).await);
@@ -244,7 +255,9 @@ impl RequestContext<'_> {
             "offsets",
             self.admin.offsets(Vec::from_iter(starts.keys().cloned()), Position::End).await,
         );
-        ends.into_iter().map(|(at, end)| (at.clone(), starts[&at].min(end)..end)).collect_ordered()
+        ends.into_iter()
+            .map(|(topic_partition, end)| (topic_partition.clone(), starts[&topic_partition].min(end)..end))
+            .collect_ordered()
     }
 
     /// Like [`Self::bounds`], but fails if any partition is missing. A change must not be planned on partial
@@ -269,13 +282,17 @@ impl RequestContext<'_> {
                 .filter(|it| *it >= 0)
                 .ok_or_else(|| ValidationError(name, "must be a non-negative number".to_owned()))
         };
-        let at = TopicPartition::new(topic, number("partition", partition)?.try_into().unwrap_or(i32::MAX));
+        let topic_partition =
+            TopicPartition::new(topic, number("partition", partition)?.try_into().unwrap_or(i32::MAX));
         let mut offset = number("offset", offset)?;
         let slot = self.cluster.readers.take(self.caller).await;
         while offset < i64::MAX {
             let mut fetched = self
                 .admin
-                .fetch(singleton((at.clone(), (offset..i64::MAX, 64 << 10))), !self.input.is_set("aborted"))
+                .fetch(
+                    singleton((topic_partition.clone(), (offset..i64::MAX, 64 << 10))),
+                    !self.input.is_set("aborted"),
+                )
                 .await?
                 .one()?;
             if let Some(record) = fetched.next().transpose()?.iter().flatten().next() {
@@ -293,18 +310,19 @@ pub(super) fn previewed_offsets(
     context: &RequestContext<'_>,
     count: usize,
 ) -> Result<Vec<i64>, ValidationError> {
-    let all: Option<Vec<_>> = context
+    let offsets: Option<Vec<_>> = context
         .input
         .raw_or_empty("offsets")
         .split(' ')
         .map(|text| text.parse().ok().filter(|offset| *offset >= 0))
         .collect();
-    all.filter(|all| all.len() == count)
+    offsets
+        .filter(|offsets| offsets.len() == count)
         .ok_or_else(|| ValidationError("offsets", "these offsets do not come from a preview".to_owned()))
 }
 
-pub(super) fn joined(all: impl IntoIterator<Item: ToString>, separator: &str) -> String {
-    all.into_iter().map(|it| it.to_string()).collect::<Vec<_>>().join(separator)
+pub(super) fn joined(items: impl IntoIterator<Item: ToString>, separator: &str) -> String {
+    items.into_iter().map(|it| it.to_string()).collect::<Vec<_>>().join(separator)
 }
 
 /// Fails if a change failed for any partition. The message lists the partitions for which it succeeded.
@@ -317,6 +335,6 @@ pub(super) fn require_all_succeeded<T>(
         EarlyExit::Failure(status, reason) if !succeeded.is_empty() => {
             EarlyExit::Failure(status, format!("{reason}. The change was applied to {succeeded}."))
         }
-        stop => stop,
+        other => other,
     })
 }

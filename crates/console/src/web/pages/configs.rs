@@ -87,7 +87,7 @@ fn fallback(resource: &ConfigResource, key: &str, entry: &ConfigEntry) -> String
 
 fn source(resource: &ConfigResource, entry: &ConfigEntry) -> Cell {
     let (text, json_value) = match entry.source {
-        own if own == resource.own_source() => ("dynamic config", "set here"),
+        source if source == resource.own_source() => ("dynamic config", "set here"),
         ConfigSource::Broker => ("dynamic broker config", "set for the broker"),
         ConfigSource::AllBrokers => ("dynamic cluster-wide config", "set for all brokers"),
         ConfigSource::File => ("static config", "set at the start"),
@@ -225,7 +225,7 @@ pub(super) async fn change(
         old == new
             || fetch_entries(context, &resource)
                 .await
-                .is_ok_and(|all| digest(&all.get(key)) != digest(&Some(&entry)))
+                .is_ok_and(|entries| digest(&entries.get(key)) != digest(&Some(&entry)))
     })
     .await;
     Err(EarlyExit::Done(list, format!("Changed {key} of {} from {old} to {new}.", display_name(&resource))))

@@ -51,16 +51,16 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
         ("status", "descending"),
         &SORT_COLUMNS,
         groups,
-        |it| {
+        |group| {
             cells![
-                context.item_link("groups", &it.listing.group_id),
-                it.status,
-                it.lag.map(Cell::Count),
-                it.age_ms.map(Cell::Duration),
-                it.member_count,
-                &it.listing.state,
-                it.description.as_ref().map(|text| truncate(text, 300)),
-                &it.risks,
+                context.item_link("groups", &group.listing.group_id),
+                group.status,
+                group.lag.map(Cell::Count),
+                group.age_ms.map(Cell::Duration),
+                group.member_count,
+                &group.listing.state,
+                group.description.as_ref().map(|text| truncate(text, 300)),
+                &group.risks,
             ]
         },
     )?);
@@ -82,44 +82,54 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
     page.is_live = true;
     let (group, offsets) = fetch_group(context, name).await?;
     let mut missing = MissingData::default();
-    let mut owners: BTreeMap<_, _> = offsets.keys().map(|at| (at, None)).collect_ordered();
+    let mut owners: BTreeMap<_, _> = offsets.keys().map(|partition| (partition, None)).collect_ordered();
     owners.extend(
-        group.members.iter().flat_map(|member| member.assignment.iter().map(move |at| (at, Some(member)))),
+        group
+            .members
+            .iter()
+            .flat_map(|member| member.assignment.iter().map(move |partition| (partition, Some(member)))),
     );
     let bounds = context.bounds(owners.keys().copied().cloned().collect(), &mut missing).await;
     let lag = context.cluster.lag.get();
     let monitored = lag.groups.get(name);
     // Do not report an offset as stuck if it has moved since the monitor's last round.
-    let pair = |at: &TopicPartition| {
-        let pair = monitored?.pairs.get(&(at.topic.clone(), at.partition))?;
-        let offset = offsets.get(at)?.offset;
+    let pair = |partition: &TopicPartition| {
+        let pair = monitored?.pairs.get(&(partition.topic.clone(), partition.partition))?;
+        let offset = offsets.get(partition)?.offset;
         Some(pair)
             .filter(|it| it.last().offset == offset || !matches!(it.status(), Status::Stop | Status::Stall))
     };
-    let lag_of = |at: &TopicPartition| {
-        let end = bounds.get(at)?.end;
-        let offset = offsets.get(at)?.offset;
-        let has_only_markers = pair(at).is_some_and(|it| it.verdict.lag == 0 && it.last().offset == offset)
-            && lag.end_offsets(at)?.end() == Some(end);
+    let partition_lag = |partition: &TopicPartition| {
+        let end = bounds.get(partition)?.end;
+        let offset = offsets.get(partition)?.offset;
+        let has_only_markers = pair(partition)
+            .is_some_and(|it| it.verdict.lag == 0 && it.last().offset == offset)
+            && lag.end_offsets(partition)?.end() == Some(end);
         Some(if has_only_markers { 0 } else { (end - offset).max(0) })
     };
-    let next_record_link = |at: &TopicPartition| {
-        (lag_of(at)? > 0)
-            .then(|| context.record_link(at, offsets[at].offset.max(bounds[at].start)).with("group", name))
+    let next_record_link = |partition: &TopicPartition| {
+        (partition_lag(partition)? > 0).then(|| {
+            context
+                .record_link(partition, offsets[partition].offset.max(bounds[partition].start))
+                .with("group", name)
+        })
     };
     let mut rows = Vec::from_iter(owners);
-    rows.sort_by_cached_key(|(at, _)| {
+    rows.sort_by_cached_key(|(partition, _)| {
         std::cmp::Reverse(
-            pair(at).map(|it| (it.status(), it.verdict.age_ms)).filter(|(status, _)| *status > Status::Ok),
+            pair(partition)
+                .map(|it| (it.status(), it.verdict.age_ms))
+                .filter(|(status, _)| *status > Status::Ok),
         )
     });
-    let status = rows.iter().filter_map(|(at, _)| Some(pair(at)?.status().min(Status::Err))).max();
-    if let Some((at, _)) = rows.first()
-        && let Some(worst) = pair(at).filter(|it| it.status() > Status::Ok)
+    let status =
+        rows.iter().filter_map(|(partition, _)| Some(pair(partition)?.status().min(Status::Err))).max();
+    if let Some((partition, _)) = rows.first()
+        && let Some(worst) = pair(partition).filter(|it| it.status() > Status::Ok)
     {
         let message = [
-            Some(format!("{at}: {}.", worst.describe()).into()),
-            next_record_link(at).map(|it| it.named("View the first unread record")),
+            Some(format!("{partition}: {}.", worst.describe()).into()),
+            next_record_link(partition).map(|it| it.named("View the first unread record")),
         ];
         page.note(
             if worst.status() == Status::Warn { Tone::Warn } else { Tone::Bad },
@@ -132,8 +142,8 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
         labels!["Status", "Lag", "Time lag" => "age", "Members", "State", "Protocol"],
         cells![
             status,
-            offsets.keys().map(lag_of).sum::<Option<i64>>().map(Cell::Count),
-            offsets.keys().filter_map(|at| pair(at)?.verdict.age_ms).max().map(Cell::Duration),
+            offsets.keys().map(partition_lag).sum::<Option<i64>>().map(Cell::Count),
+            offsets.keys().filter_map(|partition| pair(partition)?.verdict.age_ms).max().map(Cell::Duration),
             group.members.len(),
             &group.state,
             format!("{} {}", group.group_type, group.assignor).trim(),
@@ -165,16 +175,17 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
             "Member",
         ],
         &rows,
-        |&(at, owner)| {
+        |&(partition, owner)| {
             cells![
-                context.link(&["topics", &at.topic]).named(at.to_string()),
-                pair(at).map(|it| it.status()),
+                context.link(&["topics", &partition.topic]).named(partition.to_string()),
+                pair(partition).map(|it| it.status()),
                 offsets
-                    .get(at)
-                    .map(|it| next_record_link(at).map_or(it.offset.into(), |link| link.named(it.offset))),
-                bounds.get(at).map(|it| it.end),
-                lag_of(at).map(Cell::Count),
-                pair(at).and_then(|it| it.verdict.age_ms).map(Cell::Duration),
+                    .get(partition)
+                    .map(|it| next_record_link(partition)
+                        .map_or(it.offset.into(), |link| link.named(it.offset))),
+                bounds.get(partition).map(|it| it.end),
+                partition_lag(partition).map(Cell::Count),
+                pair(partition).and_then(|it| it.verdict.age_ms).map(Cell::Duration),
                 owner.map(|it| format!(
                     "{} at {}",
                     truncate(&it.client_id, 100),
@@ -193,12 +204,12 @@ fn members(context: &RequestContext<'_>, page: &mut Page, group: &GroupDescripti
             "members",
             &labels!["Client ID" => "client", "Host", "Member ID" => "id", "Partitions"],
             &group.members,
-            |it| {
+            |member| {
                 cells![
-                    truncate(&it.client_id, 100),
-                    it.host.trim_start_matches('/'),
-                    Cell::Code(truncate(it.instance_id.as_ref().unwrap_or(&it.member_id), 140)),
-                    it.assignment.len(),
+                    truncate(&member.client_id, 100),
+                    member.host.trim_start_matches('/'),
+                    Cell::Code(truncate(member.instance_id.as_ref().unwrap_or(&member.member_id), 140)),
+                    member.assignment.len(),
                 ]
             },
         )?);
@@ -271,11 +282,11 @@ pub(super) async fn delete(context: &RequestContext<'_>, page: &mut Page, name: 
         "partitions",
         &labels!["Partition", "Committed offset" => "offset"],
         &Vec::from_iter(&offsets),
-        |(at, it)| cells![at.to_string(), it.offset],
+        |(partition, committed)| cells![partition.to_string(), committed.offset],
     )?);
-    let empty = require_empty(context, page, &group);
+    let empty_check = require_empty(context, page, &group);
     page.form(Form::destroy(context.self_link(), "Delete the group").hidden("shown", &state));
-    if !empty.and(context.is_confirmed(&state))? {
+    if !empty_check.and(context.is_confirmed(&state))? {
         return Ok(());
     }
     context.admin.delete_groups([name]).await?.one()?;

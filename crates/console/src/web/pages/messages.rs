@@ -76,9 +76,9 @@ fn ranges_from(
     is_backward: bool,
     start_offset: impl Fn(&TopicPartition) -> Option<i64>,
 ) -> OffsetRanges {
-    let entries = bounds.iter().filter_map(|(at, it)| {
-        let offset = start_offset(at)?.clamp(it.start, it.end);
-        Some((at.partition, if is_backward { it.start..offset } else { offset..it.end }))
+    let entries = bounds.iter().filter_map(|(topic_partition, range)| {
+        let offset = start_offset(topic_partition)?.clamp(range.start, range.end);
+        Some((topic_partition.partition, if is_backward { range.start..offset } else { offset..range.end }))
     });
     entries.collect_ordered()
 }
@@ -129,10 +129,11 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &s
     show_missing(page, &missing);
     // A backward search from an offset includes that offset.
     let shift = i64::from(is_backward && matches!(position, Position::Offset(_))) - before;
-    let full_ranges =
-        ranges_from(&bounds, is_backward, |at| Some(start_offsets.get(at)?.saturating_add(shift)));
-    let ranges = cursors.as_ref().map_or(full_ranges.clone(), |all| {
-        ranges_from(&bounds, is_backward, |at| all.get(&at.partition).copied())
+    let full_ranges = ranges_from(&bounds, is_backward, |topic_partition| {
+        Some(start_offsets.get(topic_partition)?.saturating_add(shift))
+    });
+    let ranges = cursors.as_ref().map_or(full_ranges.clone(), |offsets| {
+        ranges_from(&bounds, is_backward, |topic_partition| offsets.get(&topic_partition.partition).copied())
     });
     let partition_count = topic.partitions.len() as i32;
     let first_partition = filter
@@ -174,9 +175,9 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page, name: &s
 async fn hide_unstable(context: &RequestContext<'_>, page: &mut Page, bounds: &mut Bounds) -> PageResult {
     let stable = context.admin.stable_offsets(bounds.keys().cloned().collect()).await?.all()?;
     let mut hidden = 0;
-    for (at, it) in bounds {
-        let end = stable[at].clamp(it.start, it.end);
-        hidden += std::mem::replace(&mut it.end, end) - end;
+    for (partition, range) in bounds {
+        let end = stable[partition].clamp(range.start, range.end);
+        hidden += std::mem::replace(&mut range.end, end) - end;
     }
     if hidden > 0 {
         page.note(
@@ -215,9 +216,9 @@ fn show_results(
             .into_iter()
             .flat_map(|time| cells![if search.is_backward { "back to" } else { "up to" }, Cell::Time(time)]),
     );
-    progress.extend(search.first_partition.map(|it| {
+    progress.extend(search.first_partition.map(|partition| {
         format!(
-            "(searching partition {it} first, because Kafka's default partitioner assigns this key to \
+            "(searching partition {partition} first, because Kafka's default partitioner assigns this key to \
                  it)"
         )
         .into()
@@ -272,13 +273,13 @@ pub(super) async fn detail(
     page.breadcrumbs.push(context.link(&["topics", topic, "messages"]).named("Messages"));
     let fetched = context.fetch_record(location).await?;
     let record = fetched.record.get();
-    let at = record.topic_partition();
+    let topic_partition = record.topic_partition();
     let offset = record.offset();
     let is_exact = input::parse_number(requested) == Some(record.offset());
     if context.input.is_set("download") {
         let part = context.input.one_of("download", &["key", "value"])?;
         let file = is_exact
-            .then(|| format!("{at}-{offset}.{part}"))
+            .then(|| format!("{topic_partition}-{offset}.{part}"))
             .ok_or_else(|| EarlyExit::not_found("This record no longer exists."))?;
         return Err(EarlyExit::Download(
             file,
@@ -286,7 +287,7 @@ pub(super) async fn detail(
                 .into_download(context, if part == "key" { RecordPart::Key } else { RecordPart::Value })?,
         ));
     }
-    page.title = format!("Offset {offset} of {at}");
+    page.title = format!("Offset {offset} of {topic_partition}");
     if !is_exact {
         page.note(
             Tone::Plain,

@@ -1,6 +1,6 @@
 //! The overview page. It shows whether data is at risk, then the unhealthy groups, then the busiest topics.
 
-use super::components::{show_missing, tone_of};
+use super::components::{risk_tone, show_missing};
 use crate::display::pluralize;
 use crate::lag::pair::Status;
 use crate::page::model::{Cell, Page, Table, Tone, cells, labels};
@@ -15,7 +15,7 @@ fn unhealthy_groups(snapshot: &ClusterSnapshot) -> &[GroupRow] {
 
 pub(in crate::web) fn health_summary(snapshot: &ClusterSnapshot) -> (Tone, String) {
     let (tone, summary) = match snapshot.risks.first_key_value() {
-        Some((risk, count)) => (tone_of(*risk), format!("Data is at risk: {}.", risk.describe(*count))),
+        Some((risk, count)) => (risk_tone(*risk), format!("Data is at risk: {}.", risk.describe(*count))),
         None if snapshot.is_complete => (Tone::Good, "No data is at risk.".to_owned()),
         None => (Tone::Plain, "No data is at risk, based on the available information.".to_owned()),
     };
@@ -32,7 +32,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
     page.title = health_summary(&snapshot).1;
     for (risk, count) in &snapshot.risks {
         page.note(
-            tone_of(*risk),
+            risk_tone(*risk),
             context.link(&[risk.list_path()]).with("q", risk.label()).named(risk.describe(*count)),
         );
     }
@@ -45,8 +45,12 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
     context.show_monitor_gaps(page);
     if let groups @ [_, ..] = unhealthy_groups(&snapshot) {
         page.heading("Groups with problems");
-        let rows = groups.iter().take(ROWS_MAX).map(|it| {
-            cells![context.item_link("groups", &it.listing.group_id), it.status, it.description.as_ref()]
+        let rows = groups.iter().take(ROWS_MAX).map(|group| {
+            cells![
+                context.item_link("groups", &group.listing.group_id),
+                group.status,
+                group.description.as_ref()
+            ]
         });
         page.table(Table::new("groups", &labels!["Group", "Status", "Reason"], rows));
         if groups.len() > ROWS_MAX {
@@ -97,8 +101,12 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page) -> PageR
         }
     }
     page.heading("Busiest topics");
-    let rows = busiest.iter().map(|(_, it)| {
-        cells![context.item_link("topics", &it.name), it.rate.map(Cell::Rate), it.size_bytes.map(Cell::Bytes)]
+    let rows = busiest.iter().map(|(_, topic)| {
+        cells![
+            context.item_link("topics", &topic.name),
+            topic.rate.map(Cell::Rate),
+            topic.size_bytes.map(Cell::Bytes)
+        ]
     });
     page.table(Table::new("topics", &labels!["Topic", "Write rate" => "written", "Size"], rows));
     Ok(())

@@ -163,10 +163,10 @@ async fn send(
             ),
             false => EarlyExit::for_field("value", failed.cause),
         })?;
-    let at = TopicPartition::new(topic, sent.partition);
+    let topic_partition = TopicPartition::new(topic, sent.partition);
     // Include uncommitted records, because the new record may come after an open transaction.
     Err(EarlyExit::Done(
-        context.record_link(&at, sent.offset).with("aborted", "on"),
-        format!("Wrote the record to {at} at offset {}.", sent.offset),
+        context.record_link(&topic_partition, sent.offset).with("aborted", "on"),
+        format!("Wrote the record to {topic_partition} at offset {}.", sent.offset),
     ))
 }

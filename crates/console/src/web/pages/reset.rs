@@ -26,7 +26,7 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
     let topics = old
         .keys()
         .chain(assigned)
-        .map(|at| &*at.topic)
+        .map(|partition| &*partition.topic)
         .chain([""])
         .chain(context.input.text("topic"))
         .collect_ordered::<BTreeSet<_>>();
@@ -72,13 +72,13 @@ pub(super) async fn show(context: &RequestContext<'_>, page: &mut Page, name: &s
             ]
         },
     )?);
-    let empty = groups::require_empty(context, page, &group);
+    let empty_check = groups::require_empty(context, page, &group);
     page.form(
         Form::destroy(context.self_link_with_params(&["offsets"]), "Reset the offsets")
             .hidden("shown", &state)
             .hidden("offsets", joined(plan.iter().map(|(_, change)| change.new), " ")),
     );
-    if !empty.and(context.is_confirmed(&state))? {
+    if !empty_check.and(context.is_confirmed(&state))? {
         return Ok(());
     }
     let new: Offsets = bounds

@@ -145,14 +145,14 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
         ],
     );
     if may_change(context) {
-        let to = |path| context.link(&["schemas", name, path]);
+        let link_to = |path| context.link(&["schemas", name, path]);
         context.add_change_actions(
             page,
             vec![
                 ("Test a new version", context.link(&["new-schema"]).with("subject", name)),
-                ("Set compatibility", to("compatibility")),
-                ("Delete this version", to("delete").with("version", number)),
-                ("Delete the subject", to("delete")),
+                ("Set compatibility", link_to("compatibility")),
+                ("Delete this version", link_to("delete").with("version", number)),
+                ("Delete the subject", link_to("delete")),
             ],
         );
     }
@@ -174,11 +174,11 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
         }
         None => page.add(Block::Listing("Schema", selected)),
     }
-    let rows = items(&version["references"]).map(|it| {
+    let rows = items(&version["references"]).map(|reference| {
         cells![
-            it["name"].as_str(),
-            it["subject"].as_str().map(|name| context.item_link("schemas", name)),
-            it["version"].as_i64()
+            reference["name"].as_str(),
+            reference["subject"].as_str().map(|name| context.item_link("schemas", name)),
+            reference["version"].as_i64()
         ]
     });
     page.table(Table::new("references", &labels!["Reference", "Subject", "Version"], rows));
@@ -192,8 +192,14 @@ pub(super) async fn register(context: &RequestContext<'_>, page: &mut Page) -> P
     if let Some(name) = input.text("subject") {
         latest = Subject::open(context, name, true).await?.get_or_null("/subjects/*/versions/latest").await?;
     }
-    let line =
-        |it: &Value| Some(format!("{}={}:{}", it["name"].as_str()?, it["subject"].as_str()?, it["version"]));
+    let line = |reference: &Value| {
+        Some(format!(
+            "{}={}:{}",
+            reference["name"].as_str()?,
+            reference["subject"].as_str()?,
+            reference["version"]
+        ))
+    };
     page.form(
         Form::change(context.self_link(), "Test compatibility")
             .text("subject", "Subject")
@@ -223,7 +229,7 @@ pub(super) async fn register(context: &RequestContext<'_>, page: &mut Page) -> P
     let schema_type = input.one_of("type", &TYPES)?;
     let subject = Subject::open(context, name, true).await?;
     let body = json!({"schema": schema, "schemaType": schema_type, "references": references});
-    test_compatibility(&subject, &body).await.map_err(|stop| EarlyExit::for_field("schema", stop))?;
+    test_compatibility(&subject, &body).await.map_err(|error| EarlyExit::for_field("schema", error))?;
     let state = digest(&latest["version"]);
     page.heading(if latest.is_null() {
         "This would be the first version"
@@ -243,7 +249,7 @@ pub(super) async fn register(context: &RequestContext<'_>, page: &mut Page) -> P
     let response = subject
         .call("POST", "/subjects/*/versions", Some(body))
         .await
-        .map_err(|stop| EarlyExit::for_field("schema", stop))?;
+        .map_err(|error| EarlyExit::for_field("schema", error))?;
     Err(EarlyExit::Done(
         context.link(&["schemas", name]),
         format!("Registered the schema under {name} with id {}.", response["id"]),

@@ -133,8 +133,10 @@ pub(super) async fn delete_records(context: &RequestContext<'_>, page: &mut Page
         Some(_) => context.input.required_number("before", 0..=i64::MAX)?,
     };
     let bounds = context.all_bounds(context.selected_partitions("p", &topic)?).await?;
-    let plan: Vec<_> =
-        bounds.iter().map(|(at, it)| (at, it.start, before.clamp(it.start, it.end), it.end)).collect();
+    let plan: Vec<_> = bounds
+        .iter()
+        .map(|(partition, range)| (partition, range.start, before.clamp(range.start, range.end), range.end))
+        .collect();
     let count =
         pluralize(plan.iter().map(|(_, start, new_start, _)| new_start - start).sum::<i64>(), "record");
     let state = digest(&(&topic.id, plan.len()));
@@ -148,7 +150,9 @@ pub(super) async fn delete_records(context: &RequestContext<'_>, page: &mut Page
             "Remaining" => "left",
         ],
         &plan,
-        |&(at, start, new, end)| cells![at.partition, start, new, Cell::Count(end - new)],
+        |&(topic_partition, start, new_start, end)| {
+            cells![topic_partition.partition, start, new_start, Cell::Count(end - new_start)]
+        },
     )?);
     show_dependents(context, page, name).await?;
     page.form(
@@ -161,8 +165,10 @@ pub(super) async fn delete_records(context: &RequestContext<'_>, page: &mut Page
     }
     let before: std::collections::BTreeMap<_, _> =
         bounds.keys().cloned().zip(previewed_offsets(context, plan.len())?).collect_ordered();
-    let summary =
-        joined(before.iter().map(|(at, offset)| format!("{at} now starts at offset {offset}")), ", ");
+    let summary = joined(
+        before.iter().map(|(partition, offset)| format!("{partition} now starts at offset {offset}")),
+        ", ",
+    );
     require_all_succeeded(context.admin.delete_records(before).await?)?;
     Err(EarlyExit::Done(
         context.link(&["topics", name]),

@@ -21,11 +21,11 @@ fn max_lag(row: &TopicRow) -> Option<i64> {
     row.lags.values().map(|(_, lag)| *lag).max()
 }
 
-fn retention_cell(it: Retention) -> Cell {
+fn retention_cell(retention: Retention) -> Cell {
     let parts = [
-        it.is_compacted.then(|| "compacted".to_owned()),
-        it.ms.map(format_duration),
-        it.bytes.map(format_bytes),
+        retention.is_compacted.then(|| "compacted".to_owned()),
+        retention.ms.map(format_duration),
+        retention.bytes.map(format_bytes),
     ];
     match parts.into_iter().flatten().reduce(|a, b| format!("{a}, {b}")) {
         Some(text) => Cell::Text(text),
@@ -58,18 +58,25 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
         "Retention",
         "Risks",
     ];
-    page.table(context.sorted("topics", &columns, ("topic", "ascending"), &SORT_COLUMNS, topics, |it| {
-        cells![
-            context.item_link("topics", &it.name),
-            it.sizes_bytes.len(),
-            it.replication_factor,
-            it.size_bytes.map(Cell::Bytes),
-            it.rate.map(Cell::Rate),
-            max_lag(it).map(Cell::Count),
-            it.retention.map(retention_cell),
-            &it.risks,
-        ]
-    })?);
+    page.table(context.sorted(
+        "topics",
+        &columns,
+        ("topic", "ascending"),
+        &SORT_COLUMNS,
+        topics,
+        |topic| {
+            cells![
+                context.item_link("topics", &topic.name),
+                topic.sizes_bytes.len(),
+                topic.replication_factor,
+                topic.size_bytes.map(Cell::Bytes),
+                topic.rate.map(Cell::Rate),
+                max_lag(topic).map(Cell::Count),
+                topic.retention.map(retention_cell),
+                &topic.risks,
+            ]
+        },
+    )?);
     page.text(cells![pluralize(count, "topic") + ", as of", Cell::Time(snapshot.time)]);
     Ok(())
 }
@@ -136,16 +143,19 @@ pub(super) async fn detail(context: &RequestContext<'_>, page: &mut Page, name: 
             "Risks",
         ],
         &partitions,
-        |(at, it)| {
+        |(topic_partition, partition)| {
             cells![
-                context.link(&["topics", name, "messages"]).with("p", at.partition).named(at.partition),
-                bounds.get(at).map(|it| it.start),
-                bounds.get(at).map(|it| it.end),
-                row.sizes_bytes.get(at.partition as usize).map(|it| it.map(Cell::Bytes)),
-                it.leader,
-                joined(&it.replicas, ", "),
-                joined(&it.isr, ", "),
-                Vec::from_iter(Risk::for_partition(it, row.min_isr).map(Cell::from)),
+                context
+                    .link(&["topics", name, "messages"])
+                    .with("p", topic_partition.partition)
+                    .named(topic_partition.partition),
+                bounds.get(topic_partition).map(|it| it.start),
+                bounds.get(topic_partition).map(|it| it.end),
+                row.sizes_bytes.get(topic_partition.partition as usize).map(|it| it.map(Cell::Bytes)),
+                partition.leader,
+                joined(&partition.replicas, ", "),
+                joined(&partition.isr, ", "),
+                Vec::from_iter(Risk::for_partition(partition, row.min_isr).map(Cell::from)),
             ]
         },
     )?);

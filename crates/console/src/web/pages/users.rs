@@ -26,13 +26,13 @@ pub(super) async fn list(context: &RequestContext<'_>, page: &mut Page) -> PageR
         &columns[..3 + usize::from(context.may_change)],
         &rows,
         |&(name, mechanisms)| {
-            let to = |path| context.link(&["users", path]).with("name", name);
-            let set_password = to("set").named("Change the password").with_json_value("Password");
+            let link_to = |path| context.link(&["users", path]).with("name", name);
+            let set_password = link_to("set").named("Change the password").with_json_value("Password");
             cells![
                 name,
                 joined(mechanisms.keys(), ", "),
                 context.link(&["acls"]).with("q", format!("User:{name}")).named("ACLs"),
-                cells![set_password, "·", to("delete").named("Delete")]
+                cells![set_password, "·", link_to("delete").named("Delete")]
             ]
         },
     )?);
@@ -85,8 +85,10 @@ pub(super) async fn set(context: &RequestContext<'_>, page: &mut Page) -> PageRe
             .one()
             .map_err(|error| EarlyExit::for_field("name", error))?;
     }
-    wait_until_visible(|| async { context.admin.list_users().await.is_ok_and(|all| all.contains_key(name)) })
-        .await;
+    wait_until_visible(|| async {
+        context.admin.list_users().await.is_ok_and(|users| users.contains_key(name))
+    })
+    .await;
     Err(EarlyExit::Done(context.link(&["users"]), format!("The password of {name} was set.")))
 }
 
@@ -119,7 +121,7 @@ pub(super) async fn delete(context: &RequestContext<'_>, page: &mut Page) -> Pag
             .one()?;
     }
     wait_until_visible(|| async {
-        !context.admin.list_users().await.is_ok_and(|all| all.contains_key(name))
+        !context.admin.list_users().await.is_ok_and(|users| users.contains_key(name))
     })
     .await;
     Err(EarlyExit::Done(context.link(&["users"]), format!("Deleted user {name}.")))

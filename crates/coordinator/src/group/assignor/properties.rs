@@ -50,8 +50,8 @@ fn topics(bits: Topics) -> Arc<BTreeSet<TopicId>> {
 }
 
 fn pick<'a>(group: &'a mut GroupSpec, index: &Index) -> Option<(Arc<str>, &'a mut MemberSpec)> {
-    let at = index.index(group.members.len().max(1));
-    group.members.iter_mut().nth(at).map(|(id, member)| (id.clone(), member))
+    let position = index.index(group.members.len().max(1));
+    group.members.iter_mut().nth(position).map(|(id, member)| (id.clone(), member))
 }
 
 fn apply_step(group: &mut GroupSpec, step: &Step) {
@@ -177,9 +177,9 @@ fn check_optimum(group: &GroupSpec, assigned: &Assignments) {
     let least = total / assigned.len();
     let extras = total % assigned.len();
     let had = |id: &Arc<str>| {
-        let has_it =
+        let was_owner =
             |&(topic, partition): &(TopicId, i32)| previous_owner(group, topic, partition) == Some(id);
-        assigned.values().flat_map(partitions).filter(has_it).count()
+        assigned.values().flat_map(partitions).filter(was_owner).count()
     };
     let had: Vec<usize> = assigned.keys().map(had).collect();
     let with_more = had.iter().filter(|had| **had > least).count();
@@ -201,9 +201,9 @@ fn check_ranges(group: &GroupSpec, assigned: &Assignments) {
         ordered.extend(dynamic);
         let count = *count as usize;
         let members = ordered.len();
-        for (at, (id, _)) in ordered.into_iter().enumerate() {
-            let start = at * (count / members) + at.min(count % members);
-            let length = count / members + usize::from(at < count % members);
+        for (position, (id, _)) in ordered.into_iter().enumerate() {
+            let start = position * (count / members) + position.min(count % members);
+            let length = count / members + usize::from(position < count % members);
             let expected: BTreeSet<i32> = (start..start + length).map(partition_id).collect();
             assert_eq!(assigned[id].get(topic).cloned().unwrap_or_default(), expected);
         }

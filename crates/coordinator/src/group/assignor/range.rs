@@ -41,8 +41,8 @@ pub(super) fn assign(group: &GroupSpec) -> BTreeMap<Arc<str>, Assignment> {
     for topic in group.members.values().flat_map(|member| member.subscribed.iter()) {
         topics.entry(*topic).or_default().subscribers += 1;
     }
-    for (topic, rest) in &mut topics {
-        rest.end = group.partition_count(*topic) as usize;
+    for (topic, remainder) in &mut topics {
+        remainder.end = group.partition_count(*topic) as usize;
     }
 
     let mut assign = |member: &MemberSpec| {

@@ -16,7 +16,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::member::{Member, non_negative_ms, protocols_of, wire_str};
+use super::member::{Member, copy_protocols, non_negative_ms, wire_str};
 use super::record::{empty_value, fits_in_batch, group_record};
 use super::{CallContext, ClassicGroup, ClassicTimer, State};
 use crate::contract::ReplyKey;
@@ -99,8 +99,8 @@ impl GroupCoordinator {
             None | Some(Group::Consumer(_) | Group::Streams(_)) if !request.member_id.is_empty() => {
                 return reject(&request.member_id, ErrorCode::UnknownMemberId);
             }
-            empty => {
-                if let Some(group) = empty {
+            replaced => {
+                if let Some(group) = replaced {
                     group.write_tombstones(id, out);
                 }
                 out.write(group_record(id, empty_value("", 0, cx.wall)));
@@ -119,7 +119,7 @@ impl ClassicGroup {
         let request = join.request;
         let member_id: &str = &request.member_id;
         let is_too_large =
-            |listed: &JoinGroupRequestProtocol| listed.metadata.len() > call.cx.batch_bytes_max;
+            |protocol: &JoinGroupRequestProtocol| protocol.metadata.len() > call.cx.batch_bytes_max;
         if !request.protocols.is_empty() && request.protocols.iter().all(is_too_large) {
             // No assignment could ever be written, whichever protocol is selected. Kafka returns this error
             // later, when it writes the assignment.
@@ -174,7 +174,7 @@ impl ClassicGroup {
     }
 
     fn add(&mut self, call: &mut CallContext<'_, '_>, join: &JoinAttempt<'_>, id: &Arc<str>) {
-        let protocols = protocols_of(&join.request.protocols);
+        let protocols = copy_protocols(&join.request.protocols);
         let mut member = Member::joining(join.client, join.instance_id(), protocols, join.timeouts_ms());
         member.awaiting_join = Some(join.key);
         member.renew_session_for(call, id, NEW_MEMBER_JOIN_TIMEOUT_MS);
@@ -198,7 +198,7 @@ impl ClassicGroup {
             call.out.reply(join.key, GroupReply::JoinGroup(response));
             return;
         }
-        let protocols = protocols_of(&join.request.protocols);
+        let protocols = copy_protocols(&join.request.protocols);
         let protocols_unchanged = self.members.get(id).is_some_and(|member| member.protocols == protocols);
         let can_resend_response = match self.state {
             // The member may not have received the previous response.
@@ -228,7 +228,7 @@ impl ClassicGroup {
             (member.protocols.clone(), (member.rebalance_timeout_ms, member.session_timeout_ms))
         });
         self.replace(call, old_id, new_id);
-        let protocols = protocols_of(&join.request.protocols);
+        let protocols = copy_protocols(&join.request.protocols);
         let timeouts_ms = join.timeouts_ms();
         if self.state != State::Stable {
             // An assignment that the leader is computing uses the old member id, so all members must rejoin.
@@ -238,7 +238,7 @@ impl ClassicGroup {
         }
         self.update(call, new_id, protocols, timeouts_ms, None);
         if self.select_protocol() != self.protocol {
-            let protocols = protocols_of(&join.request.protocols);
+            let protocols = copy_protocols(&join.request.protocols);
             self.update(call, new_id, protocols, timeouts_ms, Some(join.key));
             self.rebalance_or_complete(call);
             return;

@@ -163,7 +163,7 @@ impl Member {
     ///
     /// A member that is waiting for other members counts as alive, unless it is new: a client that gave up
     /// and retried may have abandoned that member.
-    pub(super) fn is_expired(&mut self, call: &mut CallContext<'_, '_>, id: &Arc<str>) -> bool {
+    pub(super) fn on_session_timer(&mut self, call: &mut CallContext<'_, '_>, id: &Arc<str>) -> bool {
         self.timer_at = None;
         if call.cx.mono < self.deadline {
             self.set_timer(call, id);
@@ -184,10 +184,10 @@ impl Member {
 }
 
 /// Copies the protocols from a request. If a name is repeated, the first entry wins.
-pub(super) fn protocols_of(listed: &[JoinGroupRequestProtocol]) -> Vec<Protocol> {
-    let mut protocols: Vec<Protocol> = Vec::with_capacity(listed.len());
+pub(super) fn copy_protocols(requested: &[JoinGroupRequestProtocol]) -> Vec<Protocol> {
+    let mut protocols: Vec<Protocol> = Vec::with_capacity(requested.len());
     let mut names = std::collections::BTreeSet::new();
-    for protocol in listed {
+    for protocol in requested {
         if names.insert(protocol.name.as_str()) {
             protocols.push(Protocol {
                 name: protocol.name.as_str().into(),

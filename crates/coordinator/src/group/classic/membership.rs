@@ -208,8 +208,8 @@ impl ClassicGroup {
     pub(super) fn join_response(&self, member_id: &str) -> JoinGroupResponse {
         let protocol = self.protocol.as_deref();
         let members = if self.is_leader(member_id) {
-            let all = self.members.iter();
-            all.map(|(id, member)| member.to_join_response(id, protocol.unwrap_or_default())).collect()
+            let entries = self.members.iter();
+            entries.map(|(id, member)| member.to_join_response(id, protocol.unwrap_or_default())).collect()
         } else {
             Vec::new()
         };

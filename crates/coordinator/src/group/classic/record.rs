@@ -104,7 +104,7 @@ impl ClassicGroup {
         let mut topics = BTreeSet::new();
         for member in self.members.values() {
             let metadata = self.protocol.as_deref().and_then(|protocol| member.metadata(protocol))?;
-            for topic in subscription(metadata).ok()?.topics {
+            for topic in decode_subscription(metadata).ok()?.topics {
                 if !topics.contains(topic.as_str()) {
                     topics.insert(topic.as_str().into());
                 }
@@ -116,7 +116,7 @@ impl ClassicGroup {
 
 /// Decodes a subscription as version 0. Every version starts with the version 0 fields, so this also works
 /// for newer ones.
-fn subscription(metadata: &[u8]) -> Result<ConsumerProtocolSubscription, DecodeError> {
+fn decode_subscription(metadata: &[u8]) -> Result<ConsumerProtocolSubscription, DecodeError> {
     /// An empty topic name takes two bytes on the wire, but a few dozen in memory.
     const EXPANSION_MAX: usize = 32;
     let budget_bytes = metadata.len().saturating_mul(EXPANSION_MAX).saturating_add(1024);

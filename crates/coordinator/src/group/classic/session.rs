@@ -107,7 +107,7 @@ impl ClassicGroup {
     /// Handles the session timer of a member or of a pending member id.
     pub(super) fn expire_session(&mut self, call: &mut CallContext<'_, '_>, id: &Arc<str>) {
         let is_expired = match self.members.get_mut(id) {
-            Some(member) => member.is_expired(call, id),
+            Some(member) => member.on_session_timer(call, id),
             None => self.pending_join.contains(id),
         };
         if !is_expired {

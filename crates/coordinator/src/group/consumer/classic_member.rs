@@ -171,10 +171,10 @@ impl GroupCoordinator {
             }
             _ => (group.member(&member_id).cloned().unwrap_or_default(), group.member(&member_id).is_none()),
         };
-        let downgraded = owner
+        let downgrade_from = owner
             .filter(|(_, owner)| migration::can_downgrade_on_replace(cx, group, owner))
             .map(|(owner_id, _)| owner_id.clone());
-        let subscription = embedded::subscription(&request.protocols[0].metadata).map_err(|_| {
+        let subscription = embedded::decode_subscription(&request.protocols[0].metadata).map_err(|_| {
             inconsistent("Malformed embedded consumer protocol in subscription deserialization.")
         })?;
         // Version 0 uses the session timeout as the rebalance timeout.
@@ -184,8 +184,8 @@ impl GroupCoordinator {
         let existing = (!is_new).then_some(&old);
         let (epoch, has_changed) =
             context.update_subscription(group, &member_id, &old, existing, &updated)?;
-        let owned = embedded::owned(cx.image, &subscription);
-        let updated = match &downgraded {
+        let owned = embedded::owned_partitions(cx.image, &subscription);
+        let updated = match &downgrade_from {
             None => {
                 let update = MemberUpdate { id: &member_id, old: existing, member: &updated };
                 let target = context.target(group, update, epoch);
@@ -208,7 +208,7 @@ impl GroupCoordinator {
         };
         group.soft.joining.remove(&member_id);
         out.cancel_timer(GroupTimer::Consumer(id.clone(), ConsumerTimer::Join(member_id.clone())));
-        match downgraded {
+        match downgrade_from {
             Some(old_id) => {
                 let must_rebalance = group.assignment_epoch < epoch;
                 let replaced = (&*old_id, &*member_id, &updated);
@@ -252,8 +252,10 @@ impl GroupCoordinator {
             return Err(ErrorCode::RebalanceInProgress);
         }
         let assigned = lookup.member.assigned.iter();
-        let assigned = assigned.map(|(id, of)| (*id, of.keys().copied().collect_ordered())).collect_ordered();
-        let assignment = embedded::assignment_for(cx.image, metadata, &assigned)
+        let assigned = assigned
+            .map(|(id, partitions)| (*id, partitions.keys().copied().collect_ordered()))
+            .collect_ordered();
+        let assignment = embedded::encode_assignment(cx.image, metadata, &assigned)
             .map_err(|_| ErrorCode::UnknownServerError)?;
         let timer = ConsumerTimer::Sync(lookup.member_id.clone());
         out.cancel_timer(GroupTimer::Consumer(lookup.id.clone(), timer));
@@ -350,9 +352,10 @@ impl ClassicMemberLookup<'_> {
     fn waits_on_unreleased_partition(&self) -> bool {
         let target = self.group.targets().get(&self.member_id);
         target.into_iter().flatten().any(|(topic, partitions)| {
-            let own = self.member.assigned.get(topic);
+            let owned = self.member.assigned.get(topic);
             partitions.iter().any(|partition| {
-                !own.is_some_and(|own| own.contains_key(partition)) && self.group.is_held(*topic, *partition)
+                !owned.is_some_and(|owned| owned.contains_key(partition))
+                    && self.group.is_held(*topic, *partition)
             })
         })
     }
@@ -382,7 +385,7 @@ fn updated_member(
     if rebalance_timeout_ms != NO_TIMEOUT {
         member.rebalance_timeout_ms = rebalance_timeout_ms;
     }
-    let subscribed = embedded::names(subscription);
+    let subscribed = embedded::topic_names(subscription);
     if subscribed != *member.subscribed {
         member.subscribed = Arc::new(subscribed);
     }

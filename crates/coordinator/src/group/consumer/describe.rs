@@ -16,7 +16,7 @@ use super::Rejection;
 use super::group::ConsumerGroup;
 use super::member::Member;
 use super::records::wire;
-use super::target::preferred;
+use super::target::preferred_assignor;
 
 const CLASSIC_MEMBER: i8 = 0;
 const CONSUMER_MEMBER: i8 = 1;
@@ -38,7 +38,7 @@ impl GroupCoordinator {
 }
 
 fn describe(cx: &GroupCtx<'_>, id: &str, group: &ConsumerGroup) -> DescribedGroup {
-    let assignor = preferred(&cx.settings.consumer.assignors, |name| group.assignors().count(name));
+    let assignor = preferred_assignor(&cx.settings.consumer.assignors, |name| group.assignors().count(name));
     let members = group.members().iter();
     DescribedGroup {
         group_id: wire(id),

@@ -24,17 +24,17 @@ pub(super) const PROTOCOL_TYPE: &str = "consumer";
 const EXPANSION_MAX: usize = 64;
 
 /// Decodes a consumer's subscription.
-pub(super) fn subscription(bytes: &[u8]) -> Result<ConsumerProtocolSubscription, DecodeError> {
+pub(super) fn decode_subscription(bytes: &[u8]) -> Result<ConsumerProtocolSubscription, DecodeError> {
     read(bytes)
 }
 
 /// Decodes a consumer's assignment.
-pub(super) fn assignment(bytes: &[u8]) -> Result<ConsumerProtocolAssignment, DecodeError> {
+pub(super) fn decode_assignment(bytes: &[u8]) -> Result<ConsumerProtocolAssignment, DecodeError> {
     read(bytes)
 }
 
 /// Encodes an assignment in the same version as the member's `subscription`.
-pub(super) fn assignment_for(
+pub(super) fn encode_assignment(
     image: &MetadataImage,
     subscription: &[u8],
     assigned: &Assignment,
@@ -52,7 +52,7 @@ pub(super) fn assignment_for(
 }
 
 /// Returns the subscription's owned partitions by topic id, omitting topics that do not exist.
-pub(super) fn owned(
+pub(super) fn owned_partitions(
     image: &MetadataImage,
     subscription: &ConsumerProtocolSubscription,
 ) -> Vec<RequestTopicPartitions> {
@@ -73,7 +73,9 @@ pub(super) fn with_ids(image: &MetadataImage, assignment: &ConsumerProtocolAssig
 }
 
 /// Returns copies of the subscription's topic names.
-pub(super) fn names(subscription: &ConsumerProtocolSubscription) -> std::collections::BTreeSet<Arc<str>> {
+pub(super) fn topic_names(
+    subscription: &ConsumerProtocolSubscription,
+) -> std::collections::BTreeSet<Arc<str>> {
     subscription.topics.iter().map(|name| Arc::from(&**name)).collect_ordered()
 }
 

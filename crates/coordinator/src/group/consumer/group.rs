@@ -243,7 +243,7 @@ impl ConsumerGroup {
     /// Inserts or replaces a member.
     pub(super) fn put_member(&mut self, id: &str, mut member: Member) {
         let id = self.unindex(id).unwrap_or_else(|| Arc::from(id));
-        member.subscribed = self.interned(member.subscribed);
+        member.subscribed = self.intern(member.subscribed);
         for name in member.subscribed.iter() {
             self.topic_names.add(name);
         }
@@ -334,12 +334,12 @@ impl ConsumerGroup {
         Some(id)
     }
 
-    fn interned(&mut self, subscribed: Arc<BTreeSet<Arc<str>>>) -> Arc<BTreeSet<Arc<str>>> {
-        if let Some(known) = self.subscriptions.get(&subscribed) {
-            return known.clone();
+    fn intern(&mut self, subscribed: Arc<BTreeSet<Arc<str>>>) -> Arc<BTreeSet<Arc<str>>> {
+        if let Some(existing) = self.subscriptions.get(&subscribed) {
+            return existing.clone();
         }
         // Drop subscriptions that no member uses any more, so that they do not accumulate.
-        self.subscriptions.retain(|known| Arc::strong_count(known) > 1);
+        self.subscriptions.retain(|existing| Arc::strong_count(existing) > 1);
         self.subscriptions.insert(subscribed.clone());
         subscribed
     }

@@ -78,13 +78,13 @@ impl GroupCoordinator {
         } else {
             None
         };
-        let mut built;
+        let mut new_group;
         let id: Arc<str>;
         let group = match (converted, self.groups.get_key_value(&*request.group_id)) {
             (Some(group), entry) => {
                 id = entry.map_or_else(|| Arc::from(&*request.group_id), |(id, _)| id.clone());
-                built = group;
-                &mut built
+                new_group = group;
+                &mut new_group
             }
             (None, Some((existing_id, Group::Consumer(_)))) => {
                 id = existing_id.clone();
@@ -132,10 +132,10 @@ impl GroupCoordinator {
         if let Some(Group::Classic(upgraded)) = self.groups.get_mut(&id) {
             upgraded.reject_pending_requests(cx, &id, out);
         }
-        let is_full = request.rebalance_timeout_ms != NO_TIMEOUT
+        let is_full_request = request.rebalance_timeout_ms != NO_TIMEOUT
             && (request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some())
             && request.topic_partitions.is_some();
-        let include_assignment = is_joining || is_full || old.assigned != updated.assigned;
+        let include_assignment = is_joining || is_full_request || old.assigned != updated.assigned;
         Ok(ConsumerGroupHeartbeatResponse {
             member_id: Some(records::wire(&member_id)),
             member_epoch: updated.member_epoch,
@@ -173,7 +173,7 @@ impl GroupCoordinator {
                     return Err(Rejection::fenced_instance(&request.member_id, instance_id, member_id));
                 }
                 if request.member_epoch == STATIC_LEAVE_EPOCH {
-                    out.write(records::current(&id, member_id, &after_static_leave(member)));
+                    out.write(records::current_assignment(&id, member_id, &after_static_leave(member)));
                     return Ok(response);
                 }
                 member_id.clone()
@@ -272,7 +272,7 @@ impl RequestContext<'_, '_> {
         self.out.records.extend(records::member_tombstones(self.id, old_id));
         self.out.write(records::subscription(self.id, new_id, &new));
         self.out.write(records::target(self.id, new_id, &target));
-        self.out.write(records::current(self.id, new_id, &new));
+        self.out.write(records::current_assignment(self.id, new_id, &new));
         self.cancel_timers(old_id);
         new
     }
@@ -332,7 +332,7 @@ impl RequestContext<'_, '_> {
             group_epoch: epoch,
             interval_ms: self.configs.assignment_interval_ms,
         };
-        computation.target_of(group, update, &mut self.out.records)
+        computation.member_target(group, update, &mut self.out.records)
     }
 
     /// Compares the hash of the subscribed topics' metadata with the group's, and bumps the group epoch if
@@ -388,7 +388,7 @@ impl RequestContext<'_, '_> {
         };
         let updated = step.apply(&member)?;
         if updated != member {
-            self.out.write(records::current(self.id, id, &updated));
+            self.out.write(records::current_assignment(self.id, id, &updated));
             if !updated.is_classic() {
                 let timer = ConsumerTimer::Rebalance(id.clone());
                 if updated.state == MemberState::UnrevokedPartitions {

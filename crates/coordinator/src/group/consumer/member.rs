@@ -186,9 +186,9 @@ impl Member {
         self.member_epoch = value.member_epoch;
         self.previous_member_epoch = value.previous_member_epoch;
         self.state = MemberState::from_code(value.state);
-        self.assigned = Arc::new(partitions_of(&value.assigned_partitions, value.member_epoch));
+        self.assigned = Arc::new(partitions_from_record(&value.assigned_partitions, value.member_epoch));
         self.pending_revocation =
-            Arc::new(partitions_of(&value.partitions_pending_revocation, value.member_epoch));
+            Arc::new(partitions_from_record(&value.partitions_pending_revocation, value.member_epoch));
     }
 
     /// Returns the value of the member's current assignment record.
@@ -206,7 +206,7 @@ impl Member {
 /// Reads partitions from a record. Records written before Kafka 4.3 have no assignment epochs, so the member
 /// epoch is used instead. The -2 of a static member that has left is not a valid assignment epoch and becomes
 /// 0.
-fn partitions_of(topics: &[TopicPartitions], member_epoch: i32) -> Partitions {
+fn partitions_from_record(topics: &[TopicPartitions], member_epoch: i32) -> Partitions {
     let default = member_epoch.max(0);
     topics
         .iter()
@@ -247,8 +247,9 @@ mod tests {
             partitions: vec![0, 1],
             assignment_epochs,
         };
-        let read =
-            |epochs, member_epoch| partitions_of(&[topic(epochs)], member_epoch)[&TopicId(Uuid(7))].clone();
+        let read = |epochs, member_epoch| {
+            partitions_from_record(&[topic(epochs)], member_epoch)[&TopicId(Uuid(7))].clone()
+        };
         assert_eq!(read(Some(vec![3, 4]), 9), [(0, 3), (1, 4)].into());
         assert_eq!(read(None, 9), [(0, 9), (1, 9)].into());
         assert_eq!(read(Some(vec![3]), 9), [(0, 9), (1, 9)].into());

@@ -84,12 +84,12 @@ impl GroupCoordinator {
             let Some((_, metadata)) = chosen.or(member.protocols.first()) else {
                 return Err(reject("the embedded consumer protocol is malformed."));
             };
-            let subscription = embedded::subscription(metadata).map_err(malformed)?;
+            let subscription = embedded::decode_subscription(metadata).map_err(malformed)?;
             // A member that has not fetched an assignment yet has none.
             let assigned = if member.assignment.is_empty() {
                 Assignment::new()
             } else {
-                let assignment = embedded::assignment(&member.assignment).map_err(malformed)?;
+                let assignment = embedded::decode_assignment(&member.assignment).map_err(malformed)?;
                 if assignment.user_data.as_ref().is_some_and(|data| !data.is_empty()) {
                     return Err(reject(
                         "an unsupported custom assignor is in use. Please refer to the documentation or switch \
@@ -112,7 +112,7 @@ impl GroupCoordinator {
                     rebalance_timeout_ms: member.rebalance_timeout_ms,
                     client_id: member.client_id,
                     client_host: member.client_host,
-                    subscribed: Arc::new(embedded::names(&subscription)),
+                    subscribed: Arc::new(embedded::topic_names(&subscription)),
                     assigned: Arc::new(
                         assigned
                             .iter()
@@ -156,7 +156,7 @@ impl GroupCoordinator {
         }
         out.write(records::target_epoch(id, epoch, 0));
         for (member_id, member) in &members {
-            out.write(records::current(id, member_id, member));
+            out.write(records::current_assignment(id, member_id, member));
             if let Some(classic) = &member.classic {
                 let timer = ConsumerTimer::Session(member_id.clone());
                 set_timer(cx, id, timer, classic.session_timeout_ms, out);
@@ -261,7 +261,7 @@ fn classic_group_record(
             rebalance_timeout: member.rebalance_timeout_ms,
             session_timeout: classic.session_timeout_ms,
             subscription: Bytes::copy_from_slice(metadata),
-            assignment: embedded::assignment_for(cx.image, metadata, target.unwrap_or(&empty_assignment))?,
+            assignment: embedded::encode_assignment(cx.image, metadata, target.unwrap_or(&empty_assignment))?,
         });
     }
     let value = GroupMetadataValue {

@@ -36,7 +36,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::{TopicId, Uuid};
 
 pub use self::group::ConsumerGroup;
-pub(super) use self::records::member_of;
+pub(super) use self::records::affected_member_id;
 pub(super) use self::topics::TopicCache;
 
 use super::offsets::{Committer, EPOCH_COMMIT_VERSION_MIN, Expiration};

@@ -19,7 +19,7 @@ use super::member::Member;
 
 /// Returns the member id of a member metadata or current assignment record. Returns `None` for all other
 /// records, including a member's target assignment, which other members' requests can cause to be written.
-pub(in crate::group) fn member_of(record: &GroupRecord) -> Option<&str> {
+pub(in crate::group) fn affected_member_id(record: &GroupRecord) -> Option<&str> {
     match record {
         GroupRecord::ConsumerGroupMemberMetadata(key, _) => Some(&key.member_id),
         GroupRecord::ConsumerGroupCurrentMemberAssignment(key, _) => Some(&key.member_id),
@@ -74,7 +74,7 @@ pub(super) fn target_epoch(group: &str, assignment_epoch: i32, assignment_timest
     (ConsumerGroupTargetAssignmentMetadataKey { group_id: wire(group) }, Some(value)).into()
 }
 
-pub(super) fn current(group: &str, member_id: &str, member: &Member) -> GroupRecord {
+pub(super) fn current_assignment(group: &str, member_id: &str, member: &Member) -> GroupRecord {
     (current_key(group, member_id), Some(member.current_assignment())).into()
 }
 

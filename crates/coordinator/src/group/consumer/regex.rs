@@ -18,7 +18,7 @@ use super::super::{Group, GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
 use super::group::{ConsumerGroup, ResolvedRegex};
 use super::heartbeat::RequestContext;
 use super::member::Member;
-use super::topics::version_of;
+use super::topics::image_version;
 use super::{ConsumerTimer, Rejection, records};
 use crate::re2::compile_anchored;
 
@@ -131,7 +131,7 @@ fn resolve(image: &MetadataImage, regex: &str, now: i64) -> ResolvedRegex {
         Ok(regex) => image.topic_ids().keys().filter(|name| regex.is_match(name)).cloned().collect_ordered(),
         Err(_) => std::collections::BTreeSet::new(),
     };
-    ResolvedRegex { topics, version: version_of(image), timestamp: now }
+    ResolvedRegex { topics, version: image_version(image), timestamp: now }
 }
 
 /// Compiles the expression so that it must match an entire name.

@@ -70,14 +70,14 @@ impl GroupCoordinator {
                             group.put_member(&key.member_id, member);
                         }
                         (None, Some(member)) => {
-                            let left = Member {
+                            let departed = Member {
                                 member_epoch: LEAVE_EPOCH,
                                 previous_member_epoch: LEAVE_EPOCH,
                                 assigned: Arc::default(),
                                 pending_revocation: Arc::default(),
                                 ..member
                             };
-                            group.put_member(&key.member_id, left);
+                            group.put_member(&key.member_id, departed);
                         }
                         (None, None) => {}
                     }

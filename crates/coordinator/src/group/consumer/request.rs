@@ -81,18 +81,18 @@ pub(super) fn validate(
 /// response that bumped it may have been lost.
 pub(super) fn check_epoch(member: &Member, request: &ConsumerGroupHeartbeatRequest) -> Result<(), Rejection> {
     let received = request.member_epoch;
-    let known = member.member_epoch;
-    if received == 0 || received == known {
+    let current = member.member_epoch;
+    if received == 0 || received == current {
         return Ok(());
     }
     let owned = request.topic_partitions.as_deref();
-    if received < known
+    if received < current
         && received == member.previous_member_epoch
         && owns_only_assigned(owned, &member.assigned)
     {
         return Ok(());
     }
-    Err(Rejection::fenced_epoch("consumer", received, known))
+    Err(Rejection::fenced_epoch("consumer", received, current))
 }
 
 /// Returns whether `owned` is a subset of `assigned`. A member that did not report its partitions may own

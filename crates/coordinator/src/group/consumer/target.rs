@@ -48,43 +48,43 @@ pub(super) struct TargetComputation<'a, 'c> {
 
 impl TargetComputation<'_, '_> {
     /// Returns the member's target assignment, first recomputing it for the whole group if that is due.
-    pub fn target_of(
+    pub fn member_target(
         &self,
         group: &ConsumerGroup,
-        updated: MemberUpdate<'_>,
+        update: MemberUpdate<'_>,
         out: &mut Vec<GroupRecord>,
     ) -> Target {
-        let last = group.target(updated.id, updated.member.instance_id.as_deref());
+        let last = group.target(update.id, update.member.instance_id.as_deref());
         if group.assignment_epoch >= self.group_epoch || !self.is_due(group) {
             return Target { epoch: group.assignment_epoch, assignment: last.cloned().unwrap_or_default() };
         }
-        let replaced = updated.member.instance_id.as_deref().and_then(|id| group.static_member(id));
-        let replaced = replaced.map(|(id, _)| id).filter(|id| *id != updated.id);
+        let replaced = update.member.instance_id.as_deref().and_then(|id| group.static_member(id));
+        let replaced = replaced.map(|(id, _)| id).filter(|id| *id != update.id);
         let mut spec = GroupSpec::default();
         let mut subscriptions = SubscriptionResolver { image: self.cx.image, group, cache: BTreeMap::new() };
         for (id, member) in group.members() {
-            if id != updated.id && Some(id) != replaced {
+            if id != update.id && Some(id) != replaced {
                 let assigned = group.targets().get(id).cloned().unwrap_or_default();
                 spec.members
                     .insert(id.clone(), subscriptions.spec(member, assigned, &mut spec.partition_counts));
             }
         }
         let assigned = last.cloned().unwrap_or_default();
-        let own = subscriptions.spec(updated.member, assigned, &mut spec.partition_counts);
-        spec.members.insert(updated.id.clone(), own);
+        let member_spec = subscriptions.spec(update.member, assigned, &mut spec.partition_counts);
+        spec.members.insert(update.id.clone(), member_spec);
 
         let configured = &self.cx.settings.consumer.assignors;
-        let assignor = assignor_with(configured, group, updated.old, updated.member);
+        let assignor = assignor_with(configured, group, update.old, update.member);
         let mut assignment = Assignor::from_name(assignor).unwrap_or(Assignor::ALL[0]).assign(&spec);
         for (id, member) in &spec.members {
             let new = assignment.get(id);
-            let is_known = group.targets().contains_key(id) || (id == updated.id && replaced.is_some());
+            let is_known = group.targets().contains_key(id) || (id == update.id && replaced.is_some());
             if !is_known || new.unwrap_or(&Assignment::new()) != &member.assigned {
                 out.push(records::target(self.group_id, id, new.unwrap_or(&Assignment::new())));
             }
         }
         out.push(records::target_epoch(self.group_id, self.group_epoch, self.cx.wall.0));
-        Target { epoch: self.group_epoch, assignment: assignment.remove(updated.id).unwrap_or_default() }
+        Target { epoch: self.group_epoch, assignment: assignment.remove(update.id).unwrap_or_default() }
     }
 
     /// Returns whether the assignment interval has elapsed since the last computation. Until then, changes
@@ -105,13 +105,13 @@ pub(super) fn assignor_with<'a>(
     new: &Member,
 ) -> &'a str {
     let vote = |member: &Member, name: &str| usize::from(member.assignor.as_deref() == Some(name));
-    preferred(configured, |name| {
+    preferred_assignor(configured, |name| {
         (group.assignors().count(name) + vote(new, name)).saturating_sub(old.map_or(0, |old| vote(old, name)))
     })
 }
 
 /// Returns the assignor with the most votes. Ties go to the one that is configured first.
-pub(super) fn preferred(assignors: &[String], votes: impl Fn(&str) -> usize) -> &str {
+pub(super) fn preferred_assignor(assignors: &[String], votes: impl Fn(&str) -> usize) -> &str {
     let mut best = assignors.first().map_or(Assignor::ALL[0].name(), String::as_str);
     for name in assignors {
         if votes(name) > votes(best) {

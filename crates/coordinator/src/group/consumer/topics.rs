@@ -40,7 +40,7 @@ impl TopicCache {
             });
         }
         if !delta.topics_created.is_empty() {
-            self.last_creation_version = Some(version_of(image));
+            self.last_creation_version = Some(image_version(image));
         }
     }
 
@@ -51,7 +51,7 @@ impl TopicCache {
 
     /// Returns the version of the latest image that created a topic.
     pub fn last_creation_version(&mut self, image: &MetadataImage) -> i64 {
-        *self.last_creation_version.get_or_insert(version_of(image))
+        *self.last_creation_version.get_or_insert(image_version(image))
     }
 
     /// Returns the combined hash of the named topics in the given order, skipping those that do not exist.
@@ -70,13 +70,13 @@ impl TopicCache {
 }
 
 /// Returns an image's version as it is stored in records, which is the offset of the image's last record.
-pub(super) fn version_of(image: &MetadataImage) -> i64 {
+pub(super) fn image_version(image: &MetadataImage) -> i64 {
     image.next_offset().0 - 1
 }
 
 fn topic_hash(image: &MetadataImage, topic: &TopicImage) -> u64 {
     let mut hasher = Xxh3Default::new();
-    let int = |hasher: &mut Xxh3Default, value: i32| hasher.update(&value.to_le_bytes());
+    let hash_int = |hasher: &mut Xxh3Default, value: i32| hasher.update(&value.to_le_bytes());
     // Strings are hashed as in Java: the UTF-16 code units, followed by the length.
     let text = |hasher: &mut Xxh3Default, text: &str| {
         let mut length = 0;
@@ -84,21 +84,21 @@ fn topic_hash(image: &MetadataImage, topic: &TopicImage) -> u64 {
             hasher.update(&unit.to_le_bytes());
             length += 1;
         }
-        int(hasher, length);
+        hash_int(hasher, length);
     };
     let bits = topic.id.0.0;
     hasher.update(&[HASH_VERSION]);
     hasher.update(&high_half(bits).to_le_bytes());
     hasher.update(&high_half(bits << 64).to_le_bytes());
     text(&mut hasher, &topic.name);
-    int(&mut hasher, i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX));
+    hash_int(&mut hasher, i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX));
     for (index, partition) in &topic.partitions {
-        int(&mut hasher, index.0);
+        hash_int(&mut hasher, index.0);
         let racks = partition.replicas.iter().filter_map(|node| image.broker(*node)?.rack.as_deref());
         let mut racks: Vec<&str> = racks.collect();
         racks.sort_unstable();
         for rack in racks {
-            int(&mut hasher, i32::try_from(rack.encode_utf16().count()).unwrap_or(i32::MAX));
+            hash_int(&mut hasher, i32::try_from(rack.encode_utf16().count()).unwrap_or(i32::MAX));
             text(&mut hasher, rack);
         }
     }
@@ -181,6 +181,6 @@ mod tests {
         assert_eq!(topics.version(), 0);
         let delta = MetadataDelta { topics_created: [TopicId(Uuid(1))].into(), ..Default::default() };
         topics.update(&image, &delta);
-        assert_eq!((topics.version(), topics.last_creation_version(&image)), (1, version_of(&image)));
+        assert_eq!((topics.version(), topics.last_creation_version(&image)), (1, image_version(&image)));
     }
 }

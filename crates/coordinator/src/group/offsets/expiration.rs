@@ -27,7 +27,7 @@ impl GroupCoordinator {
                 Group::Streams(group) => Some(group.expiration()),
                 Group::Share(_) => continue,
             };
-            if self.expire_offsets_of(cx, id, group, expiration, out) && group.is_empty() {
+            if self.expire_group_offsets(cx, id, group, expiration, out) && group.is_empty() {
                 group.write_tombstones(id, out);
             }
         }
@@ -35,7 +35,7 @@ impl GroupCoordinator {
 
     /// Writes tombstones for a group's expired offsets. Returns `true` if the group has no offsets left
     /// afterwards.
-    fn expire_offsets_of(
+    fn expire_group_offsets(
         &self,
         cx: &GroupCtx<'_>,
         id: &str,

@@ -112,9 +112,9 @@ impl Offsets {
         self.by_group.get(id)
     }
 
-    fn put(&mut self, at: RecordPosition, key: &OffsetCommitKey, value: &OffsetCommitValue) {
+    fn put(&mut self, position: RecordPosition, key: &OffsetCommitKey, value: &OffsetCommitValue) {
         let committed = CommittedOffset {
-            record_offset: at.offset,
+            record_offset: position.offset,
             offset: value.offset,
             leader_epoch: value.leader_epoch,
             metadata: value.metadata.as_str().into(),
@@ -123,7 +123,7 @@ impl Offsets {
             topic_id: TopicId(value.topic_id),
         };
         let group_offsets = or_default(&mut self.by_group, &key.group);
-        match at.transaction {
+        match position.transaction {
             None => group_offsets.committed.insert(&key.topic, key.partition, committed),
             Some(producer) => {
                 group_offsets.open_transactions.or_default(&key.topic, key.partition).insert(producer);
@@ -186,7 +186,7 @@ impl Offsets {
 impl GroupCoordinator {
     pub(super) fn apply_offset_commit(
         &mut self,
-        at: RecordPosition,
+        position: RecordPosition,
         key: &OffsetCommitKey,
         value: Option<&OffsetCommitValue>,
     ) {
@@ -197,7 +197,7 @@ impl GroupCoordinator {
                 if !self.groups.contains_key(&*key.group) {
                     self.groups.insert((&*key.group).into(), Group::Classic(Box::default()));
                 }
-                self.offsets.put(at, key, value);
+                self.offsets.put(position, key, value);
             }
         }
     }
@@ -232,9 +232,9 @@ mod tests {
         RecordPosition { offset: Offset(offset), transaction }
     }
 
-    fn commit(coordinator: &mut GroupCoordinator, at: RecordPosition, offset: i64) {
+    fn commit(coordinator: &mut GroupCoordinator, position: RecordPosition, offset: i64) {
         let value = OffsetCommitValue { offset, ..Default::default() };
-        coordinator.apply_offset_commit(at, &key("g", "t", 0), Some(&value));
+        coordinator.apply_offset_commit(position, &key("g", "t", 0), Some(&value));
     }
 
     fn committed(coordinator: &GroupCoordinator) -> Option<i64> {

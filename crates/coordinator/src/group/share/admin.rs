@@ -26,7 +26,7 @@ use super::super::{GroupCoordinator, GroupCtx, GroupOutcome, GroupReply};
 use super::group::ShareGroup;
 use super::state::{Failures, StateChange};
 use super::target::CallContext;
-use super::{check_served, find, records};
+use super::{check_enabled, find, records};
 use crate::contract::ReplyKey;
 
 /// The maximum number of requests queued for one group. Further requests get a retriable error.
@@ -187,7 +187,7 @@ impl AdminRequest {
         if matches!(self, Self::DeleteGroup(_)) {
             return Ok(());
         }
-        check_served(cx)?;
+        check_enabled(cx)?;
         if self.group_id().is_empty() {
             return Err(Rejection::new(ErrorCode::InvalidGroupId, "The group id is invalid."));
         }

@@ -10,12 +10,12 @@ use super::super::assignor::Assignment;
 use super::super::record::wire;
 use super::super::{GroupCoordinator, GroupCtx};
 use super::group::Member;
-use super::{assignor, check_served, existing, records};
+use super::{assignor, check_enabled, records, require_group};
 
 impl GroupCoordinator {
     pub(in crate::group) fn describe_share(&self, cx: &GroupCtx<'_>, id: &str) -> DescribedGroup {
         let base = DescribedGroup { group_id: wire(id), ..Default::default() };
-        match check_served(cx).and_then(|()| existing(&self.groups, id)) {
+        match check_enabled(cx).and_then(|()| require_group(&self.groups, id)) {
             Ok(group) => DescribedGroup {
                 group_state: WireStr::from_static(group.state_name()),
                 group_epoch: group.epoch,
@@ -33,7 +33,7 @@ impl GroupCoordinator {
     }
 
     pub(in crate::group) fn share_partitions(&self, cx: &GroupCtx<'_>, id: &str) -> Assignment {
-        existing(&self.groups, id)
+        require_group(&self.groups, id)
             .map(|group| group.partitions.without_deleted_topics(cx.image).initialized)
             .unwrap_or_default()
     }

@@ -118,7 +118,10 @@ pub(super) fn iter_partitions(assignment: &Assignment) -> impl Iterator<Item = (
 }
 
 /// Returns all partitions of the topic, or none if it has been deleted.
-pub(super) fn partitions_of(image: &MetadataImage, topic: TopicId) -> impl Iterator<Item = (TopicId, i32)> {
+pub(super) fn topic_partitions(
+    image: &MetadataImage,
+    topic: TopicId,
+) -> impl Iterator<Item = (TopicId, i32)> {
     image.topic(topic).into_iter().flat_map(|topic| topic.partitions.keys().map(|index| (topic.id, index.0)))
 }
 

@@ -20,10 +20,10 @@ use klamm_protocol::ordered::CollectOrdered;
 use super::super::record::wire;
 use super::super::rejection::Rejection;
 use super::super::{Client, GroupCoordinator, GroupCtx, GroupOutcome, GroupReply, GroupTimer};
-use super::group::{Member, ShareGroup, iter_partitions, partitions_of, subscribed_by};
+use super::group::{Member, ShareGroup, iter_partitions, subscribed_by, topic_partitions};
 use super::state::PendingWork;
 use super::target::{CallContext, NewTarget};
-use super::{ShareTimer, check_served, existing, find, records, renew_session, set_timer, timing};
+use super::{ShareTimer, check_enabled, find, records, renew_session, require_group, set_timer, timing};
 use crate::contract::ReplyKey;
 
 const LEAVE_EPOCH: i32 = -1;
@@ -43,7 +43,7 @@ impl GroupCoordinator {
     ) {
         let id = Arc::from(&*request.group_id);
         let member_id = Arc::from(&*request.member_id);
-        let result = check_served(cx).and_then(|()| validate(request)).and_then(|()| {
+        let result = check_enabled(cx).and_then(|()| validate(request)).and_then(|()| {
             if request.member_epoch != LEAVE_EPOCH {
                 return self.handle_share_heartbeat(cx, (&id, &member_id), request, client, out);
             }
@@ -84,22 +84,22 @@ impl GroupCoordinator {
         let members = group.others(member_id).chain([(member_id, &member)]);
         let is_resubscribed = old.is_none_or(|old| old.subscribed != member.subscribed);
         let mut epoch = group.epoch;
-        let mut checked = Some(self.topics.version());
-        if is_resubscribed || group.checked_topics != checked {
+        let mut checked_topics = Some(self.topics.version());
+        if is_resubscribed || group.checked_topics != checked_topics {
             let names = subscribed_by(members.clone());
             let hash = self.topics.hash(cx.image, names.iter().copied());
             let (mut uninitialized, is_any_unassigned) = call.check_partitions(&names);
             if !uninitialized.is_empty() {
-                checked = None;
+                checked_topics = None;
             }
             uninitialized.retain(|(topic, _)| !group.partitions.deleting.contains(topic));
-            let initializes =
+            let must_initialize =
                 !uninitialized.is_empty() && !self.share_work.get(id).is_some_and(PendingWork::is_running);
-            if is_resubscribed || hash != group.metadata_hash || is_any_unassigned || initializes {
+            if is_resubscribed || hash != group.metadata_hash || is_any_unassigned || must_initialize {
                 epoch += 1;
                 out.write(records::epoch(id, epoch, hash));
             }
-            if initializes {
+            if must_initialize {
                 let change = call.initialize(epoch, call.initial_offsets(uninitialized), out);
                 self.share_work.entry(id.clone()).or_default().begin(change, None);
             }
@@ -122,7 +122,7 @@ impl GroupCoordinator {
         if knows_assignment && request.subscribed_topic_names.is_none() {
             response.assignment = None;
         }
-        self.set_checked_share_topics(id, checked);
+        self.set_checked_share_topics(id, checked_topics);
         Ok(response)
     }
 
@@ -135,7 +135,7 @@ impl GroupCoordinator {
         member_id: &Arc<str>,
         out: &mut GroupOutcome,
     ) -> Result<(), Rejection> {
-        let group = existing(&self.groups, id)?;
+        let group = require_group(&self.groups, id)?;
         if !group.members.contains_key(member_id) {
             return Err(Rejection::unknown_member(member_id, id));
         }
@@ -158,7 +158,7 @@ impl GroupCoordinator {
         out: &mut GroupOutcome,
     ) {
         for (key, member_id) in self.take_delayed_joins(id, out) {
-            let result = existing(&self.groups, id).and_then(|group| {
+            let result = require_group(&self.groups, id).and_then(|group| {
                 let member = group.members.get(&member_id).cloned();
                 let mut member = member.ok_or_else(|| Rejection::unknown_member(&member_id, id))?;
                 CallContext { cx, id, group }.reconcile(&member_id, &mut member, target, out);
@@ -205,7 +205,7 @@ impl<'a> CallContext<'a, '_> {
     fn check_partitions(self, names: &BTreeSet<&Arc<str>>) -> (Vec<(TopicId, i32)>, bool) {
         let Self { cx, group, .. } = self;
         let topics = names.iter().filter_map(|name| cx.image.topic_by_name(name));
-        let partitions = topics.flat_map(|topic| partitions_of(cx.image, topic.id));
+        let partitions = topics.flat_map(|topic| topic_partitions(cx.image, topic.id));
         let (ready, uninitialized): (Vec<_>, _) =
             partitions.partition(|partition| group.partitions.is_initialized(*partition));
         let assigned: BTreeSet<_> = group.targets.values().flat_map(iter_partitions).collect_ordered();

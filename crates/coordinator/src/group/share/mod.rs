@@ -46,7 +46,7 @@ pub struct ShareStateOutcome {
     /// The effect's group.
     pub group_id: Arc<str>,
     /// The effect's id.
-    pub ticket: EffectId,
+    pub effect_id: EffectId,
     /// The partitions for which the effect is not known to have succeeded.
     pub failed: BTreeMap<(TopicId, i32), ErrorCode>,
 }
@@ -65,12 +65,12 @@ pub enum ShareTimer {
 
 /// Returns whether the cluster's `share.version` enables share groups.
 #[must_use]
-pub fn is_served(image: &MetadataImage) -> bool {
+pub fn is_enabled(image: &MetadataImage) -> bool {
     image.feature_level(SHARE_VERSION) >= 1
 }
 
-fn check_served(cx: &GroupCtx<'_>) -> Result<(), Rejection> {
-    if is_served(cx.image) { Ok(()) } else { Err(Rejection::unsupported_version()) }
+fn check_enabled(cx: &GroupCtx<'_>) -> Result<(), Rejection> {
+    if is_enabled(cx.image) { Ok(()) } else { Err(Rejection::unsupported_version()) }
 }
 
 fn timing(cx: &GroupCtx<'_>, id: &Arc<str>) -> Timing {
@@ -98,7 +98,7 @@ fn find<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<Option<&'
     }
 }
 
-fn existing<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<&'a ShareGroup, Rejection> {
+fn require_group<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<&'a ShareGroup, Rejection> {
     find(groups, id)?.ok_or_else(|| Rejection::group_not_found(id))
 }
 

@@ -51,7 +51,7 @@ pub(super) fn target(group: &str, id: &str, target: Option<&Assignment>) -> Grou
     (ShareGroupTargetAssignmentMemberKey { group_id: wire(group), member_id: wire(id) }, value).into()
 }
 
-pub(super) fn current(group: &str, id: &str, member: Option<&Member>) -> GroupRecord {
+pub(super) fn current_assignment(group: &str, id: &str, member: Option<&Member>) -> GroupRecord {
     let value = member.map(|member| ShareGroupCurrentMemberAssignmentValue {
         member_epoch: member.epoch,
         previous_member_epoch: member.previous_epoch,
@@ -80,7 +80,7 @@ pub(super) fn state_partitions(image: &MetadataImage, group: &str, state: &State
 
 /// Returns the tombstones of one member, in the order in which Kafka can load them.
 pub(super) fn member_tombstones(group: &str, id: &str) -> [GroupRecord; 3] {
-    [current(group, id, None), target(group, id, None), subscription(group, id, None)]
+    [current_assignment(group, id, None), target(group, id, None), subscription(group, id, None)]
 }
 
 /// Returns the tombstones of an empty group.

@@ -21,9 +21,9 @@ use klamm_protocol::ordered::CollectOrdered;
 use super::super::rejection::Rejection;
 use super::super::{Group, GroupCoordinator, GroupCtx, GroupEffect, GroupOutcome};
 use super::admin::{AdminRequest, PendingResponse};
-use super::group::{StatePartitions, iter_partitions, partitions_of};
+use super::group::{StatePartitions, iter_partitions, topic_partitions};
 use super::target::CallContext;
-use super::{EffectId, ShareStateOutcome, ShareTimer, existing, records, set_timer};
+use super::{EffectId, ShareStateOutcome, ShareTimer, records, require_group, set_timer};
 use crate::contract::ReplyKey;
 
 /// The start offset that defers to `share.auto.offset.reset`.
@@ -47,7 +47,7 @@ pub(in crate::group) struct PendingWork {
 /// An initialization or deletion whose effect has been dispatched.
 #[derive(Debug)]
 pub(super) struct StateChange {
-    ticket: EffectId,
+    effect_id: EffectId,
     is_deletion: bool,
     partitions: BTreeSet<(TopicId, i32)>,
 }
@@ -101,11 +101,16 @@ impl CallContext<'_, '_> {
                 state.initializing.entry(topic).or_default().insert(partition);
             }
         }
-        let ticket = self.write_intent(&state, out);
+        let effect_id = self.write_intent(&state, out);
         let partitions = start_offsets.keys().copied().collect_ordered();
         let group_id = self.id.clone();
-        out.effects.push(GroupEffect::InitializeShareState { group_id, ticket, state_epoch, start_offsets });
-        StateChange { ticket, is_deletion: false, partitions }
+        out.effects.push(GroupEffect::InitializeShareState {
+            group_id,
+            effect_id,
+            state_epoch,
+            start_offsets,
+        });
+        StateChange { effect_id, is_deletion: false, partitions }
     }
 
     /// Starts deleting the state of these topics. Returns `None` if they have no partitions.
@@ -120,15 +125,19 @@ impl CallContext<'_, '_> {
             state.initializing.remove(&topic);
             state.initialized.remove(&topic);
             state.deleting.insert(topic);
-            partitions.extend(partitions_of(self.cx.image, topic));
+            partitions.extend(topic_partitions(self.cx.image, topic));
         }
         if partitions.is_empty() {
             return None;
         }
-        let ticket = self.write_intent(&state, out);
+        let effect_id = self.write_intent(&state, out);
         let group_id = self.id.clone();
-        out.effects.push(GroupEffect::DeleteShareState { group_id, ticket, partitions: partitions.clone() });
-        Some(StateChange { ticket, is_deletion: true, partitions })
+        out.effects.push(GroupEffect::DeleteShareState {
+            group_id,
+            effect_id,
+            partitions: partitions.clone(),
+        });
+        Some(StateChange { effect_id, is_deletion: true, partitions })
     }
 
     fn write_intent(self, state: &StatePartitions, out: &mut GroupOutcome) -> EffectId {
@@ -197,9 +206,9 @@ impl GroupCoordinator {
         outcome: ShareStateOutcome,
         out: &mut GroupOutcome,
     ) {
-        let ShareStateOutcome { group_id: ref id, ticket, mut failed } = outcome;
+        let ShareStateOutcome { group_id: ref id, effect_id, mut failed } = outcome;
         let Some(work) = self.share_work.get_mut(id) else { return };
-        let Some((change, waiter)) = work.running.take_if(|(change, _)| change.ticket == ticket) else {
+        let Some((change, waiter)) = work.running.take_if(|(change, _)| change.effect_id == effect_id) else {
             return;
         };
         // The state of a deleted topic is deleted together with the topic.
@@ -208,7 +217,8 @@ impl GroupCoordinator {
         let pause_ms = if is_paused { cx.settings.share.initialize_retry_interval_ms } else { 0 };
         set_timer(cx, id, ShareTimer::StateChange, pause_ms, out);
 
-        let group = existing(&self.groups, id).expect("a group is not removed while its state is changing");
+        let group =
+            require_group(&self.groups, id).expect("a group is not removed while its state is changing");
         let call = CallContext { cx, id, group };
         let state = change.apply_result(group.partitions.clone(), &failed, waiter.is_some());
         if state != group.partitions {
@@ -232,13 +242,13 @@ impl GroupCoordinator {
                 .iter()
                 .map(|partition| (*partition, ErrorCode::RequestTimedOut))
                 .collect_ordered();
-            let outcome = ShareStateOutcome { group_id: id.clone(), ticket: change.ticket, failed };
+            let outcome = ShareStateOutcome { group_id: id.clone(), effect_id: change.effect_id, failed };
             self.share_state_changed(cx, outcome, out);
         } else if let Some((key, admin)) = work.queue.pop_front() {
             set_timer(cx, id, ShareTimer::StateChange, 0, out);
             self.begin_admin(cx, id, key, &admin, out);
         } else if let Some(change) =
-            existing(&self.groups, id).ok().and_then(|group| CallContext { cx, id, group }.resume(out))
+            require_group(&self.groups, id).ok().and_then(|group| CallContext { cx, id, group }.resume(out))
         {
             work.begin(change, None);
         } else {

@@ -67,6 +67,6 @@ impl CallContext<'_, '_> {
             member.epoch = epoch;
         }
         member.assigned = Arc::new(target);
-        out.write(records::current(self.id, id, Some(member)));
+        out.write(records::current_assignment(self.id, id, Some(member)));
     }
 }

@@ -101,7 +101,7 @@ impl Process {
 struct AssignmentBuilder<'a> {
     members: &'a [MemberSpec<'a>],
     assignments: Vec<Tasks>,
-    process_of: Vec<usize>,
+    process_by_member: Vec<usize>,
     processes: Vec<Process>,
     by_load: BTreeSet<(u64, usize)>,
     /// The number of tasks that every member may have.
@@ -114,16 +114,16 @@ impl<'a> AssignmentBuilder<'a> {
     fn new(members: &'a [MemberSpec<'a>]) -> Self {
         let mut process_indexes = BTreeMap::new();
         let mut processes = Vec::new();
-        let mut process_of = Vec::new();
+        let mut process_by_member = Vec::new();
         for (index, member) in members.iter().enumerate() {
             let process_index = *process_indexes.entry(member.process_id).or_insert(processes.len());
             processes.resize_with(process_indexes.len(), Process::default);
             processes[process_index].members.insert((0, index));
-            process_of.push(process_index);
+            process_by_member.push(process_index);
         }
         let by_load = (0..processes.len()).map(|process_index| (0, process_index)).collect_ordered();
         let assignments = vec![Tasks::new(); members.len()];
-        Self { members, assignments, process_of, processes, by_load, quota: 0, extra_count: 0 }
+        Self { members, assignments, process_by_member, processes, by_load, quota: 0, extra_count: 0 }
     }
 
     fn assign_active(&mut self, slots: &mut [TaskSlot<'_>]) {
@@ -187,7 +187,7 @@ impl<'a> AssignmentBuilder<'a> {
     }
 
     fn is_on_other_process(&self, slot: &TaskSlot<'_>, member: usize) -> bool {
-        slot.holders.iter().all(|holder| self.process_of[*holder] != self.process_of[member])
+        slot.holders.iter().all(|holder| self.process_by_member[*holder] != self.process_by_member[member])
     }
 
     /// Counts how often one of the member's tags is not known to differ from that of a holder of the task.
@@ -196,12 +196,14 @@ impl<'a> AssignmentBuilder<'a> {
             .holders
             .iter()
             .flat_map(|holder| self.members[*holder].tags.iter().zip(&self.members[member].tags));
-        pairs.filter(|(theirs, own)| own.is_none() || theirs == own).count()
+        pairs.filter(|(holder_tag, member_tag)| member_tag.is_none() || holder_tag == member_tag).count()
     }
 
     /// Returns one member of each process that has the task's state. The members of a process share a disk.
     fn colocated_with_state(&self, slot: &TaskSlot<'_>) -> impl Iterator<Item = usize> {
-        slot.claims.iter().filter_map(|(.., member)| self.least_loaded_member_of(self.process_of[*member]))
+        slot.claims
+            .iter()
+            .filter_map(|(.., member)| self.least_loaded_member_of(self.process_by_member[*member]))
     }
 
     /// Returns one member of each process, starting with the least loaded process.
@@ -225,7 +227,7 @@ impl<'a> AssignmentBuilder<'a> {
 
     fn assign_task(&mut self, slot: &mut TaskSlot<'_>, member: usize) {
         let count = self.assignments[member].len();
-        let process_index = self.process_of[member];
+        let process_index = self.process_by_member[member];
         let role = if slot.holders.is_empty() { Role::Active } else { Role::Standby };
         self.assignments[member].insert((slot.task.clone(), role));
         slot.holders.push(member);

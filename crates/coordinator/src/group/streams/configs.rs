@@ -11,12 +11,12 @@ use super::super::settings::{StreamsGroupSettings, group_override};
 /// Returns the configuration of the group `id`.
 pub(super) fn for_group(cx: &GroupCtx<'_>, id: &Arc<str>) -> StreamsGroupSettings {
     let broker = &cx.settings.streams;
-    let Some(own) = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone())) else {
+    let Some(overrides) = cx.image.config(&ConfigResource::new(ConfigResourceType::Group, id.clone())) else {
         return broker.clone();
     };
     let keys =
         ["streams.session.timeout.ms", "streams.heartbeat.interval.ms", "streams.assignment.interval.ms"];
-    let tags = own.get("streams.rack.aware.assignment.tags").map(|text| {
+    let tags = overrides.get("streams.rack.aware.assignment.tags").map(|text| {
         text.split(',').map(str::trim).filter(|tag| !tag.is_empty()).map(str::to_owned).collect()
     });
     StreamsGroupSettings {

@@ -15,12 +15,12 @@ use super::group::{Member, TaskOffsets};
 use super::layout::partition_count;
 use super::tasks::{Task, Tasks, to_task_lists};
 use super::topology::Topology;
-use super::{assignor, existing};
+use super::{assignor, require_group};
 
 impl GroupCoordinator {
     pub(in crate::group) fn describe_streams(&self, cx: &GroupCtx<'_>, id: &str) -> DescribedGroup {
         let base = DescribedGroup { group_id: wire(id), ..Default::default() };
-        let group = match existing(&self.groups, id) {
+        let group = match require_group(&self.groups, id) {
             Ok(group) => group,
             Err(rejection) => {
                 return DescribedGroup {
@@ -94,7 +94,7 @@ fn describe_member(
     let profile = member.profile.clone();
     described::Member {
         member_id: wire(id),
-        member_epoch: member.progress.epoch,
+        member_epoch: member.current.epoch,
         instance_id: profile.instance_id,
         rack_id: profile.rack_id,
         client_id: profile.client_id,
@@ -107,7 +107,7 @@ fn describe_member(
         client_tags: profile.client_tags.iter().map(|tag| key_value(&tag.key, &tag.value)).collect(),
         task_offsets: restored.map(|restored| offsets(&restored.offsets)).unwrap_or_default(),
         task_end_offsets: restored.map(|restored| offsets(&restored.end_offsets)).unwrap_or_default(),
-        assignment: assignment(&member.progress.assigned),
+        assignment: assignment(&member.current.assigned),
         target_assignment: target.map(assignment).unwrap_or_default(),
         is_classic: false,
     }

@@ -30,15 +30,15 @@ impl AssignmentContext<'_, '_> {
         }
         let entry = |((host, port), members): (_, Vec<_>)| EndpointToPartitions {
             user_endpoint: ResponseEndpoint { host, port },
-            active_partitions: self.partitions_of(&members, true),
-            standby_partitions: self.partitions_of(&members, false),
+            active_partitions: self.served_partitions(&members, true),
+            standby_partitions: self.served_partitions(&members, false),
         };
         by_endpoint.into_iter().map(entry).collect()
     }
 
-    fn partitions_of(&self, members: &[&Member], is_active: bool) -> Vec<TopicPartition> {
+    fn served_partitions(&self, members: &[&Member], is_active: bool) -> Vec<TopicPartition> {
         let mut by_topic = BTreeMap::<&str, BTreeSet<i32>>::new();
-        let tasks = members.iter().flat_map(|member| member.progress.assigned.iter());
+        let tasks = members.iter().flat_map(|member| member.current.assigned.iter());
         for (task, _) in tasks.filter(|(_, role)| (*role == Role::Active) == is_active) {
             for topic in self.topology.subtopology(&task.subtopology).into_iter().flat_map(sources) {
                 // A source topic may have fewer partitions than its subtopology has tasks.
@@ -57,7 +57,7 @@ impl AssignmentContext<'_, '_> {
 
 /// Returns the epoch of these endpoints, independent of their order. It is 0, the members' initial value, if
 /// there are none, and positive otherwise.
-pub(super) fn epoch_of(endpoints: &[EndpointToPartitions]) -> i32 {
+pub(super) fn information_epoch(endpoints: &[EndpointToPartitions]) -> i32 {
     let sum = endpoints.iter().map(hash).fold(0, u64::wrapping_add);
     i32::try_from(sum >> 33).expect("the value fits in 31 bits").max(i32::from(!endpoints.is_empty()))
 }

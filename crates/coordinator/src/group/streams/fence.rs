@@ -13,7 +13,7 @@ use super::super::rejection::Rejection;
 use super::super::{GroupCoordinator, GroupCtx, GroupOutcome, GroupTimer};
 use super::group::{Member, StreamsGroup};
 use super::reconcile::STATIC_LEAVE_EPOCH;
-use super::{StreamsHeartbeat, StreamsTimer, configs, existing, records, request, set_timer};
+use super::{StreamsHeartbeat, StreamsTimer, configs, records, request, require_group, set_timer};
 
 impl GroupCoordinator {
     pub(super) fn leave_streams(
@@ -23,10 +23,14 @@ impl GroupCoordinator {
         out: &mut GroupOutcome,
     ) -> Result<StreamsHeartbeat, Rejection> {
         let id = Arc::<str>::from(&*request.group_id);
-        let group = existing(&self.groups, &id)?;
+        let group = require_group(&self.groups, &id)?;
         let (member_id, member) = request::identify(group, request)?;
         if request.member_epoch == STATIC_LEAVE_EPOCH {
-            out.write(records::progress(&id, member_id, Some(&member.progress.after_static_leave())));
+            out.write(records::current_assignment(
+                &id,
+                member_id,
+                Some(&member.current.after_static_leave()),
+            ));
         } else {
             group.fence(cx, &id, member_id, out);
         }
@@ -56,11 +60,11 @@ impl GroupCoordinator {
             StreamsTimer::Session(member_id) => (member_id, true),
             StreamsTimer::Rebalance(member_id) => (member_id, false),
         };
-        if let Ok(group) = existing(&self.groups, id)
+        if let Ok(group) = require_group(&self.groups, id)
             && group
                 .members()
                 .get(&member_id)
-                .is_some_and(|member| is_session_expired || !member.progress.revoking.is_empty())
+                .is_some_and(|member| is_session_expired || !member.current.revoking.is_empty())
         {
             group.fence(cx, id, &member_id, out);
             if let Some(soft) = self.streams_soft.get_mut(id) {
@@ -79,7 +83,7 @@ impl GroupCoordinator {
         out: &mut GroupOutcome,
     ) {
         let id = Arc::<str>::from(id);
-        let Some(group) = existing(&self.groups, &id).ok().filter(|group| !group.is_empty()) else {
+        let Some(group) = require_group(&self.groups, &id).ok().filter(|group| !group.is_empty()) else {
             self.streams_soft.remove(&id);
             return;
         };
@@ -107,7 +111,7 @@ impl StreamsGroup {
     /// Returns whether all members other than `member_id` have stopped. Static members stay in the group
     /// after they stop, and must be able to start again.
     fn have_all_others_stopped(&self, member_id: &Arc<str>) -> bool {
-        self.members().iter().all(|(id, other)| id == member_id || other.progress.epoch == STATIC_LEAVE_EPOCH)
+        self.members().iter().all(|(id, other)| id == member_id || other.current.epoch == STATIC_LEAVE_EPOCH)
     }
 
     fn fence(&self, cx: &GroupCtx<'_>, id: &Arc<str>, member_id: &Arc<str>, out: &mut GroupOutcome) {
@@ -154,7 +158,7 @@ pub(super) fn update_rebalance_timer(
     out: &mut GroupOutcome,
 ) {
     let timer = StreamsTimer::Rebalance(member_id.clone());
-    if member.progress.revoking.is_empty() {
+    if member.current.revoking.is_empty() {
         out.cancel_timer(GroupTimer::Streams(id.clone(), timer));
     } else {
         set_timer(cx, id, timer, member.profile.rebalance_timeout_ms, out);

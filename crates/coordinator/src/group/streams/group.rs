@@ -10,7 +10,7 @@ use klamm_protocol::messages::streams_group_records::StreamsGroupMemberMetadataV
 use klamm_protocol::time::MonoMs;
 
 use super::layout::Layout;
-use super::reconcile::Progress;
+use super::reconcile::CurrentAssignment;
 use super::tasks::{Role, Task, Tasks};
 use super::topology::Topology;
 
@@ -56,7 +56,7 @@ pub(super) type Profile = StreamsGroupMemberMetadataValue;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Member {
     pub profile: Profile,
-    pub progress: Arc<Progress>,
+    pub current: Arc<CurrentAssignment>,
 }
 
 /// The state that is discarded by a reload or when the last member leaves. It is stored separately from the
@@ -135,7 +135,7 @@ impl StreamsGroup {
         let mut member = self.remove_member(id).unwrap_or_default();
         change(&mut member);
         let id = Arc::<str>::from(id);
-        for (task, role) in member.progress.held() {
+        for (task, role) in member.current.held() {
             self.holders.entry(task.clone()).or_default().push((id.clone(), *role));
         }
         if let Some(instance_id) = member.profile.instance_id.as_deref() {
@@ -149,7 +149,7 @@ impl StreamsGroup {
 
     pub(super) fn remove_member(&mut self, id: &str) -> Option<Member> {
         let (id, member) = self.members.remove_entry(id)?;
-        for (task, _) in member.progress.held() {
+        for (task, _) in member.current.held() {
             let Some(holders) = self.holders.get_mut(task) else { continue };
             holders.retain(|(holder, _)| *holder != id);
             if holders.is_empty() {

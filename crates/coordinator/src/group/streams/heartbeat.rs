@@ -17,12 +17,12 @@ use super::super::rejection::Rejection;
 use super::super::{Client, Group, GroupCoordinator, GroupCtx, GroupOutcome};
 use super::group::{AssignmentInputs, CachedLayout, Member, NOT_VALIDATED, Profile, SoftState, StreamsGroup};
 use super::layout::Layout;
-use super::reconcile::{LEAVE_EPOCH, Progress, ReconciliationStep, STATIC_LEAVE_EPOCH};
+use super::reconcile::{CurrentAssignment, LEAVE_EPOCH, ReconciliationStep, STATIC_LEAVE_EPOCH};
 use super::request::{self, Sender};
 use super::target::AssignmentContext;
 use super::tasks::{Role, Task, Tasks, to_task_lists};
 use super::topology::Topology;
-use super::{StreamsHeartbeat, StreamsTimer, configs, endpoints, existing, fence, records, set_timer};
+use super::{StreamsHeartbeat, StreamsTimer, configs, endpoints, fence, records, require_group, set_timer};
 
 impl GroupCoordinator {
     pub(in crate::group) fn streams_group_heartbeat(
@@ -67,7 +67,7 @@ impl GroupCoordinator {
                 ));
             }
             Some(Group::Classic(group)) if is_joining && group.is_empty() => &new_group,
-            Some(_) => existing(&self.groups, id)?,
+            Some(_) => require_group(&self.groups, id)?,
         };
         let configs = &configs::for_group(cx, id);
         let sender = &Sender::from_request(group, request, configs.max_size)?;
@@ -84,8 +84,8 @@ impl GroupCoordinator {
         }
         let soft = self.streams_soft.entry(id.clone()).or_default();
         soft.cached_layout = Some(cached_layout.clone());
-        let plan = AssignmentContext { cx, id, group, configs, topology, layout: &cached_layout.layout };
-        Ok(HeartbeatContext { plan, sender, request, soft, out }.run(
+        let context = AssignmentContext { cx, id, group, configs, topology, layout: &cached_layout.layout };
+        Ok(HeartbeatContext { context, sender, request, soft, out }.run(
             client,
             cached_layout.metadata_hash,
             version,
@@ -104,7 +104,7 @@ fn refresh_layout(
     if let Some(last) = last.filter(|last| last.topics_version == topics_version) {
         return Ok(last.clone());
     }
-    let metadata_hash = topics.hash(cx.image, topology.required());
+    let metadata_hash = topics.hash(cx.image, topology.required_topics());
     let layout = match last.filter(|last| last.metadata_hash == metadata_hash) {
         Some(last) => last.layout.clone(),
         None => Arc::new(Layout::compute(topology, cx.image)?),
@@ -114,7 +114,7 @@ fn refresh_layout(
 
 /// The context for handling a heartbeat that has passed validation.
 struct HeartbeatContext<'a, 'c> {
-    plan: AssignmentContext<'a, 'c>,
+    context: AssignmentContext<'a, 'c>,
     sender: &'a Sender<'a>,
     request: &'a Request,
     soft: &'a mut SoftState,
@@ -127,21 +127,21 @@ impl<'a> HeartbeatContext<'a, '_> {
         let (mut member, has_member_changed) = self.update_member(client);
         let epoch = self.group_epoch(has_member_changed, metadata_hash);
         let delay = self.delay(epoch);
-        let (target_epoch, target) = if delay.is_none() && epoch > self.plan.group.assignment_epoch {
+        let (target_epoch, target) = if delay.is_none() && epoch > self.context.group.assignment_epoch {
             (epoch, Cow::Owned(self.assign(epoch, &member.profile)))
         } else {
-            (self.plan.group.assignment_epoch, self.last_target().map(Cow::Borrowed).unwrap_or_default())
+            (self.context.group.assignment_epoch, self.last_target().map(Cow::Borrowed).unwrap_or_default())
         };
         self.reconcile(&mut member, target_epoch, &target);
-        let mut result = self.plan.statuses(self.soft, &member.profile, delay, version);
-        self.set_tasks(&member.progress, &mut result.response);
+        let mut result = self.context.statuses(self.soft, &member.profile, delay, version);
+        self.set_tasks(&member.current, &mut result.response);
         self.set_endpoints(&member, &mut result.response);
         result
     }
 
     /// Updates the soft state and the timers.
     fn update_soft_state(&mut self) {
-        let AssignmentContext { cx, id, group, configs, layout, .. } = self.plan;
+        let AssignmentContext { cx, id, group, configs, layout, .. } = self.context;
         let member_id = &self.sender.id;
         set_timer(
             cx,
@@ -165,16 +165,16 @@ impl<'a> HeartbeatContext<'a, '_> {
     /// Writes the member's metadata. Returns the member, and whether it changed in a way that affects the
     /// assignment.
     fn update_member(&mut self, client: &Client) -> (Member, bool) {
-        let id = self.plan.id;
+        let id = self.context.id;
         let member_id = &self.sender.id;
         let Some((old_id, old)) = self.sender.existing else {
             let empty = Profile { instance_id: None, rack_id: None, ..Profile::default() };
-            let profile = request::profile(empty, self.request, client);
+            let profile = request::updated_profile(empty, self.request, client);
             self.out.write(records::profile(id, member_id, Some(&profile)));
             return (Member { profile, ..Member::default() }, true);
         };
         let old_profile = &old.profile;
-        let profile = request::profile(old.profile.clone(), self.request, client);
+        let profile = request::updated_profile(old.profile.clone(), self.request, client);
         if old_id != member_id {
             fence::remove(id, old_id, self.out);
             self.out.write(records::target(id, member_id, Some(self.last_target().unwrap_or(&Tasks::new()))));
@@ -187,17 +187,17 @@ impl<'a> HeartbeatContext<'a, '_> {
             || (profile.topology_epoch, &profile.rack_id, &profile.client_tags)
                 != (old_profile.topology_epoch, &old_profile.rack_id, &old_profile.client_tags);
         // The member's new process may already run some of its tasks.
-        let progress = if has_new_process && self.request.member_epoch == 0 {
+        let current = if has_new_process && self.request.member_epoch == 0 {
             Arc::default()
         } else {
-            old.progress.clone()
+            old.current.clone()
         };
-        (Member { profile, progress }, affects_assignment)
+        (Member { profile, current }, affects_assignment)
     }
 
     /// Returns the group epoch, after bumping it if the inputs of the target assignment have changed.
     fn group_epoch(&mut self, have_members_changed: bool, metadata_hash: i64) -> i32 {
-        let AssignmentContext { id, group, configs, topology, layout, .. } = self.plan;
+        let AssignmentContext { id, group, configs, topology, layout, .. } = self.context;
         let validated_topology_epoch = if layout.is_ready() { topology.epoch() } else { NOT_VALIDATED };
         let inputs = AssignmentInputs {
             metadata_hash,
@@ -213,7 +213,7 @@ impl<'a> HeartbeatContext<'a, '_> {
 
     /// Returns the name of the setting that delays the target assignment for `epoch`, if any.
     fn delay(&self, epoch: i32) -> Option<&'static str> {
-        let AssignmentContext { cx, group, configs, .. } = self.plan;
+        let AssignmentContext { cx, group, configs, .. } = self.context;
         if self.soft.is_in_initial_delay {
             return Some("initial rebalance delay");
         }
@@ -223,22 +223,22 @@ impl<'a> HeartbeatContext<'a, '_> {
     }
 
     fn last_target(&self) -> Option<&'a Tasks> {
-        self.plan.group.targets.get(self.sender.existing?.0)
+        self.context.group.targets.get(self.sender.existing?.0)
     }
 
     /// Computes a new target assignment and returns the member's part of it.
     fn assign(&mut self, epoch: i32, profile: &Profile) -> Tasks {
-        let mut members: Vec<_> = self.plan.members().filter(|(id, ..)| !self.sender.has_id(id)).collect();
+        let mut members: Vec<_> = self.context.members().filter(|(id, ..)| !self.sender.has_id(id)).collect();
         // Insert the member in sorted order, so that the target does not depend on whose heartbeat arrived
         // first.
         let position = members.partition_point(|(id, ..)| **id < self.sender.id);
         members.insert(position, (&self.sender.id, profile, self.last_target()));
-        self.plan.assign(epoch, &members, self.soft, self.out).swap_remove(position)
+        self.context.assign(epoch, &members, self.soft, self.out).swap_remove(position)
     }
 
     /// Moves the member one step towards its target assignment.
     fn reconcile(&mut self, member: &mut Member, target_epoch: i32, target: &Tasks) {
-        let AssignmentContext { cx, id, group, .. } = self.plan;
+        let AssignmentContext { cx, id, group, .. } = self.context;
         let is_free = &|task: &Task, role: Role| {
             group.holders(task).filter(|(id, ..)| !self.sender.has_id(id)).all(|(_, other, held_role)| {
                 other.profile.process_id != member.profile.process_id
@@ -246,9 +246,9 @@ impl<'a> HeartbeatContext<'a, '_> {
             })
         };
         let step = ReconciliationStep { target_epoch, target, owned: self.sender.owned.as_ref(), is_free };
-        if let Some(next) = step.apply(&member.progress) {
-            self.out.write(records::progress(id, &self.sender.id, Some(&next)));
-            member.progress = Arc::new(next);
+        if let Some(next) = step.apply(&member.current) {
+            self.out.write(records::current_assignment(id, &self.sender.id, Some(&next)));
+            member.current = Arc::new(next);
             fence::update_rebalance_timer(cx, id, &self.sender.id, member, self.out);
         }
     }
@@ -257,19 +257,19 @@ impl<'a> HeartbeatContext<'a, '_> {
     ///
     /// The tasks are also sent to a member that reports different tasks or an older epoch. It may have missed
     /// a response and be about to start the tasks from the response before that.
-    fn set_tasks(&self, progress: &Progress, response: &mut Response) {
+    fn set_tasks(&self, current: &CurrentAssignment, response: &mut Response) {
         response.member_id = wire(&self.sender.id);
-        response.member_epoch = progress.epoch;
-        response.heartbeat_interval_ms = self.plan.configs.timing.heartbeat_interval_ms;
-        response.task_offset_interval_ms = self.plan.configs.task_offset_interval_ms;
-        response.acceptable_recovery_lag = self.plan.configs.acceptable_recovery_lag;
+        response.member_epoch = current.epoch;
+        response.heartbeat_interval_ms = self.context.configs.timing.heartbeat_interval_ms;
+        response.task_offset_interval_ms = self.context.configs.task_offset_interval_ms;
+        response.acceptable_recovery_lag = self.context.configs.acceptable_recovery_lag;
         let epoch = self.request.member_epoch;
-        let before = self.sender.existing.map(|(_, old)| &old.progress);
+        let before = self.sender.existing.map(|(_, old)| &old.current);
         if epoch == 0
-            || before.is_some_and(|before| before.epoch != epoch || before.assigned != progress.assigned)
-            || self.sender.owned.as_ref().is_some_and(|owned| *owned != progress.assigned)
+            || before.is_some_and(|before| before.epoch != epoch || before.assigned != current.assigned)
+            || self.sender.owned.as_ref().is_some_and(|owned| *owned != current.assigned)
         {
-            let lists = to_task_lists(&progress.assigned, |subtopology_id, partitions| ResponseTaskIds {
+            let lists = to_task_lists(&current.assigned, |subtopology_id, partitions| ResponseTaskIds {
                 subtopology_id,
                 partitions,
             });
@@ -283,12 +283,16 @@ impl<'a> HeartbeatContext<'a, '_> {
         if self.out.records.is_empty() && self.soft.endpoint_epoch == Some(request_epoch) {
             return;
         }
-        let others =
-            self.plan.group.with_endpoint().filter(|(id, _)| !self.sender.has_id(id)).map(|(_, other)| other);
-        let all = self.plan.endpoints(others.chain([member]));
-        let epoch = endpoints::epoch_of(&all);
+        let others = self
+            .context
+            .group
+            .with_endpoint()
+            .filter(|(id, _)| !self.sender.has_id(id))
+            .map(|(_, other)| other);
+        let entries = self.context.endpoints(others.chain([member]));
+        let epoch = endpoints::information_epoch(&entries);
         self.soft.endpoint_epoch = Some(epoch);
         response.endpoint_information_epoch = epoch;
-        response.partitions_by_user_endpoint = (epoch != request_epoch).then_some(all);
+        response.partitions_by_user_endpoint = (epoch != request_epoch).then_some(entries);
     }
 }

@@ -71,7 +71,7 @@ pub enum StreamsTimer {
 
 /// Returns whether streams groups are enabled both on this broker and in the cluster.
 #[must_use]
-pub fn is_served(settings: &GroupSettings, image: &MetadataImage) -> bool {
+pub fn is_enabled(settings: &GroupSettings, image: &MetadataImage) -> bool {
     settings.serves_streams_groups && image.feature_level(STREAMS_VERSION) >= 1
 }
 
@@ -91,7 +91,8 @@ impl StreamsGroup {
             "NotReady"
         } else if self.epoch > self.assignment_epoch {
             "Assigning"
-        } else if self.members().values().all(|member| member.progress.is_at(self.assignment_epoch)) {
+        } else if self.members().values().all(|member| member.current.is_reconciled_to(self.assignment_epoch))
+        {
             "Stable"
         } else {
             "Reconciling"
@@ -116,13 +117,13 @@ impl StreamsGroup {
         if committer.needs_no_member(self.is_empty()) {
             return Ok(());
         }
-        let progress = &self.members().get(committer.member_id).ok_or(ErrorCode::UnknownMemberId)?.progress;
+        let progress = &self.members().get(committer.member_id).ok_or(ErrorCode::UnknownMemberId)?.current;
         if !committer.is_transactional && committer.version < EPOCH_COMMIT_VERSION_MIN {
             return Err(ErrorCode::UnsupportedVersion);
         }
         // A commit that was in flight when the epoch was bumped is valid for the tasks that the member kept.
         let still_owns = |(topic, partition)| {
-            let reader = self.topology.as_ref().and_then(|topology| topology.reader_of(topic));
+            let reader = self.topology.as_ref().and_then(|topology| topology.reading_subtopology(topic));
             let since =
                 reader.and_then(|id| progress.active_since.get(&Task { subtopology: id.clone(), partition }));
             since.is_some_and(|epoch| committer.generation >= *epoch)
@@ -141,7 +142,7 @@ impl StreamsGroup {
             return Ok(());
         }
         let member = member_id.and_then(|id| self.members().get(id)).ok_or(ErrorCode::UnknownMemberId)?;
-        if member.progress.epoch == epoch { Ok(()) } else { Err(ErrorCode::StaleMemberEpoch) }
+        if member.current.epoch == epoch { Ok(()) } else { Err(ErrorCode::StaleMemberEpoch) }
     }
 
     /// Returns the expiration rule for offsets of unsubscribed topics.
@@ -156,11 +157,12 @@ impl StreamsGroup {
     /// Returns whether the topology reads `topic`. The topology of an empty group does not prevent offsets
     /// from expiring (KAFKA-19372).
     pub(super) fn is_subscribed_to(&self, topic: &str) -> bool {
-        !self.is_empty() && self.topology.as_ref().is_some_and(|topology| topology.reader_of(topic).is_some())
+        !self.is_empty()
+            && self.topology.as_ref().is_some_and(|topology| topology.reading_subtopology(topic).is_some())
     }
 }
 
-fn existing<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<&'a StreamsGroup, Rejection> {
+fn require_group<'a>(groups: &'a BTreeMap<Arc<str>, Group>, id: &str) -> Result<&'a StreamsGroup, Rejection> {
     match groups.get(id) {
         Some(Group::Streams(group)) => Ok(group),
         Some(_) => {

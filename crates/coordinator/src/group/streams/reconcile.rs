@@ -31,7 +31,7 @@ pub(super) enum State {
 
 /// A member's current assignment and epochs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Progress {
+pub(super) struct CurrentAssignment {
     pub epoch: i32,
     pub previous_epoch: i32,
     pub state: State,
@@ -51,8 +51,8 @@ pub(super) struct ReconciliationStep<'a> {
     pub is_free: &'a dyn Fn(&Task, Role) -> bool,
 }
 
-impl Progress {
-    pub fn is_at(&self, target_epoch: i32) -> bool {
+impl CurrentAssignment {
+    pub fn is_reconciled_to(&self, target_epoch: i32) -> bool {
         self.state == State::Stable && self.epoch == target_epoch
     }
 
@@ -76,14 +76,14 @@ impl Progress {
 
 impl ReconciliationStep<'_> {
     /// Returns the member's next state, or `None` if it does not change.
-    pub fn apply(&self, from: &Progress) -> Option<Progress> {
-        if from.is_at(self.target_epoch) || self.may_still_own(&from.revoking, &from.assigned) {
+    pub fn apply(&self, from: &CurrentAssignment) -> Option<CurrentAssignment> {
+        if from.is_reconciled_to(self.target_epoch) || self.may_still_own(&from.revoking, &from.assigned) {
             return None;
         }
         let (mut assigned, mut revoking): (Tasks, Tasks) =
             from.assigned.iter().cloned().partition(|entry| self.target.contains(entry));
-        let wanted = self.target.difference(&from.assigned).cloned();
-        let (free, blocked): (Tasks, Tasks) = wanted.partition(|(task, role)| (self.is_free)(task, *role));
+        let missing = self.target.difference(&from.assigned).cloned();
+        let (free, blocked): (Tasks, Tasks) = missing.partition(|(task, role)| (self.is_free)(task, *role));
         // A standby or warm-up task is retained until the member receives that task in its new role.
         let is_retained =
             |(task, role): &(Task, Role)| *role != Role::Active && contains_task(self.target, task);
@@ -107,8 +107,14 @@ impl ReconciliationStep<'_> {
             }
         }
         let previous_epoch = if epoch == from.epoch { from.previous_epoch } else { from.epoch };
-        let mut next =
-            Progress { epoch, previous_epoch, state, assigned, revoking, active_since: BTreeMap::new() };
+        let mut next = CurrentAssignment {
+            epoch,
+            previous_epoch,
+            state,
+            assigned,
+            revoking,
+            active_since: BTreeMap::new(),
+        };
         next.set_assignment_epochs(|task| {
             let is_kept = from.assigned.contains(&(task.clone(), Role::Active));
             if is_kept { from.active_since.get(task).copied().unwrap_or(epoch) } else { epoch }

@@ -11,17 +11,17 @@ use klamm_protocol::messages::streams_group_records::{
 
 use super::super::record::{GroupRecord, wire};
 use super::group::{AssignmentInputs, Profile};
-use super::reconcile::Progress;
+use super::reconcile::CurrentAssignment;
 use super::tasks::{Tasks, subtopology_tasks, to_task_lists};
 use super::topology::Topology;
 
-pub(super) fn epoch(group: &str, epoch: i32, basis: &AssignmentInputs) -> GroupRecord {
+pub(super) fn epoch(group: &str, epoch: i32, inputs: &AssignmentInputs) -> GroupRecord {
     let configs =
-        basis.configs.iter().map(|(key, value)| LastAssignmentConfig { key: wire(key), value: wire(value) });
+        inputs.configs.iter().map(|(key, value)| LastAssignmentConfig { key: wire(key), value: wire(value) });
     let value = StreamsGroupMetadataValue {
         epoch,
-        metadata_hash: basis.metadata_hash,
-        validated_topology_epoch: basis.validated_topology_epoch,
+        metadata_hash: inputs.metadata_hash,
+        validated_topology_epoch: inputs.validated_topology_epoch,
         last_assignment_configs: Some(configs.collect()),
     };
     (StreamsGroupMetadataKey { group_id: wire(group) }, Some(value)).into()
@@ -49,15 +49,20 @@ pub(super) fn target(group: &str, id: &str, target: Option<&Tasks>) -> GroupReco
     (StreamsGroupTargetAssignmentMemberKey { group_id: wire(group), member_id: wire(id) }, value).into()
 }
 
-pub(super) fn progress(group: &str, id: &str, progress: Option<&Progress>) -> GroupRecord {
-    let value = progress.map(|progress| {
+pub(super) fn current_assignment(
+    group: &str,
+    id: &str,
+    current_assignment: Option<&CurrentAssignment>,
+) -> GroupRecord {
+    let value = current_assignment.map(|current_assignment| {
         let [active_tasks, standby_tasks, warmup_tasks] =
-            task_lists_with_epochs(&progress.assigned, progress);
-        let [active, standby, warmup] = task_lists_with_epochs(&progress.revoking, progress);
+            task_lists_with_epochs(&current_assignment.assigned, current_assignment);
+        let [active, standby, warmup] =
+            task_lists_with_epochs(&current_assignment.revoking, current_assignment);
         StreamsGroupCurrentMemberAssignmentValue {
-            member_epoch: progress.epoch,
-            previous_member_epoch: progress.previous_epoch,
-            state: progress.state as i8,
+            member_epoch: current_assignment.epoch,
+            previous_member_epoch: current_assignment.previous_epoch,
+            state: current_assignment.state as i8,
             active_tasks,
             standby_tasks,
             warmup_tasks,
@@ -71,7 +76,7 @@ pub(super) fn progress(group: &str, id: &str, progress: Option<&Progress>) -> Gr
 
 /// Returns a member's tombstones, in an order that Kafka can replay.
 pub(super) fn member_tombstones(group: &str, id: &str) -> [GroupRecord; 3] {
-    [progress(group, id, None), target(group, id, None), profile(group, id, None)]
+    [current_assignment(group, id, None), target(group, id, None), profile(group, id, None)]
 }
 
 /// Returns the tombstones for a group that has no members.
@@ -84,7 +89,7 @@ pub(super) fn group_tombstones(group: &str) -> [GroupRecord; 3] {
 }
 
 /// Converts `tasks` to one list per role. Active tasks carry the epochs in which the member received them.
-fn task_lists_with_epochs(tasks: &Tasks, progress: &Progress) -> [Vec<HeldIds>; 3] {
+fn task_lists_with_epochs(tasks: &Tasks, current: &CurrentAssignment) -> [Vec<HeldIds>; 3] {
     let [mut active, standby, warmup] = to_task_lists(tasks, |subtopology_id, partitions| HeldIds {
         subtopology_id,
         partitions,
@@ -92,7 +97,7 @@ fn task_lists_with_epochs(tasks: &Tasks, progress: &Progress) -> [Vec<HeldIds>; 
     });
     for ids in &mut active {
         let tasks = subtopology_tasks(&ids.subtopology_id, ids.partitions.iter().copied());
-        ids.assignment_epochs = tasks.map(|task| progress.active_since.get(&task).copied()).collect();
+        ids.assignment_epochs = tasks.map(|task| current.active_since.get(&task).copied()).collect();
     }
     [active, standby, warmup]
 }

@@ -10,10 +10,10 @@ use klamm_protocol::wire::{self, Message};
 
 use super::super::record::GroupRecord;
 use super::super::{Group, GroupCoordinator};
-use super::existing;
 use super::group::{AssignmentInputs, FIRST_EPOCH, StreamsGroup};
-use super::reconcile::{Progress, State};
+use super::reconcile::{CurrentAssignment, State};
 use super::request::sorted_tags;
+use super::require_group;
 use super::tasks::{from_task_lists, subtopology_tasks};
 use super::topology::Topology;
 
@@ -45,7 +45,7 @@ impl GroupCoordinator {
             // Drop the soft state on this record, which follows the removal of the last member. Doing it on
             // the member's tombstone would also drop it when a static member only changes its id.
             GroupRecord::StreamsGroupMetadata(..)
-                if existing(&self.groups, id).ok().is_none_or(StreamsGroup::is_empty) =>
+                if require_group(&self.groups, id).ok().is_none_or(StreamsGroup::is_empty) =>
             {
                 self.streams_soft.remove(id);
             }
@@ -95,15 +95,15 @@ impl StreamsGroup {
             GroupRecord::StreamsGroupCurrentMemberAssignment(key, value)
                 if value.is_some() || self.members().contains_key(&*key.member_id) =>
             {
-                let progress = value.as_ref().map(read_progress).unwrap_or_default();
-                self.change_member(&key.member_id, |member| member.progress = Arc::new(progress));
+                let current = value.as_ref().map(read_current_assignment).unwrap_or_default();
+                self.change_member(&key.member_id, |member| member.current = Arc::new(current));
             }
             _ => {}
         }
     }
 }
 
-fn read_progress(value: &StreamsGroupCurrentMemberAssignmentValue) -> Progress {
+fn read_current_assignment(value: &StreamsGroupCurrentMemberAssignmentValue) -> CurrentAssignment {
     let assigned = [&value.active_tasks, &value.standby_tasks, &value.warmup_tasks];
     let revoking = [
         &value.active_tasks_pending_revocation,
@@ -121,7 +121,7 @@ fn read_progress(value: &StreamsGroupCurrentMemberAssignmentValue) -> Progress {
         active_since
             .extend(subtopology_tasks(&ids.subtopology_id, ids.partitions.iter().copied()).zip(epochs));
     }
-    Progress {
+    CurrentAssignment {
         epoch: value.member_epoch,
         previous_epoch: value.previous_member_epoch,
         state: state.unwrap_or(State::UnreleasedTasks),

@@ -159,23 +159,23 @@ impl<'a> Sender<'a> {
             return Ok(Self { id, existing: find_joining_member(group, request, max_size)?, owned });
         }
         let existing = identify(group, request)?;
-        let progress = &existing.1.progress;
+        let current = &existing.1.current;
         // Accept the previous epoch, because the response with the new epoch may have been lost. That
         // response may have changed the role of a standby or warm-up task. Active tasks must match, though:
         // one that the member has lost may be running elsewhere, and the new epoch would let the member
         // commit offsets for it.
         let is_held = |owned: &Tasks| {
-            let held: BTreeSet<&Task> = progress.held().map(|(task, _)| task).collect_ordered();
+            let held: BTreeSet<&Task> = current.held().map(|(task, _)| task).collect_ordered();
             owned.iter().all(|(task, role)| match role {
-                Role::Active => progress.active_since.contains_key(task),
+                Role::Active => current.active_since.contains_key(task),
                 _ => held.contains(task),
             })
         };
-        let is_previous = received == progress.previous_epoch && received < progress.epoch;
-        if received == progress.epoch || is_previous && owned.as_ref().is_some_and(is_held) {
+        let is_previous = received == current.previous_epoch && received < current.epoch;
+        if received == current.epoch || is_previous && owned.as_ref().is_some_and(is_held) {
             Ok(Self { id, existing: Some(existing), owned })
         } else {
-            Err(Rejection::fenced_epoch("streams", received, progress.epoch))
+            Err(Rejection::fenced_epoch("streams", received, current.epoch))
         }
     }
 
@@ -191,7 +191,7 @@ impl<'a> Sender<'a> {
         let assigned: BTreeSet<&Task> = self
             .existing
             .iter()
-            .flat_map(|(_, member)| member.progress.held())
+            .flat_map(|(_, member)| member.current.held())
             .map(|(task, _)| task)
             .collect_ordered();
         for (Task { subtopology: id, partition }, _) in
@@ -236,7 +236,7 @@ fn find_joining_member<'a>(
         && let Some((owner_id, owner)) = group.static_member(instance_id)
     {
         // The instance id's current owner may rejoin after it was fenced or lost its first response.
-        let may_take = existing.map_or(owner.progress.epoch == STATIC_LEAVE_EPOCH, |(id, _)| id == owner_id);
+        let may_take = existing.map_or(owner.current.epoch == STATIC_LEAVE_EPOCH, |(id, _)| id == owner_id);
         if !may_take {
             return Err(Rejection::unreleased_instance(&request.member_id, instance_id, owner_id));
         }
@@ -262,7 +262,7 @@ pub(super) fn topology(group: &StreamsGroup, request: &Request) -> Result<Arc<To
 }
 
 /// Returns the member's metadata as updated by the request. The result references the request's buffer.
-pub(super) fn profile(old: Profile, request: &Request, client: &Client) -> Profile {
+pub(super) fn updated_profile(old: Profile, request: &Request, client: &Client) -> Profile {
     let endpoint =
         request.user_endpoint.as_ref().map(|sent| Endpoint { host: sent.host.clone(), port: sent.port });
     let tags =

@@ -13,7 +13,7 @@ use super::group::{Profile, SoftState, StreamsGroup};
 use super::layout::Layout;
 use super::tasks::{Task, Tasks, subtopology_tasks};
 use super::topology::Topology;
-use super::{configs, existing, records};
+use super::{configs, records, require_group};
 
 /// A group together with all the inputs that determine its tasks.
 pub(super) struct AssignmentContext<'a, 'c> {
@@ -81,12 +81,12 @@ impl GroupCoordinator {
     pub(super) fn end_initial_delay(&mut self, cx: &GroupCtx<'_>, id: &Arc<str>, out: &mut GroupOutcome) {
         let Some(soft) = self.streams_soft.get_mut(id) else { return };
         soft.is_in_initial_delay = false;
-        if let Ok(group) = existing(&self.groups, id)
+        if let Ok(group) = require_group(&self.groups, id)
             && let (Some(topology), Some(cached_layout)) = (&group.topology, &soft.cached_layout)
             && cached_layout.topics_version == self.topics.version()
             && group.epoch > group.assignment_epoch
         {
-            let plan = AssignmentContext {
+            let context = AssignmentContext {
                 cx,
                 id,
                 group,
@@ -94,8 +94,8 @@ impl GroupCoordinator {
                 topology,
                 layout: &cached_layout.layout,
             };
-            if configs::assignment_configs(plan.configs) == group.inputs.configs {
-                plan.assign(group.epoch, &plan.members().collect::<Vec<_>>(), soft, out);
+            if configs::assignment_configs(context.configs) == group.inputs.configs {
+                context.assign(group.epoch, &context.members().collect::<Vec<_>>(), soft, out);
             }
         }
     }

@@ -67,11 +67,11 @@ impl Topology {
     }
 
     /// Returns the id of the subtopology that reads `topic`.
-    pub fn reader_of(&self, topic: &str) -> Option<&Arc<str>> {
+    pub fn reading_subtopology(&self, topic: &str) -> Option<&Arc<str>> {
         self.readers.get(topic)
     }
 
-    pub fn required(&self) -> impl Iterator<Item = &Arc<str>> {
+    pub fn required_topics(&self) -> impl Iterator<Item = &Arc<str>> {
         self.required.iter()
     }
 }

@@ -48,7 +48,7 @@ struct ArmedFault {
     /// The number of matching calls that succeed before the fault fires.
     calls_left: u32,
     /// The fault only applies to paths that contain this string or, for [`Fault::SyncDir`], end with it.
-    part: String,
+    path_filter: String,
     fault: Fault,
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Faults {
     armed: Vec<ArmedFault>,
     /// Path substrings, each with the number of milliseconds that a sync of a matching path takes.
     slow: Vec<(String, u64)>,
-    has_no_descriptors: bool,
+    descriptors_exhausted: bool,
 }
 
 impl Fault {
@@ -77,14 +77,14 @@ impl Fault {
 }
 
 impl Faults {
-    pub(super) fn arm(&mut self, part: &str, calls_left: u32, fault: Fault) {
-        self.armed.push(ArmedFault { calls_left, part: part.to_owned(), fault });
+    pub(super) fn arm(&mut self, path_filter: &str, calls_left: u32, fault: Fault) {
+        self.armed.push(ArmedFault { calls_left, path_filter: path_filter.to_owned(), fault });
     }
 
-    pub(super) fn set_slow(&mut self, part: &str, ms: u64) {
-        self.slow.retain(|(known, _)| known != part);
+    pub(super) fn set_slow(&mut self, path_filter: &str, ms: u64) {
+        self.slow.retain(|(existing, _)| existing != path_filter);
         if ms > 0 {
-            self.slow.push((part.to_owned(), ms));
+            self.slow.push((path_filter.to_owned(), ms));
         }
     }
 
@@ -93,18 +93,23 @@ impl Faults {
             return 0;
         }
         let path = path.to_string_lossy();
-        self.slow.iter().filter(|(part, _)| path.contains(part)).map(|(_, ms)| *ms).max().unwrap_or(0)
+        self.slow
+            .iter()
+            .filter(|(path_filter, _)| path.contains(path_filter))
+            .map(|(_, ms)| *ms)
+            .max()
+            .unwrap_or(0)
     }
 
     pub(super) fn deny_descriptors(&mut self, is_denied: bool) {
-        self.has_no_descriptors = is_denied;
+        self.descriptors_exhausted = is_denied;
     }
 
     /// Fails if the process has no file descriptors left. Called before every call that needs one.
     pub(super) fn check_descriptors(&self) -> io::Result<()> {
         /// The error code for "too many open files" on every Unix.
         const EMFILE: i32 = 24;
-        if self.has_no_descriptors { Err(io::Error::from_raw_os_error(EMFILE)) } else { Ok(()) }
+        if self.descriptors_exhausted { Err(io::Error::from_raw_os_error(EMFILE)) } else { Ok(()) }
     }
 
     pub(super) fn take(&mut self, call: Call, path: &Path) -> Option<Fault> {
@@ -115,8 +120,8 @@ impl Faults {
         let mut fired = None;
         for (index, armed) in self.armed.iter_mut().enumerate() {
             let matches_path = match call {
-                Call::SyncDir => path.ends_with(&armed.part),
-                _ => path.contains(&armed.part),
+                Call::SyncDir => path.ends_with(&armed.path_filter),
+                _ => path.contains(&armed.path_filter),
             };
             if armed.fault.call() != call || !matches_path {
                 continue;
@@ -153,7 +158,7 @@ mod tests {
         assert_eq!(disk.take_busy_ms(), 0);
         assert!(file_a.sync_data().is_err());
         assert_eq!(disk.take_busy_ms(), 7);
-        disk.set_capacity_bytes_of(Path::new("/a"), Some(0));
+        disk.set_dir_capacity_bytes(Path::new("/a"), Some(0));
         assert_eq!(write_all_at(&*file_a, b"x", 0).unwrap_err().kind(), io::ErrorKind::StorageFull);
         write_all_at(&*file_b, b"x", 0).unwrap();
         disk.deny_descriptors(true);

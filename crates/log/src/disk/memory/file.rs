@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 
 use super::names::{self, File};
-use super::{Call, DiskOperation, Fault, MemoryDisk, pages_of};
+use super::{Call, DiskOperation, Fault, MemoryDisk, touched_pages};
 use crate::disk::{DIRECT_ALIGN_BYTES, DiskFile, IO_SLICES_MAX, ReadAt, Residency};
 
 pub(super) struct MemoryFile {
@@ -39,7 +39,7 @@ impl MemoryFile {
             return Err(io::Error::other("the read would block on the device, but blocking is forbidden"));
         }
         if fills_cache && let Some(hot) = state.evicted.get_mut(&path) {
-            hot.extend(pages_of(position, count as u64));
+            hot.extend(touched_pages(position, count as u64));
         }
         state.journal.push(DiskOperation::Read { path, position, len_bytes: count as u64 });
         Ok(count)
@@ -90,7 +90,7 @@ impl DiskFile for MemoryFile {
             _ => {}
         }
         let start = usize::try_from(position).map_err(io::Error::other)?;
-        let growth = (start + bytes.len()).saturating_sub(names::len_of(&self.content) as usize) as u64;
+        let growth = (start + bytes.len()).saturating_sub(names::file_len(&self.content) as usize) as u64;
         state.check_capacity(&self.path, growth)?;
         let len = bytes.len();
         self.content.lock().expect("mutex poisoned").write(start, bytes);
@@ -120,14 +120,14 @@ impl DiskFile for MemoryFile {
         if state.begin_step()? {
             return state.finish_step(DiskOperation::Sync(self.path.clone()));
         }
-        let failure = state.apply_fault(Call::Sync, &self.path);
+        let result = state.apply_fault(Call::Sync, &self.path);
         let mut content = self.content.lock().expect("mutex poisoned");
-        match failure {
+        match result {
             Err(_) => content.fail_sync(),
             Ok(()) => content.sync(),
         }
         let has_failed = content.report_failure(&self.seen_failures);
-        failure?;
+        result?;
         if has_failed {
             return Err(io::Error::other("an earlier write failed"));
         }
@@ -162,7 +162,7 @@ impl DiskFile for MemoryFile {
 
     fn len(&self) -> io::Result<u64> {
         self.disk.state().check_power()?;
-        Ok(names::len_of(&self.content))
+        Ok(names::file_len(&self.content))
     }
 
     fn fd(&self) -> Option<BorrowedFd<'_>> {
@@ -170,7 +170,7 @@ impl DiskFile for MemoryFile {
     }
 
     fn residency(&self, position: u64, len_bytes: u64) -> Residency {
-        let len_bytes = len_bytes.min(names::len_of(&self.content).saturating_sub(position));
+        let len_bytes = len_bytes.min(names::file_len(&self.content).saturating_sub(position));
         let is_cold = self.disk.state().is_cold(&self.path, position, len_bytes);
         if is_cold { Residency::Cold } else { Residency::Hot }
     }

@@ -182,7 +182,7 @@ impl Namespace {
     pub(super) fn used_bytes(&self, path: &Path) -> u64 {
         let mut bytes = 0;
         if let Ok(dir) = self.dir(path) {
-            each_file(&self.live, dir, &mut |file| bytes += len_of(file));
+            each_file(&self.live, dir, &mut |file| bytes += file_len(file));
         }
         bytes
     }
@@ -249,8 +249,9 @@ impl Namespace {
                 needed.extend(change.entry_keys().cloned());
             }
         }
-        let all = std::mem::take(&mut self.pending);
-        let (taken, kept): (Vec<_>, Vec<_>) = all.into_iter().zip(is_taken).partition(|(_, taken)| *taken);
+        let pending = std::mem::take(&mut self.pending);
+        let (taken, kept): (Vec<_>, Vec<_>) =
+            pending.into_iter().zip(is_taken).partition(|(_, taken)| *taken);
         self.pending = kept.into_iter().map(|(change, _)| change).collect();
         taken.into_iter().map(|(change, _)| change).collect()
     }
@@ -331,7 +332,7 @@ fn each_file(tree: &Tree, dir: DirId, visit: &mut impl FnMut(&File)) {
     }
 }
 
-pub(super) fn len_of(file: &File) -> u64 {
+pub(super) fn file_len(file: &File) -> u64 {
     file.lock().expect("mutex poisoned").bytes().len() as u64
 }
 

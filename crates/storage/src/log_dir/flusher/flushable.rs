@@ -28,11 +28,11 @@ pub(crate) trait Flushable: Send + Sync {
     fn unflushed_bytes(&self) -> u64;
     /// Starts a flush of everything written so far for a commit round, which is a flush that producers or
     /// readers are waiting for. Also returns the byte count to pass to [`Flushable::flushed`].
-    fn begin_commit(&self) -> (u64, FlushJob);
+    fn begin_flush_for_commit(&self) -> (u64, FlushJob);
     /// Like `begin_flush_for_commit`, but for a write-back, which is a background flush that no one is
     /// waiting for. If readers see only durable data, the next commit round makes these bytes visible to
     /// them.
-    fn begin_write_back(&self) -> (u64, FlushJob);
+    fn begin_flush_for_write_back(&self) -> (u64, FlushJob);
     /// Writes most of a write-back's data to the device ahead of the flush, `chunk_bytes` at a time. Does
     /// nothing if the log is also flushed by commit rounds, which would have to wait for it.
     fn write_out(&self, job: &FlushJob, chunk_bytes: u32) -> Result<(), LogError>;

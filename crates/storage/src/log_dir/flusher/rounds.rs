@@ -34,7 +34,7 @@ impl DirState {
     pub(super) fn commit_round<H: Host>(&self, host: &H, partitions: Vec<Arc<dyn Flushable>>) {
         let _guard = RoundGuard(self);
         let started_us = host.mono_us();
-        let mut jobs = self.begin_jobs(host, partitions, |partition| partition.begin_commit());
+        let mut jobs = self.begin_jobs(host, partitions, |partition| partition.begin_flush_for_commit());
         let journal_bytes = jobs.iter().filter_map(|(_, _, job)| job.copy_bytes());
         // Flushing a single partition is as fast as journaling it, unless a write-back may be holding its
         // flush lock.
@@ -61,7 +61,7 @@ impl DirState {
         partitions: Vec<Arc<dyn Flushable>>,
     ) -> Vec<Arc<dyn Flushable>> {
         let _guard = RoundGuard(self);
-        let jobs = self.begin_jobs(host, partitions, |partition| partition.begin_write_back());
+        let jobs = self.begin_jobs(host, partitions, |partition| partition.begin_flush_for_write_back());
         let chunk_bytes = WRITE_OUT_BYTES / H::SCALE_DOWN_FACTOR;
         let written = jobs.iter().try_for_each(|(partition, _, job)| partition.write_out(job, chunk_bytes));
         if let Err(error) = written {

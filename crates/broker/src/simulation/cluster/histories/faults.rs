@@ -109,7 +109,7 @@ impl Operator<'_> {
 
     pub(super) fn fill_directory(&mut self, node: i32, dir: &str) {
         let disk = &self.cluster.machine(node).disk;
-        disk.set_capacity_bytes_of(dir.as_ref(), Some(disk.used_bytes_of(dir.as_ref())));
+        disk.set_dir_capacity_bytes(dir.as_ref(), Some(disk.dir_used_bytes(dir.as_ref())));
     }
 
     async fn alter_random_partition(&mut self, fault: Fault) {

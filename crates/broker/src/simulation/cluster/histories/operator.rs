@@ -244,7 +244,7 @@ impl<'a> Operator<'a> {
         self.cluster.heal();
         for node in self.cluster.nodes.clone() {
             let disk = self.cluster.machine(node).disk.clone();
-            LOG_DIRS.iter().for_each(|dir| disk.set_capacity_bytes_of(dir.as_ref(), None));
+            LOG_DIRS.iter().for_each(|dir| disk.set_dir_capacity_bytes(dir.as_ref(), None));
             drop(disk.take_journal());
         }
         for node in std::mem::take(&mut self.nodes_to_restart) {

@@ -114,9 +114,14 @@ impl Member {
             ..MemberSubscription::default()
         };
         let settings = &self.settings;
-        let protocol = |it: &Assignor| JoinGroupRequestProtocol {
-            name: it.name().into(),
-            metadata: embedded::encode_subscription(*it, &subscription, &self.owned, settings.rack.clone()),
+        let protocol = |assignor: &Assignor| JoinGroupRequestProtocol {
+            name: assignor.name().into(),
+            metadata: embedded::encode_subscription(
+                *assignor,
+                &subscription,
+                &self.owned,
+                settings.rack.clone(),
+            ),
         };
         Request::Join(JoinGroupRequest {
             group_id: self.group_id(),
@@ -145,10 +150,10 @@ impl Member {
             .as_deref()
             .and_then(Assignor::from_name)
             .ok_or_else(|| Error::missing_from_response("the group's assignor"))?;
-        let members = response.members.into_iter().map(|it| MemberSubscription {
-            member_id: it.member_id.to_string(),
-            instance_id: it.group_instance_id.as_ref().map(String::from),
-            ..embedded::decode_subscription(assignor, it.metadata)
+        let members = response.members.into_iter().map(|member| MemberSubscription {
+            member_id: member.member_id.to_string(),
+            instance_id: member.group_instance_id.as_ref().map(String::from),
+            ..embedded::decode_subscription(assignor, member.metadata)
         });
         let members: Vec<_> = members.collect();
         self.classic.group_topics =
@@ -173,11 +178,12 @@ impl Member {
             *count = view.partition_count(topic);
         }
         let member_partitions = assignor.assign(&mut members, &self.classic.group_topics);
-        let assignments =
-            members.into_iter().zip(member_partitions).map(|(it, partitions)| SyncGroupRequestAssignment {
-                member_id: it.member_id.into(),
+        let assignments = members.into_iter().zip(member_partitions).map(|(member, partitions)| {
+            SyncGroupRequestAssignment {
+                member_id: member.member_id.into(),
                 assignment: embedded::encode_assignment(&partitions),
-            });
+            }
+        });
         Some(Request::Sync(SyncGroupRequest {
             group_id: self.group_id(),
             generation_id: self.generation,

@@ -78,9 +78,9 @@ impl Member {
         }) {
             claimed.entry(*id).or_default().insert(topic_partition.partition);
         }
-        let claimed = claimed.into_iter().map(|(topic_id, all)| RequestTopicPartitions {
+        let claimed = claimed.into_iter().map(|(topic_id, indexes)| RequestTopicPartitions {
             topic_id,
-            partitions: all.into_iter().collect(),
+            partitions: indexes.into_iter().collect(),
         });
         Some(Heartbeat {
             rack_id: self.settings.rack.clone(),

@@ -61,14 +61,14 @@ impl Core {
         {
             return Err(Error::NotAssigned(format!("{topic_partition} is not assigned to this consumer")));
         }
-        let partitions = offsets.iter().map(|(topic_partition, it)| {
+        let partitions = offsets.iter().map(|(topic_partition, committed)| {
             (
                 topic_partition,
                 TxnOffsetCommitRequestPartition {
                     partition_index: topic_partition.partition,
-                    committed_offset: it.offset,
-                    committed_leader_epoch: it.leader_epoch.unwrap_or(-1),
-                    committed_metadata: Some(to_wire_str(&it.metadata)),
+                    committed_offset: committed.offset,
+                    committed_leader_epoch: committed.leader_epoch.unwrap_or(-1),
+                    committed_metadata: Some(to_wire_str(&committed.metadata)),
                     ..Default::default()
                 },
             )

@@ -176,7 +176,7 @@ impl Sender {
         let transactional_id = self.settings.transactional_id.clone();
         for topic_batches in candidates.chunk_by(|(one, _), (other, _)| one.0 == other.0) {
             let topic = &mut self.topics[topic_batches[0].0.0];
-            let topic_id = self.view.id_of(&topic.name);
+            let topic_id = self.view.topic_id(&topic.name);
             let partitions = topic_batches.iter().map(|(queue_index, index)| {
                 let queue = &mut topic.queues[queue_index.1];
                 let bytes = queue.send(*index, transactional_id.is_some());
