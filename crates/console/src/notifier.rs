@@ -119,7 +119,9 @@ impl Notifier {
 
     async fn send(&self, runtime: &dyn Runtime, body: &str) -> Result<(), String> {
         let configured = self.webhook.headers.iter().map(|(name, value)| (&**name, &**value));
-        let headers = Vec::from_iter([("content-type", "application/json")].into_iter().chain(configured));
+        // Notifications are rare, so the connection is not kept.
+        let fixed = [("content-type", "application/json"), ("connection", "close")];
+        let headers = Vec::from_iter(fixed.into_iter().chain(configured));
         let mut failure = String::new();
         for pause_ms in BACKOFF_MS {
             runtime.sleep_until(runtime.mono().plus_ms(pause_ms)).await;

@@ -23,6 +23,7 @@ mod events;
 mod leader;
 pub mod messages;
 mod reconfiguration;
+mod replica_key;
 
 use std::collections::BTreeMap;
 
@@ -36,11 +37,12 @@ use crate::observer::{
 };
 use candidacy::CandidateState;
 pub use events::{
-    Action, CallerId, ElectionState, Event, InitialState, MemberSettings, ReplicaKey, Request,
-    RequestFailure, RequestId, Response, VoterChange,
+    Action, CallerId, ElectionState, Event, InitialState, MemberSettings, Request, RequestFailure, RequestId,
+    Response, VoterChange,
 };
 use leader::LeaderState;
 use messages::{BeginEpoch, EndEpoch, Reply};
+pub use replica_key::ReplicaKey;
 
 /// How long the second preferred successor waits after an EndQuorumEpoch request. Each later successor waits
 /// twice as long as the one before it.

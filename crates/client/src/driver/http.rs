@@ -4,7 +4,7 @@
 //! A server may close an idle connection just as a request is sent on it. A request that gets no response on a reused
 //! connection is therefore sent once more on a new one, so every request must be safe to repeat.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
@@ -22,9 +22,9 @@ use crate::error::Error;
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
-/// How long a connection may be idle and still be reused. Common servers close idle connections after five seconds or
-/// more.
-const IDLE_MS_MAX: i64 = 2_000;
+/// How long an idle connection stays open. It is short, because a server that handles one connection at a time serves
+/// no other client meanwhile.
+const IDLE_MS_MAX: u64 = 2_000;
 /// How many idle connections a client keeps.
 const IDLE_CONNECTIONS_MAX: usize = 8;
 
@@ -34,13 +34,13 @@ pub struct HttpClient {
     pub(super) address: Address,
     tls: Option<Tls>,
     /// The most recently used connection is last.
-    idle: Mutex<Vec<IdleConnection>>,
+    idle: Arc<Mutex<Vec<IdleConnection>>>,
 }
 
 struct IdleConnection {
     sender: SendRequest<String>,
-    /// Runtimes have different monotonic clocks, so this is the wall clock.
-    since: WallMs,
+    /// Identifies this period of idleness, for the task that ends it.
+    id: u128,
     /// The tokio runtime that drives the connection. Other runtimes must not use the connection, because its
     /// owner may have stopped running.
     owner: Option<tokio::runtime::Id>,
@@ -84,7 +84,7 @@ impl HttpClient {
             tls: is_tls
                 .then(|| Tls::of(&ConfigValues::check(ssl, Role::Any, &|_, _| None)?, now))
                 .transpose()?,
-            idle: Mutex::default(),
+            idle: Arc::default(),
         })
     }
 
@@ -153,7 +153,7 @@ impl HttpClient {
     ) -> BoxFuture<'a, Result<(u16, Bytes), AnyError>> {
         Box::pin(async move {
             let mut reused = None;
-            if let Some(mut sender) = self.take_idle(runtime.wall())
+            if let Some(mut sender) = self.take_idle()
                 && sender.ready().await.is_ok()
             {
                 reused = sender.send_request(request.clone()).await.ok().map(|response| (sender, response));
@@ -168,22 +168,36 @@ impl HttpClient {
             };
             let (head, body) = response.into_parts();
             let body = Limited::new(body, response_bytes_max).collect().await?.to_bytes();
-            let mut idle = lock(&self.idle);
-            if idle.len() == IDLE_CONNECTIONS_MAX {
-                idle.remove(0);
-            }
-            idle.push(IdleConnection { sender, since: runtime.wall(), owner: current_tokio_runtime() });
+            self.put_idle(runtime, sender);
             Ok((head.status.as_u16(), body))
         })
     }
 
-    /// Closes the connections that have been idle for too long, and takes the most recently used of the others.
-    fn take_idle(&self, now: WallMs) -> Option<SendRequest<String>> {
+    /// Takes the most recently used idle connection.
+    fn take_idle(&self) -> Option<SendRequest<String>> {
         let mut idle = lock(&self.idle);
-        idle.retain(|it| !it.sender.is_closed() && (0..=IDLE_MS_MAX).contains(&(now.0 - it.since.0)));
         let owner = current_tokio_runtime();
         let index = idle.iter().rposition(|connection| connection.owner == owner)?;
         Some(idle.remove(index).sender)
+    }
+
+    /// Keeps a connection until it is reused or has been idle for too long.
+    fn put_idle(&self, runtime: &dyn Runtime, sender: SendRequest<String>) {
+        let id = runtime.random();
+        let mut idle = lock(&self.idle);
+        if idle.len() == IDLE_CONNECTIONS_MAX {
+            idle.remove(0);
+        }
+        idle.push(IdleConnection { sender, id, owner: current_tokio_runtime() });
+        drop(idle);
+        let pool = Arc::downgrade(&self.idle);
+        let expiry = runtime.sleep_until(runtime.mono().plus_ms(IDLE_MS_MAX));
+        runtime.spawn(Box::pin(async move {
+            expiry.await;
+            if let Some(pool) = pool.upgrade() {
+                lock(&pool).retain(|connection| connection.id != id);
+            }
+        }));
     }
 
     async fn connect(&self, runtime: &dyn Runtime) -> Result<SendRequest<String>, AnyError> {
@@ -206,8 +220,6 @@ pub(crate) fn basic_auth_header(credentials: impl AsRef<[u8]>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::super::runtime::{Stream, TokioRuntime};
@@ -237,7 +249,7 @@ mod tests {
         client.send(runtime, (method, "/"), &[], None, 1).await.ok().map(|(_, body)| body)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn connections_are_reused_and_a_request_is_repeated_when_one_closes() {
         let client = HttpClient::new("http://localhost", &Properties::new()).unwrap();
         let runtime = server();
@@ -249,20 +261,19 @@ mod tests {
             ("POST", Some("3")),
         ];
         for (method, expected) in steps {
-            // However slow this machine is, the connection has just been used.
-            for connection in lock(&client.idle).iter_mut() {
-                connection.since = runtime.wall();
-            }
+            for connection in lock(&client.idle).iter_mut() {}
             assert_eq!(connection_number(&client, &runtime, method).await, expected.map(Bytes::from));
         }
-        lock(&client.idle)[0].since.0 -= IDLE_MS_MAX + 1;
+        tokio::time::sleep(std::time::Duration::from_millis(IDLE_MS_MAX + 1)).await;
+        assert!(lock(&client.idle).is_empty());
         assert_eq!(connection_number(&client, &runtime, "GET").await.unwrap(), "4");
     }
 
     #[test]
     fn a_connection_is_not_reused_on_another_tokio_runtime() {
         let client = HttpClient::new("http://localhost", &Properties::new()).unwrap();
-        let runtimes = [(); 2].map(|()| tokio::runtime::Builder::new_current_thread().build().unwrap());
+        let runtimes =
+            [(); 2].map(|()| tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap());
         for runtime in &runtimes {
             runtime.block_on(async { connection_number(&client, &server(), "GET").await.unwrap() });
         }

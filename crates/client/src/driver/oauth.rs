@@ -104,6 +104,8 @@ impl Endpoint {
         let headers = [
             ("authorization", &*self.authorization),
             ("accept", "application/json"),
+            // The next token is not needed for a long time.
+            ("connection", "close"),
             ("content-type", "application/x-www-form-urlencoded"),
         ];
         let (status, body) = self.http.call(runtime, &headers, Some(&self.form), RESPONSE_BYTES_MAX).await?;

@@ -7,24 +7,12 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::Uuid;
 use klamm_protocol::messages::metadata_records::RemoveAccessControlEntryRecord;
 
+use super::command::AclFilter;
 use super::decision::{Decision, DecisionContext};
 use super::{ApiError, Controller, ControllerReply, RECORDS_PER_BATCH_MAX};
 use crate::acl::{ALLOW, ANY, CLUSTER_NAME, DENY, LITERAL, MATCH, Operation, PREFIXED, ResourceType};
 use crate::image::AclEntry;
 use crate::record::MetadataRecord;
-
-/// A filter that selects ACLs. `None` and [`ANY`] match any value.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the fields are the same as in `AclEntry`")]
-pub struct AclFilter {
-    pub resource_type: i8,
-    pub resource_name: Option<String>,
-    pub pattern_type: i8,
-    pub principal: Option<String>,
-    pub host: Option<String>,
-    pub operation: i8,
-    pub permission_type: i8,
-}
 
 impl AclFilter {
     /// Returns whether the filter matches `acl`.

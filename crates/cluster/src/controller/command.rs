@@ -11,9 +11,11 @@ use klamm_protocol::ids::{
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::WallMs;
 
-use super::{AclFilter, QuotaChange, ScramChange, TokenChange};
 use crate::config::ConfigChange;
-use crate::image::{AclEntry, ConfigResource, Endpoint, FeatureRange, QuotaEntity, RecoveryState};
+use crate::image::{
+    AclEntry, ConfigResource, DelegationToken, Endpoint, FeatureRange, QuotaEntity, RecoveryState,
+    ScramCredential,
+};
 use crate::record::MetadataRecord;
 
 /// An error that is returned to a client.
@@ -414,4 +416,48 @@ pub struct ProducerIdBlock {
 pub(super) fn duplicates<'a>(names: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
     let mut seen = BTreeSet::new();
     names.filter(|name| !seen.insert(*name)).collect_ordered()
+}
+
+/// A filter that selects ACLs. `None` and [`ANY`] match any value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields are the same as in `AclEntry`")]
+pub struct AclFilter {
+    pub resource_type: i8,
+    pub resource_name: Option<String>,
+    pub pattern_type: i8,
+    pub principal: Option<String>,
+    pub host: Option<String>,
+    pub operation: i8,
+    pub permission_type: i8,
+}
+
+/// The quota changes for one entity.
+#[derive(Clone, Debug, PartialEq)]
+pub struct QuotaChange {
+    /// The entity that the quotas apply to.
+    pub entity: QuotaEntity,
+    /// The new values by key. `None` removes a quota.
+    pub values: Vec<(String, Option<f64>)>,
+}
+
+/// A change that sets or deletes a user's credential for one mechanism.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScramChange {
+    /// The user name.
+    pub user: String,
+    /// 1 for SCRAM-SHA-256, 2 for SCRAM-SHA-512.
+    pub mechanism: i8,
+    /// The new credential, or `None` to delete it.
+    pub credential: Option<ScramCredential>,
+}
+
+/// A change to a delegation token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TokenChange {
+    /// Creates the token.
+    Create(DelegationToken),
+    /// The given principal sets the token to expire after the given number of milliseconds.
+    Renew(String, i64),
+    /// Like `Renew`. A negative period removes the token immediately.
+    Expire(String, i64),
 }

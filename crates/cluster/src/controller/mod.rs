@@ -45,20 +45,18 @@ use crate::image::MetadataImage;
 use crate::record::MetadataRecord;
 use crate::replay::Replay;
 
-pub use acls::AclFilter;
 pub use command::{
-    AlterConfigs, AlterPartitions, ApiError, BrokerIdentity, ControllerCommand, ControllerReply,
+    AclFilter, AlterConfigs, AlterPartitions, ApiError, BrokerIdentity, ControllerCommand, ControllerReply,
     CreatePartitions, CreateTopics, CreatedTopic, DeletedTopic, DirectoryAssignment, ElectLeaders,
     FeatureUpdate, IsrRequest, IsrResult, IsrState, NamedPartition, NewTopic, NodeRegistration,
-    PartitionIncrease, ProducerIdBlock, ReassignPartitions, RegisterBroker, TopicRef, UpdateFeatures,
+    PartitionIncrease, ProducerIdBlock, QuotaChange, ReassignPartitions, RegisterBroker, ScramChange,
+    TokenChange, TopicRef, UpdateFeatures,
 };
 pub use decision::{Decision, DecisionContext};
 pub use names::{METADATA_TOPIC, check_topic_name, collision_key, is_internal};
 pub use nodes::bootstrap_records_with_users;
 pub use placement::check_assignment;
-pub use quotas::QuotaChange;
-pub use scram::{SCRAM_ITERATIONS, ScramChange};
-pub use tokens::TokenChange;
+pub use scram::SCRAM_ITERATIONS;
 
 /// Kafka's limit on the records in one metadata log batch and on the partitions in one request.
 pub const RECORDS_PER_BATCH_MAX: usize = 10_000;

@@ -7,21 +7,13 @@ use std::collections::BTreeMap;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::metadata_records::{ClientQuotaRecord, EntityData};
 
+use super::command::QuotaChange;
 use super::command::duplicates;
 use super::decision::Decision;
 use super::{ApiError, Controller, ControllerReply};
 use crate::image::QuotaEntity;
 use crate::quota::{CLIENT_ID, IP, Quota, USER};
 use crate::record::MetadataRecord;
-
-/// The quota changes for one entity.
-#[derive(Clone, Debug, PartialEq)]
-pub struct QuotaChange {
-    /// The entity that the quotas apply to.
-    pub entity: QuotaEntity,
-    /// The new values by key. `None` removes a quota.
-    pub values: Vec<(String, Option<f64>)>,
-}
 
 impl Controller {
     pub(super) fn alter_quotas(&self, changes: Vec<QuotaChange>, validate_only: bool) -> Decision {

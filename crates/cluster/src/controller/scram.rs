@@ -7,25 +7,14 @@ use std::ops::RangeInclusive;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::metadata_records::RemoveUserScramCredentialRecord;
 
+use super::command::ScramChange;
 use super::command::duplicates;
 use super::decision::Decision;
 use super::{ApiError, Controller, ControllerReply};
-use crate::image::ScramCredential;
 use crate::record::MetadataRecord;
 
 /// The allowed range of SCRAM iteration counts, as in Kafka.
 pub const SCRAM_ITERATIONS: RangeInclusive<i32> = 4_096..=16_384;
-
-/// A change that sets or deletes a user's credential for one mechanism.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScramChange {
-    /// The user name.
-    pub user: String,
-    /// 1 for SCRAM-SHA-256, 2 for SCRAM-SHA-512.
-    pub mechanism: i8,
-    /// The new credential, or `None` to delete it.
-    pub credential: Option<ScramCredential>,
-}
 
 impl ScramChange {
     /// Returns the metadata record for this change.

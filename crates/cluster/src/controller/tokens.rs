@@ -5,6 +5,7 @@ use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::messages::metadata_records::RemoveDelegationTokenRecord;
 use klamm_protocol::time::WallMs;
 
+use super::command::TokenChange;
 use super::decision::Decision;
 use super::{Controller, ControllerReply, RECORDS_PER_BATCH_MAX};
 use crate::image::DelegationToken;
@@ -13,17 +14,6 @@ use crate::record::MetadataRecord;
 /// The limit on tokens per requester. Any authenticated user can create tokens, and every node keeps them in
 /// memory. Kafka has no such limit.
 const TOKENS_PER_REQUESTER_MAX: usize = 10_000;
-
-/// A change to a delegation token.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TokenChange {
-    /// Creates the token.
-    Create(DelegationToken),
-    /// The given principal sets the token to expire after the given number of milliseconds.
-    Renew(String, i64),
-    /// Like `Renew`. A negative period removes the token immediately.
-    Expire(String, i64),
-}
 
 impl Controller {
     pub(super) fn change_token(&self, id: &str, change: TokenChange, now: WallMs) -> Decision {

@@ -7,76 +7,9 @@
 
 use bytes::Bytes;
 
+use super::error::DecodeError;
 use super::{Message, Source, Value, WireStr};
 use crate::ids::Uuid;
-
-/// An error from decoding a message.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DecodeError {
-    /// The input ends before the next value does.
-    #[error("the input is truncated: {wanted_bytes} bytes are needed, but only {left_bytes} are left")]
-    Truncated {
-        /// The size of the next value.
-        wanted_bytes: usize,
-        /// The number of unread bytes.
-        left_bytes: usize,
-    },
-    /// A varint has more than 32 bits.
-    #[error("a varint has more than 32 bits")]
-    InvalidVarint,
-    /// A length is negative and is not -1, which means null.
-    #[error("invalid length {0}")]
-    InvalidLength(i32),
-    /// A string exceeds Kafka's limit of 32767 bytes.
-    #[error("a string of {0} bytes exceeds the limit of 32767")]
-    StringTooLong(usize),
-    /// An array's elements cannot fit in the remaining bytes.
-    #[error("an array of {count} elements cannot fit in the remaining {left_bytes} bytes")]
-    ArrayTooLong {
-        /// The element count that the message declares.
-        count: usize,
-        /// The number of unread bytes.
-        left_bytes: usize,
-    },
-    /// The decoded message would need more memory than the budget allows.
-    #[error(
-        "decoding needs {wanted_bytes} more bytes of memory, but only {left_bytes} are left in the budget"
-    )]
-    BudgetExceeded {
-        /// The memory needed for the current array.
-        wanted_bytes: usize,
-        /// The remaining budget.
-        left_bytes: usize,
-    },
-    /// A string is not valid UTF-8.
-    #[error("a string is not valid UTF-8")]
-    InvalidUtf8,
-    /// A field is null, but it is not nullable in this version.
-    #[error("a non-nullable field is null")]
-    NullNotAllowed,
-    /// A tag is not greater than the previous tag.
-    #[error("tag {0} is duplicated or out of order")]
-    DuplicateTag(u32),
-    /// The value of a known tagged field is shorter than its declared size.
-    #[error("tagged field {tag} is {left_bytes} bytes shorter than its declared size")]
-    TagSizeMismatch {
-        /// The field's tag.
-        tag: u32,
-        /// The number of bytes left unread.
-        left_bytes: usize,
-    },
-    /// There are bytes after the end of the message.
-    #[error("{0} trailing bytes after the message")]
-    TrailingBytes(usize),
-    /// The schema does not define this version.
-    #[error("{message} has no version {version}")]
-    UnsupportedVersion {
-        /// Kafka's name for the message.
-        message: &'static str,
-        /// The requested version.
-        version: i16,
-    },
-}
 
 /// Reads values sequentially from one frame.
 #[derive(Debug, Clone)]

@@ -2,11 +2,8 @@
 
 use bytes::Bytes;
 
-use super::sizer::Sizer;
+use super::sizer::{Sizer, needs_separate_part};
 use super::{EncodeError, MessageSize, Records, Sink, Value};
-
-/// Records up to this size are copied into the buffer, which is cheaper than one more part in a `writev`.
-pub const INLINE_RECORDS_BYTES_MAX: usize = 1024;
 
 /// A contiguous part of an encoded response.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,13 +27,6 @@ impl Part {
             Self::Bytes(bytes) => bytes.len(),
             Self::External { len_bytes, .. } => *len_bytes as usize,
         }
-    }
-}
-
-pub(super) fn needs_separate_part(records: &Records) -> bool {
-    match records {
-        Records::Inline(bytes) => bytes.len() > INLINE_RECORDS_BYTES_MAX,
-        Records::External { len_bytes, .. } => *len_bytes > 0,
     }
 }
 

@@ -14,6 +14,7 @@
 
 mod decoder;
 mod encoder;
+mod error;
 mod frame;
 mod sizer;
 mod text;
@@ -26,14 +27,15 @@ mod frame_tests;
 #[cfg(test)]
 mod tests;
 
-pub use decoder::{DecodeError, Decoder};
-pub use encoder::{Encoder, INLINE_RECORDS_BYTES_MAX, Outcome, Part};
+pub use decoder::Decoder;
+pub use encoder::{Encoder, Outcome, Part};
+pub use error::{DecodeError, EncodeError};
 pub use frame::{
     RequestHeader, ResponseLimits, decode_data, decode_request_body, decode_response, decode_versioned,
     embedded_request, encode_data, encode_limited_response, encode_request, encode_request_parts,
     encode_response, encode_versioned,
 };
-pub use sizer::{EncodeError, MessageSize, Sizer};
+pub use sizer::{INLINE_RECORDS_BYTES_MAX, MessageSize, Sizer};
 pub use text::WireStr;
 pub use value::{Records, Sink, Source, Structure, Value};
 

@@ -1,55 +1,10 @@
 //! Measures a message before it is written, and rejects values that the version cannot represent.
 
-use super::encoder::needs_separate_part;
+use super::error::EncodeError;
 use super::{Message, Records, Sink, Value};
 
-/// An error from encoding a message.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum EncodeError {
-    /// A field that this version lacks is set, and the schema does not mark it as ignorable.
-    #[error("{field} is set, but version {version} does not have that field")]
-    FieldNotInVersion {
-        /// Kafka's name for the field.
-        field: &'static str,
-        /// The version of the message.
-        version: i16,
-    },
-    /// A field is null, but it is not nullable in this version.
-    #[error("{field} is null, which this version does not allow")]
-    NullNotAllowed {
-        /// Kafka's name for the field.
-        field: &'static str,
-    },
-    /// A string exceeds Kafka's limit of 32767 bytes.
-    #[error("a string of {length_bytes} bytes exceeds the limit of 32767")]
-    StringTooLong {
-        /// The string's length in UTF-8 bytes.
-        length_bytes: usize,
-    },
-    /// A count or length does not fit in 31 bits.
-    #[error("the length {length} is too large to encode")]
-    TooLong {
-        /// The number of elements or bytes.
-        length: usize,
-    },
-    /// A frame's size does not fit in 31 bits or exceeds the sender's limit.
-    #[error("a frame of {size_bytes} bytes is too large")]
-    FrameTooLarge {
-        /// The frame's size, excluding its length field.
-        size_bytes: usize,
-    },
-    /// The schema does not define this version.
-    #[error("{message} has no version {version}")]
-    UnsupportedVersion {
-        /// Kafka's name for the message.
-        message: &'static str,
-        /// The requested version.
-        version: i16,
-    },
-    /// Records that are not in memory can only be encoded as a separate part of a response.
-    #[error("external records cannot be encoded into a single buffer")]
-    ExternalRecords,
-}
+/// Records up to this size are copied into the buffer, which is cheaper than one more part in a `writev`.
+pub const INLINE_RECORDS_BYTES_MAX: usize = 1024;
 
 impl EncodeError {
     /// Checks that a field that this version lacks is not set.
@@ -157,5 +112,12 @@ impl Sink for Sizer {
         self.uvarint(size);
         self.size.inline_bytes += size as usize;
         Ok(())
+    }
+}
+
+pub(super) fn needs_separate_part(records: &Records) -> bool {
+    match records {
+        Records::Inline(bytes) => bytes.len() > INLINE_RECORDS_BYTES_MAX,
+        Records::External { len_bytes, .. } => *len_bytes > 0,
     }
 }

@@ -2,11 +2,12 @@
 
 use klamm_cluster::controller::ApiError;
 use klamm_cluster::metadata_log::control::{ControlRecord, Voter};
-use klamm_protocol::ids::{DirectoryId, LeaderEpoch, NodeId, Offset};
+use klamm_protocol::ids::{LeaderEpoch, NodeId, Offset};
 use klamm_protocol::messages::fetch::FetchResponse;
 use klamm_protocol::messages::fetch_snapshot::FetchSnapshotResponse;
 
 use super::messages::{BeginEpoch, EndEpoch, Reply, Vote};
+use super::replica_key::ReplicaKey;
 use crate::observer::{
     Address, FollowerRequest, FollowerResponse, InvalidResponse, LogChange, ObserverSettings,
 };
@@ -23,29 +24,6 @@ pub struct MemberSettings {
     pub election_timeout_ms: u64,
     /// `controller.quorum.election.backoff.max.ms`.
     pub election_backoff_ms_max: u64,
-}
-
-/// A voter's identity: its node id and the id of its metadata log directory. The same node with an empty disk
-/// is a different voter.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ReplicaKey {
-    /// The node id.
-    pub node: NodeId,
-    /// The directory id. It is unassigned for a voter of a static quorum, which is identified by node id
-    /// alone.
-    pub directory: DirectoryId,
-}
-
-impl ReplicaKey {
-    /// Whether this key identifies `voter`.
-    #[must_use]
-    pub fn matches(&self, voter: &Voter) -> bool {
-        self.matches_ids(voter.node, voter.directory)
-    }
-
-    pub(super) fn matches_ids(&self, node: NodeId, directory: DirectoryId) -> bool {
-        self.node == node && (directory == DirectoryId::UNASSIGNED || self.directory == directory)
-    }
 }
 
 /// The election state that must survive a restart.

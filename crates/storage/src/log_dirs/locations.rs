@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering;
 use klamm_cluster::controller::DirectoryAssignment;
 use klamm_protocol::ids::{PartitionIndex, TopicId};
 
-use super::moves::Precedence;
 use super::{LogDirs, PartitionSpec};
 use crate::partition::Partition;
 
@@ -108,4 +107,12 @@ impl LogDirs {
         let least = online().filter(is_uncordoned).min_by_key(|dir| count(*dir));
         least.or_else(|| online().min_by_key(|dir| count(*dir))).unwrap_or(0)
     }
+}
+
+/// Ranks the copies of a partition that exists in several directories. The greatest one is authoritative.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Precedence {
+    /// The number of directories that the partition was moved from and that may still hold it.
+    pub(super) stale_source_count: u32,
+    pub(super) is_original: bool,
 }

@@ -19,6 +19,7 @@ use klamm_log::directory::{DirectoryKind, PartitionDirectory};
 use klamm_log::{Log, LogCopy, LogError};
 use klamm_protocol::ids::{PartitionIndex, TopicId, Uuid};
 
+use super::locations::Precedence;
 use super::{LogDirs, PendingDeletion, io_error};
 use crate::log_dir::DirState;
 use crate::partition::Partition;
@@ -61,14 +62,6 @@ pub enum MoveRejection {
     Cordoned,
     /// The directory is offline.
     Offline,
-}
-
-/// Ranks the copies of a partition that exists in several directories. The greatest one is authoritative.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Precedence {
-    /// The number of directories that the partition was moved from and that may still hold it.
-    stale_source_count: u32,
-    is_original: bool,
 }
 
 impl Precedence {

@@ -15,15 +15,13 @@ use anyhow::{Context, Result, ensure};
 
 use super::compile::Executable;
 use super::report::{Outcome, Status};
+use super::workspace::FULL_PATH;
 
 /// If no test finishes for this long, the running tests are listed, each with the end of its output.
 const QUIET_MAX: Duration = Duration::from_secs(60);
 const TAIL_BYTES: u64 = 1_000;
 /// How often output is copied to the terminal with `--nocapture`.
 const COPY_INTERVAL: Duration = Duration::from_millis(50);
-/// The environment variable that preserves the real `PATH` for default-tier tests that run cargo.
-pub const FULL_PATH: &str = "KLAMM_FULL_PATH";
-
 /// One test function.
 pub struct Test<'a> {
     pub executable: &'a Executable,

@@ -10,6 +10,9 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
+/// The environment variable that preserves the real `PATH` for default-tier tests that run cargo.
+pub const FULL_PATH: &str = "KLAMM_FULL_PATH";
+
 const FEATURES_PACKAGE: &str = "klamm-features";
 /// These have no tests, and the benchmarks are slow to compile.
 const UNTESTED_PACKAGES: [&str; 2] = ["klamm-bench", FEATURES_PACKAGE];
@@ -79,7 +82,7 @@ fn cargo(root: &Path, arguments: &[&str]) -> Command {
     command.args(arguments).current_dir(root);
     // Inside a test of the default tier, cargo needs the real PATH to find rustc or a wrapper around it.
     #[cfg(test)]
-    command.envs(std::env::var_os(super::runner::FULL_PATH).map(|path| ("PATH", path)));
+    command.envs(std::env::var_os(FULL_PATH).map(|path| ("PATH", path)));
     command
 }
 

@@ -23,6 +23,7 @@ use klamm_protocol::wire::WireStr;
 use super::super::record::wire;
 use super::super::rejection::Rejection;
 use super::super::{GroupCoordinator, GroupCtx, GroupOutcome, GroupReply};
+use super::admin_request::{AdminRequest, PendingResponse};
 use super::group::ShareGroup;
 use super::state::{Failures, StateChange};
 use super::target::CallContext;
@@ -32,22 +33,6 @@ use crate::contract::ReplyKey;
 /// The maximum number of requests queued for one group. Further requests get a retriable error.
 const QUEUED_MAX: usize = 64;
 const UNKNOWN_PARTITION: &str = "This server does not host this topic-partition.";
-
-/// An admin request for a share group.
-#[derive(Debug)]
-pub(in crate::group) enum AdminRequest {
-    Alter(AlterShareGroupOffsetsRequest),
-    DeleteOffsets(DeleteShareGroupOffsetsRequest),
-    DeleteGroup(WireStr),
-}
-
-/// The part of the response to an [`AdminRequest`] that is known before the state changes.
-#[derive(Debug)]
-pub(super) enum PendingResponse {
-    Alter(Vec<AlterShareGroupOffsetsResponseTopic>),
-    DeleteOffsets(Vec<DeleteShareGroupOffsetsResponseTopic>),
-    DeleteGroup,
-}
 
 impl GroupCoordinator {
     pub(in crate::group) fn administer_share(

@@ -11,6 +11,7 @@
 //! Invariant: a partition only enters a target assignment once its state is initialized.
 
 mod admin;
+mod admin_request;
 mod assignor;
 mod describe;
 mod group;
@@ -27,7 +28,7 @@ use klamm_cluster::image::MetadataImage;
 use klamm_protocol::error_code::ErrorCode;
 use klamm_protocol::ids::TopicId;
 
-pub(super) use self::admin::AdminRequest;
+pub(super) use self::admin_request::AdminRequest;
 pub use self::group::ShareGroup;
 pub(super) use self::state::PendingWork;
 

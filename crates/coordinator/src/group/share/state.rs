@@ -20,7 +20,7 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::rejection::Rejection;
 use super::super::{Group, GroupCoordinator, GroupCtx, GroupEffect, GroupOutcome};
-use super::admin::{AdminRequest, PendingResponse};
+use super::admin_request::{AdminRequest, PendingResponse};
 use super::group::{StatePartitions, iter_partitions, topic_partitions};
 use super::target::CallContext;
 use super::{EffectId, ShareStateOutcome, ShareTimer, records, require_group, set_timer};

@@ -12,7 +12,7 @@ use klamm_protocol::messages::streams_group_records::{CopartitionGroup, Subtopol
 use klamm_protocol::ordered::CollectOrdered;
 
 use super::super::rejection::Rejection;
-use super::status::StatusCode;
+use super::status_code::StatusCode;
 use super::tasks::TASKS_MAX;
 use super::topology::{Topology, names, sources};
 

@@ -26,6 +26,7 @@ mod records;
 mod replay;
 mod request;
 mod status;
+mod status_code;
 mod target;
 mod tasks;
 mod topology;

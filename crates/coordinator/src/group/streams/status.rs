@@ -6,6 +6,7 @@ use klamm_protocol::messages::streams_group_heartbeat::Status;
 
 use super::super::{GroupCoordinator, GroupCtx};
 use super::group::{Profile, SoftState};
+use super::status_code::StatusCode;
 use super::target::AssignmentContext;
 use super::{StreamsHeartbeat, configs};
 
@@ -14,17 +15,6 @@ use super::{StreamsHeartbeat, configs};
 const REASON_BYTES_MAX: usize = 4_096;
 /// The first version that supports `MissingClientTags`. Older members fail on an unknown status.
 const CLIENT_TAGS_VERSION_MIN: i16 = 1;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StatusCode {
-    StaleTopology = 0,
-    MissingSourceTopics = 1,
-    IncorrectlyPartitionedTopics = 2,
-    MissingInternalTopics = 3,
-    ShutdownApplication = 4,
-    AssignmentDelayed = 5,
-    MissingClientTags = 6,
-}
 
 impl StreamsHeartbeat {
     /// Appends the reason why internal topics are still missing to the corresponding status.

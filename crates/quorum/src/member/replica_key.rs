@@ -1,0 +1,27 @@
+//! The identity of a replica of the metadata log.
+
+use klamm_cluster::metadata_log::control::Voter;
+use klamm_protocol::ids::{DirectoryId, NodeId};
+
+/// A voter's identity: its node id and the id of its metadata log directory. The same node with an empty disk
+/// is a different voter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReplicaKey {
+    /// The node id.
+    pub node: NodeId,
+    /// The directory id. It is unassigned for a voter of a static quorum, which is identified by node id
+    /// alone.
+    pub directory: DirectoryId,
+}
+
+impl ReplicaKey {
+    /// Whether this key identifies `voter`.
+    #[must_use]
+    pub fn matches(&self, voter: &Voter) -> bool {
+        self.matches_ids(voter.node, voter.directory)
+    }
+
+    pub(super) fn matches_ids(&self, node: NodeId, directory: DirectoryId) -> bool {
+        self.node == node && (directory == DirectoryId::UNASSIGNED || self.directory == directory)
+    }
+}
