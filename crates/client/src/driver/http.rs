@@ -219,6 +219,7 @@ pub(crate) fn basic_auth_header(credentials: impl AsRef<[u8]>) -> String {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "the tests run on tokio")]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -261,7 +262,6 @@ mod tests {
             ("POST", Some("3")),
         ];
         for (method, expected) in steps {
-            for connection in lock(&client.idle).iter_mut() {}
             assert_eq!(connection_number(&client, &runtime, method).await, expected.map(Bytes::from));
         }
         tokio::time::sleep(std::time::Duration::from_millis(IDLE_MS_MAX + 1)).await;
