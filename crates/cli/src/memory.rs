@@ -1,9 +1,9 @@
 //! Tunes the C library's allocator. This is the only file in this crate that calls the C library directly.
 //!
 //! By default, glibc creates up to eight arenas per CPU, and memory freed in one arena cannot be reused by
-//! the others. Flush threads come and go, and large requests pass through all of them. Two arenas per CPU are
-//! enough: after a mixed load on two CPUs, 26 to 46 MiB were resident instead of 88 to 98 MiB, with the same
-//! CPU time.
+//! the others. Flush threads come and go, so over time every arena serves large allocations. Two arenas per
+//! CPU are enough: after a mixed load on two CPUs, 26 to 46 MiB were resident instead of 88 to 98 MiB, with
+//! the same CPU time.
 
 #![allow(unsafe_code)]
 
@@ -12,7 +12,8 @@
 pub(crate) fn limit_arenas() {
     /// The `mallopt` parameter that limits the number of arenas, from `malloc.h`.
     const M_ARENA_MAX: i32 = -8;
-    /// With only two arenas, the same load used about 10% more CPU.
+    /// The minimum number of arenas. With two arenas in total, the load described above used about 10% more
+    /// CPU.
     const ARENAS_MIN: i32 = 4;
     // SAFETY: the signature matches the declaration in `malloc.h`.
     unsafe extern "C" {
@@ -29,6 +30,6 @@ pub(crate) fn limit_arenas() {
     let _ = unsafe { mallopt(M_ARENA_MAX, arenas) };
 }
 
-/// Does nothing, because other C libraries have no arenas.
+/// Does nothing, because `M_ARENA_MAX` is specific to glibc.
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 pub(crate) fn limit_arenas() {}

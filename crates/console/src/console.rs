@@ -146,13 +146,14 @@ impl Console {
         self.router.clone()
     }
 
-    /// If the pages are closed to all callers, returns the reason and the setting to change.
+    /// If the pages deny access to all callers, returns the reason and the setting to change.
     #[must_use]
     pub fn closed_reason(&self) -> Option<&'static str> {
         self.site.as_ref()?.closed_reason()
     }
 
-    /// If the lag monitor's routes are closed to all callers, returns the reason and the setting to change.
+    /// If the lag monitor's routes are disabled or deny access to all callers, returns the reason and the
+    /// setting to change.
     #[must_use]
     pub fn lag_closed_reason(&self) -> Option<&'static str> {
         self.site.as_ref()?.lag_closed_reason()

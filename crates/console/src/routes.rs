@@ -34,7 +34,7 @@ const HEADERS: [(header::HeaderName, &str); 4] = [
 ];
 
 pub(crate) fn router(site: Arc<Site>, runtime: Handle) -> Router {
-    // If the console is closed, the broker keeps serving its own home page.
+    // If the console denies access to all callers, the broker keeps serving its own home page.
     let home_path = (site.node_info.is_none() || site.closed_reason().is_none()).then_some("/");
     let sessions = Arc::<Sessions>::default();
     let handler = async move |request| {

@@ -1,5 +1,5 @@
-//! The state that all routes share: the port and, for each cluster, its lag, its authenticator and its
-//! caches.
+//! The state that all routes share: the HTTP listener's settings and, for each cluster, its lag, its
+//! authenticator and its caches.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -86,7 +86,7 @@ impl Cluster {
 }
 
 impl Site {
-    /// If every cluster is closed, returns the reason.
+    /// If the console denies all callers access to every cluster, returns the reason.
     pub(crate) fn closed_reason(&self) -> Option<&'static str> {
         self.clusters.values().map(|it| self.closed_reason_for(it)).min().flatten()
     }
@@ -103,7 +103,7 @@ impl Site {
         self.port.settings.anonymous >= Anonymous::Lag
     }
 
-    /// If the lag monitor's routes are closed, returns the reason.
+    /// If the lag monitor's routes are disabled or deny access to all callers, returns the reason.
     pub(crate) fn lag_closed_reason(&self) -> Option<&'static str> {
         match self.is_monitoring {
             true => self.closed_reason().filter(|_| !self.is_lag_public()).map(|_| {

@@ -52,7 +52,7 @@ fn run(name: &str, network_faults: bool, first_round: u64, rounds: u64) {
     if broker::external_address().is_some() {
         return skip::report(name, "cannot kill an external broker");
     }
-    // Without Java, the test still runs, but without Kafka's own copier.
+    // Without Java, the test still runs, but without Kafka's `TransactionalMessageCopier`.
     let tools = Tools::require(name);
     let folder = broker::temp_dir();
     let series = Series {

@@ -25,8 +25,8 @@ macro_rules! forwarded {
         /// The APIs that are forwarded.
         pub(crate) const FORWARDED: &[ApiKey] = &[$(ApiKey::$api),*];
 
-        /// Re-encodes the controller's response, so that its errors are counted and the longer of the two
-        /// throttle times applies.
+        /// Re-encodes the controller's response, so that its errors are counted and the longer of the
+        /// broker's and the controller's throttle times applies.
         fn reencode_response(meta: RequestMeta, body: Bytes) -> Result<Response, CloseReason> {
             match meta.api {
                 $(ApiKey::$api => meta.encode(&meta.decode::<klamm_protocol::messages::$module::$response>(body)?),)*

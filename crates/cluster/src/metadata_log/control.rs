@@ -64,7 +64,8 @@ pub enum ControlRecordError {
     Value(#[from] DecodeError),
 }
 
-/// The highest level of `kraft.version` that a Kafka 4.3 voter supports.
+/// The highest level of `kraft.version` that a voters record lists as supported. Kafka 4.3 supports the same
+/// level.
 const KRAFT_VERSION_MAX: i16 = 1;
 
 const LEADER_CHANGE: i16 = 2;

@@ -83,7 +83,8 @@ pub struct Record {
     pub offset: i64,
     /// The record's value.
     pub value: u64,
-    /// The transaction that wrote the record. Kafka's copier does not include this in its records.
+    /// The transaction that wrote the record. Kafka's `TransactionalMessageCopier` does not include this in
+    /// its records.
     pub transaction: Option<TransactionId>,
 }
 

@@ -26,7 +26,7 @@ pub struct Round<'a> {
     pub name: String,
     /// The source of all random choices.
     pub rng: Rng,
-    /// If this is set, Kafka's own copier also runs.
+    /// If this is set, Kafka's `TransactionalMessageCopier` also runs.
     pub java: Option<&'a Tools>,
     /// Whether to produce and copy with `klamm-client` instead of librdkafka.
     pub uses_klamm_client: bool,

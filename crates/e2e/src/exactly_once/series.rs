@@ -14,9 +14,9 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::Instant;
 
-/// The API keys whose connections are dropped, which cover every request of a transaction: Produce, Fetch,
-/// OffsetFetch, FindCoordinator, InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn and
-/// TxnOffsetCommit.
+/// The APIs whose requests may make the proxy drop the connection. They cover every request of a transaction:
+/// Produce, Fetch, OffsetFetch, FindCoordinator, InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn, EndTxn
+/// and TxnOffsetCommit.
 const DROPPED_API_KEYS: &[i16] = &[0, 1, 9, 10, 22, 24, 25, 26, 28];
 
 /// Broker settings that check for timed-out transactions often, so that abandoned transactions are aborted
@@ -39,7 +39,7 @@ pub struct Series<'a> {
     pub kinds: FaultKinds,
     /// Whether to also drop client connections throughout.
     pub network_faults: bool,
-    /// If this is set, Kafka's own copier also runs.
+    /// If this is set, Kafka's `TransactionalMessageCopier` also runs.
     pub java: Option<&'a Tools>,
     /// Whether to produce and copy with `klamm-client` instead of librdkafka.
     pub uses_klamm_client: bool,
@@ -108,8 +108,8 @@ impl Series<'_> {
         Ok(())
     }
 
-    /// Runs one round on brokers that the caller manages. `inject` applies each step of `plan` after the
-    /// step's number of additional transactions have ended.
+    /// Runs one round on brokers that the caller manages. Each step of `plan` is a count and a fault: once
+    /// that many more transactions have ended, `inject` applies the fault.
     ///
     /// # Errors
     /// Returns the round if it has anomalies.

@@ -1,7 +1,7 @@
 //! Maps each key in the dirty section of a log to its last offset, using 20 bytes per slot.
 //!
-//! Once the map is built, [`KeyMap::last_offsets`] inverts it. Most records can then be filtered by their
-//! offset alone, without another key lookup.
+//! Once the map is built, [`KeyMap::last_offsets`] turns it into a bitmap of those offsets. Most records can
+//! then be filtered by their offset alone, without another key lookup.
 //!
 //! A slot holds a 128-bit hash of the key and a 32-bit offset relative to the start of the dirty section.
 //! (Kafka uses a 16-byte MD5 hash and an 8-byte offset.) The table uses open addressing with linear probing
@@ -26,8 +26,8 @@ const OFFSETS_BYTES: usize = 1;
 const SLOTS_MIN: usize = 16;
 
 /// The number of slots that are prefetched together, which is more than the number of cache misses that a
-/// core can have in flight. In a large map every lookup is a cache miss, and taking the misses one at a time
-/// accounts for half of the cleaning time.
+/// core can have in flight. In a large map every lookup is a cache miss, and without prefetching, waiting for
+/// these misses takes half of the cleaning time.
 const PREFETCH_KEYS: usize = 32;
 
 /// Four words of hash, followed by the relative offset plus one. A last word of 0 marks a free slot.

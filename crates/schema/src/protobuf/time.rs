@@ -1,9 +1,11 @@
-//! Converts `Timestamp` and `Duration` between seconds with nanoseconds and their JSON strings.
+//! Converts `Timestamp` and `Duration` values to and from their JSON strings. A value is a pair of seconds
+//! and nanoseconds.
 
 use jiff::SignedDuration;
 use jiff::civil::{DateTime, datetime};
 
-/// The Unix epoch as a civil time, because jiff's timestamps end one day before Protobuf's.
+/// The Unix epoch as a civil time, because the range of jiff's `Timestamp` ends about a day before that of
+/// Protobuf's.
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 /// The years 1 to 9999.
 const TIMESTAMP_SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;

@@ -126,7 +126,8 @@ impl Simulation {
         let mut log = if exists {
             let (log, report) = Log::open(open).map_err(error_text)?;
             if was_clean && !report.truncations.is_empty() {
-                // Kafka's own tools read such a directory and would treat leftover zeros as corruption.
+                // A clean shutdown must trim preallocated space, because Kafka's tools would treat the
+                // leftover zeros as corruption.
                 return Err(format!(
                     "the log needed truncation after a clean shutdown: {:?}",
                     report.truncations
@@ -165,7 +166,8 @@ impl Simulation {
         }
         self.log = Some(log);
         if found.end < recovery_point.0 {
-            // Lower the recovery point, because data that is written below it from now on is not durable.
+            // Lower the recovery point, because new appends would otherwise land below it and be assumed
+            // durable.
             self.write_recovery_point(found.end)?;
         }
         self.model.restart(accepted, flushed);

@@ -1,8 +1,8 @@
 //! Recovers what it can from a batch that was corrupted on disk.
 //!
 //! Each single-bit flip changes the checksum in a unique way, so it can be located and repaired in memory.
-//! With worse corruption, the keys may still be readable, which shows whether later records have replaced
-//! them. This module never modifies a file.
+//! With worse corruption, the keys may still be readable, so the loader can tell whether later records have
+//! superseded the corrupt ones. This module never modifies a file.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -46,8 +46,8 @@ pub(super) fn read_quarantined(
 
 /// Returns the original batch if a single bit of it was flipped. `bytes` must be exactly one batch.
 ///
-/// The base offset is set to `offset`, which may be slightly lower than the original one because of
-/// compaction.
+/// The checksum does not cover the base offset, so it is set to `offset`. That is lower than the original
+/// base offset if compaction left a gap before the batch.
 pub(super) fn repair_bit_flip(bytes: &[u8], offset: Offset) -> Option<Vec<u8>> {
     if !(BATCH_HEADER_BYTES..=REPAIR_BYTES_MAX).contains(&bytes.len()) {
         return None;

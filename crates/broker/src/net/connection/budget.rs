@@ -1,7 +1,7 @@
 //! A connection's share of the response memory budget (see `docs/adr/0028-response-budget.md`).
 //!
 //! A large request reserves its estimated cost before it is handled, and waits until the reservation is
-//! granted. Responses that the peer has not read yet are charged afterwards.
+//! granted. Afterwards, a response that is held in memory counts against the budget until it has been sent.
 
 use klamm_host::{Host, OutPart};
 use klamm_protocol::time::MonoMs;
