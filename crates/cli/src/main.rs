@@ -69,8 +69,8 @@ Then, in another terminal:
   klamm group list                             show consumer groups and their lag
 
 The client commands work with any Kafka cluster: pass -b HOST:PORT or --command-config client.properties.
-Exit codes: 0 success, 1 rejected or failed, 2 usage or configuration error, 3 cannot connect or authenticate,
-4 partial success, 130 interrupted.";
+Exit codes: 0 success, 1 rejected or failed, 2 usage or configuration error,
+3 cannot connect or authenticate, 4 partial success, 130 interrupted.";
 
 /// Supports options before the subcommand, as in `klamm -v -b HOST topic list`. These options belong to the
 /// subcommands, so they are moved after the first subcommand name.

@@ -107,7 +107,7 @@ impl Site {
     pub(crate) fn lag_closed_reason(&self) -> Option<&'static str> {
         match self.is_monitoring {
             true => self.closed_reason().filter(|_| !self.is_lag_public()).map(|_| {
-                "closed because the console is closed; set klamm.console.anonymous=lag to make only \
+                "closed, like the console; set klamm.console.anonymous=lag to make only \
                      the lag public"
             }),
             false => Some("disabled by klamm.lag.interval.ms=0"),

@@ -28,7 +28,7 @@ pub enum Rejection {
     UnknownKey,
     #[error("the token's signature is invalid")]
     Signature,
-    #[error("the token has no exp or no iat claim")]
+    #[error("the token must have both an exp and an iat claim")]
     MissingTimestamps,
     #[error("the token has expired")]
     Expired,

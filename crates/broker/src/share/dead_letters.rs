@@ -148,8 +148,8 @@ async fn copy_all<H: Host>(
                 {
                     tracing::warn!(
                         group = &*partition.key.group, topic = %partition.log.topic, partition = %partition.log.index, %error,
-                        "cannot write to the dead-letter topic, so delivery is blocked; restore the \
-                         topic, or unset errors.deadletterqueue.topic.name to drop the waiting \
+                        "cannot write to the dead-letter topic, so delivery is blocked; make the \
+                         topic writable, or unset errors.deadletterqueue.topic.name to drop the waiting \
                          records"
                     );
                 }

@@ -167,7 +167,7 @@ impl Connection {
     fn check(&self, input: &[u8], length: usize) -> Result<(), Error> {
         let wrong_protocol = match input {
             _ if self.response_count > 0 => None,
-            [0x15 | 0x16, 0x03, ..] => Some("the port speaks TLS: set security.protocol to SSL or SASL_SSL"),
+            [0x15 | 0x16, 0x03, ..] => Some("the port uses TLS: set security.protocol to SSL or SASL_SSL"),
             [b'H', b'T', b'T', b'P', ..] | [b'<', ..] => {
                 Some("the port speaks HTTP: set bootstrap.servers to the Kafka port, usually 9092")
             }
@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn first_bytes_reveal_the_wrong_protocol_and_never_size_an_allocation() {
         let cases: [(&[u8], _); 5] = [
-            (b"\x15\x03\x03\0\x02", "speaks TLS"),
+            (b"\x15\x03\x03\0\x02", "uses TLS"),
             (b"HTTP/1.1", "speaks HTTP"),
             (b"\xff\xff\xff\xff", "invalid frame length"),
             (b"\0\0\0\x01", "invalid frame length"),

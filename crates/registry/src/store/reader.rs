@@ -240,7 +240,7 @@ impl ReaderTask {
         for setting in state.unsupported_settings() {
             if self.logged.insert(setting) {
                 tracing::warn!(
-                    "{name} has configs that set \"{setting}\"; the setting is preserved but has no \
+                    "a config in {name} sets \"{setting}\"; the setting is preserved but has no \
                      effect in this registry"
                 );
             }
