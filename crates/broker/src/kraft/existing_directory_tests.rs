@@ -526,6 +526,26 @@ fn a_stale_leader_epoch_checkpoint_does_not_discard_the_log_after_a_snapshot() {
 }
 
 #[test]
+fn restarts_of_a_single_node_do_not_pile_up_metadata_without_a_snapshot() {
+    let disk = stopped_broker_disk();
+    let snapshots = |disk: &dyn Disk| {
+        let names = super::snapshots::file_names(disk, Path::new(DIR)).unwrap();
+        Vec::from_iter(names.into_iter().filter(|name| name.ends_with(".checkpoint")))
+    };
+    let before = snapshots(&*disk);
+    for restart in 0..6 {
+        sim::run_on(restart, disk.clone(), move |host| async move {
+            let running = start(&host).await;
+            if restart == 0 {
+                Client::connect(&host, &running).create_topic("wide", 1_000).await;
+            }
+            running.stop().await;
+        });
+    }
+    assert_ne!(snapshots(&*disk), before);
+}
+
+#[test]
 fn topics_can_be_created_at_a_metadata_version_without_directories() {
     let level = FeatureLevelRecord { name: "metadata.version".into(), feature_level: 14 };
     let disk = formatted_disk(None, &[level.into()]);

@@ -40,6 +40,10 @@ use klamm_storage::log_dirs::LogDirs;
 /// The value of all quorum timeouts. None of them ever expires, because the only voter has no other node to
 /// wait for.
 const QUORUM_TIMEOUT_MS: u64 = 2_000;
+/// The most metadata that is written between two snapshots. A start decodes the records after the last snapshot twice,
+/// and holds them in memory until the node has elected itself. Each restart adds two records for every partition, so
+/// with Kafka's default of 20 MiB, restarts would grow slower and need several times the memory.
+const SNAPSHOT_AFTER_BYTES_MAX: u64 = 512 << 10;
 
 /// Prepares everything that the node needs before it serves. `bound` holds the listeners' addresses.
 pub(super) async fn start<H: Host>(
@@ -171,7 +175,7 @@ async fn start_quorum<H: Host>(
         dir: dirs.metadata_path(),
         identity: OutboundIdentity::plain(format!("raft-client-{}", config.node_id)),
         reserve: dirs.metadata_reserve(),
-        snapshot_after_bytes: config.metadata_snapshot_after_bytes,
+        snapshot_after_bytes: config.metadata_snapshot_after_bytes.min(SNAPSHOT_AFTER_BYTES_MAX),
         request_timeout_ms: QUORUM_TIMEOUT_MS,
     };
     let controller = ControllerOptions {
