@@ -14,16 +14,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use klamm_protocol::ordered::CollectOrdered;
 
-use super::tasks::{Role, Task, Tasks};
+use crate::task::{Role, Task, Tasks};
 
 /// The assignor name that StreamsGroupDescribe reports.
-pub(super) const NAME: &str = "sticky";
+pub const NAME: &str = "sticky";
 /// How many of the least loaded processes are searched for one with different tags. This bounds the work per
 /// standby.
 const COMPARED_MAX: usize = 256;
 
 /// The assignor's view of a member.
-pub(super) struct MemberSpec<'a> {
+pub struct MemberSpec<'a> {
+    /// Identifies the member's process. The members of a process share its local state.
     pub process_id: &'a str,
     /// The member's value for each tag that the group spreads standbys over.
     pub tags: Vec<Option<&'a str>>,
@@ -35,7 +36,8 @@ pub(super) struct MemberSpec<'a> {
 
 /// Returns the target assignment of each of `members`, in the same order. `tasks` gives the desired number of
 /// standbys for each task.
-pub(super) fn assign(members: &[MemberSpec<'_>], tasks: &BTreeMap<Task, usize>) -> Vec<Tasks> {
+#[must_use]
+pub fn assign(members: &[MemberSpec<'_>], tasks: &BTreeMap<Task, usize>) -> Vec<Tasks> {
     if members.is_empty() {
         return Vec::new();
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use klamm_assignment::assignor;
 use klamm_cluster::image::MetadataImage;
 use klamm_protocol::messages::streams_group_describe::{
     self as described, Assignment, DescribedGroup, Endpoint, KeyValue, TaskIds, TaskOffset,
@@ -13,9 +14,9 @@ use super::super::record::wire;
 use super::super::{GroupCoordinator, GroupCtx};
 use super::group::{Member, TaskOffsets};
 use super::layout::partition_count;
+use super::require_group;
 use super::tasks::{Task, Tasks, to_task_lists};
 use super::topology::Topology;
-use super::{assignor, require_group};
 
 impl GroupCoordinator {
     pub(in crate::group) fn describe_streams(&self, cx: &GroupCtx<'_>, id: &str) -> DescribedGroup {

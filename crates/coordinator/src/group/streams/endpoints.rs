@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use klamm_assignment::partitioning::sources;
 use klamm_protocol::messages::streams_group_heartbeat::{
     EndpointToPartitions, ResponseEndpoint, TopicPartition,
 };
@@ -16,7 +17,6 @@ use super::group::Member;
 use super::layout::partition_count;
 use super::target::AssignmentContext;
 use super::tasks::Role;
-use super::topology::sources;
 
 impl AssignmentContext<'_, '_> {
     /// Returns one entry per endpoint, which covers all threads of an instance. Clients before KAFKA-20782

@@ -13,7 +13,6 @@
 //! Invariants: a task is active on at most one member, and no two members of the same process have the same
 //! task.
 
-mod assignor;
 mod configs;
 mod describe;
 mod endpoints;

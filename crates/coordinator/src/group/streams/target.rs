@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use klamm_assignment::assignor::{self, MemberSpec};
+
 use super::super::settings::StreamsGroupSettings;
 use super::super::{GroupCoordinator, GroupCtx, GroupOutcome};
-use super::assignor::{self, MemberSpec};
 use super::group::{Profile, SoftState, StreamsGroup};
 use super::layout::Layout;
 use super::tasks::{Task, Tasks, subtopology_tasks};

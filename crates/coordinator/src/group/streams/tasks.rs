@@ -1,8 +1,8 @@
-//! Tasks, the roles in which a member can own them, and their representation in records and messages.
+//! The representation of tasks and their roles in records and messages.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+pub(super) use klamm_assignment::task::{Role, Task, Tasks};
 use klamm_protocol::wire::WireStr;
 
 use super::super::record::wire;
@@ -11,27 +11,8 @@ use super::super::record::wire;
 /// and even a small topology can require billions of tasks.
 pub(super) const TASKS_MAX: usize = 100_000;
 
-/// A task, which processes the partition with the same index in every source topic of a subtopology.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Task {
-    pub subtopology: Arc<str>,
-    pub partition: i32,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Role {
-    /// Processes records.
-    Active,
-    /// Keeps a copy of the state.
-    Standby,
-    /// Restores the state in order to take over the task. Klamm's assignor never assigns this role.
-    Warmup,
-}
-
 /// All roles, in the order in which records and messages list them.
 pub(super) const ROLES: [Role; 3] = [Role::Active, Role::Standby, Role::Warmup];
-
-pub(super) type Tasks = BTreeSet<(Task, Role)>;
 
 /// Converts `tasks` to one list for each of [`ROLES`], with one entry per subtopology.
 pub(super) fn to_task_lists<T>(tasks: &Tasks, entry: impl Fn(WireStr, Vec<i32>) -> T) -> [Vec<T>; 3] {

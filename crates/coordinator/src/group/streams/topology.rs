@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use klamm_assignment::partitioning::{names, sources};
 use klamm_protocol::messages::streams_group_heartbeat as sent;
 use klamm_protocol::messages::streams_group_records::{
     CopartitionGroup, StreamsGroupTopologyValue, Subtopology, TopicConfig, TopicInfo,
@@ -80,15 +81,6 @@ impl PartialEq for Topology {
     fn eq(&self, other: &Self) -> bool {
         self.epoch() == other.epoch() && self.subtopologies().eq(other.subtopologies())
     }
-}
-
-/// Returns all topics that the subtopology reads.
-pub(super) fn sources(subtopology: &Subtopology) -> impl Iterator<Item = &str> {
-    subtopology.source_topics.iter().map(|name| &**name).chain(names(&subtopology.repartition_source_topics))
-}
-
-pub(super) fn names(topics: &[TopicInfo]) -> impl Iterator<Item = &str> {
-    topics.iter().map(|topic| &*topic.name)
 }
 
 fn topic_info(topic: &sent::TopicInfo) -> TopicInfo {
