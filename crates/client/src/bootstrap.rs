@@ -34,7 +34,7 @@ use crate::error::Error;
 #[derive(Clone)]
 #[must_use]
 pub struct Bootstrap {
-    properties: Properties,
+    pub(crate) properties: Properties,
     tokens: Option<TokenSource>,
     runtime: Option<Arc<dyn Runtime>>,
 }

@@ -22,6 +22,8 @@ pub mod runtime;
 #[cfg(feature = "schema-registry")]
 pub mod schema_registry;
 mod share;
+#[cfg(feature = "streams")]
+pub mod streams;
 mod transaction;
 #[cfg(feature = "wire")]
 pub mod wire;

@@ -41,7 +41,7 @@ use crate::record::Record;
 /// # }
 /// ```
 #[derive(Debug)]
-pub struct TransactionalProducer(Producer);
+pub struct TransactionalProducer(pub(crate) Producer);
 
 impl ProducerBuilder {
     /// Connects a [`TransactionalProducer`] with this builder's settings. See
@@ -120,11 +120,11 @@ impl TransactionalProducer {
         self.0.metrics()
     }
 
-    async fn ready(&self) -> Result<(), Error> {
+    pub(crate) async fn ready(&self) -> Result<(), Error> {
         self.wait(&self.update(|transactions| transactions.ready.clone())).await
     }
 
-    fn wait<'a>(&'a self, promise: &'a TransactionPromise) -> BoxFuture<'a, Result<(), Error>> {
+    pub(crate) fn wait<'a>(&'a self, promise: &'a TransactionPromise) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             let runtime = &self.0.shared().cluster.runtime;
             let limit_ms = self.0.shared().block_ms_max;
@@ -135,7 +135,7 @@ impl TransactionalProducer {
         })
     }
 
-    fn update<T>(&self, update: impl FnOnce(&mut TransactionManager) -> T) -> T {
+    pub(crate) fn update<T>(&self, update: impl FnOnce(&mut TransactionManager) -> T) -> T {
         self.0.update(|sender| {
             sender.close_all();
             sender.needs_poll = true;

@@ -434,6 +434,7 @@ fn classic_group_description(
         host: member.client_host.to_string(),
         assignment: embedded::decode_assignment(member.member_assignment)
             .filter(|_| group.protocol_type == "consumer")
+            .map(|(partitions, _)| partitions)
             .unwrap_or_default(),
         target: None,
         epoch: None,

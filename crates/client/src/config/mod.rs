@@ -4,6 +4,8 @@
 //! This module does not open any files.
 
 mod properties;
+#[cfg(feature = "streams")]
+mod selection;
 mod table;
 mod values;
 

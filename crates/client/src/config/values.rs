@@ -32,6 +32,16 @@ fn definitions() -> impl Iterator<Item = (Role, &'static Definition)> {
 
 impl ConfigValues {
     pub(crate) fn check(properties: &Properties, role: Role, provider: Provider<'_>) -> Result<Self, Error> {
+        Self::check_among(properties, role, provider, &[])
+    }
+
+    /// Like [`check`](Self::check), and also considers `other_keys` when it suggests a fix for an unknown key.
+    pub(crate) fn check_among(
+        properties: &Properties,
+        role: Role,
+        provider: Provider<'_>,
+        other_keys: &[&'static str],
+    ) -> Result<Self, Error> {
         let mut values = Self::default();
         let mut latest_entries = BTreeMap::new();
         for entry in &properties.entries {
@@ -71,7 +81,8 @@ impl ConfigValues {
                     )));
                 }
             } else if !IGNORED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
-                let nearest = nearest_key(key, definitions().map(|(_, definition)| definition.0));
+                let known = definitions().map(|(_, definition)| definition.0);
+                let nearest = nearest_key(key, known.chain(other_keys.iter().copied()));
                 let hint = nearest.map_or(String::new(), |key| format!("; did you mean {key}?"));
                 // A lone word on a line of a file may be the continuation of a password, so do not show it.
                 let shown = if value.is_empty() && nearest.is_none() && entry.origin.is_some() {
@@ -195,7 +206,7 @@ fn normalize(kind: Kind, value: String) -> Result<String, String> {
     }
 }
 
-fn resolve_references(mut rest: &str, provider: Provider<'_>) -> Result<String, String> {
+pub(super) fn resolve_references(mut rest: &str, provider: Provider<'_>) -> Result<String, String> {
     let mut out = String::new();
     while let Some((before, after)) = rest.split_once("${") {
         out.push_str(before);

@@ -62,13 +62,18 @@ impl ConsumerBuilder {
     /// Fails if a property or a topic name is invalid, if no broker responds, or if the TLS handshake or
     /// authentication fails.
     pub async fn connect(self) -> Result<Consumer, Error> {
-        self.connect_boxed().await
+        self.connect_with(Box::new(|_| ())).await
     }
 
-    fn connect_boxed(self) -> BoxFuture<'static, Result<Consumer, Error>> {
+    /// Connects the consumer after `adjust` has changed the settings that no property expresses.
+    pub(crate) fn connect_with(
+        self,
+        adjust: Box<dyn FnOnce(&mut ConsumerSettings) + Send>,
+    ) -> BoxFuture<'static, Result<Consumer, Error>> {
         Box::pin(async move {
             let values = self.bootstrap.values(Role::Consumer)?;
-            let settings = ConsumerSettings::from_values(&values)?;
+            let mut settings = ConsumerSettings::from_values(&values)?;
+            adjust(&mut settings);
             let handle = ConsumerHandle(Shared::start(self.bootstrap.connect(values).await?, settings));
             let mut consumer = Consumer { handle, scratch: Default::default() };
             if let Some(topics) = self.topics {

@@ -8,6 +8,9 @@ mod handle;
 mod stream;
 mod task;
 
+use std::sync::Mutex;
+use std::task::Poll;
+
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::records::Scratch;
 
@@ -57,7 +60,7 @@ const POLL_BYTES_MAX: usize = 4 << 20;
 /// ```
 pub struct Consumer {
     handle: ConsumerHandle,
-    scratch: std::sync::Mutex<Box<Scratch>>,
+    scratch: Mutex<Box<Scratch>>,
 }
 
 impl Consumer {
@@ -109,29 +112,21 @@ impl Consumer {
         let Self { handle: ConsumerHandle(shared), scratch } = self;
         let _polling = task::PollGuard(shared);
         loop {
-            let event = shared.with_core(|core| {
-                if core.is_stopped {
-                    core.positions().returned.begin_last_poll();
-                    return None;
-                }
-                Some(core.poll_event(shared.cluster.runtime.mono()))
-            });
-            let Some(event) = event else { return Ok(None) };
-            if let Some(event) = event? {
-                return Ok(Some(event));
+            match poll_once(shared, scratch)? {
+                Poll::Ready(event) => return Ok(event),
+                Poll::Pending => shared.poll_signal.raised().await,
             }
-            match read_buffered(
-                shared,
-                scratch.get_mut().expect("the scratch mutex is never locked, so it cannot be poisoned"),
-            ) {
-                Some(runs) => {
-                    if let Some(records) = runs.finish() {
-                        shared.with_core(|core| core.positions().returned.push(&records));
-                        return Ok(Some(Event::Records(records)));
-                    }
-                }
-                None => shared.poll_signal.raised().await,
-            }
+        }
+    }
+
+    /// Like [`next`](Self::next), but returns `None` instead of waiting.
+    #[cfg(feature = "streams")]
+    pub(crate) fn try_next(&mut self) -> Result<Option<Event>, Error> {
+        let Self { handle: ConsumerHandle(shared), scratch } = self;
+        let _polling = task::PollGuard(shared);
+        match poll_once(shared, scratch)? {
+            Poll::Ready(event) => Ok(event),
+            Poll::Pending => Ok(None),
         }
     }
 
@@ -276,6 +271,29 @@ impl Consumer {
         }));
         self.0.closed.wait().await;
         committed.await
+    }
+}
+
+/// Returns the next event if there is one, or `Ready(None)` if the consumer was stopped.
+fn poll_once(shared: &task::Shared, scratch: &mut Mutex<Box<Scratch>>) -> Result<Poll<Option<Event>>, Error> {
+    let scratch = scratch.get_mut().expect("the scratch mutex is never locked, so it cannot be poisoned");
+    loop {
+        let event = shared.with_core(|core| {
+            if core.is_stopped {
+                core.positions().returned.begin_last_poll();
+                return None;
+            }
+            Some(core.poll_event(shared.cluster.runtime.mono()))
+        });
+        let Some(event) = event else { return Ok(Poll::Ready(None)) };
+        if let Some(event) = event? {
+            return Ok(Poll::Ready(Some(event)));
+        }
+        let Some(runs) = read_buffered(shared, scratch) else { return Ok(Poll::Pending) };
+        if let Some(records) = runs.finish() {
+            shared.with_core(|core| core.positions().returned.push(&records));
+            return Ok(Poll::Ready(Some(Event::Records(records))));
+        }
     }
 }
 

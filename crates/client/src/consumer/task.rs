@@ -23,7 +23,7 @@ pub(crate) struct Shared {
     pub(crate) settings: Arc<ConsumerSettings>,
     core: Mutex<Core>,
     /// Wakes a waiting poll.
-    pub(super) poll_signal: Signal,
+    pub(crate) poll_signal: Signal,
     pub(super) closed: Promise<()>,
 }
 

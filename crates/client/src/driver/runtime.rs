@@ -67,6 +67,12 @@ pub trait Runtime: Send + Sync + 'static {
     /// Blocks briefly until `done` completes if the calling thread is outside the runtime, because that
     /// thread may be about to exit the process. The default implementation returns immediately.
     fn block_if_outside(&self, _done: BoxFuture<'_, ()>) {}
+    /// Returns the tokio runtime if other threads may use this runtime, which is not the case in a simulation.
+    ///
+    /// `klamm-streams` then runs its workers on their own threads. The default implementation returns `None`.
+    fn tokio_handle(&self) -> Option<tokio::runtime::Handle> {
+        None
+    }
 }
 
 impl dyn Runtime {
@@ -200,6 +206,10 @@ impl Runtime for TokioRuntime {
         if let Ok(thread) = std::thread::Builder::new().name("klamm-client-exit".to_owned()).spawn(run) {
             _ = thread.join();
         }
+    }
+
+    fn tokio_handle(&self) -> Option<tokio::runtime::Handle> {
+        Some(self.handle.clone())
     }
 
     fn block_if_outside(&self, mut done: BoxFuture<'_, ()>) {

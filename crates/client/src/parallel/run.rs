@@ -9,6 +9,7 @@ use super::ParallelConfig;
 use super::forward;
 use super::work::{Handler, HandlerPool};
 use crate::consumer::{Commit, Consumer};
+use crate::core::consumer::positions::EARLIEST;
 use crate::core::consumer::state::Event;
 use crate::core::timing::Timer;
 use crate::driver::runtime::BoxFuture;
@@ -115,7 +116,7 @@ impl GroupRunner {
                     assigned.iter().filter(|partition| self.work.retry_steps.contains_key(&*partition.topic))
                 {
                     if let Ok(cursor) = core.positions().cursor(partition) {
-                        cursor.resets_to_beginning = true;
+                        cursor.reset_time = Some(EARLIEST);
                     }
                 }
             }),

@@ -1,6 +1,8 @@
 //! The consumer protocol's subscriptions and assignments, which the members of a classic group exchange
 //! through their coordinator.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use klamm_protocol::messages::consumer_protocol::{
     ConsumerProtocolAssignment as Assignment, ConsumerProtocolAssignmentTopicPartition as Assigned,
@@ -30,14 +32,24 @@ pub(crate) fn encode_subscription(
         // The user data holds the partitions of an encoded assignment, without that assignment's version and
         // user data.
         Assignor::Sticky => {
-            let encoded = encode_assignment(&member.claimed_partitions);
+            let encoded = encode_assignment(&member.claimed_partitions, None);
             Some([&encoded[2..encoded.len() - 4], &generation].concat())
         }
         Assignor::CooperativeSticky => Some(generation.to_vec()),
     };
+    encode_subscription_with(user_data.map(Bytes::from), member, owned, rack_id)
+}
+
+/// Encodes a member's subscription with the given user data.
+pub(crate) fn encode_subscription_with(
+    user_data: Option<Bytes>,
+    member: &MemberSubscription,
+    owned: &Partitions,
+    rack_id: Option<WireStr>,
+) -> Bytes {
     let subscription = Subscription {
         topics: member.topics.iter().map(to_wire_str).collect(),
-        user_data: user_data.map(Bytes::from),
+        user_data,
         owned_partitions: indexes_by_topic(owned, |topic, partitions| Owned { topic, partitions }),
         generation_id: member.generation,
         rack_id,
@@ -68,19 +80,30 @@ pub(crate) fn decode_subscription(assignor: Assignor, bytes: Bytes) -> MemberSub
     }
 }
 
-pub(crate) fn encode_assignment(partitions: &Partitions) -> Bytes {
-    let assigned_partitions =
-        indexes_by_topic(partitions, |topic, partitions| Assigned { topic, partitions });
-    encode_versioned(&Assignment { assigned_partitions, user_data: None }, VERSION).unwrap_or_default()
+/// Returns the topics of a member's subscription.
+pub(crate) fn decode_topics(bytes: Bytes) -> impl Iterator<Item = Arc<str>> {
+    let subscription: Subscription = decode(bytes).unwrap_or_default();
+    subscription.topics.into_iter().map(|topic| topic.as_str().into())
 }
 
-/// Decodes an assignment. Empty bytes mean an empty assignment.
-pub(crate) fn decode_assignment(bytes: Bytes) -> Option<Partitions> {
+/// Returns the user data of a member's subscription.
+pub(crate) fn decode_user_data(bytes: Bytes) -> Bytes {
+    decode(bytes).and_then(|subscription: Subscription| subscription.user_data).unwrap_or_default()
+}
+
+pub(crate) fn encode_assignment(partitions: &Partitions, user_data: Option<Bytes>) -> Bytes {
+    let assigned_partitions =
+        indexes_by_topic(partitions, |topic, partitions| Assigned { topic, partitions });
+    encode_versioned(&Assignment { assigned_partitions, user_data }, VERSION).unwrap_or_default()
+}
+
+/// Decodes an assignment into its partitions and its user data. Empty bytes mean an empty assignment.
+pub(crate) fn decode_assignment(bytes: Bytes) -> Option<(Partitions, Bytes)> {
     if bytes.is_empty() {
-        Some(Partitions::new())
-    } else {
-        decode(bytes).map(|it: Assignment| flatten_partitions(it.assigned_partitions))
+        return Some(Default::default());
     }
+    let assignment: Assignment = decode(bytes)?;
+    Some((flatten_partitions(assignment.assigned_partitions), assignment.user_data.unwrap_or_default()))
 }
 
 fn flatten_partitions(topics: Vec<Assigned>) -> Partitions {

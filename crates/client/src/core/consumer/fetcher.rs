@@ -196,8 +196,7 @@ impl Fetcher {
             if cursor.stage != Stage::Reset {
                 continue;
             }
-            let from_beginning = cursor.resets_to_beginning || is_recreated && time.is_some();
-            let time = if from_beginning { Some(EARLIEST) } else { time };
+            let time = cursor.reset_time.or(time).map(|time| if is_recreated { EARLIEST } else { time });
             cursor.stage = time.map_or(Stage::Stopped, Stage::Time);
             if time.is_none() {
                 self.positions.errors.push_back(Error::NoOffset(topic_partition.clone()));
@@ -476,7 +475,7 @@ impl Fetcher {
         topic_partition: &TopicPartition,
         data: PartitionData,
     ) {
-        let Positions { cursors, settings, chunks, .. } = &mut self.positions;
+        let Positions { cursors, settings, chunks, has_new_log_end, .. } = &mut self.positions;
         let cursor =
             cursors.get_mut(topic_partition).expect("a partition with an outstanding request has a cursor");
         let offset = cursor.fetch.offset;
@@ -526,9 +525,10 @@ impl Fetcher {
             }
         }
         cursor.backoff.reset();
-        cursor.log_end =
-            Some(if settings.reads_committed { data.last_stable_offset } else { data.high_watermark })
-                .filter(|end| *end >= 0);
+        let log_end = if settings.reads_committed { data.last_stable_offset } else { data.high_watermark };
+        let log_end = Some(log_end).filter(|end| *end >= 0);
+        *has_new_log_end |= cursor.log_end != log_end;
+        cursor.log_end = log_end;
         if data.preferred_read_replica >= 0 && data.preferred_read_replica != source.0 {
             cursor.replica = Some((data.preferred_read_replica, now.plus_ms(settings.metadata_age_ms_max)));
             if !self.view.brokers.contains_key(&data.preferred_read_replica) {

@@ -10,6 +10,7 @@
 
 mod classic;
 mod consumer;
+mod custom;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -80,6 +81,7 @@ pub(crate) struct Member {
     /// The send time of the last request that the coordinator accepted as a sign of life.
     last_heartbeat_at: MonoMs,
     backoff: Backoff,
+    pub(crate) custom: custom::State,
     classic: classic::State,
     consumer: consumer::State,
 }
@@ -108,6 +110,7 @@ impl Member {
             in_flight: None,
             request_count: 0,
             last_heartbeat_at: MonoMs(0),
+            custom: custom::State::default(),
             classic: classic::State::default(),
             consumer: consumer::State::default(),
         }
@@ -129,8 +132,10 @@ impl Member {
     pub(crate) fn leave(&mut self) {
         if std::mem::take(&mut self.is_active) {
             // A static member of a classic group does not send `LeaveGroup`, so that it keeps its membership.
-            let skips_leave_request =
-                self.member_id.is_empty() || self.settings.is_classic && self.settings.instance_id.is_some();
+            let keeps_membership = self.settings.is_classic
+                && self.settings.instance_id.is_some()
+                && !self.settings.static_member_leaves;
+            let skips_leave_request = self.member_id.is_empty() || keeps_membership;
             self.is_leaving = self.settings.group_id.is_some() && !skips_leave_request;
             if self.is_leaving {
                 tracing::info!(group = %self.group_id(), "leaving the group");
@@ -155,6 +160,7 @@ impl Member {
         self.target = None;
         self.assigned = None;
         self.in_flight = None;
+        self.custom = Default::default();
         self.classic = Default::default();
         self.consumer = Default::default();
     }

@@ -10,12 +10,13 @@
 pub(crate) mod assignor;
 pub(crate) mod chunk;
 pub(crate) mod commits;
+pub(crate) mod custom_assignor;
 pub(crate) mod embedded;
 mod fetch_session;
 pub(crate) mod fetcher;
 pub(crate) mod handled;
 pub(crate) mod member;
-mod positions;
+pub(crate) mod positions;
 pub(crate) mod reachability;
 mod settings;
 pub(crate) mod state;

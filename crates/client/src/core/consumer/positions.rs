@@ -65,8 +65,8 @@ pub(crate) struct Cursor {
     /// The first position from which records were returned since the last transaction ended.
     pub(crate) uncommitted_from: Option<OffsetAndEpoch>,
     pub(crate) is_paused: bool,
-    /// Whether a reset goes to the beginning, regardless of `auto.offset.reset`.
-    pub(crate) resets_to_beginning: bool,
+    /// [`EARLIEST`] or [`LATEST`] if a reset goes there, regardless of `auto.offset.reset`.
+    pub(crate) reset_time: Option<i64>,
     pub(crate) end: i64,
     pub(crate) log_end: Option<i64>,
     /// The ID of the request in flight. Responses to any other request are ignored.
@@ -96,6 +96,8 @@ pub(crate) struct Positions {
     pub(crate) returned: ReturnedBatches,
     pub(crate) ended: VecDeque<TopicPartition>,
     pub(crate) errors: VecDeque<Error>,
+    /// Whether the end of a partition has become known or has moved since the last poll began.
+    pub(crate) has_new_log_end: bool,
     backoff: Backoff,
     request_count: u64,
 }
@@ -121,6 +123,7 @@ impl Positions {
             returned: ReturnedBatches::default(),
             ended: VecDeque::new(),
             errors: VecDeque::new(),
+            has_new_log_end: false,
             request_count: 0,
         }
     }
@@ -140,7 +143,7 @@ impl Positions {
             uncommitted_from: None,
             is_paused: false,
             end: i64::MAX,
-            resets_to_beginning: false,
+            reset_time: None,
             log_end: None,
             in_flight: None,
             backoff: self.backoff.clone(),
@@ -351,7 +354,7 @@ impl Positions {
     }
 
     pub(crate) fn has_updates(&self) -> bool {
-        !(self.chunks.is_empty() && self.moved.is_empty() && self.errors.is_empty())
+        self.has_new_log_end || !(self.chunks.is_empty() && self.moved.is_empty() && self.errors.is_empty())
     }
 
     /// Allocates a request ID, and records that these partitions are waiting for that request.

@@ -1,8 +1,11 @@
 //! A consumer's settings, and the checks that involve more than one property.
 
+use std::sync::Arc;
+
 use klamm_protocol::wire::WireStr;
 
 use super::assignor::Assignor;
+use super::custom_assignor::CustomAssignor;
 use crate::config::{ConfigValues, iso_duration_ms};
 use crate::error::Error;
 use crate::partition::to_wire_str;
@@ -22,6 +25,10 @@ pub(crate) struct ConsumerSettings {
     pub(crate) instance_id: Option<WireStr>,
     pub(crate) is_classic: bool,
     pub(crate) assignors: Vec<Assignor>,
+    /// Replaces `assignors` in a classic group.
+    pub(crate) custom_assignor: Option<Arc<dyn CustomAssignor>>,
+    /// Whether a static member of a classic group leaves the group when it closes.
+    pub(crate) static_member_leaves: bool,
     pub(crate) remote_assignor: Option<WireStr>,
     pub(crate) session_timeout_ms: u64,
     pub(crate) heartbeat_interval_ms: u64,
@@ -98,6 +105,8 @@ impl ConsumerSettings {
             instance_id: values.optional("group.instance.id").map(to_wire_str),
             is_classic: protocol == "classic",
             assignors: values.list(strategy).filter_map(Assignor::from_name).collect(),
+            custom_assignor: None,
+            static_member_leaves: false,
             remote_assignor: values.optional("group.remote.assignor").map(to_wire_str),
             poll_interval_ms_max: values.number("max.poll.interval.ms"),
             poll_records_max: values.number("max.poll.records"),

@@ -7,6 +7,8 @@
 //! - A partition is released only after its commit has finished.
 //! - An automatic commit covers only records that were returned before the last poll began.
 
+#[cfg(feature = "streams")]
+mod streams;
 mod transactional;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -211,6 +213,7 @@ impl Core {
         self.is_rewound = false;
         self.positions().returned.begin_poll();
         self.positions().mark_handled();
+        self.positions().has_new_log_end = false;
         self.needs_poll |= std::mem::take(&mut self.awaits_seek);
         if !self.lost.is_empty() {
             return Ok(Some(Event::Lost(std::mem::take(&mut self.lost))));
@@ -435,7 +438,10 @@ impl Core {
     /// Returns whether a waiting poll should be woken.
     pub(crate) fn has_updates(&self) -> bool {
         let has_event = self.member.target.is_some() || !self.lost.is_empty() || self.failed.is_some();
-        has_event || self.fetcher.positions.has_updates() || self.member.can_activate()
+        has_event
+            || self.fetcher.positions.has_updates()
+            || self.member.can_activate()
+            || self.member.needs_user_data()
     }
 
     pub(crate) fn is_closed(&self) -> bool {

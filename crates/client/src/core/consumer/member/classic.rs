@@ -1,19 +1,22 @@
 //! The classic group protocol: all members join, the group leader computes the assignment, and all members
 //! sync.
 //!
-//! Rebalances are cooperative (KIP-429) if the cooperative assignor is this member's only assignor, and eager
-//! otherwise.
+//! Rebalances are cooperative (KIP-429) with a custom assignor, or if the cooperative assignor is this member's
+//! only assignor. Otherwise, they are eager.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use klamm_protocol::error_code::ErrorCode as Code;
 use klamm_protocol::messages::heartbeat::HeartbeatRequest;
-use klamm_protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
+use klamm_protocol::messages::join_group::{
+    JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse, JoinGroupResponseMember,
+};
 use klamm_protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
 use klamm_protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse};
 use klamm_protocol::ordered::CollectOrdered;
 use klamm_protocol::time::MonoMs;
+use klamm_protocol::wire::WireStr;
 
 use super::{Member, Request, Target};
 use crate::core::consumer::assignor::{Assignor, MemberSubscription, PartitionCounts};
@@ -44,11 +47,15 @@ enum Phase {
     /// The member is joining or syncing. If either step fails, it joins again.
     Joining,
     /// The member has joined. The list holds the group's members if this member must compute the assignment.
-    Joined(Assignor, Vec<MemberSubscription>),
+    Joined(WireStr, Vec<JoinGroupResponseMember>),
     Stable,
 }
 
 impl State {
+    pub(super) fn is_preparing(&self) -> bool {
+        matches!(self.phase, Phase::Preparing)
+    }
+
     pub(super) fn is_joining(&self) -> bool {
         matches!(self.phase, Phase::Joining | Phase::Joined(..))
     }
@@ -61,15 +68,19 @@ impl Member {
         if self.is_leaving {
             return Some(Request::Leave(LeaveGroupRequest {
                 group_id,
-                members: vec![MemberIdentity { member_id, ..Default::default() }],
+                members: vec![MemberIdentity {
+                    member_id,
+                    group_instance_id: self.settings.instance_id.clone(),
+                    ..Default::default()
+                }],
                 ..Default::default()
             }));
         }
         let is_settled = self.target.is_none() && self.knows_topics(view);
         match self.classic.phase {
             Phase::Stable if is_settled && self.is_outdated(view) => {
-                let is_cooperative =
-                    self.settings.assignors.iter().all(|it| *it == Assignor::CooperativeSticky);
+                let is_cooperative = self.settings.custom_assignor.is_some()
+                    || self.settings.assignors.iter().all(|it| *it == Assignor::CooperativeSticky);
                 let kept = self
                     .owned
                     .iter()
@@ -78,7 +89,9 @@ impl Member {
                     Some(Target { partitions: kept.cloned().collect_ordered(), is_assignment: false });
                 self.classic.phase = Phase::Preparing;
             }
-            Phase::Preparing | Phase::Joining if is_settled => return Some(self.join()),
+            Phase::Preparing | Phase::Joining if is_settled && !self.needs_user_data() => {
+                return Some(self.join());
+            }
             Phase::Joined(..) if is_settled => return self.sync(view),
             _ => {}
         }
@@ -130,7 +143,10 @@ impl Member {
             member_id: self.member_id.clone(),
             group_instance_id: settings.instance_id.clone(),
             protocol_type: PROTOCOL_TYPE.into(),
-            protocols: settings.assignors.iter().map(protocol).collect(),
+            protocols: match &settings.custom_assignor {
+                Some(assignor) => vec![self.custom_protocol(&**assignor)],
+                None => settings.assignors.iter().map(protocol).collect(),
+            },
             reason: None,
         })
     }
@@ -145,23 +161,21 @@ impl Member {
             return Ok(());
         }
         self.check(response.error_code, None)?;
-        let assignor = response
+        let is_known = |name: &WireStr| match &self.settings.custom_assignor {
+            Some(assignor) => **name == *assignor.name(),
+            None => Assignor::from_name(name).is_some(),
+        };
+        let protocol = response
             .protocol_name
-            .as_deref()
-            .and_then(Assignor::from_name)
+            .filter(is_known)
             .ok_or_else(|| Error::missing_from_response("the group's assignor"))?;
-        let members = response.members.into_iter().map(|member| MemberSubscription {
-            member_id: member.member_id.to_string(),
-            instance_id: member.group_instance_id.as_ref().map(String::from),
-            ..embedded::decode_subscription(assignor, member.metadata)
-        });
-        let members: Vec<_> = members.collect();
-        self.classic.group_topics =
-            members.iter().flat_map(|it| &it.topics).map(|topic| (topic.clone(), 0)).collect_ordered();
+        let topics =
+            response.members.iter().flat_map(|member| embedded::decode_topics(member.metadata.clone()));
+        self.classic.group_topics = topics.map(|topic| (topic, 0)).collect_ordered();
         // A static leader that rejoins watches the group's topics, but leaves the assignment unchanged
         // (KIP-814).
-        self.classic.phase =
-            Phase::Joined(assignor, if response.skip_assignment { Vec::new() } else { members });
+        let members = if response.skip_assignment { Vec::new() } else { response.members };
+        self.classic.phase = Phase::Joined(protocol, members);
         self.member_id = response.member_id;
         self.generation = response.generation_id;
         self.last_heartbeat_at = now;
@@ -170,40 +184,40 @@ impl Member {
     }
 
     fn sync(&mut self, view: &View) -> Option<Request> {
-        let Phase::Joined(assignor, mut members) = std::mem::replace(&mut self.classic.phase, Phase::Joining)
+        let Phase::Joined(protocol, members) = std::mem::replace(&mut self.classic.phase, Phase::Joining)
         else {
             return None;
         };
         for (topic, count) in &mut self.classic.group_topics {
             *count = view.partition_count(topic);
         }
-        let member_partitions = assignor.assign(&mut members, &self.classic.group_topics);
-        let assignments = members.into_iter().zip(member_partitions).map(|(member, partitions)| {
-            SyncGroupRequestAssignment {
-                member_id: member.member_id.into(),
-                assignment: embedded::encode_assignment(&partitions),
-            }
-        });
+        let counts = &self.classic.group_topics;
+        let assignments = match &self.settings.custom_assignor {
+            Some(assignor) => super::custom::assign(&**assignor, members, counts),
+            None => assign(Assignor::from_name(&protocol)?, members, counts),
+        };
         Some(Request::Sync(SyncGroupRequest {
             group_id: self.group_id(),
             generation_id: self.generation,
             member_id: self.member_id.clone(),
             group_instance_id: self.settings.instance_id.clone(),
             protocol_type: Some(PROTOCOL_TYPE.into()),
-            protocol_name: Some(assignor.name().into()),
-            assignments: assignments.collect(),
+            protocol_name: Some(protocol),
+            assignments,
         }))
     }
 
     pub(super) fn handle_synced(&mut self, now: MonoMs, response: SyncGroupResponse) -> Result<(), Error> {
         self.check(response.error_code, None)?;
-        let mut partitions = embedded::decode_assignment(response.assignment).ok_or_else(|| {
-            Error::Invalid("the group leader sent an assignment that cannot be decoded".to_owned())
-        })?;
+        let (mut partitions, user_data) =
+            embedded::decode_assignment(response.assignment).ok_or_else(|| {
+                Error::Invalid("the group leader sent an assignment that cannot be decoded".to_owned())
+            })?;
         partitions.retain(|topic_partition| self.topics.contains(&topic_partition.topic));
         // The partitions that this member gives up are only reassigned in the next round, so it must rejoin.
         self.classic.must_rejoin |= !self.owned.is_subset(&partitions);
         self.classic.phase = Phase::Stable;
+        self.custom.handle_synced(user_data);
         self.classic.synced_generation = Some(self.generation);
         self.assigned = None;
         self.last_heartbeat_at = now;
@@ -216,4 +230,25 @@ impl Member {
         self.classic.must_rejoin |= is_rebalancing;
         if is_rebalancing { Ok(()) } else { self.check(code, None) }
     }
+}
+
+/// Computes the group's assignment with one of Kafka's assignors.
+fn assign(
+    assignor: Assignor,
+    members: Vec<JoinGroupResponseMember>,
+    counts: &PartitionCounts,
+) -> Vec<SyncGroupRequestAssignment> {
+    let members = members.into_iter().map(|member| MemberSubscription {
+        member_id: member.member_id.to_string(),
+        instance_id: member.group_instance_id.as_ref().map(String::from),
+        ..embedded::decode_subscription(assignor, member.metadata)
+    });
+    let mut members: Vec<_> = members.collect();
+    let member_partitions = assignor.assign(&mut members, counts);
+    let assignments =
+        members.into_iter().zip(member_partitions).map(|(member, partitions)| SyncGroupRequestAssignment {
+            member_id: member.member_id.into(),
+            assignment: embedded::encode_assignment(&partitions, None),
+        });
+    assignments.collect()
 }

@@ -55,6 +55,14 @@ impl Core {
             Some(explicit) => explicit.clone(),
             None => self.fetcher.positions.offsets(|_, cursor| cursor.uncommitted_from.and(cursor.next)),
         };
+        self.transaction_commit_request(&offsets)
+    }
+
+    /// Builds the request that commits `offsets` in a transaction, under the member's current generation.
+    pub(crate) fn transaction_commit_request(
+        &self,
+        offsets: &Offsets,
+    ) -> Result<TxnOffsetCommitRequest, Error> {
         if let Some(topic_partition) = offsets
             .keys()
             .find(|topic_partition| !self.fetcher.positions.cursors.contains_key(topic_partition))

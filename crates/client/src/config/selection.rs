@@ -1,0 +1,32 @@
+//! Lets a library take its own properties out of a set, and pass the others on to its clients.
+
+use super::properties::{Entry, Properties};
+use super::values::{Provider, resolve_references};
+use crate::error::Error;
+
+impl Properties {
+    /// Returns the entries for which `rename` returns a key, under that key.
+    pub(crate) fn select(&self, rename: &dyn Fn(&str) -> Option<&str>) -> Self {
+        let select = |entry: &Entry| Some(Entry { key: rename(&entry.key)?.to_owned(), ..entry.clone() });
+        Self { entries: self.entries.iter().filter_map(select).collect() }
+    }
+
+    /// Returns the last value of `key`, trimmed and with its references resolved.
+    pub(crate) fn resolved(&self, key: &str, provider: Provider<'_>) -> Result<Option<String>, Error> {
+        let Some(entry) = self.last_entry(key) else { return Ok(None) };
+        if entry.is_verbatim {
+            return Ok(Some(entry.value.clone()));
+        }
+        resolve_references(entry.value.trim(), provider).map(Some).map_err(|problem| entry.error(problem))
+    }
+
+    /// Returns an error about `key` that says where it was set.
+    pub(crate) fn error(&self, key: &str, problem: String) -> Error {
+        let origin = self.last_entry(key).and_then(|entry| entry.origin.clone());
+        Error::Config { origin, key: key.to_owned(), problem }
+    }
+
+    fn last_entry(&self, key: &str) -> Option<&Entry> {
+        self.entries.iter().rfind(|entry| entry.key == key)
+    }
+}

@@ -1,0 +1,46 @@
+//! The operations that a stream processor needs because it tracks the offsets to commit by itself.
+
+use bytes::Bytes;
+
+use super::Core;
+use crate::core::consumer::chunk::OffsetAndEpoch;
+use crate::core::consumer::positions::Stage;
+use crate::error::Error;
+use crate::partition::TopicPartition;
+
+impl Core {
+    /// Returns whether the member is ready to join, and the application has received every earlier event.
+    pub(crate) fn is_waiting_to_join(&self) -> bool {
+        self.member.needs_user_data() && self.member.target.is_none() && self.lost.is_empty()
+    }
+
+    /// Lets the member join with `user_data`.
+    ///
+    /// The data is discarded if partitions were lost in the meantime, because it may claim them.
+    pub(crate) fn join(&mut self, user_data: Bytes) {
+        if self.is_waiting_to_join() {
+            self.member.custom.subscription_data = Some(user_data);
+        }
+    }
+
+    pub(crate) fn request_rejoin(&mut self) {
+        self.member.request_rejoin();
+    }
+
+    pub(crate) fn assignment_user_data(&self) -> Bytes {
+        self.member.custom.assignment_data.clone()
+    }
+
+    /// Discards a partition's position, and fetches the group's committed offset again. The new position is at
+    /// least `lower_bound`.
+    pub(crate) fn reload_position(
+        &mut self,
+        topic_partition: &TopicPartition,
+        lower_bound: Option<i64>,
+    ) -> Result<(), Error> {
+        let cursor = self.positions().cursor(topic_partition)?;
+        cursor.committed_lower_bound = lower_bound.map(|offset| OffsetAndEpoch { offset, epoch: -1 });
+        self.positions().restart(topic_partition, Stage::Committed, None);
+        Ok(())
+    }
+}
