@@ -1,0 +1,93 @@
+//! The properties of an application's consumers, producers and admin client.
+//!
+//! Each client gets, in rising priority: this library's defaults, the properties without a prefix, those with its
+//! prefixes, and the values that the library depends on.
+
+use klamm_client::Properties;
+use klamm_client::streams::{check_properties, select_properties};
+
+use super::budget::Budget;
+use super::reader::Reader;
+use super::{KEYS, topic_key};
+use crate::error::Error;
+
+const PREFIXES: [&str; 5] = ["consumer.", "main.consumer.", "restore.consumer.", "producer.", "admin."];
+/// The client properties that the library sets itself. As in Java, the application's values are ignored.
+const RESERVED_KEYS: [&str; 5] =
+    ["enable.auto.commit", "group.id", "group.protocol", "partition.assignment.strategy", "transactional.id"];
+
+pub(crate) struct Clients {
+    pub(crate) consumer: Properties,
+    pub(crate) restore_consumer: Properties,
+    pub(crate) producer: Properties,
+    pub(crate) admin: Properties,
+    /// The `group.instance.id` that the application has set.
+    pub(crate) instance_id: Option<String>,
+    pub(crate) client_id: Option<String>,
+    pub(crate) record_bytes_max: usize,
+    pub(crate) transaction_timeout_ms: u64,
+    pub(crate) session_timeout_ms: u64,
+    pub(crate) api_timeout_ms: u64,
+}
+
+impl Clients {
+    pub(super) fn new(properties: &Properties, is_exactly_once: bool, budget: Budget) -> Result<Self, Error> {
+        let common = without_unusable(select_properties(properties, &|key| {
+            let is_taken = KEYS.contains(&key) || topic_key(key).is_some();
+            (!is_taken && !PREFIXES.iter().any(|prefix| key.starts_with(prefix))).then_some(key)
+        }))?;
+        let prefixed =
+            |prefix: &str| without_unusable(select_properties(properties, &|key| key.strip_prefix(prefix)));
+        let consumers = Properties::new()
+            .set("max.poll.records", 1_000)
+            .set("auto.offset.reset", "earliest")
+            .set("klamm.fetch.buffer.bytes", budget.client_bytes.min(i32::MAX as usize))
+            .and(&common)
+            .and(&prefixed("consumer.")?);
+        let mut consumer = consumers.clone().and(&prefixed("main.consumer.")?);
+        if is_exactly_once {
+            consumer = consumer.set("isolation.level", "read_committed");
+        }
+        // A changelog may have aborted records from an earlier run under exactly-once, whatever the guarantee is now.
+        let restore_consumer = consumers
+            .and(&prefixed("restore.consumer.")?)
+            .set("isolation.level", "read_committed")
+            .set("auto.offset.reset", "none");
+        let producer = Properties::new().set("linger.ms", 100).set("transaction.timeout.ms", 10_000);
+        let producer = producer.and(&common).and(&prefixed("producer.")?);
+        let request_key = Reader(&producer).first_set(["max.request.size", "message.max.bytes"]);
+        let request_bytes_max = Reader(&producer).count(request_key, 1 << 20)?;
+        let buffer_bytes = Reader(&producer)
+            .count("buffer.memory", (2 * request_bytes_max).max(budget.client_bytes as u64))?;
+        let fixed = |properties: Properties| {
+            properties.set("enable.auto.commit", false).set("allow.auto.create.topics", false)
+        };
+        Ok(Self {
+            instance_id: Reader(&consumer).text("group.instance.id")?,
+            client_id: Reader(&common).text("client.id")?,
+            record_bytes_max: request_bytes_max.min(buffer_bytes) as usize,
+            transaction_timeout_ms: Reader(&producer).count("transaction.timeout.ms", 0)?,
+            session_timeout_ms: Reader(&consumer).count("session.timeout.ms", 45_000)?,
+            api_timeout_ms: Reader(&common).count("default.api.timeout.ms", 60_000)?,
+            consumer: fixed(consumer),
+            restore_consumer: fixed(select_properties(&restore_consumer, &|key| {
+                (key != "group.instance.id").then_some(key)
+            })),
+            producer: producer.set("buffer.memory", buffer_bytes),
+            admin: common.and(&prefixed("admin.")?),
+        })
+    }
+}
+
+/// Validates the client properties with one prefix, and removes the reserved and the unknown ones with a warning.
+fn without_unusable(properties: Properties) -> Result<Properties, Error> {
+    for key in RESERVED_KEYS.iter().filter(|key| properties.get(key).is_some()) {
+        tracing::warn!("{key} is ignored, because klamm-streams sets it itself");
+    }
+    let properties = select_properties(&properties, &|key| (!RESERVED_KEYS.contains(&key)).then_some(key));
+    let unknown = check_properties(&properties, KEYS)?;
+    for warning in unknown.values() {
+        tracing::warn!("{warning}");
+    }
+    Ok(select_properties(&properties, &|key| (!unknown.contains_key(key)).then_some(key)))
+}

@@ -1,0 +1,249 @@
+//! The types that keys and values can have, and how they are encoded.
+
+use bytes::Bytes;
+use klamm_client::{Decode, Json};
+
+use crate::record::Headers;
+
+/// Any error. Closures, processors and encoders return it, so that `?` works in them.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A type that can pass from one operator to the next. Every type that is `Clone` and `Send` qualifies.
+///
+/// A record is cloned only where a stream feeds several operators.
+pub trait Payload: Clone + Send + 'static {}
+
+impl<T: Clone + Send + 'static> Payload for T {}
+
+/// A type that can be read from a topic, written to a topic, and kept in a store.
+///
+/// The implementations in this crate use the same bytes as Kafka's serializers:
+///
+/// | Type | Encoding |
+/// |---|---|
+/// | `String` | UTF-8 |
+/// | `Vec<u8>`, [`Bytes`] | Unchanged |
+/// | `i16`, `i32`, `i64`, `u16`, `u32`, `u64`, `f32`, `f64` | Big-endian |
+/// | [`Json<T>`] | JSON, using serde |
+/// | [`Windowed<K>`] | The key, and then the start of the window |
+/// | `Option<T>` | Null for `None`. No other type accepts null. |
+/// | `()` | Null. It decodes from anything, so use it for keys that you ignore. |
+///
+/// # Examples
+///
+/// ```
+/// use klamm_streams::{BoxError, Data, DataContext};
+///
+/// #[derive(Clone)]
+/// struct Celsius(f64);
+///
+/// impl Data for Celsius {
+///     fn encode(&self, out: &mut Vec<u8>, _: &DataContext<'_>) -> Result<(), BoxError> {
+///         out.extend(self.0.to_string().bytes());
+///         Ok(())
+///     }
+///
+///     fn decode(bytes: &[u8], _: &DataContext<'_>) -> Result<Self, BoxError> {
+///         Ok(Self(std::str::from_utf8(bytes)?.parse()?))
+///     }
+/// }
+/// ```
+pub trait Data: Payload {
+    /// The number of bytes at the end of an encoded key that do not affect its partition.
+    #[doc(hidden)]
+    const UNPARTITIONED_BYTES: usize = 0;
+
+    /// Appends the encoded value to `out`. It is not called for a value that [is null](Self::is_null).
+    ///
+    /// Equal keys must have equal bytes, because stores and partitions compare the bytes.
+    ///
+    /// # Errors
+    ///
+    /// An implementation may return any error, which goes to the application's handler.
+    fn encode(&self, out: &mut Vec<u8>, context: &DataContext<'_>) -> Result<(), BoxError>;
+
+    /// Decodes a key or value that is not null.
+    ///
+    /// # Errors
+    ///
+    /// An implementation may return any error, which goes to the application's handler.
+    fn decode(bytes: &[u8], context: &DataContext<'_>) -> Result<Self, BoxError>;
+
+    /// Returns the value that stands for null, if the type has one.
+    #[must_use]
+    fn null() -> Option<Self> {
+        None
+    }
+
+    /// Returns whether this value is written as null.
+    fn is_null(&self) -> bool {
+        false
+    }
+}
+
+/// Where a key or value is read from or written to.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct DataContext<'a> {
+    /// The topic. For a store, this is its changelog topic.
+    pub topic: &'a str,
+    /// Whether the data is a key rather than a value.
+    pub is_key: bool,
+    /// The headers of the record, or `None` for data in a store.
+    pub headers: Option<&'a Headers>,
+}
+
+impl<'a> DataContext<'a> {
+    pub(crate) fn key(topic: &'a str, headers: Option<&'a Headers>) -> Self {
+        Self { topic, is_key: true, headers }
+    }
+
+    pub(crate) fn value(topic: &'a str, headers: Option<&'a Headers>) -> Self {
+        Self { topic, is_key: false, headers }
+    }
+
+    /// Returns the encoded data, or `None` for null.
+    pub(crate) fn encode<T: Data>(&self, data: &T) -> Result<Option<Vec<u8>>, BoxError> {
+        /// Enough for most keys and aggregates, so that the buffer rarely has to grow.
+        const CAPACITY_BYTES: usize = 56;
+        if data.is_null() {
+            return Ok(None);
+        }
+        let mut out = Vec::with_capacity(CAPACITY_BYTES);
+        data.encode(&mut out, self)?;
+        Ok(Some(out))
+    }
+
+    /// Decodes data that may be null.
+    pub(crate) fn decode<T: Data>(&self, bytes: Option<&[u8]>) -> Result<T, BoxError> {
+        match bytes {
+            Some(bytes) => T::decode(bytes, self),
+            None => T::null().ok_or_else(|| self.null_error()),
+        }
+    }
+
+    fn null_error(&self) -> BoxError {
+        if self.is_key {
+            "the key is null; declare its type as an Option, or as () to ignore it".into()
+        } else {
+            "the value is null; declare its type as an Option to accept null".into()
+        }
+    }
+}
+
+/// The key of a windowed aggregate: the original key, and the window.
+///
+/// As in Java, the encoding does not contain the end of the window. Use [`TimeWindows::end_of`](crate::TimeWindows::end_of)
+/// to get it. All windows of a key go to the same partition.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Windowed<K> {
+    /// The key of the aggregated records.
+    pub key: K,
+    /// The start of the window, in milliseconds since the Unix epoch.
+    pub start: i64,
+}
+
+impl<K> Windowed<K> {
+    /// Creates the key of the window that begins at `start`.
+    pub fn new(key: impl Into<K>, start: i64) -> Self {
+        Self { key: key.into(), start }
+    }
+}
+
+impl<K: Data> Data for Windowed<K> {
+    const UNPARTITIONED_BYTES: usize = size_of::<i64>();
+
+    fn encode(&self, out: &mut Vec<u8>, context: &DataContext<'_>) -> Result<(), BoxError> {
+        if self.key.is_null() {
+            return Err("the key inside a windowed key must not be null".into());
+        }
+        self.key.encode(out, context)?;
+        out.extend(self.start.to_be_bytes());
+        Ok(())
+    }
+
+    fn decode(bytes: &[u8], context: &DataContext<'_>) -> Result<Self, BoxError> {
+        let (key, start) = bytes.split_last_chunk().ok_or("a windowed key must have at least 8 bytes")?;
+        Ok(Self { key: K::decode(key, context)?, start: i64::from_be_bytes(*start) })
+    }
+}
+
+impl<T: Data> Data for Option<T> {
+    const UNPARTITIONED_BYTES: usize = T::UNPARTITIONED_BYTES;
+
+    fn encode(&self, out: &mut Vec<u8>, context: &DataContext<'_>) -> Result<(), BoxError> {
+        self.as_ref().map_or(Ok(()), |data| data.encode(out, context))
+    }
+
+    fn decode(bytes: &[u8], context: &DataContext<'_>) -> Result<Self, BoxError> {
+        T::decode(bytes, context).map(Some)
+    }
+
+    fn null() -> Option<Self> {
+        Some(None)
+    }
+
+    fn is_null(&self) -> bool {
+        self.as_ref().is_none_or(T::is_null)
+    }
+}
+
+impl Data for () {
+    fn encode(&self, _: &mut Vec<u8>, _: &DataContext<'_>) -> Result<(), BoxError> {
+        Ok(())
+    }
+
+    fn decode(_: &[u8], _: &DataContext<'_>) -> Result<Self, BoxError> {
+        Ok(())
+    }
+
+    fn null() -> Option<Self> {
+        Some(())
+    }
+
+    fn is_null(&self) -> bool {
+        true
+    }
+}
+
+impl<T: serde::Serialize + serde::de::DeserializeOwned + Payload> Data for Json<T> {
+    fn encode(&self, out: &mut Vec<u8>, _: &DataContext<'_>) -> Result<(), BoxError> {
+        Ok(serde_json::to_writer(out, &self.0)?)
+    }
+
+    fn decode(bytes: &[u8], _: &DataContext<'_>) -> Result<Self, BoxError> {
+        Ok(Self(serde_json::from_slice(bytes)?))
+    }
+}
+
+impl Data for Bytes {
+    fn encode(&self, out: &mut Vec<u8>, _: &DataContext<'_>) -> Result<(), BoxError> {
+        out.extend_from_slice(self);
+        Ok(())
+    }
+
+    fn decode(bytes: &[u8], _: &DataContext<'_>) -> Result<Self, BoxError> {
+        Ok(Self::copy_from_slice(bytes))
+    }
+}
+
+/// Implements [`Data`] for types that the client can decode. `$bytes` is the method that returns their bytes.
+macro_rules! as_in_the_client {
+    ($bytes:ident: $($type:ty),*) => {$(
+        impl Data for $type {
+            #[inline]
+            fn encode(&self, out: &mut Vec<u8>, _: &DataContext<'_>) -> Result<(), BoxError> {
+                out.extend_from_slice(&self.$bytes()[..]);
+                Ok(())
+            }
+
+            #[inline]
+            fn decode(bytes: &[u8], _: &DataContext<'_>) -> Result<Self, BoxError> {
+                Decode::decode(Some(bytes))
+            }
+        }
+    )*};
+}
+as_in_the_client!(as_bytes: String);
+as_in_the_client!(as_slice: Vec<u8>);
+as_in_the_client!(to_be_bytes: i16, i32, i64, u16, u32, u64, f32, f64);

@@ -1,0 +1,171 @@
+//! The start of every topology: its sources, and the stores of its processors.
+
+use std::sync::Arc;
+
+use super::options::{Source, Stored};
+use super::planner::{Planned, Planner, SOURCE_PREFIX};
+use super::steps::Steps;
+use super::stream::Stream;
+use super::table::{Table, plan_source_table, source_table_operator};
+use crate::data::Data;
+use crate::error::TopologyError;
+use crate::graph::{Operator, SourceSettings, TimestampExtractor};
+use crate::operators::{tables, topics};
+use crate::processor::{KeyValueStore, WindowStore};
+use crate::record::Record;
+use crate::state::StoreKind;
+use crate::topology::Topology;
+
+/// The shortest segment of a processor's window store. Java uses the same value, and drops late rows by it.
+const SEGMENT_MS_MIN: i64 = 60_000;
+
+/// Builds a [`Topology`].
+///
+/// Begin with [`stream`](Self::stream) or [`table`](Self::table), chain operators to the result, and finish with
+/// [`build`](Self::build).
+///
+/// # Generated names
+///
+/// An operator or store that you do not name gets a name that ends with a number, in the order of your calls. The
+/// internal topics are named after the stores and operators. Inserting an operator therefore renames the topics of
+/// those after it, and the application no longer finds its state. Name every store with
+/// [`stored`](Table::stored) before you run a topology in production.
+#[derive(Default)]
+pub struct StreamsBuilder {
+    steps: Steps,
+}
+
+impl StreamsBuilder {
+    /// Creates a builder with an empty topology.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Reads topics as a stream, in which each record is an event of its own.
+    ///
+    /// `source` is a topic name, an array of names, or a [`Source`]. A record with a null key or value is an error,
+    /// unless `K` or `V` is an `Option`.
+    pub fn stream<K: Data, V: Data>(&self, source: impl Into<Source<K, V>>) -> Stream<'_, K, V> {
+        let Source { topics, timestamps, resets_to_latest } = source.into();
+        let timestamps = timestamps.map(|extract| -> TimestampExtractor {
+            Box::new(move |record, topic, time| Ok(extract(&topics::decode(record, topic)?, time)))
+        });
+        let settings = SourceSettings { topics: Vec::new(), timestamps, resets_to_latest };
+        let operator = topics::source::<K, V>();
+        Stream::new(self.steps.add(Box::new(move |planner, qualifiers| {
+            let name = planner.name(qualifiers.name, SOURCE_PREFIX);
+            plan_source(planner, name, topics, settings, operator)
+        })))
+    }
+
+    /// Reads a topic as a table, in which each record replaces the row with its key.
+    ///
+    /// A null value deletes the row, and a record with a null key is dropped. The table has a store only if you call
+    /// [`stored`](Table::stored), or if a later operator needs one.
+    pub fn table<K: Data, V: Data>(&self, source: impl Into<Source<K, V>>) -> Table<'_, K, V> {
+        let Source { topics, timestamps, resets_to_latest } = source.into();
+        let timestamps = timestamps.map(|extract| -> TimestampExtractor {
+            Box::new(move |record, topic, time| {
+                let Record { key, value, timestamp, headers } =
+                    topics::decode::<Option<K>, Option<V>>(record, topic)?;
+                let row = key.zip(value).map(|(key, value)| Record { key, value, timestamp, headers });
+                Ok(row.map_or(Some(timestamp), |row| extract(&row, time)))
+            })
+        });
+        let settings = SourceSettings { topics: Vec::new(), timestamps, resets_to_latest };
+        let source_operator = topics::source::<Option<K>, Option<V>>();
+        let table_operator = source_table_operator::<Option<K>, Option<V>, K, V>(|key| key, |value| value);
+        Table::with_store(self.steps.add(Box::new(move |planner, mut qualifiers| {
+            let is_stored = qualifiers.stored.is_some();
+            let stored = qualifiers.take_stored();
+            let store_name =
+                planner.store_name(&stored, &format!("{}-", topics.first().map_or("", String::as_str)));
+            let source_name =
+                planner.name(qualifiers.name.as_ref().map(|name| format!("{name}-source")), SOURCE_PREFIX);
+            let name = planner.name(qualifiers.name, "KTABLE-SOURCE-");
+            if topics.len() > 1 {
+                planner.reject_name(name.clone(), "a table reads exactly one topic");
+            }
+            let source = plan_source(planner, source_name, topics, settings, source_operator);
+            let store = planner.define_store(stored, store_name, StoreKind::KeyValue, true);
+            plan_source_table(
+                planner,
+                source,
+                (name, table_operator),
+                (store, tables::emit::<K, V>),
+                is_stored,
+            )
+        })))
+    }
+
+    /// Adds a key-value store for processors. Pass the result to [`Stream::process`].
+    pub fn key_value_store<K: Data, V: Data>(&self, stored: impl Into<Stored>) -> KeyValueStore<K, V> {
+        KeyValueStore::named(&self.add_store(stored.into(), StoreKind::KeyValue))
+    }
+
+    /// Adds a window store for processors. Pass the result to [`Stream::process`].
+    ///
+    /// `stored` must have a name and a [`retention`](Stored::retention).
+    pub fn window_store<K: Data, V: Data>(&self, stored: Stored) -> WindowStore<K, V> {
+        let retention_ms = stored.retention_ms.unwrap_or(0);
+        let segment_ms = SEGMENT_MS_MIN.max(retention_ms / 2);
+        let kind =
+            StoreKind::Window { retention_ms, segment_ms, retains_duplicates: stored.retains_duplicates };
+        WindowStore::named(&self.add_store(stored, kind))
+    }
+
+    /// Advances the number in generated names by `count`.
+    ///
+    /// Use it when you port an application whose Java version generates more names at this point, so that the names
+    /// of the later stores and topics stay the same.
+    pub fn skip_names(&self, count: u32) {
+        self.steps.add(Box::new(move |planner, _| {
+            planner.skip_names(count);
+            Planned::default()
+        }));
+    }
+
+    /// Checks the topology and returns it.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first mistake that it finds, such as a name that is used twice or a window of size zero.
+    pub fn build(self) -> Result<Topology, TopologyError> {
+        self.steps.plan().map(|graph| Topology(Arc::new(graph)))
+    }
+
+    fn add_store(&self, stored: Stored, kind: StoreKind) -> String {
+        let name = stored.name.clone().unwrap_or_default();
+        let store_name = name.clone();
+        self.steps.add(Box::new(move |planner, _| {
+            if let StoreKind::Window { retention_ms: 0, .. } = kind {
+                planner.reject_name(store_name.clone(), "a window store needs a retention of at least 1 ms");
+            }
+            let definition = planner.define_store(stored, store_name, kind, false);
+            planner.add_store(definition);
+            Planned::default()
+        }));
+        name
+    }
+}
+
+impl std::fmt::Debug for StreamsBuilder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("StreamsBuilder").finish_non_exhaustive()
+    }
+}
+
+fn plan_source(
+    planner: &mut Planner,
+    name: String,
+    topics: Vec<String>,
+    settings: SourceSettings,
+    operator: Operator,
+) -> Planned {
+    if topics.is_empty() {
+        planner.reject_name(name.clone(), "a source must read at least one topic");
+    }
+    let topics = topics.into_iter().map(|topic| planner.external_topic(topic)).collect();
+    planner.add_source(name, SourceSettings { topics, ..settings }, operator)
+}

@@ -1,0 +1,339 @@
+//! The operators of a table, other than its joins.
+
+use std::sync::{Arc, OnceLock};
+
+use super::grouped::GroupedTable;
+use super::options::{Stored, Suppressed};
+use super::planner::{Planned, Planner, TableKind};
+use super::steps::{Handle, Qualifiers, debug_as_name};
+use super::stream::Stream;
+use crate::data::{BoxError, Data, DataContext, Payload};
+use crate::graph::{Emitter, NodeContext, NodeId, Operator, Role, operator};
+use crate::operators::suppress::{self, Suppression};
+use crate::operators::tables::{self, Codec, Getter, SharedCodec, Timestamped};
+use crate::operators::topics::Regrouped;
+use crate::record::{Change, Record};
+use crate::state::{StoreDefinition, StoreKind, Visibility};
+
+/// A table with keys of type `K` and values of type `V`. It corresponds to Java's `KTable`.
+///
+/// A table has at most one row for each key, and its operators process the updates of those rows. A row's value is
+/// never null: a row either exists or does not.
+///
+/// # The record cache
+///
+/// A table that has a store holds its updates back until the next commit, or until `statestore.cache.max.bytes` is
+/// exceeded, and then passes on only the latest update of each key. That changes how many updates you see, but not the
+/// final table.
+pub struct Table<'b, K, V> {
+    pub(super) handle: Handle<'b>,
+    pub(super) getter: Getter<K, V>,
+    codec: SharedCodec<V>,
+}
+
+impl<K, V> Clone for Table<'_, K, V> {
+    fn clone(&self) -> Self {
+        Self { handle: self.handle, getter: self.getter.clone(), codec: self.codec.clone() }
+    }
+}
+
+debug_as_name!(Table);
+
+impl<'b, K: Data, V: Payload> Table<'b, K, V> {
+    /// Creates a table whose rows are read from its store if it has one, and are otherwise computed by `compute`.
+    pub(super) fn new(
+        handle: Handle<'b>,
+        codec: SharedCodec<V>,
+        compute: impl Fn(&K, Visibility, &mut NodeContext<'_>) -> Result<Timestamped<V>, BoxError>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Self {
+        let step = handle.step;
+        let stored_codec = codec.clone();
+        let getter: Getter<K, V> = Arc::new(move |key, visibility, cx| {
+            match cx.app.graph.table_stores[step].zip(stored_codec.get()) {
+                Some((store, codec)) => tables::read(cx, store, codec, key, visibility),
+                None => compute(key, visibility, cx),
+            }
+        });
+        Self { handle, getter, codec }
+    }
+
+    /// Names the operator that returned this table. To name its store, use [`stored`](Self::stored).
+    pub fn named(self, name: &str) -> Self {
+        self.handle.set_name(name);
+        self
+    }
+
+    /// Keeps the rows for which `predicate` returns true. A row that no longer matches is deleted.
+    pub fn filter(&self, predicate: impl Fn(&K, &V) -> bool + Send + Sync + 'static) -> Self {
+        self.derive(true, move |key, value| Ok(predicate(key, &value).then_some(value)))
+    }
+
+    /// Keeps the rows for which `predicate` returns false.
+    pub fn filter_not(&self, predicate: impl Fn(&K, &V) -> bool + Send + Sync + 'static) -> Self {
+        self.filter(move |key, value| !predicate(key, value))
+    }
+
+    /// Replaces the value of each row.
+    ///
+    /// Unless the result is [`stored`](Self::stored), `mapper` runs again whenever a row is looked up or replaced. It
+    /// must therefore always give the same result for the same value.
+    pub fn map_values<V2: Payload>(
+        &self,
+        mapper: impl Fn(V) -> V2 + Send + Sync + 'static,
+    ) -> Table<'b, K, V2> {
+        self.derive(false, move |_, value| Ok(Some(mapper(value))))
+    }
+
+    /// Like [`map_values`](Self::map_values), with a mapper that can fail.
+    pub fn try_map_values<V2: Payload>(
+        &self,
+        mapper: impl Fn(V) -> Result<V2, BoxError> + Send + Sync + 'static,
+    ) -> Table<'b, K, V2> {
+        self.derive(false, move |_, value| mapper(value).map(Some))
+    }
+
+    /// Like [`map_values`](Self::map_values), with a mapper that also sees the key, and that deletes the row by
+    /// returning `None`. It corresponds to a Java mapper that returns null.
+    pub fn filter_map_values<V2: Payload>(
+        &self,
+        mapper: impl Fn(&K, V) -> Option<V2> + Send + Sync + 'static,
+    ) -> Table<'b, K, V2> {
+        self.derive(false, move |key, value| Ok(mapper(key, value)))
+    }
+
+    /// Returns the table's updates as a stream. A value of `None` means that the row was deleted.
+    #[must_use]
+    pub fn to_stream(&self) -> Stream<'b, K, Option<V>> {
+        let operator = operator(|Record { key, value, timestamp, headers }: Record<K, Change<V>>, cx| {
+            cx.forward(Record { key, value: value.new, timestamp, headers });
+            Ok(())
+        });
+        Stream::new(self.handle.then_node("KTABLE-TOSTREAM-", false, operator))
+    }
+
+    /// Groups the rows by a new key, in order to aggregate them. `selector` returns the group's key and the value to
+    /// aggregate. A row for which either is null belongs to no group.
+    pub fn group_by<K2: Data, V2: Data>(
+        &self,
+        selector: impl Fn(&K, &V) -> (K2, V2) + Send + Sync + 'static,
+    ) -> GroupedTable<'b, K2, V2> {
+        let operator =
+            operator(move |Record { key, value, timestamp, headers }: Record<K, Change<V>>, cx| {
+                let select = |value: Option<V>| {
+                    value
+                        .map(|value| selector(&key, &value))
+                        .filter(|(key, value)| !key.is_null() && !value.is_null())
+                };
+                let new = select(value.new);
+                let old = select(value.old);
+                let keys = DataContext::key(regrouping_topic(cx), None);
+                let mut forward = |key: K2, new: Option<V2>, old: Option<V2>| {
+                    cx.forward(Record {
+                        key,
+                        value: Regrouped(Change { new, old }),
+                        timestamp,
+                        headers: headers.clone(),
+                    });
+                };
+                match (new, old) {
+                    (Some(new), Some(old)) if keys.encode(&new.0)? == keys.encode(&old.0)? => {
+                        forward(new.0, Some(new.1), Some(old.1));
+                    }
+                    (new, old) => {
+                        old.into_iter().for_each(|(key, value)| forward(key, None, Some(value)));
+                        new.into_iter().for_each(|(key, value)| forward(key, Some(value), None));
+                    }
+                }
+                Ok(())
+            });
+        GroupedTable::new(self.handle.then(move |planner, parent, qualifiers| {
+            let name = planner.name(qualifiers.name.clone(), "KTABLE-SELECT-");
+            let node = planner.add_processor(name, operator, &[parent.node]);
+            planner.enable_old_values(parent.node, true);
+            Planned { group_name: qualifiers.name, ..parent.followed_by(node) }
+        }))
+    }
+
+    fn derive<V2: Payload>(
+        &self,
+        is_filter: bool,
+        compute: impl Fn(&K, V) -> Result<Option<V2>, BoxError> + Send + Sync + 'static,
+    ) -> Table<'b, K, V2> {
+        let compute =
+            Arc::new(move |key: &K, value: Option<V>| value.map_or(Ok(None), |value| compute(key, value)));
+        let codec = SharedCodec::<V2>::default();
+        let operator = {
+            let compute = compute.clone();
+            let codec = codec.clone();
+            operator(move |Record { key, value, timestamp, headers }: Record<K, Change<V>>, cx| {
+                let needs_old = cx.node().sends_old_values && cx.node().own_store.is_none();
+                let new = compute(&key, value.new)?;
+                let old = compute(&key, value.old.filter(|_| needs_old))?;
+                tables::update(
+                    cx,
+                    &codec,
+                    Record { key, value: Change { new, old }, timestamp, headers },
+                    is_filter,
+                )
+            })
+        };
+        let parent = self.getter.clone();
+        Table::new(add_derived(self.handle, is_filter, operator), codec, move |key, visibility, cx| {
+            let Some((value, timestamp)) = parent(key, visibility, cx)? else { return Ok(None) };
+            Ok(compute(key, Some(value))?.map(|value| (value, timestamp)))
+        })
+    }
+}
+
+impl<'b, K: Data, V: Data> Table<'b, K, V> {
+    /// Creates a table that has a store whenever it is looked up.
+    pub(super) fn with_store(handle: Handle<'b>) -> Self {
+        let codec = Arc::new(OnceLock::from(Codec::new()));
+        Self::new(handle, codec, |_, _, _| {
+            unreachable!("the planner adds the store of a table that is looked up")
+        })
+    }
+
+    /// Keeps the table in a store with this name, so that it can be queried and its topics keep their names when the
+    /// topology changes. Pass a [`Stored`] to set further options.
+    pub fn stored(self, stored: impl Into<Stored>) -> Self {
+        self.codec.get_or_init(Codec::new);
+        let stored = stored.into();
+        self.handle.qualify(|qualifiers| qualifiers.stored = Some((stored, tables::emit::<K, V>)));
+        self
+    }
+
+    /// Holds the table's updates back, and passes on only the latest one of each key.
+    ///
+    /// If you name the operator, its store is called `<name>-store`.
+    pub fn suppress(&self, suppressed: Suppressed) -> Self {
+        let operator = |suppression: Suppression| {
+            operator(move |record: Record<K, Change<V>>, cx| {
+                let (keys, values) = cx.data_contexts(cx.own_store());
+                let key = keys.encode(&record.key)?.ok_or("the key of a table must not be null")?;
+                let new = values.encode(&record.value.new)?;
+                let old = values.encode(&record.value.old)?;
+                let change = Change { new: new.as_deref(), old: old.as_deref() };
+                suppression.process(cx, record.with_key(&key[..]).with_value(change))
+            })
+        };
+        let handle = add_suppression(self.handle, suppressed, operator, tables::emit::<K, V>);
+        let step = handle.step;
+        let parent = self.getter.clone();
+        // A lookup sees what the suppression has emitted: the value from before the updates that it is holding back.
+        let getter: Getter<K, V> = Arc::new(move |key, _, cx| {
+            let store = cx.app.graph.table_stores[step].expect("a suppression has a buffer");
+            let encoded =
+                tables::encode_key(cx, store, key)?.and_then(|key| cx.store(store).keys.of_table(&key).ok());
+            let row = encoded.map(|key| cx.get_row(store, &key, Visibility::Latest)).transpose()?.flatten();
+            let Some(row) = row else { return parent(key, Visibility::Forwarded, cx) };
+            let prior: Option<V> = cx.data_contexts(store).1.decode(suppress::decode(&row)?.prior)?;
+            Ok(prior.map(|value| (value, -1)))
+        });
+        Self { handle, getter, codec: SharedCodec::default() }
+    }
+}
+
+/// Returns the operator that applies records with keys `KIn` and values `VIn` to a table.
+pub(super) fn source_table_operator<KIn: Payload, VIn: Payload, K: Data, V: Data>(
+    key_of: fn(KIn) -> Option<K>,
+    value_of: fn(VIn) -> Option<V>,
+) -> Operator {
+    let codec = OnceLock::from(Codec::new());
+    operator(move |Record { key, value, timestamp, headers }: Record<KIn, VIn>, cx| {
+        let Some(key) = key_of(key).filter(|key| !key.is_null()) else {
+            cx.count_dropped("its key is null");
+            return Ok(());
+        };
+        let value = Change { new: value_of(value).filter(|value| !value.is_null()), old: None };
+        tables::update(cx, &codec, Record { key, value, timestamp, headers }, false)
+    })
+}
+
+pub(super) fn plan_source_table(
+    planner: &mut Planner,
+    parent: Planned,
+    (name, operator): (String, Operator),
+    store: (StoreDefinition, Emitter),
+    is_stored: bool,
+) -> Planned {
+    let node = planner.add_processor(name, operator, &[parent.node]);
+    planner.tables.insert(node, TableKind::Source(Some(store)));
+    if is_stored {
+        planner.lookup_stores(node);
+    }
+    parent.followed_by(node)
+}
+
+/// Defines the store of a table that has one only if [`Table::stored`] was called.
+pub(super) fn optional_store(
+    planner: &mut Planner,
+    qualifiers: &mut Qualifiers,
+    prefix: &str,
+) -> Option<(StoreDefinition, Emitter)> {
+    let (stored, emitter) = qualifiers.stored.take()?;
+    let name = planner.store_name(&stored, prefix);
+    Some((planner.define_store(stored, name, StoreKind::KeyValue, true), emitter))
+}
+
+/// Returns the topic in whose context the keys of a regrouping are encoded.
+fn regrouping_topic<'a>(cx: &NodeContext<'a>) -> &'a str {
+    let topic = |child: &NodeId| match cx.app.graph.nodes[*child].role {
+        Role::Sink(topic) => topic,
+        _ => None,
+    };
+    cx.node().children.iter().find_map(topic).map_or("", |topic| &cx.app.topics[topic])
+}
+
+fn add_derived(parent: Handle<'_>, is_filter: bool, operator: Operator) -> Handle<'_> {
+    parent.then(move |planner, parent, mut qualifiers| {
+        let prefix = if is_filter { "KTABLE-FILTER-" } else { "KTABLE-MAPVALUES-" };
+        let store = optional_store(planner, &mut qualifiers, prefix);
+        let name = planner.name(qualifiers.name, prefix);
+        let node = planner.add_processor(name, operator, &[parent.node]);
+        if let Some((store, emitter)) = store {
+            planner.attach_store(node, store, emitter);
+        }
+        // A filter uses old values if they are free, to omit the tombstones of rows that it never passed.
+        planner.node(node).sends_old_values = is_filter && planner.enable_old_values(parent.node, false);
+        planner.tables.insert(node, TableKind::Derived(parent.node));
+        Planned { windows: parent.windows, ..parent.followed_by(node) }
+    })
+}
+
+fn add_suppression(
+    parent: Handle<'_>,
+    suppressed: Suppressed,
+    operator: fn(Suppression) -> Operator,
+    emitter: Emitter,
+) -> Handle<'_> {
+    const PREFIX: &str = "KTABLE-SUPPRESS-";
+    parent.then(move |planner, parent, mut qualifiers| {
+        let mut stored = qualifiers.take_stored();
+        stored.name = stored.name.or_else(|| qualifiers.name.as_ref().map(|name| format!("{name}-store")));
+        let name = qualifiers.name.unwrap_or_else(|| planner.name(None, PREFIX));
+        let store_name = planner.store_name(&stored, PREFIX);
+        let windows = parent.windows.filter(|_| suppressed.limit_ms.is_none());
+        let suppression = Suppression {
+            windows,
+            delay_ms: suppressed.limit_ms.or(windows.map(|windows| windows.grace_ms)).unwrap_or(0),
+            records_max: suppressed.records_max,
+            bytes_max: suppressed.bytes_max,
+            emits_when_full: suppressed.emits_when_full,
+        };
+        let node = planner.add_processor(name, operator(suppression), &[parent.node]);
+        if suppressed.limit_ms.is_none() && windows.is_none() {
+            planner
+                .reject(node, "until_window_closes needs a table that comes from one windowed aggregation");
+        }
+        let store = planner.define_store(stored, store_name, StoreKind::Buffer, true);
+        planner.attach_store(node, store, emitter);
+        planner.node(node).keeps_time = true;
+        planner.enable_old_values(parent.node, true);
+        planner.tables.insert(node, TableKind::Suppressed(parent.node));
+        Planned { windows: parent.windows, ..parent.followed_by(node) }
+    })
+}

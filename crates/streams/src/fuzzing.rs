@@ -1,0 +1,28 @@
+//! Entry points for the fuzz targets. They are not part of the public API.
+
+use crate::formats::buffered::Buffered;
+use crate::formats::commit_metadata::CommitMetadata;
+use crate::formats::membership::{Assignment, Subscription};
+use crate::formats::regrouped;
+use crate::state::Checkpoint;
+
+/// Decodes `bytes` in every format, and returns how many formats accept them.
+///
+/// # Panics
+///
+/// Panics if a decoded value is not the same after it has been encoded and decoded again.
+#[must_use]
+pub fn decode_all_formats(bytes: &[u8]) -> usize {
+    let text = String::from_utf8_lossy(bytes);
+    let accepted = [
+        CommitMetadata::decode(&text).map(|it| assert_eq!(CommitMetadata::decode(&it.encode()), Some(it))),
+        Subscription::decode(bytes).map(|it| assert_eq!(Subscription::decode(&it.encode()), Some(it))),
+        Assignment::decode(bytes).map(|it| assert_eq!(Assignment::decode(&it.encode()), Some(it))),
+        Checkpoint::decode(bytes).map(|it| assert_eq!(Checkpoint::decode(&it.encode()), Some(it))),
+        Buffered::decode(bytes).map(|it| assert_eq!(Buffered::decode(&it.encode()), Some(it))),
+        regrouped::decode(bytes).map(|it| {
+            assert_eq!(regrouped::encode(it.clone()).as_deref().and_then(regrouped::decode), Some(it))
+        }),
+    ];
+    accepted.iter().flatten().count()
+}

@@ -1,0 +1,283 @@
+//! What an operator can do while it runs: forward and send records, and use its task's stores and times.
+//!
+//! Records pass through the graph depth first. An error or panic is handled at the node in which it occurs, so a
+//! parent never sees the failure of a child.
+//!
+//! **Invariant:** After a fatal error, no further operator runs, and the task is never committed.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::application::Application;
+use super::node::{Node, NodeId, Role};
+use super::output::{Output, OutputRecord, Route};
+use super::schedules::{Schedule, Schedules};
+use crate::data::{BoxError, Payload};
+use crate::error::{Error, panic_message};
+use crate::handler::{Decision, Failure, Stage};
+use crate::record::{Record, RecordOrigin, SourceRecord, TaskId};
+use crate::state::TaskState;
+
+/// The time that stands for "no record yet". Java uses the same value.
+const NO_TIME: i64 = -1;
+
+/// A call of one of a processor's methods.
+pub(crate) enum Call<'a> {
+    Init,
+    Process(&'a mut dyn Any),
+    Punctuate(Schedule, i64),
+}
+
+/// A task's instance of a processor, with its types erased.
+pub(crate) trait ProcessorInstance: Send {
+    fn call(&mut self, call: Call<'_>, cx: &mut NodeContext<'_>) -> Result<(), BoxError>;
+}
+
+/// The times of one node in one task. They are committed with the task's offsets.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NodeTimes {
+    /// The highest timestamp that has reached the node.
+    pub(crate) observed: i64,
+    /// The closing time up to which a windowed aggregate has emitted its windows.
+    pub(crate) emitted_until: i64,
+}
+
+/// Everything of a task that operators change.
+pub(crate) struct TaskData {
+    pub(crate) id: TaskId,
+    pub(crate) state: TaskState,
+    pub(crate) stream_time: i64,
+    /// The times of each node of the graph.
+    pub(crate) times: Vec<NodeTimes>,
+    pub(crate) schedules: Schedules,
+    pub(crate) dropped_count: u64,
+    /// The part of `dropped_count` that the metrics include.
+    pub(crate) reported_dropped_count: u64,
+    /// Whether anything was written since the last commit.
+    pub(crate) has_written: bool,
+    pub(crate) is_commit_requested: bool,
+    pub(crate) fatal_error: Option<Error>,
+    /// The processor of each node. It is taken out while it runs.
+    processors: Vec<Option<Box<dyn ProcessorInstance>>>,
+    /// The buffer in which sinks encode their records.
+    pub(crate) scratch: Vec<u8>,
+}
+
+impl TaskData {
+    pub(crate) fn new(id: TaskId, state: TaskState, node_count: usize) -> Self {
+        Self {
+            id,
+            state,
+            stream_time: NO_TIME,
+            times: vec![NodeTimes { observed: NO_TIME, emitted_until: NO_TIME }; node_count],
+            schedules: Schedules::default(),
+            dropped_count: 0,
+            reported_dropped_count: 0,
+            has_written: false,
+            is_commit_requested: false,
+            fatal_error: None,
+            processors: std::iter::repeat_with(|| None).take(node_count).collect(),
+            scratch: Vec::new(),
+        }
+    }
+}
+
+pub(crate) struct NodeContext<'a> {
+    pub(crate) app: &'a Application,
+    pub(crate) task: &'a mut TaskData,
+    output: &'a mut dyn Output,
+    /// The node that is running.
+    pub(crate) node_id: NodeId,
+    pub(crate) wall_ms: i64,
+    /// The timestamp of the record that the node is processing.
+    pub(crate) timestamp: i64,
+    /// The input record that led to the current record.
+    pub(crate) origin: Option<RecordOrigin>,
+    /// The content of that input record, while it is the one that the task is processing.
+    pub(crate) source: Option<&'a SourceRecord>,
+    /// Whether the source node has decoded its record, so that the record's timestamp counts.
+    pub(crate) is_source_decoded: bool,
+}
+
+impl<'a> NodeContext<'a> {
+    pub(crate) fn new(
+        app: &'a Application,
+        task: &'a mut TaskData,
+        output: &'a mut dyn Output,
+        wall_ms: i64,
+    ) -> Self {
+        Self {
+            app,
+            task,
+            output,
+            node_id: 0,
+            wall_ms,
+            timestamp: wall_ms,
+            origin: None,
+            source: None,
+            is_source_decoded: false,
+        }
+    }
+
+    pub(crate) fn node(&self) -> &'a Node {
+        &self.app.graph.nodes[self.node_id]
+    }
+
+    pub(crate) fn times(&mut self) -> &mut NodeTimes {
+        &mut self.task.times[self.node_id]
+    }
+
+    /// Passes a record to each child of the current node.
+    pub(crate) fn forward<K: Payload, V: Payload>(&mut self, record: Record<K, V>) {
+        let Some((last, others)) = self.node().children.split_last() else { return };
+        for child in others {
+            self.deliver(*child, record.timestamp, &mut Some(record.clone()));
+        }
+        self.deliver(*last, record.timestamp, &mut Some(record));
+    }
+
+    /// Passes an operator's input to one node.
+    pub(crate) fn deliver(&mut self, node: NodeId, timestamp: i64, input: &mut dyn Any) {
+        let outer_timestamp = std::mem::replace(&mut self.timestamp, timestamp);
+        self.run_as(node, &mut |cx| (cx.node().operator)(input, cx));
+        self.timestamp = outer_timestamp;
+    }
+
+    /// Runs `work` as part of a node, and passes its error or panic to the application's handler.
+    pub(crate) fn run_as(&mut self, node: NodeId, work: &mut dyn FnMut(&mut Self) -> Result<(), BoxError>) {
+        if self.task.fatal_error.is_some() {
+            return;
+        }
+        let outer_node = std::mem::replace(&mut self.node_id, node);
+        if let Err(cause) = catch_panic(|| work(self)) {
+            self.handle_failure(cause);
+        }
+        self.node_id = outer_node;
+    }
+
+    /// Creates and initializes the processor of a node. No handler can skip a failure here.
+    pub(crate) fn start_processor(&mut self, node: NodeId) {
+        self.node_id = node;
+        let Some(factory) = &self.node().processor_factory else { return };
+        let started = catch_panic(|| {
+            self.task.processors[node] = Some(factory());
+            self.call_processor(Call::Init)
+        });
+        if let Err(cause) = started {
+            self.fail_record(Stage::Processing, cause);
+        }
+    }
+
+    pub(crate) fn call_processor(&mut self, call: Call<'_>) -> Result<(), BoxError> {
+        let node = self.node_id;
+        let mut processor = self.task.processors[node].take().expect("a graph has no cycles");
+        let result = catch_panic(|| processor.call(call, self));
+        self.task.processors[node] = Some(processor);
+        result
+    }
+
+    /// Counts a record that an operator ignores, for example because its key is null or its window has closed.
+    pub(crate) fn count_dropped(&mut self, reason: &'static str) {
+        self.task.dropped_count += 1;
+        // Warn about the first drop, and then less and less often.
+        if self.task.dropped_count.is_power_of_two() {
+            tracing::warn!(
+                task = %self.task.id,
+                node = self.node().name,
+                record = self.origin.as_ref().map(tracing::field::display),
+                dropped_total = self.task.dropped_count,
+                "dropped a record because {reason}"
+            );
+        }
+    }
+
+    /// Sends a record, unless it is too large for the producer.
+    pub(crate) fn send(&mut self, record: OutputRecord<'_>) -> Result<(), BoxError> {
+        self.check_size(record.topic, record.size_bytes())?;
+        self.send_unchecked(record);
+        Ok(())
+    }
+
+    pub(super) fn send_unchecked(&mut self, record: OutputRecord<'_>) {
+        self.task.has_written = true;
+        self.output.send(record);
+    }
+
+    pub(super) fn check_size(&self, topic: &str, size_bytes: usize) -> Result<(), BoxError> {
+        let limit_bytes = self.app.limits.record_bytes_max;
+        if size_bytes <= limit_bytes {
+            return Ok(());
+        }
+        Err(format!("a record for {topic} has {size_bytes} bytes, but max.request.size is {limit_bytes}")
+            .into())
+    }
+
+    /// Stops the task, whatever the handlers would decide. Returns an error for the operator to return.
+    pub(crate) fn fail(&mut self, error: Error) -> BoxError {
+        self.task.fatal_error.get_or_insert(error).clone().into()
+    }
+
+    /// Asks the application's handler about a failure of the current node.
+    pub(crate) fn handle_failure(&mut self, cause: BoxError) {
+        if self.task.fatal_error.is_some() {
+            return;
+        }
+        let stage = match self.node().role {
+            Role::Source(_) => Stage::Deserialization,
+            Role::Processor => Stage::Processing,
+            Role::Sink(_) => Stage::Production,
+        };
+        let failure = Failure {
+            stage,
+            cause: &*cause,
+            node: Some(&self.node().name),
+            task: Some(self.task.id),
+            origin: self.origin.as_ref(),
+            source: self.source,
+        };
+        if self.app.failures.decide(&failure) == Decision::Fail {
+            return self.fail_record(stage, cause);
+        }
+        tracing::warn!(
+            task = %self.task.id,
+            node = self.node().name,
+            record = self.origin.as_ref().map(tracing::field::display),
+            "skipped a record because {stage} failed: {cause}"
+        );
+        self.task.dropped_count += 1;
+        let Some(topic) = &self.app.failures.dead_letter_topic else { return };
+        let headers = failure.dead_letter_headers();
+        let letter = OutputRecord {
+            topic,
+            route: Route::Key,
+            timestamp: self.source.map(|source| source.timestamp).filter(|timestamp| *timestamp >= 0),
+            key: self.source.and_then(|source| source.key.as_deref()),
+            value: self.source.and_then(|source| source.value.as_deref()),
+            headers: &headers,
+        };
+        if letter.size_bytes() <= self.app.limits.record_bytes_max {
+            return self.send_unchecked(letter);
+        }
+        // The record is too large to be copied. The headers still say where to find it.
+        let headers = Failure { source: None, ..failure }.dead_letter_headers();
+        self.send_unchecked(OutputRecord { key: None, value: None, headers: &headers, ..letter });
+    }
+
+    fn fail_record(&mut self, stage: Stage, cause: BoxError) {
+        let node = self.node().name.clone();
+        let error = Error::Record {
+            stage,
+            node,
+            task: self.task.id,
+            origin: self.origin.clone(),
+            cause: cause.into(),
+        };
+        self.task.fatal_error.get_or_insert(error);
+    }
+}
+
+/// Runs application code, and converts a panic into an error.
+pub(crate) fn catch_panic<T>(work: impl FnOnce() -> Result<T, BoxError>) -> Result<T, BoxError> {
+    let result = catch_unwind(AssertUnwindSafe(work));
+    result.unwrap_or_else(|panic| Err(format!("panicked: {}", panic_message(&*panic)).into()))
+}

@@ -1,0 +1,22 @@
+//! The graph of operators, and the context in which they run.
+//!
+//! A [`Graph`] is immutable, and all tasks share it. Its operators are closures without state of their own: whatever
+//! changes belongs to a task, and they reach it through a [`NodeContext`]. Records pass between nodes as `dyn Any`,
+//! so only the closures themselves are generic. This module does no I/O, other than reading from stores.
+
+mod application;
+mod context;
+mod node;
+mod output;
+mod schedules;
+mod tables;
+
+pub(crate) use self::application::{Application, Limits};
+pub(crate) use self::context::{Call, NodeContext, NodeTimes, ProcessorInstance, TaskData, catch_panic};
+pub(crate) use self::node::{
+    BranchCondition, Emitter, Graph, Node, NodeId, Operator, Role, SourceSettings, Subtopology,
+    TimestampExtractor, Topic, TopicId, TopicKind, check_name, operator, take_record,
+};
+pub(crate) use self::output::{Output, OutputRecord, Route};
+pub use self::schedules::{Clock, Schedule};
+pub(crate) use self::tables::Fold;

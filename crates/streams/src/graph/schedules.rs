@@ -1,0 +1,80 @@
+//! The times at which a task calls its processors' `punctuate` methods.
+
+use super::node::NodeId;
+
+/// The clock that a schedule follows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Clock {
+    /// The highest timestamp of the task's input records. It stands still while no records arrive.
+    Stream,
+    /// The system's clock.
+    Wall,
+}
+
+/// Identifies one of a processor's schedules. [`Context::schedule`](crate::Context::schedule) returns it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Schedule(u64);
+
+struct Entry {
+    id: Schedule,
+    node: NodeId,
+    clock: Clock,
+    interval_ms: i64,
+    /// `None` once the next time would overflow.
+    due_at: Option<i64>,
+}
+
+#[derive(Default)]
+pub(crate) struct Schedules {
+    entries: Vec<Entry>,
+    added_count: u64,
+}
+
+impl Schedules {
+    /// Adds a schedule that is due at the first multiple of `interval_ms` after `start` that is later than `after`.
+    /// That is `start` itself if it is later than `after`.
+    pub(crate) fn add(
+        &mut self,
+        node: NodeId,
+        clock: Clock,
+        interval_ms: i64,
+        start: i64,
+        after: i64,
+    ) -> Schedule {
+        assert!(interval_ms > 0 && start >= 0);
+        self.added_count += 1;
+        let id = Schedule(self.added_count);
+        self.entries.push(Entry {
+            id,
+            node,
+            clock,
+            interval_ms,
+            due_at: next_time(start, interval_ms, after),
+        });
+        id
+    }
+
+    pub(crate) fn cancel(&mut self, id: Schedule) {
+        self.entries.retain(|entry| entry.id != id);
+    }
+
+    pub(crate) fn next_due(&self, clock: Clock) -> Option<i64> {
+        self.entries.iter().filter(|entry| entry.clock == clock).filter_map(|entry| entry.due_at).min()
+    }
+
+    /// Returns the earliest schedule that is due at `now`, and moves it past `now`. Missed times are skipped.
+    pub(crate) fn take_due(&mut self, clock: Clock, now: i64) -> Option<(NodeId, Schedule)> {
+        let due_at = self.next_due(clock).filter(|due_at| *due_at <= now)?;
+        let entry =
+            self.entries.iter_mut().find(|entry| entry.clock == clock && entry.due_at == Some(due_at))?;
+        entry.due_at = next_time(due_at, entry.interval_ms, now);
+        Some((entry.node, entry.id))
+    }
+}
+
+fn next_time(start: i64, interval_ms: i64, after: i64) -> Option<i64> {
+    if start > after {
+        return Some(start);
+    }
+    (after - (after - start) % interval_ms).checked_add(interval_ms)
+}

@@ -1,0 +1,222 @@
+//! Writes to stores, and passes the updates on to changelogs and downstream operators.
+//!
+//! Everything here works on bytes, so it is compiled once for all key and value types.
+//!
+//! **Invariant:** A row is written to a store only if its changelog record is small enough to be sent.
+
+use super::context::NodeContext;
+use super::node::NodeId;
+use super::output::{OutputRecord, Route};
+use crate::data::{BoxError, DataContext};
+use crate::formats::buffered::VERSION_HEADER;
+use crate::record::{Change, Headers, Record};
+use crate::state::{
+    Cursor, PendingUpdate, Row, Store, StoreId, StoreKey, StoreKind, UpdateContext, Visibility,
+};
+
+/// An upper bound for the size of the header that a buffer's changelog records have.
+const VERSION_HEADER_BYTES: usize = 12;
+
+/// Computes an aggregate's new value from its current one. `None` means that the row does not exist.
+pub(crate) type Fold<'f> = &'f mut dyn FnMut(Option<&[u8]>) -> Result<Option<Vec<u8>>, BoxError>;
+
+impl<'a> NodeContext<'a> {
+    /// Returns the store of the current node, which must have one.
+    pub(crate) fn own_store(&self) -> StoreId {
+        self.node().own_store.expect("the builder gave this operator a store").0
+    }
+
+    pub(crate) fn store(&self, id: StoreId) -> &Store {
+        self.task.state.store(id)
+    }
+
+    /// Returns the contexts in which the keys and the values of a store are encoded.
+    pub(crate) fn data_contexts(&self, id: StoreId) -> (DataContext<'a>, DataContext<'a>) {
+        let topic = &*self.app.changelogs[id];
+        (DataContext::key(topic, None), DataContext::value(topic, None))
+    }
+
+    /// Reads a row. A failure of the engine is fatal for the task.
+    pub(crate) fn get_row(
+        &mut self,
+        id: StoreId,
+        key: &StoreKey,
+        visibility: Visibility,
+    ) -> Result<Option<Row>, BoxError> {
+        self.store(id).get(key, visibility).map_err(|error| self.fail(error))
+    }
+
+    /// Reads the next row of a scan. A failure of the engine is fatal for the task.
+    pub(crate) fn next_row(
+        &mut self,
+        id: StoreId,
+        cursor: &mut Cursor,
+    ) -> Result<Option<(StoreKey, Row)>, BoxError> {
+        cursor.next(self.store(id)).map_err(|error| self.fail(error))
+    }
+
+    /// Sets or deletes a row of the current node's table.
+    ///
+    /// With `skips_absent`, nothing happens if the row neither existed nor exists now.
+    pub(crate) fn update_table(
+        &mut self,
+        record: Record<&[u8], Option<&[u8]>>,
+        skips_absent: bool,
+    ) -> Result<(), BoxError> {
+        let id = self.own_store();
+        let key = self.store(id).keys.of_table(record.key)?;
+        let needs_old = self.node().sends_old_values || self.is_cached(id);
+        let old = if needs_old { self.get_row(id, &key, Visibility::Latest)? } else { None };
+        if skips_absent && old.is_none() && record.value.is_none() {
+            return Ok(());
+        }
+        self.write_own_row(key, old, record.value, record.timestamp, record.headers)
+    }
+
+    /// Updates a row of the current node's aggregate. The row's timestamp is the highest of its records.
+    pub(crate) fn aggregate_row(
+        &mut self,
+        key: StoreKey,
+        headers: Headers,
+        fold: Fold<'_>,
+    ) -> Result<(), BoxError> {
+        let old = self.get_row(self.own_store(), &key, Visibility::Latest)?;
+        let timestamp = old.as_ref().map_or(self.timestamp, |old| old.timestamp().max(self.timestamp));
+        let value = fold(old.as_ref().map(Row::value))?;
+        self.write_own_row(key, old, value.as_deref(), timestamp, headers)
+    }
+
+    /// Sets or deletes a row for a processor, which may not write to the store of a table.
+    pub(crate) fn put_row(
+        &mut self,
+        id: StoreId,
+        key: StoreKey,
+        value: Option<&[u8]>,
+    ) -> Result<(), BoxError> {
+        let definition = &self.store(id).definition;
+        if definition.is_table {
+            return Err(format!(
+                "store {} belongs to a table, so processors can only read it",
+                definition.name
+            )
+            .into());
+        }
+        self.check_row_size(id, &key, value)?;
+        let row = value.map(|value| Row::new(self.timestamp, value));
+        self.log(id, &key, row.as_ref());
+        self.task.state.store_mut(id).put(key, row);
+        Ok(())
+    }
+
+    /// Fails if a row is too large for its changelog.
+    pub(crate) fn check_row_size(
+        &mut self,
+        id: StoreId,
+        key: &StoreKey,
+        value: Option<&[u8]>,
+    ) -> Result<(), BoxError> {
+        self.task.has_written = true;
+        if !self.store(id).definition.has_changelog {
+            return Ok(());
+        }
+        let content_bytes = key.size_bytes() + value.map_or(0, <[u8]>::len) + VERSION_HEADER_BYTES;
+        self.check_size(&self.app.changelogs[id], OutputRecord::size_bytes_with(content_bytes))
+    }
+
+    /// Passes on the updates that the record cache is holding back for a node's store.
+    pub(crate) fn flush_cache(&mut self, node: NodeId) {
+        let Some((id, _)) = self.app.graph.nodes[node].own_store else { return };
+        self.node_id = node;
+        for PendingUpdate { key, old, new, context, .. } in self.task.state.store_mut(id).take_pending() {
+            if self.store(id).definition.kind == StoreKind::Buffer {
+                self.log_buffered(id, &key, new.as_ref());
+            } else if old.is_some() || new.is_some() {
+                self.timestamp = context.timestamp;
+                self.origin = context.origin;
+                let timestamp = new.as_ref().map_or(context.timestamp, Row::timestamp);
+                self.log(id, &key, new.as_ref());
+                self.emit_update(
+                    &key,
+                    Change { new: new.as_ref(), old: old.as_ref() },
+                    timestamp,
+                    context.headers,
+                );
+            }
+        }
+    }
+
+    /// Decodes an update of the current node's table, and forwards it.
+    pub(crate) fn emit(&mut self, record: Record<&[u8], Change<&[u8]>>) {
+        let node = self.node();
+        let Some((_, emitter)) = node.own_store.filter(|_| !node.children.is_empty()) else { return };
+        let old = record.value.old.filter(|_| node.sends_old_values);
+        let mut record = Some(Record { value: Change { old, ..record.value }, ..record });
+        self.run_as(self.node_id, &mut |cx| record.take().map_or(Ok(()), |record| emitter(record, cx)));
+    }
+
+    fn is_cached(&self, id: StoreId) -> bool {
+        self.app.limits.is_cache_enabled && self.store(id).definition.is_cached
+    }
+
+    fn write_own_row(
+        &mut self,
+        key: StoreKey,
+        old: Option<Row>,
+        value: Option<&[u8]>,
+        timestamp: i64,
+        headers: Headers,
+    ) -> Result<(), BoxError> {
+        let id = self.own_store();
+        self.check_row_size(id, &key, value)?;
+        let new = value.map(|value| Row::new(timestamp, value));
+        if self.is_cached(id) {
+            let context = UpdateContext { timestamp: self.timestamp, origin: self.origin.clone(), headers };
+            self.task.state.store_mut(id).put_cached(key, old, new, context);
+        } else {
+            self.task.state.store_mut(id).put(key.clone(), new.clone());
+            self.log(id, &key, new.as_ref());
+            self.emit_update(&key, Change { new: new.as_ref(), old: old.as_ref() }, timestamp, headers);
+        }
+        Ok(())
+    }
+
+    fn emit_update(&mut self, key: &StoreKey, change: Change<&Row>, timestamp: i64, headers: Headers) {
+        if self.node().emits_on_close {
+            return;
+        }
+        let keys = self.store(self.own_store()).keys;
+        let key = keys.to_changelog(key);
+        let value = Change { new: change.new.map(Row::value), old: change.old.map(Row::value) };
+        self.emit(Record { key: keys.changelog_to_table(&key), value, timestamp, headers });
+    }
+
+    fn log(&mut self, id: StoreId, key: &StoreKey, row: Option<&Row>) {
+        let timestamp = row.map_or(self.timestamp, Row::timestamp);
+        self.send_to_changelog(id, key, row.map(Row::value), Some(timestamp), &Headers::default());
+    }
+
+    fn log_buffered(&mut self, id: StoreId, key: &StoreKey, row: Option<&Row>) {
+        let mut headers = Headers::default();
+        if row.is_some() {
+            headers.push(VERSION_HEADER.0, VERSION_HEADER.1);
+        }
+        self.send_to_changelog(id, key, row.map(Row::bytes), None, &headers);
+    }
+
+    fn send_to_changelog(
+        &mut self,
+        id: StoreId,
+        key: &StoreKey,
+        value: Option<&[u8]>,
+        timestamp: Option<i64>,
+        headers: &Headers,
+    ) {
+        let store = self.store(id);
+        if store.definition.has_changelog {
+            let key = store.keys.to_changelog(key);
+            let topic = &self.app.changelogs[id];
+            let route = Route::Partition(self.task.id.partition);
+            self.send_unchecked(OutputRecord { topic, route, timestamp, key: Some(&key), value, headers });
+        }
+    }
+}

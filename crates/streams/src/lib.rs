@@ -1,0 +1,47 @@
+#![doc = include_str!("../README.md")]
+#![deny(missing_docs, missing_debug_implementations)]
+
+mod config;
+mod data;
+mod dsl;
+mod error;
+mod formats;
+#[doc(hidden)]
+pub mod fuzzing;
+mod graph;
+mod handler;
+mod internal_topics;
+mod operators;
+mod processor;
+mod query;
+mod record;
+mod state;
+mod streams;
+mod task;
+pub mod testing;
+mod topology;
+mod windows;
+mod worker;
+
+#[doc = include_str!("../PROPERTIES.md")]
+pub mod properties {}
+
+pub use klamm_client::{Bootstrap, Json, Properties};
+
+pub use crate::data::{BoxError, Data, DataContext, Payload, Windowed};
+pub use crate::dsl::{
+    GroupedStream, GroupedTable, Sink, Source, Split, Stored, Stream, StreamsBuilder, Suppressed, Table,
+    WindowedStream,
+};
+pub use crate::error::{Error, QueryError, TopologyError};
+pub use crate::graph::{Clock, Schedule};
+pub use crate::handler::{Decision, Failure, Stage};
+pub use crate::processor::{
+    Context, KeyValueAccess, KeyValueStore, Processor, Rows, StoreHandle, WindowAccess, WindowStore,
+};
+pub use crate::query::{KeyValueQuery, WindowQuery};
+pub use crate::record::{Headers, Record, RecordOrigin, SourceRecord, TaskId};
+pub use crate::streams::{Streams, StreamsConnector};
+pub use crate::topology::Topology;
+pub use crate::windows::TimeWindows;
+pub use crate::worker::State;

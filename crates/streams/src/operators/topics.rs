@@ -1,0 +1,124 @@
+//! The operators that read and write topics.
+
+use std::any::Any;
+
+use crate::data::{BoxError, Data, DataContext};
+use crate::formats::regrouped;
+use crate::graph::{NodeContext, Operator, OutputRecord, Role, Route, operator};
+use crate::record::{Change, Record, SourceRecord};
+
+/// A sink's buffer is freed after a record that was larger than this.
+const SCRATCH_BYTES_MAX: usize = 64 << 10;
+
+/// Decodes an input record.
+pub(crate) fn decode<K: Data, V: Data>(record: &SourceRecord, topic: &str) -> Result<Record<K, V>, BoxError> {
+    let headers = Some(&record.headers);
+    Ok(Record {
+        key: DataContext::key(topic, headers).decode(record.key.as_deref())?,
+        value: DataContext::value(topic, headers).decode(record.value.as_deref())?,
+        timestamp: record.timestamp,
+        headers: record.headers.clone(),
+    })
+}
+
+/// Returns the operator of a source node. It has no input, and reads the task's current record instead.
+pub(crate) fn source<K: Data, V: Data>() -> Operator {
+    Box::new(|_: &mut dyn Any, cx| {
+        let (source, origin) = cx.source.zip(cx.origin.as_ref()).expect("a source node has an input record");
+        let record = decode::<K, V>(source, &origin.partition.topic)?;
+        accept_source(cx);
+        cx.forward(Record { timestamp: cx.timestamp, ..record });
+        Ok(())
+    })
+}
+
+/// Lets the timestamp of the current input record advance the stream time.
+fn accept_source(cx: &mut NodeContext<'_>) {
+    cx.is_source_decoded = true;
+    cx.task.stream_time = cx.task.stream_time.max(cx.timestamp);
+}
+
+/// Returns the operator of a sink node that has a fixed topic.
+pub(crate) fn sink<K: Data, V: Data>() -> Operator {
+    operator(|record: Record<K, V>, cx| send(cx, sink_topic(cx), None, &record))
+}
+
+pub(crate) fn sink_topic<'a>(cx: &NodeContext<'a>) -> &'a str {
+    let Role::Sink(Some(topic)) = cx.node().role else {
+        unreachable!("the node is a sink with a fixed topic")
+    };
+    &cx.app.topics[topic]
+}
+
+/// Encodes and sends a record. `partition` overrides the partitioner, and is taken modulo the partition count.
+pub(crate) fn send<K: Data, V: Data>(
+    cx: &mut NodeContext<'_>,
+    topic: &str,
+    partition: Option<u32>,
+    record: &Record<K, V>,
+) -> Result<(), BoxError> {
+    let headers = &record.headers;
+    let mut scratch = std::mem::take(&mut cx.task.scratch);
+    let has_key = !record.key.is_null();
+    if has_key {
+        record.key.encode(&mut scratch, &DataContext::key(topic, Some(headers)))?;
+    }
+    let key_bytes = scratch.len();
+    let has_value = !record.value.is_null();
+    if has_value {
+        record.value.encode(&mut scratch, &DataContext::value(topic, Some(headers)))?;
+    }
+    let (key, value) = scratch.split_at(key_bytes);
+    let route = match partition {
+        Some(number) => Route::Modulo(number),
+        None if K::UNPARTITIONED_BYTES == 0 => Route::Key,
+        None => Route::KeyPrefix(key.len().saturating_sub(K::UNPARTITIONED_BYTES)),
+    };
+    let timestamp = Some(record.timestamp);
+    let key = has_key.then_some(key);
+    cx.send(OutputRecord { topic, route, timestamp, key, value: has_value.then_some(value), headers })?;
+    if scratch.capacity() <= SCRATCH_BYTES_MAX {
+        scratch.clear();
+        cx.task.scratch = scratch;
+    }
+    Ok(())
+}
+
+/// The operators around a repartition topic.
+pub(crate) struct Repartition {
+    /// Precedes the sink, and drops the records whose key is null.
+    pub(crate) filter: Operator,
+    pub(crate) sink: Operator,
+    pub(crate) source: Operator,
+}
+
+impl Repartition {
+    pub(crate) fn of<K: Data, V: Data>() -> Self {
+        let filter = operator(|record: Record<K, V>, cx| {
+            if !record.key.is_null() || cx.node().keeps_null_keys {
+                cx.forward(record);
+            }
+            Ok(())
+        });
+        Self { filter, sink: sink::<K, V>(), source: source::<K, V>() }
+    }
+}
+
+/// The update of a regrouped table, as a value in its repartition topic.
+#[derive(Clone)]
+pub(crate) struct Regrouped<V>(pub(crate) Change<V>);
+
+impl<V: Data> Data for Regrouped<V> {
+    fn encode(&self, out: &mut Vec<u8>, context: &DataContext<'_>) -> Result<(), BoxError> {
+        let new = context.encode(&self.0.new)?;
+        let old = context.encode(&self.0.old)?;
+        let bytes = regrouped::encode(Change { new: new.as_deref(), old: old.as_deref() });
+        out.extend(bytes.ok_or("an update of a regrouped table has neither an old nor a new value")?);
+        Ok(())
+    }
+
+    fn decode(bytes: &[u8], context: &DataContext<'_>) -> Result<Self, BoxError> {
+        let change = regrouped::decode(bytes).ok_or("the value is not an update of a regrouped table")?;
+        Ok(Self(Change { new: context.decode(change.new)?, old: context.decode(change.old)? }))
+    }
+}

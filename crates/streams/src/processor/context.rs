@@ -1,0 +1,120 @@
+//! What a processor can do while it runs.
+
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use super::stores::{KeyValueAccess, KeyValueStore, WindowAccess, WindowStore};
+use crate::data::{BoxError, Data, Payload};
+use crate::graph::{Clock, NodeContext, Schedule};
+use crate::record::{Record, RecordOrigin, TaskId};
+use crate::windows::millis;
+
+/// A processor's access to its task. It forwards records with keys of type `K` and values of type `V`.
+pub struct Context<'c, 't, K, V> {
+    cx: &'c mut NodeContext<'t>,
+    types: PhantomData<fn(K, V)>,
+}
+
+impl<'c, 't, K: Payload, V: Payload> Context<'c, 't, K, V> {
+    pub(super) fn new(cx: &'c mut NodeContext<'t>) -> Self {
+        Self { cx, types: PhantomData }
+    }
+
+    /// Passes a record to the operators after this processor, and returns when they have processed it.
+    ///
+    /// A record with a negative timestamp goes to the application's handler instead.
+    pub fn forward(&mut self, record: Record<K, V>) {
+        if record.timestamp < 0 {
+            return self.cx.handle_failure(format!("the timestamp {} is negative", record.timestamp).into());
+        }
+        self.cx.forward(record);
+    }
+
+    /// Returns this task's part of a key-value store.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store was not passed to [`Stream::process`](crate::Stream::process).
+    pub fn key_value_store<SK: Data, SV: Data>(
+        &mut self,
+        store: &KeyValueStore<SK, SV>,
+    ) -> Result<KeyValueAccess<'_, 't, SK, SV>, BoxError> {
+        KeyValueAccess::open(self.cx, store)
+    }
+
+    /// Returns this task's part of a window store.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store was not passed to [`Stream::process`](crate::Stream::process).
+    pub fn window_store<SK: Data, SV: Data>(
+        &mut self,
+        store: &WindowStore<SK, SV>,
+    ) -> Result<WindowAccess<'_, 't, SK, SV>, BoxError> {
+        WindowAccess::open(self.cx, store)
+    }
+
+    /// Has [`Processor::punctuate`](crate::Processor::punctuate) called every `interval`, but at most every
+    /// millisecond. Calls that were missed are skipped.
+    ///
+    /// By stream time, the first call follows the task's first record ever, and later ones follow the first record at
+    /// or after each multiple of `interval`. By the wall clock, the first call is one `interval` from now.
+    pub fn schedule(&mut self, interval: Duration, clock: Clock) -> Schedule {
+        let start = match clock {
+            Clock::Stream => 0,
+            Clock::Wall => self.cx.wall_ms.saturating_add(millis(interval)),
+        };
+        self.schedule_from(start, interval, clock)
+    }
+
+    /// Like [`schedule`](Self::schedule), with calls at `start` and at every `interval` after it. Times in the past
+    /// are skipped, so a `start` of 0 with an `interval` of one hour calls on the hour.
+    pub fn schedule_from(&mut self, start: i64, interval: Duration, clock: Clock) -> Schedule {
+        // The calls up to the current stream time were made before the last commit, so a restart does not repeat them.
+        let after = match clock {
+            Clock::Stream => self.cx.task.stream_time,
+            Clock::Wall => self.cx.wall_ms - 1,
+        };
+        self.cx.task.schedules.add(self.cx.node_id, clock, millis(interval).max(1), start.max(0), after)
+    }
+
+    /// Ends a schedule.
+    pub fn cancel(&mut self, schedule: Schedule) {
+        self.cx.task.schedules.cancel(schedule);
+    }
+
+    /// Requests a commit as soon as the current input record has been processed.
+    pub fn request_commit(&mut self) {
+        self.cx.task.is_commit_requested = true;
+    }
+
+    /// Returns the place of the input record that is being processed, or `None` in a punctuation.
+    #[must_use]
+    pub fn origin(&self) -> Option<&RecordOrigin> {
+        self.cx.origin.as_ref()
+    }
+
+    /// Returns the highest timestamp of the task's input records so far, or `None` before the first one.
+    #[must_use]
+    pub fn stream_time(&self) -> Option<i64> {
+        Some(self.cx.task.stream_time).filter(|time| *time >= 0)
+    }
+
+    /// Returns the wall-clock time in milliseconds since the Unix epoch. In a test, the driver controls it.
+    #[must_use]
+    pub fn wall_clock_time(&self) -> i64 {
+        self.cx.wall_ms
+    }
+
+    /// Returns the id of the task.
+    #[must_use]
+    pub fn task_id(&self) -> TaskId {
+        self.cx.task.id
+    }
+}
+
+impl<K, V> std::fmt::Debug for Context<'_, '_, K, V> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Context").field("task", &self.cx.task.id).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,272 @@
+//! One store of one task: its uncommitted writes, its record cache, and the engine below them.
+//!
+//! The record cache holds no rows of its own. Writes always go to the overlay, and the cache only remembers which of
+//! them have not been passed to the changelog and to downstream operators yet.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use super::checkpoint::{ChangelogPosition, Counters};
+use super::definition::{StoreDefinition, StoreKind};
+use super::engine::{Blob, Engine};
+use super::keys::{KeyError, Keys, StoreKey, concat};
+use crate::error::Error;
+use crate::record::{Headers, RecordOrigin};
+
+/// The memory of an overlay entry in addition to its key and value, including the unused half of a B-tree node.
+const SLOT_OVERHEAD_BYTES: usize = 112;
+
+/// The value of a row in a key-value or window store, preceded by its timestamp.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Row(pub(super) Blob);
+
+impl Row {
+    pub(crate) fn new(timestamp: i64, value: &[u8]) -> Self {
+        Self(concat(&timestamp.to_be_bytes(), &[value]))
+    }
+
+    pub(crate) fn timestamp(&self) -> i64 {
+        self.0.first_chunk().map_or(-1, |timestamp| i64::from_be_bytes(*timestamp))
+    }
+
+    pub(crate) fn value(&self) -> &[u8] {
+        self.0.get(size_of::<i64>()..).unwrap_or_default()
+    }
+
+    /// Returns the whole content, which in a buffer has no timestamp.
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// Which writes a read sees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Visibility {
+    /// All writes.
+    Latest,
+    /// The writes that downstream operators have received, which excludes those that the record cache holds back.
+    Forwarded,
+    /// Only committed writes.
+    Committed,
+}
+
+/// The record that caused an update.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct UpdateContext {
+    pub(crate) timestamp: i64,
+    pub(crate) origin: Option<RecordOrigin>,
+    pub(crate) headers: Headers,
+}
+
+/// The updates of one key that the record cache is holding back, merged into one.
+#[derive(Debug)]
+pub(crate) struct PendingUpdate {
+    pub(crate) key: StoreKey,
+    pub(crate) old: Option<Row>,
+    pub(crate) new: Option<Row>,
+    pub(crate) context: UpdateContext,
+    /// Orders the pending updates by their latest write.
+    write_number: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Slot {
+    /// The row, or `None` if it was deleted.
+    pub(super) row: Option<Row>,
+    /// The number of the key's last pending update. See [`Store::flushed_count`].
+    pending_number: Option<u64>,
+}
+
+pub(crate) struct Store {
+    pub(crate) definition: Arc<StoreDefinition>,
+    pub(crate) keys: Keys,
+    /// How much of the changelog the engine contains.
+    pub(crate) position: ChangelogPosition,
+    pub(super) counters: Counters,
+    pub(super) committed_counters: Counters,
+    /// In a buffer, a lower bound for the first index entry. It lets scans skip the deleted entries.
+    pub(super) index_from: Blob,
+    pub(super) engine: Arc<dyn Engine>,
+    pub(super) overlay: BTreeMap<Blob, Slot>,
+    overlay_bytes: usize,
+    pending: Vec<PendingUpdate>,
+    pending_bytes: usize,
+    /// The number of pending updates that have been taken, which is also the number of the first one in `pending`.
+    flushed_count: u64,
+    write_count: u64,
+}
+
+impl Store {
+    pub(super) fn new(definition: Arc<StoreDefinition>, prefix: u16, engine: Arc<dyn Engine>) -> Self {
+        let keys = Keys::new(prefix, definition.kind);
+        Self {
+            definition,
+            keys,
+            position: ChangelogPosition::default(),
+            counters: Counters::default(),
+            committed_counters: Counters::default(),
+            index_from: keys.index_start(),
+            engine,
+            overlay: BTreeMap::new(),
+            overlay_bytes: 0,
+            pending: Vec::new(),
+            pending_bytes: 0,
+            flushed_count: 0,
+            write_count: 0,
+        }
+    }
+
+    /// Returns a row, unless it does not exist or its window has expired.
+    pub(crate) fn get(&self, key: &StoreKey, visibility: Visibility) -> Result<Option<Row>, Error> {
+        if self.keys.window_of(key).is_some_and(|(start, _)| start < self.oldest_start(visibility)) {
+            return Ok(None);
+        }
+        let slot = if visibility == Visibility::Committed { None } else { self.overlay.get(&key.0) };
+        let Some(slot) = slot else { return Ok(self.engine.get(&key.0)?.map(Row)) };
+        Ok(match self.pending_index(slot.pending_number) {
+            Some(index) if visibility == Visibility::Forwarded => self.pending[index].old.clone(),
+            _ => slot.row.clone(),
+        })
+    }
+
+    /// Writes or deletes a row.
+    pub(crate) fn put(&mut self, key: StoreKey, row: Option<Row>) {
+        self.note_window(&key);
+        self.slot(key.0, row);
+    }
+
+    /// Writes or deletes a row, and holds the update back in the record cache. `old` is the row's current value.
+    pub(crate) fn put_cached(
+        &mut self,
+        key: StoreKey,
+        old: Option<Row>,
+        new: Option<Row>,
+        context: UpdateContext,
+    ) {
+        let size_bytes = |update: &PendingUpdate| {
+            let rows = update.old.iter().chain(&update.new).map(|row| row.0.len()).sum::<usize>();
+            size_of::<PendingUpdate>() + update.key.0.len() + rows + update.context.headers.size_bytes()
+        };
+        self.note_window(&key);
+        self.write_count += 1;
+        let flushed_count = self.flushed_count;
+        let next_number = flushed_count + self.pending.len() as u64;
+        let slot = self.slot(key.0.clone(), new.clone());
+        let number = slot.pending_number.filter(|number| *number >= flushed_count).unwrap_or(next_number);
+        slot.pending_number = Some(number);
+        let mut update = PendingUpdate { key, old, new, context, write_number: self.write_count };
+        if let Some(earlier) = self.pending.get_mut((number - flushed_count) as usize) {
+            self.pending_bytes -= size_bytes(earlier);
+            update.old = earlier.old.take();
+            self.pending_bytes += size_bytes(&update);
+            *earlier = update;
+        } else {
+            self.pending_bytes += size_bytes(&update);
+            self.pending.push(update);
+        }
+    }
+
+    /// Empties the record cache, and returns its updates in the order of their latest writes.
+    ///
+    /// The order matters to a downstream suppression: an update that closes a window must follow all updates of
+    /// that window.
+    pub(crate) fn take_pending(&mut self) -> Vec<PendingUpdate> {
+        let mut pending = std::mem::take(&mut self.pending);
+        self.flushed_count += pending.len() as u64;
+        self.pending_bytes = 0;
+        pending.sort_unstable_by_key(|update| update.write_number);
+        pending
+    }
+
+    /// Returns the key for a new row in a window store, with the next sequence number if it retains duplicates.
+    pub(crate) fn next_window_key(&self, key: &[u8], start: i64) -> Result<StoreKey, KeyError> {
+        let sequence = match self.definition.kind {
+            StoreKind::Window { retains_duplicates: true, .. } => (self.counters.sequence + 1) & 0x7fff_ffff,
+            _ => 0,
+        };
+        self.keys.of_window(key, start, sequence)
+    }
+
+    /// Returns whether a write to the window at `start` is too late for the store to keep it.
+    pub(crate) fn is_segment_expired(&self, start: i64) -> bool {
+        self.keys.segment_of(start) < self.keys.segment_of((self.oldest_start(Visibility::Latest) - 1).max(0))
+    }
+
+    /// Returns the retained part of a range of window starts.
+    pub(crate) fn retained(
+        &self,
+        starts: RangeInclusive<i64>,
+        visibility: Visibility,
+    ) -> RangeInclusive<i64> {
+        self.oldest_start(visibility).max(*starts.start())..=self.counters.time.min(*starts.end())
+    }
+
+    /// Returns the memory that the uncommitted writes take.
+    pub(crate) fn uncommitted_bytes(&self) -> usize {
+        self.overlay_bytes + self.pending_bytes
+    }
+
+    /// Returns the memory that counts against the size of the record cache.
+    pub(crate) fn cached_bytes(&self) -> usize {
+        if self.definition.is_cached { self.pending_bytes } else { 0 }
+    }
+
+    /// Applies the uncommitted writes to the engine.
+    pub(super) fn commit(&mut self) {
+        assert!(self.pending.is_empty(), "the record cache is flushed before a commit");
+        let overlay = std::mem::take(&mut self.overlay);
+        self.engine.apply(&mut overlay.into_iter().map(|(key, slot)| (key, slot.row.map(|row| row.0))));
+        self.overlay_bytes = 0;
+        let expired_before = self.keys.segment_of(self.oldest_start(Visibility::Committed));
+        self.committed_counters = self.counters;
+        let expired = self.keys.segment_of(self.oldest_start(Visibility::Committed));
+        if expired > expired_before {
+            self.engine.expire(self.keys.segment_range(0, expired as u64));
+        }
+    }
+
+    /// Discards the uncommitted writes.
+    pub(super) fn roll_back(&mut self) {
+        self.take_pending();
+        self.overlay.clear();
+        self.overlay_bytes = 0;
+        self.counters = self.committed_counters;
+        self.index_from = self.keys.index_start();
+    }
+
+    /// Writes a key that is neither cached nor logged, such as an index entry.
+    pub(super) fn put_internal(&mut self, key: Blob, exists: bool) {
+        self.slot(key, exists.then(|| Row(Blob::empty())));
+    }
+
+    /// Returns the lowest window start that has not expired.
+    fn oldest_start(&self, visibility: Visibility) -> i64 {
+        let StoreKind::Window { retention_ms, .. } = self.definition.kind else { return 0 };
+        let counters =
+            if visibility == Visibility::Committed { &self.committed_counters } else { &self.counters };
+        (counters.time - retention_ms + 1).max(0)
+    }
+
+    fn note_window(&mut self, key: &StoreKey) {
+        if let Some((start, sequence)) = self.keys.window_of(key) {
+            self.counters.time = self.counters.time.max(start);
+            self.counters.sequence = sequence;
+        }
+    }
+
+    fn slot(&mut self, key: Blob, row: Option<Row>) -> &mut Slot {
+        let size_bytes = |row: &Option<Row>| row.as_ref().map_or(0, |row| row.0.len());
+        let slot = self.overlay.entry(key).or_insert_with_key(|key| {
+            self.overlay_bytes += SLOT_OVERHEAD_BYTES + key.len();
+            Slot::default()
+        });
+        self.overlay_bytes = self.overlay_bytes + size_bytes(&row) - size_bytes(&slot.row);
+        slot.row = row;
+        slot
+    }
+
+    fn pending_index(&self, number: Option<u64>) -> Option<usize> {
+        number?.checked_sub(self.flushed_count).map(|index| index as usize)
+    }
+}

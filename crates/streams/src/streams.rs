@@ -1,0 +1,207 @@
+//! A running instance of an application.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use klamm_client::Bootstrap;
+use klamm_client::runtime::BoxFuture;
+use klamm_client::streams::BootstrapExt;
+
+use crate::config::Settings;
+use crate::data::Data;
+use crate::error::{Error, QueryError};
+use crate::handler::{Decision, Failure, Handler};
+use crate::query::{KeyValueQuery, StoreQuery, WindowQuery};
+use crate::topology::Topology;
+use crate::worker::{self, Control, Started, State};
+
+/// Configures and starts a [`Streams`] instance. Create one with [`Streams::builder`].
+#[must_use]
+pub struct StreamsConnector {
+    bootstrap: Bootstrap,
+    application_id: String,
+    topology: Topology,
+    handler: Option<Handler>,
+}
+
+impl StreamsConnector {
+    /// Sets one of the [properties](crate::properties), for example `.set("processing.guarantee", "exactly_once_v2")`.
+    pub fn set(mut self, key: &str, value: impl ToString) -> Self {
+        self.bootstrap = self.bootstrap.set(key, value);
+        self
+    }
+
+    /// Sets the handler that decides about each record that fails. It replaces the three `*.exception.handler`
+    /// properties, and runs on a worker's thread.
+    pub fn on_failure(mut self, handler: impl Fn(&Failure<'_>) -> Decision + Send + Sync + 'static) -> Self {
+        self.handler = Some(Arc::new(handler));
+        self
+    }
+
+    /// Connects to the cluster, creates the internal topics, and starts processing in the background.
+    ///
+    /// This returns before the instance has joined its group. The tokio runtime must keep running for as long as the
+    /// instance does.
+    ///
+    /// # Errors
+    ///
+    /// Fails before any record is processed if a property is invalid, the cluster cannot be reached or is too old,
+    /// a topic is missing or has the wrong number of partitions, or `state.dir` cannot be used.
+    pub async fn start(self) -> Result<Streams, Error> {
+        self.start_boxed().await
+    }
+
+    fn start_boxed(self) -> BoxFuture<'static, Result<Streams, Error>> {
+        Box::pin(async move {
+            let mut settings = Settings::parse(&self.application_id, self.bootstrap.properties())?;
+            settings.failures.handler = self.handler;
+            worker::start(self.bootstrap, settings, self.topology.0).await.map(Streams)
+        })
+    }
+}
+
+impl fmt::Debug for StreamsConnector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StreamsConnector")
+            .field("application_id", &self.application_id)
+            .finish_non_exhaustive()
+    }
+}
+
+/// One instance of a stream processing application. It corresponds to Java's `KafkaStreams`.
+///
+/// All instances with the same application id share the work. Start more of them to scale out, up to one worker for
+/// each task.
+///
+/// End an instance with [`close`](Self::close) or [`run_until`](Self::run_until). Dropping it is safe too, but is
+/// like a crash: the work since the last commit is repeated at the next start.
+pub struct Streams(Started);
+
+impl Streams {
+    /// Returns a builder for an instance that runs `topology`.
+    ///
+    /// `cluster` is an address, a set of [`Properties`](crate::Properties) or anything else that converts to a
+    /// [`Bootstrap`]. `application_id` names the consumer group, and is the prefix of the internal topics.
+    pub fn builder(
+        cluster: impl Into<Bootstrap>,
+        application_id: &str,
+        topology: Topology,
+    ) -> StreamsConnector {
+        StreamsConnector {
+            bootstrap: cluster.into(),
+            application_id: application_id.to_owned(),
+            topology,
+            handler: None,
+        }
+    }
+
+    /// Processes records until `signal` completes, and then closes the instance.
+    ///
+    /// # Errors
+    ///
+    /// Returns as soon as the instance has stopped because of an error, and fails if the final commit does.
+    pub async fn run_until<T>(self, signal: impl Future<Output = T>) -> Result<(), Error> {
+        tokio::select! {
+            biased;
+            stopped = self.stopped() => return stopped,
+            _ = signal => {}
+        }
+        self.close().await
+    }
+
+    /// Commits, saves the local state, and leaves the group.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error that had already stopped the instance, or that of the final commit.
+    pub async fn close(self) -> Result<(), Error> {
+        self.0.instance.request(Control::Close);
+        self.stopped().await
+    }
+
+    /// Waits until the instance has stopped, which it does by itself only because of an error.
+    ///
+    /// # Errors
+    ///
+    /// Returns that error.
+    pub async fn stopped(&self) -> Result<(), Error> {
+        let status = &self.0.instance.status;
+        status
+            .wait_for(|status| {
+                (status.state() == State::Stopped).then(|| status.error.clone().map_or(Ok(()), Err))
+            })
+            .await
+    }
+
+    /// Waits until all of the instance's tasks are restored and processing, so that its stores can be queried.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error that has stopped the instance.
+    pub async fn running(&self) -> Result<(), Error> {
+        let status = &self.0.instance.status;
+        let settled = status.wait_for(|status| match &status.error {
+            Some(error) => Some(Err(error.clone())),
+            None => (status.state() >= State::Running).then_some(Ok(())),
+        });
+        settled.await
+    }
+
+    /// Returns what the instance is doing.
+    #[must_use]
+    pub fn state(&self) -> State {
+        self.0.instance.status.read(|status| status.state())
+    }
+
+    /// Returns a handle for reading this instance's part of a key-value store, such as that of a
+    /// [`stored`](crate::Table::stored) table.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topology has no key-value store with this name.
+    pub fn key_value_store<K: Data, V: Data>(&self, name: &str) -> Result<KeyValueQuery<K, V>, QueryError> {
+        StoreQuery::new(&self.0, name, "key-value").map(KeyValueQuery::new)
+    }
+
+    /// Returns a handle for reading this instance's part of a window store, such as that of a windowed aggregate.
+    /// `K` is the key without its window.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the topology has no window store with this name.
+    pub fn window_store<K: Data, V: Data>(&self, name: &str) -> Result<WindowQuery<K, V>, QueryError> {
+        StoreQuery::new(&self.0, name, "window").map(WindowQuery::new)
+    }
+
+    /// Returns the instance's counters.
+    ///
+    /// | Name | Counts |
+    /// |---|---|
+    /// | `process-total` | Input records that were processed, including those of repartition topics |
+    /// | `dropped-records-total` | Records that were late, had a null key, or were skipped by a handler |
+    /// | `restore-total` | Changelog records that were restored |
+    /// | `commit-total` | Successful commits |
+    /// | `failed-commit-total` | Times that the work since the last commit had to be repeated |
+    /// | `state-wipe-total` | Times that a task's local state was discarded and restored in full |
+    #[must_use]
+    pub fn metrics(&self) -> BTreeMap<&'static str, u64> {
+        self.0.instance.metrics.snapshot()
+    }
+}
+
+impl Drop for Streams {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl fmt::Debug for Streams {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let id = &self.0.instance.settings.application_id;
+        f.debug_struct("Streams")
+            .field("application_id", id)
+            .field("state", &self.state())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,235 @@
+//! A task: one partition of each source topic of a subtopology, with the stores that belong to it.
+//!
+//! A task does no I/O of its own. It receives records and times, writes to an [`Output`], and says which offsets to
+//! commit. Workers and the test driver both run this code.
+//!
+//! The next record is the one with the lowest timestamp among the heads of the input queues. While a queue is empty,
+//! the task waits if that partition may have records that were not fetched yet. Results therefore do not depend on
+//! which partition's records arrive first.
+
+mod entries;
+mod queue;
+
+use std::sync::Arc;
+
+use klamm_client::streams::Progress;
+use klamm_client::{CommittedOffset, Offsets, TopicPartition};
+
+pub(crate) use self::entries::check_entries;
+use self::queue::Head;
+pub(crate) use self::queue::{InputQueue, InputRecord};
+use crate::error::Error;
+use crate::formats::commit_metadata::CommitMetadata;
+use crate::graph::{Application, Call, Clock, NodeContext, NodeId, Output, Subtopology, TaskData};
+use crate::record::{RecordOrigin, TaskId};
+use crate::state::TaskState;
+
+/// The current time on both of the runtime's clocks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Now {
+    pub(crate) mono_ms: u64,
+    pub(crate) wall_ms: i64,
+}
+
+/// Where a task begins in one of its partitions.
+pub(crate) struct InputStart {
+    pub(crate) partition: TopicPartition,
+    pub(crate) source: NodeId,
+    pub(crate) progress: Progress,
+    pub(crate) committed: Option<CommittedOffset>,
+}
+
+pub(crate) struct Task {
+    app: Arc<Application>,
+    subtopology: Arc<Subtopology>,
+    data: TaskData,
+    queues: Vec<InputQueue>,
+    /// Since when the task has had records in some queues, while another has been empty and without lag.
+    idle_since_ms: Option<u64>,
+}
+
+impl Task {
+    /// Creates a task whose state is restored. Call [`start`](Self::start) before anything else.
+    pub(crate) fn new(
+        app: Arc<Application>,
+        subtopology: Arc<Subtopology>,
+        id: TaskId,
+        state: TaskState,
+        inputs: Vec<InputStart>,
+    ) -> Self {
+        let mut data = TaskData::new(id, state, app.graph.nodes.len());
+        let mut queues = Vec::new();
+        for InputStart { partition, source, progress, committed } in inputs {
+            let committed_offset = committed.as_ref().map(|committed| committed.offset);
+            let metadata = committed.and_then(|committed| CommitMetadata::decode(&committed.metadata));
+            let time = metadata.as_ref().map_or(-1, |metadata| metadata.partition_time.max(-1));
+            if let Some(metadata) = &metadata {
+                entries::restore(&app.graph, &subtopology, &metadata.entries, &mut data.times);
+            }
+            data.stream_time = data.stream_time.max(time);
+            queues.push(InputQueue::new(partition, source, progress, committed_offset, time));
+        }
+        Self { app, subtopology, data, queues, idle_since_ms: None }
+    }
+
+    /// Creates and initializes the processors.
+    pub(crate) fn start(&mut self, now: Now, output: &mut dyn Output) -> Result<(), Error> {
+        let mut cx = NodeContext::new(&self.app, &mut self.data, output, now.wall_ms);
+        // A processor may forward records from `init`, so those after it must be ready.
+        for node in self.subtopology.nodes.iter().rev() {
+            cx.start_processor(*node);
+        }
+        self.check()
+    }
+
+    /// Ends the task, and returns its state as of the last commit.
+    pub(crate) fn into_state(mut self) -> TaskState {
+        self.data.state.roll_back();
+        self.data.state
+    }
+
+    pub(crate) fn state(&self) -> &TaskState {
+        &self.data.state
+    }
+
+    pub(crate) fn state_mut(&mut self) -> &mut TaskState {
+        &mut self.data.state
+    }
+
+    pub(crate) fn queues(&self) -> &[InputQueue] {
+        &self.queues
+    }
+
+    pub(crate) fn queues_mut(&mut self) -> &mut [InputQueue] {
+        &mut self.queues
+    }
+
+    /// Returns the number of records that were dropped or skipped since the last call.
+    pub(crate) fn take_dropped_count(&mut self) -> u64 {
+        self.data.dropped_count
+            - std::mem::replace(&mut self.data.reported_dropped_count, self.data.dropped_count)
+    }
+
+    /// Processes the next record, and runs the punctuations that its timestamp makes due. Returns false if the task
+    /// has no record or must wait for another partition.
+    pub(crate) fn process(&mut self, now: Now, output: &mut dyn Output) -> Result<bool, Error> {
+        let Some(index) = self.choose_queue(now) else { return Ok(false) };
+        let queue = &mut self.queues[index];
+        let Some((input, head)) = queue.pop(&self.app) else { return Ok(false) };
+        let mut cx = NodeContext::new(&self.app, &mut self.data, output, now.wall_ms);
+        cx.node_id = queue.source;
+        cx.origin = Some(RecordOrigin { partition: queue.partition.clone(), offset: input.offset });
+        cx.source = Some(&input.record);
+        match head {
+            Head::Dropped => cx.count_dropped("its timestamp extractor returned no timestamp"),
+            Head::Failed(cause) => cx.handle_failure(cause),
+            Head::At(timestamp) => {
+                cx.deliver(queue.source, timestamp, &mut ());
+                if cx.is_source_decoded {
+                    queue.time = queue.time.max(timestamp);
+                }
+            }
+        }
+        self.punctuate(Clock::Stream, now, output)?;
+        Ok(true)
+    }
+
+    /// Runs the punctuations that are due on one clock.
+    pub(crate) fn punctuate(&mut self, clock: Clock, now: Now, output: &mut dyn Output) -> Result<(), Error> {
+        let time = if clock == Clock::Wall { now.wall_ms } else { self.data.stream_time };
+        while let Some((node, schedule)) = self.data.schedules.take_due(clock, time) {
+            let mut cx = NodeContext::new(&self.app, &mut self.data, output, now.wall_ms);
+            cx.timestamp = time;
+            cx.run_as(node, &mut |cx| cx.call_processor(Call::Punctuate(schedule, time)));
+        }
+        self.check()
+    }
+
+    /// Returns the time on the monotonic clock at which the task has work even if no record arrives.
+    pub(crate) fn wake_at(&self, now: Now) -> Option<u64> {
+        let punctuation = self.data.schedules.next_due(Clock::Wall);
+        let punctuation =
+            punctuation.map(|due_at| now.mono_ms.saturating_add((due_at - now.wall_ms).max(0) as u64));
+        let idle_end = self.idle_since_ms.zip(self.app.limits.idle_ms_max);
+        punctuation.into_iter().chain(idle_end.map(|(since, limit)| since.saturating_add(limit))).min()
+    }
+
+    /// Passes on the updates in the record caches, from the sources towards the sinks. The buffers of suppressions
+    /// are logged only `for_commit`.
+    pub(crate) fn flush_caches(
+        &mut self,
+        for_commit: bool,
+        now: Now,
+        output: &mut dyn Output,
+    ) -> Result<(), Error> {
+        let graph = &self.app.graph;
+        let mut cx = NodeContext::new(&self.app, &mut self.data, output, now.wall_ms);
+        for &node in &self.subtopology.nodes {
+            if graph.nodes[node]
+                .own_store
+                .is_some_and(|(store, _)| for_commit || graph.stores[store].is_cached)
+            {
+                cx.flush_cache(node);
+            }
+        }
+        self.check()
+    }
+
+    /// Returns whether the task has read or written anything since its last commit.
+    pub(crate) fn needs_commit(&self) -> bool {
+        self.data.has_written || self.queues.iter().any(InputQueue::has_moved)
+    }
+
+    pub(crate) fn is_commit_requested(&self) -> bool {
+        self.data.is_commit_requested
+    }
+
+    /// Adds the offsets of all partitions to `offsets`, even of those that have not moved. Under exactly-once, only
+    /// committing an offset fences a member that was replaced.
+    pub(crate) fn collect_offsets(&self, offsets: &mut Offsets) {
+        let entries = entries::collect(&self.app.graph, &self.subtopology, &self.data.times);
+        let mut metadata = CommitMetadata { partition_time: -1, entries };
+        for queue in &self.queues {
+            metadata.partition_time = queue.time;
+            let (offset, leader_epoch) = queue.position();
+            offsets.insert(
+                queue.partition.clone(),
+                CommittedOffset { offset, leader_epoch, metadata: metadata.encode() },
+            );
+        }
+    }
+
+    /// Applies the writes to the engine, after the offsets from [`collect_offsets`](Self::collect_offsets) have been
+    /// committed.
+    pub(crate) fn finish_commit(&mut self, now: Now) {
+        assert!(self.data.fatal_error.is_none(), "a failed task is never committed");
+        self.data.state.commit(now.wall_ms);
+        self.data.has_written = false;
+        self.data.is_commit_requested = false;
+        self.queues.iter_mut().for_each(InputQueue::mark_committed);
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        self.data.fatal_error.clone().map_or(Ok(()), Err)
+    }
+
+    fn choose_queue(&mut self, now: Now) -> Option<usize> {
+        let idle_since_ms = self.idle_since_ms.take();
+        if let [only] = &self.queues[..] {
+            return (!only.is_empty()).then_some(0);
+        }
+        let heads = self.queues.iter_mut().enumerate();
+        let (_, index) =
+            heads.filter_map(|(index, queue)| Some((queue.head_time(&self.app)?, index))).min()?;
+        let Some(idle_ms_max) = self.app.limits.idle_ms_max else { return Some(index) };
+        let mut empty = self.queues.iter().filter(|queue| queue.is_empty()).peekable();
+        if empty.peek().is_none() {
+            return Some(index);
+        }
+        if empty.any(InputQueue::may_have_lag) {
+            return None;
+        }
+        let idle_since_ms = *self.idle_since_ms.insert(idle_since_ms.unwrap_or(now.mono_ms));
+        (now.mono_ms - idle_since_ms >= idle_ms_max).then_some(index)
+    }
+}

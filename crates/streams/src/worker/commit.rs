@@ -1,0 +1,140 @@
+//! Commits a worker's tasks, and recovers when that fails.
+//!
+//! A commit has these steps, under both guarantees:
+//!
+//! 1. The record caches are flushed.
+//! 2. All records are acknowledged, and the input offsets are committed.
+//! 3. The stores' uncommitted writes are applied to the engines, with the changelog offsets that they reach.
+//!
+//! A crash before the end of step 2 loses only uncommitted work. After a later crash, the local state is behind, and is
+//! restored from the changelogs.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use klamm_client::{Offsets, TopicPartition};
+
+use super::interrupt::{Interrupt, is_temporary};
+use super::processing::refresh_progress;
+use super::restore::wipe;
+use super::sender::Sender;
+use super::slot::{Membership, Slot, Worker};
+use crate::error::Error;
+use crate::task::Task;
+
+/// The pause before the work is repeated. It keeps a failure that persists from filling the log.
+const RETRY_DELAY_MS: u64 = 100;
+/// How often a task's local state is replaced before its damage counts as a fault of the disk.
+const DAMAGE_COUNT_MAX: u32 = 2;
+
+impl Worker {
+    pub(super) fn is_commit_due(&self) -> bool {
+        self.membership == Membership::Assigned
+            && self.may_need_commit
+            && (self.now_ms() >= self.timers.commit_at
+                || self.tasks().any(Task::is_commit_requested)
+                || self.uncommitted_bytes() >= self.instance.settings.budget.overlay_bytes)
+    }
+
+    pub(super) async fn commit(&mut self) -> Result<(), Interrupt> {
+        let mut offsets = Offsets::new();
+        let mut committing = Vec::new();
+        for (id, slot) in &mut self.slots {
+            let Some(task) = slot.task_mut() else { continue };
+            refresh_progress(task, &self.consumer);
+            if task.needs_commit() {
+                task.flush_caches(true, self.instance.now(), &mut self.sender)?;
+                self.instance.metrics.dropped.fetch_add(task.take_dropped_count(), Relaxed);
+                task.collect_offsets(&mut offsets);
+                committing.push(*id);
+                self.sender.drain().await?;
+            }
+        }
+        self.may_need_commit = false;
+        if committing.is_empty() {
+            return Ok(());
+        }
+        let ends = self.sender.commit(&self.consumer, offsets).await?;
+        let now = self.instance.now();
+        for id in committing {
+            let task =
+                self.slots.get_mut(&id).and_then(Slot::task_mut).expect("the task was running a moment ago");
+            for store in &self.instance.app.subtopology(id).stores {
+                let changelog = TopicPartition {
+                    topic: self.instance.app.changelogs[*store].clone(),
+                    partition: id.partition,
+                };
+                if let Some(end) = ends.get(&changelog) {
+                    let position = &mut task.state_mut().store_mut(*store).position;
+                    position.offset = *end;
+                    position.is_before_marker = self.instance.settings.is_exactly_once;
+                }
+            }
+            task.finish_commit(now);
+        }
+        self.instance.metrics.commits.fetch_add(1, Relaxed);
+        self.timers.failing_since = None;
+        self.timers.commit_at = self.now_ms().saturating_add(self.instance.settings.commit_interval_ms);
+        self.limit_memtables().await
+    }
+
+    /// Discards all uncommitted work, and prepares to repeat it.
+    pub(super) async fn recover(&mut self, cause: Error) -> Result<(), Error> {
+        tracing::warn!(worker = self.number, "repeating the work since the last commit: {cause}");
+        self.instance.metrics.failed_commits.fetch_add(1, Relaxed);
+        self.sender.discard().await;
+        for id in Vec::from_iter(self.slots.keys().copied()) {
+            self.reset_task(id);
+        }
+        for (id, slot) in &mut self.slots {
+            if slot
+                .engine
+                .as_ref()
+                .is_some_and(|engine| cause.damaged_directory().is_some_and(|path| path == engine.path()))
+            {
+                slot.damage_count += 1;
+                if slot.damage_count > DAMAGE_COUNT_MAX {
+                    return Err(cause);
+                }
+                wipe(&self.instance, *id, slot, "it is damaged");
+            }
+        }
+        self.publish_state();
+        // A worker without tasks has nothing whose commit could show that it has recovered.
+        if self.slots.is_empty() {
+            self.timers.failing_since = None;
+        }
+        self.replace_producer(cause).await
+    }
+
+    async fn replace_producer(&mut self, mut cause: Error) -> Result<(), Error> {
+        let instance = self.instance.clone();
+        let now_ms = self.now_ms();
+        let since_ms = *self.timers.failing_since.get_or_insert(now_ms);
+        let limit_ms = instance.settings.task_timeout_ms;
+        loop {
+            if self.now_ms() - since_ms > limit_ms {
+                let Error::Client(last) = cause else { return Err(cause) };
+                let last = Some(Box::new(last));
+                return Err(klamm_client::Error::TimedOut {
+                    property: "task.timeout.ms",
+                    after_ms: limit_ms,
+                    last,
+                }
+                .into());
+            }
+            let connect = async {
+                instance.sleep_ms(RETRY_DELAY_MS).await;
+                Sender::connect(instance.clone(), self.number).await
+            };
+            match instance.unless_stopping(connect).await {
+                Some(Ok(sender)) => {
+                    self.sender = sender;
+                    return Ok(());
+                }
+                Some(Err(error)) if is_temporary(&error) => cause = error.into(),
+                Some(Err(error)) => return Err(error.into()),
+                None => return Ok(()),
+            }
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! A worker's membership in its group: joining, and gaining and losing tasks.
+//!
+//! **Invariant:** A task is committed and closed before its partitions are released.
+
+use std::collections::BTreeMap;
+
+use klamm_client::{Event, Partitions, TopicPartition};
+use klamm_protocol::error_code::ErrorCode as Code;
+use klamm_protocol::ordered::CollectOrdered;
+
+use super::interrupt::{Interrupt, is_temporary};
+use super::slot::{Membership, Phase, Slot, Worker};
+use super::topics;
+use super::watch::lock;
+use crate::error::Error;
+use crate::formats::membership::{Assignment, Subscription};
+use crate::graph::NodeId;
+use crate::internal_topics::topology_hash;
+use crate::record::TaskId;
+
+/// How much longer than a session the group may refuse a worker. Java's instances do not leave when they close, so
+/// they remain members until their sessions time out.
+const REFUSAL_GRACE_MS: u64 = 5_000;
+const PREPARE_RETRY_MS: u64 = 1_000;
+
+impl Worker {
+    /// Handles the consumer's events up to and including the next records. Returns whether there were any.
+    pub(super) async fn poll_group(&mut self) -> Result<bool, Interrupt> {
+        let mut has_events = false;
+        loop {
+            match self.consumer.try_next() {
+                Ok(Some(Event::Records(records))) => {
+                    self.enqueue(&records);
+                    return Ok(true);
+                }
+                Ok(Some(Event::Revoking(partitions))) => self.handle_revoking(&partitions).await?,
+                Ok(Some(Event::Assigned(_))) => self.handle_assigned()?,
+                Ok(Some(Event::Lost(_))) => self.handle_lost()?,
+                Ok(Some(_)) => {}
+                Ok(None) if self.consumer.is_waiting_to_join() && !self.instance.is_stopping() => {
+                    self.join().await?
+                }
+                Ok(None) => return Ok(has_events),
+                Err(error) => self.handle_consumer_error(error)?,
+            }
+            has_events = true;
+        }
+    }
+
+    /// Stops a task, and has it look up its committed offsets again.
+    pub(super) fn reset_task(&mut self, id: TaskId) {
+        let Some(slot) = self.slots.get_mut(&id) else { return };
+        for (partition, _) in &slot.partitions {
+            let mut queues = slot.task().into_iter().flat_map(|task| task.queues());
+            let queue = queues.find(|queue| queue.partition == *partition);
+            // A task that was not running has not moved from its first position. Either call fails only if the
+            // partition was lost, and then the task is about to be closed.
+            let position = || self.consumer.progress(partition).map(|progress| progress.position);
+            _ = self.consumer.pause(partition);
+            if let Some(safe_offset) = queue.map(|queue| queue.safe_offset()).or_else(position) {
+                _ = self.consumer.reload_position(partition, Some(safe_offset));
+            }
+        }
+        slot.stop();
+        self.cancel_restores(id);
+    }
+
+    /// Closes a task, and saves its committed state.
+    pub(super) fn close_task(&mut self, id: TaskId) -> Result<(), Error> {
+        self.cancel_restores(id);
+        let Some(mut slot) = self.slots.remove(&id) else { return Ok(()) };
+        slot.stop();
+        let (Some(engine), Some(state), Some(storage)) = (slot.engine, slot.state, &self.storage) else {
+            return Ok(());
+        };
+        engine.seal();
+        engine.flush();
+        storage.directory.write_offset_sum(id, state.offset_sum());
+        // Damaged state is found again and replaced when the task is next opened.
+        engine.check().or_else(|error| if error.damaged_directory().is_some() { Ok(()) } else { Err(error) })
+    }
+
+    async fn join(&mut self) -> Result<(), Interrupt> {
+        self.commit().await?;
+        self.membership = Membership::Joining { had_assignment: self.membership == Membership::Assigned };
+        self.publish_state();
+        let instance = self.instance.clone();
+        let prepare = topics::prepare(&instance.app, &instance.settings, &instance.admin, &*instance.runtime);
+        match instance.unless_stopping(prepare).await {
+            Some(Ok(layout)) => *lock(&instance.layout) = layout,
+            Some(Err(Error::Client(error))) if is_temporary(&error) => {
+                tracing::warn!("cannot check the application's topics, and will try again: {error}");
+                instance.unless_stopping(instance.sleep_ms(PREPARE_RETRY_MS)).await;
+                return Ok(());
+            }
+            Some(Err(error)) => return Err(Interrupt::Fatal(error)),
+            None => return Ok(()),
+        }
+        let subscription = Subscription {
+            process_id: instance.process_id.clone(),
+            topology_hash: topology_hash(&instance.app),
+            tasks: self.slots.keys().copied().collect_ordered(),
+            offset_sums: self
+                .storage
+                .as_ref()
+                .map(|storage| storage.directory.offset_sums())
+                .unwrap_or_default(),
+        };
+        self.consumer.join(subscription.encode().into());
+        Ok(())
+    }
+
+    async fn handle_revoking(&mut self, partitions: &Partitions) -> Result<(), Interrupt> {
+        let committed = self.commit().await;
+        for id in self.tasks_of(partitions).into_keys() {
+            self.close_task(id)?;
+        }
+        committed
+    }
+
+    fn handle_assigned(&mut self) -> Result<(), Interrupt> {
+        self.membership = Membership::Assigned;
+        self.timers.refused_since = None;
+        let own_hash = topology_hash(&self.instance.app);
+        let assignment = Assignment::decode(&self.consumer.assignment_user_data());
+        // The coordinator may give a static member that has restarted its previous assignment, without a rebalance.
+        let is_current = assignment.is_some_and(|assignment| assignment.member_hash == own_hash);
+        let mut tasks = self.tasks_of(&self.consumer.assignment());
+        if !is_current || assignment.is_some_and(|assignment| assignment.must_rejoin) {
+            self.consumer.request_rejoin();
+        }
+        if !is_current {
+            tasks.values_mut().flatten().for_each(|(partition, _)| _ = self.consumer.pause(partition));
+            self.membership = Membership::Outside;
+            return Ok(());
+        }
+        if assignment.is_some_and(|assignment| assignment.leader_hash != own_hash) {
+            tracing::warn!(
+                "this instance gets no tasks, because its topology uses other topics than that of the group's leader; \
+                 it will get some when all instances run the same topology"
+            );
+        }
+        tracing::info!(worker = self.number, tasks = ?Vec::from_iter(tasks.keys().map(TaskId::to_string)), "tasks assigned");
+        for (id, partitions) in tasks {
+            if self.slots.get(&id).is_none_or(|slot| slot.partitions != partitions) {
+                self.open_task(id, partitions)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn open_task(&mut self, id: TaskId, partitions: Vec<(TopicPartition, NodeId)>) -> Result<(), Interrupt> {
+        for (partition, source) in &partitions {
+            let settings = self.instance.app.graph.nodes[*source].source();
+            if let Some(is_latest) = settings.and_then(|settings| settings.resets_to_latest) {
+                self.consumer.set_reset(partition, is_latest)?;
+            }
+            self.consumer.pause(partition)?;
+        }
+        // If a topic has grown, the task exists and gains a partition.
+        self.reset_task(id);
+        let new_slot = || Slot {
+            partitions: Vec::new(),
+            phase: Phase::AwaitingOffsets,
+            state: None,
+            engine: None,
+            must_wipe: false,
+            damage_count: 0,
+        };
+        self.slots.entry(id).or_insert_with(new_slot).partitions = partitions;
+        Ok(())
+    }
+
+    fn handle_lost(&mut self) -> Result<(), Interrupt> {
+        self.membership = Membership::Outside;
+        for id in Vec::from_iter(self.slots.keys().copied()) {
+            self.close_task(id)?;
+        }
+        let problem = "this worker has missed a rebalance and lost its tasks (see max.poll.interval.ms)";
+        Err(klamm_client::Error::NotAssigned(problem.to_owned()).into())
+    }
+
+    fn handle_consumer_error(&mut self, error: klamm_client::Error) -> Result<(), Interrupt> {
+        let code = error.code().map_or(Code::None, |code| Code::of(code.0));
+        if matches!(code, Code::InconsistentGroupProtocol | Code::GroupIdNotFound) {
+            let now_ms = self.now_ms();
+            let group = &self.instance.settings.application_id;
+            let since_ms = *self.timers.refused_since.get_or_insert_with(|| {
+                tracing::warn!(
+                    "waiting for the members of group {group} that are not klamm-streams instances to leave"
+                );
+                now_ms
+            });
+            if now_ms - since_ms > self.instance.settings.clients.session_timeout_ms + REFUSAL_GRACE_MS {
+                return Err(Interrupt::Fatal(Error::ForeignMembers(group.clone())));
+            }
+        } else if code == Code::UnknownTopicOrPartition {
+            // The next rebalance checks the topics, and reports those that are really missing.
+            self.consumer.request_rejoin();
+        } else if is_temporary(&error) {
+            tracing::warn!("{error}");
+        } else {
+            return Err(Interrupt::Fatal(error.into()));
+        }
+        Ok(())
+    }
+
+    /// Groups partitions by their tasks. Each comes with its source node, in the order of the topology.
+    fn tasks_of(&self, partitions: &Partitions) -> BTreeMap<TaskId, Vec<(TopicPartition, NodeId)>> {
+        let mut tasks = BTreeMap::<TaskId, Vec<_>>::new();
+        for partition in partitions {
+            let (subtopology, source) = self.sources[&partition.topic];
+            let inputs = tasks.entry(TaskId { subtopology, partition: partition.partition }).or_default();
+            inputs.insert(
+                inputs.partition_point(|(_, earlier)| *earlier <= source),
+                (partition.clone(), source),
+            );
+        }
+        tasks
+    }
+}

@@ -1,0 +1,35 @@
+//! The workers, which connect tasks to the cluster and to the disk. This is the only module that does network I/O.
+//!
+//! A worker has a consumer in the application's group, a second consumer for restoring, and a producer. It runs on its
+//! own thread, while the clients' background tasks stay on the caller's runtime, so a slow closure stops no
+//! heartbeat. In a simulation, the worker is a task of the runtime too.
+//!
+//! Each task goes through these phases:
+//!
+//! 1. It waits for its committed offsets, which are known once any transaction of its previous owner has ended.
+//! 2. It looks up the ends of its changelogs, opens its local state, and restores up to those ends.
+//! 3. It runs.
+//!
+//! When a commit fails, the worker discards all uncommitted work, replaces its producer, and returns every task to the
+//! first phase. Local state is kept.
+
+mod assignor;
+mod commit;
+mod directory;
+mod group;
+mod instance;
+mod interrupt;
+mod maintenance;
+mod processing;
+mod restore;
+mod run;
+mod sender;
+mod slot;
+mod threads;
+mod topics;
+mod upkeep;
+mod watch;
+
+pub use self::instance::State;
+pub(crate) use self::instance::{Control, Instance, Query, TaskView};
+pub(crate) use self::run::{Started, start};

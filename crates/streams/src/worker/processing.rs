@@ -1,0 +1,182 @@
+//! Feeds fetched records to the tasks, and runs them.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::{Bytes, BytesMut};
+use klamm_client::Records;
+use klamm_client::streams::StreamsConsumer;
+
+use super::interrupt::Interrupt;
+use super::slot::{Membership, Slot, Worker};
+use crate::graph::Clock;
+use crate::record::{Record, TaskId};
+use crate::task::{InputRecord, Now, Task};
+
+/// How long a task may run before the worker looks at its queries and at requests to stop.
+const BURST_MS_MAX: u64 = 20;
+/// The size of the blocks into which input records are copied.
+const INPUT_BLOCK_BYTES: usize = 16 << 10;
+
+/// Why a task has stopped running.
+#[derive(PartialEq, Eq)]
+enum Pause {
+    /// It has no record that it may process.
+    Idle,
+    /// The worker has something to do first.
+    Interrupted,
+}
+
+impl Worker {
+    /// Appends fetched records to their tasks' queues.
+    pub(super) fn enqueue(&mut self, records: &Records) {
+        let mut records = records.iter().peekable();
+        while let Some(partition) = records.peek().map(|record| record.topic_partition()) {
+            let id = TaskId { subtopology: self.sources[&partition.topic].0, partition: partition.partition };
+            let task = self.slots.get_mut(&id).and_then(Slot::task_mut);
+            let queue = task
+                .and_then(|task| task.queues_mut().iter_mut().find(|queue| queue.partition == *partition));
+            let queue = queue.expect("the partitions of a task that is not running are paused");
+            while let Some(record) = records.next_if(|record| record.topic_partition() == partition) {
+                let buffer = &mut self.input_buffer;
+                let content = Record {
+                    key: record.key().map(|key| copy(buffer, key)),
+                    value: record.value().map(|value| copy(buffer, value)),
+                    timestamp: record.timestamp(),
+                    headers: record.headers().collect(),
+                };
+                queue.push(InputRecord {
+                    record: content,
+                    offset: record.offset(),
+                    leader_epoch: record.leader_epoch(),
+                });
+            }
+        }
+        self.may_need_commit = true;
+    }
+
+    /// Runs the due punctuations, and all records that may be processed now. Returns whether there were any records.
+    pub(super) async fn process(&mut self) -> Result<bool, Interrupt> {
+        let now = self.instance.now();
+        let has_work = |task: &Task| {
+            task.queues().iter().any(|queue| !queue.is_empty())
+                || task.wake_at(now).is_some_and(|at| at <= now.mono_ms)
+        };
+        let ready = self.slots.iter().filter(|(_, slot)| slot.task().is_some_and(has_work));
+        let processed_before = self.processed_count;
+        for id in Vec::from_iter(ready.map(|(id, _)| *id)) {
+            while self.may_process() && !self.instance.is_stopping() {
+                let pause = self.run_burst(id)?;
+                self.attend().await?;
+                if pause == Pause::Idle {
+                    break;
+                }
+            }
+            self.limit_queues(id)?;
+        }
+        Ok(self.processed_count > processed_before)
+    }
+
+    /// Returns whether tasks may run. While the worker is joining it cannot commit, so it must not open a transaction,
+    /// which a slow rebalance would outlast, or exceed its memory.
+    pub(super) fn may_process(&self) -> bool {
+        let settings = &self.instance.settings;
+        self.membership == Membership::Assigned
+            || !settings.is_exactly_once && self.uncommitted_bytes() < settings.budget.overlay_bytes
+    }
+
+    pub(super) fn uncommitted_bytes(&self) -> usize {
+        self.tasks().map(|task| task.state().uncommitted_bytes()).sum()
+    }
+
+    /// Does what must not wait until all queued records are processed.
+    pub(super) async fn attend(&mut self) -> Result<(), Interrupt> {
+        self.sender.drain().await?;
+        while self.tasks().map(|task| task.state().cached_bytes()).sum::<usize>()
+            > self.instance.settings.cache_bytes
+        {
+            let tasks = self.slots.values_mut().filter_map(Slot::task_mut);
+            let Some(largest) = tasks.max_by_key(|task| task.state().cached_bytes()) else { break };
+            largest.flush_caches(false, self.instance.now(), &mut self.sender)?;
+            self.sender.drain().await?;
+        }
+        if self.is_commit_due() {
+            self.commit().await?;
+        }
+        self.answer_queries();
+        Ok(())
+    }
+
+    fn run_burst(&mut self, id: TaskId) -> Result<Pause, Interrupt> {
+        let settings = &self.instance.settings;
+        let started = self.instance.now();
+        let commit_at =
+            if self.membership == Membership::Assigned { self.timers.commit_at } else { u64::MAX };
+        let end_ms = commit_at.min(started.mono_ms + BURST_MS_MAX);
+        let others =
+            || self.slots.iter().filter(|(other, _)| **other != id).filter_map(|(_, slot)| slot.task());
+        let others_uncommitted_bytes: usize = others().map(|task| task.state().uncommitted_bytes()).sum();
+        let others_cached_bytes: usize = others().map(|task| task.state().cached_bytes()).sum();
+        let Some(task) = self.slots.get_mut(&id).and_then(Slot::task_mut) else { return Ok(Pause::Idle) };
+        if task.queues().len() > 1 {
+            refresh_progress(task, &self.consumer);
+        }
+        self.may_need_commit = true;
+        task.punctuate(Clock::Wall, started, &mut self.sender)?;
+        let mut now = started;
+        let mut count = 0;
+        let pause = loop {
+            if !task.process(now, &mut self.sender)? {
+                break Pause::Idle;
+            }
+            count += 1;
+            let mono_ms = self.instance.runtime.mono().0;
+            now = Now { mono_ms, wall_ms: started.wall_ms + (mono_ms - started.mono_ms) as i64 };
+            if mono_ms >= end_ms
+                || self.sender.needs_drain()
+                || task.is_commit_requested()
+                || others_uncommitted_bytes + task.state().uncommitted_bytes()
+                    >= settings.budget.overlay_bytes
+                || others_cached_bytes + task.state().cached_bytes() > settings.cache_bytes
+            {
+                break Pause::Interrupted;
+            }
+        };
+        self.processed_count += count;
+        self.instance.metrics.processed.fetch_add(count, Relaxed);
+        self.instance.metrics.dropped.fetch_add(task.take_dropped_count(), Relaxed);
+        Ok(pause)
+    }
+
+    /// Pauses the partitions of a task whose queues are full, and resumes those whose queues have space again.
+    fn limit_queues(&mut self, id: TaskId) -> Result<(), Interrupt> {
+        let settings = &self.instance.settings;
+        let bytes_max = settings.budget.queue_bytes / self.slots.len().max(1);
+        let Some(task) = self.slots.get_mut(&id).and_then(Slot::task_mut) else { return Ok(()) };
+        for queue in task.queues_mut() {
+            let is_full = queue.len() >= settings.queue_records_max || queue.size_bytes() > bytes_max;
+            match (std::mem::replace(&mut queue.is_paused, is_full), is_full) {
+                (false, true) => self.consumer.pause(&queue.partition)?,
+                (true, false) => self.consumer.resume(&queue.partition)?,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Tells a task how far the consumer has read, which may be past transaction markers that the task never sees.
+pub(super) fn refresh_progress(task: &mut Task, consumer: &StreamsConsumer) {
+    for queue in task.queues_mut() {
+        if let Some(progress) = consumer.progress(&queue.partition) {
+            queue.set_progress(progress);
+        }
+    }
+}
+
+fn copy(buffer: &mut BytesMut, bytes: &[u8]) -> Bytes {
+    if buffer.capacity() < bytes.len() {
+        *buffer = BytesMut::with_capacity(INPUT_BLOCK_BYTES.max(bytes.len()));
+    }
+    buffer.extend_from_slice(bytes);
+    buffer.split().freeze()
+}

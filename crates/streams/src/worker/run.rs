@@ -1,0 +1,352 @@
+//! Starts the workers of an instance, and runs each one's loop.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, Mutex, Weak};
+use std::thread::JoinHandle;
+
+use futures_util::future::OptionFuture;
+use futures_util::{FutureExt, StreamExt};
+use klamm_client::runtime::{MonoMs, Runtime};
+use klamm_client::streams::{BootstrapExt, StreamsConsumer};
+use klamm_client::{Admin, Bootstrap, ErrorCode, Producer};
+use tokio::sync::mpsc;
+
+use super::assignor::Assignor;
+use super::directory::StateDirectory;
+use super::instance::{Control, Instance, Metrics, Query, State, Status, TaskView};
+use super::interrupt::Interrupt;
+use super::maintenance::Storage;
+use super::sender::Sender;
+use super::slot::{Completed, Membership, Phase, Timers, Worker};
+use super::watch::Watch;
+use super::{threads, topics};
+use crate::config::Settings;
+use crate::error::{Error, panic_message};
+use crate::graph::{Application, Graph};
+use crate::task::Task;
+
+/// The number of queries that may wait for a worker. Further callers wait for space.
+const QUERIES_MAX: usize = 1_024;
+/// The longest time for which an idle worker sleeps. It must poll its consumer to stay in the group.
+const IDLE_MS_MAX: u64 = 1_000;
+/// How soon a worker checks again whether a directory has been released.
+const LEASE_POLL_MS: u64 = 10;
+/// How long a worker that is ending waits for a courtesy to others: aborting its transaction, or leaving its group.
+const COURTESY_MS_MAX: u64 = 5_000;
+
+/// An instance whose workers have been started.
+pub(crate) struct Started {
+    pub(crate) instance: Arc<Instance>,
+    pub(crate) queries: Vec<mpsc::Sender<Query>>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Started {
+    /// Ends the workers without a commit.
+    pub(crate) fn abort(&self) {
+        self.instance.request(Control::Abort);
+        // The runtime may be about to shut down, after which a worker that still used it would panic.
+        threads::wait_briefly(&self.threads);
+    }
+}
+
+/// Checks the cluster, creates the internal topics, and starts the workers.
+pub(crate) async fn start(
+    bootstrap: Bootstrap,
+    settings: Settings,
+    graph: Arc<Graph>,
+) -> Result<Started, Error> {
+    let runtime = bootstrap.effective_runtime();
+    let bootstrap = bootstrap.runtime(runtime.clone());
+    let app = Arc::new(Application::new(
+        graph,
+        &settings.application_id,
+        settings.failures.clone(),
+        settings.limits,
+    ));
+    let admin = Admin::connect(bootstrap.with_properties(settings.clients.admin.clone())).await?;
+    let has_static_members = topics::check_versions(&admin, settings.is_exactly_once).await?;
+    let mut process_id = random_uuid(&*runtime);
+    let mut storage = None;
+    if app.graph.stores.iter().any(|store| !store.is_in_memory) {
+        let directory =
+            StateDirectory::open(&settings.state_dir.join(&settings.application_id), &process_id)?;
+        process_id.clone_from(&directory.process_id);
+        let has_threads = runtime.tokio_handle().is_some();
+        storage = Some(Arc::new(Storage::new(directory, settings.budget.block_cache_bytes, has_threads)?));
+    }
+    let layout = topics::prepare(&app, &settings, &admin, &*runtime).await?;
+    topics::warn_about_unused(&app, &settings.application_id, &admin).await;
+    let instance = Arc::new(Instance {
+        status: Watch::new(Status { workers: vec![State::Rebalancing; settings.worker_count], error: None }),
+        control: Watch::default(),
+        metrics: Metrics::default(),
+        layout: Arc::new(Mutex::new(layout)),
+        app,
+        settings,
+        runtime,
+        process_id,
+        bootstrap,
+        admin,
+    });
+    let mut started = Started { instance: instance.clone(), queries: Vec::new(), threads: Vec::new() };
+    let mut workers = Vec::new();
+    for number in 1..=instance.settings.worker_count {
+        let (sender, receiver) = mpsc::channel(QUERIES_MAX);
+        started.queries.push(sender);
+        workers.push(
+            Worker::connect(instance.clone(), number, storage.clone(), has_static_members, receiver).await?,
+        );
+    }
+    check_sinks(&instance.app, workers[0].sender.producer()).await?;
+    for worker in workers {
+        started.threads.extend(worker.spawn().inspect_err(|_| instance.request(Control::Abort))?);
+    }
+    Ok(started)
+}
+
+/// Fails if an output topic neither exists nor is created automatically.
+async fn check_sinks(app: &Application, producer: &Producer) -> Result<(), Error> {
+    let sinks = topics::external_sinks(app);
+    let counts = futures_util::future::join_all(sinks.iter().map(|topic| producer.partition_count(topic)));
+    let mut missing = Vec::new();
+    for (topic, count) in sinks.iter().zip(counts.await) {
+        match count {
+            Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => {
+                missing.push((*topic).to_owned())
+            }
+            count => _ = count?,
+        }
+    }
+    if missing.is_empty() { Ok(()) } else { Err(Error::MissingTopics(missing)) }
+}
+
+fn random_uuid(runtime: &dyn Runtime) -> String {
+    let hex = format!("{:032x}", runtime.random());
+    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
+}
+
+impl Worker {
+    async fn connect(
+        instance: Arc<Instance>,
+        number: usize,
+        storage: Option<Arc<Storage>>,
+        has_static_members: bool,
+        queries: mpsc::Receiver<Query>,
+    ) -> Result<Self, Error> {
+        let app = &instance.app;
+        let clients = &instance.settings.clients;
+        let mut consumer = instance.client(&clients.consumer, number, "consumer");
+        consumer = consumer.set("group.id", &instance.settings.application_id);
+        // A member with local state is static, so that it has its tasks again at once when it restarts after a crash.
+        let own_id = (storage.is_some() && has_static_members).then_some(&instance.process_id);
+        if let Some(id) = clients.instance_id.as_ref().or(own_id) {
+            consumer = consumer.set("group.instance.id", format!("{id}-{number}"));
+        }
+        let assignor = Arc::new(Assignor { app: app.clone(), layout: instance.layout.clone() });
+        let mut consumer =
+            StreamsConsumer::connect(consumer, Some(assignor), clients.instance_id.is_none()).await?;
+        let mut sources = BTreeMap::new();
+        for (id, subtopology) in (0..).zip(&app.graph.subtopologies) {
+            sources.extend(
+                subtopology.sources.iter().map(|(topic, node)| (app.topics[*topic].clone(), (id, *node))),
+            );
+        }
+        consumer.subscribe(sources.keys())?;
+        let mut restore_consumer = None;
+        if app.graph.stores.iter().any(|store| store.has_changelog) {
+            let bootstrap = instance.client(&clients.restore_consumer, number, "restore-consumer");
+            restore_consumer = Some(StreamsConsumer::connect(bootstrap, None, false).await?);
+        }
+        Ok(Self {
+            sender: Sender::connect(instance.clone(), number).await?,
+            instance,
+            number,
+            storage,
+            consumer,
+            restore_consumer,
+            slots: BTreeMap::new(),
+            sources,
+            restores: BTreeMap::new(),
+            membership: Membership::Outside,
+            queries,
+            background: Default::default(),
+            lookup_count: 0,
+            processed_count: 0,
+            input_buffer: Default::default(),
+            may_need_commit: false,
+            purged_offsets: BTreeMap::new(),
+            timers: Timers::default(),
+        })
+    }
+
+    fn spawn(self) -> Result<Option<JoinHandle<()>>, Error> {
+        let runtime = self.instance.runtime.clone();
+        let name = format!("klamm-streams-{}", self.number);
+        let future = Box::pin(self.supervise());
+        let Some(handle) = runtime.tokio_handle() else {
+            runtime.spawn(future);
+            return Ok(None);
+        };
+        let run = move || {
+            let _entered = handle.enter();
+            threads::block_on(future);
+        };
+        threads::spawn(name, run).map(Some)
+    }
+
+    /// Runs the worker, and reports that it has stopped however it ends.
+    async fn supervise(self) {
+        let instance = self.instance.clone();
+        let _stopped = StoppedGuard(instance.clone(), self.number);
+        let directory =
+            self.storage.as_ref().map_or_else(Weak::new, |storage| Arc::downgrade(&storage.directory));
+        let run = async {
+            Box::pin(self.run()).await;
+            // A compaction may still be using the directory. It must be free for a new instance when this one has stopped.
+            while directory.strong_count() > 0 {
+                instance.sleep_ms(LEASE_POLL_MS).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = instance.requested(Control::Abort) => {}
+            ended = AssertUnwindSafe(run).catch_unwind() => {
+                if let Err(panic) = ended {
+                    instance.fail(Error::WorkerLost(panic_message(&*panic).to_owned()));
+                }
+            }
+        }
+    }
+
+    async fn run(mut self) {
+        let instance = self.instance.clone();
+        let courtesy_deadline = || instance.runtime.mono().plus_ms(COURTESY_MS_MAX);
+        if let Err(error) = self.run_until_stopped().await {
+            instance.fail(error);
+            instance.runtime.timeout_at(courtesy_deadline(), self.sender.abort()).await;
+        }
+        self.sender.discard().await;
+        for id in Vec::from_iter(self.slots.keys().copied()) {
+            self.close_task(id).unwrap_or_else(|error| instance.fail(error));
+        }
+        instance.runtime.timeout_at(courtesy_deadline(), self.consumer.close()).await;
+    }
+
+    async fn run_until_stopped(&mut self) -> Result<(), Error> {
+        while !self.instance.is_stopping() {
+            match self.step().await {
+                Ok(()) => {}
+                Err(Interrupt::Retry(cause)) => self.recover(cause).await?,
+                Err(Interrupt::Fatal(error)) => return Err(error),
+            }
+        }
+        match self.commit().await {
+            Ok(()) => self.refresh_idle_tasks(0),
+            Err(Interrupt::Retry(error) | Interrupt::Fatal(error)) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Does one round of all work that is ready, and waits if there was none.
+    async fn step(&mut self) -> Result<(), Interrupt> {
+        let mut is_busy = self.poll_group().await?;
+        while let Some(Some(completed)) = self.background.next().now_or_never() {
+            self.handle_completed(completed)?;
+        }
+        if self.poll_restores()? {
+            self.limit_memtables().await?;
+            is_busy = true;
+        }
+        // Starting a task may write, so it waits for the end of a rebalance just as processing does.
+        is_busy |= self.may_process() && self.advance_tasks()?;
+        self.publish_state();
+        is_busy |= self.process().await?;
+        self.attend().await?;
+        self.run_timers()?;
+        if is_busy {
+            tokio::task::yield_now().await;
+            return Ok(());
+        }
+        self.wait().await
+    }
+
+    async fn wait(&mut self) -> Result<(), Interrupt> {
+        let now = self.instance.now();
+        let can_commit = self.membership == Membership::Assigned;
+        let is_opening = self.slots.values().any(|slot| matches!(slot.phase, Phase::Opening(_)));
+        let wake_at = [
+            Some(now.mono_ms + if is_opening { LEASE_POLL_MS } else { IDLE_MS_MAX }),
+            (self.may_need_commit && can_commit).then_some(self.timers.commit_at),
+            self.tasks().filter_map(|task| task.wake_at(now)).min().filter(|_| self.may_process()),
+        ];
+        let timer =
+            self.instance.runtime.sleep_until(MonoMs(wake_at.into_iter().flatten().min().unwrap_or(0)));
+        let restored = OptionFuture::from(self.restore_consumer.as_ref().map(StreamsConsumer::changed));
+        tokio::select! {
+            biased;
+            () = self.instance.requested(Control::Close) => {}
+            Some(completed) = self.background.next() => self.handle_completed(completed)?,
+            Some(query) = self.queries.recv() => query(&self.task_view()),
+            () = self.consumer.changed() => self.may_need_commit = true,
+            Some(()) = restored => {}
+            () = timer => {}
+        }
+        Ok(())
+    }
+
+    fn handle_completed(&mut self, completed: Completed) -> Result<(), Error> {
+        match completed {
+            Completed::Lookup(number, changelogs) => self.handle_lookup(number, &changelogs?),
+            Completed::Purge(offsets) => {
+                self.purged_offsets = offsets;
+                self.timers.is_purging = false;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn answer_queries(&mut self) {
+        // Queries that arrive meanwhile wait for the next call, so that they cannot starve the processing.
+        for _ in 0..self.queries.len() {
+            let Ok(query) = self.queries.try_recv() else { break };
+            query(&self.task_view());
+        }
+    }
+
+    fn task_view(&self) -> TaskView<'_> {
+        TaskView {
+            tasks: self.slots.iter().map(|(id, slot)| (*id, slot.task().map(Task::state))).collect(),
+            is_assigned: matches!(
+                self.membership,
+                Membership::Assigned | Membership::Joining { had_assignment: true }
+            ),
+        }
+    }
+
+    pub(super) fn publish_state(&self) {
+        let state = match self.membership {
+            Membership::Assigned if self.slots.values().all(|slot| slot.task().is_some()) => State::Running,
+            Membership::Assigned => State::Restoring,
+            Membership::Outside | Membership::Joining { .. } => State::Rebalancing,
+        };
+        let status = &self.instance.status;
+        if status.read(|status| status.workers[self.number - 1] != state) {
+            status.update(|status| status.workers[self.number - 1] = state);
+        }
+    }
+}
+
+/// Marks a worker as stopped, even if its runtime drops it.
+struct StoppedGuard(Arc<Instance>, usize);
+
+impl Drop for StoppedGuard {
+    fn drop(&mut self) {
+        let Self(instance, number) = self;
+        if !instance.is_stopping() {
+            instance.fail(Error::WorkerLost("its runtime was shut down".to_owned()));
+        }
+        instance.status.update(|status| status.workers[*number - 1] = State::Stopped);
+    }
+}

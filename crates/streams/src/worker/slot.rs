@@ -1,0 +1,171 @@
+//! A worker's state, and the place that it keeps for each of its tasks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use futures_util::stream::FuturesUnordered;
+use klamm_client::TopicPartition;
+use klamm_client::runtime::BoxFuture;
+use klamm_client::streams::StreamsConsumer;
+use tokio::sync::mpsc::Receiver;
+
+use super::instance::{Instance, Query};
+use super::maintenance::Storage;
+use super::sender::Sender;
+use crate::error::Error;
+use crate::graph::NodeId;
+use crate::record::TaskId;
+use crate::state::{DiskEngine, StoreId, TaskState};
+use crate::task::Task;
+
+pub(super) struct Worker {
+    pub(super) instance: Arc<Instance>,
+    /// The worker's number within its instance, starting at 1.
+    pub(super) number: usize,
+    pub(super) storage: Option<Arc<Storage>>,
+    pub(super) consumer: StreamsConsumer,
+    /// Present if the topology has changelogs.
+    pub(super) restore_consumer: Option<StreamsConsumer>,
+    pub(super) sender: Sender,
+    pub(super) slots: BTreeMap<TaskId, Slot>,
+    /// The subtopology and the source node of each topic that the application reads.
+    pub(super) sources: BTreeMap<Arc<str>, (u32, NodeId)>,
+    /// The changelog partitions that are being restored.
+    pub(super) restores: BTreeMap<TopicPartition, Restore>,
+    pub(super) membership: Membership,
+    pub(super) queries: Receiver<Query>,
+    /// Requests to the cluster that run while the worker goes on.
+    pub(super) background: FuturesUnordered<BoxFuture<'static, Completed>>,
+    pub(super) lookup_count: u64,
+    pub(super) processed_count: u64,
+    /// The buffer into which input records are copied, so that a queue does not keep whole fetch responses alive.
+    pub(super) input_buffer: BytesMut,
+    /// Whether a position may have moved or a task may have written since the last commit.
+    pub(super) may_need_commit: bool,
+    pub(super) purged_offsets: BTreeMap<TopicPartition, i64>,
+    pub(super) timers: Timers,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Membership {
+    /// The worker has not joined yet, or has lost its tasks.
+    Outside,
+    /// The worker is waiting for an assignment, and cannot commit.
+    Joining {
+        had_assignment: bool,
+    },
+    Assigned,
+}
+
+/// Times on the monotonic clock, in milliseconds.
+#[derive(Default)]
+pub(super) struct Timers {
+    pub(super) commit_at: u64,
+    pub(super) checkpoint_at: u64,
+    pub(super) purge_at: u64,
+    pub(super) is_purging: bool,
+    /// Since when commits have been failing.
+    pub(super) failing_since: Option<u64>,
+    /// Since when the group has been refusing this worker because of its other members.
+    pub(super) refused_since: Option<u64>,
+}
+
+pub(super) struct Slot {
+    /// The input partitions, each with its source node.
+    pub(super) partitions: Vec<(TopicPartition, NodeId)>,
+    pub(super) phase: Phase,
+    /// The task's stores once they are open. While the task runs, it holds them itself.
+    pub(super) state: Option<TaskState>,
+    pub(super) engine: Option<Arc<DiskEngine>>,
+    /// Whether the local state must be deleted before it is opened.
+    pub(super) must_wipe: bool,
+    /// How often the local state was found damaged.
+    pub(super) damage_count: u32,
+}
+
+pub(super) enum Phase {
+    AwaitingOffsets,
+    /// The lookup with this number is fetching the offsets of the changelogs.
+    AwaitingChangelogs(u64),
+    /// The local state is opened as soon as its previous user has released it.
+    Opening(Vec<Changelog>),
+    Restoring,
+    Running(Box<Task>),
+}
+
+/// One partition of a changelog, as it was after the task's previous owner had finished.
+#[derive(Clone, Debug)]
+pub(super) struct Changelog {
+    pub(super) store: StoreId,
+    pub(super) partition: TopicPartition,
+    pub(super) topic_id: String,
+    pub(super) start_offset: i64,
+    /// The high watermark. The last stable offset would be too early while another producer has an open transaction
+    /// in the partition (KAFKA-10167).
+    pub(super) end_offset: i64,
+    pub(super) delete_retention_ms: i64,
+}
+
+pub(super) struct Restore {
+    pub(super) task: TaskId,
+    pub(super) store: StoreId,
+    pub(super) end_offset: i64,
+}
+
+pub(super) enum Completed {
+    Lookup(u64, Result<Vec<Changelog>, Error>),
+    /// The repartition topics were purged up to these offsets.
+    Purge(BTreeMap<TopicPartition, i64>),
+}
+
+impl Slot {
+    pub(super) fn task(&self) -> Option<&Task> {
+        match &self.phase {
+            Phase::Running(task) => Some(task),
+            _ => None,
+        }
+    }
+
+    pub(super) fn task_mut(&mut self) -> Option<&mut Task> {
+        match &mut self.phase {
+            Phase::Running(task) => Some(task),
+            _ => None,
+        }
+    }
+
+    pub(super) fn state(&self) -> Option<&TaskState> {
+        self.task().map(Task::state).or(self.state.as_ref())
+    }
+
+    /// Ends the task if it is running, and discards its uncommitted work.
+    pub(super) fn stop(&mut self) {
+        if let Phase::Running(task) = std::mem::replace(&mut self.phase, Phase::AwaitingOffsets) {
+            self.state = Some(task.into_state());
+        }
+        if let Some(state) = &mut self.state {
+            state.roll_back();
+        }
+    }
+
+    /// Closes the local state, and marks it to be deleted. The task must not be running.
+    pub(super) fn discard_state(&mut self) {
+        self.state = None;
+        self.engine = None;
+        self.must_wipe = true;
+    }
+}
+
+impl Worker {
+    pub(super) fn tasks(&self) -> impl Iterator<Item = &Task> {
+        self.slots.values().filter_map(Slot::task)
+    }
+
+    pub(super) fn engines(&self) -> impl Iterator<Item = &Arc<DiskEngine>> {
+        self.slots.values().filter_map(|slot| slot.engine.as_ref())
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        self.instance.runtime.mono().0
+    }
+}

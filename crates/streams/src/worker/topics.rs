@@ -1,0 +1,160 @@
+//! Checks the cluster and the application's topics, and creates the internal ones.
+
+use std::collections::BTreeMap;
+
+use klamm_assignment::partitioning::{self, Problem};
+use klamm_client::runtime::Runtime;
+use klamm_client::{Admin, ErrorCode, NewTopic};
+use klamm_protocol::messages::streams_group_records::{Subtopology, TopicInfo};
+
+use crate::config::Settings;
+use crate::error::Error;
+use crate::graph::{Application, Role, TopicKind, check_name};
+use crate::internal_topics::{describe, to_error};
+
+/// How often a missing source topic is looked up. It may have been created a moment ago, through another broker.
+const LOOKUP_ATTEMPTS_MAX: u32 = 4;
+const LOOKUP_DELAY_MS: u64 = 250;
+/// How often internal topics are created and checked again before a broker that does not show them is given up on.
+const CREATE_ATTEMPTS_MAX: u32 = 40;
+
+/// The partition counts of the topics that an application reads, and the resulting tasks.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Layout {
+    /// The number of tasks of each subtopology.
+    pub(super) task_counts: Vec<i32>,
+    pub(super) partition_counts: BTreeMap<String, i32>,
+}
+
+/// Fails if a broker is too old for exactly-once, and returns whether all brokers support static members.
+pub(super) async fn check_versions(admin: &Admin, is_exactly_once: bool) -> Result<bool, Error> {
+    let mut has_static_members = true;
+    // A broker that does not respond is not a reason to refuse to start.
+    for (broker_id, apis) in admin.api_versions().await?.successes() {
+        let serves = |name: &str, version: i16| {
+            apis.iter().any(|api| {
+                api.name == name && api.served.as_ref().is_some_and(|served| *served.end() >= version)
+            })
+        };
+        // Version 3 carries the group's generation, which fences a member that was replaced (KIP-447).
+        if is_exactly_once && !serves("TxnOffsetCommit", 3) {
+            let feature = "processing.guarantee=exactly_once_v2";
+            return Err(Error::BrokerTooOld { feature, release: "2.5", broker_id });
+        }
+        // A static member can leave its group from version 3 on.
+        has_static_members &= serves("LeaveGroup", 3);
+    }
+    Ok(has_static_members)
+}
+
+/// Checks the source topics and the existing internal topics, and creates the missing internal topics.
+pub(super) async fn prepare(
+    app: &Application,
+    settings: &Settings,
+    admin: &Admin,
+    runtime: &dyn Runtime,
+) -> Result<Layout, Error> {
+    let subtopologies = describe(app, settings);
+    let names = subtopologies.iter().flat_map(|subtopology| {
+        partitioning::sources(subtopology).chain(partitioning::names(&subtopology.state_changelog_topics))
+    });
+    let names: Vec<&str> = names.collect();
+    names.iter().try_for_each(|name| check_name("topic", name))?;
+    let mut attempt = 0;
+    loop {
+        attempt += 1;
+        let partition_counts = partition_counts(admin, &names).await?;
+        let existing = |topic: &str| partition_counts.get(topic).copied();
+        let computed = partitioning::compute(&subtopologies, &existing);
+        match computed {
+            Ok(partitioning) if partitioning.missing_topics.is_empty() => {
+                let task_count =
+                    |subtopology: &Subtopology| partitioning.task_counts[&*subtopology.subtopology_id];
+                return Ok(Layout {
+                    task_counts: subtopologies.iter().map(task_count).collect(),
+                    partition_counts,
+                });
+            }
+            Ok(partitioning) if attempt < CREATE_ATTEMPTS_MAX => {
+                create(admin, &partitioning.missing_topics, settings.replication_factor).await?;
+                if attempt == 1 {
+                    continue;
+                }
+            }
+            Ok(partitioning) => {
+                let missing = partitioning.missing_topics.iter().map(|(topic, _)| topic.name.to_string());
+                return Err(Error::MissingTopics(missing.collect()));
+            }
+            Err(Problem::MissingSources(_)) if attempt < LOOKUP_ATTEMPTS_MAX => {}
+            Err(problem) => return Err(to_error(problem, settings)),
+        }
+        runtime.sleep_until(runtime.mono().plus_ms(LOOKUP_DELAY_MS)).await;
+    }
+}
+
+/// Returns the topics that the application writes to but does not manage, as far as they are known in advance.
+pub(super) fn external_sinks(app: &Application) -> Vec<&str> {
+    let sinks = app.graph.nodes.iter().filter_map(|node| match node.role {
+        Role::Sink(topic) => topic.filter(|topic| app.graph.topics[*topic].kind == TopicKind::External),
+        Role::Source(_) | Role::Processor => None,
+    });
+    let mut sinks: Vec<&str> = sinks.map(|topic| &*app.topics[topic]).collect();
+    sinks.extend(app.failures.dead_letter_topic.as_deref());
+    sinks.sort_unstable();
+    sinks.dedup();
+    sinks
+}
+
+/// Warns about internal topics that the topology does not use, because that usually means that generated names have
+/// shifted and the state is no longer found.
+pub(super) async fn warn_about_unused(app: &Application, application_id: &str, admin: &Admin) {
+    let prefix = format!("{application_id}-");
+    let is_unused = |name: &String| {
+        let looks_internal =
+            name.starts_with(&prefix) && (name.ends_with("-changelog") || name.ends_with("-repartition"));
+        looks_internal && !app.topics.iter().chain(&app.changelogs).any(|used| **used == **name)
+    };
+    let unused: Vec<String> =
+        admin.list_topics().await.unwrap_or_default().into_keys().filter(is_unused).collect();
+    if !unused.is_empty() {
+        tracing::warn!(
+            "the topology does not use these topics: {}; if they hold this application's state, its generated names \
+             have changed, and naming the stores with `stored` restores them",
+            unused.join(", ")
+        );
+    }
+}
+
+/// Returns the partition count of each of `names` that exists.
+async fn partition_counts(admin: &Admin, names: &[&str]) -> Result<BTreeMap<String, i32>, Error> {
+    let mut counts = BTreeMap::new();
+    for (name, described) in admin.describe_topics(names).await? {
+        match described {
+            Ok(topic) => _ = counts.insert(name, topic.partitions.len() as i32),
+            Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(counts)
+}
+
+async fn create(
+    admin: &Admin,
+    topics: &[(&TopicInfo, i32)],
+    replication_factor: Option<i16>,
+) -> Result<(), Error> {
+    let topics = topics.iter().map(|(topic, partition_count)| {
+        let new =
+            NewTopic::new(&topic.name).partitions(*partition_count).replication_factor(replication_factor);
+        topic.topic_configs.iter().fold(new, |new, config| new.config(&config.key, &config.value))
+    });
+    for (name, created) in admin.create_topics(topics).await? {
+        match created {
+            Ok(_) => tracing::info!(topic = name, "created an internal topic"),
+            // Another instance was faster.
+            Err(error) if error.code() == Some(ErrorCode::TOPIC_ALREADY_EXISTS) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
