@@ -130,7 +130,8 @@ impl<'a> NodeContext<'a> {
         for PendingUpdate { key, old, new, context, .. } in self.task.state.store_mut(id).take_pending() {
             if self.store(id).definition.kind == StoreKind::Buffer {
                 self.log_buffered(id, &key, new.as_ref());
-            } else if old.is_some() || new.is_some() {
+            } else if old.is_some() || new.is_some() || self.node().emits_on_close {
+                // A row that came and went is omitted. Java logs its tombstone only in a store that emits on close.
                 self.timestamp = context.timestamp;
                 self.origin = context.origin;
                 let timestamp = new.as_ref().map_or(context.timestamp, Row::timestamp);

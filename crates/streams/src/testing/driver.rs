@@ -208,9 +208,11 @@ impl TestDriver {
             (Some(id), _) => (id, Request::Range { from: Vec::new(), until: None, limit: usize::MAX }),
             (_, Some(id)) => (id, Request::FetchAll { starts: 0..=i64::MAX, limit: usize::MAX }),
             _ => {
-                return Err(
-                    QueryError::UnknownStore { store: store.to_owned(), kind: "key-value or window" }.into()
-                );
+                return Err(QueryError::UnknownStore {
+                    store: store.to_owned(),
+                    kind: "key-value or window",
+                }
+                .into());
             }
         };
         let mut rows = Vec::new();

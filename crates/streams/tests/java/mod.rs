@@ -1,0 +1,245 @@
+//! Compares the library with recordings of Kafka Streams 4.4.0: descriptions, outputs, changelogs, repartition
+//! records, internal topics and commit metadata.
+
+mod recording;
+mod twins;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base64::Engine;
+use klamm_client::NewTopic;
+use klamm_client::admin::{ConfigKind, ConfigResource, ConfigSource};
+use klamm_streams::Topology;
+use klamm_streams::testing::{TestDriver, TestDriverBuilder};
+use klamm_testing::Cluster;
+
+use self::recording::{Action, Bytes, Run, Step, Written};
+use crate::support::Application;
+
+/// The number of topologies in the recording that comes with the tests.
+const TOPOLOGY_COUNT: usize = 25;
+
+fn runs() -> Vec<(Run, Topology)> {
+    let runs =
+        recording::runs().into_iter().filter_map(|run| twins::topology(&run.name).map(|twin| (run, twin)));
+    let runs: Vec<_> = runs.collect();
+    assert_eq!(BTreeMap::from_iter(runs.iter().map(|(run, _)| (&run.name, ()))).len(), TOPOLOGY_COUNT);
+    runs
+}
+
+fn builder(run: &Run, topology: &Topology) -> TestDriverBuilder {
+    let builder = TestDriver::builder(topology).single_task().set("statestore.cache.max.bytes", 0);
+    run.properties().fold(builder, |builder, (key, value)| builder.set(key, value))
+}
+
+fn perform(driver: &mut TestDriver, step: &Step) {
+    match &step.action {
+        Action::AdvanceClock(ms) => driver.advance_wall_clock(Duration::from_millis(*ms)).unwrap(),
+        Action::Send(topic, record) => {
+            let mut input = driver.input(topic).at(record.timestamp.unwrap());
+            for (name, value) in &record.headers {
+                input = input.header(name, value.as_ref().unwrap());
+            }
+            input.send(record.key.clone(), record.value.clone()).unwrap();
+        }
+    }
+}
+
+/// Returns what the driver has written since the last call, by topic.
+fn take_written(driver: &mut TestDriver, run: &Run) -> BTreeMap<String, Vec<Written>> {
+    let mut topics = BTreeMap::new();
+    for topic in driver.topics() {
+        let records = driver.records::<Bytes, Bytes>(&topic).unwrap().into_iter().map(|record| {
+            let headers = record
+                .headers
+                .iter()
+                .map(|(name, value)| (name.escape_ascii().to_string(), value.map(Vec::from)));
+            Written {
+                headers: headers.collect(),
+                key: record.key,
+                value: record.value,
+                timestamp: Some(record.timestamp),
+            }
+        });
+        let records: Vec<Written> = records.collect();
+        if !records.is_empty() && !run.header["inputs"].as_array().unwrap().contains(&topic.clone().into()) {
+            topics.insert(topic, records);
+        }
+    }
+    topics
+}
+
+/// Removes what is not meant to be equal.
+fn comparable(mut topics: BTreeMap<String, Vec<Written>>, run: &Run) -> BTreeMap<String, Vec<Written>> {
+    for (topic, records) in &mut topics {
+        let is_buffer = topic.contains("SUPPRESS");
+        for record in records.iter_mut() {
+            // These two headers hold the name of a Java class and a Java stack trace.
+            for (name, value) in &mut record.headers {
+                value.take_if(|_| name.ends_with(".exception") || name.ends_with(".stacktrace"));
+            }
+            record.timestamp.take_if(|_| is_buffer);
+            // Without its cache, Java takes a count of 0 for the value that a new row had before.
+            if is_buffer && run.name != "suppress-time-limit" && !run.is_cached() {
+                record.value = record.value.as_deref().map(without_old_values);
+            }
+        }
+        if is_buffer {
+            records.sort();
+        }
+    }
+    topics
+}
+
+/// Removes the prior and the old value from the changelog record of a suppression.
+fn without_old_values(value: &[u8]) -> Vec<u8> {
+    let number = |at: usize| i32::from_be_bytes(value[at..at + 4].try_into().unwrap()).max(0) as usize;
+    let after_sized = |at: usize| at + 4 + number(at);
+    let header_count_at = after_sized(16) + 4;
+    let context_end = (0..2 * number(header_count_at)).fold(header_count_at + 4, |at, _| after_sized(at));
+    [&value[..context_end], &value[after_sized(after_sized(context_end))..]].concat()
+}
+
+/// Replays every run, calling `after_step` with each step's number.
+fn replay(is_included: impl Fn(&Run) -> bool, after_step: impl Fn(&mut TestDriver, usize)) {
+    for (run, topology) in runs().iter().filter(|(run, _)| is_included(run)) {
+        let about = format!("{}, seed {}, {}", run.name, run.header["seed"], run.header["config"]);
+        let mut driver = builder(run, topology).build().unwrap();
+        for (number, step) in run.steps.iter().enumerate() {
+            perform(&mut driver, step);
+            after_step(&mut driver, number);
+            let written = comparable(take_written(&mut driver, run), run);
+            assert_eq!(written, comparable(step.written.clone(), run), "{about}, step {number}");
+        }
+        assert_eq!(driver.dropped_records(), run.end["dropped"], "{about}");
+        for (partition, committed) in driver.committed_offsets() {
+            if let Some(expected) = run.end["commit_metadata"][&*partition.topic].as_str() {
+                assert_eq!(javas_part(&committed.metadata), javas_part(expected), "{about}, {partition}");
+            }
+        }
+    }
+}
+
+/// Returns the version, the partition time and the entries of commit metadata, without the entries that Java lacks.
+fn javas_part(metadata: &str) -> Vec<u8> {
+    let bytes = base64::engine::general_purpose::STANDARD.decode(metadata).unwrap();
+    let mut kept = bytes[..9].to_vec();
+    let mut entries = bytes.get(13..).unwrap_or_default();
+    while let Some(size) = entries.first_chunk() {
+        let entry = entries.split_off(..4 + u32::from_be_bytes(*size) as usize + 8).unwrap();
+        kept.extend(if entry[4..].starts_with(b"t:") { &[][..] } else { entry });
+    }
+    kept
+}
+
+#[test]
+fn descriptions_equal_javas() {
+    for (run, topology) in runs() {
+        let mut expected = run.header["describe"].as_str().unwrap().to_owned();
+        if let Some(start) = expected.find("extractor class: ") {
+            expected.replace_range(
+                start..start + expected[start..].find(')').unwrap(),
+                "extractor class: closure",
+            );
+        }
+        assert_eq!(topology.describe(), expected, "{}", run.name);
+    }
+}
+
+#[test]
+fn every_record_equals_javas() {
+    replay(|_| true, |_, _| {});
+}
+
+#[test]
+fn a_crash_after_any_step_changes_no_record() {
+    // A restart begins a wall-clock schedule anew.
+    replay(|run| run.name != "process-wall-clock", |driver, _| driver.crash().unwrap());
+}
+
+#[test]
+fn caching_and_losing_uncommitted_work_change_no_final_table() {
+    let is_table = |name: &str| {
+        ["table-", "word-", "reduce-", "tumbling", "hopping", "suppress-w"]
+            .iter()
+            .any(|it| name.starts_with(it))
+    };
+    for (run, topology) in runs().iter().filter(|(run, _)| run.is_cached() && is_table(&run.name)) {
+        let mut driver = builder(run, topology).commit_manually().build().unwrap();
+        let mut expected = BTreeMap::<String, Vec<Written>>::new();
+        for (number, step) in run.steps.iter().enumerate() {
+            perform(&mut driver, step);
+            match number % 23 {
+                11 => driver.crash().unwrap(),
+                22 => driver.commit().unwrap(),
+                _ => {}
+            }
+            step.written.iter().for_each(|(topic, records)| {
+                expected.entry(topic.clone()).or_default().extend(records.clone())
+            });
+        }
+        driver.commit().unwrap();
+        // The keys of the first depend on the values, and the values of the second on the number of updates.
+        let is_compared =
+            |topic: &str| topic.starts_with("out") && !["out-stored", "out-sum"].contains(&topic);
+        let final_tables = |topics: BTreeMap<String, Vec<Written>>| {
+            let rows =
+                topics.into_iter().filter(|(topic, _)| is_compared(topic)).flat_map(|(topic, records)| {
+                    records.into_iter().map(move |record| ((topic.clone(), record.key), record.value))
+                });
+            let mut rows = BTreeMap::from_iter(rows);
+            // A group whose only row came and went between two commits never gets its count of zero.
+            rows.retain(|_, value| value.as_ref().is_some_and(|value| value != &[0; 8]));
+            rows
+        };
+        assert_eq!(final_tables(take_written(&mut driver, run)), final_tables(expected), "{}", run.name);
+    }
+}
+
+#[test]
+fn internal_topics_have_javas_names_and_settings() {
+    let runs =
+        BTreeMap::from_iter(runs().into_iter().map(|(run, topology)| (run.name.clone(), (run, topology))));
+    Cluster::builder().simulate(1, async |cluster| {
+        let admin = cluster.admin();
+        for (run, topology) in runs.values() {
+            let inputs = run.header["inputs"].as_array().unwrap().iter();
+            _ = admin
+                .create_topics(inputs.map(|name| NewTopic::new(name.as_str().unwrap()).partitions(2)))
+                .await
+                .unwrap();
+            drop(Application::new(&cluster, topology.clone()).start().await);
+
+            let mut expected = BTreeMap::new();
+            for subtopology in run.header["heartbeat"].as_array().unwrap() {
+                let lists = ["state_changelog_topics", "repartition_source_topics"];
+                for topic in lists.iter().flat_map(|list| subtopology[list].as_array().unwrap()) {
+                    let partitions = topic["partitions"].as_u64().filter(|count| *count > 0).unwrap_or(2);
+                    expected.insert(
+                        topic["name"].as_str().unwrap().to_owned(),
+                        (partitions, topic["configs"].clone()),
+                    );
+                }
+            }
+            let mut created = BTreeMap::new();
+            for (name, topic) in
+                admin.list_topics().await.unwrap().into_iter().filter(|(name, _)| name.starts_with("app-"))
+            {
+                let configs =
+                    admin.describe_configs([ConfigResource::new(ConfigKind::Topic, &name)]).await.unwrap();
+                let own = configs
+                    .one()
+                    .unwrap()
+                    .into_iter()
+                    .filter(|(_, entry)| entry.source == ConfigSource::Topic);
+                created.insert(
+                    name,
+                    (topic.partitions.len() as u64, own.map(|(key, entry)| (key, entry.value)).collect()),
+                );
+            }
+            assert_eq!(created, expected, "{}", run.name);
+            admin.delete_topics(created.keys()).await.unwrap().all().unwrap();
+        }
+    });
+}
