@@ -74,6 +74,14 @@ impl SmallDisk {
         while file.write(&[1; 4096]).is_ok_and(|count| count > 0) {}
     }
 
+    /// Removes the file that [`fill`](Self::fill) wrote.
+    ///
+    /// # Panics
+    /// Panics if there is no such file.
+    pub fn free(&self) {
+        std::fs::remove_file(self.path_via_proc().join("ballast")).expect("remove ballast");
+    }
+
     fn path_via_proc(&self) -> PathBuf {
         let root = PathBuf::from(format!("/proc/{}/root", self.holder.id()));
         root.join(self.path().strip_prefix("/").expect("an absolute path"))

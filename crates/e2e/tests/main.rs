@@ -31,6 +31,7 @@ mod registry;
 mod rights;
 mod security;
 mod shell;
+mod stream_processing;
 mod streams;
 mod tenants;
 mod upgrade;

@@ -12,6 +12,7 @@ pub mod request;
 pub mod response;
 pub mod schema;
 pub mod security;
+pub mod streams;
 pub mod tokens_and_metrics;
 
 use std::path::{Path, PathBuf};
@@ -27,7 +28,7 @@ pub struct Target {
 }
 
 /// Every target.
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 10] = [
     Target { name: "client", run: client::run, generated_seeds: client::seeds },
     Target { name: "record_batch", run: record_batch::run, generated_seeds: Vec::new },
     Target { name: "recovery", run: recovery::run, generated_seeds: recovery::seeds },
@@ -36,6 +37,7 @@ pub const TARGETS: [Target; 9] = [
     Target { name: "response", run: response::run, generated_seeds: response::seeds },
     Target { name: "schema", run: schema::run, generated_seeds: Vec::new },
     Target { name: "security", run: security::run, generated_seeds: security::seeds },
+    Target { name: "streams", run: streams::run, generated_seeds: streams::seeds },
     Target { name: "tokens_and_metrics", run: tokens_and_metrics::run, generated_seeds: Vec::new },
 ];
 

@@ -35,6 +35,7 @@ fuzz_tests! {
     response: 200_000,
     schema: 10_000,
     security: 10_000,
+    streams: 20_000,
     tokens_and_metrics: 10_000,
 }
 

@@ -23,6 +23,7 @@ impl<T: Clone + Send + 'static> Payload for T {}
 /// |---|---|
 /// | `String` | UTF-8 |
 /// | `Vec<u8>`, [`Bytes`] | Unchanged |
+/// | `bool` | One byte, 0 or 1 |
 /// | `i16`, `i32`, `i64`, `u16`, `u32`, `u64`, `f32`, `f64` | Big-endian |
 /// | [`Json<T>`] | JSON, using serde |
 /// | [`Windowed<K>`] | The key, and then the start of the window |
@@ -213,6 +214,21 @@ impl<T: serde::Serialize + serde::de::DeserializeOwned + Payload> Data for Json<
 
     fn decode(bytes: &[u8], _: &DataContext<'_>) -> Result<Self, BoxError> {
         Ok(Self(serde_json::from_slice(bytes)?))
+    }
+}
+
+impl Data for bool {
+    fn encode(&self, out: &mut Vec<u8>, _: &DataContext<'_>) -> Result<(), BoxError> {
+        out.push((*self).into());
+        Ok(())
+    }
+
+    fn decode(bytes: &[u8], _: &DataContext<'_>) -> Result<Self, BoxError> {
+        match bytes {
+            [0] => Ok(false),
+            [1] => Ok(true),
+            _ => Err("a bool must be a single byte that is 0 or 1".into()),
+        }
     }
 }
 

@@ -1,3 +1,5 @@
+//! Stream processing with local state, for Klamm and for Apache Kafka 2.1 and later.
+//!
 #![doc = include_str!("../README.md")]
 #![deny(missing_docs, missing_debug_implementations)]
 
@@ -26,7 +28,8 @@ mod worker;
 #[doc = include_str!("../PROPERTIES.md")]
 pub mod properties {}
 
-pub use klamm_client::{Bootstrap, Json, Properties};
+pub use bytes::Bytes;
+pub use klamm_client::{self as client, Bootstrap, Json, Properties, TopicPartition};
 
 pub use crate::data::{BoxError, Data, DataContext, Payload, Windowed};
 pub use crate::dsl::{

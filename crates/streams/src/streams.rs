@@ -179,7 +179,7 @@ impl Streams {
     /// | Name | Counts |
     /// |---|---|
     /// | `process-total` | Input records that were processed, including those of repartition topics |
-    /// | `dropped-records-total` | Records that were late, had a null key, or were skipped by a handler |
+    /// | `dropped-records-total` | Records that were late, reached a table or join with a null key, or were skipped by a handler |
     /// | `restore-total` | Changelog records that were restored |
     /// | `commit-total` | Successful commits |
     /// | `failed-commit-total` | Times that the work since the last commit had to be repeated |

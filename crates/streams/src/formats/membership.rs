@@ -16,7 +16,7 @@ const VERSION: u8 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Subscription {
     pub(crate) process_id: String,
-    /// A hash of the topics that each subtopology reads and writes.
+    /// A hash of the source and changelog topics of each subtopology.
     pub(crate) topology_hash: u64,
     /// The tasks that the member has open.
     pub(crate) tasks: BTreeSet<TaskId>,

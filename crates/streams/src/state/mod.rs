@@ -15,6 +15,8 @@ mod engine;
 mod keys;
 mod store;
 mod task_state;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use self::checkpoint::{ChangelogPosition, Checkpoint};
 pub(crate) use self::cursor::Cursor;

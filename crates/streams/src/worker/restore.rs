@@ -67,8 +67,9 @@ impl Worker {
             let instance = self.instance.clone();
             let number = self.lookup_count;
             self.lookup_count += 1;
-            self.background
-                .push(Box::pin(async move { Completed::Lookup(number, look_up(&instance, &wanted).await) }));
+            self.run_in_background(Box::pin(async move {
+                Completed::Lookup(number, look_up(&instance, &wanted).await)
+            }));
         }
         Ok(has_moved)
     }

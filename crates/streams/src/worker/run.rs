@@ -252,7 +252,7 @@ impl Worker {
     /// Does one round of all work that is ready, and waits if there was none.
     async fn step(&mut self) -> Result<(), Interrupt> {
         let mut is_busy = self.poll_group().await?;
-        while let Some(Some(completed)) = self.background.next().now_or_never() {
+        while let Some(Some(Ok(completed))) = self.background.next().now_or_never() {
             self.handle_completed(completed)?;
         }
         if self.poll_restores()? {
@@ -287,7 +287,7 @@ impl Worker {
         tokio::select! {
             biased;
             () = self.instance.requested(Control::Close) => {}
-            Some(completed) = self.background.next() => self.handle_completed(completed)?,
+            Some(Ok(completed)) = self.background.next() => self.handle_completed(completed)?,
             Some(query) = self.queries.recv() => query(&self.task_view()),
             () = self.consumer.changed() => self.may_need_commit = true,
             Some(()) = restored => {}

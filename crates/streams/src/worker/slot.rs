@@ -9,6 +9,7 @@ use klamm_client::TopicPartition;
 use klamm_client::runtime::BoxFuture;
 use klamm_client::streams::StreamsConsumer;
 use tokio::sync::mpsc::Receiver;
+use tokio::sync::oneshot;
 
 use super::instance::{Instance, Query};
 use super::maintenance::Storage;
@@ -35,8 +36,8 @@ pub(super) struct Worker {
     pub(super) restores: BTreeMap<TopicPartition, Restore>,
     pub(super) membership: Membership,
     pub(super) queries: Receiver<Query>,
-    /// Requests to the cluster that run while the worker goes on.
-    pub(super) background: FuturesUnordered<BoxFuture<'static, Completed>>,
+    /// The results of the requests that run in the background.
+    pub(super) background: FuturesUnordered<oneshot::Receiver<Completed>>,
     pub(super) lookup_count: u64,
     pub(super) processed_count: u64,
     /// The buffer into which input records are copied, so that a queue does not keep whole fetch responses alive.
@@ -163,6 +164,22 @@ impl Worker {
 
     pub(super) fn engines(&self) -> impl Iterator<Item = &Arc<DiskEngine>> {
         self.slots.values().filter_map(|slot| slot.engine.as_ref())
+    }
+
+    /// Runs `work` until it completes or the worker ends.
+    ///
+    /// It needs a task of its own. If the worker polled it, it could be left holding one of the admin client's
+    /// connections while the worker waits for another call on that connection.
+    pub(super) fn run_in_background(&self, work: BoxFuture<'static, Completed>) {
+        let (mut sender, receiver) = oneshot::channel();
+        self.background.push(receiver);
+        self.instance.runtime.spawn(Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = sender.closed() => {}
+                completed = work => drop(sender.send(completed)),
+            }
+        }));
     }
 
     pub(super) fn now_ms(&self) -> u64 {

@@ -102,7 +102,7 @@ impl Worker {
         }
         self.timers.is_purging = true;
         let admin = self.instance.admin.clone();
-        self.background.push(Box::pin(async move {
+        self.run_in_background(Box::pin(async move {
             let purged = admin.delete_records(offsets.clone()).await.and_then(|results| results.all());
             let purged =
                 purged.inspect_err(|error| tracing::warn!("cannot purge the repartition topics: {error}"));
