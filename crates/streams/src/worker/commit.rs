@@ -36,6 +36,10 @@ impl Worker {
     }
 
     pub(super) async fn commit(&mut self) -> Result<(), Interrupt> {
+        // Under exactly-once, nothing is processed during a rebalance, and the generation may be outdated.
+        if self.instance.settings.is_exactly_once && self.membership != Membership::Assigned {
+            return Ok(());
+        }
         let mut offsets = Offsets::new();
         let mut committing = Vec::new();
         for (id, slot) in &mut self.slots {
