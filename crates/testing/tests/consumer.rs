@@ -41,6 +41,19 @@ fn the_reset_policy_applies_at_the_start_and_to_an_offset_out_of_range() {
 }
 
 #[test]
+fn an_idle_partition_that_is_assigned_again_reports_its_lag() {
+    simulate(1, async |cluster| {
+        let mut consumer = assigned_consumer(&cluster, "").await;
+        for _ in 0..2 {
+            assert!(poll_numbers(&mut consumer).await.is_empty());
+            assert_eq!(consumer.lag().get(&at(0)), Some(&0));
+            consumer.assign([]).unwrap();
+            consumer.assign([at(0)]).unwrap();
+        }
+    });
+}
+
+#[test]
 fn prefetching_is_limited_and_pausing_keeps_buffered_records() {
     simulate(1, async |cluster| {
         for start in [0, 4, 8, 12] {

@@ -85,6 +85,11 @@ impl Session {
         (request, if uses_topic_ids { i16::MAX } else { 12 })
     }
 
+    /// Makes the next request a full one, to which the broker responds with every partition.
+    pub(crate) fn restart(&mut self) {
+        self.epoch = 0;
+    }
+
     /// Updates the session from a response. `session_id` is `None` if the request failed.
     pub(crate) fn handle_response(&mut self, session_id: Option<i32>) {
         match session_id {

@@ -309,14 +309,18 @@ impl Fetcher {
                 && cursor.replica.is_none()
                 && cursor.leader.is_some_and(|leader| leader.node == node)
         });
+        // An incremental response leaves out a partition that has not changed, so it would never report the log end of
+        // a partition that was revoked and assigned again between two fetches.
+        let session = self.sessions.entry(node).or_default();
+        if targets.iter().any(|(it, _)| cursors[it].log_end.is_none() && session.partitions.contains_key(it))
+        {
+            session.restart();
+        }
         let request_id =
             self.positions.begin_request(targets.iter().map(|(topic_partition, _)| topic_partition));
         let max_bytes = available_bytes.min(settings.fetch_bytes_max);
-        let (request, version_max) = self
-            .sessions
-            .entry(node)
-            .or_default()
-            .request(targets.into_iter().collect_ordered(), settings.partition_bytes_max);
+        let (request, version_max) =
+            session.request(targets.into_iter().collect_ordered(), settings.partition_bytes_max);
         self.in_flight.insert(node, max_bytes);
         self.fetch_count += 1;
         let request = FetchRequest {

@@ -135,7 +135,10 @@ impl Member {
             let keeps_membership = self.settings.is_classic
                 && self.settings.instance_id.is_some()
                 && !self.settings.static_member_leaves;
-            let skips_leave_request = self.member_id.is_empty() || keeps_membership;
+            // The coordinator knows a static member by its instance id before it has responded to the first join.
+            let is_known = !self.member_id.is_empty()
+                || self.settings.instance_id.is_some() && self.classic.is_joining();
+            let skips_leave_request = !is_known || keeps_membership;
             self.is_leaving = self.settings.group_id.is_some() && !skips_leave_request;
             if self.is_leaving {
                 tracing::info!(group = %self.group_id(), "leaving the group");

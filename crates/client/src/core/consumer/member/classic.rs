@@ -208,6 +208,10 @@ impl Member {
     }
 
     pub(super) fn handle_synced(&mut self, now: MonoMs, response: SyncGroupResponse) -> Result<(), Error> {
+        // The session does not run while the member waits for its assignment, and this error shows that it is alive.
+        if response.error_code == Code::RebalanceInProgress.code() {
+            self.last_heartbeat_at = now;
+        }
         self.check(response.error_code, None)?;
         let (mut partitions, user_data) =
             embedded::decode_assignment(response.assignment).ok_or_else(|| {
