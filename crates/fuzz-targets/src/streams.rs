@@ -18,7 +18,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let task = [count(1), count(2)].concat();
     let commit_metadata = b"AgAAAAAABvNMAAAAAQAAAARob3BzAAAAAAAG5aA=".to_vec();
     let subscription =
-        [vec![1], text("process"), number(7), count(1), task.clone(), count(1), task, number(9)];
+        [vec![1], text("process"), number(7), number(6), count(1), task.clone(), count(1), task, number(9)];
     let store = [text("counts"), text("id"), number(5), vec![1], number(0), count(0), number(0), number(0)];
     let checkpoint = [vec![1], number(1_000), count(1), store.concat()];
     let context = [number(1_500), number(3), text("in"), count(0), count(1), text("name"), count(-1)];

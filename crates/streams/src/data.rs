@@ -135,7 +135,7 @@ impl<'a> DataContext<'a> {
 /// The key of a windowed aggregate: the original key, and the window.
 ///
 /// As in Java, the encoding does not contain the end of the window. Use [`TimeWindows::end_of`](crate::TimeWindows::end_of)
-/// to get it. All windows of a key go to the same partition.
+/// to get it. In an output topic, all windows of a key go to the same partition.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Windowed<K> {
     /// The key of the aggregated records.

@@ -89,6 +89,12 @@ pub enum Error {
         /// The number of partitions that the topic has.
         found: i32,
     },
+    /// An internal topic was deleted, or deleted and created again, while the instance was running.
+    #[error(
+        "the internal topic {0} was deleted while the application was running; a restart creates it again, but \
+         without the state that it held"
+    )]
+    InternalTopicDeleted(String),
     /// A broker is too old for the configuration.
     #[error("{feature} needs Kafka {release} or later, but broker {broker_id} is older")]
     BrokerTooOld {

@@ -37,7 +37,10 @@ impl<K: Data, V: Data> KeyValueQuery<K, V> {
     /// if this instance does not have it ready yet.
     pub async fn get(&self, key: impl Into<K>) -> Result<Option<V>, QueryError> {
         let Some(key) = self.0.encode_key(&key.into())? else { return Ok(None) };
-        let partition_bytes = key.len().saturating_sub(K::UNPARTITIONED_BYTES);
+        let ignores_window =
+            self.0.instance.app.graph.partitions_without_window(self.0.store, self.0.subtopology);
+        let partition_bytes =
+            key.len().saturating_sub(if ignores_window { K::UNPARTITIONED_BYTES } else { 0 });
         let rows = self.0.run(Request::Get(key, partition_bytes)).await?;
         Ok(self.0.decode::<K, V>(rows)?.pop().map(|(_, value)| value))
     }

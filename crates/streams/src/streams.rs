@@ -112,6 +112,9 @@ impl Streams {
 
     /// Commits, saves the local state, and leaves the group.
     ///
+    /// If the cluster is unavailable, this takes until the commit has timed out, which by default is one or two
+    /// minutes. To wait less, use a timeout: dropping this future is the same as dropping the instance.
+    ///
     /// # Errors
     ///
     /// Returns the error that had already stopped the instance, or that of the final commit.

@@ -9,45 +9,11 @@ use klamm_testing::Cluster;
 
 use crate::support::*;
 
-const EXACTLY_ONCE: &str = "processing.guarantee=exactly_once_v2";
-
-fn topology(add: impl FnOnce(&StreamsBuilder)) -> Topology {
-    let builder = StreamsBuilder::new();
-    add(&builder);
-    builder.build().unwrap()
-}
-
-fn counting() -> Topology {
-    topology(|b| {
-        _ = b.stream::<String, String>("in").group_by_key().count().stored("counts").to_stream().to("out")
-    })
-}
-
 fn joining() -> Topology {
     topology(|b| {
         let table = b.table::<String, String>("table");
         b.stream::<String, String>("in").left_join(&table, |_, row| row.cloned()).to("out");
     })
-}
-
-/// Simulates a broker that has the topics `in` and `out`, and creates no others by itself.
-fn simulate(partition_count: i32, test: impl AsyncFnOnce(Cluster)) {
-    log_if_requested();
-    Cluster::builder().set("auto.create.topics.enable", false).simulate(1, async |cluster| {
-        create_topics(&cluster, &[("in", partition_count), ("out", 1)]).await;
-        test(cluster).await;
-    });
-}
-
-async fn send_keys(cluster: &Cluster, numbers: std::ops::Range<u32>) {
-    send(cluster, "in", numbers.map(|number| (format!("k{number}"), "x"))).await;
-}
-
-async fn await_count(instance: &Instance, key: &str, expected: i64) {
-    let counts = instance.key_value_store::<String, i64>("counts").unwrap();
-    until("the count", async || counts.get(key).await.is_ok_and(|count| count >= Some(expected))).await;
-    sleep(ms(1_000)).await;
-    assert_eq!(counts.get(key).await.unwrap(), Some(expected));
 }
 
 /// Counts `k0` to `k9` once, and closes the instance.

@@ -213,3 +213,64 @@ fn several_partitions_have_their_own_state_and_a_repartition_brings_keys_togethe
     assert_eq!(driver.rows::<String, i64>("by-partition").unwrap(), vec![("k".to_owned(), 1); 3]);
     assert_eq!(driver.rows::<String, i64>("by-key").unwrap(), [("k".to_owned(), 3)]);
 }
+
+#[test]
+fn a_join_of_two_views_of_one_table_needs_a_store_for_old_values_and_passes_deletions_on() {
+    let add = |is_stored| {
+        move |b: &StreamsBuilder| {
+            let table = b.table::<String, i64>("in");
+            let joined =
+                table.filter(|_, value| *value > 0).join(&table.map_values(|value| value * 10), |a, b| a + b);
+            sum(&if is_stored { joined.stored("joined") } else { joined });
+        }
+    };
+    let builder = StreamsBuilder::new();
+    add(false)(&builder);
+    assert!(builder.build().unwrap_err().to_string().contains("calling `stored` on the join"));
+
+    let mut driver = driver(add(true)).build().unwrap();
+    for (value, expected) in [(Some(1_i64), 11), (Some(2), 22), (None, 0)] {
+        driver.input("in").send("k", value).unwrap();
+        assert_eq!(driver.rows::<String, i64>("sum").unwrap(), [("all".to_owned(), expected)]);
+    }
+}
+
+#[test]
+fn a_schedule_that_a_punctuation_adds_is_not_due_at_once() {
+    struct Rearming;
+
+    impl Processor<String, String> for Rearming {
+        type Key = ();
+        type Value = i64;
+
+        fn init(&mut self, context: &mut Context<'_, '_, (), i64>) -> Result<(), BoxError> {
+            context.schedule_from(0, Duration::from_secs(1), Clock::Wall);
+            Ok(())
+        }
+
+        fn process(
+            &mut self,
+            _: Record<String, String>,
+            _: &mut Context<'_, '_, (), i64>,
+        ) -> Result<(), BoxError> {
+            Ok(())
+        }
+
+        fn punctuate(
+            &mut self,
+            schedule: Schedule,
+            time: i64,
+            context: &mut Context<'_, '_, (), i64>,
+        ) -> Result<(), BoxError> {
+            context.forward(Record::new((), time, time));
+            context.cancel(schedule);
+            self.init(context)
+        }
+    }
+
+    let mut driver = driver(|b| _ = b.stream("in").process(|| Rearming, &[]).to("out")).build().unwrap();
+    for _ in 0..2 {
+        driver.advance_wall_clock(Duration::from_secs(1)).unwrap();
+    }
+    assert_eq!(driver.values::<i64>("out").unwrap(), [1_000, 2_000]);
+}

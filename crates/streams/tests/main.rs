@@ -3,6 +3,7 @@
 
 mod cluster;
 mod driver;
+mod failures;
 mod java;
 mod simulation;
 mod support;

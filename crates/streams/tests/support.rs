@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use klamm_client::runtime::{BoxFuture, MonoMs, Runtime, SocketBuffers, Stream, WallMs};
 use klamm_client::{Bootstrap, Consumer, Event, NewTopic, OwnedRecord, Position, Producer, Record};
-use klamm_streams::{Error, Streams, StreamsConnector, Topology};
+use klamm_streams::{Error, Streams, StreamsBuilder, StreamsConnector, Topology};
 use klamm_testing::Cluster;
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -276,4 +276,38 @@ pub fn log_if_requested() {
     if let Ok(filter) = std::env::var("RUST_LOG") {
         _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().without_time().try_init();
     }
+}
+
+pub const EXACTLY_ONCE: &str = "processing.guarantee=exactly_once_v2";
+
+pub fn topology(add: impl FnOnce(&StreamsBuilder)) -> Topology {
+    let builder = StreamsBuilder::new();
+    add(&builder);
+    builder.build().unwrap()
+}
+
+pub fn counting() -> Topology {
+    topology(|b| {
+        _ = b.stream::<String, String>("in").group_by_key().count().stored("counts").to_stream().to("out")
+    })
+}
+
+/// Simulates a broker that has the topics `in` and `out`, and creates no others by itself.
+pub fn simulate(partition_count: i32, test: impl AsyncFnOnce(Cluster)) {
+    log_if_requested();
+    Cluster::builder().set("auto.create.topics.enable", false).simulate(1, async |cluster| {
+        create_topics(&cluster, &[("in", partition_count), ("out", 1)]).await;
+        test(cluster).await;
+    });
+}
+
+pub async fn send_keys(cluster: &Cluster, numbers: std::ops::Range<u32>) {
+    send(cluster, "in", numbers.map(|number| (format!("k{number}"), "x"))).await;
+}
+
+pub async fn await_count(instance: &Instance, key: &str, expected: i64) {
+    let counts = instance.key_value_store::<String, i64>("counts").unwrap();
+    until("the count", async || counts.get(key).await.is_ok_and(|count| count >= Some(expected))).await;
+    sleep(ms(1_000)).await;
+    assert_eq!(counts.get(key).await.unwrap(), Some(expected));
 }

@@ -16,6 +16,22 @@ const PREFIXES: [&str; 5] = ["consumer.", "main.consumer.", "restore.consumer.",
 const RESERVED_KEYS: [&str; 5] =
     ["enable.auto.commit", "group.id", "group.protocol", "partition.assignment.strategy", "transactional.id"];
 
+/// The beginnings of the names of Java's properties that configure features which this library does not have.
+const JAVA_ONLY_PREFIXES: [&str; 12] = [
+    "acceptable.recovery.lag",
+    "application.server",
+    "built.in.metrics.",
+    "default.dsl.store",
+    "dsl.store.",
+    "max.warmup.replicas",
+    "metric.",
+    "metrics.",
+    "poll.ms",
+    "probing.rebalance.",
+    "rack.aware.assignment.",
+    "rocksdb.",
+];
+
 pub(crate) struct Clients {
     pub(crate) consumer: Properties,
     pub(crate) restore_consumer: Properties,
@@ -53,7 +69,10 @@ impl Clients {
             .and(&prefixed("restore.consumer.")?)
             .set("isolation.level", "read_committed")
             .set("auto.offset.reset", "none");
-        let producer = Properties::new().set("linger.ms", 100).set("transaction.timeout.ms", 10_000);
+        let producer = Properties::new()
+            .set("linger.ms", 100)
+            .set("transaction.timeout.ms", 10_000)
+            .set("topic.metadata.propagation.max.ms", 3_000);
         let producer = producer.and(&common).and(&prefixed("producer.")?);
         let request_key = Reader(&producer).first_set(["max.request.size", "message.max.bytes"]);
         let request_bytes_max = Reader(&producer).count(request_key, 1 << 20)?;
@@ -77,6 +96,25 @@ impl Clients {
             admin: common.and(&prefixed("admin.")?),
         })
     }
+
+    /// Fails if the producer would not send equal keys to the same partition, which a repartition topic depends on.
+    pub(crate) fn check_partitioner(&self) -> Result<(), Error> {
+        let reader = Reader(&self.producer);
+        let class_key = reader.first_set(["partitioner.class", "partitioner"]);
+        let class = reader.text(class_key)?.unwrap_or_default().to_ascii_lowercase();
+        let flag_key = "partitioner.ignore.keys";
+        let key = if class == "random" || class.contains("roundrobin") || class.contains("uniformsticky") {
+            class_key
+        } else if reader.text(flag_key)?.is_some_and(|flag| flag.eq_ignore_ascii_case("true")) {
+            flag_key
+        } else {
+            return Ok(());
+        };
+        Err(reader.error(
+            key,
+            "the topology has a repartition topic, which must be partitioned by key; remove this property",
+        ))
+    }
 }
 
 /// Validates the client properties with one prefix, and removes the reserved and the unknown ones with a warning.
@@ -86,8 +124,12 @@ fn without_unusable(properties: Properties) -> Result<Properties, Error> {
     }
     let properties = select_properties(&properties, &|key| (!RESERVED_KEYS.contains(&key)).then_some(key));
     let unknown = check_properties(&properties, KEYS)?;
-    for warning in unknown.values() {
-        tracing::warn!("{warning}");
+    for (key, warning) in &unknown {
+        if JAVA_ONLY_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
+            tracing::warn!("{key} is a property of Java's library, and has no effect in klamm-streams");
+        } else {
+            tracing::warn!("{warning}");
+        }
     }
     Ok(select_properties(&properties, &|key| (!unknown.contains_key(key)).then_some(key)))
 }

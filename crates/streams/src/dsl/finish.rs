@@ -18,6 +18,8 @@ pub(super) fn finish(mut planner: Planner) -> Result<Graph, TopologyError> {
     check_names(&graph)?;
     check_sources(&graph)?;
     let own_store = |node: NodeId| graph.nodes.get(node)?.own_store.map(|(store, _)| store);
+    let windowed = planned.iter().filter(|planned| planned.windows.is_some());
+    graph.windowed_tables = windowed.filter_map(|planned| own_store(planned.node)).collect();
     graph.table_stores = planned.iter().map(|planned| own_store(planned.node)).collect();
     for nodes in connected_nodes(&graph) {
         let subtopology = graph.subtopology_of(nodes);

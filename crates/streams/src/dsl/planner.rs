@@ -248,6 +248,11 @@ impl Planner {
                 TableKind::Derived(parent) => has_store || self.enable_old_values(parent, may_add_store),
                 TableKind::Suppressed(parent) => self.enable_old_values(parent, may_add_store),
                 TableKind::Join { tables, sides } => {
+                    if self.node(sides[0]).shares_input && !has_store {
+                        let problem = "both sides of this join come from the same table, and a later operator needs \
+                                       its previous values; keep them by calling `stored` on the join";
+                        self.reject(table, problem);
+                    }
                     for (table, side) in tables.into_iter().zip(sides) {
                         self.enable_old_values(table, true);
                         self.node(side).sends_old_values = true;
@@ -257,6 +262,18 @@ impl Planner {
             };
         self.node(table).sends_old_values = is_enabled;
         is_enabled
+    }
+
+    /// Returns whether one of `stores` belongs to `node` or to a node before it.
+    pub(super) fn is_upstream(&self, stores: &[StoreId], node: NodeId) -> bool {
+        let mut pending = BTreeSet::from([node]);
+        while let Some(node) = pending.pop_last().map(|id| &self.graph.nodes[id]) {
+            if node.own_store.is_some_and(|(store, _)| stores.contains(&store)) {
+                return true;
+            }
+            pending.extend(&node.parents);
+        }
+        false
     }
 
     /// Returns the stores that a lookup in a table reads, and adds those of source tables that have none yet.

@@ -97,7 +97,9 @@ fn side<K: Data, This: Payload, Other: Payload, R: Payload>(
             // An update that the other table's cache is holding back will be joined when it is flushed. Seeing it here
             // would produce an old value that was never emitted, and a downstream aggregate would subtract it.
             let (other, other_timestamp) = other(&key, Visibility::Forwarded, cx)?.unzip();
-            if other.is_none() && !(keeps_unmatched && (new.is_some() || old.is_some())) {
+            // If one update deletes the rows of both sides, neither finds a match, but the joined row must still go.
+            let is_needed = keeps_unmatched || cx.node().shares_input;
+            if other.is_none() && !(is_needed && (new.is_some() || old.is_some())) {
                 return Ok(());
             }
             let value = Change {
@@ -131,10 +133,16 @@ fn add_join<'b>(left: Handle<'b>, right: Handle<'_>, keeps: Keeps, operators: [O
         }
         let left_stores = planner.lookup_stores(left.node);
         let right_stores = planner.lookup_stores(right.node);
+        let shares_input =
+            planner.is_upstream(&left_stores, right.node) || planner.is_upstream(&right_stores, left.node);
         let sides = [
             planner.add_processor(left_name, left_side, &[left.node]),
             planner.add_processor(right_name, right_side, &[right.node]),
         ];
+        for (table, side) in [left.node, right.node].into_iter().zip(sides).filter(|_| shares_input) {
+            planner.enable_old_values(table, true);
+            planner.node(side).shares_input = true;
+        }
         planner.node(sides[0]).stores = right_stores;
         planner.node(sides[1]).stores = left_stores;
         let node = planner.add_processor(merge_name, merge, &sides);

@@ -37,6 +37,15 @@ impl Application {
         Self { topics: topics.collect(), changelogs: changelogs.collect(), graph, failures, limits }
     }
 
+    pub(crate) fn is_repartition_topic(&self, name: &str) -> bool {
+        let mut topics = self.topics.iter().zip(&self.graph.topics);
+        topics.any(|(full_name, topic)| **full_name == *name && topic.kind != TopicKind::External)
+    }
+
+    pub(crate) fn is_internal(&self, name: &str) -> bool {
+        self.is_repartition_topic(name) || self.changelogs.iter().any(|changelog| **changelog == *name)
+    }
+
     pub(crate) fn subtopology(&self, task: TaskId) -> &Arc<Subtopology> {
         &self.graph.subtopologies[task.subtopology as usize]
     }

@@ -42,6 +42,10 @@ pub(crate) struct NodeTimes {
     pub(crate) emitted_until: i64,
 }
 
+impl NodeTimes {
+    pub(crate) const NONE: Self = Self { observed: NO_TIME, emitted_until: NO_TIME };
+}
+
 /// Everything of a task that operators change.
 pub(crate) struct TaskData {
     pub(crate) id: TaskId,
@@ -69,7 +73,7 @@ impl TaskData {
             id,
             state,
             stream_time: NO_TIME,
-            times: vec![NodeTimes { observed: NO_TIME, emitted_until: NO_TIME }; node_count],
+            times: vec![NodeTimes::NONE; node_count],
             schedules: Schedules::default(),
             dropped_count: 0,
             reported_dropped_count: 0,

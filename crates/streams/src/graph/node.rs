@@ -75,6 +75,8 @@ pub(crate) struct Node {
     pub(crate) keeps_time: bool,
     /// Whether a windowed aggregate forwards only closed windows.
     pub(crate) emits_on_close: bool,
+    /// In one side of a table join, whether the other side may already have seen the update that is being joined.
+    pub(crate) shares_input: bool,
     /// In a branch, whether a record belongs to it.
     pub(crate) condition: Option<BranchCondition>,
     /// In a node of the Processor API, creates a task's instance of the processor.
@@ -95,6 +97,7 @@ impl Node {
             keeps_null_keys: false,
             keeps_time: false,
             emits_on_close: false,
+            shares_input: false,
             condition: None,
             processor_factory: None,
         }
@@ -159,6 +162,8 @@ pub(crate) struct Graph {
     pub(crate) copartition_groups: Vec<BTreeSet<TopicId>>,
     /// The store of the table that each step of the builder returned, if it has one.
     pub(crate) table_stores: Vec<Option<StoreId>>,
+    /// The stores of the tables that come from a windowed aggregate.
+    pub(crate) windowed_tables: Vec<StoreId>,
 }
 
 impl Graph {
@@ -174,6 +179,13 @@ impl Graph {
         subtopology.stores.sort_unstable();
         subtopology.stores.dedup();
         Subtopology { nodes, ..subtopology }
+    }
+
+    /// Returns whether the window in a store's keys, if they have one, is ignored when their partition is chosen.
+    pub(crate) fn partitions_without_window(&self, store: StoreId, subtopology: usize) -> bool {
+        let is_external = |(topic, _): &(TopicId, NodeId)| self.topics[*topic].kind == TopicKind::External;
+        self.windowed_tables.contains(&store)
+            || self.subtopologies[subtopology].sources.iter().all(is_external)
     }
 
     pub(crate) fn find_store(&self, name: &str, kind_name: &str) -> Option<StoreId> {

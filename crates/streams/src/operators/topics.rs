@@ -4,7 +4,7 @@ use std::any::Any;
 
 use crate::data::{BoxError, Data, DataContext};
 use crate::formats::regrouped;
-use crate::graph::{NodeContext, Operator, OutputRecord, Role, Route, operator};
+use crate::graph::{NodeContext, Operator, OutputRecord, Role, Route, TopicKind, operator};
 use crate::record::{Change, Record, SourceRecord};
 
 /// A sink's buffer is freed after a record that was larger than this.
@@ -71,7 +71,8 @@ pub(crate) fn send<K: Data, V: Data>(
     let (key, value) = scratch.split_at(key_bytes);
     let route = match partition {
         Some(number) => Route::Modulo(number),
-        None if K::UNPARTITIONED_BYTES == 0 => Route::Key,
+        // As in Java, the window is part of the key in a repartition topic.
+        None if K::UNPARTITIONED_BYTES == 0 || is_repartition_sink(cx) => Route::Key,
         None => Route::KeyPrefix(key.len().saturating_sub(K::UNPARTITIONED_BYTES)),
     };
     let timestamp = Some(record.timestamp);
@@ -82,6 +83,10 @@ pub(crate) fn send<K: Data, V: Data>(
         cx.task.scratch = scratch;
     }
     Ok(())
+}
+
+fn is_repartition_sink(cx: &NodeContext<'_>) -> bool {
+    matches!(cx.node().role, Role::Sink(Some(topic)) if cx.app.graph.topics[topic].kind != TopicKind::External)
 }
 
 /// The operators around a repartition topic.

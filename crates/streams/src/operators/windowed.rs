@@ -17,8 +17,11 @@ pub(crate) fn aggregate(
     let timestamp = cx.timestamp;
     let times = cx.times();
     times.observed = times.observed.max(timestamp);
-    let close_time = times.observed - windows.grace_ms;
-    let keys = cx.store(cx.own_store()).keys;
+    let observed = times.observed;
+    let close_time = observed - windows.grace_ms;
+    let store = cx.task.state.store_mut(cx.own_store());
+    store.time_max = observed;
+    let keys = store.keys;
     // The windows that this record closes are emitted first. Its own windows may be so much later that the others
     // expire, and it may fail.
     if cx.node().emits_on_close {

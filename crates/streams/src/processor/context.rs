@@ -67,13 +67,13 @@ impl<'c, 't, K: Payload, V: Payload> Context<'c, 't, K, V> {
         self.schedule_from(start, interval, clock)
     }
 
-    /// Like [`schedule`](Self::schedule), with calls at `start` and at every `interval` after it. Times in the past
+    /// Like [`schedule`](Self::schedule), with calls at `start` and at every `interval` after it. Times up to the present
     /// are skipped, so a `start` of 0 with an `interval` of one hour calls on the hour.
     pub fn schedule_from(&mut self, start: i64, interval: Duration, clock: Clock) -> Schedule {
         // The calls up to the current stream time were made before the last commit, so a restart does not repeat them.
         let after = match clock {
             Clock::Stream => self.cx.task.stream_time,
-            Clock::Wall => self.cx.wall_ms - 1,
+            Clock::Wall => self.cx.wall_ms,
         };
         self.cx.task.schedules.add(self.cx.node_id, clock, millis(interval).max(1), start.max(0), after)
     }

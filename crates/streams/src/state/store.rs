@@ -83,6 +83,13 @@ pub(crate) struct Store {
     pub(crate) keys: Keys,
     /// How much of the changelog the engine contains.
     pub(crate) position: ChangelogPosition,
+    /// In the store of a windowed aggregate, the aggregate's own time. No window expires by a later one.
+    ///
+    /// Under at-least-once, a restore may include writes that were never committed. Their records are then processed
+    /// again, and so are earlier ones whose windows those writes would have expired.
+    pub(crate) time_max: i64,
+    /// The first segment that has not been handed to the engine for deletion.
+    expired_until: i64,
     pub(super) counters: Counters,
     pub(super) committed_counters: Counters,
     /// In a buffer, a lower bound for the first index entry. It lets scans skip the deleted entries.
@@ -101,6 +108,8 @@ impl Store {
     pub(super) fn new(definition: Arc<StoreDefinition>, prefix: u16, engine: Arc<dyn Engine>) -> Self {
         let keys = Keys::new(prefix, definition.kind);
         Self {
+            time_max: if definition.is_table { -1 } else { i64::MAX },
+            expired_until: 0,
             definition,
             keys,
             position: ChangelogPosition::default(),
@@ -218,10 +227,10 @@ impl Store {
         let overlay = std::mem::take(&mut self.overlay);
         self.engine.apply(&mut overlay.into_iter().map(|(key, slot)| (key, slot.row.map(|row| row.0))));
         self.overlay_bytes = 0;
-        let expired_before = self.keys.segment_of(self.oldest_start(Visibility::Committed));
         self.committed_counters = self.counters;
         let expired = self.keys.segment_of(self.oldest_start(Visibility::Committed));
-        if expired > expired_before {
+        if expired > self.expired_until {
+            self.expired_until = expired;
             self.engine.expire(self.keys.segment_range(0, expired as u64));
         }
     }
@@ -245,7 +254,7 @@ impl Store {
         let StoreKind::Window { retention_ms, .. } = self.definition.kind else { return 0 };
         let counters =
             if visibility == Visibility::Committed { &self.committed_counters } else { &self.counters };
-        (counters.time - retention_ms + 1).max(0)
+        (counters.time.min(self.time_max).saturating_sub(retention_ms) + 1).max(0)
     }
 
     fn note_window(&mut self, key: &StoreKey) {

@@ -6,11 +6,13 @@
 
 use std::collections::BTreeMap;
 
+use klamm_client::CommittedOffset;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::TopologyError;
 use crate::formats::commit_metadata::CommitMetadata;
 use crate::graph::{Graph, NodeId, NodeTimes, Subtopology};
+use crate::state::TaskState;
 
 type Field = fn(&mut NodeTimes) -> &mut i64;
 
@@ -39,6 +41,24 @@ pub(super) fn restore(
     for (name, node, field) in fields(graph, subtopology) {
         let time = field(&mut times[node]);
         *time = entries.get(&name).map_or(*time, |entry| *entry.max(time));
+    }
+}
+
+/// Tells the stores of windowed aggregates the committed times of their operators.
+pub(crate) fn limit_expiry(
+    graph: &Graph,
+    subtopology: &Subtopology,
+    committed: impl Iterator<Item = CommittedOffset>,
+    state: &mut TaskState,
+) {
+    let mut times = vec![NodeTimes::NONE; graph.nodes.len()];
+    for metadata in committed.filter_map(|committed| CommitMetadata::decode(&committed.metadata)) {
+        restore(graph, subtopology, &metadata.entries, &mut times);
+    }
+    for &node in &subtopology.nodes {
+        if let Some((store, _)) = graph.nodes[node].own_store {
+            state.store_mut(store).time_max = times[node].observed;
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use klamm_client::streams::Progress;
 use klamm_client::{CommittedOffset, Offsets, TopicPartition};
 
-pub(crate) use self::entries::check_entries;
+pub(crate) use self::entries::{check_entries, limit_expiry};
 use self::queue::Head;
 pub(crate) use self::queue::{InputQueue, InputRecord};
 use crate::error::Error;
@@ -58,6 +58,8 @@ impl Task {
         inputs: Vec<InputStart>,
     ) -> Self {
         let mut data = TaskData::new(id, state, app.graph.nodes.len());
+        let committed = inputs.iter().filter_map(|input| input.committed.clone());
+        limit_expiry(&app.graph, &subtopology, committed, &mut data.state);
         let mut queues = Vec::new();
         for InputStart { partition, source, progress, committed } in inputs {
             let committed_offset = committed.as_ref().map(|committed| committed.offset);
@@ -178,6 +180,11 @@ impl Task {
     /// Returns whether the task has read or written anything since its last commit.
     pub(crate) fn needs_commit(&self) -> bool {
         self.data.has_written || self.queues.iter().any(InputQueue::has_moved)
+    }
+
+    /// Returns whether the task has processed every record of its partitions, as of the last fetch.
+    pub(crate) fn is_caught_up(&self) -> bool {
+        self.queues.iter().all(|queue| queue.is_empty() && !queue.may_have_lag())
     }
 
     pub(crate) fn is_commit_requested(&self) -> bool {

@@ -43,8 +43,8 @@ impl CustomAssignor for Assignor {
         let assignments = members.iter().zip(shares).map(|(member, share)| {
             let partitions = share.tasks.iter().flat_map(|task| self.partitions_of(*task, &layout));
             let assignment = Assignment {
-                member_hash: member.topology_hash,
-                leader_hash,
+                member_layout_hash: member.layout_hash,
+                leader_topology_hash: leader_hash,
                 must_rejoin: share.must_rejoin || has_grown,
             };
             (partitions.collect_ordered(), assignment.encode().into())
@@ -142,7 +142,7 @@ mod tests {
                 process_id: process.to_string(),
                 topology_hash: if is_current { 1 } else { 2 },
                 tasks: tasks.into_iter().map(|(subtopology, partition)| TaskId { subtopology, partition }).collect(),
-                offset_sums: BTreeMap::new(),
+                ..Subscription::default()
             }));
             let mut rounds = 0;
             loop {

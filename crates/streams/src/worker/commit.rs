@@ -42,22 +42,23 @@ impl Worker {
         }
         let mut offsets = Offsets::new();
         let mut committing = Vec::new();
-        for (id, slot) in &mut self.slots {
-            let Some(task) = slot.task_mut() else { continue };
+        for id in Vec::from_iter(self.slots.keys().copied()) {
+            let Some(task) = self.slots.get_mut(&id).and_then(Slot::task_mut) else { continue };
             refresh_progress(task, &self.consumer);
             if task.needs_commit() {
                 task.flush_caches(true, self.instance.now(), &mut self.sender)?;
                 self.instance.metrics.dropped.fetch_add(task.take_dropped_count(), Relaxed);
                 task.collect_offsets(&mut offsets);
-                committing.push(*id);
-                self.sender.drain().await?;
+                committing.push(id);
+                self.drain().await?;
             }
         }
         self.may_need_commit = false;
         if committing.is_empty() {
             return Ok(());
         }
-        let ends = self.sender.commit(&self.consumer, offsets).await?;
+        let ((sender, consumer), queries) = self.split();
+        let ends = queries.serve_during(sender.commit(consumer, offsets)).await?;
         let now = self.instance.now();
         for id in committing {
             let task =
@@ -79,6 +80,12 @@ impl Worker {
         self.timers.failing_since = None;
         self.timers.commit_at = self.now_ms().saturating_add(self.instance.settings.commit_interval_ms);
         self.limit_memtables().await
+    }
+
+    /// Hands the backlog of output records to the producer.
+    pub(super) async fn drain(&mut self) -> Result<(), Interrupt> {
+        let ((sender, _), queries) = self.split();
+        queries.serve_during(sender.drain()).await
     }
 
     /// Discards all uncommitted work, and prepares to repeat it.
@@ -103,11 +110,21 @@ impl Worker {
             }
         }
         self.publish_state();
-        // A worker without tasks has nothing whose commit could show that it has recovered.
-        if self.slots.is_empty() {
+        self.replace_producer(cause).await
+    }
+
+    /// Ends a period of failures if no work is left to repeat, because then no commit will end it.
+    pub(super) fn check_recovered(&mut self) {
+        if self.timers.failing_since.is_none() || self.membership != Membership::Assigned {
+            return;
+        }
+        let is_done = |task: &mut Task| {
+            refresh_progress(task, &self.consumer);
+            task.is_caught_up() && !task.needs_commit()
+        };
+        if self.slots.values_mut().all(|slot| slot.task_mut().is_some_and(is_done)) {
             self.timers.failing_since = None;
         }
-        self.replace_producer(cause).await
     }
 
     async fn replace_producer(&mut self, mut cause: Error) -> Result<(), Error> {
@@ -126,11 +143,12 @@ impl Worker {
                 }
                 .into());
             }
+            let number = self.number;
             let connect = async {
                 instance.sleep_ms(RETRY_DELAY_MS).await;
-                Sender::connect(instance.clone(), self.number).await
+                Sender::connect(instance.clone(), number).await
             };
-            match instance.unless_stopping(connect).await {
+            match self.split().1.serve_during(instance.unless_stopping(connect)).await {
                 Some(Ok(sender)) => {
                     self.sender = sender;
                     return Ok(());

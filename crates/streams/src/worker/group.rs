@@ -85,9 +85,20 @@ impl Worker {
         self.membership = Membership::Joining { had_assignment: self.membership == Membership::Assigned };
         self.publish_state();
         let instance = self.instance.clone();
-        let prepare = topics::prepare(&instance.app, &instance.settings, &instance.admin, &*instance.runtime);
-        match instance.unless_stopping(prepare).await {
-            Some(Ok(layout)) => *lock(&instance.layout) = layout,
+        let topology_hash = topology_hash(&instance.app);
+        let previous = lock(&instance.layout).clone();
+        let prepare = topics::prepare(
+            &instance.app,
+            &instance.settings,
+            &instance.admin,
+            &*instance.runtime,
+            Some(&previous),
+        );
+        match self.split().1.serve_during(instance.unless_stopping(prepare)).await {
+            Some(Ok(layout)) => {
+                self.joined_layout_hash = layout.hash(topology_hash);
+                *lock(&instance.layout) = layout;
+            }
             Some(Err(Error::Client(error))) if is_temporary(&error) => {
                 tracing::warn!("cannot check the application's topics, and will try again: {error}");
                 instance.unless_stopping(instance.sleep_ms(PREPARE_RETRY_MS)).await;
@@ -98,7 +109,8 @@ impl Worker {
         }
         let subscription = Subscription {
             process_id: instance.process_id.clone(),
-            topology_hash: topology_hash(&instance.app),
+            topology_hash,
+            layout_hash: self.joined_layout_hash,
             tasks: self.slots.keys().copied().collect_ordered(),
             offset_sums: self
                 .storage
@@ -113,6 +125,8 @@ impl Worker {
     async fn handle_revoking(&mut self, partitions: &Partitions) -> Result<(), Interrupt> {
         let committed = self.commit().await;
         for id in self.tasks_of(partitions).into_keys() {
+            // If a topic has shrunk, the task keeps some of its partitions, and is opened again with those.
+            self.reset_task(id);
             self.close_task(id)?;
         }
         committed
@@ -121,10 +135,12 @@ impl Worker {
     fn handle_assigned(&mut self) -> Result<(), Interrupt> {
         self.membership = Membership::Assigned;
         self.timers.refused_since = None;
+        self.may_need_commit = true;
         let own_hash = topology_hash(&self.instance.app);
         let assignment = Assignment::decode(&self.consumer.assignment_user_data());
         // The coordinator may give a static member that has restarted its previous assignment, without a rebalance.
-        let is_current = assignment.is_some_and(|assignment| assignment.member_hash == own_hash);
+        let is_current =
+            assignment.is_some_and(|assignment| assignment.member_layout_hash == self.joined_layout_hash);
         let mut tasks = self.tasks_of(&self.consumer.assignment());
         if !is_current || assignment.is_some_and(|assignment| assignment.must_rejoin) {
             self.consumer.request_rejoin();
@@ -134,7 +150,7 @@ impl Worker {
             self.membership = Membership::Outside;
             return Ok(());
         }
-        if assignment.is_some_and(|assignment| assignment.leader_hash != own_hash) {
+        if assignment.is_some_and(|assignment| assignment.leader_topology_hash != own_hash) {
             tracing::warn!(
                 "this instance gets no tasks, because its topology uses other topics than that of the group's leader; \
                  it will get some when all instances run the same topology"
@@ -177,7 +193,7 @@ impl Worker {
             self.close_task(id)?;
         }
         let problem = "this worker has missed a rebalance and lost its tasks (see max.poll.interval.ms)";
-        Err(klamm_client::Error::NotAssigned(problem.to_owned()).into())
+        Err(Interrupt::Retry(klamm_client::Error::Invalid(problem.to_owned()).into()))
     }
 
     fn handle_consumer_error(&mut self, error: klamm_client::Error) -> Result<(), Interrupt> {

@@ -21,6 +21,7 @@ mod instance;
 mod interrupt;
 mod maintenance;
 mod processing;
+mod queries;
 mod restore;
 mod run;
 mod sender;

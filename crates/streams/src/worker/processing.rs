@@ -14,6 +14,8 @@ use crate::task::{InputRecord, Now, Task};
 
 /// How long a task may run before the worker looks at its queries and at requests to stop.
 const BURST_MS_MAX: u64 = 20;
+/// How long tasks may run before the worker polls its consumer, and so notices a rebalance.
+const ROUND_MS_MAX: u64 = 100;
 /// The size of the blocks into which input records are copied.
 const INPUT_BLOCK_BYTES: usize = 16 << 10;
 
@@ -54,7 +56,8 @@ impl Worker {
         self.may_need_commit = true;
     }
 
-    /// Runs the due punctuations, and all records that may be processed now. Returns whether there were any records.
+    /// Runs the due punctuations and the queued records, for a limited time. The next call begins with the task after
+    /// the last one that ran. Returns whether there was any work.
     pub(super) async fn process(&mut self) -> Result<bool, Interrupt> {
         let now = self.instance.now();
         let has_work = |task: &Task| {
@@ -62,18 +65,28 @@ impl Worker {
                 || task.wake_at(now).is_some_and(|at| at <= now.mono_ms)
         };
         let ready = self.slots.iter().filter(|(_, slot)| slot.task().is_some_and(has_work));
-        let processed_before = self.processed_count;
-        for id in Vec::from_iter(ready.map(|(id, _)| *id)) {
+        let mut ready = Vec::from_iter(ready.map(|(id, _)| *id));
+        let first = ready.partition_point(|id| Some(*id) <= self.last_run);
+        ready.rotate_left(first);
+        let mut is_busy = false;
+        for id in ready {
+            let processed_before = self.processed_count;
             while self.may_process() && !self.instance.is_stopping() {
+                if self.now_ms() >= now.mono_ms + ROUND_MS_MAX {
+                    is_busy = true;
+                    break;
+                }
+                self.last_run = Some(id);
                 let pause = self.run_burst(id)?;
                 self.attend().await?;
                 if pause == Pause::Idle {
                     break;
                 }
             }
+            is_busy |= self.processed_count > processed_before;
             self.limit_queues(id)?;
         }
-        Ok(self.processed_count > processed_before)
+        Ok(is_busy)
     }
 
     /// Returns whether tasks may run. While the worker is joining it cannot commit, so it must not open a transaction,
@@ -90,19 +103,19 @@ impl Worker {
 
     /// Does what must not wait until all queued records are processed.
     pub(super) async fn attend(&mut self) -> Result<(), Interrupt> {
-        self.sender.drain().await?;
+        self.drain().await?;
         while self.tasks().map(|task| task.state().cached_bytes()).sum::<usize>()
             > self.instance.settings.cache_bytes
         {
             let tasks = self.slots.values_mut().filter_map(Slot::task_mut);
             let Some(largest) = tasks.max_by_key(|task| task.state().cached_bytes()) else { break };
             largest.flush_caches(false, self.instance.now(), &mut self.sender)?;
-            self.sender.drain().await?;
+            self.drain().await?;
         }
         if self.is_commit_due() {
             self.commit().await?;
         }
-        self.answer_queries();
+        self.split().1.answer_waiting();
         Ok(())
     }
 

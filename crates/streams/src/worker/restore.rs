@@ -17,8 +17,8 @@ use super::maintenance::Storage;
 use super::slot::{Changelog, Completed, Phase, Restore, Slot, Worker};
 use crate::error::Error;
 use crate::record::{Record, TaskId};
-use crate::state::{ChangelogPosition, DiskEngine, Engine, StoreId, TaskState};
-use crate::task::{InputStart, Task};
+use crate::state::{ChangelogPosition, DiskEngine, Engine, StoreId, StoreKind, TaskState};
+use crate::task::{InputStart, Task, limit_expiry};
 
 const LOOKUP_RETRY_MS: u64 = 500;
 /// How often a changelog topic may be missing before it counts as deleted rather than as not propagated yet.
@@ -134,6 +134,10 @@ impl Worker {
         let slot = self.slots.get_mut(&id).expect("the task is being opened");
         let state = slot.state.as_mut().expect("the state was just opened");
         slot.phase = Phase::Restoring;
+        let app = &self.instance.app;
+        let committed =
+            slot.partitions.iter().filter_map(|(partition, _)| self.consumer.committed(partition));
+        limit_expiry(&app.graph, app.subtopology(id), committed, state);
         let mut ranges = Vec::new();
         for Changelog { store, partition, topic_id, start_offset, end_offset, .. } in changelogs {
             let position = &mut state.store_mut(store).position;
@@ -332,7 +336,7 @@ async fn look_up(instance: &Instance, wanted: &[(StoreId, TopicPartition)]) -> R
             }) => {
                 missing_count += 1;
                 if missing_count == MISSING_ATTEMPTS_MAX {
-                    return Err(Error::MissingTopics(vec![about]));
+                    return Err(Error::InternalTopicDeleted(about));
                 }
             }
             Err(error) if is_temporary(&error) => {
@@ -349,27 +353,37 @@ async fn try_look_up(
     wanted: &[(StoreId, TopicPartition)],
 ) -> Result<Vec<Changelog>, klamm_client::Error> {
     const DELETE_RETENTION: &str = "delete.retention.ms";
+    const CLEANUP_POLICY: &str = "cleanup.policy";
     let admin = &instance.admin;
     let partitions = || wanted.iter().map(|(_, partition)| partition.clone());
     let names: BTreeSet<Arc<str>> = partitions().map(|partition| partition.topic).collect_ordered();
     let resource = |name: &str| ConfigResource::new(ConfigKind::Topic, name);
     let topics = admin.describe_topics(&names).await?.all()?;
-    let configs =
-        admin.describe_config_keys(names.iter().map(|name| resource(name)).collect(), &[DELETE_RETENTION]);
+    let configs = admin.describe_config_keys(
+        names.iter().map(|name| resource(name)).collect(),
+        &[DELETE_RETENTION, CLEANUP_POLICY],
+    );
     let configs = configs.await?.successes();
     let starts = admin.offsets(partitions(), Position::Beginning).await?.all()?;
     let ends = admin.offsets(partitions(), Position::End).await?.all()?;
     let changelog = |(store, partition): &(StoreId, TopicPartition)| {
-        let retention =
-            configs.get(&resource(&partition.topic)).and_then(|configs| configs.get(DELETE_RETENTION));
+        let configs = configs.get(&resource(&partition.topic));
+        let config = |key: &str| configs?.get(key)?.value.as_deref();
+        let is_windowed = matches!(instance.app.graph.stores[*store].kind, StoreKind::Window { .. });
+        if partition.partition == 0 && !is_windowed && config(CLEANUP_POLICY) == Some("delete") {
+            tracing::warn!(
+                "the changelog {} is not compacted, so its store will lose rows; set cleanup.policy=compact on it",
+                partition.topic
+            );
+        }
         Changelog {
             store: *store,
             partition: partition.clone(),
             topic_id: topics[&*partition.topic].id.clone(),
             start_offset: starts[partition],
             end_offset: ends[partition],
-            delete_retention_ms: retention
-                .and_then(|entry| entry.value.as_ref()?.parse().ok())
+            delete_retention_ms: config(DELETE_RETENTION)
+                .and_then(|value| value.parse().ok())
                 .unwrap_or(DEFAULT_DELETE_RETENTION_MS),
         }
     };

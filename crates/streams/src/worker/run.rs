@@ -9,12 +9,12 @@ use futures_util::future::OptionFuture;
 use futures_util::{FutureExt, StreamExt};
 use klamm_client::runtime::{MonoMs, Runtime};
 use klamm_client::streams::{BootstrapExt, StreamsConsumer};
-use klamm_client::{Admin, Bootstrap, ErrorCode, Producer};
+use klamm_client::{Admin, Bootstrap};
 use tokio::sync::mpsc;
 
 use super::assignor::Assignor;
 use super::directory::StateDirectory;
-use super::instance::{Control, Instance, Metrics, Query, State, Status, TaskView};
+use super::instance::{Control, Instance, Metrics, Query, State, Status};
 use super::interrupt::Interrupt;
 use super::maintenance::Storage;
 use super::sender::Sender;
@@ -23,8 +23,7 @@ use super::watch::Watch;
 use super::{threads, topics};
 use crate::config::Settings;
 use crate::error::{Error, panic_message};
-use crate::graph::{Application, Graph};
-use crate::task::Task;
+use crate::graph::{Application, Graph, TopicKind};
 
 /// The number of queries that may wait for a worker. Further callers wait for space.
 const QUERIES_MAX: usize = 1_024;
@@ -65,6 +64,9 @@ pub(crate) async fn start(
         settings.failures.clone(),
         settings.limits,
     ));
+    if app.graph.topics.iter().any(|topic| topic.kind != TopicKind::External) {
+        settings.clients.check_partitioner()?;
+    }
     let admin = Admin::connect(bootstrap.with_properties(settings.clients.admin.clone())).await?;
     let has_static_members = topics::check_versions(&admin, settings.is_exactly_once).await?;
     let mut process_id = random_uuid(&*runtime);
@@ -76,7 +78,8 @@ pub(crate) async fn start(
         let has_threads = runtime.tokio_handle().is_some();
         storage = Some(Arc::new(Storage::new(directory, settings.budget.block_cache_bytes, has_threads)?));
     }
-    let layout = topics::prepare(&app, &settings, &admin, &*runtime).await?;
+    let layout = topics::prepare(&app, &settings, &admin, &*runtime, None).await?;
+    topics::check_sinks(&app, bootstrap.with_properties(settings.clients.producer.clone())).await?;
     topics::warn_about_unused(&app, &settings.application_id, &admin).await;
     let instance = Arc::new(Instance {
         status: Watch::new(Status { workers: vec![State::Rebalancing; settings.worker_count], error: None }),
@@ -99,27 +102,10 @@ pub(crate) async fn start(
             Worker::connect(instance.clone(), number, storage.clone(), has_static_members, receiver).await?,
         );
     }
-    check_sinks(&instance.app, workers[0].sender.producer()).await?;
     for worker in workers {
         started.threads.extend(worker.spawn().inspect_err(|_| instance.request(Control::Abort))?);
     }
     Ok(started)
-}
-
-/// Fails if an output topic neither exists nor is created automatically.
-async fn check_sinks(app: &Application, producer: &Producer) -> Result<(), Error> {
-    let sinks = topics::external_sinks(app);
-    let counts = futures_util::future::join_all(sinks.iter().map(|topic| producer.partition_count(topic)));
-    let mut missing = Vec::new();
-    for (topic, count) in sinks.iter().zip(counts.await) {
-        match count {
-            Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => {
-                missing.push((*topic).to_owned())
-            }
-            count => _ = count?,
-        }
-    }
-    if missing.is_empty() { Ok(()) } else { Err(Error::MissingTopics(missing)) }
 }
 
 fn random_uuid(runtime: &dyn Runtime) -> String {
@@ -174,6 +160,8 @@ impl Worker {
             background: Default::default(),
             lookup_count: 0,
             processed_count: 0,
+            last_run: None,
+            joined_layout_hash: 0,
             input_buffer: Default::default(),
             may_need_commit: false,
             purged_offsets: BTreeMap::new(),
@@ -269,6 +257,7 @@ impl Worker {
             tokio::task::yield_now().await;
             return Ok(());
         }
+        self.check_recovered();
         self.wait().await
     }
 
@@ -288,7 +277,7 @@ impl Worker {
             biased;
             () = self.instance.requested(Control::Close) => {}
             Some(Ok(completed)) = self.background.next() => self.handle_completed(completed)?,
-            Some(query) = self.queries.recv() => query(&self.task_view()),
+            Some(query) = self.queries.recv() => self.split().1.answer(query),
             () = self.consumer.changed() => self.may_need_commit = true,
             Some(()) = restored => {}
             () = timer => {}
@@ -305,24 +294,6 @@ impl Worker {
             }
         }
         Ok(())
-    }
-
-    pub(super) fn answer_queries(&mut self) {
-        // Queries that arrive meanwhile wait for the next call, so that they cannot starve the processing.
-        for _ in 0..self.queries.len() {
-            let Ok(query) = self.queries.try_recv() else { break };
-            query(&self.task_view());
-        }
-    }
-
-    fn task_view(&self) -> TaskView<'_> {
-        TaskView {
-            tasks: self.slots.iter().map(|(id, slot)| (*id, slot.task().map(Task::state))).collect(),
-            is_assigned: matches!(
-                self.membership,
-                Membership::Assigned | Membership::Joining { had_assignment: true }
-            ),
-        }
     }
 
     pub(super) fn publish_state(&self) {

@@ -18,13 +18,15 @@ use super::instance::Instance;
 use super::interrupt::Interrupt;
 use super::threads::block_on;
 use super::watch::lock;
-use crate::graph::{Output, OutputRecord, Route, TopicKind};
+use crate::graph::{Output, OutputRecord, Role, Route};
 use crate::handler::{Decision, Failure, Stage};
 use crate::record::Headers;
 
 /// The size of the backlog at which a worker's thread stops in the middle of a record to send it. One record can cause
 /// any amount of output, for example by closing a window.
 const BACKLOG_BYTES_MAX: usize = 1 << 20;
+/// How long records for a missing topic are skipped before the topic is looked up again.
+const MISSING_TOPIC_MS: u64 = 30_000;
 
 pub(super) struct Sender {
     instance: Arc<Instance>,
@@ -39,6 +41,9 @@ pub(super) struct Sender {
     backlog_bytes: usize,
     /// The partition counts that were looked up since the last commit.
     partition_counts: BTreeMap<String, i32>,
+    /// The topics that were found missing, each with the error and the time until which it is reused. Finding out
+    /// takes seconds.
+    missing_topics: BTreeMap<String, (klamm_client::Error, u64)>,
     /// A failure that occurred in the middle of a record.
     failure: Option<Interrupt>,
 }
@@ -68,9 +73,13 @@ impl Sender {
         let settings = &instance.settings;
         let deliveries = Arc::<Mutex<Deliveries>>::default();
         let reported = deliveries.clone();
-        let builder =
-            Producer::builder(instance.client(&settings.clients.producer, worker_number, "producer"))
-                .on_delivery(move |report| lock(&reported).note(report));
+        let mut bootstrap = instance.client(&settings.clients.producer, worker_number, "producer");
+        // The broker must not replace a deleted changelog with a topic that has default settings. The other topics were
+        // created at the start, unless the application chooses them for each record.
+        if !instance.app.graph.nodes.iter().any(|node| matches!(node.role, Role::Sink(None))) {
+            bootstrap = bootstrap.set("allow.auto.create.topics", false);
+        }
+        let builder = Producer::builder(bootstrap).on_delivery(move |report| lock(&reported).note(report));
         let (producer, transactions) = if settings.is_exactly_once {
             let id = format!("{}-{}-{worker_number}", settings.application_id, instance.process_id);
             let transactions = Transactions::new(builder.connect_transactional(&id).await?);
@@ -87,13 +96,10 @@ impl Sender {
             backlog: VecDeque::new(),
             backlog_bytes: 0,
             partition_counts: BTreeMap::new(),
+            missing_topics: BTreeMap::new(),
             failure: None,
             instance,
         })
-    }
-
-    pub(super) fn producer(&self) -> &Producer {
-        &self.producer
     }
 
     /// Returns whether [`drain`](Self::drain) must be called before the next record is processed.
@@ -115,10 +121,20 @@ impl Sender {
         }
         while let Some(record) = self.backlog.pop_front() {
             self.open().await?;
-            if let Err(error) = self.enqueue(&record).await {
-                let is_unknown_topic = error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
-                let can_skip = is_unknown_topic || error.class() == Class::Caller;
-                self.handle_refusal(&record.topic, error, can_skip)?;
+            let now_ms = self.instance.now().mono_ms;
+            self.missing_topics.retain(|_, (_, until_ms)| *until_ms > now_ms);
+            if let Some((error, _)) = self.missing_topics.get(&record.topic) {
+                self.handle_refusal(&record.topic, error.clone(), true)?;
+            } else if let Err(error) = self.enqueue(&record).await {
+                let is_missing = error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
+                self.handle_refusal(
+                    &record.topic,
+                    error.clone(),
+                    is_missing || error.class() == Class::Caller,
+                )?;
+                if is_missing {
+                    self.missing_topics.insert(record.topic, (error, now_ms + MISSING_TOPIC_MS));
+                }
             }
         }
         self.backlog_bytes = 0;
@@ -204,13 +220,8 @@ impl Sender {
         can_skip: bool,
     ) -> Result<(), Interrupt> {
         let app = &self.instance.app;
-        let is_repartition = |(name, topic_kind): (&Arc<str>, TopicKind)| {
-            **name == *topic && topic_kind != TopicKind::External
-        };
-        let is_internal = app.changelogs.iter().any(|name| **name == *topic)
-            || app.topics.iter().zip(app.graph.topics.iter().map(|topic| topic.kind)).any(is_repartition);
         let is_dead_letter = app.failures.dead_letter_topic.as_deref() == Some(topic);
-        if !can_skip || is_internal || is_dead_letter {
+        if !can_skip || app.is_internal(topic) || is_dead_letter {
             return Err(error.into());
         }
         let failure = Failure {

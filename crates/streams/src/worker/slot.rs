@@ -40,6 +40,9 @@ pub(super) struct Worker {
     pub(super) background: FuturesUnordered<oneshot::Receiver<Completed>>,
     pub(super) lookup_count: u64,
     pub(super) processed_count: u64,
+    pub(super) last_run: Option<TaskId>,
+    /// The hash of the layout with which the worker has last joined.
+    pub(super) joined_layout_hash: u64,
     /// The buffer into which input records are copied, so that a queue does not keep whole fetch responses alive.
     pub(super) input_buffer: BytesMut,
     /// Whether a position may have moved or a task may have written since the last commit.

@@ -1,11 +1,14 @@
 //! Checks the cluster and the application's topics, and creates the internal ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::join_all;
 use klamm_assignment::partitioning::{self, Problem};
+use klamm_client::admin::TopicDescription;
 use klamm_client::runtime::Runtime;
-use klamm_client::{Admin, ErrorCode, NewTopic};
+use klamm_client::{Admin, Bootstrap, ErrorCode, NewTopic, Producer};
 use klamm_protocol::messages::streams_group_records::{Subtopology, TopicInfo};
+use klamm_protocol::ordered::CollectOrdered;
 
 use crate::config::Settings;
 use crate::error::Error;
@@ -24,6 +27,16 @@ pub(super) struct Layout {
     /// The number of tasks of each subtopology.
     pub(super) task_counts: Vec<i32>,
     pub(super) partition_counts: BTreeMap<String, i32>,
+    /// The id of each internal topic.
+    internal_ids: BTreeMap<String, String>,
+}
+
+impl Layout {
+    /// Returns a hash of the topology's hash and of the partition counts. An assignment depends on both.
+    pub(super) fn hash(&self, topology_hash: u64) -> u64 {
+        let counts: Vec<u8> = self.partition_counts.values().flat_map(|count| count.to_be_bytes()).collect();
+        xxhash_rust::xxh3::xxh3_64_with_seed(&counts, topology_hash)
+    }
 }
 
 /// Fails if a broker is too old for exactly-once, and returns whether all brokers support static members.
@@ -48,11 +61,15 @@ pub(super) async fn check_versions(admin: &Admin, is_exactly_once: bool) -> Resu
 }
 
 /// Checks the source topics and the existing internal topics, and creates the missing internal topics.
+///
+/// An instance that is already running passes its `previous` layout. It must not go on with a new internal topic,
+/// because its state would no longer be the one in its changelogs.
 pub(super) async fn prepare(
     app: &Application,
     settings: &Settings,
     admin: &Admin,
     runtime: &dyn Runtime,
+    previous: Option<&Layout>,
 ) -> Result<Layout, Error> {
     let subtopologies = describe(app, settings);
     let names = subtopologies.iter().flat_map(|subtopology| {
@@ -63,14 +80,23 @@ pub(super) async fn prepare(
     let mut attempt = 0;
     loop {
         attempt += 1;
-        let partition_counts = partition_counts(admin, &names).await?;
+        let topics = describe_existing(admin, &names).await?;
+        let is_replaced =
+            |(name, id): &(&String, &String)| topics.get(*name).is_none_or(|topic| topic.id != **id);
+        let replaced = previous.and_then(|previous| previous.internal_ids.iter().find(is_replaced));
+        let counts = topics.iter().map(|(name, topic)| (name.clone(), topic.partitions.len() as i32));
+        let partition_counts: BTreeMap<String, i32> = counts.collect_ordered();
         let existing = |topic: &str| partition_counts.get(topic).copied();
         let computed = partitioning::compute(&subtopologies, &existing);
         match computed {
+            _ if replaced.is_some() && attempt < LOOKUP_ATTEMPTS_MAX => {}
+            _ if let Some((name, _)) = replaced => return Err(Error::InternalTopicDeleted(name.clone())),
             Ok(partitioning) if partitioning.missing_topics.is_empty() => {
                 let task_count =
                     |subtopology: &Subtopology| partitioning.task_counts[&*subtopology.subtopology_id];
+                let internal = topics.into_iter().filter(|(name, _)| app.is_internal(name));
                 return Ok(Layout {
+                    internal_ids: internal.map(|(name, topic)| (name, topic.id)).collect_ordered(),
                     task_counts: subtopologies.iter().map(task_count).collect(),
                     partition_counts,
                 });
@@ -92,17 +118,29 @@ pub(super) async fn prepare(
     }
 }
 
-/// Returns the topics that the application writes to but does not manage, as far as they are known in advance.
-pub(super) fn external_sinks(app: &Application) -> Vec<&str> {
+/// Fails if an output topic neither exists nor is created automatically, as far as the topics are known in advance.
+pub(super) async fn check_sinks(app: &Application, producer: Bootstrap) -> Result<(), Error> {
     let sinks = app.graph.nodes.iter().filter_map(|node| match node.role {
         Role::Sink(topic) => topic.filter(|topic| app.graph.topics[*topic].kind == TopicKind::External),
         Role::Source(_) | Role::Processor => None,
     });
-    let mut sinks: Vec<&str> = sinks.map(|topic| &*app.topics[topic]).collect();
-    sinks.extend(app.failures.dead_letter_topic.as_deref());
-    sinks.sort_unstable();
-    sinks.dedup();
-    sinks
+    let sinks = sinks.map(|topic| &*app.topics[topic]).chain(app.failures.dead_letter_topic.as_deref());
+    let sinks: BTreeSet<&str> = sinks.collect_ordered();
+    if sinks.is_empty() {
+        return Ok(());
+    }
+    let producer = Producer::connect(producer).await?;
+    let counts = join_all(sinks.iter().map(|topic| producer.partition_count(topic))).await;
+    let mut missing = Vec::new();
+    for (topic, count) in sinks.into_iter().zip(counts) {
+        match count {
+            Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => {
+                missing.push(topic.to_owned())
+            }
+            count => _ = count?,
+        }
+    }
+    if missing.is_empty() { Ok(()) } else { Err(Error::MissingTopics(missing)) }
 }
 
 /// Warns about internal topics that the topology does not use, because that usually means that generated names have
@@ -125,17 +163,20 @@ pub(super) async fn warn_about_unused(app: &Application, application_id: &str, a
     }
 }
 
-/// Returns the partition count of each of `names` that exists.
-async fn partition_counts(admin: &Admin, names: &[&str]) -> Result<BTreeMap<String, i32>, Error> {
-    let mut counts = BTreeMap::new();
+/// Describes those of `names` that exist.
+async fn describe_existing(
+    admin: &Admin,
+    names: &[&str],
+) -> Result<BTreeMap<String, TopicDescription>, Error> {
+    let mut topics = BTreeMap::new();
     for (name, described) in admin.describe_topics(names).await? {
         match described {
-            Ok(topic) => _ = counts.insert(name, topic.partitions.len() as i32),
+            Ok(topic) => _ = topics.insert(name, topic),
             Err(error) if error.code() == Some(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    Ok(counts)
+    Ok(topics)
 }
 
 async fn create(

@@ -6,7 +6,6 @@ use klamm_protocol::ordered::CollectOrdered;
 
 use super::interrupt::Interrupt;
 use super::slot::{Completed, Membership, Worker};
-use crate::graph::TopicKind;
 
 /// How often local state is written to disk. After a crash, the changelog records since then are read again.
 const CHECKPOINT_INTERVAL_MS: u64 = 60_000;
@@ -35,7 +34,7 @@ impl Worker {
             if used_bytes <= limit_bytes && !is_backed_up || self.instance.is_stopping() {
                 return Ok(());
             }
-            self.answer_queries();
+            self.split().1.answer_waiting();
             self.instance.sleep_ms(FLUSH_POLL_MS).await;
         }
     }
@@ -85,16 +84,10 @@ impl Worker {
     /// Deletes the records of repartition topics whose offsets are committed. Those topics have no retention.
     fn purge_repartition_topics(&mut self) {
         let app = &self.instance.app;
-        let is_repartition = |name: &str| {
-            app.topics
-                .iter()
-                .zip(&app.graph.topics)
-                .any(|(full, topic)| **full == *name && topic.kind != TopicKind::External)
-        };
         let queues = self
             .tasks()
             .flat_map(|task| task.queues())
-            .filter(|queue| is_repartition(&queue.partition.topic));
+            .filter(|queue| app.is_repartition_topic(&queue.partition.topic));
         let offsets = queues.filter_map(|queue| Some((queue.partition.clone(), queue.committed_offset()?)));
         let offsets: BTreeMap<_, _> = offsets.collect_ordered();
         if offsets.is_empty() || offsets == self.purged_offsets {
