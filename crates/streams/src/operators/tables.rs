@@ -9,9 +9,11 @@ use crate::state::{StoreId, Visibility};
 
 /// The encoding of a table's values. It is set only if the table can have a store, so other tables may hold any type.
 pub(crate) struct Codec<V> {
-    encode: fn(&DataContext<'_>, &V) -> Result<Option<Vec<u8>>, BoxError>,
+    encode: Encode<V>,
     decode: fn(&[u8], &DataContext<'_>) -> Result<V, BoxError>,
 }
+
+type Encode<V> = fn(&DataContext<'_>, &V) -> Result<Option<Vec<u8>>, BoxError>;
 
 pub(crate) type SharedCodec<V> = Arc<OnceLock<Codec<V>>>;
 

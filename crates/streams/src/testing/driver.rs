@@ -351,7 +351,8 @@ impl TestDriver {
                     break;
                 }
             }
-            if !has_processed && !(commits && self.commit_tasks()?) {
+            let has_progressed = has_processed || commits && self.commit_tasks()?;
+            if !has_progressed {
                 return Ok(());
             }
         }

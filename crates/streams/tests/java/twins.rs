@@ -136,12 +136,12 @@ fn tables(b: &StreamsBuilder, name: &str) -> bool {
         "table-filter-map" => {
             let table = table("table");
             table
-                .filter(|_, value| number(value) % 3 != 0)
+                .filter(|_, value| !number(value).is_multiple_of(3))
                 .map_values(|value| value + "!")
                 .to_stream()
                 .to("out-plain");
             table
-                .filter_not(|_, value| number(value) % 3 == 0)
+                .filter_not(|_, value| number(value).is_multiple_of(3))
                 .stored("kept")
                 .filter_map_values(|_, value| reference(&Some(value)))
                 .stored("references")
