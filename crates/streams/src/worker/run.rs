@@ -68,7 +68,7 @@ pub(crate) async fn start(
         settings.clients.check_partitioner()?;
     }
     let admin = Admin::connect(bootstrap.with_properties(settings.clients.admin.clone())).await?;
-    let has_static_members = topics::check_versions(&admin, settings.is_exactly_once).await?;
+    let has_static_members = topics::check_versions(&app, &settings, &admin).await?;
     let mut process_id = random_uuid(&*runtime);
     let mut storage = None;
     if app.graph.stores.iter().any(|store| !store.is_in_memory) {

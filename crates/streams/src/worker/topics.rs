@@ -39,8 +39,14 @@ impl Layout {
     }
 }
 
-/// Fails if a broker is too old for exactly-once, and returns whether all brokers support static members.
-pub(super) async fn check_versions(admin: &Admin, is_exactly_once: bool) -> Result<bool, Error> {
+/// Fails if a broker is too old for the settings, and returns whether all brokers support static members.
+pub(super) async fn check_versions(
+    app: &Application,
+    settings: &Settings,
+    admin: &Admin,
+) -> Result<bool, Error> {
+    let has_internal_topics = app.graph.stores.iter().any(|store| store.has_changelog)
+        || app.graph.topics.iter().any(|topic| topic.kind != TopicKind::External);
     let mut has_static_members = true;
     // A broker that does not respond is not a reason to refuse to start.
     for (broker_id, apis) in admin.api_versions().await?.successes() {
@@ -50,9 +56,13 @@ pub(super) async fn check_versions(admin: &Admin, is_exactly_once: bool) -> Resu
             })
         };
         // Version 3 carries the group's generation, which fences a member that was replaced (KIP-447).
-        if is_exactly_once && !serves("TxnOffsetCommit", 3) {
+        if settings.is_exactly_once && !serves("TxnOffsetCommit", 3) {
             let feature = "processing.guarantee=exactly_once_v2";
             return Err(Error::BrokerTooOld { feature, release: "2.5", broker_id });
+        }
+        if has_internal_topics && settings.replication_factor.is_none() && !serves("CreateTopics", 4) {
+            let feature = "the default replication.factor of -1";
+            return Err(Error::BrokerTooOld { feature, release: "2.4", broker_id });
         }
         // A static member can leave its group from version 3 on.
         has_static_members &= serves("LeaveGroup", 3);
