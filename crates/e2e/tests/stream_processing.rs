@@ -48,7 +48,7 @@ fn count_across_kills(product: Product<'_>) {
 
     let mut instance = start(&text);
     text.write(500);
-    text.await_counts(&instance);
+    text.await_counts(&[&instance]);
     assert!(instance.stop().success());
 
     // Each kill comes a little later after the input, so that they hit different steps of a commit.
@@ -67,10 +67,10 @@ fn count_across_kills(product: Product<'_>) {
     server.kill_9();
     server.start();
     text.write(200);
-    text.await_counts(&second);
+    text.await_counts(&[&second, &first]);
     assert!(first.stop().success(), "{}", first.log());
     text.write(200);
-    text.await_counts(&second);
+    text.await_counts(&[&second, &first]);
 }
 
 #[test]
@@ -87,21 +87,21 @@ fn a_full_disk_stops_the_instance_and_keeps_its_last_checkpoint() {
     let start = |text: &Text| Wordcount::start(disk.command(WORDCOUNT), &text.bootstrap, disk.path());
     let mut instance = start(&text);
     text.write(2_000);
-    text.await_counts(&instance);
+    text.await_counts(&[&instance]);
     assert!(instance.stop().success());
 
     let mut instance = start(&text);
     instance.await_running();
     disk.fill();
     text.write(10);
-    text.await_counts(&instance);
+    text.await_counts(&[&instance]);
     assert!(!instance.stop().success());
     assert!(instance.log().contains("(state.dir): No space left on device"), "{}", instance.log());
 
     disk.free();
     let instance = start(&text);
     text.write(10);
-    text.await_counts(&instance);
+    text.await_counts(&[&instance]);
     let log = instance.log();
     let restored = log
         .split("restoring from ")
@@ -139,8 +139,8 @@ impl Text {
     }
 
     /// Waits until the counts have reached their total, and asserts that each is right and has only ever grown.
-    fn await_counts(&self, instance: &Wordcount) {
-        let counts = instance.until("the counts", || {
+    fn await_counts(&self, instances: &[&Wordcount]) {
+        let counts = instances[0].until("the counts", || {
             let mut counts = BTreeMap::<String, u64>::new();
             for partition in 0..PARTITION_COUNT {
                 let settings = [("isolation.level", "read_committed"), ("fetch.wait.max.ms", "10")];
@@ -158,7 +158,10 @@ impl Text {
             }
             (counts.values().sum::<u64>() >= self.counts.values().sum()).then_some(counts)
         });
-        assert_eq!(counts, self.counts);
+        let wrong =
+            Vec::from_iter(counts.iter().filter(|(word, count)| self.counts.get(*word) != Some(count)));
+        let logs = Vec::from_iter(instances.iter().map(|instance| instance.log()));
+        assert!(counts == self.counts, "these counts are wrong: {wrong:?}\n{}", logs.join("\n"));
     }
 }
 
