@@ -54,7 +54,7 @@ impl<'c, 't, K: Payload, V: Payload> Context<'c, 't, K, V> {
         WindowAccess::open(self.cx, store)
     }
 
-    /// Has [`Processor::punctuate`](crate::Processor::punctuate) called every `interval`, but at most every
+    /// Schedules [`Processor::punctuate`](crate::Processor::punctuate) every `interval`, but at most every
     /// millisecond. Calls that were missed are skipped.
     ///
     /// By stream time, the first call follows the task's first record ever, and later ones follow the first record at

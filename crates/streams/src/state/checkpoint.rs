@@ -6,7 +6,7 @@ use crate::formats::primitives::{Reader, put_count, put_text};
 
 /// The checkpoint's key in the engine.
 pub(super) const KEY: [u8; 2] = [0, 0];
-/// The version of the checkpoint and of the keys and values. State of any other version is restored anew.
+/// The format version of the checkpoint, keys and values. State of any other version is discarded and restored.
 const VERSION: u8 = 1;
 
 /// How much of its changelog a store contains.

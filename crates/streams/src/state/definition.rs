@@ -48,7 +48,7 @@ pub(crate) struct StoreDefinition {
 }
 
 impl StoreDefinition {
-    /// Returns a text that changes whenever existing local state no longer fits the store.
+    /// Returns a fingerprint of the store. Local state with a different fingerprint cannot be reused.
     pub(crate) fn fingerprint(&self) -> String {
         let layout = match self.kind {
             StoreKind::Window { retention_ms, segment_ms, .. } => format!(" {retention_ms} {segment_ms}"),

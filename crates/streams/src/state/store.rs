@@ -83,7 +83,7 @@ pub(crate) struct Store {
     pub(crate) keys: Keys,
     /// How much of the changelog the engine contains.
     pub(crate) position: ChangelogPosition,
-    /// In the store of a windowed aggregate, the aggregate's own time. No window expires by a later one.
+    /// In the store of a windowed aggregate, the aggregate's stream time. It caps the time that expires windows.
     ///
     /// Under at-least-once, a restore may include writes that were never committed. Their records are then processed
     /// again, and so are earlier ones whose windows those writes would have expired.

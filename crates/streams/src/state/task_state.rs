@@ -90,8 +90,8 @@ impl TaskState {
         self.persistent().fold(0, |sum, store| sum.saturating_add(store.position.offset))
     }
 
-    /// Writes a changelog record to its store. Like any write, it
-    /// reaches the engine with the next [`commit`](Self::commit).
+    /// Writes a changelog record to its store. Like any write, it reaches the engine with the next
+    /// [`commit`](Self::commit).
     pub(crate) fn restore(
         &mut self,
         id: StoreId,

@@ -154,7 +154,7 @@ fn every_record_equals_javas() {
 
 #[test]
 fn a_crash_after_any_step_changes_no_record() {
-    // A restart begins a wall-clock schedule anew.
+    // A restart resets a wall-clock schedule.
     replay(|run| run.name != "process-wall-clock", |driver, _| driver.crash().unwrap());
 }
 
