@@ -146,7 +146,10 @@ pub enum Error {
         cause: Arc<std::io::Error>,
     },
     /// A suppression buffer is over its limit, and may not emit early.
-    #[error("the buffer of {node} in task {task} is full, with {record_count} records of {byte_count} bytes")]
+    #[error(
+        "the buffer of {node} in task {task} is full, with {record_count} records of {byte_count} bytes; raise \
+         its `max_records` or `max_bytes`"
+    )]
     BufferFull {
         /// The name of the node.
         node: String,

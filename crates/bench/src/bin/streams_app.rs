@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use klamm_client::{Admin, Consumer, Event, Position, Producer, Record, TopicPartition};
+use klamm_log::disk::SeededRng;
 use klamm_streams::{Streams, StreamsBuilder, TimeWindows, Topology};
 
 /// The size and the grace period of the windows. The input spans ten windows, so most of them close during a run.
@@ -169,13 +170,13 @@ async fn load(bootstrap: &str, load: Load) -> Result<()> {
     let builder = Producer::builder(bootstrap).set("batch.size", 65_536).set("linger.ms", 100);
     let producer = builder.connect().await?;
     let start_ms = SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64 - INPUT_SPAN_MS;
-    let mut random = SplitMix(0);
+    let mut random = SeededRng::new(0);
     let mut value = vec![0; load.value_bytes];
     for index in 0..load.records {
-        let number = if index < load.keys { index * KEY_STRIDE } else { random.next() };
+        let number = if index < load.keys { index * KEY_STRIDE } else { random.next_u64() };
         let key = format!("key-{:08}", number % load.keys);
         for chunk in value.chunks_mut(8) {
-            let letters = random.next().to_le_bytes().map(|byte| b'a' + byte % 26);
+            let letters = random.next_u64().to_le_bytes().map(|byte| b'a' + byte % 26);
             chunk.copy_from_slice(&letters[..chunk.len()]);
         }
         if load.rows {
@@ -241,16 +242,4 @@ async fn assign(
     let mut consumer = builder.connect().await?;
     consumer.assign(partitions())?;
     Ok((consumer, ends.into_iter().collect()))
-}
-
-/// The SplitMix64 generator. Its fixed seed gives every run the same input.
-struct SplitMix(u64);
-
-impl SplitMix {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
 }

@@ -108,7 +108,7 @@ impl<'a> NodeContext<'a> {
         Ok(())
     }
 
-    /// Fails if a row is too large for its changelog.
+    /// Marks the task as having written, and fails if the row is too large for its changelog.
     pub(crate) fn check_row_size(
         &mut self,
         id: StoreId,
