@@ -36,6 +36,9 @@ use crate::error::Error;
 use crate::partition::{Offsets, Partitions, TopicPartition};
 use crate::records::Records;
 
+/// How often a committed offset may be pending before that is logged. With the default backoff, this is half a minute.
+const UNSTABLE_LOOKUPS_MAX: u32 = 32;
+
 /// The interval at which unchanged offsets are committed again. Offsets that no active group membership
 /// protects would otherwise expire.
 const RECOMMIT_INTERVAL_MS: u64 = 3_600_000;
@@ -634,7 +637,17 @@ impl Core {
                         position,
                     );
                 }
-                Err(error) => positions.retry(now, &topic_partition, error),
+                Err(error) => {
+                    let failures = positions.cursors.get(&topic_partition).map(|it| it.backoff.failures());
+                    if error.wire_code() == Code::UnstableOffsetCommit && failures == Some(UNSTABLE_LOOKUPS_MAX) {
+                        tracing::warn!(
+                            partition = %topic_partition,
+                            "an open transaction still holds the group's offset; if this outlasts \
+                             transaction.timeout.ms, look for a hanging transaction in __consumer_offsets"
+                        );
+                    }
+                    positions.retry(now, &topic_partition, error);
+                }
             }
         }
     }
