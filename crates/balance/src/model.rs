@@ -1,0 +1,216 @@
+//! The planner's input and output. These are plain values, which can be filled from an admin client's
+//! responses or from a metadata image.
+
+use std::fmt;
+use std::num::NonZeroUsize;
+
+/// A registered broker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Broker {
+    /// The node id.
+    pub id: i32,
+    /// A broker without a rack shares its rack with no other broker.
+    pub rack: Option<String>,
+    /// Whether the broker receives, keeps or loses replicas.
+    pub state: BrokerState,
+    /// Without this, the broker is assumed to have enough disk space.
+    pub disk: Option<Disk>,
+}
+
+/// What a plan may do with a broker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BrokerState {
+    /// The broker receives replicas and takes part in balancing.
+    Available,
+    /// The broker keeps its replicas and receives none, for example while it restarts.
+    Paused,
+    /// The broker must be emptied, and no move may name it in its target. A partition therefore moves only if
+    /// all its cordoned replicas can be replaced at once.
+    Cordoned,
+    /// The broker must be emptied because it is not expected to return. Unlike a cordoned broker, it can
+    /// remain in a target, so a partition replaces as many lost replicas as it can.
+    Lost,
+}
+
+impl BrokerState {
+    /// Returns whether a plan moves all replicas off the broker.
+    #[must_use]
+    pub fn must_be_emptied(self) -> bool {
+        matches!(self, Self::Cordoned | Self::Lost)
+    }
+}
+
+/// A broker's disk space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Disk {
+    /// The size of the volume, or the broker's cap on disk use.
+    pub capacity_bytes: u64,
+    /// How much of the capacity is in use.
+    pub used_bytes: u64,
+}
+
+/// A partition and its replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Partition {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's index in its topic.
+    pub index: i32,
+    /// The replicas, with the preferred leader first. During a reassignment, this is its target.
+    pub replicas: Vec<i32>,
+    /// The in-sync replicas.
+    pub isr: Vec<i32>,
+    /// A partition without a leader is never moved, because there is no replica to copy from.
+    pub leader: Option<i32>,
+    /// The size of one replica, or 0 if it is unknown.
+    pub size_bytes: u64,
+    /// The number of replicas to reach. Without this, the number stays the same.
+    pub replication_factor: Option<NonZeroUsize>,
+    /// The partition counts as load but must not move, because it is excluded or already moving. Its replicas
+    /// outside the ISR are assumed to be still copying, so disk space is reserved for them.
+    pub is_pinned: bool,
+}
+
+/// How far a plan goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Options {
+    /// Only empty brokers and reach replication factors. New replicas are still placed evenly and in separate
+    /// racks, but no other replica moves.
+    pub repair_only: bool,
+    /// When to even out bytes. `None` turns that off, for example because sizes are unknown.
+    pub bytes: Option<ByteBalance>,
+    /// A broker receives replicas only while it stays within this share of its capacity. Moves run in any
+    /// order, so the replicas that leave a broker do not count as free space.
+    pub disk_percent_max: u8,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self { repair_only: false, bytes: Some(ByteBalance::default()), disk_percent_max: 85 }
+    }
+}
+
+/// How far a broker's bytes may be from the mean of the available brokers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ByteBalance {
+    /// Bytes cause moves only if some broker is further than this from the mean.
+    pub trigger_percent: u8,
+    /// The moves then continue until every broker is within this distance.
+    pub settle_percent: u8,
+    /// A distance of up to this many bytes is always accepted, so that a nearly empty cluster stays at rest.
+    pub slack_bytes: u64,
+}
+
+impl Default for ByteBalance {
+    fn default() -> Self {
+        Self { trigger_percent: 10, settle_percent: 10, slack_bytes: 64 << 20 }
+    }
+}
+
+/// The result of planning.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// The repairs, followed by the other moves. Each group is ordered by topic and partition.
+    pub moves: Vec<Move>,
+    /// What the moves do not achieve.
+    pub obstacles: Vec<Obstacle>,
+    /// Whether a broker was beyond [`ByteBalance::trigger_percent`]. A caller that plans again before all
+    /// moves have run should lower the trigger to the settling distance for as long as this is true and there
+    /// are moves. Otherwise, balancing would stop just below the trigger.
+    pub is_balancing_bytes: bool,
+}
+
+/// The reassignment of one partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Move {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's index in its topic.
+    pub index: i32,
+    /// The replicas before the move.
+    pub from: Vec<i32>,
+    /// The replicas after the move.
+    pub to: Vec<i32>,
+    /// The broker that new replicas copy from.
+    pub leader: Option<i32>,
+    /// The size of one replica.
+    pub size_bytes: u64,
+}
+
+impl Move {
+    /// Returns the brokers that gain a replica.
+    pub fn adding(&self) -> impl Iterator<Item = i32> + '_ {
+        self.to.iter().copied().filter(|id| !self.from.contains(id))
+    }
+
+    /// Returns the brokers that lose a replica.
+    pub fn removing(&self) -> impl Iterator<Item = i32> + '_ {
+        self.from.iter().copied().filter(|id| !self.to.contains(id))
+    }
+
+    /// Returns the number of bytes that all new replicas copy together.
+    #[must_use]
+    pub fn copied_bytes(&self) -> u64 {
+        self.size_bytes.saturating_mul(self.adding().count() as u64)
+    }
+}
+
+/// A goal that the plan does not reach.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// A partition stays on a broker that must be emptied, or misses its replication factor.
+    Unrepaired {
+        /// The topic's name.
+        topic: String,
+        /// The partition's index in its topic.
+        index: i32,
+        /// Why the partition cannot be repaired.
+        cause: Cause,
+    },
+    /// A broker was denied a replica because of [`Options::disk_percent_max`].
+    DiskFull {
+        /// The broker's id.
+        broker: i32,
+    },
+    /// A broker's bytes remain too far from the mean, usually because a few partitions hold most of the data.
+    UnevenBytes {
+        /// The broker's id.
+        broker: i32,
+    },
+}
+
+/// Why a partition cannot be repaired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    /// See [`Partition::is_pinned`].
+    Pinned,
+    /// The partition has no leader.
+    NoLeader,
+    /// Every available broker already has a replica.
+    TooFewBrokers,
+    /// The brokers that could take a replica lack the disk space.
+    NoDiskSpace,
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unrepaired { topic, index, cause } => write!(f, "{topic}-{index} cannot be moved: {cause}"),
+            Self::DiskFull { broker } => write!(f, "broker {broker} has no disk space for more replicas"),
+            Self::UnevenBytes { broker } => {
+                write!(f, "no further move brings the bytes on broker {broker} close to the mean")
+            }
+        }
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Pinned => "it is excluded or already being reassigned",
+            Self::NoLeader => "it has no leader to copy from",
+            Self::TooFewBrokers => "too few brokers are available for its replication factor",
+            Self::NoDiskSpace => "no available broker has enough disk space for it",
+        })
+    }
+}

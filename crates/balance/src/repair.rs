@@ -1,0 +1,130 @@
+//! The goals that concern one partition at a time: emptying brokers, reaching the replication factor and
+//! spreading replicas over racks. Each new replica goes to the least loaded broker in the best rack.
+
+use std::cmp::Reverse;
+use std::num::NonZeroUsize;
+
+use crate::model::{BrokerState, Cause, Obstacle};
+use crate::placement::{Bytes, Placement};
+
+/// Empties brokers and reaches replication factors. Returns the partitions for which that is impossible.
+pub(crate) fn repair(placement: &mut Placement<'_>) -> Vec<Obstacle> {
+    let mut obstacles = Vec::new();
+    for partition in 0..placement.partitions().len() {
+        if let Err(cause) = repair_partition(placement, partition) {
+            let input = placement.partitions()[partition].input;
+            obstacles.push(Obstacle::Unrepaired { topic: input.topic.clone(), index: input.index, cause });
+        }
+    }
+    obstacles
+}
+
+/// Moves replicas out of racks that hold more of a partition than necessary.
+pub(crate) fn spread_racks(placement: &mut Placement<'_>) {
+    for partition in 0..placement.partitions().len() {
+        while let Some((source, target)) = better_rack(placement, partition) {
+            placement.replace(partition, source, target);
+        }
+    }
+}
+
+fn repair_partition(placement: &mut Placement<'_>, partition: usize) -> Result<(), Cause> {
+    let placed = &placement.partitions()[partition];
+    let factor = placed.input.replication_factor.map_or(placed.replicas.len(), NonZeroUsize::get);
+    if factor == placed.replicas.len() && to_be_emptied(placement, partition).is_empty() {
+        return Ok(());
+    }
+    if !placed.is_movable {
+        return Err(if placed.input.leader.is_none() { Cause::NoLeader } else { Cause::Pinned });
+    }
+    let original = placed.replicas.clone();
+    let outcome = reassign(placement, partition, factor);
+    let remaining = to_be_emptied(placement, partition);
+    if remaining.iter().any(|it| placement.brokers()[*it].state == BrokerState::Cordoned) {
+        for slot in (0..placement.partitions()[partition].replicas.len()).rev() {
+            placement.remove(partition, slot);
+        }
+        for broker in original {
+            placement.add(partition, broker);
+        }
+    }
+    placement.mark_repair(partition, remaining.is_empty());
+    outcome
+}
+
+/// Changes the replicas as far as possible, and stops at the first replica that no broker can take.
+fn reassign(placement: &mut Placement<'_>, partition: usize, factor: usize) -> Result<(), Cause> {
+    while placement.partitions()[partition].replicas.len() > factor {
+        placement.remove(partition, most_expendable_slot(placement, partition));
+    }
+    for source in to_be_emptied(placement, partition) {
+        let target = best_target(placement, partition, Some(source))?;
+        placement.replace(partition, source, target);
+    }
+    while placement.partitions()[partition].replicas.len() < factor {
+        let target = best_target(placement, partition, None)?;
+        placement.add(partition, target);
+    }
+    Ok(())
+}
+
+/// Returns the partition's replicas that must move. Cordoned ones come first, because they block the move.
+fn to_be_emptied(placement: &Placement<'_>, partition: usize) -> Vec<usize> {
+    let state = |broker: &usize| placement.brokers()[*broker].state;
+    let replicas = placement.partitions()[partition].replicas.iter().copied();
+    let mut brokers: Vec<_> = replicas.filter(|it| state(it).must_be_emptied()).collect();
+    brokers.sort_by_key(|it| state(it) != BrokerState::Cordoned);
+    brokers
+}
+
+/// Chooses the replica to drop. Out-of-sync replicas go first, so that the ISR shrinks as little as possible.
+fn most_expendable_slot(placement: &Placement<'_>, partition: usize) -> usize {
+    let replicas = placement.partitions()[partition].replicas.iter().copied().enumerate();
+    let expendable = replicas.max_by_key(|&(slot, broker)| {
+        (
+            !placement.is_in_sync(partition, broker),
+            placement.brokers()[broker].state.must_be_emptied(),
+            placement.brokers()[broker].state == BrokerState::Cordoned,
+            placement.rack_mates(partition, broker, None),
+            slot != 0,
+            load(placement, partition, broker),
+        )
+    });
+    expendable.expect("a partition above its replication factor has replicas").0
+}
+
+/// Chooses the broker for a new replica, which replaces the one on `leaving` if that is given.
+fn best_target(placement: &Placement<'_>, partition: usize, leaving: Option<usize>) -> Result<usize, Cause> {
+    let mut candidates = without_replica(placement, partition).peekable();
+    candidates.peek().ok_or(Cause::TooFewBrokers)?;
+    candidates
+        .filter(|it| placement.has_room(partition, *it))
+        .min_by_key(|it| (placement.rack_mates(partition, *it, leaving), load(placement, partition, *it)))
+        .ok_or(Cause::NoDiskSpace)
+}
+
+/// Finds a replica that shares its rack, and a broker on which it would have fewer rack mates.
+fn better_rack(placement: &Placement<'_>, partition: usize) -> Option<(usize, usize)> {
+    let placed = &placement.partitions()[partition];
+    if !placed.is_movable {
+        return None;
+    }
+    let mates = |broker| placement.rack_mates(partition, broker, None);
+    let crowded = placed.replicas.iter().copied().filter(|it| mates(*it) > 0);
+    let source = crowded
+        .filter(|it| placement.brokers()[*it].state == BrokerState::Available)
+        .min_by_key(|it| Reverse((mates(*it), load(placement, partition, *it))))?;
+    let target = best_target(placement, partition, Some(source)).ok()?;
+    (placement.rack_mates(partition, target, Some(source)) < mates(source)).then_some((source, target))
+}
+
+fn without_replica(placement: &Placement<'_>, partition: usize) -> impl Iterator<Item = usize> {
+    let replicas = &placement.partitions()[partition].replicas;
+    placement.available().iter().copied().filter(|it| !replicas.contains(it))
+}
+
+/// Returns a broker's load in the order of the balancing goals.
+fn load(placement: &Placement<'_>, partition: usize, broker: usize) -> (u32, u32, Bytes) {
+    let topic_count = placement.topic_count(placement.partitions()[partition].topic, broker);
+    (topic_count, placement.brokers()[broker].replica_count, placement.brokers()[broker].bytes)
+}
